@@ -32,7 +32,6 @@ from twisted_kv.state_machine.controller_commands import (
     QueryUsers,
     Readdress,
 )
-from twisted_kv.state_machine.feature_level import CLAIMANT_LEVEL
 from twisted_kv.state_machine.users import User, Users
 from twisted_kv.transport.protocol import Busy, NotLeading, Rejected, Unsettled, WrongCluster
 
@@ -217,20 +216,6 @@ def test_requests_for_another_cluster_are_refused(controller, replica, verb, cod
     assert replica.submitted == []
 
 
-def test_a_field_of_a_newer_release_is_refused_at_an_older_feature_level(controller, replica):
-    """Controllers of the older release would ignore the field, and their state would diverge."""
-    change = ADMIN_COMMANDS.encode(AdminCommand(1, 1, 1, Readdress(100, ("tcp:a:1",)), disclaimed="theirs"))
-    replica.level = 0
-    replica.held = ConfigurationAnswer("C", Configuration(), "")
-    replica.answer = Configured(Configuration())
-    assert decoded(controller["peer_ctl_change"](change)).error == "Unavailable"
-    assert replica.submitted == []
-    replica.level = 1
-    given = msgspec.structs.replace(ADMIN_COMMANDS.decode(change), claimant="recovered")
-    assert decoded(controller["peer_ctl_change"](ADMIN_COMMANDS.encode(given))).error == "Unavailable"
-    assert isinstance(decoded(controller["peer_ctl_change"](change)), Configured)
-
-
 class AskingGroup:
     """A leading controller with configuration 3, which group 100 has joined."""
 
@@ -266,7 +251,6 @@ def test_controllers_that_have_lost_configurations_make_no_other_one(replica, ap
 
 def test_a_recovered_group_gets_no_claim_while_the_former_one_runs(replica):
     """Its servers have all writes, and would stop."""
-    replica.level = CLAIMANT_LEVEL
     group = AskingGroup(replica)
 
     def give_claim_of(identity):

@@ -103,7 +103,6 @@ def test_changed_controllers_are_logged():
     """So all servers of the group know them, also after a restart, whatever their options say."""
     answer = ConfigurationAnswer("C", configuration(), "me", None, ("c4", "c5"), 2)
     env = Env([NextConfiguration(1)], **{CTL_NEXT: answer})
-    env.machine.level = 4
     env.reconciler.poke()
     assert env.logged() == [AdoptControllers("C", 2, ("c4", "c5")), Configure("C", configuration(), True)]
 
@@ -120,12 +119,10 @@ def test_changed_voters_are_reported_to_the_controllers():
     assert env.logged() == [Configure("C", configuration(), True)]
 
 
-@pytest.mark.parametrize(("level", "num"), [(3, 0), (4, 2)])
-def test_known_controllers_are_not_logged(level, num):
-    """Nor before all servers of the group understand the command."""
+def test_known_controllers_are_not_logged():
     answer = ConfigurationAnswer("C", configuration(), "me", None, ("c4", "c5"), 2)
     env = Env([NextConfiguration(1)], **{CTL_NEXT: answer})
-    env.machine.level, env.machine.controllers = level, Controllers(num, ("c4", "c5"))
+    env.machine.controllers = Controllers(2, ("c4", "c5"))
     env.reconciler.poke()
     assert env.logged() == [Configure("C", configuration(), True)]
 

@@ -280,27 +280,6 @@ def test_a_server_that_copies_the_data_does_not_vote_yet(changing):
     assert ANSWERS.decode(answers[0]).text.startswith("node 4: has copied 2.0 of about 0.0 MB")
 
 
-def test_an_upgrade_is_completed_without_a_lost_server(make_group):
-    """The members of a group can be changed only after its upgrade, which waits for all servers, dead ones included."""
-    changing = ChangingGroup(make_group(raises_level=True, earlier=[3]))
-    group, admin = changing.group, changing.admin
-    while group.leader() == 3:
-        group.stop(3)
-        group.leader()
-        group.start(3)
-    group.advance(1)
-    group.start(4, joins=True)
-    refused = changing.change(admin.give_up(3))
-    assert isinstance(refused, Unavailable) and "an earlier version runs on node 3" in refused.text
-    group.stop(3)
-    group.advance(2)
-    refused = changing.change(admin.add(4, "e4"))
-    assert isinstance(refused, Unavailable) and "node 3 does not answer" in refused.text
-    assert changing.change(admin.give_up(3)) is None
-    members = changing.change(admin.replace(3, 4, "e4", is_dead=True))
-    assert set(members.incarnations) == {1, 2, 4}
-
-
 def test_a_copy_does_not_count_as_a_voter(changing):
     """It has the number of a voter, and another directory, until the leader lets it vote again."""
     group, admin = changing.group, changing.admin

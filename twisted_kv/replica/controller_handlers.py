@@ -40,7 +40,6 @@ from twisted_kv.state_machine.controller_commands import (
     Move,
     QueryConfiguration,
 )
-from twisted_kv.state_machine.feature_level import CLAIMANT_LEVEL
 from twisted_kv.transport.protocol import (
     ANSWERS,
     CTL_AUDIT,
@@ -136,11 +135,6 @@ class ControllerHandlers(Handlers):
     def change(self, body: bytes) -> Deferred[Any]:
         """Handle CTL_CHANGE; the leader adds the time of the request."""
         command = msgspec.structs.replace(ADMIN_COMMANDS.decode(body), at=self._wall())
-        replica = self._replica()
-        needed = CLAIMANT_LEVEL if command.claimant else 1 if command.disclaimed else 0
-        if replica is not None and replica.is_leader and replica.level < needed:
-            # A controller of an earlier release would ignore these fields and execute the rest.
-            return self._reject("a claim can be withdrawn once all controllers run this release", "Unavailable")
         return self._wrong_cluster(command.cluster) or ensureDeferred(self._change(command))
 
     async def _change(self, command: AdminCommand) -> Any:

@@ -40,7 +40,6 @@ from twisted_kv.state_machine.controller_commands import (
     ConfigurationAnswer,
     QueryConfiguration,
 )
-from twisted_kv.state_machine.feature_level import NEW_DIRECTORIES_LEVEL, REVISIONS_LEVEL
 from twisted_kv.state_machine.leader_tasks import AskDrop, DropTaken, FollowUsers, HandOver, NextConfiguration, Pull
 from twisted_kv.state_machine.move_commands import PULLS, Drop, Dropped, Freeze, Install, PullAnswer, PullRows
 from twisted_kv.state_machine.shard_group import GroupMachine
@@ -147,8 +146,7 @@ class GroupTasks:
 
     async def _fetch_configuration(self, num: int, users: int) -> ConfigurationAnswer:
         """Wait for configuration ``num``, or for a newer table than version ``users``, which is appended to the log."""
-        # Before level 4, other controllers cannot be logged, and would be reported again at once.
-        known = self._machine.controllers.num if self._machine.level >= REVISIONS_LEVEL else None
+        known = self._machine.controllers.num
         group = (self._identity, self._machine.members.epoch)
         query = QueryConfiguration(num, self._gid, users, "", known, *group)
         patience = CONFIGURATION_HELD_SECONDS + ASK_SECONDS
@@ -158,7 +156,7 @@ class GroupTasks:
         self._check_cluster(answer)
         if answer.users is not None:
             await self._replica.submit(GROUP_COMMANDS.encode(AdoptUsers(answer.cluster, answer.users)))
-        if known is not None and answer.controllers_num > known:
+        if answer.controllers_num > known:
             adopt = AdoptControllers(answer.cluster, answer.controllers_num, answer.controllers)
             await self._replica.submit(GROUP_COMMANDS.encode(adopt))
         if answer.claimed_by == self._identity:
@@ -168,7 +166,7 @@ class GroupTasks:
     async def _report(self, answer: ConfigurationAnswer) -> None:
         """Report what the controllers lack: the voters, and sometimes an entry that this group has committed."""
         committed = (0, 0)
-        if self._machine.level >= NEW_DIRECTORIES_LEVEL and self._clock.seconds() >= self._next_report:
+        if self._clock.seconds() >= self._next_report:
             self._next_report = self._clock.seconds() + REPORT_SECONDS
             committed = await find_committed(self._replica)
         member = answer.configuration.member(self._gid)

@@ -326,7 +326,7 @@ class Member:
                 self._replica,
                 self._level,
                 lambda: epochs.levels,
-                lambda: parts.peers.keys() - {parts.node} - self._changes.lost,
+                lambda: parts.peers.keys() - {parts.node},
                 parts.clock,
                 parts.log_fields,
                 parts.feature_level,

@@ -33,7 +33,6 @@ from twisted_kv.replica.member_parts import MemberParts
 from twisted_kv.replica.member_requests import MemberRequests
 from twisted_kv.replica.ready_loop import Replica
 from twisted_kv.state_machine.commands import GROUP_COMMANDS, SetMembers
-from twisted_kv.state_machine.feature_level import NEW_DIRECTORIES_LEVEL
 from twisted_kv.state_machine.members import Members, encode_members, parse_members
 from twisted_kv.transport.protocol import (
     MEMBERS_NOTES,
@@ -86,7 +85,6 @@ class MemberChanges:
         lacks_claim: returns whether the group was recovered, and has not got the claim of its gid.
 
     Attributes:
-        lost: as in MemberRequests.
         must_wait: whether this server was started without a group, and waits until it is added to one.
     """
 
@@ -111,7 +109,6 @@ class MemberChanges:
         self._follow = follow
         self._fetched_bytes = fetched_bytes
         self._requests = MemberRequests(parts, replica, epochs, self._ask, cluster)
-        self.lost = self._requests.lost
         self.must_wait = parts.joins and not greeting.formed
         self._addresses = Addresses(parts, epochs, self._ask)
         lost = parts.directory.log.identity().get(LOST_FACT)
@@ -344,7 +341,7 @@ class MemberChanges:
             replica.step(LearnerSeen(-node, self._new_directories.get(node, incarnation) != incarnation))
         self._new_directories.update(new)
         following = self._requests.next_return(replica, epochs, new) if replica.is_leader else None
-        if following is not None and replica.level >= NEW_DIRECTORIES_LEVEL:
+        if following is not None:
             self._submit(replica, following)
 
     async def _find_new_directories(self, replica: Replica, epochs: Epochs) -> Mapping[NodeID, str]:

@@ -22,10 +22,8 @@ from twisted_kv.replica.member_parts import MemberParts
 from twisted_kv.replica.ready_loop import Replica
 from twisted_kv.state_machine.commands import GROUP_COMMANDS, Done, Refused, SetMembers
 from twisted_kv.state_machine.configuration import NO_GROUP
-from twisted_kv.state_machine.feature_level import REVISIONS_LEVEL
 from twisted_kv.state_machine.member_report import ServerProgress, encode_report, report_of
 from twisted_kv.state_machine.members import GroupMember, Members
-from twisted_kv.state_machine.transactions import OLD_SERVERS
 from twisted_kv.transport.protocol import (
     ADM_MEMBERS,
     CHANGE_MEMBERS,
@@ -52,10 +50,6 @@ class MemberRequests(Handlers):
         replica: returns the running replica, ``epochs`` its epochs; None until the group has formed.
         ask: returns the note of the server at an endpoint (PEER_MEMBERS); None if there is none.
         cluster: as in Handlers.
-
-    Attributes:
-        lost: voters that will not come back, as administrators said. The feature level of the group does not wait for
-            them.
     """
 
     def __init__(
@@ -71,7 +65,6 @@ class MemberRequests(Handlers):
         self._running = replica
         self._epochs = epochs
         self._ask = ask
-        self.lost: set[NodeID] = set()
 
     @property
     def handlers(self) -> Mapping[str, Handler]:
@@ -102,8 +95,6 @@ class MemberRequests(Handlers):
         members = epochs.members
         if request.identity not in ("", replica.identity, *members.former_identities):
             return NotLeading(self._node, NOBODY)
-        if replica.level < REVISIONS_LEVEL:
-            return self._wait_for_level(replica, members, epochs.levels, request)
         try:
             if request.action == "lead":
                 self._transfer(replica, members, request.node)
@@ -134,24 +125,6 @@ class MemberRequests(Handlers):
             if not isinstance(answer, Done):
                 return answer
         return Done(encode_report(report_of(following)))
-
-    def _wait_for_level(
-        self, replica: Replica, members: Members, levels: Mapping[NodeID, int], request: ChangeMember
-    ) -> Refused:
-        """Refuse a request until the group has the feature level for it."""
-        others = members.incarnations.keys() - self.lost - {self._node}
-        old = {node for node in others if levels.get(node, 0) < REVISIONS_LEVEL}
-        active = {peer.node for peer in replica.status().peers if peer.active}
-        if request.action == "lost" and request.node in old - active:
-            self.lost.add(request.node)
-            old.discard(request.node)
-        if not old:
-            return Refused("Unavailable", OLD_SERVERS)  # for a moment only
-        answering = ", ".join(map(str, sorted(old & active)))
-        silent = ", ".join(map(str, sorted(old - active)))
-        reasons = [f"an earlier version runs on node {answering}"] if answering else []
-        reasons += [f"node {silent} does not answer"] if silent else []
-        return Refused("Unavailable", f"all servers of the group must run this version first: {'; '.join(reasons)}")
 
     def _transfer(self, replica: Replica, members: Members, node: NodeID) -> None:
         if node not in members.incarnations:
