@@ -109,6 +109,7 @@ class Env:
         self.replica = replica
         others = (self.machine, self.asked_at, self.other_clusters.append, self.counts)
         group = GroupTasks(7, "me", self.replica, ["c"], self.client, self.clock, *others)
+        group._next_report = float("inf")  # a FakeLeader has no committed entry to report
         self.reconciler = Reconciler(self.replica, lambda: self.tasks, group.work, self.clock)
 
     def logged(self):
