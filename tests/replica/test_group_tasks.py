@@ -85,7 +85,9 @@ def test_newer_users_are_logged_before_the_configuration():
     env = Env([NextConfiguration(1, 3)], **{CTL_NEXT: answer})
     env.reconciler.poke()
     assert env.logged() == [AdoptUsers("C", USERS), Configure("C", configuration(), True)]
-    assert CONFIGURATION_QUERIES.decode(env.client.requests[0][2]) == QueryConfiguration(1, 7, 3, identity="me")
+    assert CONFIGURATION_QUERIES.decode(env.client.requests[0][2]) == QueryConfiguration(
+        1, 7, 3, controllers=0, identity="me"
+    )
 
 
 def test_users_are_updated_while_a_shard_moves():
