@@ -34,6 +34,7 @@ LAYERS = {
     "cli": TOP,
     "web": TOP,
     "etcd": TOP,
+    "redis": TOP,
     "simulation": TOP,
     "credentials": TOP,
     "deferred": TOP,
@@ -63,6 +64,9 @@ WITHIN_A_LAYER = {
     ("server", "etcd"),
     # Both serve HTTP, with the same limits.
     ("etcd", "web"),
+    ("server", "redis"),
+    # Secrets are checked as in the console.
+    ("redis", "web"),
     ("cli", ""),
     ("", "credentials"),
     ("", "deferred"),
@@ -276,6 +280,7 @@ def test_the_login_of_perspective_broker_is_not_used() -> None:
         "web.console_api",
         "web.secret_checker",
         "etcd.access",
+        "redis.access",
         "cli.certs",
         "cli.commands.security",
     ],

@@ -121,6 +121,16 @@ SOURCES = {
         "etcd.http_server.BODIES_BYTES_MAX",
     ),
     "token of an etcd client without use at this server": ("etcd.access.TOKEN_SECONDS",),
+    "connections to `--redis`": ("redis.connection.CONNECTIONS_MAX",),
+    "request to `--redis`, or all of a `MULTI`; before the login": (
+        "redis.requests.LIMITS.bytes_max",
+        "redis.requests.UNAUTHENTICATED_LIMITS.bytes_max",
+    ),
+    "requests to `--redis` that are not executed yet; one reply": (
+        "redis.connection.WAITING_BYTES_MAX",
+        "redis.replies.REPLY_BYTES_MAX",
+    ),
+    "cursors of `SCAN` at a server": ("redis.database_commands.CURSORS_MAX",),
     "browsers that watch one server; time in which one reads nothing": (
         "web.server_sent_events.WATCHERS_MAX",
         "web.server_sent_events.UNREAD_SECONDS_MAX",

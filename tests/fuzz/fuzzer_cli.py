@@ -20,10 +20,11 @@ from fuzz_flood import flood
 from fuzz_guided import guided, is_installed
 from fuzz_kv_command import CommandLine
 from fuzz_port import Port
+from fuzz_redis import Redis
 from fuzz_servers import Finding
 from fuzz_unauthenticated_clients import Gate
 
-TARGETS: tuple[TargetType, ...] = (Banana, Codecs, Parts, Files, CommandLine, Port, Gate)
+TARGETS: tuple[TargetType, ...] = (Banana, Codecs, Parts, Files, CommandLine, Port, Gate, Redis)
 BY_NAME = {target.name: target for target in TARGETS}
 
 

@@ -34,6 +34,7 @@ from twisted_kv.transport import banana, chunks
 from twisted_kv.transport.banana import Budget, Decoder, Violation
 
 COUNTS = {"banana": 4000, "codec": 4000, "parts": 5000, "files": 300, "commands": 150, "port": 1500, "gate": 1000}
+COUNTS["redis"] = 3000
 
 
 @pytest.mark.slow

@@ -215,6 +215,13 @@ def test_clients_of_etcd_beyond_loopback_need_an_option() -> None:
     assert controller(etcd="tcp:2379", insecure=True).etcd == "tcp:2379"
 
 
+def test_clients_of_redis_beyond_loopback_need_an_option() -> None:
+    assert controller().redis is None
+    with pytest.raises(BadSettings, match="--redis tcp:6379 can be reached"):
+        controller(redis="tcp:6379")
+    assert controller(redis="tcp:6379", insecure=True).redis == "tcp:6379"
+
+
 def test_a_controller_with_tls_has_no_clients_of_etcd(tmp_path: Path) -> None:
     """It may not read keys (server/authorization)."""
     files = {name: tmp_path / name for name in ("tls-ca", "tls-cert", "tls-key")}
@@ -223,6 +230,8 @@ def test_a_controller_with_tls_has_no_clients_of_etcd(tmp_path: Path) -> None:
     given = {name: str(file) for name, file in files.items()}
     with pytest.raises(BadSettings, match="give the option to members of groups"):
         controller(etcd="tcp:2379", peer=["1=tls:127.0.0.1:7001"], **given)
+    with pytest.raises(BadSettings, match="--redis tcp:6379: with authentication, controllers may not"):
+        controller(redis="tcp:6379", peer=["1=tls:127.0.0.1:7001"], **given)
 
 
 def test_everything_can_come_from_a_file() -> None:

@@ -137,7 +137,7 @@ def find_shared_endpoints(layout: ClusterLayout) -> list[str]:
     """Return a line for each endpoint in the options that several servers of a host would bind: only one can."""
     lines = []
     for host in layout.hosts:
-        for option in ("web", "etcd"):
+        for option in ("web", "etcd", "redis"):
             users: dict[str, list[str]] = {}
             for server in layout.servers_on(host):
                 if option in server.values:

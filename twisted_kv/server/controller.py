@@ -16,6 +16,7 @@ from twisted_kv.server.event_buffer import RecentEvents
 from twisted_kv.server.factory import assemble_controller, controller_clerk, make_authenticator, make_network, users_of
 from twisted_kv.server.options import PeerOptions, flags_of, parameters_of
 from twisted_kv.server.reactor_lag import ReactorLag
+from twisted_kv.server.redis_setup import RedisSetup
 from twisted_kv.server.script_api import controller_functions
 from twisted_kv.server.server import ListeningServer, ServerParts
 from twisted_kv.server.settings import Kind, Settings
@@ -54,6 +55,7 @@ def controller_server(settings: Settings, reactor: Any, failed: Callable[[Failur
     network = make_network(settings, reactor)
     web = WebSetup(settings.web, reactor, network)
     etcd = EtcdSetup(settings, reactor, network, web.refusal_counters)
+    redis = RedisSetup(settings, reactor, network, web.refusal_counters)
     directories = Directories(settings, reactor, disk_for_long_work(reactor), failed)
 
     def make_parts(_: Any) -> ServerParts:
@@ -69,6 +71,7 @@ def controller_server(settings: Settings, reactor: Any, failed: Callable[[Failur
         unjoined, events = UnjoinedGroups(reactor.seconds), RecentEvents()
         web.set_members(lag, (settings, member))
         etcd.connect(controllers, users_of(member))
+        redis.connect(controllers, users_of(member))
         own = {"status": unjoined.add_to(lag.add_to(partial(controller_status, member)))}
         return ServerParts(
             (member,),
@@ -81,5 +84,5 @@ def controller_server(settings: Settings, reactor: Any, failed: Callable[[Failur
 
     reception = partial(make_authenticator, settings, reactor, network, web.refusal_counters)
     return ListeningServer(
-        settings.listen, network, make_parts, failed, reception, HttpListeners(web, etcd), directories
+        settings.listen, network, make_parts, failed, reception, HttpListeners(web, etcd, redis), directories
     )

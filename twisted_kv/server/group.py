@@ -17,6 +17,7 @@ from twisted_kv.server.event_buffer import RecentEvents
 from twisted_kv.server.factory import assemble_group, key_clerk, make_authenticator, make_network, users_of
 from twisted_kv.server.options import ControllersOption, PeerOptions, flags_of, parameters_of
 from twisted_kv.server.reactor_lag import ReactorLag
+from twisted_kv.server.redis_setup import RedisSetup
 from twisted_kv.server.script_api import ScriptFunction, group_functions
 from twisted_kv.server.server import ListeningServer, ServerParts
 from twisted_kv.server.settings import Kind, Settings
@@ -56,6 +57,7 @@ def group_server(settings: Settings, reactor: Any, failed: Callable[[Failure], N
     network = make_network(settings, reactor)
     web = WebSetup(settings.web, reactor, network)
     etcd = EtcdSetup(settings, reactor, network, web.refusal_counters)
+    redis = RedisSetup(settings, reactor, network, web.refusal_counters)
     directories = Directories(settings, reactor, disk_for_long_work(reactor), failed)
 
     def make_parts(_: Any) -> ServerParts:
@@ -68,6 +70,7 @@ def group_server(settings: Settings, reactor: Any, failed: Callable[[Failure], N
         announcer = UnjoinedAnnouncer(settings, member.peers, controllers, machine, network, reactor)
         web.set_members(lag, (settings, member))
         etcd.connect(lambda: controllers, users_of(member))
+        redis.connect(lambda: controllers, users_of(member))
         own: dict[str, ScriptFunction] = {
             "status": lag.add_to(partial(group_status, member)),
             "loads": partial(group_loads, member, web.slow_requests),
@@ -82,5 +85,5 @@ def group_server(settings: Settings, reactor: Any, failed: Callable[[Failure], N
 
     reception = partial(make_authenticator, settings, reactor, network, web.refusal_counters)
     return ListeningServer(
-        settings.listen, network, make_parts, failed, reception, HttpListeners(web, etcd), directories
+        settings.listen, network, make_parts, failed, reception, HttpListeners(web, etcd, redis), directories
     )

@@ -40,6 +40,7 @@ from twisted_kv.server.factory import (
 )
 from twisted_kv.server.options import ServiceOptions, flags_of, parameters_of
 from twisted_kv.server.reactor_lag import ReactorLag
+from twisted_kv.server.redis_setup import RedisSetup
 from twisted_kv.server.script_api import AdminClerk, ScriptFunction, controller_functions, group_functions
 from twisted_kv.server.server import ListeningServer, ServerParts
 from twisted_kv.server.settings import Kind, Settings
@@ -88,6 +89,7 @@ def node_server(settings: Settings, reactor: Any, failed: Callable[[Failure], No
     network = make_network(settings, reactor)
     web = WebSetup(settings.web, reactor, network)
     etcd = EtcdSetup(settings, reactor, network, web.refusal_counters)
+    redis = RedisSetup(settings, reactor, network, web.refusal_counters)
     directories = Directories(settings, reactor, disk_for_long_work(reactor), failed)
 
     def make_parts(host: Any) -> ServerParts:
@@ -106,6 +108,7 @@ def node_server(settings: Settings, reactor: Any, failed: Callable[[Failure], No
         unjoined, events = UnjoinedGroups(reactor.seconds), RecentEvents()
         web.set_members(lag, (for_controller, controller), (for_group, group))
         etcd.connect(lambda: (endpoint,), users_of(controller))
+        redis.connect(lambda: (endpoint,), users_of(controller))
         announcement = Announcement(admin, settings.advertise or endpoint, reactor, failed)
 
         controller_fields = unjoined.add_to(lag.add_to(partial(controller_status, controller)))
@@ -125,7 +128,7 @@ def node_server(settings: Settings, reactor: Any, failed: Callable[[Failure], No
 
     reception = partial(make_authenticator, settings, reactor, network, web.refusal_counters)
     return ListeningServer(
-        settings.listen, network, make_parts, failed, reception, HttpListeners(web, etcd), directories
+        settings.listen, network, make_parts, failed, reception, HttpListeners(web, etcd, redis), directories
     )
 
 

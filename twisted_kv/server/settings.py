@@ -78,6 +78,7 @@ class Settings:
         web: server endpoint for metrics, health and the console over HTTP; None: none.
         etcd: server endpoint for clients of etcd; None: none.
         etcd_space: name of the space that they use.
+        redis: server endpoint for clients of Redis; None: none.
         log_format: "text" (the log of twistd) or "json".
         joins: whether this replica waits to be added to an existing group.
     """
@@ -106,6 +107,7 @@ class Settings:
     etcd_space: str = ETCD_SPACE
     log_format: str = "text"
     joins: bool = False
+    redis: str | None = None
 
     @property
     def credentials(self) -> Credentials | None:
@@ -178,18 +180,18 @@ def _check_together(settings: Settings) -> None:
             "authenticated: give --tls-ca, --tls-cert and --tls-key (twisted-kv certs makes them), bind to loopback "
             "(tcp:PORT:interface=127.0.0.1), or give --insecure"
         )
-    for option, endpoint in (("web", settings.web), ("etcd", settings.etcd)):
+    for option, endpoint in (("web", settings.web), ("etcd", settings.etcd), ("redis", settings.redis)):
         if endpoint is not None and missing and not settings.insecure and not loopback_only(endpoint):
             raise BadSettings(
                 f"--{option} {endpoint} can be reached from other machines, and nothing on it is encrypted or "
                 "authenticated: give --tls-ca, --tls-cert and --tls-key, bind to loopback "
                 "(tcp:PORT:interface=127.0.0.1), or give --insecure"
             )
-    if settings.etcd is not None and settings.kind == "controller" and not missing:
-        raise BadSettings(
-            f"--etcd {settings.etcd}: with authentication, controllers may not read or write keys: give the option to "
-            "members of groups"
-        )
+        if endpoint is not None and option != "web" and settings.kind == "controller" and not missing:
+            raise BadSettings(
+                f"--{option} {endpoint}: with authentication, controllers may not read or write keys: give the option "
+                "to members of groups"
+            )
 
 
 def _check_tls_endpoints(settings: Settings) -> None:
@@ -199,7 +201,7 @@ def _check_tls_endpoints(settings: Settings) -> None:
             f"--listen {settings.listen} cannot be used with --tls-cert: give tcp:PORT, which is then served "
             "with TLS, or leave out the --tls options: a Unix socket needs no TLS"
         )
-    for option, bound in (("web", settings.web), ("etcd", settings.etcd)):
+    for option, bound in (("web", settings.web), ("etcd", settings.etcd), ("redis", settings.redis)):
         if bound is not None and bound.partition(":")[0] in TLS_SERVERS:
             raise BadSettings(
                 f"--{option} {bound} cannot be used with --tls-cert: give tcp:PORT, which is then served with TLS"
@@ -380,5 +382,6 @@ _OPTIONS: Final = (
         f"Name of the space that the clients of --etcd use; its keys are in one shard (default {ETCD_SPACE}).",
         default=ETCD_SPACE,
     ),
+    Option("redis", read_server_endpoint, "Server endpoint for clients of Redis (default: none).", default=None),
     Option("log-format", one_of("text", "json"), "text (default), or json: one object per line.", default="text"),
 )

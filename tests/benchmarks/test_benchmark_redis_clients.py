@@ -1,0 +1,28 @@
+"""Every system gets every load; the figures are not checked."""
+
+from __future__ import annotations
+
+import json
+import shutil
+from pathlib import Path
+
+import pytest
+from click.testing import CliRunner
+
+from benchmarks.redis_clients_benchmark import LOADS, Sample, command, tables
+
+
+def test_rates_are_compared_within_a_round() -> None:
+    rates = [("Redis", 100), ("ours", 50), ("Redis", 400), ("ours", 100), ("Redis", 200), ("ours", 20)]
+    rate, share, _ = tables([Sample(system, "GET", rate, 1.0) for system, rate in rates])
+    assert "| ours | 50 |" in rate.markdown() and "| ours | 0.25 |" in share.markdown()
+
+
+@pytest.mark.long
+@pytest.mark.process
+@pytest.mark.skipif(not shutil.which("redis-benchmark"), reason="needs the programs of Redis")
+def test_every_load_runs(tmp_path: Path) -> None:
+    words = ["--rounds", "1", "--seconds", "0.05", "--keys", "100", "--out", str(tmp_path)]
+    result = CliRunner().invoke(command, words, standalone_mode=False)
+    assert result.return_value == 0, result.output
+    assert len(json.loads((tmp_path / "redis.json").read_text())["samples"]) == 5 * len(LOADS)

@@ -1,0 +1,104 @@
+"""Target "redis": the parser of Redis' requests, and the commands on keys with any arguments.
+
+The parser raises only ProtocolError, and its result depends neither on where the stream is cut nor on hiredis. A
+command returns a reply that can be encoded, and changes nothing if that is an error.
+"""
+
+from __future__ import annotations
+
+from random import Random
+from typing import Any
+
+from fuzz_servers import Finding
+from fuzz_targets import Target, Verdict
+from fuzz_values import mutate, one_of, up_to
+
+from twisted_kv.redis.commands import COMMANDS, make_job, unknown_command
+from twisted_kv.redis.patterns import Pattern
+from twisted_kv.redis.replies import RedisError, encode
+from twisted_kv.redis.requests import HIREDIS, ProtocolError, RequestParser
+from twisted_kv.redis.scripts import SCRIPTS
+from twisted_kv.redis.stored_keys import Item
+from twisted_kv.redis.view import View
+
+NOW = 1_800_000_000_000
+FOUND = {"a": (2, Item(b"1")), "b": (3, Item(b"\xff", NOW + 5000)), "c": (4, Item(b"1e999", 2**63 - 1))}
+WORDS = (
+    *b"a b c d 0 1 2 -1 9999 9223372036854775807 -9223372036854775808 1e9999 -1e-9999 .5 inf NX XX GT".split(),
+    *b"""GET EX PXAT KEEPTTL PERSIST DB REPLACE *[a-\\ *a*?[^]* "a\\x41" 'a'b""".split(),
+    *(b"", b"\r\n", b"9" * 5000),
+)
+OTHER_TYPES = (
+    *(b"*0", b"*-1", b"*1", b"*99", b"*99999999999", b"$-1", b"$99999999999", b":1", b"+a", b"-a", b"_", b"#f", b"#t"),
+    *(b",1.5", b"(1", b"%1", b"~1", b">1", b"|1", b"=5\r\ntxt:a", b"!1\r\na", b"%1\r\n*1\r\n:1\r\n:1"),
+)
+"""Parts of replies, which hiredis accepts."""
+
+
+class Redis(Target):
+    """Streams of requests."""
+
+    name = "redis"
+    share = 0.1
+    inputs_per_run = 20_000
+
+    def draw(self, random: Random) -> list[Any]:
+        data = b"".join([_draw_request(random) for _ in range(1 + up_to(random, 3))])
+        return [mutate(random, data) if random.random() < 0.3 else data, 1 + up_to(random, 40)]
+
+    def feed(self, given: list[Any]) -> Verdict:
+        data, step = given
+        whole = requests, refused = _parse(data, None, len(data) or 1)
+        for module, size in ((None, step), (HIREDIS, step), (HIREDIS, len(data) or 1)):
+            other = _parse(data, module, size if len(data) < 3000 else max(size, 777))
+            if repr(other) != repr(whole):
+                raise Finding(f"whole: {whole!r}; in pieces of {size} with {module}: {other!r}")
+        for request in requests:
+            _execute(request)
+        return Verdict(bool(requests), refused.partition(",")[0] or ("parsed" if requests else "waits for more"))
+
+
+def _draw_request(random: Random) -> bytes:
+    name, command = one_of(random, [*COMMANDS.items()])
+    count = abs(command.arity) - 1 + (up_to(random, 4) if command.arity < 0 else 0)
+    words = [name, *[one_of(random, WORDS) for _ in range(count)]]
+    if name == b"evalsha":
+        digest, script = one_of(random, [*SCRIPTS.items()])
+        keys = [one_of(random, WORDS[:4]) for _ in range(script.key_count)]
+        words = [name, digest, b"%d" % len(keys), *keys, *[one_of(random, WORDS) for _ in range(script.argument_count)]]
+    if random.random() < 0.15:
+        return b" ".join(words) + b"\r\n"
+    lines = [b"*%d" % len(words), *[b"$%d\r\n%b" % (len(word), word) for word in words]]
+    if random.random() < 0.15:
+        lines[random.randrange(len(lines))] = one_of(random, OTHER_TYPES)
+    return b"\r\n".join([*lines, b""])
+
+
+def _parse(data: bytes, module: Any, step: int) -> tuple[list[list[bytes]], str]:
+    parser, requests = RequestParser(module), []
+    try:
+        for start in range(0, len(data), step):
+            parser.feed(data[start : start + step])
+            while taken := parser.take():
+                requests += taken
+    except ProtocolError as error:
+        return requests, str(error)
+    return requests, ""
+
+
+def _execute(request: list[bytes]) -> None:
+    view, command = View(FOUND, NOW), COMMANDS.get(request[0].lower())
+    try:
+        reply = unknown_command(request) if command is None else make_job(command, request, "").reply(view)
+        Pattern(request[-1]).matches(request[0])
+    except RedisError as error:
+        encode(error, 2)
+        return
+    encoded = encode(reply, 2)
+    view.transaction()
+    if isinstance(reply, RedisError):
+        if encoded.count(b"\n") != 1:
+            raise Finding(f"an error of several lines: {encoded!r}")
+        # As in Redis, a script keeps the changes before its error.
+        if view.changes and not request[0].lower().startswith(b"eval"):
+            raise Finding(f"{request!r} fails with {reply}, and changes {view.changes}")

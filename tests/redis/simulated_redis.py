@@ -1,0 +1,121 @@
+"""A listener for Redis' clients in a simulated cluster. Bytes go in and come out, in virtual time."""
+
+from __future__ import annotations
+
+from io import BytesIO
+from random import Random
+from typing import Any
+
+from resp_client import pack, read_reply
+from twisted.internet.defer import succeed
+from twisted.internet.testing import StringTransportWithDisconnection
+
+from twisted_kv.client.clerk import Clerk
+from twisted_kv.redis.access import Access
+from twisted_kv.redis.connection import RedisFactory
+from twisted_kv.redis.state import Listener
+from twisted_kv.redis.store import Store
+from twisted_kv.state_machine.users import Users
+from twisted_kv.testing import SimulatedCluster
+
+SHARDS = 4
+NOW = 1_800_000_000_000
+"""The wall clock of a new listener, in ms. It moves only if a test moves it."""
+
+
+class Transport(StringTransportWithDisconnection):
+    def setTcpNoDelay(self, enabled: bool) -> None: ...
+    def setTcpKeepAlive(self, enabled: bool) -> None: ...
+    def getPeerCertificate(self) -> None: ...
+
+    def abortConnection(self) -> None:
+        self.loseConnection()
+
+
+class Connection:
+    """A connection of a client."""
+
+    def __init__(self, server: SimulatedRedis) -> None:
+        self._cluster = server.cluster
+        self.protocol = server.factory.buildProtocol(None)
+        self.transport = Transport()
+        self.transport.protocol = self.protocol
+        self.protocol.makeConnection(self.transport)
+
+    def send(self, *requests: str | list[Any]) -> None:
+        """Send requests, as text with spaces or as lists of words."""
+        lists = [request.split() if isinstance(request, str) else request for request in requests]
+        self.protocol.dataReceived(b"".join([pack(*words) for words in lists]))
+
+    async def wait(self) -> list[Any]:
+        """Return the replies when the server has nothing more to do."""
+        while self.protocol._is_serving and self.protocol._writable is None:
+            await self._cluster.sleep(0.002)
+        data = self.transport.value()
+        self.transport.clear()
+        file, replies = BytesIO(data), []
+        while file.tell() < len(data):
+            replies.append(read_reply(file))
+        return replies
+
+    def replies(self) -> list[Any]:
+        return self._cluster.run(self.wait())
+
+    def ask_all(self, *requests: str | list[Any]) -> list[Any]:
+        self.send(*requests)
+        return self.replies()
+
+    def ask(self, request: str | list[Any]) -> Any:
+        (reply,) = self.ask_all(request)
+        return reply
+
+    def check(self, *pairs: tuple[str | list[Any], Any]) -> None:
+        """Send requests one by one, each with its expected reply."""
+        for request, expected in pairs:
+            reply = self.ask(request)
+            assert reply == expected, f"{request}: {reply!r}, not {expected!r}"
+
+
+class SimulatedRedis:
+    """The listener of one server.
+
+    Args:
+        label: of its certificate; None: it has none.
+    """
+
+    def __init__(self, cluster: SimulatedCluster, name: str = "redis", label: str | None = None, **limits: int) -> None:
+        self.cluster, self.name = cluster, name
+        self.now = NOW
+        self.users = Users()
+        self.refusals: list[tuple[str, str]] = []
+        self.hash_count = 0
+        self.stores: dict[str, Store] = {}
+        self._host = cluster.clerk(name)
+        access = Access(label, lambda: self.users, cluster.clock, self._hash, self._count_refusal, **limits)
+        self.factory = RedisFactory(Listener(access, self.store_of, cluster.clock))
+
+    def store_of(self, caller: str) -> Store:
+        if caller not in self.stores:
+            host, random = self._host, Random(f"{self.name}/{caller}")
+            endpoints = self.cluster._open_cluster.endpoints(0)
+            clerk = Clerk(endpoints, host._clock, random, host._network, caller)
+            self.stores[caller] = Store(clerk, host._clock, lambda: self.now)
+        return self.stores[caller]
+
+    def connect(self, database: int = 0) -> Connection:
+        connection = Connection(self)
+        if database:
+            assert connection.ask(f"SELECT {database}") == "OK"
+        return connection
+
+    def close(self) -> None:
+        self.factory.cut_all()
+        for store in self.stores.values():
+            store.close()
+
+    def _hash(self, work: Any) -> Any:
+        self.hash_count += 1
+        return self.cluster.sleep(0.05).addCallback(lambda _: succeed(work()))
+
+    def _count_refusal(self, role: str, reason: str) -> None:
+        self.refusals.append((role, reason))

@@ -1,0 +1,17 @@
+from __future__ import annotations
+
+from simulated_redis import Connection
+
+
+def test_commands_that_are_not_served(client: Connection) -> None:
+    client.check(
+        ("lpush k v", "-ERR unknown command 'lpush': twisted-kv has strings, but no lists"),
+        ("SUBSCRIBE k", "-ERR unknown command 'SUBSCRIBE': twisted-kv has strings, but no channels"),
+        ("NONE a b", "-ERR unknown command 'NONE', with args beginning with: 'a' 'b' "),
+    )
+
+
+def test_the_number_of_arguments_is_checked(client: Connection) -> None:
+    for request in ("get", "get a b", "set a", "ping a b", "select", "config get"):
+        name = "config|get" if "config" in request else request.split()[0]
+        assert client.ask(request.upper()) == f"-ERR wrong number of arguments for '{name}' command"

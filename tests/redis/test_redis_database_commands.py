@@ -1,0 +1,47 @@
+from __future__ import annotations
+
+import pytest
+from simulated_redis import Connection, SimulatedRedis
+
+from twisted_kv.redis import database_commands
+
+KEYS = [b"key:%04d" % number for number in range(1000)]
+
+
+def fill(client: Connection) -> None:
+    assert client.ask(["MSET", *[word for key in KEYS for word in (key, 1)]]) == "OK"
+
+
+@pytest.mark.parametrize("database", [0, 1])
+def test_a_scan_returns_each_key_once_while_others_are_deleted(server: SimulatedRedis, database: int) -> None:
+    client, cursor, found = server.connect(database), b"0", []
+    fill(client)
+    assert client.ask("KEYS *") == KEYS
+    while cursor != b"0" or not found:
+        cursor, keys = client.ask([b"SCAN", cursor, b"MATCH", b"k*5"])
+        found += keys
+        client.ask(["DEL", "none", *keys])
+    assert found == KEYS[5::10]
+    assert client.ask("DBSIZE") == 900
+
+
+def test_cursors_are_limited(client: Connection, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(database_commands, "CURSORS_MAX", 1)
+    fill(client)
+    (old, _), (new, _) = client.ask_all("SCAN 0", "SCAN 0")
+    assert client.ask(["SCAN", old]).startswith("-ERR invalid cursor")
+    assert client.ask_all("SELECT 2", ["SCAN", new], "SELECT 1")[1].startswith("-ERR invalid cursor")
+    assert client.ask(["SCAN", new])[1] == KEYS[100:200]
+    client.check(("SCAN 0 TYPE hash", [b"0", []]), ("SCAN 0 COUNT 0", "-ERR syntax error"))
+
+
+def test_a_flush_deletes_only_keys_of_redis(server: SimulatedRedis) -> None:
+    cluster, first, second = server.cluster, server.connect(), server.connect(1)
+    clerk = cluster.clerk()
+    cluster.run(clerk.put("native", "1"))
+    fill(first)
+    fill(second)
+    assert first.ask_all("FLUSHDB", "DBSIZE", "RANDOMKEY") == ["OK", 0, None]
+    assert second.ask("DBSIZE") == len(KEYS) and second.ask("RANDOMKEY") in KEYS
+    assert first.ask("FLUSHALL ASYNC") == "OK"
+    assert cluster.run(clerk.count()) == 1

@@ -1,0 +1,28 @@
+from __future__ import annotations
+
+import pytest
+from simulated_redis import SimulatedRedis
+
+from twisted_kv.redis.view import KEYS_MAX
+
+
+@pytest.mark.parametrize(("database", "count"), [(0, 20), (1, 2 * KEYS_MAX + 1)])
+def test_commands_on_many_keys_are_divided(server: SimulatedRedis, database: int, count: int) -> None:
+    client, keys = server.connect(database), range(count)
+    mset = ["MSET", *[word for key in keys for word in (key, -key)]]
+    assert client.ask(mset[:-1]) == "-ERR wrong number of arguments for 'mset' command"
+    assert client.ask_all([*mset, 0, 0], ["MGET", "none", *keys, 3], ["EXISTS", 3, *keys], ["DEL", 3, *keys]) == [
+        "OK",
+        [None, *[b"%d" % -key for key in keys], b"-3"],
+        count + 1,
+        count,
+    ]
+    assert client.ask("DBSIZE") == 0
+
+
+def test_atomic_commands_are_not_divided(server: SimulatedRedis) -> None:
+    assert server.connect().ask(["MSETNX", *range(40)]).startswith("-CROSSSLOT")
+
+
+def test_the_error_of_a_part_is_that_of_the_command(server: SimulatedRedis) -> None:
+    assert server.connect().ask(["MGET", *range(20), "k" * 5000]).startswith("-ERR the key has 5006 bytes")

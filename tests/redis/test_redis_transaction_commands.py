@@ -1,0 +1,78 @@
+from __future__ import annotations
+
+import pytest
+from simulated_redis import Connection, SimulatedRedis
+
+from twisted_kv.redis import dispatch
+from twisted_kv.redis.requests import Limits
+from twisted_kv.redis.view import KEYS_MAX
+
+ABORTED = "-EXECABORT Transaction discarded because of previous errors."
+
+
+def test_an_error_of_a_command_does_not_stop_the_others(client: Connection) -> None:
+    replies = client.ask_all("MULTI", "SET a x", "INCR a", "PING", "UNWATCH", "MULTI", "GET a", "EXEC")
+    assert replies[:-1] == ["OK", *["QUEUED"] * 4, "-ERR MULTI calls can not be nested", "QUEUED"]
+    assert replies[-1] == ["OK", "-ERR value is not an integer or out of range", "PONG", "OK", b"x"]
+
+
+@pytest.mark.parametrize("refused", ["HSET a b c", "GET", "FLUSHDB", "WATCH", ["SET", "a", bytes(2000)]], ids=range(5))
+def test_a_refused_command_discards_all(client: Connection, refused: str, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(dispatch, "LIMITS", Limits(10, 2000))
+    assert client.ask_all("MULTI", "SET a 1", refused, "SET b 1", "EXEC", "DBSIZE")[-2:] == [ABORTED, 0]
+
+
+def test_discard(client: Connection) -> None:
+    assert client.ask_all("MULTI", "SET a 1", "DISCARD", "EXEC", "GET a")[-2:] == ["-ERR EXEC without MULTI", None]
+
+
+@pytest.mark.parametrize(
+    ("change", "is_noticed"),
+    [
+        ("SET a 1", True),
+        ("DEL a", True),
+        ("EXPIRE a 99", True),
+        ("SET b 1", True),
+        ("SET c 1", False),
+        ("DEL b", False),
+    ],
+)
+def test_watch(server: SimulatedRedis, client: Connection, change: str, is_noticed: bool) -> None:
+    client.ask_all("SET a 1", "WATCH a b")
+    server.connect(1).ask(change)
+    expected = ["no array", 0] if is_noticed else [["OK"], 1]
+    assert client.ask_all("WATCH a", "MULTI", "SET done 1", "EXEC", "EXISTS done")[-2:] == expected
+    assert client.ask_all("MULTI", "EXEC")[-1] == [], "EXEC ends the watch"
+
+
+def test_a_change_in_the_same_transaction_of_the_store_is_noticed(server: SimulatedRedis, client: Connection) -> None:
+    other, busy = server.connect(1), server.connect(1)
+    client.ask_all("WATCH a", "MULTI", "SET done 1")
+    busy.send("SET c 1")
+    other.send("SET a 1")
+    assert client.ask("EXEC") == "no array"
+
+
+def test_a_watched_key_expires(server: SimulatedRedis, client: Connection) -> None:
+    client.ask_all("SET a 1 PX 5", "WATCH a")
+    server.now += 6
+    assert client.ask_all("MULTI", "EXEC")[-1] == "no array"
+
+
+def test_database_0_needs_tags(server: SimulatedRedis) -> None:
+    client = server.connect()
+    spread = [f"SET {number} 1" for number in range(20)]
+    assert client.ask_all("MULTI", *spread, "EXEC")[-1].startswith("-CROSSSLOT")
+    assert client.ask_all("MULTI", *[each.replace(" ", " {tag}", 1) for each in spread], "EXEC")[-1] == ["OK"] * 20
+    assert client.ask("DBSIZE") == 20
+
+
+def test_large_transactions(client: Connection) -> None:
+    """The first one is how Django stores many keys."""
+    keys = range(2 * KEYS_MAX)
+    mset = ["MSET", *[word for key in keys for word in (key, 1)]]
+    assert client.ask_all("MULTI", mset, *[f"EXPIRE {key} 9" for key in keys], "EXEC")[-1] == ["OK", *[1] * len(keys)]
+    increments = [f"INCR {key}" for key in keys]
+    assert client.ask_all("MULTI", *increments[:KEYS_MAX], "EXEC")[-1] == [2] * KEYS_MAX
+    assert client.ask_all("MULTI", *increments, "EXEC")[-1] == "-ERR a transaction can read 896 keys and change 16384"
+    assert client.ask(["WATCH", *keys]) == "-ERR a connection can watch 896 keys"

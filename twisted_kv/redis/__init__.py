@@ -1,0 +1,1 @@
+"""The listener of ``--redis``: Redis' protocol, for programs that were written for Redis (docs/redis.md)."""

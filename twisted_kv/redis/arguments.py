@@ -1,0 +1,72 @@
+"""Reads the numbers in arguments and values as Redis does."""
+
+from __future__ import annotations
+
+import re
+from fractions import Fraction
+from typing import Final
+
+from twisted_kv.redis.replies import RedisError
+
+INTEGER_MAX: Final = 2**63 - 1
+INTEGER_MIN: Final = -(2**63)
+NOT_INTEGER: Final = "ERR value is not an integer or out of range"
+
+_INTEGER: Final = re.compile(rb"0|-?[1-9][0-9]{0,18}")
+_DECIMAL: Final = re.compile(rb"[-+]?(?:[0-9]+\.?[0-9]*|\.[0-9]+)(?:[eE][-+]?[0-9]{1,4})?")
+_INFINITY: Final = re.compile(rb"[-+]?inf(?:inity)?", re.IGNORECASE)
+_DECIMAL_BYTES_MAX: Final = 1024
+_FLOAT_MAX: Final = 10**1000
+"""Far below that of a long double, so that a sum can be read again."""
+_MANTISSA_BITS: Final = 64
+_PLACES: Final = 17
+
+
+def to_integer(word: bytes | bytearray) -> int | None:
+    """Return a number of 64 bits in its shortest decimal form; None if the word is none.
+
+    >>> [to_integer(word) for word in (b"-7", b"07", b"+7", b"9" * 19)]
+    [-7, None, None, None]
+    """
+    if _INTEGER.fullmatch(word) is None:
+        return None
+    number = int(word)
+    return number if INTEGER_MIN <= number <= INTEGER_MAX else None
+
+
+def integer(word: bytes, error: str = NOT_INTEGER) -> int:
+    """Return the same, or raise a RedisError."""
+    number = to_integer(word)
+    if number is None:
+        raise RedisError(error)
+    return number
+
+
+def add_floats(one: bytes, other: bytes) -> bytes:
+    """Return the sum of two decimal numbers with the precision of Redis, which uses the long double of x86.
+
+    >>> add_floats(b"0.1", b"0.2"), add_floats(b"5.0e3", b"200")
+    (b'0.3', b'5200')
+    """
+    first, second = _to_float(one), _to_float(other)
+    if first is None or second is None or abs(first + second) >= _FLOAT_MAX:
+        raise RedisError("ERR increment would produce NaN or Infinity")
+    scaled = round(_rounded(first + second) * 10**_PLACES)
+    whole, places = divmod(abs(scaled), 10**_PLACES)
+    return (b"%b%d.%0*d" % (b"-" if scaled < 0 else b"", whole, _PLACES, places)).rstrip(b"0").rstrip(b".")
+
+
+def _to_float(word: bytes) -> Fraction | None:
+    """Return a number; None: it is infinite."""
+    if _INFINITY.fullmatch(word):
+        return None
+    if len(word) > _DECIMAL_BYTES_MAX or _DECIMAL.fullmatch(word) is None:
+        raise RedisError("ERR value is not a valid float")
+    return _rounded(Fraction(word.decode()))
+
+
+def _rounded(number: Fraction) -> Fraction:
+    exponent = number.numerator.bit_length() - number.denominator.bit_length()
+    exponent += abs(number) >= Fraction(2) ** exponent
+    unit = Fraction(2) ** (exponent - _MANTISSA_BITS)
+    return round(number / unit) * unit

@@ -1,0 +1,247 @@
+"""The connections of Redis' clients: limits, flow control, and the replies in the order of the requests.
+
+While a client does not read its replies, its requests are received but not executed: many clients send a whole pipeline
+before they read. Redis has no error for an unknown outcome, so the connection is closed after one.
+"""
+
+from __future__ import annotations
+
+from collections import deque
+from typing import Any, Final
+
+from twisted.internet.defer import Deferred, ensureDeferred
+from twisted.internet.interfaces import IPushProducer
+from twisted.internet.protocol import Factory, Protocol, connectionDone
+from twisted.internet.task import deferLater
+from twisted.python.failure import Failure
+from zope.interface import implementer
+
+from twisted_kv.constants import MIB
+from twisted_kv.errors import KVError
+from twisted_kv.redis.dispatch import execute_next
+from twisted_kv.redis.replies import RedisError, Reply, encode
+from twisted_kv.redis.requests import ProtocolError, Request, RequestParser
+from twisted_kv.redis.state import Client, Listener
+from twisted_kv.transport.early_write import writer
+from twisted_kv.transport.rate_limited_log import RateLimitedLogger
+
+CONNECTIONS_MAX: Final = 800
+AHEAD_BYTES: Final = 1 * MIB
+"""With so many bytes of requests that wait for the store, no more are read."""
+WAITING_BYTES_MAX: Final = 256 * MIB
+"""Of the requests of all connections that are not executed yet."""
+UNAUTHENTICATED_BYTES_MAX: Final = 2 * AHEAD_BYTES
+WRITE_BYTES: Final = 1 * MIB
+"""After so many bytes of replies, the next ones wait until the client reads."""
+TURN_SECONDS: Final = 0.02
+"""A client whose commands need not wait for the store lets others run after so long."""
+
+
+@implementer(IPushProducer)
+class RedisConnection(Protocol):
+    """A connection.
+
+    Attributes:
+        size: the bytes of its requests that are not executed yet.
+    """
+
+    transport: Any
+    client: Client
+
+    def __init__(self, connections: RedisFactory) -> None:
+        self._connections = connections
+        self._listener = connections.listener
+        self._parser = RequestParser()
+        self._requests: deque[Request] = deque()
+        self._has_received = self._is_serving = self._is_lost = False
+        self._is_reading = True
+        self._writable: Deferred[None] | None = None
+        self.size = 0
+
+    def connectionMade(self) -> None:
+        listener, transport = self._listener, self.transport
+        listener.accepted += 1
+        self.client = Client(listener, listener.accepted, transport.getPeer(), transport.getHost())
+        self.client.login = self.client.certified = listener.access.first_login(None)
+        self._write = writer(transport)
+        if hasattr(self.client.peer, "port"):
+            transport.setTcpNoDelay(True)
+            transport.setTcpKeepAlive(True)
+        transport.registerProducer(self, True)
+        if not self._connections.add(self):
+            if not listener.access.is_enabled:  # TLS would wait for the handshake
+                transport.write(b"-ERR max number of clients reached\r\n")
+            self._leave()
+
+    def connectionLost(self, reason: Failure = connectionDone) -> None:
+        # Commands that have arrived are still executed, as by Redis.
+        self._is_lost = True
+        self.resumeProducing()
+        self._count_size()
+
+    def dataReceived(self, data: bytes) -> None:
+        if self.client.is_leaving:
+            return
+        if not self._has_received and self._listener.access.is_enabled:
+            from twisted_kv.transport.tls import shown_by
+
+            self.client.login = self.client.certified = self._listener.access.first_login(shown_by(self.transport))
+        self._has_received = True
+        self._parser.feed(data)
+        if self._is_serving:
+            self._count_size()
+        else:
+            self._is_serving = True
+            ensureDeferred(self._serve())
+
+    def pauseProducing(self) -> None:
+        """The client does not read fast enough."""
+        if self._writable is None:
+            self._writable = Deferred()
+            self._count_size()
+
+    def resumeProducing(self) -> None:
+        """The client has read everything."""
+        writable, self._writable = self._writable, None
+        if writable is not None:
+            writable.callback(None)
+
+    def stopProducing(self) -> None:
+        """The connection is lost; ``connectionLost`` follows."""
+
+    def cut(self) -> None:
+        """Close the connection at once, and execute nothing more."""
+        self.client.is_leaving = True
+        self._connections.remove(self)
+        self.transport.abortConnection()
+        self._count_size()
+
+    async def _serve(self) -> None:
+        try:
+            await self._execute_all()
+        except ProtocolError as error:
+            self._write(encode(RedisError(f"ERR Protocol error: {error}"), 2))
+            self.client.is_leaving = True
+        except Exception as error:
+            if not isinstance(error, KVError):
+                self._connections.logger.failure("Bug in a command of a Redis client", Failure(), event="redis_broke")
+            self.client.is_leaving = True
+        self._is_serving = False
+        if self.client.is_leaving:
+            self._leave()
+        self._count_size()
+
+    async def _execute_all(self) -> None:
+        client, requests, listener = self.client, self._requests, self._listener
+        began = listener.clock.seconds()
+        while not client.is_leaving:
+            if not requests:
+                requests += self._parser.take(client.login is not None)
+                if not requests:
+                    return
+                while client.login is not None and (wait := listener.access.wait_seconds(client.login)):
+                    await deferLater(listener.clock, wait)
+            elif listener.clock.seconds() - began > TURN_SECONDS:
+                await deferLater(listener.clock, 0)
+                began = listener.clock.seconds()
+            if client.is_leaving or (client.login is not None and not listener.access.is_valid(client.login)):
+                client.is_leaving = True
+                return
+            replies = await execute_next(client, requests)
+            listener.commands += len(replies)
+            await self._send(replies)
+
+    async def _send(self, replies: list[Reply]) -> None:
+        parts: list[bytes] = []
+        size, protocol = 0, self.client.protocol
+        for reply in replies:
+            if isinstance(reply, Exception) and type(reply) is not RedisError:
+                self._write(b"".join(parts))
+                raise reply
+            parts.append(part := encode(reply, protocol))
+            size += len(part)
+            if size > WRITE_BYTES:
+                await self._send_parts(parts)
+                parts, size = [], 0
+        await self._send_parts(parts)
+
+    async def _send_parts(self, parts: list[bytes]) -> None:
+        if not self._is_lost:
+            # The replies to further requests go into the same packet.
+            (self.transport.write if self._requests else self._write)(b"".join(parts))
+            if self._writable is not None:
+                await self._writable
+
+    def _leave(self) -> None:
+        self.client.is_leaving = True
+        if not self._is_lost:
+            self.transport.unregisterProducer()
+            self.transport.loseConnection()
+
+    def _count_size(self) -> None:
+        """Update ``size``, enforce its limits, and decide whether more is read."""
+        client = self.client
+        if client.is_leaving or (self._is_lost and not self._is_serving):
+            self._parser, client.multi = RequestParser(), None
+        if self._is_lost and not self._is_serving:
+            self._connections.remove(self)
+        size = self._parser.size + (0 if client.multi is None else client.multi.size)
+        self._connections.waiting_bytes += size - self.size
+        self.size = size
+        if self._is_lost or client.is_leaving:
+            return
+        is_reading = not self._is_serving or self._writable is not None or self._parser.size < AHEAD_BYTES
+        if is_reading != self._is_reading:
+            self._is_reading = is_reading
+            (self.transport.resumeProducing if is_reading else self.transport.pauseProducing)()
+        if client.login is None and size > UNAUTHENTICATED_BYTES_MAX:
+            self.cut()
+        elif self._connections.waiting_bytes > WAITING_BYTES_MAX:
+            self._connections.cut_largest()
+
+
+class RedisFactory(Factory):
+    """The connections of a listener.
+
+    Attributes:
+        waiting_bytes: the sum of their sizes.
+    """
+
+    noisy = False
+
+    def __init__(self, listener: Listener) -> None:
+        self.listener = listener
+        self.logger = RateLimitedLogger(listener.clock)
+        self.waiting_bytes = 0
+        self._connections: dict[int, RedisConnection] = {}
+
+    def buildProtocol(self, addr: Any) -> RedisConnection:
+        return RedisConnection(self)
+
+    def add(self, connection: RedisConnection) -> bool:
+        """Add a connection; return False if there are too many. It replaces the oldest unauthenticated one."""
+        if len(self._connections) >= CONNECTIONS_MAX:
+            oldest = next((other for other in self._connections.values() if other.client.login is None), None)
+            if oldest is None:
+                return False
+            oldest.cut()
+        self._connections[connection.client.id] = connection
+        self.listener.clients[connection.client.id] = connection.client
+        return True
+
+    def remove(self, connection: RedisConnection) -> None:
+        """Remove a connection, if it was added."""
+        self._connections.pop(connection.client.id, None)
+        self.listener.clients.pop(connection.client.id, None)
+
+    def cut_largest(self) -> None:
+        """Cut the connection with the most requests that wait."""
+        largest = max(self._connections.values(), key=lambda connection: connection.size)
+        text = "Cut the Redis client {peer}: {bytes} bytes of its requests are waiting"
+        self.logger.warn(text, event="redis_cut", peer=str(largest.client.peer), bytes=largest.size)
+        largest.cut()
+
+    def cut_all(self) -> None:
+        """Cut all connections."""
+        for connection in [*self._connections.values()]:
+            connection.cut()

@@ -1,0 +1,179 @@
+"""The commands about the connection and the server, which clients send when they connect."""
+
+from __future__ import annotations
+
+import re
+from collections.abc import Callable, Mapping
+from typing import Final
+
+from twisted_kv._version import __version__
+from twisted_kv.redis import scripts
+from twisted_kv.redis.access import DEFAULT_USER
+from twisted_kv.redis.arguments import integer
+from twisted_kv.redis.key_commands import database_of
+from twisted_kv.redis.patterns import Pattern
+from twisted_kv.redis.replies import OK, SYNTAX, RedisError, Reply, shown
+from twisted_kv.redis.state import Client
+from twisted_kv.redis.stored_keys import DATABASES
+from twisted_kv.transport.rate_limit import client_network
+
+VERSION: Final = "7.0.15"
+"""The version of Redis whose commands these are: clients choose commands by it."""
+SLOTS: Final = 16_384
+SETTINGS: Final = {
+    b"appendfsync": b"always",
+    b"appendonly": b"yes",
+    b"databases": b"%d" % DATABASES,
+    b"maxmemory": b"0",
+    b"maxmemory-policy": b"noeviction",
+    b"save": b"",
+}
+"""Settings of Redis that describe this store."""
+
+_NAME: Final = re.compile(rb"[!-~]{0,256}")
+
+
+async def hello(client: Client, *words: bytes) -> Reply:
+    """HELLO [version [AUTH user secret] [SETNAME name]]"""
+    protocol = integer(words[0], "ERR Protocol version is not an integer or out of range") if words else client.protocol
+    if protocol not in (2, 3):
+        raise RedisError("NOPROTO unsupported protocol version")
+    options: dict[bytes, tuple[bytes, ...]] = {}
+    place = 1
+    while place < len(words):
+        length = {b"AUTH": 3, b"SETNAME": 2}.get(words[place].upper(), len(words))
+        if place + length > len(words):
+            raise RedisError(f"ERR Syntax error in HELLO option '{shown(words[place])}'")
+        options[words[place].upper()] = words[place + 1 : place + length]
+        place += length
+    if b"AUTH" in options:
+        await auth(client, *options[b"AUTH"])
+    if client.login is None:
+        raise client.listener.access.refuse_unknown()
+    if b"SETNAME" in options:
+        set_name(client, *options[b"SETNAME"])
+    client.protocol = protocol
+    facts = {b"server": b"redis", b"version": VERSION.encode(), b"proto": protocol, b"id": client.id}
+    return facts | {b"mode": b"standalone", b"role": b"master", b"modules": []}
+
+
+async def auth(client: Client, *words: bytes) -> Reply:
+    """AUTH [user] secret"""
+    access = client.listener.access
+    if len(words) > 2:
+        raise RedisError(SYNTAX)
+    if len(words) == 1 and not access.is_enabled:
+        raise RedisError("ERR AUTH <password> called without any password configured for the default user.")
+    name, secret = (DEFAULT_USER, *words)[-2:]
+    client.login = await access.authenticate(client_network(client.peer), name, secret)
+    return OK
+
+
+def select(client: Client, number: bytes) -> Reply:
+    """SELECT number"""
+    client.database = database_of(number)
+    return OK
+
+
+def quit_(client: Client, *_: bytes) -> Reply:
+    """QUIT"""
+    client.is_leaving = True
+    return OK
+
+
+def reset(client: Client) -> Reply:
+    """RESET"""
+    client.login, client.database, client.protocol = client.certified, 0, 2
+    client.multi, client.watched = None, {}
+    client.names.pop(b"name", None)
+    return "RESET"
+
+
+def set_name(client: Client, name: bytes, field: bytes = b"name") -> Reply:
+    """CLIENT SETNAME name"""
+    if _NAME.fullmatch(name) is None:
+        raise RedisError("ERR Client names cannot contain spaces, newlines or special characters.")
+    client.names[field] = name
+    return OK
+
+
+def set_info(client: Client, field: bytes, name: bytes) -> Reply:
+    """CLIENT SETINFO LIB-NAME | LIB-VER name"""
+    if field.lower() not in (b"lib-name", b"lib-ver"):
+        raise RedisError(f"ERR Unrecognized option '{shown(field)}'")
+    return set_name(client, name, field.lower())
+
+
+def describe(client: Client) -> bytes:
+    """CLIENT INFO"""
+    host, port = _host_and_port(client.peer)
+    names = [b"%b=%b" % (field, client.names.get(field, b"")) for field in (b"name", b"lib-name", b"lib-ver")]
+    numbers = client.database, client.protocol
+    return b"id=%d addr=%b:%d %b db=%d resp=%d\n" % (client.id, host, port, b" ".join(names), *numbers)
+
+
+def list_clients(client: Client) -> Reply:
+    """CLIENT LIST: those of the same user."""
+    others = client.listener.clients.values()
+    return b"".join([describe(other) for other in others if other.login and other.caller == client.caller])
+
+
+def get_settings(client: Client, *texts: bytes) -> Reply:
+    """CONFIG GET pattern…"""
+    patterns = [Pattern(text.lower()) for text in texts]
+    return {name: value for name, value in SETTINGS.items() if any(pattern.matches(name) for pattern in patterns)}
+
+
+def info(client: Client, *sections: bytes) -> Reply:
+    """INFO [section…]"""
+    listener = client.listener
+    facts: Mapping[str, Mapping[str, object]] = {
+        "Server": {
+            "redis_version": VERSION,
+            "twisted_kv_version": __version__,
+            "redis_mode": "standalone",
+            "arch_bits": 64,
+        },
+        "Clients": {"connected_clients": len(listener.clients)},
+        "Persistence": {"loading": 0},
+        "Stats": {"total_connections_received": listener.accepted, "total_commands_processed": listener.commands},
+        "Replication": {"role": "master", "connected_slaves": 0},
+        "Cluster": {"cluster_enabled": 0},
+    }
+    wanted = {shown(section).title() for section in sections}
+    texts = [
+        f"# {title}\r\n" + "".join([f"{name}:{value}\r\n" for name, value in fields.items()])
+        for title, fields in facts.items()
+        if not wanted or wanted & {title, "All", "Default", "Everything"}
+    ]
+    return "\r\n".join(texts).encode()
+
+
+def slots(client: Client) -> Reply:
+    """CLUSTER SLOTS: this server has all of them, since it serves every key."""
+    return [[0, SLOTS - 1, [*_host_and_port(client.host), b"0" * 40]]]
+
+
+def _host_and_port(address: object) -> tuple[bytes, int]:
+    return getattr(address, "host", "").encode(), getattr(address, "port", 0)
+
+
+SUBCOMMANDS: Final[Mapping[bytes, Mapping[bytes, tuple[Callable[..., Reply], int]]]] = {
+    b"client": {
+        b"id": (lambda client: client.id, 2),
+        b"getname": (lambda client: client.names.get(b"name") or None, 2),
+        b"setname": (set_name, 3),
+        b"setinfo": (set_info, 4),
+        b"info": (describe, 2),
+        b"list": (list_clients, 2),
+    },
+    b"config": {b"get": (get_settings, -3)},
+    b"cluster": {b"slots": (slots, 2)},
+    b"script": {
+        b"load": (lambda client, text: scripts.load(text), 3),
+        b"exists": (lambda client, *digests: [int(each.lower() in scripts.SCRIPTS) for each in digests], -3),
+        b"flush": (lambda client, *_: OK, -2),
+    },
+    b"function": {b"flush": (lambda client, *_: OK, -2)},
+}
+"""Command → subcommand → function of the client and the arguments, and the arity (redis/commands)."""

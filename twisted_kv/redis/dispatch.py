@@ -1,0 +1,164 @@
+"""Executes the requests of a client in their order.
+
+Commands on keys that follow each other are executed together. Any other command waits for those before it.
+"""
+
+from __future__ import annotations
+
+from collections import deque
+from collections.abc import Callable, Mapping
+from functools import partial
+from inspect import iscoroutine
+from itertools import islice
+from typing import Final
+
+from twisted_kv.redis import connection_commands as connection
+from twisted_kv.redis import database_commands as database
+from twisted_kv.redis import transaction_commands as transaction
+from twisted_kv.redis.commands import COMMANDS, check_arity, make_job, unknown_command
+from twisted_kv.redis.replies import OK, RedisError, Reply, shown, translated
+from twisted_kv.redis.requests import LIMITS, Request
+from twisted_kv.redis.shard_queue import Job
+from twisted_kv.redis.state import Client, Multi
+
+TOGETHER_MAX: Final = 256
+"""Keys of the commands that a client has in progress; it limits the memory for replies."""
+
+_GET: Final = (b"GET", b"get")
+_WITHOUT_LOGIN: Final = (b"auth", b"hello", b"quit", b"reset")
+_IN_MULTI: Final = (b"exec", b"discard", b"multi", b"watch", b"quit", b"reset")
+_OF_HTTP: Final = (b"post", b"host:")
+"""A web page can make a browser on this machine send a request whose body contains commands."""
+
+
+async def execute_next(client: Client, requests: deque[Request]) -> list[Reply]:
+    """Remove the first requests, at least one, and return their replies.
+
+    In place of a reply there can be an exception that is no RedisError: the outcome of that command is unknown.
+    """
+    count = len(requests)
+    try:
+        if client.login is None or client.multi is not None or requests[0][0].lower() not in COMMANDS:
+            return await _execute_one(client, requests.popleft())
+        keys = _take_gets(client, requests)
+        jobs = [] if keys else _take_jobs(client, requests)
+        with client.using_store() as store:
+            return await (store.get_all(keys) if keys else store.execute(jobs))
+    except Exception as error:
+        return [translated(error)] * (count - len(requests))
+
+
+def _take_gets(client: Client, requests: deque[Request]) -> list[str]:
+    """Remove the next requests and return their keys, if they are all GET."""
+    prefix, count = client.prefix, min(len(requests), TOGETHER_MAX)
+    for words in islice(requests, count):
+        if words[0] not in _GET or len(words) != 2:
+            return []
+    return [prefix + requests.popleft()[1].decode("latin-1") for _ in range(count)]
+
+
+def _take_jobs(client: Client, requests: deque[Request]) -> list[Job]:
+    jobs: list[Job] = []
+    prefix, keys = client.prefix, 0
+    while requests and keys < TOGETHER_MAX and (command := COMMANDS.get(requests[0][0].lower())) is not None:
+        try:
+            job = make_job(command, requests.popleft(), prefix)
+        except RedisError as error:
+            job = Job(lambda view, reply: reply, (error,))
+        jobs.append(job)
+        keys += len(job.keys)
+    return jobs
+
+
+async def _execute_one(client: Client, request: Request) -> list[Reply]:
+    name = request[0].lower()
+    if name in _OF_HTTP:
+        client.is_leaving = True
+        return []
+    if client.login is None and name not in _WITHOUT_LOGIN:
+        raise client.listener.access.refuse_unknown()
+    try:
+        if client.multi is not None and name not in _IN_MULTI:
+            return [_queue(client, client.multi, request)]
+        run = _find(request)
+    except RedisError as error:
+        if name == b"exec":
+            client.multi, client.watched = None, {}
+            raise RedisError(f"EXECABORT Transaction discarded because of: {str(error)[4:]}") from None
+        if client.multi is not None:
+            client.multi.is_refused = True
+        raise
+    reply = run(client, *request[1:])
+    return [await reply if iscoroutine(reply) else reply]
+
+
+def _queue(client: Client, multi: Multi, request: Request) -> Reply:
+    if request[0].lower() in COMMANDS:
+        job = make_job(COMMANDS[request[0].lower()], request, client.prefix)
+    elif _find(request) is transaction.unwatch:
+        job = Job(lambda view: OK, ())
+    else:
+        raise RedisError("ERR Command not allowed inside a transaction")
+    size = multi.size + sum(map(len, request)) + 100 * len(request)
+    if size > LIMITS.bytes_max:
+        raise RedisError(f"ERR the transaction has more than {LIMITS.bytes_max} bytes")
+    multi.jobs.append(job)
+    multi.size = size
+    return "QUEUED"
+
+
+def _find(request: Request) -> Callable[..., Reply]:
+    if request[0].lower() not in OTHER_COMMANDS:
+        raise unknown_command(request)
+    run, arity = OTHER_COMMANDS[request[0].lower()]
+    check_arity(request, arity)
+    return run
+
+
+def _run_subcommand(name: bytes, client: Client, subcommand: bytes, *words: bytes) -> Reply:
+    if subcommand.lower() not in connection.SUBCOMMANDS[name]:
+        served = ", ".join(map(shown, connection.SUBCOMMANDS[name])).upper()
+        raise RedisError(f"ERR unknown subcommand '{shown(subcommand)}'. twisted-kv has {shown(name).upper()} {served}")
+    run, arity = connection.SUBCOMMANDS[name][subcommand.lower()]
+    check_arity([b"%b|%b" % (name, subcommand), subcommand, *words], arity)
+    return run(client, *words)
+
+
+def _describe_commands(client: Client, subcommand: bytes = b"info", *names: bytes) -> Reply:
+    """COMMAND [COUNT | INFO [name…]]. Clients for clusters find the keys of a command by it."""
+    rows = {name: [name, arity, [], 0, 0, 0] for name, (_, arity) in OTHER_COMMANDS.items()}
+    for name, (_, arity, keys) in COMMANDS.items():
+        if keys is None or keys.stop == 0:
+            rows[name] = [name, arity, ["movablekeys"] if keys is None else [], 0, 0, 0]
+        else:
+            rows[name] = [name, arity, [], 1, keys.stop or -1, keys.step]
+    rows[b"watch"][3:] = [1, -1, 1]
+    if subcommand.lower() == b"count":
+        return len(rows)
+    if subcommand.lower() != b"info":
+        raise RedisError(f"ERR unknown subcommand '{shown(subcommand)}'. twisted-kv has COMMAND COUNT, INFO")
+    return [row and [*row, [], [], [], []] for row in map(rows.get, map(bytes.lower, names or rows))]
+
+
+OTHER_COMMANDS: Final[Mapping[bytes, tuple[Callable[..., Reply], int]]] = {
+    b"hello": (connection.hello, -1),
+    b"auth": (connection.auth, -2),
+    b"select": (connection.select, 2),
+    b"quit": (connection.quit_, -1),
+    b"reset": (connection.reset, 1),
+    b"info": (connection.info, -1),
+    b"command": (_describe_commands, -1),
+    **{name: (partial(_run_subcommand, name), -2) for name in connection.SUBCOMMANDS},
+    b"multi": (transaction.multi, 1),
+    b"exec": (transaction.exec_, 1),
+    b"discard": (transaction.discard, 1),
+    b"watch": (transaction.watch, -2),
+    b"unwatch": (transaction.unwatch, 1),
+    b"keys": (database.keys, 2),
+    b"scan": (database.scan, -2),
+    b"dbsize": (database.dbsize, 1),
+    b"randomkey": (database.randomkey, 1),
+    b"flushdb": (database.flushdb, -1),
+    b"flushall": (database.flushall, -1),
+}
+"""Name → function of the client and the arguments, which can be async, and the arity (redis/commands)."""

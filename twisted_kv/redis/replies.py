@@ -1,0 +1,75 @@
+"""Replies, and their form in RESP2 and RESP3 (https://redis.io/docs/latest/develop/reference/protocol-spec/).
+
+A reply is None, an int, bytes, a str (a status), a list, a dict, NO_ARRAY or a RedisError. Errors have Redis' texts
+where it has the same error, since clients compare them.
+"""
+
+from __future__ import annotations
+
+from typing import Any, Final
+
+from twisted_kv.constants import MIB
+from twisted_kv.errors import KVError, NotAuthorized
+
+Reply = Any
+
+OK: Final = "OK"
+NO_ARRAY: Final = object()
+"""RESP2 distinguishes a missing array from a missing string."""
+REPLY_BYTES_MAX: Final = 128 * MIB
+
+SYNTAX: Final = "ERR syntax error"
+CROSS_SHARD: Final = "CROSSSLOT Keys in request don't hash to the same slot"
+
+
+class RedisError(Exception):
+    """The error of a command. Its text begins with a code, such as ERR."""
+
+
+def wrong_arity(name: str) -> RedisError:
+    """Return the error for a wrong number of arguments."""
+    return RedisError(f"ERR wrong number of arguments for '{name}' command")
+
+
+def shown(word: bytes) -> str:
+    """Return an argument for the text of an error."""
+    return word[:128].partition(b"\0")[0].decode("latin-1")
+
+
+def translated(error: Exception) -> Exception:
+    """Return the RedisError for a definite error of a Clerk, and any other error as it is.
+
+    >>> translated(NotAuthorized("user bob may not read this key"))
+    RedisError('NOPERM user bob may not read this key')
+    """
+    if not isinstance(error, KVError) or not error.definite:
+        return error
+    code = "NOPERM" if isinstance(error, NotAuthorized) else "TRYAGAIN" if error.retryable else "ERR"
+    return RedisError(f"{code} {error.text}")
+
+
+def encode(reply: Reply, protocol: int) -> bytes:
+    r"""Return a reply in this version of the protocol, 2 or 3.
+
+    >>> encode([b"a", 7, None], 2), encode({b"a": None}, 3)
+    (b'*3\r\n$1\r\na\r\n:7\r\n$-1\r\n', b'%1\r\n$1\r\na\r\n_\r\n')
+    """
+    kind = type(reply)
+    if kind is bytes:
+        return b"$%d\r\n%b\r\n" % (len(reply), reply)
+    if kind is str:
+        return b"+%b\r\n" % reply.encode()
+    if kind is int:
+        return b":%d\r\n" % reply
+    if reply is None or reply is NO_ARRAY:
+        return b"_\r\n" if protocol == 3 else b"$-1\r\n" if reply is None else b"*-1\r\n"
+    if kind is RedisError:
+        return b"-%b\r\n" % str(reply).encode("latin-1", "replace").replace(b"\r", b" ").replace(b"\n", b" ")
+    if kind is dict:
+        head = b"%%%d\r\n" % len(reply) if protocol == 3 else b"*%d\r\n" % (2 * len(reply))
+        return head + b"".join([encode(part, protocol) for pair in reply.items() for part in pair])
+    assert kind is list, kind
+    # The same large value can be in a list many times.
+    if sum([len(part) for part in reply if type(part) is bytes]) > REPLY_BYTES_MAX:
+        return encode(RedisError(f"ERR the reply has more than {REPLY_BYTES_MAX} bytes"), protocol)
+    return b"*%d\r\n%b" % (len(reply), b"".join([encode(part, protocol) for part in reply]))

@@ -1,0 +1,203 @@
+"""Parses the requests of a connection: arrays of strings, or lines of words ("inline commands").
+
+Source: https://redis.io/docs/latest/develop/reference/protocol-spec/. If hiredis is installed, it parses the requests
+that are short and in the usual form.
+"""
+
+from __future__ import annotations
+
+import re
+from importlib import import_module
+from typing import Any, Final, NamedTuple
+
+from twisted_kv.constants import KIB, VALUE_BYTES_CEILING
+from twisted_kv.redis.arguments import to_integer
+
+Request = list[bytes]
+"""The name of a command, and its arguments."""
+
+LINE_BYTES_MAX: Final = 64 * KIB
+WINDOW_BYTES: Final = 16 * KIB
+"""About so much is parsed at a time."""
+
+_LONG_COLLECTION: Final = re.compile(rb"[*%~>|][0-9]{3}")
+_WORD: Final = re.compile(rb"""([^\s"']*+)(?:"((?:\\.|[^"\\])*+)"|'((?:\\'|[^'])*+)')?(?:\s+|\Z)""", re.DOTALL)
+_ESCAPE: Final = re.compile(rb"\\(?:x([0-9a-fA-F]{2})|(.))", re.DOTALL)
+_ESCAPED: Final = {b"n": b"\n", b"r": b"\r", b"t": b"\t", b"b": b"\b", b"a": b"\a"}
+
+
+class Limits(NamedTuple):
+    """Limits of a request: the number of its words, and their size together."""
+
+    words_max: int
+    bytes_max: int
+
+
+LIMITS: Final = Limits(1024 * 1024, 2 * VALUE_BYTES_CEILING)
+UNAUTHENTICATED_LIMITS: Final = Limits(10, 16 * KIB)
+
+
+class ProtocolError(Exception):
+    """The client has sent something that is no request."""
+
+
+def _import_hiredis() -> Any:
+    try:
+        module = import_module("hiredis")
+    except ImportError:
+        return None
+    return module if hasattr(module, "pack_command") else None
+
+
+HIREDIS: Final = _import_hiredis()
+
+
+class RequestParser:
+    r"""The bytes of a connection that are not parsed yet.
+
+    Args:
+        hiredis: the module; None: it is not used.
+
+    >>> parser = RequestParser()
+    >>> parser.feed(b"*2\r\n$3\r\nGET\r\n$1\r\nk\r\nPI")
+    >>> parser.take(), parser.take()
+    ([[b'GET', b'k']], [])
+    """
+
+    def __init__(self, hiredis: Any = HIREDIS) -> None:
+        self._hiredis = hiredis
+        self._buffer = bytearray()
+        # Of an array that has begun.
+        self._words: Request = []
+        self._words_missing = 0
+        self._words_bytes = 0
+
+    @property
+    def size(self) -> int:
+        """About how many bytes of memory it uses."""
+        return len(self._buffer) + self._words_bytes + 40 * len(self._words)
+
+    def feed(self, data: bytes) -> None:
+        """Add received bytes."""
+        self._buffer += data
+
+    def take(self, is_authenticated: bool = True) -> list[Request]:
+        """Return the next requests; none if more bytes are needed.
+
+        Before authentication the limits are lower, and only one request is returned, since it can raise them.
+
+        Raises:
+            ProtocolError: after all requests before the error have been returned.
+        """
+        if not self._buffer:
+            return []
+        if self._hiredis is not None and is_authenticated and not self._words_missing and (fast := self._take_fast()):
+            return fast
+        requests: list[Request] = []
+        limits, end = (LIMITS if is_authenticated else UNAUTHENTICATED_LIMITS), len(self._buffer) - WINDOW_BYTES
+        try:
+            while not requests or (is_authenticated and len(self._buffer) > end):
+                request = self._take_one(limits)
+                if request is None:
+                    break
+                if request:
+                    requests.append(request)
+        except ProtocolError:
+            if not requests:
+                raise
+        return requests
+
+    def _take_fast(self) -> list[Request]:
+        """Return the next requests if hiredis can parse them.
+
+        It is a parser of replies: it accepts all types, and allocates any length that is declared. So it gets no long
+        collections, and its result counts only if it encodes to the same bytes.
+        """
+        window = self._buffer[:WINDOW_BYTES]
+        if _LONG_COLLECTION.search(window):
+            return []
+        reader = self._hiredis.Reader()
+        reader.feed(window)
+        try:
+            requests = [*iter(reader.gets, False)]
+            encoded = b"".join(map(self._hiredis.pack_command, map(tuple, requests)))
+        except (self._hiredis.HiredisError, TypeError, ValueError):
+            return []
+        if not (window.startswith(encoded) and all(requests)):
+            return []
+        del self._buffer[: len(encoded)]
+        return requests
+
+    def _take_one(self, limits: Limits) -> Request | None:
+        """Return the next request, which can be empty; None if more bytes are needed."""
+        buffer = self._buffer
+        if not self._words_missing:
+            if not buffer.startswith(b"*"):
+                return self._take_line()
+            end = self._find_end("mbulk count string")
+            if end < 0:
+                return None
+            count = to_integer(buffer[1:end])
+            if count is None or count > LIMITS.words_max:
+                raise ProtocolError("invalid multibulk length")
+            if count > limits.words_max:
+                raise ProtocolError("unauthenticated multibulk length")
+            del buffer[: end + 2]
+            self._words_missing = max(0, count)
+        while self._words_missing:
+            end = self._find_end("bulk count string")
+            if end < 0:
+                return None
+            if not buffer.startswith(b"$"):
+                raise ProtocolError(f"expected '$', got '{chr(buffer[0])}'")
+            size = to_integer(buffer[1:end])
+            if size is None or size < 0 or self._words_bytes + size > LIMITS.bytes_max:
+                raise ProtocolError("invalid bulk length")
+            if self._words_bytes + size > limits.bytes_max:
+                raise ProtocolError("unauthenticated bulk length")
+            if len(buffer) < end + size + 4:
+                return None
+            self._words.append(bytes(buffer[end + 2 : end + 2 + size]))
+            del buffer[: end + size + 4]
+            self._words_missing -= 1
+            self._words_bytes += size
+        request, self._words, self._words_bytes = self._words, [], 0
+        return request
+
+    def _find_end(self, what: str) -> int:
+        """Return where the first line ends; -1 if it is not complete."""
+        end = self._buffer.find(b"\r", 0, LINE_BYTES_MAX)
+        if end < 0 and len(self._buffer) >= LINE_BYTES_MAX:
+            raise ProtocolError(f"too big {what}")
+        return end if end + 2 <= len(self._buffer) else -1
+
+    def _take_line(self) -> Request | None:
+        end = self._buffer.find(b"\n", 0, LINE_BYTES_MAX)
+        if end < 0:
+            if len(self._buffer) >= LINE_BYTES_MAX:
+                raise ProtocolError("too big inline request")
+            return None
+        words = split_words(bytes(self._buffer[:end]))
+        del self._buffer[: end + 1]
+        return words
+
+
+def split_words(line: bytes) -> Request:
+    r"""Return the words of an inline command.
+
+    >>> split_words(rb'''SET "a\x20b" 'it\'s' ''')
+    [b'SET', b'a b', b"it's"]
+    """
+    words, line, position = [], line.strip(), 0
+    while position < len(line):
+        found = _WORD.match(line, position)
+        if found is None:
+            raise ProtocolError("unbalanced quotes in request")
+        plain, in_double, in_single = found.groups(b"")
+        words.append(plain + _ESCAPE.sub(_unescape, in_double) + in_single.replace(b"\\'", b"'"))
+        position = found.end()
+    return words
+
+
+def _unescape(found: re.Match[bytes]) -> bytes:
+    return bytes([int(found[1], 16)]) if found[1] else _ESCAPED.get(found[2], found[2])

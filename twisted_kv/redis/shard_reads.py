@@ -1,0 +1,98 @@
+"""Reads the keys that all connections of a user need in one reactor turn, with one request to each group.
+
+This is faster than a call of the Clerk for each key, and the keys of a group are of one moment. Nothing is repeated:
+after any failure the caller uses the Clerk, which also finds the new leader or group.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from itertools import chain
+from typing import Any, Final
+
+from twisted.internet.defer import Deferred, gatherResults, succeed
+from twisted.internet.interfaces import IDelayedCall, IReactorTime
+
+from twisted_kv.client.clerk import Clerk
+from twisted_kv.client.leader_client import LeaderClient
+from twisted_kv.client.range_reader import ATTEMPT_SECONDS
+from twisted_kv.state_machine.commands import READS, Done, Read
+from twisted_kv.state_machine.configuration import shards_of
+from twisted_kv.transport.protocol import KV_READ, Outcomes
+
+BATCH_KEYS: Final = 1000
+"""So many keys are sent without waiting for the end of the turn."""
+
+_FAILED: Final = object()
+
+
+class ShardReads:
+    """The reads of one Clerk.
+
+    Args:
+        reads_entries: whether the result of a key is its Entry as a list, in place of its value.
+    """
+
+    def __init__(self, clerk: Clerk, clock: IReactorTime, reads_entries: bool) -> None:
+        self._clerk = clerk
+        self._clock = clock
+        self._reads_entries = reads_entries
+        self._keys: list[str] = []
+        self._shards = 0
+        self._waiting: list[tuple[Deferred[list[Any] | None], int]] = []
+        self._timer: IDelayedCall | None = None
+
+    def read(self, keys: Sequence[str], shards: int) -> Deferred[list[Any] | None]:
+        """Fires with the result of each key, None for an absent one; or with None if some key was not read.
+
+        Args:
+            shards: the number of shards of the cluster.
+        """
+        done: Deferred[list[Any] | None] = Deferred()
+        self._keys += keys
+        self._shards = shards
+        self._waiting.append((done, len(self._keys)))
+        if len(self._keys) >= BATCH_KEYS:
+            self.flush()
+        elif self._timer is None:
+            self._timer = self._clock.callLater(0, self.flush)
+        return done
+
+    def flush(self) -> None:
+        """Send the reads that wait."""
+        if self._timer is not None and self._timer.active():
+            self._timer.cancel()
+        keys, waiting = self._keys, self._waiting
+        self._keys, self._waiting, self._timer = [], [], None
+        shards = shards_of(keys, self._shards)
+        leaders = {shard: self._clerk.leader_of(shard) for shard in set(shards)}
+        places: dict[LeaderClient | None, list[int]] = {leader: [] for leader in leaders.values()}
+        for place, shard in enumerate(shards):
+            places[leaders[shard]].append(place)
+        asked = [self._ask(leader, [keys[place] for place in some]) for leader, some in places.items()]
+        gatherResults(asked).addCallback(self._deliver, [*chain(*places.values())], waiting)
+
+    def _ask(self, leader: LeaderClient | None, keys: list[str]) -> Deferred[list[Any]]:
+        if leader is None or not leader.leader_known or self._clerk.is_closed:
+            return succeed([_FAILED] * len(keys))
+        query = Read(tuple(keys), self._clerk.caller, self._clerk.cluster, self._reads_entries)
+        return leader.attempt(KV_READ, READS.encode(query), ATTEMPT_SECONDS).addCallback(_results_of, len(keys))
+
+    @staticmethod
+    def _deliver(
+        answers: list[list[Any]], places: list[int], waiting: list[tuple[Deferred[list[Any] | None], int]]
+    ) -> None:
+        results: list[Any] = [None] * len(places)
+        for place, result in zip(places, chain(*answers), strict=True):
+            results[place] = result
+        start = 0
+        for done, end in waiting:
+            own, start = results[start:end], end
+            done.callback(None if _FAILED in own else own)
+
+
+def _results_of(answer: Any, count: int) -> list[Any]:
+    """Return the results in an answer. A long answer lacks the last ones."""
+    outcomes = answer.outcomes if type(answer) is Outcomes else ()
+    results = [outcome.value if type(outcome) is Done else _FAILED for outcome in outcomes]
+    return results + [_FAILED] * (count - len(results))

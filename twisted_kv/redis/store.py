@@ -1,0 +1,172 @@
+"""Executes the commands of one user through a Clerk: sends each to the queue of its shard.
+
+MGET, MSET, DEL and EXISTS are divided if their keys are in several shards, or are too many for one transaction. Other
+commands on several shards are refused.
+"""
+
+from __future__ import annotations
+
+from collections.abc import AsyncIterator, Callable, Sequence
+from functools import partial
+from itertools import chain
+from typing import Any
+
+from twisted.internet.defer import Deferred
+from twisted.internet.interfaces import IReactorTime
+
+from twisted_kv.client.clerk import Clerk
+from twisted_kv.client.key_scans import KeyScan
+from twisted_kv.constants import CALL_TIMEOUT_SECONDS
+from twisted_kv.redis import key_commands, string_commands
+from twisted_kv.redis.replies import CROSS_SHARD, OK, RedisError, Reply
+from twisted_kv.redis.shard_queue import Job, Replies, ShardQueue
+from twisted_kv.redis.shard_reads import ShardReads
+from twisted_kv.redis.stored_keys import from_stored
+from twisted_kv.redis.view import KEYS_MAX, View
+from twisted_kv.state_machine.configuration import shard_of, shards_of
+
+
+class Store:
+    """The keys, in their stored form. Methods raise the errors of a Clerk.
+
+    Args:
+        now: returns the ms since 1970.
+
+    Attributes:
+        user_count: connections that are using it; it must not be closed meanwhile.
+    """
+
+    def __init__(self, clerk: Clerk, clock: IReactorTime, now: Callable[[], int]) -> None:
+        self._clerk = clerk
+        self._clock = clock
+        self._now = now
+        self._values = ShardReads(clerk, clock, reads_entries=False)
+        self._entries = ShardReads(clerk, clock, reads_entries=True)
+        self._queues: dict[int, ShardQueue] = {}
+        self._shards = 0
+        self.user_count = 0
+
+    def close(self) -> Deferred[None]:
+        """End all calls."""
+        closed = self._clerk.close()
+        self._values.flush()
+        self._entries.flush()
+        return closed
+
+    async def get_all(self, keys: Sequence[str]) -> list[Reply]:
+        """Return the replies to a GET of each key, as ``execute`` but faster."""
+        now = self._now()
+        values = await self._values.read(keys, await self._count_shards())
+        if values is None:
+            return await self.execute([Job(string_commands.get, (key,), (key,)) for key in keys])
+        return [None if value is None or (item := from_stored(value, now)) is None else item.value for value in values]
+
+    async def execute(self, jobs: Sequence[Job]) -> list[Reply]:
+        """Return the replies to some jobs, as in ``Replies``. Those on the same shard are executed in their order."""
+        if not jobs:
+            return []
+        if any(job.keys for job in jobs):
+            await self._count_shards()
+        replies = Replies(len(jobs), self._clock.seconds() + CALL_TIMEOUT_SECONDS)
+        idle: list[ShardQueue] = []
+        for place, job in enumerate(jobs):
+            self._route(job, replies, place, idle)
+        for queue in idle:
+            queue.start()
+        return await replies.done
+
+    async def read_revisions(self, keys: Sequence[str]) -> dict[str, int]:
+        """Return key → revision, as ``View.revision``; of at most KEYS_MAX keys."""
+        await self._count_shards()
+        found, _ = await self._queue_of(shard_of(keys[0], self._shards)).read(keys)
+        return {key: 0 if item is None else revision for key, (revision, item) in found.items()}
+
+    async def count(self, prefix: str) -> int:
+        """Return the number of keys with a prefix, including those that have just expired."""
+        return await self._clerk.count(prefix)
+
+    async def read_page(self, prefix: str, start: str | None, count: int) -> tuple[list[str], str | None]:
+        """Return up to ``count`` keys with a prefix, and the ``start`` of the next page; None: this is the last."""
+        request, now = KeyScan("items", prefix, start, None, False, count).request, self._now()
+        if request is None:
+            return [], None
+        page = await self._clerk._read_page(request)
+        keys = [key for key, value in zip(page.keys, page.values, strict=True) if from_stored(value, now) is not None]
+        return keys, None if page.rest is None else page.rest[0]
+
+    async def read_pages(self, prefix: str) -> AsyncIterator[list[str]]:
+        """Yield all keys with a prefix, at most KEYS_MAX at a time."""
+        start: str | None = ""
+        while start is not None:
+            keys, start = await self.read_page(prefix, start, KEYS_MAX)
+            yield keys
+
+    async def _count_shards(self) -> int:
+        shards = await self._clerk.count_shards(self._clock.seconds() + CALL_TIMEOUT_SECONDS)
+        if shards != self._shards:
+            self._shards, self._queues = shards, {}
+        return shards
+
+    def _queue_of(self, shard: int) -> ShardQueue:
+        queue = self._queues.get(shard)
+        if queue is None:
+            queue = self._queues[shard] = ShardQueue(self._clerk, self._entries, self._shards, self._clock, self._now)
+        return queue
+
+    def _route(self, job: Job, replies: Replies, place: int, idle: list[ShardQueue]) -> None:
+        """Queue a job, and add the queues that must be started to ``idle``."""
+        keys = job.keys
+        if not keys:
+            replies.set(place, job.reply(View({}, self._now())))
+            return
+        shard = shard_of(keys[0], self._shards)
+        if len(keys) > 1:
+            is_spread = len(set(shards_of(keys, self._shards))) > 1
+            if (is_spread or len(keys) > KEYS_MAX) and job.run in _COMBINATIONS:
+                self._divide(job, replies, place, idle)
+                return
+            if is_spread:
+                replies.set(place, RedisError(CROSS_SHARD))
+                return
+        queue = self._queue_of(shard)
+        if queue.add(job, replies, place):
+            idle.append(queue)
+
+    def _divide(self, job: Job, replies: Replies, place: int, idle: list[ShardQueue]) -> None:
+        width = 2 if job.run is string_commands.mset else 1
+        if len(job.arguments) % width:
+            self._route(Job(job.run, job.arguments), replies, place, idle)  # for its error
+            return
+        by_shard: dict[int, list[Any]] = {}
+        # Each value is read once, however often it is requested.
+        keys = [*dict.fromkeys(job.keys)] if job.run is string_commands.mget else job.keys
+        for number, shard in enumerate(shards_of(keys, self._shards)):
+            by_shard.setdefault(shard, []).extend((keys[number], job.arguments[width * number + width - 1])[:width])
+        size = width * KEYS_MAX
+        lists = [words[first : first + size] for words in by_shard.values() for first in range(0, len(words), size)]
+        parts = [Job(job.run, words, words[::width]) for words in lists]
+        of_parts = Replies(len(parts), replies.deadline)
+        of_parts.done.addCallback(_combine, job, parts).addCallback(partial(replies.set, place))
+        for number, part in enumerate(parts):
+            self._route(part, of_parts, number, idle)
+
+
+def _combine(replies: list[Reply], job: Job, parts: Sequence[Job]) -> Reply:
+    errors = [reply for reply in replies if isinstance(reply, Exception)]
+    if errors:
+        return min(errors, key=lambda error: isinstance(error, RedisError))
+    return _COMBINATIONS[job.run](replies, job, parts)
+
+
+def _in_order(replies: list[Reply], job: Job, parts: Sequence[Job]) -> Reply:
+    values = dict(zip(chain(*[part.keys for part in parts]), chain(*replies), strict=True))
+    return [values[key] for key in job.keys]
+
+
+_COMBINATIONS: dict[Callable[..., Reply], Callable[[list[Reply], Job, Sequence[Job]], Reply]] = {
+    string_commands.mget: _in_order,
+    string_commands.mset: lambda *_: OK,
+    key_commands.delete: lambda counts, *_: sum(counts),
+    key_commands.exists: lambda counts, *_: sum(counts),
+}
+"""Command that can be divided → function that makes its reply from those of the parts."""

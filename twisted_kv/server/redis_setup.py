@@ -1,0 +1,104 @@
+"""Makes the listener of ``--redis``, and connects it with Clerks of this server.
+
+The modules of redis/ are imported only if the option is given.
+"""
+
+from __future__ import annotations
+
+import time
+from collections.abc import Callable, Sequence
+from typing import TYPE_CHECKING, Any
+
+from twisted.internet.defer import Deferred, ensureDeferred, maybeDeferred, succeed
+from twisted.internet.threads import deferToThreadPool
+from twisted.logger import Logger
+
+from twisted_kv.errors import StartRefused
+from twisted_kv.server.auth_stats import RefusalCounters
+from twisted_kv.server.client_cache import ClientCache
+from twisted_kv.server.factory import key_clerk
+from twisted_kv.server.server import close_in_order
+from twisted_kv.server.settings import Settings
+from twisted_kv.state_machine.users import OutdatedUsers, Users
+from twisted_kv.transport.endpoints import server_endpoint
+from twisted_kv.transport.network import PBNetwork
+
+if TYPE_CHECKING:
+    from twisted_kv.redis.connection import RedisFactory
+    from twisted_kv.redis.store import Store
+
+
+class RedisSetup:
+    """The listener; without ``--redis`` its methods do nothing.
+
+    Args:
+        network: its certificate is used for TLS, if it has one.
+        refusal_counters: counts refused clients.
+    """
+
+    log = Logger()
+
+    def __init__(self, settings: Settings, reactor: Any, network: PBNetwork, refusal_counters: RefusalCounters) -> None:
+        self._settings = settings
+        self._reactor = reactor
+        self._network = network
+        self._refusal_counters = refusal_counters
+        self._controllers: Callable[[], Sequence[str]] = tuple
+        self._users: Callable[[], Users] = OutdatedUsers
+        self._stores = ClientCache(self._make_store, lambda store: {"store": lambda: store}, _is_used)
+        self._factory: RedisFactory | None = None
+        self._port: Any = None
+
+    def listen(self, port: Any) -> Deferred[None]:
+        """Fires when the endpoint is bound; fails with StartRefused if that is not possible."""
+        return succeed(None) if self._settings.redis is None else ensureDeferred(self._listen(self._settings.redis))
+
+    def connect(self, controllers: Callable[[], Sequence[str]], users: Callable[[], Users]) -> None:
+        """Serve requests; the directories of the members are open.
+
+        Args:
+            controllers: returns the client endpoints of the controllers.
+            users: returns the current table of users.
+        """
+        self._controllers, self._users = controllers, users
+
+    def close(self) -> Deferred[None]:
+        """Stop listening, and end all connections and calls; also works after a failed start."""
+        if self._port is None or self._factory is None:
+            return succeed(None)
+        stopped = maybeDeferred(self._port.stopListening)
+        self._factory.cut_all()
+        return close_in_order(self._stores.close, lambda: stopped)
+
+    async def _listen(self, endpoint: str) -> None:
+        from twisted_kv.redis.access import Access
+        from twisted_kv.redis.connection import RedisFactory
+        from twisted_kv.redis.state import Listener
+
+        reactor = self._reactor
+        security: Any = self._network.security
+        access = Access(
+            None if security is None else security.identity().label,
+            lambda: self._users(),
+            reactor,
+            lambda work: deferToThreadPool(reactor, reactor.getThreadPool(), work),
+            self._refusal_counters.count,
+            self._settings.requests_per_second,
+        )
+        self._factory = RedisFactory(Listener(access, lambda caller: self._stores.names(caller)["store"](), reactor))
+        try:
+            server = server_endpoint(reactor, endpoint)
+            self._port = await (server if security is None else security.server_endpoint(server)).listen(self._factory)
+        except Exception as error:
+            raise StartRefused(f"cannot listen on --redis {endpoint}: {error}") from error
+        self.log.info("Clients of Redis at {address}", event="redis_listening", address=str(self._port.getHost()))
+
+    def _make_store(self, caller: str) -> Store:
+        from twisted_kv.redis.store import Store
+
+        clerk = key_clerk(self._controllers(), self._reactor, self._network, caller)
+        return Store(clerk, self._reactor, lambda: time.time_ns() // 1_000_000)
+
+
+def _is_used(store: Store) -> bool:
+    return store.user_count > 0
