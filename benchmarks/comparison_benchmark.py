@@ -23,13 +23,14 @@ from benchmarks.peers.baselines import Echo, Fsync, Overwrite
 from benchmarks.peers.etcd import Etcd
 from benchmarks.peers.measured_system import Missing, Peer
 from benchmarks.peers.ours import Ours, OursWithPaxos
+from benchmarks.peers.ours_by_grpc import OursByGrpc
 from benchmarks.peers.pysyncobj import PySyncObj
 from benchmarks.peers.redis import Redis
 from benchmarks.report import Report
 from benchmarks.rounds import Plan, Record, Run
 
 PEERS: Final[dict[str, type[Peer]]] = {
-    peer.name: peer for peer in (Ours, OursWithPaxos, Etcd, PySyncObj, Redis, Fsync, Overwrite, Echo)
+    peer.name: peer for peer in (Ours, OursWithPaxos, OursByGrpc, Etcd, PySyncObj, Redis, Fsync, Overwrite, Echo)
 }
 
 

@@ -155,11 +155,11 @@ def test_messages_for_missing_systems_say_what_to_install(tmp_path: Path, monkey
     with pytest.raises(Missing, match="redis-server"):
         Redis().prepare(tmp_path)
     with pytest.raises(Missing, match="golang-go"):
-        etcd._build_load(str(tmp_path / "load"))
+        etcd.build_load(str(tmp_path / "load"))
     monkeypatch.setattr(etcd, "GOPATH", tmp_path)
     monkeypatch.setattr("shutil.which", lambda name: f"/{name}")
     with pytest.raises(Missing, match="golang-etcd-server-dev"):
-        etcd._build_load(str(tmp_path / "load"))
+        etcd.build_load(str(tmp_path / "load"))
 
 
 @pytest.mark.parametrize(

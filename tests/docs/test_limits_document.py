@@ -115,11 +115,12 @@ SOURCES = {
     "moving shards that a `status` lists": ("state_machine.status.PENDING_TOLD_MAX",),
     "servers of groups in no configuration, known to a controller": ("server.unjoined_groups.SERVERS_MAX",),
     "connections to `--web`, to `--etcd`": ("web.restricted_http.CONNECTIONS_MAX", "etcd.http_server.CONNECTIONS_MAX"),
-    "silence on such a connection, except during a call": ("etcd.http_server.IDLE_SECONDS",),
+    "silence on such a connection, except during a call or with gRPC": ("etcd.http_server.IDLE_SECONDS",),
     "body of a request to `--etcd` before authentication; of all requests in progress": (
         "etcd.http_server.UNAUTHENTICATED_BODY_BYTES_MAX",
         "etcd.http_server.BODIES_BYTES_MAX",
     ),
+    "calls of gRPC on one connection; watches in one call": ("etcd.grpc_server.CALLS_MAX", "etcd.watch.WATCHES_MAX"),
     "token of an etcd client without use at this server": ("etcd.access.TOKEN_SECONDS",),
     "browsers that watch one server; time in which one reads nothing": (
         "web.server_sent_events.WATCHERS_MAX",

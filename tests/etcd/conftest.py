@@ -4,6 +4,7 @@ from collections.abc import Iterator
 
 import pytest
 from etcd_server import EtcdTestServer
+from grpc_client import GrpcClient
 
 
 @pytest.fixture
@@ -11,3 +12,8 @@ def server() -> Iterator[EtcdTestServer]:
     made = EtcdTestServer()
     yield made
     made.close()
+
+
+@pytest.fixture
+def client(server: EtcdTestServer) -> GrpcClient:
+    return GrpcClient(server)

@@ -11,8 +11,9 @@ from collections.abc import Callable
 from random import Random
 from typing import Any
 
+from msgspec.structs import replace
 from twisted.internet.address import IPv4Address
-from twisted.internet.defer import Deferred, succeed
+from twisted.internet.defer import Deferred, fail, succeed
 from twisted.internet.task import Clock
 from twisted.internet.testing import StringTransportWithDisconnection
 
@@ -104,6 +105,43 @@ class OneGroup:
     def watch(self, endpoint: str, lost: Callable[[], None]) -> None: ...
 
 
+class Admin:
+    """In place of a ControllerClerk: changes the table of users at once.
+
+    Attributes:
+        errors: number of a change, from now on → its error.
+    """
+
+    def __init__(self, server: EtcdTestServer) -> None:
+        self._server = server
+        self.caller = ""
+        self.errors: dict[int, Exception] = {}
+
+    def acting_for(self, caller: str) -> Any:
+        self.caller = caller
+        return self
+
+    def users(self) -> Deferred[Users]:
+        return succeed(self._server.users.without_secrets())
+
+    def set_user(self, name: str, keep_secret: bool = False, **fields: Any) -> Deferred[None]:
+        users, user = self._server.users, User(name, **fields)
+        return self._adopt(
+            users.with_user(replace(user, verifier=users.by_name[name].verifier) if keep_secret else user)
+        )
+
+    def remove_user(self, name: str) -> Deferred[None]:
+        return self._adopt(self._server.users.without_user(name))
+
+    def _adopt(self, users: Users) -> Deferred[None]:
+        self.errors = {number - 1: error for number, error in self.errors.items()}
+        if -1 in self.errors:
+            return fail(self.errors[-1])
+        self._server.users = users
+        self._server.group.change(AdoptUsers(CLUSTER, users))
+        return succeed(None)
+
+
 class Security:
     """The certificate of a server in the cluster "prod"."""
 
@@ -168,7 +206,8 @@ class EtcdTestServer:
         self.http._run_in_thread = lambda work: succeed(work())  # type: ignore[method-assign]
         self.http._port = self
         self.http._factory.doStart()
-        self.http.connect(self.clerk_of, lambda: self.users)
+        self.admin = Admin(self)
+        self.http.connect(self.clerk_of, lambda: self.users, self.admin.acting_for)
         self.http._access._wall_time = self.clock.seconds  # type: ignore[union-attr]
 
     def getHost(self) -> str:

@@ -65,7 +65,7 @@ def test_recorded_calls(server: EtcdTestServer) -> None:
         ),
         (
             "kv/compaction",
-            {"revision": "1"},
+            {"revision": "0"},
             400,
             error(11, "etcdserver: mvcc: required revision has been compacted"),
         ),

@@ -21,7 +21,7 @@ def test_the_history_is_kept_while_the_listener_is_used(server: EtcdTestServer) 
 
 def test_it_begins_again_after_a_failure(server: EtcdTestServer) -> None:
     server.put("a")
-    keeper = server.http._gateway._store._history  # type: ignore[union-attr]
+    keeper = server.http.gateway._store._history  # type: ignore[union-attr]
     server.group.is_down = True
     server.run(80)
     assert keeper._watching is None

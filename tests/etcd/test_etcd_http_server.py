@@ -140,7 +140,7 @@ def test_a_bug_is_only_in_the_log(
         raise ZeroDivisionError("secret")
 
     server.put("a")
-    monkeypatch.setattr(server.http._gateway._store, "_clerk_of", broken)  # type: ignore[union-attr]
+    monkeypatch.setattr(server.http.gateway._store, "_clerk_of", broken)  # type: ignore[union-attr]
     status, answer = server.post("/v3/kv/put", {"key": "YQ=="})
     assert (status, answer["code"]) == (500, 2) and "secret" not in answer["message"]
     assert logged_errors.pop()["log_failure"].check(ZeroDivisionError)

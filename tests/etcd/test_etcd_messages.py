@@ -5,13 +5,13 @@ from typing import Any
 import pytest
 
 from twisted_kv.etcd.errors import EtcdError
-from twisted_kv.etcd.messages import Fields, message, parse
+from twisted_kv.etcd.messages import Fields, message, parse, to_json
 
 
 def test_numbers_come_as_text_or_numbers_and_leave_as_text() -> None:
     asked = parse(b'{"lease":77,"limit":"-5","high":9223372036854775807,"none":null}')
     assert [asked.number(name) for name in ("lease", "limit", "high", "none", "absent")] == [77, -5, 2**63 - 1, 0, 0]
-    assert message(lease=77, limit=0, more=True) == {"lease": "77", "more": True}
+    assert to_json(message(lease=77, limit=0, more=True, hash=5)) == b'{"lease":"77","more":true,"hash":5}'
 
 
 @pytest.mark.parametrize("value", ["x", "", "1.0", 1.5, 2**63, True, [], "٣", "1" * 20])

@@ -42,9 +42,9 @@ def test_a_watch_gets_every_change_once_and_in_order(cluster: SimulatedCluster) 
     seen: list[dict[str, Any]] = []
 
     async def send(message: dict[str, Any]) -> None:
-        seen.append(message["result"])
+        seen.append(message)
 
-    async def write() -> list[tuple[str, str]]:
+    async def write() -> list[tuple[int, bytes]]:
         written = []
         for number in range(WRITES):
             if number == WRITES // 3:
@@ -55,7 +55,7 @@ def test_a_watch_gets_every_change_once_and_in_order(cluster: SimulatedCluster) 
                 moving = administrator.move(shard, other)
             fields = {"key": b64(f"key {number % 7}"), "value": b64(str(number))}
             answer = await first.calls["/v3/kv/put"](Asked(Fields(fields)))
-            written.append((answer["header"]["revision"], fields["value"]))
+            written.append((answer["header"]["revision"], str(number).encode()))
         await moving
         return written
 

@@ -17,13 +17,14 @@ from fuzz_chunked_bodies import Parts
 from fuzz_codec import Codecs
 from fuzz_files import Files
 from fuzz_flood import flood
+from fuzz_grpc import Grpc
 from fuzz_guided import guided, is_installed
 from fuzz_kv_command import CommandLine
 from fuzz_port import Port
 from fuzz_servers import Finding
 from fuzz_unauthenticated_clients import Gate
 
-TARGETS: tuple[TargetType, ...] = (Banana, Codecs, Parts, Files, CommandLine, Port, Gate)
+TARGETS: tuple[TargetType, ...] = (Banana, Codecs, Parts, Files, CommandLine, Port, Gate, Grpc)
 BY_NAME = {target.name: target for target in TARGETS}
 
 

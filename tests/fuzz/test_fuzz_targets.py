@@ -17,6 +17,7 @@ import pytest
 from fuzz_campaign import read_saved, replay, run, shrink
 from fuzz_chunked_bodies import Parts
 from fuzz_codec import REMOTE_CODECS, Codecs, add_bomb, codecs
+from fuzz_grpc import Grpc
 from fuzz_port import Port
 from fuzz_servers import Finding
 from fuzz_targets import Target, Verdict
@@ -27,6 +28,7 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 
 from twisted_kv.codec import Codec, Malformed
+from twisted_kv.etcd.grpc_server import GrpcConnection
 from twisted_kv.replica.group_handlers import GroupHandlers
 from twisted_kv.server.authentication import ConnectionPermissions
 from twisted_kv.state_machine import commands, move_commands
@@ -34,6 +36,7 @@ from twisted_kv.transport import banana, chunks
 from twisted_kv.transport.banana import Budget, Decoder, Violation
 
 COUNTS = {"banana": 4000, "codec": 4000, "parts": 5000, "files": 300, "commands": 150, "port": 1500, "gate": 1000}
+COUNTS["grpc"] = 400
 
 
 @pytest.mark.slow
@@ -83,6 +86,13 @@ def test_a_handler_that_raises_is_found(monkeypatch: pytest.MonkeyPatch, tmp_pat
     monkeypatch.setattr(GroupHandlers, "scan", raising)
     findings = findings_of(Port, tmp_path)
     assert findings and "seeded" in findings[0]
+
+
+@pytest.mark.usefixtures("quick")
+def test_a_call_that_outlives_its_connection_is_found(monkeypatch: pytest.MonkeyPatch, tmp_path: Path) -> None:
+    monkeypatch.setattr(GrpcConnection, "connectionLost", lambda self, reason=None: None)
+    findings = findings_of(Grpc, tmp_path)
+    assert findings and "never released" in findings[0]
 
 
 @pytest.mark.pure

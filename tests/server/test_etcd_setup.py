@@ -29,8 +29,8 @@ class FakeServer:
         self.events.append("listen")
         return succeed(None) if self.error is None else fail(self.error)
 
-    def connect(self, clerk_of: Any, users: Any) -> None:
-        self.clerk_of = clerk_of
+    def connect(self, clerk_of: Any, users: Any, admin_of: Any) -> None:
+        self.clerk_of, self.admin_of = clerk_of, admin_of
 
     def disconnect(self) -> None:
         self.events.append("disconnect")
@@ -58,6 +58,16 @@ def test_each_user_has_a_clerk_and_all_are_closed(tmp_path: Path) -> None:
     assert setup.close().called
     assert bob.is_closed and eve.is_closed
     assert events == ["disconnect", "close"]
+
+
+@pytest.mark.parametrize(("kind", "security"), [("group", None), ("node", object()), ("group", object())])
+def test_users_are_changed_where_the_controllers_accept_it(tmp_path: Path, kind: Any, security: Any) -> None:
+    network, server = Network(), FakeServer([])
+    network.security = security
+    setup = EtcdSetup(Settings(kind, tmp_path, "tcp:0"), Clock(), network, RefusalCounters())  # type: ignore[arg-type]
+    setup._server = server  # type: ignore[assignment]
+    setup.connect(lambda: ("tcp:c:1",), Users)
+    assert (server.admin_of is None) == (kind == "group" and security is not None)
 
 
 def test_a_clerk_whose_user_waits_for_changes_stays_open(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:

@@ -124,6 +124,7 @@ class FakeRefusals:
     """Refusals, and a certificate that is valid for an hour, with new files that do not match."""
 
     refused: ClassVar = {("stranger", "login"): 5, ("user", "rights"): 6}
+    etcd = SimpleNamespace(connections=7, call_counts={("grpc", 14): 8})
 
     def count(self, role: str, reason: str) -> None:
         raise AssertionError("nothing is refused here")

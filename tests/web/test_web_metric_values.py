@@ -93,6 +93,7 @@ def test_values_of_a_member_of_a_group(tmp_path: Path) -> None:
 def test_values_of_a_server_with_tls(tmp_path: Path) -> None:
     found = values(group_view(tmp_path, Replica()), guard=FakeRefusals())
     assert (found["refusals_total", "stranger", "login"], found["refusals_total", "user", "rights"]) == (5, 6)
+    assert (found["etcd_connections",], found["etcd_calls_total", "grpc", "14"]) == (7, 8)
     assert 3500 < found["certificate_expiry_seconds",] <= 3600
     assert found["certificate_files_unusable",] is True
     assert not [name for name, *_ in values(group_view(tmp_path, Replica())) if name.startswith("certificate")]

@@ -1,1 +1,1 @@
-"""The listener of ``--etcd``: etcd's API as JSON over HTTP, for programs that were written for etcd (docs/etcd.md)."""
+"""The listener of ``--etcd``: etcd's API by gRPC and as JSON, for programs written for etcd (docs/etcd.md)."""

@@ -10,18 +10,20 @@ cannot make one.
 
 from __future__ import annotations
 
+import os
 import re
 import time
 from base64 import urlsafe_b64decode, urlsafe_b64encode
 from collections import OrderedDict
 from collections.abc import Callable
-from typing import Final, Protocol
+from typing import Any, Final, Protocol
 
 from twisted.internet.defer import Deferred
 from twisted.internet.interfaces import IReactorTime
 
 from twisted_kv.errors import NotAuthorized, Overloaded, Unavailable
 from twisted_kv.etcd.errors import (
+    INVALID,
     INVALID_TOKEN,
     LOGIN_FAILED,
     NO_AUTHENTICATION,
@@ -30,11 +32,11 @@ from twisted_kv.etcd.errors import (
     TOO_MANY_REQUESTS,
     EtcdError,
 )
-from twisted_kv.state_machine.users import ADMIN_PREFIX, ANONYMOUS, NAME_PATTERN, USER_PREFIX, Users
+from twisted_kv.state_machine.users import ADMIN_PREFIX, ANONYMOUS, NAME_PATTERN, USER_PREFIX, Users, Verifier
 from twisted_kv.transport import scram
 from twisted_kv.transport.rate_limited_log import RateLimitedLogger, short_name
 from twisted_kv.web.login_throttle import LoginThrottle
-from twisted_kv.web.secret_checker import SecretChecker
+from twisted_kv.web.secret_checker import SECRET_CHARACTERS_MAX, SecretChecker
 
 TOKENS_MAX: Final = 1000
 """For more, the last use is forgotten."""
@@ -72,12 +74,13 @@ class Access:
         label: str | None,
         users: Callable[[], Users],
         clock: IReactorTime,
-        run_in_thread: Callable[[Callable[[], bytes]], Deferred[bytes]],
+        run_in_thread: Callable[[Callable[[], Any]], Deferred[Any]],
         count_refusal: Callable[[], None] = lambda: None,
         wall_time: Callable[[], float] = time.time,
     ) -> None:
         self._label = label
         self._users = users
+        self._run_in_thread = run_in_thread
         self._secret_checker = SecretChecker(users, run_in_thread)
         self._throttle = LoginThrottle(clock)
         self._logger = RateLimitedLogger(clock)
@@ -91,9 +94,18 @@ class Access:
         return self._label is not None
 
     @property
-    def revision(self) -> int:
-        """The number of changes of users so far."""
-        return self._users().version
+    def users(self) -> Users:
+        """The table of users, as this server has applied it."""
+        return self._users()
+
+    async def make_verifier(self, secret: str) -> Verifier:
+        """Return what is stored for a new secret."""
+        if len(secret) > SECRET_CHARACTERS_MAX:
+            raise EtcdError(INVALID, f"etcdserver: a password has at most {SECRET_CHARACTERS_MAX} characters")
+        verifier: Verifier = await self._run_in_thread(
+            lambda: scram.make_verifier(secret, os.urandom(scram.SALT_BYTES))
+        )
+        return verifier
 
     async def authenticate(self, place: str, name: str, secret: str) -> str:
         """Return a new token; ``place`` is the client address (transport/rate_limit)."""

@@ -7,6 +7,7 @@ from typing import Final
 
 from twisted_kv.errors import (
     BadRequest,
+    Closed,
     KeyTooLong,
     KVError,
     LeaseLost,
@@ -17,8 +18,8 @@ from twisted_kv.errors import (
     ValueTooLarge,
 )
 
-UNKNOWN, INVALID, DEADLINE, NOT_FOUND, DENIED, EXHAUSTED = 2, 3, 4, 5, 7, 8
-REFUSED, OUT_OF_RANGE, UNIMPLEMENTED, UNAVAILABLE, UNAUTHENTICATED = 9, 11, 12, 14, 16
+OK, CANCELLED, UNKNOWN, INVALID, DEADLINE, NOT_FOUND, DENIED, EXHAUSTED = 0, 1, 2, 3, 4, 5, 7, 8
+REFUSED, OUT_OF_RANGE, UNIMPLEMENTED, INTERNAL, UNAVAILABLE, UNAUTHENTICATED = 9, 11, 12, 13, 14, 16
 """Codes of gRPC."""
 
 _STATUSES: Final[Mapping[int, int]] = {
@@ -31,6 +32,7 @@ _STATUSES: Final[Mapping[int, int]] = {
     REFUSED: 400,
     OUT_OF_RANGE: 400,
     UNIMPLEMENTED: 501,
+    INTERNAL: 500,
     UNAVAILABLE: 503,
     UNAUTHENTICATED: 401,
 }
@@ -50,6 +52,7 @@ LEASE_EXISTS: Final = (REFUSED, "etcdserver: lease already exists")
 TTL_TOO_LARGE: Final = (OUT_OF_RANGE, "etcdserver: too large lease TTL")
 NO_LEADER: Final = (UNAVAILABLE, "etcdserver: no leader")
 TIMED_OUT: Final = (UNAVAILABLE, "etcdserver: request timed out")
+STOPPED: Final = (UNAVAILABLE, "etcdserver: server stopped")
 NO_AUTHENTICATION: Final = (REFUSED, "etcdserver: authentication is not enabled")
 NO_USER: Final = (INVALID, "etcdserver: user name is empty")
 LOGIN_FAILED: Final = (INVALID, "etcdserver: authentication failed, invalid user ID or password")
@@ -60,6 +63,7 @@ NO_ELECTED: Final = (UNKNOWN, "election: no leader")
 NOT_ELECTED: Final = (UNKNOWN, "election: not leader")
 NO_LEADER_FIELD: Final = (UNKNOWN, '"leader" field must be provided')
 TOO_MANY_REQUESTS: Final = (EXHAUSTED, "etcdserver: too many requests")
+BUG: Final = (UNKNOWN, "internal error; the log of the server has the details")
 
 
 class EtcdError(Exception):
@@ -81,6 +85,11 @@ class EtcdError(Exception):
         return _STATUSES[self.code]
 
 
+def unsupported(what: str) -> EtcdError:
+    """Return the error for a call of etcd that is refused here."""
+    return EtcdError(UNIMPLEMENTED, f"etcdserver: {what} is not supported by twisted-kv")
+
+
 def translated(error: KVError) -> EtcdError:
     """Return the error of etcd that corresponds to one of a Clerk.
 
@@ -93,6 +102,8 @@ def translated(error: KVError) -> EtcdError:
         return EtcdError(DEADLINE, "context deadline exceeded")
     if isinstance(error, Unavailable | Overloaded):
         return EtcdError(*TIMED_OUT)
+    if isinstance(error, Closed):
+        return EtcdError(*STOPPED)
     if isinstance(error, NotAuthorized):
         return EtcdError(*PERMISSION_DENIED)
     if isinstance(error, LeaseLost):

@@ -1,15 +1,19 @@
-"""Handles etcd's calls: one function for each path."""
+"""Handles etcd's calls: one function for each path of the JSON API. gRPC uses the same ones."""
 
 from __future__ import annotations
 
 import hashlib
 import secrets
+import zlib
 from collections.abc import Awaitable, Callable, Mapping
-from functools import partial
+from functools import cache, partial
 from math import ceil
 from typing import Any, Final, NamedTuple
 
-from twisted_kv.errors import BadRequest, NotAuthorized, WrongType
+from twisted.internet.defer import Deferred, FirstError, gatherResults
+
+from twisted_kv.client.controller_clerk import ControllerClerk
+from twisted_kv.errors import BadRequest, KVError, NotAuthorized, WrongType
 from twisted_kv.etcd import operations
 from twisted_kv.etcd.access import Access
 from twisted_kv.etcd.errors import (
@@ -19,17 +23,20 @@ from twisted_kv.etcd.errors import (
     LEASE_EXISTS,
     NO_LEASE,
     NO_OPERATION,
+    PERMISSION_DENIED,
     TOO_MANY_OPERATIONS,
     TTL_TOO_LARGE,
     EtcdError,
+    unsupported,
 )
 from twisted_kv.etcd.lock_calls import LockCalls
-from twisted_kv.etcd.messages import Fields, message
+from twisted_kv.etcd.messages import Fields, Receive, Send, key_value, message, to_json
 from twisted_kv.etcd.operations import NOTHING_KEPT, Operation, Present, RangeRequest, if_unchanged
 from twisted_kv.etcd.past_reads import read_past
 from twisted_kv.etcd.space import Space
 from twisted_kv.etcd.store import Store
-from twisted_kv.etcd.watch import Send, serve_watch
+from twisted_kv.etcd.user_calls import UserCalls
+from twisted_kv.etcd.watch import WatchStream, serve_watch
 from twisted_kv.state_machine.commands import Entry
 from twisted_kv.state_machine.leases import ANOTHER_OWNER, NUMBER_IN_USE, TTL_MS_MAX, LeaseChange
 from twisted_kv.state_machine.transactions import READ_LEASE, READ_STEP, STEPS_MAX, LeaseFacts, Step, TransactionResult
@@ -40,6 +47,7 @@ TTL_SECONDS_MIN: Final = 2
 TTL_SECONDS_MAX: Final = 9_000_000_000
 """Of a request; what is granted can be less."""
 NAME: Final = "twisted-kv"
+KEEP_ALIVE: Final = "/v3/lease/keepalive"
 
 
 class Asked(NamedTuple):
@@ -60,6 +68,7 @@ class Asked(NamedTuple):
 
 Call = Callable[[Asked], Awaitable[dict[str, Any]]]
 Stream = Callable[[Asked, Send], Awaitable[None]]
+TwoWayStream = Callable[[str, Receive, Send], Awaitable[None]]
 
 
 class Gateway:
@@ -67,14 +76,18 @@ class Gateway:
 
     Args:
         member: name of this server, different from those of all others.
+        admin_of: returns the ControllerClerk for a caller; None: this server may not change users.
 
     Attributes:
         calls: path → function, for users.
         streams: the same for calls that are answered by several messages.
+        two_way_streams: the same for calls that have several requests, too, if they are made by gRPC.
         public_calls: the same for calls that need no authentication.
     """
 
-    def __init__(self, store: Store, access: Access, member: str) -> None:
+    def __init__(
+        self, store: Store, access: Access, member: str, admin_of: Callable[[str], ControllerClerk] | None = None
+    ) -> None:
         self._store = store
         self._access = access
         self._member = member
@@ -85,14 +98,23 @@ class Gateway:
             "/v3/kv/txn": partial(self._execute_keeping, operations.transact),
             "/v3/kv/compaction": self._compact,
             "/v3/lease/grant": self._grant,
-            "/v3/lease/keepalive": self._keep_alive,
+            KEEP_ALIVE: self._keep_alive,
             **dict.fromkeys(("/v3/lease/revoke", "/v3/kv/lease/revoke"), self._revoke),
             **dict.fromkeys(("/v3/lease/timetolive", "/v3/kv/lease/timetolive"), self._time_to_live),
             **dict.fromkeys(("/v3/lease/leases", "/v3/kv/lease/leases"), self._leases),
+            "/v3/maintenance/alarm": self._alarm,
+            "/v3/maintenance/defragment": self._defragment,
+            **dict.fromkeys(("/v3/maintenance/hash", "/v3/maintenance/hashkv"), self._hash),
         }
         locks = LockCalls(store, self._header)
         for path, call in locks.calls.items():
             self.calls[path] = partial(_call_as, call)
+        for path, user_call in UserCalls(store.space, access, admin_of).calls.items():
+            self.calls[path] = partial(self._call_with_header, user_call)
+        self.two_way_streams: Mapping[str, TwoWayStream] = {
+            "/v3/watch": lambda caller, receive, send: WatchStream(store, caller, self._header, send).serve(receive),
+            KEEP_ALIVE: self._keep_all_alive,
+        }
         self.streams: Mapping[str, Stream] = {
             "/v3/watch": self._watch,
             "/v3/election/observe": lambda asked, send: locks.observe(asked.caller, asked.fields, send),
@@ -102,6 +124,7 @@ class Gateway:
             "/v3/auth/status": self._authentication,
             "/v3/cluster/member/list": self._list_members,
             "/v3/maintenance/status": self._status,
+            "/v3/maintenance/health": self._health,
         }
 
     async def _watch(self, asked: Asked, send: Send) -> None:
@@ -116,7 +139,7 @@ class Gateway:
         """Stop watching the space."""
         self._store.close()
 
-    def _header(self, revision: int) -> dict[str, str]:
+    def _header(self, revision: int) -> dict[str, int]:
         """Return the header of an answer.
 
         It has no term: clients refuse a server whose term is lower than one they have seen, and the terms of groups
@@ -162,9 +185,15 @@ class Gateway:
         return request.answer_for(self._header(present), entries, len(entries))
 
     async def _compact(self, asked: Asked) -> dict[str, Any]:
-        """Refuse it: the servers forget old changes by themselves."""
+        """End the history that this listener serves. That concerns all keys, so the caller must have rights to all."""
+        revision, space = asked.fields.number("revision"), self._store.space
+        if not self._access.users.may_write(asked.caller, space.prefix):
+            raise EtcdError(*PERMISSION_DENIED)
         present = await self._store.read_revision()
-        raise EtcdError(*(FUTURE_REVISION if asked.fields.number("revision") > present else COMPACTED))
+        if not self._store.compacted < revision <= present:
+            raise EtcdError(*(FUTURE_REVISION if revision > present else COMPACTED))
+        self._store.compact(revision)
+        return {"header": self._header(present)}
 
     # ── leases ─────────────────────────────────────────────────────────────────────────────────────
 
@@ -186,7 +215,18 @@ class Gateway:
     async def _keep_alive(self, asked: Asked) -> dict[str, Any]:
         lease = asked.fields.number("ID")
         ttl_ms = await self._store.change_lease(asked.caller, LeaseChange("renew", lease)) if lease > 0 else None
-        return {"result": {"header": await self._known_header()} | message(ID=lease, TTL=ceil((ttl_ms or 0) / 1000))}
+        return {"header": await self._known_header()} | message(ID=lease, TTL=ceil((ttl_ms or 0) / 1000))
+
+    async def _keep_all_alive(self, caller: str, receive: Receive, send: Send) -> None:
+        """Renew the leases of a client. Those that wait are renewed together: each needs an entry in the log."""
+        while requests := await receive():
+            renewals = [Deferred.fromCoroutine(self._keep_alive(Asked(fields, caller))) for fields in requests]
+            try:
+                answers = await gatherResults(renewals, consumeErrors=True)
+            except FirstError as error:
+                error.subFailure.raiseException()
+            for answer in answers:
+                await send(answer)
 
     async def _revoke(self, asked: Asked) -> dict[str, Any]:
         lease = asked.fields.number("ID")
@@ -203,7 +243,7 @@ class Gateway:
         if done.results[0] is None:
             return header | message(ID=lease, TTL=-1)
         held = LeaseFacts(*done.results[0])
-        keys = [message(key=space.key_of(key))["key"] for key in held.keys if key.startswith(space.prefix)]
+        keys = [space.key_of(key) for key in held.keys if key.startswith(space.prefix)]
         found = message(ID=lease, TTL=held.left_ms // 1000, grantedTTL=held.ttl_ms // 1000)
         return header | found | message(keys=keys if asked.fields.flag("keys") else None)
 
@@ -211,7 +251,7 @@ class Gateway:
         done = await self._store.read(asked.caller, Step(READ_LEASE, self._store.space.prefix))
         return {"header": self._header(done.revision)} | message(leases=[message(ID=each) for each in done.results[0]])
 
-    async def _known_header(self) -> dict[str, str]:
+    async def _known_header(self) -> dict[str, int]:
         """Return a header for an answer that does not contain the revision."""
         return self._header(self._store.known_revision or await self._store.read_revision())
 
@@ -223,7 +263,7 @@ class Gateway:
         return {"header": await self._known_header()} | message(token=token)
 
     async def _authentication(self, _: Asked) -> dict[str, Any]:
-        enabled, revision = self._access.is_enabled, max(1, self._access.revision)
+        enabled, revision = self._access.is_enabled, max(1, self._access.users.version)
         return {"header": await self._known_header()} | message(enabled=enabled, authRevision=revision)
 
     async def _list_members(self, asked: Asked) -> dict[str, Any]:
@@ -239,11 +279,43 @@ class Gateway:
         header = self._header(revision)
         return {"header": header} | message(version=VERSION, leader=header["member_id"], raftIndex=revision)
 
+    async def _health(self, _: Asked) -> dict[str, Any]:
+        try:
+            await self.check_health()
+        except KVError:
+            return {"status": "NOT_SERVING"}
+        return {"status": "SERVING"}
+
+    async def _alarm(self, asked: Asked) -> dict[str, Any]:
+        """Return that there is no alarm: servers with a full disk continue by themselves when there is space."""
+        if asked.fields.choice("action", ("GET", "ACTIVATE", "DEACTIVATE")) == "ACTIVATE":
+            raise unsupported("raising an alarm")
+        return {"header": await self._known_header()}
+
+    async def _defragment(self, _: Asked) -> dict[str, Any]:
+        """Succeed: the servers reuse free space by themselves."""
+        return {"header": await self._known_header()}
+
+    async def _hash(self, asked: Asked) -> dict[str, Any]:
+        """Return a checksum of all keys at a revision."""
+        space, revision, checksum = self._store.space, max(0, asked.fields.number("revision")), 0
+        entries, present = await read_past(self._store, asked.caller, (space.prefix, space.end), revision)
+        for entry in entries:
+            checksum = zlib.crc32(to_json(key_value(space.key_of(entry.key), entry)), checksum)
+        return {"header": self._header(present)} | message(hash=checksum)
+
+    async def _call_with_header(
+        self, call: Callable[[str, Fields], Awaitable[dict[str, Any]]], asked: Asked
+    ) -> dict[str, Any]:
+        # A new cluster has users before it has a group, and so a revision.
+        return await call(asked.caller, asked.fields) | {"header": self._header(self._store.known_revision)}
+
 
 async def _call_as(call: Callable[[str, Fields], Awaitable[dict[str, Any]]], asked: Asked) -> dict[str, Any]:
     return await call(asked.caller, asked.fields)
 
 
+@cache
 def _number_of(text: str) -> int:
     """Return a positive number of 63 bits for a text.
 

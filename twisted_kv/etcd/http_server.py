@@ -1,4 +1,4 @@
-"""The HTTP server for etcd's clients.
+"""The HTTP server for etcd's clients. A connection that begins as one of HTTP/2 is handed to that for gRPC.
 
 A request has a limited body, which is kept in memory. A watch is answered by a stream of messages, of which each is one
 chunk that ends with a newline: some clients parse every chunk as one message. Requests of web pages are refused, since
@@ -11,11 +11,12 @@ import socket
 from collections.abc import Callable
 from http import HTTPStatus
 from io import BytesIO
-from typing import Any, Final
+from typing import Any, Final, Protocol
 
 import msgspec
 from twisted.internet.defer import CancelledError, Deferred, ensureDeferred
-from twisted.internet.interfaces import IPushProducer, IReactorTime, ITCPTransport
+from twisted.internet.interfaces import IProtocol, IPushProducer, IReactorTime, ITCPTransport
+from twisted.internet.protocol import connectionDone
 from twisted.logger import Logger
 from twisted.protocols.policies import ProtocolWrapper
 from twisted.python.failure import Failure
@@ -25,9 +26,9 @@ from zope.interface import implementer
 
 from twisted_kv.constants import COMMAND_BYTES_MAX, KIB, MIB
 from twisted_kv.errors import KVError
-from twisted_kv.etcd.errors import DENIED, NO_LEADER, UNIMPLEMENTED, UNKNOWN, EtcdError, translated
-from twisted_kv.etcd.gateway import VERSION, Asked, Gateway, Stream
-from twisted_kv.etcd.messages import parse
+from twisted_kv.etcd.errors import BUG, CANCELLED, DENIED, NO_LEADER, OK, EtcdError, translated, unsupported
+from twisted_kv.etcd.gateway import KEEP_ALIVE, VERSION, Asked, Gateway, Stream
+from twisted_kv.etcd.messages import parse, to_json
 from twisted_kv.transport.rate_limit import client_network
 from twisted_kv.web.restricted_http import (
     TOO_LARGE,
@@ -50,11 +51,32 @@ BODIES_BYTES_MAX: Final = 128 * MIB
 KEEPALIVE: Final = {"TCP_KEEPIDLE": 30, "TCP_KEEPALIVE": 30, "TCP_KEEPINTVL": 30, "TCP_KEEPCNT": 3}
 """Options of a socket, in seconds and probes; macOS calls the first one as the second. The default is two hours."""
 
+HTTP2_PREFACE: Final = b"PRI * HTTP/2.0\r\n"
 JSON: Final = b"application/json"
 OTHER_SERVICES: Final = ("/v3/auth/", "/v3/cluster/", "/v3/maintenance/")
 """etcd has more calls below these paths."""
 NOT_FOUND: Final = Answer(b"Not Found\n", 404)
 NOT_ALLOWED: Final = Answer(b"Method Not Allowed\n", 405)
+
+
+class IListener(Protocol):
+    """What the connections of a listener share.
+
+    Attributes:
+        held_bytes: size of all calls in progress.
+    """
+
+    held_bytes: int
+
+    @property
+    def gateway(self) -> Gateway | None:
+        """The handlers of the calls; None unless the server runs."""
+
+    def caller_of(self, token: str, transport: Any) -> str:
+        """Return the user who makes a call (state_machine/users); raises EtcdError."""
+
+    def count_call(self, api: str, code: int) -> None:
+        """Count a call that has ended, with its code of gRPC."""
 
 
 class EtcdRequest(PlainRequest):
@@ -66,14 +88,14 @@ class EtcdRequest(PlainRequest):
     def gotLength(self, length: int | None) -> None:
         # Twisted would write a long body to a file.
         self.content = BytesIO()
-        self.notifyFinish().addBoth(self._on_finished, self._site)
+        self.notifyFinish().addBoth(self._on_finished, self._listener)
         self._check_size(length or 0)
 
     def handleContentChunk(self, data: bytes) -> None:
         self._check_size(self._received + len(data))
         if not self._is_refused:
             self._received += len(data)
-            self._site.bodies_bytes += len(data)
+            self._listener.held_bytes += len(data)
             super().handleContentChunk(data)
 
     def process(self) -> None:
@@ -81,9 +103,8 @@ class EtcdRequest(PlainRequest):
             super().process()
 
     def _check_size(self, size: int) -> None:
-        site = self._site
         is_large = size > UNAUTHENTICATED_BODY_BYTES_MAX and (
-            size > BODY_BYTES_MAX or site.bodies_bytes + size > BODIES_BYTES_MAX or not site.is_known(self)
+            size > BODY_BYTES_MAX or self._listener.held_bytes + size > BODIES_BYTES_MAX or not self._is_known()
         )
         if is_large and not self._is_refused:
             self._is_refused = True
@@ -91,33 +112,71 @@ class EtcdRequest(PlainRequest):
             connection.write(TOO_LARGE)
             connection.loseConnection()
 
-    def _on_finished(self, _: object, site: EtcdSite) -> None:
-        site.bodies_bytes -= self._received
+    def _is_known(self) -> bool:
+        try:
+            _caller_of(self._listener, self)
+        except EtcdError:
+            return False
+        return True
+
+    def _on_finished(self, _: object, listener: IListener) -> None:
+        listener.held_bytes -= self._received
 
     @property
-    def _site(self) -> EtcdSite:
+    def _listener(self) -> IListener:
         channel: Any = self.channel
-        site: EtcdSite = channel.site
-        return site
+        listener: IListener = channel.site.resource.listener
+        return listener
 
 
 class EtcdSite(QuietSite):
-    """The site of one listener.
-
-    Attributes:
-        bodies_bytes: size of the bodies of all requests in progress.
-        is_known: returns whether the client has authenticated, if that is needed.
-    """
+    """The site of one listener."""
 
     requestFactory = EtcdRequest
-    bodies_bytes = 0
-    is_known: Callable[[Request], bool]
+
+
+class EtcdConnection(HttpConnection):
+    """A connection. It is one of HTTP/1.1, with its timeout, unless its first bytes or ALPN select HTTP/2."""
+
+    _first_bytes: bytes | None = b""
+
+    def dataReceived(self, data: bytes) -> None:
+        if self._first_bytes is not None:
+            data = self._first_bytes = self._first_bytes + data
+            if len(data) < len(HTTP2_PREFACE) and HTTP2_PREFACE.startswith(data):
+                return
+            self._first_bytes = None
+            if data.startswith(HTTP2_PREFACE) or getattr(self.transport, "negotiatedProtocol", None) == b"h2":
+                self._switch_to_grpc()
+        super().dataReceived(data)
+
+    def _switch_to_grpc(self) -> None:
+        factory: Any = self.factory
+        if factory.make_grpc is not None:
+            self.unregisterProducer()
+            self.wrappedProtocol.connectionLost(connectionDone)
+            grpc = factory.make_grpc()
+            self.wrappedProtocol = grpc
+            grpc.makeConnection(self)
 
 
 class EtcdFactory(BoundedFactory):
-    """Makes the connections."""
+    """Makes the connections.
 
+    Attributes:
+        make_grpc: returns the protocol for a connection of HTTP/2; None: its libraries are not installed.
+    """
+
+    protocol: Any = EtcdConnection
     connections_max = CONNECTIONS_MAX
+
+    def __init__(self, listener: IListener, clock: IReactorTime, make_grpc: Callable[[], IProtocol] | None) -> None:
+        super().__init__(EtcdSite(Calls(listener), IDLE_SECONDS, clock))
+        self.make_grpc = make_grpc
+
+    def acceptableProtocols(self) -> list[bytes]:
+        """Return the protocols for ALPN. Clients of gRPC offer only the second one; those of JSON may offer both."""
+        return [b"http/1.1"] if self.make_grpc is None else [b"http/1.1", b"h2"]
 
     def registerProtocol(self, p: HttpConnection) -> None:
         """Send small messages at once, and let the system find out if the client of a watch has vanished."""
@@ -135,20 +194,14 @@ class EtcdFactory(BoundedFactory):
 
 
 class Calls(Resource):
-    """All paths.
-
-    Args:
-        gateway: returns the handlers of the calls; None until the server has started.
-        caller_of: returns the user who sends a request (state_machine/users); raises EtcdError.
-    """
+    """All paths."""
 
     isLeaf = True
     log = Logger()
 
-    def __init__(self, gateway: Callable[[], Gateway | None], caller_of: Callable[[Request], str]) -> None:
+    def __init__(self, listener: IListener) -> None:
         super().__init__()
-        self._gateway = gateway
-        self._caller_of = caller_of
+        self.listener = listener
 
     def render(self, request: Request) -> int:
         gone: list[Failure] = []
@@ -169,14 +222,12 @@ class Calls(Resource):
         """Return the answer; None: it was sent already."""
         try:
             return await self._find_answer(request)
-        except EtcdError as error:
-            return _error_answer(error)
-        except KVError as error:
-            return _error_answer(translated(error))
+        except (EtcdError, KVError) as raised:
+            return self._error_answer(translated(raised) if isinstance(raised, KVError) else raised)
 
     async def _find_answer(self, request: Request) -> Answer | None:
         # Old clients use the path of etcd 3.3.
-        path, gateway = request.path.decode("latin-1").replace("/v3beta/", "/v3/", 1), self._gateway()
+        path, gateway = request.path.decode("latin-1").replace("/v3beta/", "/v3/", 1), self.listener.gateway
         if path in ("/version", "/health"):
             if request.method not in (b"GET", b"HEAD"):
                 return NOT_ALLOWED
@@ -198,29 +249,33 @@ class Calls(Resource):
     async def _find_call(self, request: Request, path: str, gateway: Gateway) -> Answer | None:
         asked = Asked(parse(_body_of(request)), "", _url_of(request), client_network(request.getClientAddress()))
         if path in gateway.public_calls:
-            return _json_answer(await gateway.public_calls[path](asked))
+            return self._call_answer(await gateway.public_calls[path](asked))
         call, stream = gateway.calls.get(path), gateway.streams.get(path)
         if call is None and stream is None:
             if path.startswith(OTHER_SERVICES):
-                raise EtcdError(UNIMPLEMENTED, f"etcdserver: {path} is not supported by twisted-kv")
+                raise unsupported(path)
             return NOT_FOUND
-        asked = asked._replace(caller=self._caller_of(request))
+        asked = asked._replace(caller=_caller_of(self.listener, request))
         if call is not None:
-            return _json_answer(await call(asked))
+            answer = await call(asked)
+            # It has the form of a stream, since it is one in gRPC.
+            return self._call_answer({"result": answer} if path == KEEP_ALIVE else answer)
         assert stream is not None
         await self._stream(request, stream, asked)
         return None
 
     async def _stream(self, request: Request, call: Stream, asked: Asked) -> None:
-        stream = MessageStream(request)
+        stream, code = MessageStream(request), OK
         try:
-            await call(asked, stream.send)
+            await call(asked, lambda answer: stream.send(to_json({"result": answer})))
         except (EtcdError, KVError) as raised:
             if not stream.has_begun:
                 raise
             error = translated(raised) if isinstance(raised, KVError) else raised
             codes = {"grpc_code": error.code, "http_code": error.status, "http_status": HTTPStatus(error.status).phrase}
-            await stream.send({"error": codes | {"message": error.text}})
+            await stream.send(msgspec.json.encode({"error": codes | {"message": error.text}}))
+            code = error.code
+        self.listener.count_call("json", code)
         stream.finish()
 
     async def _check_health(self, gateway: Gateway | None) -> Answer:
@@ -234,9 +289,18 @@ class Calls(Resource):
 
     def _on_error(self, failure: Failure) -> Answer | None:
         if failure.check(CancelledError):
+            self.listener.count_call("json", CANCELLED)
             return None
         self.log.failure("Bug in a call of an etcd client", failure, event="etcd_broke")
-        return _error_answer(EtcdError(UNKNOWN, "internal error; the log of the server has the details"))
+        return self._error_answer(EtcdError(*BUG))
+
+    def _call_answer(self, answer: dict[str, Any]) -> Answer:
+        self.listener.count_call("json", OK)
+        return Answer(to_json(answer) + b"\n", 200, JSON)
+
+    def _error_answer(self, error: EtcdError) -> Answer:
+        self.listener.count_call("json", error.code)
+        return _json_answer({"error": error.text, "code": error.code, "message": error.text}, error.status)
 
 
 @implementer(IPushProducer)
@@ -252,13 +316,13 @@ class MessageStream:
         self._paused: Deferred[None] | None = None
         self.has_begun = False
 
-    async def send(self, message: dict[str, Any]) -> None:
+    async def send(self, message: bytes) -> None:
         """Send a message; return when the client can take another one."""
         if not self.has_begun:
             self.has_begun = True
             self._request.setHeader(b"content-type", JSON)
             self._request.registerProducer(self, True)
-        self._request.write(msgspec.json.encode(message) + b"\n")
+        self._request.write(message + b"\n")
         if self._paused is not None:
             await self._paused
 
@@ -282,11 +346,8 @@ class MessageStream:
         """The connection is lost; ``notifyFinish`` reports this, too."""
 
 
-def make_factory(calls: Calls, clock: IReactorTime, is_known: Callable[[Request], bool]) -> EtcdFactory:
-    """Return the factory of the connections."""
-    site = EtcdSite(calls, IDLE_SECONDS, clock)
-    site.is_known = is_known
-    return EtcdFactory(site)
+def _caller_of(listener: IListener, request: Any) -> str:
+    return listener.caller_of(header_text(request, "authorization"), request.channel.transport)
 
 
 def _body_of(request: Any) -> bytes:
@@ -300,7 +361,3 @@ def _url_of(request: Request) -> str:
 
 def _json_answer(answer: dict[str, Any], status: int = 200) -> Answer:
     return Answer(msgspec.json.encode(answer) + b"\n", status, JSON)
-
-
-def _error_answer(error: EtcdError) -> Answer:
-    return _json_answer({"error": error.text, "code": error.code, "message": error.text}, error.status)

@@ -26,7 +26,7 @@ from twisted_kv.etcd.errors import (
     EtcdError,
     translated,
 )
-from twisted_kv.etcd.messages import Fields, key_value, message
+from twisted_kv.etcd.messages import Fields, Send, key_value, message
 from twisted_kv.etcd.operations import DELETE, PUT, Operation, text_or_data
 from twisted_kv.etcd.store import Store
 from twisted_kv.state_machine.commands import Entry, KeyRange
@@ -44,8 +44,7 @@ from twisted_kv.state_machine.transactions import (
 LEASE_SECONDS: Final = 60
 """Of who brings no lease. It is not renewed."""
 
-Header = Callable[[int], dict[str, str]]
-Send = Callable[[dict[str, Any]], Awaitable[None]]
+Header = Callable[[int], dict[str, int]]
 
 
 class Place(NamedTuple):
@@ -140,7 +139,7 @@ class LockCalls:
         while True:
             leader, revision = await self._read_first(caller, bounds)
             if leader is not None:
-                await send({"result": self._leader_message(leader, revision)})
+                await send(self._leader_message(leader, revision))
             watched = bounds if leader is None else _only(leader.key)
             following, key, has_ended = revision + 1, "", False
             while not has_ended:
@@ -151,7 +150,7 @@ class LockCalls:
                     if change.new is None:
                         has_ended = True
                         break
-                    await send({"result": self._leader_message(change.new, change.revision)})
+                    await send(self._leader_message(change.new, change.revision))
                 if page.positions:
                     following, key = page.positions[0].revision, page.positions[0].key
 

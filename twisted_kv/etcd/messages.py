@@ -1,7 +1,7 @@
-"""Reads and writes the JSON form of etcd's messages, which is that of Protocol Buffers.
+"""etcd's messages as the handlers use them, and their JSON form, which is that of Protocol Buffers.
 
-Numbers of 64 bits are written as text, and bytes in base64. Fields that are zero, false or empty are left out. Requests
-may have numbers as numbers too, names of fields in camel case, and unknown fields, which are ignored.
+In JSON, numbers of 64 bits are written as text, and bytes in base64. Fields that are zero, false or empty are left out.
+Requests may have numbers as numbers too, names of fields in camel case, and unknown fields, which are ignored.
 
 Source: https://protobuf.dev/programming-guides/json.
 """
@@ -9,8 +9,8 @@ Source: https://protobuf.dev/programming-guides/json.
 from __future__ import annotations
 
 import re
-from base64 import b64decode, b64encode
-from collections.abc import Mapping, Sequence
+from base64 import b64decode
+from collections.abc import Awaitable, Callable, Mapping, Sequence
 from functools import cache
 from typing import Any, Final
 
@@ -109,6 +109,12 @@ class Fields:
         return default if value is None else value
 
 
+Send = Callable[[dict[str, Any]], Awaitable[None]]
+"""Sends a message of a stream; returns when the client can take another one."""
+Receive = Callable[[], Awaitable[list[Fields]]]
+"""Returns the next requests of a stream, as many as have arrived; none if the client sends no more."""
+
+
 def parse(body: bytes) -> Fields:
     """Return the message in the body of a request; an empty body is an empty message."""
     try:
@@ -124,9 +130,18 @@ def message(**fields: Any) -> dict[str, Any]:
     """Return a message for an answer.
 
     >>> message(count=2, more=False, kvs=[], value=b"a")
-    {'count': '2', 'value': 'YQ=='}
+    {'count': 2, 'value': b'a'}
     """
-    return {name: _plain(value) for name, value in fields.items() if value}
+    return {name: value for name, value in fields.items() if value}
+
+
+def to_json(answer: dict[str, Any]) -> bytes:
+    """Return an answer as JSON.
+
+    >>> to_json({"count": 2, "value": b"a"})
+    b'{"count":"2","value":"YQ=="}'
+    """
+    return msgspec.json.encode(_plain(answer))
 
 
 def key_value(key: bytes, entry: Entry) -> dict[str, Any]:
@@ -147,9 +162,13 @@ def to_octets(value: str | bytes) -> bytes:
 
 
 def _plain(value: Any) -> Any:
-    if type(value) is int:
-        return str(value)
-    return b64encode(value).decode() if isinstance(value, bytes) else value
+    kind = type(value)
+    if kind is dict:
+        # A hash is the only number of 32 bits.
+        return {name: each if name == "hash" else _plain(each) for name, each in value.items()}
+    if kind is list:
+        return [*map(_plain, value)]
+    return str(value) if kind is int else value
 
 
 @cache

@@ -28,7 +28,7 @@ from twisted_kv.state_machine.transactions import (
     TransactionResult,
 )
 
-Header = Mapping[str, str]
+Header = dict[str, int]
 Relation = Literal["=", "!=", "<", ">"]
 
 Present = Mapping[str, Entry | None]

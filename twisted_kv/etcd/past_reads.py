@@ -9,7 +9,7 @@ from twisted_kv.state_machine.transactions import READ_STEP, Step
 
 
 async def read_past(store: Store, caller: str, bounds: KeyRange, revision: int) -> tuple[list[Entry], int]:
-    """Return the entries of a range at a revision, and the present revision.
+    """Return the entries of a range at a revision (0: now), and the present revision.
 
     All changes since then are undone in the present entries: the first change of a key contains its entry before.
 
@@ -17,6 +17,9 @@ async def read_past(store: Store, caller: str, bounds: KeyRange, revision: int) 
         EtcdError: the revision is yet to come, or the history begins later.
     """
     read = await store.read(caller, Step(READ_STEP, bounds[0], end=bounds[1]))
+    revision = revision or read.revision
+    if revision < store.compacted:
+        raise EtcdError(*COMPACTED)
     if revision > read.revision:
         raise EtcdError(*FUTURE_REVISION)
     found: dict[str, Entry | None] = {entry.key: entry for entry in (Entry(*stored) for stored in read.results[0])}

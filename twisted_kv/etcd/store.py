@@ -54,6 +54,7 @@ class Store:
         self._history = HistoryKeeper(lambda: clerk_of(ANONYMOUS), clock, space.prefix, lambda: self._watch_count > 0)
         self._watch_count = 0
         self._known_revision = ("", 0)
+        self._compacted = ("", 0)
 
     @property
     def cluster(self) -> str:
@@ -65,6 +66,16 @@ class Store:
         """The highest revision that an answer had, of this cluster; others may have changed the space since."""
         cluster, revision = self._known_revision
         return revision if cluster == self.cluster else 0
+
+    @property
+    def compacted(self) -> int:
+        """The revision before which this listener serves no history, because a client has asked for that."""
+        cluster, revision = self._compacted
+        return revision if cluster == self.cluster else 0
+
+    def compact(self, revision: int) -> None:
+        """Set ``compacted``. The servers forget old changes by themselves."""
+        self._compacted = (self.cluster, revision)
 
     async def execute(self, caller: str, operation: Operation) -> TransactionResult:
         """Execute an operation; without an entry in the log if it only reads."""

@@ -1,95 +1,216 @@
-"""Serves a watch: its changes as a stream of messages."""
+"""Serves watches: their changes as a stream of messages. By gRPC, many watches share a stream."""
 
 from __future__ import annotations
 
-from collections.abc import Awaitable, Callable, Sequence
+from collections.abc import Callable, Sequence
 from typing import Any, Final
 
+from twisted.internet.defer import CancelledError, Deferred
+from twisted.python.failure import Failure
+
 from twisted_kv.errors import NotAuthorized
-from twisted_kv.etcd.errors import COMPACTED, INVALID, PERMISSION_DENIED, EtcdError
-from twisted_kv.etcd.messages import Fields, key_value, message
-from twisted_kv.etcd.space import Space
+from twisted_kv.etcd.errors import COMPACTED, INVALID, PERMISSION_DENIED, TOO_MANY_REQUESTS, EtcdError
+from twisted_kv.etcd.messages import Fields, Receive, Send, key_value, message
 from twisted_kv.etcd.store import Store
 from twisted_kv.state_machine.commands import ShardChange
 
-Send = Callable[[dict[str, Any]], Awaitable[None]]
-"""Sends a message; returns when the client can take another one."""
-
+WATCHES_MAX: Final = 10_000
+"""In one stream."""
 FILTERS: Final = ("NOPUT", "NODELETE")
 SMALLEST_KEY: Final = b"\0"
 EMPTY_RANGE: Final = "mvcc: watcher range is empty"
+DUPLICATE_ID: Final = "mvcc: duplicate watch ID provided on the WatchStream"
 NOT_PERMITTED: Final = f"rpc error: code = PermissionDenied desc = {PERMISSION_DENIED[1]}"
 NO_WATCH: Final = -1
-"""The number of a watch that was refused."""
+"""The number of a watch that was refused, and of a message for all watches."""
+
+Header = Callable[[int], dict[str, int]]
+"""Returns the header for a revision."""
 
 
-async def serve_watch(
-    store: Store, caller: str, asked: Fields, header: Callable[[int], dict[str, str]], send: Send
-) -> None:
-    """Send the changes from a revision on, until the watch is cancelled because the history begins later.
+class Watch:
+    """A watch. ``run`` can be cancelled, and then continues with the next call.
+
+    Attributes:
+        id: its number in the stream.
 
     Args:
-        asked: the WatchRequest.
-        header: returns the header for a revision.
-    Raises:
-        EtcdError, KVError: before the first message, or when no server has answered for a while.
+        request: the WatchCreateRequest.
     """
+
+    def __init__(self, store: Store, caller: str, request: Fields, header: Header, send: Send) -> None:
+        self.id = request.number("watch_id")
+        self._store = store
+        self._caller = caller
+        self._header = header
+        self._send = send
+        # Unlike in other calls of etcd, the key may be missing.
+        start, end = store.space.bounds(request.octets("key") or SMALLEST_KEY, request.octets("range_end"))
+        self._bounds = (start, f"{start}\0" if end is None else end)
+        self._filters = request.choices("filters", FILTERS)
+        self._tells_old, self._sends_progress = request.flag("prev_kv"), request.flag("progress_notify")
+        # The position after the changes that were read; the last ones wait for the rest of their revision.
+        self._revision, self._key = request.number("start_revision"), ""
+        self._begun: list[ShardChange] = []
+
+    async def create(self, refused: str = "") -> bool:
+        """Send the first message; return whether the watch begins. ``refused``: a reason why it does not."""
+        start, end = self._bounds
+        refused = COMPACTED[1] if self._revision < 0 else EMPTY_RANGE if end <= start else refused
+        try:
+            # This also checks that the caller may read all of these keys.
+            present = await self._store.read_revision(self._caller, self._bounds)
+        except NotAuthorized:
+            present, refused = await self._store.read_revision(), NOT_PERMITTED
+        if refused:
+            self.id = NO_WATCH
+        self._revision = self._revision or present + 1
+        await self.send(present, created=True, canceled=bool(refused), cancel_reason=refused)
+        if not refused and self._revision < self._store.compacted:
+            await self.send(present, canceled=True, compact_revision=self._store.compacted)
+            return False
+        return not refused
+
+    async def run(self, last: int | None = None) -> bool:
+        """Send the changes up to a revision, or without an end; return False if the history begins later.
+
+        Raises:
+            KVError: no server has answered for a while.
+        """
+        while last is None or self._revision <= last:
+            page = await self._store.next_changes(self._caller, self._bounds, self._revision, self._key, last is None)
+            if page.lost:
+                present = await self._store.read_revision()
+                await self.send(present, canceled=True, compact_revision=present)
+                return False
+            changes, position = [*self._begun, *page.changes], page.positions[0]
+            self._revision, self._key = position.revision, position.key
+            if last is not None and self._revision > last:
+                self._revision, self._key = last + 1, ""
+                changes = [change for change in changes if change.revision <= last]
+            # All changes of a revision are in the same message. If there is a key, the page ends within a revision.
+            self._begun = [change for change in changes if self._key and change.revision == self._revision]
+            events = self._events(changes[: len(changes) - len(self._begun)])
+            if events or (self._sends_progress and not self._begun and last is None):
+                # Clients continue after this revision if they lose the connection.
+                await self.send(self._revision - 1, events=events)
+        return True
+
+    async def send(self, revision: int, **fields: Any) -> None:
+        """Send a message of this watch."""
+        await self._send({"header": self._header(revision)} | message(watch_id=self.id, **fields))
+
+    def _events(self, changes: Sequence[ShardChange]) -> list[dict[str, Any]]:
+        events = []
+        for change in changes:
+            if ("NODELETE" if change.new is None else "NOPUT") in self._filters:
+                continue
+            key = self._store.space.key_of(change.key)
+            if change.new is None:
+                event = message(type="DELETE", kv=message(key=key, mod_revision=change.revision))
+            else:
+                event = message(kv=key_value(key, change.new))
+            if self._tells_old and change.old is not None:
+                event["prev_kv"] = key_value(key, change.old)
+            events.append(event)
+        return events
+
+
+async def serve_watch(store: Store, caller: str, asked: Fields, header: Header, send: Send) -> None:
+    """Serve the only watch of a stream, until it is cancelled. ``asked``: the WatchRequest."""
     request = asked.message("create_request")
     if request is None:
         raise EtcdError(INVALID, "etcdserver: a watch begins with a create_request")
-    # Unlike in other calls of etcd, the key may be missing.
-    start, end = store.space.bounds(request.octets("key") or SMALLEST_KEY, request.octets("range_end"))
-    bounds = (start, f"{start}\0" if end is None else end)
-    watch_id, first = request.number("watch_id"), request.number("start_revision")
-    filters, tells_old = request.choices("filters", FILTERS), request.flag("prev_kv")
-    sends_progress = request.flag("progress_notify")
-
-    async def send_result(revision: int, **fields: Any) -> None:
-        await send({"result": {"header": header(revision)} | message(watch_id=watch_id, **fields)})
-
-    refused = COMPACTED[1] if first < 0 else EMPTY_RANGE if bounds[1] <= start else ""
-    try:
-        # This also checks that the caller may read all of these keys.
-        present = await store.read_revision(caller, bounds)
-    except NotAuthorized:
-        present, refused = await store.read_revision(), NOT_PERMITTED
-    if refused:
-        watch_id = NO_WATCH
-        await send_result(present, created=True, canceled=True, cancel_reason=refused)
-        return
-    await send_result(present, created=True)
-    revision, key = first if first > 0 else present + 1, ""
-    begun: list[ShardChange] = []
-    while True:
-        page = await store.next_changes(caller, bounds, revision, key)
-        if page.lost:
-            present = await store.read_revision()
-            await send_result(present, canceled=True, compact_revision=present)
-            return
-        [position] = page.positions
-        revision, key = position.revision, position.key
-        changes = [*begun, *page.changes]
-        # All changes of a revision are in the same message. If there is a key, the page ends within a revision.
-        begun = [change for change in changes if key and change.revision == revision]
-        events = _events(store.space, changes[: len(changes) - len(begun)], filters, tells_old)
-        if events or (sends_progress and not begun):
-            # Clients continue after this revision if they lose the connection.
-            await send_result(revision - 1, events=events)
+    watch = Watch(store, caller, request, header, send)
+    if await watch.create():
+        await watch.run()
 
 
-def _events(
-    space: Space, changes: Sequence[ShardChange], filters: Sequence[str], tells_old: bool
-) -> list[dict[str, Any]]:
-    events = []
-    for change in changes:
-        if ("NODELETE" if change.new is None else "NOPUT") in filters:
-            continue
-        key = space.key_of(change.key)
-        if change.new is None:
-            event = message(type="DELETE", kv=message(key=key, mod_revision=change.revision))
-        else:
-            event = message(kv=key_value(key, change.new))
-        if tells_old and change.old is not None:
-            event["prev_kv"] = key_value(key, change.old)
-        events.append(event)
-    return events
+class WatchStream:
+    """The watches of a stream in which the client can send further requests."""
+
+    def __init__(self, store: Store, caller: str, header: Header, send: Send) -> None:
+        self._store = store
+        self._caller = caller
+        self._header = header
+        self._send = send
+        self._watches: dict[int, Watch] = {}
+        self._running: dict[int, Deferred[None]] = {}
+        self._next_id = 0
+        self._failed: Deferred[None] = Deferred()
+
+    async def serve(self, receive: Receive) -> None:
+        """Execute the requests in their order. The watches continue after the last one.
+
+        Raises:
+            EtcdError, KVError: a request is invalid, or no server has answered for a while. The client then creates its
+                watches again, at any server.
+        """
+        reading = Deferred.fromCoroutine(self._read(receive)).addErrback(self._on_error)
+        try:
+            await self._failed
+        finally:
+            reading.cancel()
+            self._stop_all()
+
+    async def _read(self, receive: Receive) -> None:
+        while requests := await receive():
+            for asked in requests:
+                if (request := asked.message("create_request")) is not None:
+                    await self._create(Watch(self._store, self._caller, request, self._header, self._send))
+                elif (request := asked.message("cancel_request")) is not None:
+                    await self._cancel(request.number("watch_id"))
+                elif asked.message("progress_request") is not None:
+                    await self._send_progress()
+
+    async def _create(self, watch: Watch) -> None:
+        refused = TOO_MANY_REQUESTS[1] if len(self._watches) >= WATCHES_MAX else ""
+        is_numbered_here = watch.id == 0
+        if is_numbered_here:
+            while self._next_id in self._watches:
+                self._next_id += 1
+            watch.id = self._next_id
+        elif watch.id in self._watches:
+            refused = DUPLICATE_ID
+        if await watch.create(refused):
+            self._watches[watch.id] = watch
+            self._start(watch)
+        if is_numbered_here and watch.id != NO_WATCH:
+            self._next_id += 1
+
+    async def _cancel(self, watch_id: int) -> None:
+        watch = self._watches.pop(watch_id, None)
+        if watch is not None:
+            self._running.pop(watch_id).cancel()
+            await watch.send(self._store.known_revision, canceled=True)
+
+    async def _send_progress(self) -> None:
+        """Send a revision up to which all watches have sent their changes, and after which none has.
+
+        Clients continue from it if they lose the connection, so they would miss changes, or get them twice.
+        """
+        self._stop_all()
+        present = await self._store.read_revision()
+        for watch in [*self._watches.values()]:
+            await self._run(watch, present)
+        await self._send({"header": self._header(present), "watch_id": NO_WATCH})
+        for watch in [*self._watches.values()]:
+            self._start(watch)
+
+    def _start(self, watch: Watch) -> None:
+        running = Deferred.fromCoroutine(self._run(watch)).addErrback(self._on_error)
+        if watch.id in self._watches:
+            self._running[watch.id] = running
+
+    def _stop_all(self) -> None:
+        while self._running:
+            self._running.popitem()[1].cancel()
+
+    async def _run(self, watch: Watch, last: int | None = None) -> None:
+        if not await watch.run(last):
+            del self._watches[watch.id]
+            self._running.pop(watch.id, None)
+
+    def _on_error(self, failure: Failure) -> None:
+        if not failure.check(CancelledError) and not self._failed.called:
+            self._failed.errback(failure)

@@ -6,7 +6,7 @@ Roles and reasons are constants, never a name that a client chose: they become l
 from __future__ import annotations
 
 from collections.abc import Mapping
-from typing import Final, Protocol
+from typing import Any, Final, Protocol
 
 UNAUTHENTICATED: Final = "stranger"
 ROLES: Final = (UNAUTHENTICATED, "peer", "controller", "group", "admin", "user")
@@ -28,11 +28,13 @@ class RefusalCounters:
 
     Attributes:
         certificate: of the server; None without TLS.
+        etcd: the listener of ``--etcd``, which counts its calls itself; None: there is none.
     """
 
     def __init__(self) -> None:
         self._refused: dict[tuple[str, str], int] = {}
         self.certificate: ICertificate | None = None
+        self.etcd: Any = None
 
     @property
     def refused(self) -> Mapping[tuple[str, str], int]:

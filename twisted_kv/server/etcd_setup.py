@@ -11,11 +11,10 @@ from typing import TYPE_CHECKING, Any
 
 from twisted.internet.defer import Deferred, ensureDeferred, succeed
 
-from twisted_kv.client.clerk import Clerk
 from twisted_kv.server import auth_stats
 from twisted_kv.server.auth_stats import RefusalCounters
 from twisted_kv.server.client_cache import ClientCache
-from twisted_kv.server.factory import key_clerk
+from twisted_kv.server.factory import controller_clerk, key_clerk
 from twisted_kv.server.server import IWeb, close_in_order
 from twisted_kv.server.settings import Settings
 from twisted_kv.state_machine.users import Users
@@ -36,12 +35,14 @@ class EtcdSetup:
     def __init__(self, settings: Settings, reactor: Any, network: PBNetwork, refusal_counters: RefusalCounters) -> None:
         self._reactor = reactor
         self._network = network
-        self._clerks: ClientCache | None = None
+        self._clients: Sequence[ClientCache] = ()
+        # With certificates, the controllers refuse changes that a member of a group asks for.
+        self._changes_users = settings.kind != "group" or network.security is None
         self._server: EtcdServer | None = None
         if settings.etcd is not None:
             from twisted_kv.etcd.server import EtcdServer
 
-            self._server = EtcdServer(
+            self._server = refusal_counters.etcd = EtcdServer(
                 settings.etcd,
                 reactor,
                 network.security,
@@ -61,19 +62,24 @@ class EtcdSetup:
             users: returns the current table of users.
         """
         if self._server is not None:
-            clerks = self._clerks = ClientCache(
+            clerks = ClientCache(
                 lambda caller: key_clerk(controllers(), self._reactor, self._network, caller),
                 _itself,
                 lambda clerk: clerk._is_busy,
             )
-            self._server.connect(lambda caller: clerks.names(caller)["clerk"](), users)
+            admins = ClientCache(
+                lambda caller: controller_clerk(controllers(), self._reactor, self._network, caller), _itself
+            )
+            self._clients = (clerks, admins)
+            admin_of = partial(_clerk_of, admins) if self._changes_users else None
+            self._server.connect(partial(_clerk_of, clerks), users, admin_of)
 
     def close(self) -> Deferred[None]:
         """End all calls, then stop listening."""
         if self._server is None:
             return succeed(None)
         self._server.disconnect()
-        return close_in_order(*([] if self._clerks is None else [self._clerks.close]), self._server.close)
+        return close_in_order(*[each.close for each in self._clients], self._server.close)
 
 
 class HttpListeners:
@@ -95,5 +101,9 @@ class HttpListeners:
             await server.listen(port)
 
 
-def _itself(clerk: Clerk) -> Mapping[str, Callable[[], Clerk]]:
+def _itself(clerk: Any) -> Mapping[str, Callable[[], Any]]:
     return {"clerk": lambda: clerk}
+
+
+def _clerk_of(clients: ClientCache, caller: str) -> Any:
+    return clients.names(caller)["clerk"]()

@@ -371,7 +371,7 @@ _OPTIONS: Final = (
     Option(
         "etcd",
         read_server_endpoint,
-        "Server endpoint for clients of etcd: its API as JSON over HTTP (default: none).",
+        "Server endpoint for clients of etcd: its API by gRPC and as JSON (default: none).",
         default=None,
     ),
     Option(

@@ -39,6 +39,8 @@ _OF_SERVERS: Final = (
     Metric("twisted_kv_certificate_expiry_seconds", "gauge", "Time until a certificate or its authority expires."),
     Metric("twisted_kv_certificate_files_unusable", "gauge", "1: new files do not match, the old ones are used."),
     Metric("twisted_kv_transfer_bytes", "gauge", "Large requests and answers in transfer."),
+    Metric("twisted_kv_etcd_connections", "gauge", "Open connections to --etcd."),
+    Metric("twisted_kv_etcd_calls_total", "counter", "Calls to --etcd that have ended.", ("api", "code")),
 )
 _OF_MEMBERS: Final = (
     Metric("twisted_kv_formed", "gauge", "1: the group has formed."),

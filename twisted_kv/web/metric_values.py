@@ -86,11 +86,15 @@ def _of_server(server: ServerView) -> Values:
 
 
 def _of_refusals(guard: IRefusalCounters | None) -> Values:
-    """Return the refusals, and the state of the certificate; nothing for a server without TLS."""
+    """Return the refusals, the calls of etcd's clients, and the state of the certificate."""
     if guard is None:
         return
     for labels, count in sorted(guard.refused.items()):
         yield "refusals_total", labels, count
+    if guard.etcd is not None:
+        yield "etcd_connections", (), guard.etcd.connections
+        for (api, code), count in sorted(guard.etcd.call_counts.items()):
+            yield "etcd_calls_total", (api, str(code)), count
     if guard.certificate is not None:
         yield "certificate_expiry_seconds", (), guard.certificate.ends_at() - time.time()
         yield "certificate_files_unusable", (), bool(guard.certificate.file_problem)

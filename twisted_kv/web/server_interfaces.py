@@ -88,6 +88,15 @@ class ICertificate(Protocol):
     def file_problem(self) -> str: ...
 
 
+class IEtcdListener(Protocol):
+    """The listener of ``--etcd`` (etcd/server)."""
+
+    @property
+    def connections(self) -> int: ...
+    @property
+    def call_counts(self) -> Mapping[tuple[str, int], int]: ...
+
+
 class IRefusalCounters(Protocol):
     """Number of refusals (server/auth_stats)."""
 
@@ -95,6 +104,8 @@ class IRefusalCounters(Protocol):
     def refused(self) -> Mapping[tuple[str, str], int]: ...
     @property
     def certificate(self) -> ICertificate | None: ...
+    @property
+    def etcd(self) -> IEtcdListener | None: ...
     def count(self, role: str, reason: str) -> None: ...
 
 

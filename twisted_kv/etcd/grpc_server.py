@@ -1,0 +1,435 @@
+"""gRPC on a connection of HTTP/2, whose frames the package h2 reads and writes.
+
+Each call is a stream: headers, messages with a prefix of five bytes, and at the end headers with the status. The HTTP/2
+server of Twisted cannot send these. Deadlines are left to the clients, which reset the stream.
+
+Source: doc/PROTOCOL-HTTP2.md of gRPC.
+"""
+
+from __future__ import annotations
+
+import re
+from collections.abc import Callable, Mapping
+from contextlib import suppress
+from struct import Struct
+from typing import Any, Final
+from urllib.parse import quote
+
+from h2 import events
+from h2.config import H2Configuration
+from h2.connection import H2Connection
+from h2.errors import ErrorCodes
+from h2.exceptions import ProtocolError
+from h2.settings import SettingCodes, Settings
+from twisted.internet import protocol
+from twisted.internet.defer import CancelledError, Deferred
+from twisted.internet.interfaces import IDelayedCall, IPushProducer, IReactorTime, ISSLTransport
+from twisted.logger import Logger
+from twisted.python.failure import Failure
+from zope.interface import implementer
+
+from twisted_kv.constants import COMMAND_BYTES_MAX, KIB, MIB
+from twisted_kv.errors import KVError
+from twisted_kv.etcd.errors import (
+    BUG,
+    CANCELLED,
+    EXHAUSTED,
+    INTERNAL,
+    NO_LEADER,
+    OK,
+    TOO_LARGE,
+    TOO_MANY_REQUESTS,
+    UNIMPLEMENTED,
+    EtcdError,
+    translated,
+    unsupported,
+)
+from twisted_kv.etcd.gateway import Asked, Gateway
+from twisted_kv.etcd.grpc_messages import METHODS, Method
+from twisted_kv.etcd.http_server import BODIES_BYTES_MAX, UNAUTHENTICATED_BODY_BYTES_MAX, IListener
+from twisted_kv.etcd.messages import Fields
+from twisted_kv.transport.rate_limit import client_network
+
+CALLS_MAX: Final = 1000
+"""At the same time on one connection. Clients let further ones wait."""
+MESSAGE_BYTES_MAX: Final = COMMAND_BYTES_MAX + MIB
+HEADERS_BYTES_MAX: Final = 16 * KIB
+CALL_BYTES: Final = 1 * KIB
+"""Counted for each call, besides its messages."""
+WINDOW_BYTES: Final = 1 * MIB
+MESSAGES_AT_ONCE_MAX: Final = 128
+
+_PREFIX: Final = Struct(">BI")
+"""Whether a message is compressed, and its length."""
+_GRPC: Final = b"application/grpc"
+_FIRST_HEADERS: Final = [(b":status", b"200"), (b"content-type", _GRPC)]
+_AUTHORITY: Final = re.compile(r"([A-Za-z0-9._-]+|\[[0-9A-Fa-f:.]+\]):[0-9]+")
+_UNQUOTED: Final = "".join(map(chr, range(32, 127))).replace("%", "")
+
+
+class _Frames(H2Connection):
+    """The state of HTTP/2."""
+
+    MAX_CLOSED_STREAMS = 2 * CALLS_MAX  # the default needs megabytes for each connection
+
+    def __init__(self) -> None:
+        super().__init__(
+            H2Configuration(client_side=False, validate_outbound_headers=False, normalize_outbound_headers=False)
+        )
+        limits = {
+            SettingCodes.MAX_CONCURRENT_STREAMS: CALLS_MAX,
+            SettingCodes.MAX_HEADER_LIST_SIZE: HEADERS_BYTES_MAX,
+            SettingCodes.INITIAL_WINDOW_SIZE: WINDOW_BYTES,
+        }
+        self.local_settings = Settings(client=False, initial_values=limits)
+        self.decoder.max_header_list_size = HEADERS_BYTES_MAX
+        self.initiate_connection()
+        self.increment_flow_control_window(WINDOW_BYTES)
+
+
+@implementer(IPushProducer)
+class GrpcConnection(protocol.Protocol):
+    """A connection. All frames of one turn of the reactor are written together.
+
+    Attributes:
+        held_bytes: size of its calls in progress.
+        is_paused: whether the client does not read fast enough.
+        calls: stream → call in progress.
+        blocked: the calls that have more to send than the client takes.
+    """
+
+    transport: Any
+
+    def __init__(self, listener: IListener, clock: IReactorTime) -> None:
+        self.listener = listener
+        self.frames = _Frames()
+        self.held_bytes = 0
+        self.is_paused = False
+        self.calls: dict[int, GrpcCall] = {}
+        self.blocked: dict[GrpcCall, None] = {}
+        self._clock = clock
+        self._writing: IDelayedCall | None = None
+        self._handler_count = 0
+        self._is_closed = False
+
+    def connectionMade(self) -> None:
+        self.place = client_network(self.transport.getPeer())
+        self.transport.registerProducer(self, True)
+        self.write_soon()
+
+    def dataReceived(self, data: bytes) -> None:
+        if self._is_closed:
+            return
+        try:
+            received = self.frames.receive_data(data)
+        except ProtocolError:
+            self._close()
+            return
+        if any(isinstance(event, events.ConnectionTerminated) for event in received):
+            self._close()
+            return
+        # h2 has read all frames already, so nothing can be sent on a stream that a later one has reset.
+        reset = {event.stream_id for event in received if isinstance(event, events.StreamReset)}
+        for stream in reset & self.calls.keys():
+            self.calls[stream].cancel()
+        for event in received:
+            if isinstance(event, events.RequestReceived) and event.stream_id not in reset:
+                GrpcCall(self, event.stream_id).start(dict(event.headers))
+            elif isinstance(event, events.DataReceived):
+                self.frames.acknowledge_received_data(event.flow_controlled_length, event.stream_id)
+                if event.stream_id in self.calls:
+                    self.calls[event.stream_id].data_received(event.data)
+            elif isinstance(event, events.StreamEnded) and event.stream_id in self.calls:
+                self.calls[event.stream_id].requests_ended()
+        self._unblock()
+        self.write_soon()
+
+    def connectionLost(self, reason: Failure = protocol.connectionDone) -> None:
+        self._is_closed = True
+        if self._writing is not None:
+            self._writing.cancel()
+            self._writing = None
+        for call in [*self.calls.values()]:
+            call.cancel()
+
+    def write_soon(self) -> None:
+        """Write the new frames at the end of this turn of the reactor."""
+        if self._writing is None and not self._is_closed:
+            self._writing = self._clock.callLater(0, self._write)
+
+    def count_handlers(self, change: int) -> None:
+        """Count the calls that are executed. Without any, a new connection can replace this one."""
+        self._handler_count += change
+        self.transport.is_idle = self._handler_count == 0
+
+    def url_for(self, authority: str) -> str:
+        """Return the address of this server for a client. Some send a text of their own as the authority."""
+        if _AUTHORITY.fullmatch(authority) is None:
+            own = self.transport.getHost()
+            host = getattr(own, "host", "localhost")
+            authority = f"{f'[{host}]' if ':' in host else host}:{getattr(own, 'port', 0)}"
+        return f"{'https' if ISSLTransport.providedBy(self.transport) else 'http'}://{authority}"
+
+    def pauseProducing(self) -> None:
+        """The client does not read fast enough. Its frames are not read either, since many need an answer."""
+        self.is_paused = True
+        self.transport.pauseProducing()
+
+    def resumeProducing(self) -> None:
+        """The client has read everything."""
+        self.is_paused = False
+        self.transport.resumeProducing()
+        self._unblock()
+
+    def stopProducing(self) -> None:
+        """The connection is lost; ``connectionLost`` reports this, too."""
+
+    def _unblock(self) -> None:
+        for call in [*self.blocked]:
+            if self.is_paused or not self.frames.outbound_flow_control_window:
+                break
+            if call in self.blocked:
+                call.send_unsent()
+
+    def _write(self) -> None:
+        self._writing = None
+        if data := self.frames.data_to_send():
+            self.transport.write(data)
+
+    def _close(self) -> None:
+        """Close the connection after the frame that says why; after that h2 refuses all others."""
+        self.connectionLost()
+        self._write()
+        self.transport.unregisterProducer()
+        self.transport.loseConnection()
+
+
+class GrpcCall:
+    """A call, from its headers to its status."""
+
+    log = Logger()
+    _method: Method
+
+    def __init__(self, connection: GrpcConnection, stream: int) -> None:
+        self._connection = connection
+        self._frames = connection.frames
+        self._stream = stream
+        self._running: Deferred[None] | None = None
+        self._is_known = False
+        self._held_bytes = 0
+        self._received = bytearray()
+        self._taken_bytes = 0
+        self._has_all_requests = False
+        self._receiving: Deferred[None] | None = None
+        self._unsent = bytearray()
+        self._senders: list[Deferred[None]] = []
+        self._has_begun = False
+        self._is_over = False
+
+    def start(self, headers: Mapping[bytes, bytes]) -> None:
+        """Execute the call; its requests follow."""
+        self._connection.calls[self._stream] = self
+        self._running = Deferred.fromCoroutine(self._run(headers))
+
+    def data_received(self, data: bytes) -> None:
+        """Keep a part of the requests."""
+        self._received += data
+        try:
+            self._admit(len(data))
+        except EtcdError as error:
+            self._end(error.code, error.text)
+            self.cancel()
+        else:
+            self._wake_receiver()
+
+    def requests_ended(self) -> None:
+        """The client sends no more."""
+        self._has_all_requests = True
+        self._wake_receiver()
+
+    def cancel(self) -> None:
+        """Stop the call without sending anything."""
+        self._forget(CANCELLED)
+        if self._running is not None:
+            self._running.cancel()
+
+    async def receive(self, count_max: int = MESSAGES_AT_ONCE_MAX) -> list[Fields]:
+        """Return the next requests, as many as have arrived; none if the client sends no more."""
+        self._hold(-self._taken_bytes)
+        self._taken_bytes = 0
+        requests: list[Fields] = []
+        while True:
+            while len(requests) < count_max and (data := self._take_message()) is not None:
+                requests.append(self._method.decode(data))
+            if requests or (self._has_all_requests and not self._received):
+                return requests
+            if self._has_all_requests:
+                raise EtcdError(INTERNAL, "grpc: the request is incomplete")
+            self._receiving = Deferred()
+            await self._receiving
+
+    async def send(self, answer: dict[str, Any]) -> None:
+        """Send a message; return when the client can take another one."""
+        if self._is_over:
+            raise CancelledError
+        if not self._has_begun:
+            self._has_begun = True
+            self._frames.send_headers(self._stream, _FIRST_HEADERS)
+        data = self._method.encode(answer)
+        self._unsent += _PREFIX.pack(0, len(data)) + data
+        self._hold(_PREFIX.size + len(data))
+        self.send_unsent()
+        await self._wait_until_sent()
+
+    def send_unsent(self) -> None:
+        """Send as much as the client takes."""
+        connection, frames = self._connection, self._frames
+        connection.blocked.pop(self, None)
+        connection.write_soon()
+        while self._unsent:
+            size = min(
+                len(self._unsent), frames.local_flow_control_window(self._stream), frames.max_outbound_frame_size
+            )
+            if size <= 0 or connection.is_paused:
+                connection.blocked[self] = None
+                return
+            frames.send_data(self._stream, bytes(self._unsent[:size]))
+            del self._unsent[:size]
+            self._hold(-size)
+        senders, self._senders = self._senders, []
+        for sender in senders:
+            if not sender.called:
+                sender.callback(None)
+
+    async def _run(self, headers: Mapping[bytes, bytes]) -> None:
+        with suppress(CancelledError):
+            code, text = await self._find_status(headers)
+            if not self._is_over:
+                # The status must not follow half a message.
+                await self._wait_until_sent()
+                self._end(code, text)
+
+    async def _find_status(self, headers: Mapping[bytes, bytes]) -> tuple[int, str]:
+        try:
+            await self._execute(headers)
+        except (EtcdError, KVError) as raised:
+            error = translated(raised) if isinstance(raised, KVError) else raised
+            return error.code, error.text
+        except CancelledError:
+            return CANCELLED, "context canceled"
+        except Exception:
+            self.log.failure("Bug in a call of an etcd client", event="etcd_broke")
+            return BUG
+        return OK, ""
+
+    async def _execute(self, headers: Mapping[bytes, bytes]) -> None:
+        gateway, asked = self._accept(headers)
+        path = self._method.path
+        if path in gateway.two_way_streams:
+            await self._handle(lambda: gateway.two_way_streams[path](asked.caller, self.receive, self.send))
+            return
+        requests = await self.receive(1)
+        if not requests:
+            raise EtcdError(INTERNAL, "grpc: the request is missing")
+        asked = asked._replace(fields=requests[0])
+        if path in gateway.streams:
+            await self._handle(lambda: gateway.streams[path](asked, self.send))
+        else:
+            call = gateway.calls.get(path) or gateway.public_calls[path]
+            await self.send(await self._handle(lambda: call(asked)))
+
+    def _accept(self, headers: Mapping[bytes, bytes]) -> tuple[Gateway, Asked]:
+        """Find method and user; return the gateway, and a request without fields."""
+        connection, gateway = self._connection, self._connection.listener.gateway
+        if headers.get(b":method") != b"POST" or not headers.get(b"content-type", b"").startswith(_GRPC):
+            self._has_begun = True
+            self._frames.send_headers(self._stream, [(b":status", b"415")])
+            raise EtcdError(INTERNAL, "grpc: HTTP/2 is for gRPC only; JSON needs HTTP/1.1")
+        name = headers.get(b":path", b"")
+        if name not in METHODS:
+            raise unsupported(name[:100].decode("latin-1"))
+        self._method = METHODS[name]
+        if gateway is None:
+            raise EtcdError(*NO_LEADER)
+        token = (headers.get(b"token") or headers.get(b"authorization", b"")).decode("latin-1")
+        try:
+            caller, self._is_known = connection.listener.caller_of(token, connection.transport), True
+        except EtcdError:
+            if self._method.path not in gateway.public_calls:
+                raise
+            caller = ""
+        self._admit(CALL_BYTES + sum(len(name) + len(value) for name, value in headers.items()))
+        url = connection.url_for(headers.get(b":authority", b"").decode("latin-1"))
+        return gateway, Asked(Fields({}), caller, url, connection.place)
+
+    async def _handle(self, handler: Callable[[], Any]) -> Any:
+        self._connection.count_handlers(1)
+        try:
+            return await handler()
+        finally:
+            self._connection.count_handlers(-1)
+
+    def _take_message(self) -> bytes | None:
+        """Remove the next message from what was received; None: it is not complete."""
+        if len(self._received) < _PREFIX.size:
+            return None
+        is_compressed, size = _PREFIX.unpack_from(self._received)
+        if is_compressed:
+            raise EtcdError(UNIMPLEMENTED, "grpc: compression is not supported by twisted-kv")
+        if size > MESSAGE_BYTES_MAX:
+            raise EtcdError(EXHAUSTED, TOO_LARGE[1])
+        end = _PREFIX.size + size
+        if len(self._received) < end:
+            return None
+        data = bytes(self._received[_PREFIX.size : end])
+        del self._received[:end]
+        self._taken_bytes += end
+        return data
+
+    def _wake_receiver(self) -> None:
+        receiving, self._receiving = self._receiving, None
+        if receiving is not None and not receiving.called:
+            receiving.callback(None)
+
+    async def _wait_until_sent(self) -> None:
+        if self._unsent:
+            self._senders.append(Deferred())
+            await self._senders[-1]
+
+    def _admit(self, size: int) -> None:
+        """Count bytes that the client has sent. Each connection may hold a few; more need a user, and free memory."""
+        self._hold(size)
+        connection = self._connection
+        if connection.held_bytes > UNAUTHENTICATED_BODY_BYTES_MAX and (
+            not self._is_known or connection.listener.held_bytes > BODIES_BYTES_MAX
+        ):
+            raise EtcdError(*TOO_MANY_REQUESTS)
+
+    def _hold(self, size: int) -> None:
+        if not self._is_over:
+            self._held_bytes += size
+            self._connection.held_bytes += size
+            self._connection.listener.held_bytes += size
+
+    def _end(self, code: int, text: str) -> None:
+        """Send the status."""
+        if self._is_over:
+            return
+        status = [(b"grpc-status", b"%d" % code)]
+        if text:
+            status.append((b"grpc-message", quote(text, _UNQUOTED, errors="replace").encode()))
+        self._frames.send_headers(self._stream, status if self._has_begun else _FIRST_HEADERS + status, end_stream=True)
+        # Else the client would go on sending. If its last frame was read already, the stream is closed.
+        if self._frames.streams[self._stream].open:
+            self._frames.reset_stream(self._stream, ErrorCodes.NO_ERROR)
+        self._connection.write_soon()
+        self._forget(code)
+
+    def _forget(self, code: int) -> None:
+        if self._is_over:
+            return
+        self._hold(-self._held_bytes)
+        self._is_over = True
+        del self._connection.calls[self._stream]
+        self._connection.blocked.pop(self, None)
+        self._connection.listener.count_call("grpc", code)
