@@ -23,7 +23,10 @@ from twisted_kv.cli.local_cluster import free_ports, twistd
 
 DOCUMENT = Path(__file__).resolve().parents[2] / "docs" / "etcd.md"
 PAGE = DOCUMENT.read_text().partition("## Programs that were written for etcd")[2]
-BLOCKS = [re.sub("^   ", "", block, flags=re.M) for block in re.findall(r"^ *```sh\n(.*?)^ *```$", PAGE, re.S | re.M)]
+MOVE = DOCUMENT.read_text().partition("### Move from etcd")[2].partition("\n##")[0]
+BLOCKS = [
+    re.sub("^   ", "", block, flags=re.M) for block in re.findall(r"^ *```sh\n(.*?)^ *```$", PAGE + MOVE, re.S | re.M)
+]
 SECONDS_MAX = 120.0
 KEYS = 250
 

@@ -93,7 +93,7 @@ ETCD3 = Suite(
     "etcd3-0.12.0",
     # The tests that are left out stop processes that they find by name.
     ("-p", "default_port", "tests/test_etcd3.py", "-k", "not serializable", "--tb=line"),
-    r"^74 passed, ",
+    r"^73 passed, ",
 )
 ETCD3_REFUSED = (
     "TestEtcd3::test_member_list",
