@@ -43,7 +43,6 @@ class Steps:
 def measure(keys: int, value: int) -> Steps:
     """Fill a shard, then scan it, hash it for a comparison of replicas, and copy its keys for a move."""
     steps, shard = Steps(), Shard()
-    shard.start_revisions(1)
 
     def put(first: int) -> None:
         for number in range(first, min(first + PUTS, keys)):

@@ -7,6 +7,7 @@ from collections.abc import Iterable, Mapping
 from typing import Any
 
 from twisted_kv.state_machine.rows import Row, batches_of
+from twisted_kv.state_machine.runs import Run, decode_run, encode_batch
 from twisted_kv.state_machine.shard import KEY_SPACE
 
 
@@ -46,3 +47,18 @@ def load_rows(machine: Any, rows: Iterable[Row]) -> None:
 def key_counts(store: Any) -> Mapping[tuple[int, int, str], int]:
     """Return (shard, num, space) → number of stored keys."""
     return Counter((row.shard, row.num, row.space) for row in read_rows(store) if row.space == KEY_SPACE)
+
+
+def runs_of(rows: Iterable[Row]) -> tuple[Run, ...]:
+    """Encode rows with different keys, as servers send them."""
+    return tuple(run for batch in batches_of(sorted(rows, key=lambda row: row.key)) for run in encode_batch(batch, 0))
+
+
+def rows_in(runs: Iterable[Run]) -> list[Row]:
+    """Return the rows of runs."""
+    return [row for run in runs for row in decode_run(run).rows()]
+
+
+def values_of(keys: Any) -> dict[str, Any]:
+    """Return key → value, of a KeyTable."""
+    return {key: keys.get(key) for key in keys}

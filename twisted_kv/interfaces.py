@@ -223,10 +223,6 @@ class ILogStore(Protocol):
 class IDataStore(Protocol):
     """The data file of one replica: the rows of its state at the last checkpoint."""
 
-    @property
-    def has_runs(self) -> bool:
-        """Whether rows are stored as runs (state_machine/runs), so that checkpoints can append them."""
-
     def position(self) -> tuple[int, int]:
         """Return (index, term) of the last checkpoint; (0, 0) in a new file."""
 
@@ -241,11 +237,10 @@ class IDataStore(Protocol):
             key_counts: place → number of unchanged keys that can be written again.
         """
 
-    def maintenance(self, level: int, key_counts: Mapping[Place, int]) -> IMaintenance | None:
+    def maintenance(self, key_counts: Mapping[Place, int]) -> IMaintenance | None:
         """Return what has to be done after a checkpoint; None if nothing.
 
         Args:
-            level: feature level of the group.
             key_counts: place → number of unchanged keys.
         """
 
@@ -269,10 +264,10 @@ class ICheckpoint(Protocol):
         """
 
     def append(self, runs: Sequence[Run]) -> None:
-        """Add runs of another store, oldest first, only if the store ``has_runs``."""
+        """Add runs of another store, oldest first."""
 
-    def drop(self, shard: int, num: int) -> bool:
-        """Delete some rows of a shard copy; return True when none is left. New ones are written only then."""
+    def drop(self, shard: int, num: int) -> None:
+        """Delete all rows of a shard copy, except those that are written after this."""
 
     def commit(self, index: int, term: int) -> None:
         """Commit durably, as the state at (index, term)."""
@@ -296,10 +291,6 @@ class ISnapshot(Protocol):
 
     index: int
     term: int
-
-    @property
-    def has_runs(self) -> bool:
-        """Whether ``runs`` can be used."""
 
     def rows(self, after: RowKey | None, bytes_max: int) -> Sequence[Row]:
         """Return the next rows in key order, about ``bytes_max`` but at least one; empty at the end."""

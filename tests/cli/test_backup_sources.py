@@ -51,7 +51,7 @@ def test_shards_without_a_complete_copy_are_left_out() -> None:
 def test_a_copy_is_parsed_from_its_row() -> None:
     copy = HeldShard(5, 1)
     copy.set_state(2, Leaving(THREE))
-    assert parse_copy(5, copy.row_value, 7) == FoundCopy(5, 2, Leaving(THREE), 7)
+    assert parse_copy(5, copy.row_value, 7) == FoundCopy(5, 2, Leaving(THREE), 7, 1)
 
 
 @settings(max_examples=250)

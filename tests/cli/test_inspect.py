@@ -26,6 +26,7 @@ from twisted_kv.consensus.types import Entry, HardState, Ready
 from twisted_kv.state_machine.commands import GROUP_COMMANDS, Operation, Write
 from twisted_kv.state_machine.controller_commands import CONTROLLER_COMMANDS, OpenAdminSession
 from twisted_kv.state_machine.move_commands import Install
+from twisted_kv.state_machine.old_commands import OLD_MARK, OldCursor, OldInstall
 from twisted_kv.state_machine.rows import BEGINNING, Batch, Row
 from twisted_kv.state_machine.runs import encode_batch
 from twisted_kv.state_machine.transactions import TRANSACTIONS, Step, Transaction
@@ -39,7 +40,7 @@ def make_directory(path: Path) -> ReplicaDirectory:
     directory.bind({"kind": "group", "gid": "7", "node": "2"})
     directory.log.save(Ready(hard_state=HardState(3, 2), entries=(Entry(1, 3, (b"secret command",)),)))
     checkpoint = directory.data.checkpoint()
-    write_rows(checkpoint, [Row(5, 1, "key", "k", "value"), Row(5, 1, "key", "raw", b"\xff")])
+    write_rows(checkpoint, [Row(5, 1, "key", "k", "2 2 1\nvalue"), Row(5, 1, "key", "raw", b"3 3 1\n\xff")])
     checkpoint.commit(1, 3)
     return directory
 
@@ -69,7 +70,7 @@ def test_a_running_replica_can_be_inspected(tmp_path: Path) -> None:
 def test_the_report_of_a_stopped_replica(tmp_path: Path) -> None:
     example_directories.make_group_directory(tmp_path)
     report = inspect_replica(tmp_path, check=True)
-    assert report["formats"] == {"log": 1, "data": 2}
+    assert report["formats"] == {"log": 2, "data": 3}
     assert report["cluster"] == example_directories.CLUSTER
     assert report["configuration"]["number"] == 1
     assert report["configuration"]["groups"] == {"100": [*example_directories.SERVERS]}
@@ -158,12 +159,12 @@ def test_every_operation_can_be_decoded() -> None:
 
 
 def test_a_chunk_of_a_moving_shard_has_no_values() -> None:
-    """Neither as single rows nor as runs."""
-    rows = {"a": "secret", "b": "secret"}
-    runs = tuple(encode_batch(Batch(0, 1, "key", rows), 0))
-    for chunk in ({"rows": tuple(Batch(0, 1, "key", rows).rows())}, {"rows": (), "runs": runs}):
-        install = Install(shard=0, num=2, chunk=0, cursor=BEGINNING, level=True, last=False, total_bytes=14, **chunk)
-        decoded = decode_command(GROUP_COMMANDS.encode(install))
+    """Nor as single rows, in an old command."""
+    batch = Batch(0, 1, "key", {"a": "secret", "b": "secret"})
+    new = GROUP_COMMANDS.encode(Install(0, 2, 0, tuple(encode_batch(batch, 0)), BEGINNING, True, False, 14))
+    old = GROUP_COMMANDS.encode(OldInstall(0, 2, 0, tuple(batch.rows()), OldCursor(), True, False, 14))
+    for command in (new, OLD_MARK + old[1:]):
+        decoded = decode_command(command)
         assert decoded["rows"] == 2 and "runs" not in decoded
 
 
@@ -200,7 +201,7 @@ def test_files_that_do_not_belong_together_are_reported(tmp_path: Path) -> None:
 def test_a_running_replica_is_read_for_a_limited_time(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     directory = make_directory(tmp_path)
     checkpoint = directory.data.checkpoint()
-    write_rows(checkpoint, [Row(5, 1, "key", f"k{number}", "v") for number in range(5000)])
+    write_rows(checkpoint, [Row(5, 1, "key", f"k{number}", "2 2 1\nv") for number in range(5000)])
     checkpoint.commit(2, 3)
     monkeypatch.setattr(inspect, "READ_SECONDS_MAX", 0.0)
     try:

@@ -94,6 +94,6 @@ def test_every_space_is_in_the_document() -> None:
         name
         for module in (ROOT / "twisted_kv" / "state_machine").glob("*.py")
         for name in re.findall(r'^_?[A-Z_]+_SPACE: Final = "(\w+)"', module.read_text(), re.MULTILINE)
-    } - {"revision"}  # only while a shard moves
+    } - {"revision", "entry"}  # only while a shard moves; only before a conversion
     rows = re.findall(r"^\| (`.+?) \|", PAGE.partition("| space | rows |")[2].partition("\n\n")[0], re.MULTILINE)
     assert {name for row in rows for name in re.findall(r"`(\w+)`", row)} == spaces

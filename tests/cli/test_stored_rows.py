@@ -12,29 +12,29 @@ from twisted_kv.cli.inspect import json_safe
 from twisted_kv.cli.stored_rows import describe_rows, describe_state
 from twisted_kv.state_machine.rows import Row
 from twisted_kv.storage.data_store import DataStore
-from twisted_kv.storage.schema import DATA, DATA_FORMAT_1, empty_file
+from twisted_kv.storage.schema import DATA, empty_file
 from twisted_kv.storage.sqlite_file import open_reader
 
 LARGE = "x" * 600_000
 STATE = '{"num":3,"state":{"phase":"serving"}}'
 ROWS = [
     Row(2, 1, "copy", "", STATE),
-    Row(2, 1, "key", "a\0b", "text\0"),
-    Row(2, 1, "key", "large", LARGE),
-    Row(2, 1, "key", "é", b"\xff"),
+    Row(2, 1, "key", "a\0b", "2 2 1\ntext\0"),
+    Row(2, 1, "key", "large", f"2 2 1\n{LARGE}"),
+    Row(2, 1, "key", "é", b"2 2 1\n\xff"),
     Row(2, 1, "session", "counter", b"\x01"),
 ]
 
 
-def write_empty(directory, kind=DATA):
+def write_empty(directory):
     path = directory / DATA.file
-    path.write_bytes(empty_file(kind))
+    path.write_bytes(empty_file(DATA))
     return path
 
 
-@pytest.fixture(params=[DATA, DATA_FORMAT_1], ids=["format 2", "format 1"])
-def file(request, tmp_path):
-    path = write_empty(tmp_path, request.param)
+@pytest.fixture
+def file(tmp_path):
+    path = write_empty(tmp_path)
     store = DataStore(str(path), "OFF")
     checkpoint = store.checkpoint()
     write_rows(checkpoint, ROWS)
@@ -68,13 +68,13 @@ def test_keys_with_their_ends_can_be_loaded(tmp_path):
     checkpoint = store.checkpoint()
     rows = [
         Row(2, 1, "copy", "", STATE),
-        *(Row(2, 1, "entry", name, f"5 5 1\n{name}") for name in ("counter", "lock", "setting")),
-        Row(2, 1, "entry", "raw", b"5 5 1\n\xff"),
+        *(Row(2, 1, "key", name, f"5 5 1\n{name}") for name in ("counter", "lock", "setting")),
+        Row(2, 1, "key", "raw", b"5 5 1\n\xff"),
         Row(2, 1, "expiry", "", '{"now":1000,"group":1000}'),
         Row(2, 1, "expiry", "counter", '{"ttl_ms":5000,"deadline":3500}'),
         Row(2, 1, "expiry", "lock", '{"ttl_ms":0,"lease":17}'),
         Row(3, 1, "copy", "", STATE),
-        Row(3, 1, "entry", "counter", "5 5 1\nof another shard"),
+        Row(3, 1, "key", "counter", "5 5 1\nof another shard"),
     ]
     write_rows(checkpoint, sorted(rows, key=lambda row: row.key))
     checkpoint.commit(1, 1)

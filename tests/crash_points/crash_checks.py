@@ -207,7 +207,7 @@ def _write_more(directory: ReplicaDirectory, log: Log, data: Data) -> str:
     entry = _next(log, data)
     directory.log.save(Ready(hard_state=HardState(entry.term, 1), entries=(entry,)))
     checkpoint = directory.data.checkpoint()
-    write_rows(checkpoint, [Row(0, 1, "key", "more", "1")])
+    write_rows(checkpoint, [Row(0, 1, "key", "more", "2 2 1\n1")])
     checkpoint.commit(entry.index, entry.term)
     if log.entries:
         directory.log.trim(log.entries[0][0], log.entries[0][1], 500)

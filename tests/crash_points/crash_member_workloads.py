@@ -15,6 +15,7 @@ from crash_expected_contents import entry_summary
 from crash_member_driver import SHARDS, TICK_SECONDS, TIMEOUT_SECONDS, MemberDriver
 from crash_recording import Recorder
 from crash_workloads import NoProgress, Workload, filler_bytes, keys
+from row_helpers import runs_of
 from twisted.internet.defer import Deferred, succeed
 
 from twisted_kv.consensus.raft.messages import (
@@ -132,9 +133,9 @@ def group_migration(driver: MemberDriver) -> None:
     driver.submit(Configure("C", second, True))
     keys = _keys_of((2,), 9)
     for number in range(3):
-        [run] = encode_batch(Batch(2, 1, "key", dict.fromkeys(keys[3 * number : 3 * number + 3], "theirs")), 0)
+        [run] = encode_batch(Batch(2, 1, "key", dict.fromkeys(keys[3 * number : 3 * number + 3], "1 1 1\ntheirs")), 0)
         cursor = Cursor(("key", run.last), number == 2, 0)
-        driver.submit(Install(2, 2, number, (), cursor, number == 2, number == 2, 100, (run,)))
+        driver.submit(Install(2, 2, number, (run,), cursor, number == 2, number == 2, 100))
     driver.submit(Freeze(1, 1))
     driver.request(SHARD_DROP, Drop(1, 1))
     client.write(client.operation("p", _keys_of((0,), 1)[0], "still here"))
@@ -207,10 +208,9 @@ class Leader(EmptyNetwork):
             answer = Hello("group", GID, node, self._voters[node - 1][1], "raft", self._voters, hello.formed)
             return succeed(HELLO.encode(answer))
         assert verb == PEER_ROWS
-        after = ROWS_REQUEST.decode(body).after
-        left = [row for row in self.rows if after is None or row.key > after]
-        half = left[: len(self.rows) // 2 + 1]
-        return succeed(ROWS_ANSWER.encode(RowsAnswer(1, *self.position, tuple(half), not left)))
+        runs = runs_of(self.rows)
+        half = runs[ROWS_REQUEST.decode(body).first_run :][: len(runs) // 2 + 1]
+        return succeed(ROWS_ANSWER.encode(RowsAnswer(1, *self.position, not half, half)))
 
     def send(self, endpoint: str, verb: str, body: bytes) -> None:
         """Mark the votes and acknowledgments that the member sends."""

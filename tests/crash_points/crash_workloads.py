@@ -22,11 +22,9 @@ from row_helpers import write_rows
 from twisted_kv.consensus.types import Entry, HardState, Ready, Restored
 from twisted_kv.errors import StartRefused
 from twisted_kv.interfaces import SaveRefused
-from twisted_kv.state_machine.feature_level import FORMAT_2_LEVEL
 from twisted_kv.state_machine.rows import Batch, Place, Row
 from twisted_kv.storage import run_table, sqlite_file
 from twisted_kv.storage.directory import ReplicaDirectory, open_directory
-from twisted_kv.storage.schema import DATA, DATA_FORMAT_1, Kind
 
 WAL_CHECKPOINT_BYTES: Final = 48 * 1024
 ATTEMPTS: Final = 3
@@ -150,13 +148,12 @@ class MarkedDirectory:
     Args:
         path: opened with the production code.
         spilling: whether transactions larger than ten pages are written before they commit.
-        data_kind: definition of the data file of a new directory.
     """
 
-    def __init__(self, recorder: Recorder, path: str, spilling: bool = False, data_kind: Kind = DATA) -> None:
+    def __init__(self, recorder: Recorder, path: str, spilling: bool = False) -> None:
         sqlite_file._CHECKPOINT_BYTES = WAL_CHECKPOINT_BYTES  # type: ignore[misc]
         try:
-            self.directory: ReplicaDirectory = open_directory(path, ballast_bytes=BALLAST_BYTES, data_kind=data_kind)
+            self.directory: ReplicaDirectory = open_directory(path, ballast_bytes=BALLAST_BYTES)
         except StartRefused:
             raise
         except Exception as error:
@@ -228,8 +225,7 @@ class Stores(MarkedDirectory):
                 if batch[:3] in checkpoint.replaced:
                     checkpoint.write([batch], unchanged=True)
             for shard, num in drops:
-                while not checkpoint.drop(shard, num):
-                    pass
+                checkpoint.drop(shard, num)
             for some in slices:
                 write_rows(checkpoint, some)
             checkpoint.commit(index, term)
@@ -237,10 +233,10 @@ class Stores(MarkedDirectory):
         self.retry_if_full(write)
 
     def maintain(self) -> None:
-        """Convert the data file, or merge its runs."""
+        """Merge the runs of the data file."""
 
         def maintain() -> None:
-            work = self.data.maintenance(FORMAT_2_LEVEL, {(0, 1): 30})
+            work = self.data.maintenance({(0, 1): 30})
             while work is not None and work.step():
                 pass
 
@@ -399,16 +395,6 @@ def rewrites(stores: Stores) -> None:
         stored |= {row.name: row.value for row in changed}
 
 
-def conversion(stores: Stores) -> None:
-    """A directory of the first release is converted, and used further."""
-    stores.append(1, 9, 1, hard_state=HardState(1, 1))
-    stores.checkpoint(3, 1, keys(0, 40, "a", size=300), keys(0, 9, "b", shard=1))
-    stores.checkpoint(4, 1, deletions(3, 9))
-    stores.maintain()
-    stores.checkpoint(5, 1, keys(9, 9, "c"))
-    stores.append(10, 1, 1)
-
-
 def ballast(stores: Stores) -> None:
     stores.append(1, 40, 1, size=1_000, hard_state=HardState(1, 1))
     stores.checkpoint(40, 1, keys(0, 10, "a"))
@@ -454,13 +440,11 @@ def fourth_process(stores: Stores) -> None:
 Script = Callable[[Stores], None]
 
 
-def script_process(
-    script: Script, spilling: bool = False, close: bool = True, data_kind: Kind = DATA
-) -> Callable[[Recorder, str], None]:
+def script_process(script: Script, spilling: bool = False, close: bool = True) -> Callable[[Recorder, str], None]:
     """Return a process that opens the stores, runs a script, and closes them or not."""
 
     def process(recorder: Recorder, path: str) -> None:
-        stores = Stores(recorder, path, spilling, data_kind)
+        stores = Stores(recorder, path, spilling)
         try:
             script(stores)
         except BaseException:
@@ -486,7 +470,6 @@ WORKLOADS: Final = (
     Workload("installs", [script_process(installs)]),
     Workload("merges", [script_process(merges)]),
     Workload("rewrites", [script_process(rewrites)]),
-    Workload("conversion", [script_process(conversion, data_kind=DATA_FORMAT_1)]),
     Workload("ballast", [script_process(ballast)]),
     Workload("creation", [script_process(creation)]),
     Workload("formation", [script_process(formation)]),

@@ -24,10 +24,9 @@ from twisted_kv.interfaces import NotSent
 from twisted_kv.replica.group_handlers import GroupHandlers
 from twisted_kv.replica.long_poll import LongPolls
 from twisted_kv.replica.watch_handlers import WatchHandlers
-from twisted_kv.state_machine.commands import GROUP_COMMANDS, AdoptUsers, AdvanceClock, Configure, RaiseLevel
+from twisted_kv.state_machine.commands import GROUP_COMMANDS, AdoptUsers, AdvanceClock, Configure
 from twisted_kv.state_machine.configuration import Configuration, GroupEntry, ShardOwner
 from twisted_kv.state_machine.controller_commands import ConfigurationAnswer
-from twisted_kv.state_machine.feature_level import FEATURE_LEVEL
 from twisted_kv.state_machine.shard_group import GroupMachine
 from twisted_kv.state_machine.users import User, Users
 from twisted_kv.transport.protocol import ANSWERS, CTL_QUERY
@@ -59,7 +58,6 @@ class OneGroup:
         self.configuration = Configuration(
             1, (1,) * SHARDS, (GroupEntry(1, 1, (GROUP,)),), (owner,) * SHARDS, (None,) * SHARDS
         )
-        self.change(RaiseLevel(FEATURE_LEVEL, "test"))
         self.change(Configure(CLUSTER, self.configuration, True))
 
     def change(self, command: Any) -> Any:

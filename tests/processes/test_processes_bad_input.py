@@ -40,7 +40,8 @@ from twisted_kv.state_machine.controller_commands import (
 from twisted_kv.state_machine.move_commands import Drop, Freeze, Install, PullRows
 from twisted_kv.state_machine.operations import OPERATION_NAMES
 from twisted_kv.state_machine.revisions import RaiseRevisions
-from twisted_kv.state_machine.rows import Cursor, Row, RowKey
+from twisted_kv.state_machine.rows import Cursor, RowKey
+from twisted_kv.state_machine.runs import Run
 from twisted_kv.transport import protocol
 from twisted_kv.transport.protocol import Hello, RowsRequest, Step, Who
 
@@ -294,7 +295,7 @@ def bodies():
             Write((operation,)), Write(()), Write((Operation("p", "k", 5, 1, 1, 1), Operation("d", "", "v", 1, 1, 1))),
             Open((number,) * 3, bytes(16)), Open((0,), b""), Open((), bytes(16)),
             Read(("", "k" * 5000)), Read(()), Scan(number, None, number), Scan(0, "", number),
-            Install(number, number, number, (Row(number, number, "key", "k", 5),), Cursor(), True, True, 0),
+            Install(number, number, number, (Run(0, 0, 0, "key", "?", "", "", 1, 0, b"5"),), Cursor(), True, True, 0),
             Freeze(number, number), Drop(number, number), RaiseRevisions(number),
             PullRows(number, number, Cursor(("", ""), True, number), number, True),
             CreateCluster("x", number, number), Claim(number, number, "x"), OpenAdminSession(bytes(1000)),

@@ -7,7 +7,6 @@ import pytest
 from process_harness import TIMEOUT_SECONDS, ProcessHarness, process_test
 from row_helpers import read_rows, write_rows
 
-from twisted_kv.state_machine.key_table import ENTRY_SPACE
 from twisted_kv.state_machine.shard import KEY_SPACE
 from twisted_kv.storage.data_store import DataStore
 
@@ -20,8 +19,7 @@ def corrupt_value(directory, key):
     """Replace a value in the newest checkpoint, with correct checksums, like a bug."""
     store = DataStore(str(directory / "data.sqlite3"), "FULL")
     try:
-        # Rows that were written at a higher feature level have numbers before the value.
-        [row] = [row for row in read_rows(store) if row.space in (KEY_SPACE, ENTRY_SPACE) and row.name == key]
+        [row] = [row for row in read_rows(store) if row.space == KEY_SPACE and row.name == key]
         position = store.position()
         checkpoint = store.checkpoint()
         write_rows(checkpoint, [msgspec.structs.replace(row, value=row.value.replace("v", "w"))])

@@ -16,11 +16,10 @@ from typing import Any, NamedTuple
 import pytest
 import pytest_twisted
 from list_public_names import KEYWORD, interface
-from list_server_answers import commands, files, login_names, remote_names, series, tls_node
-from released_contents import HERE, unpacked
+from list_server_answers import commands, login_names, remote_names, series, tls_node
+from released_contents import HERE
 from released_servers import Server, served
 
-from twisted_kv.state_machine.rows import Batch
 from twisted_kv.storage.directory import open_directory
 
 RELEASED: dict[str, Any] = json.loads((HERE / "interface.json").read_text())
@@ -96,17 +95,6 @@ def node(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Node]:
 def test_commands_print_the_same_fields_and_exit_statuses(node: Node) -> None:
     assert lacking({**RELEASED["typed"], **CORRECTED}, commands(node.server, node.data, node.folder)) == []
     assert lacking(RELEASED["series"], series(node.server)) == []
-
-
-def test_a_released_directory_keeps_its_tables_until_the_whole_group_is_upgraded(tmp_path: Path) -> None:
-    path = unpacked("node", tmp_path) / "kv" / "group"
-    with closing(open_directory(str(path), ballast_bytes=0)) as directory:
-        index, term = directory.data.position()
-        checkpoint = directory.data.checkpoint()
-        checkpoint.write([Batch(0, 1, "key", {"new": "value"})])
-        checkpoint.commit(index, term)
-        assert directory.data.maintenance(level=1, key_counts={}) is None
-    assert lacking(RELEASED["files"], files(path)) == []
 
 
 def test_rows_can_be_selected_as_before_from_a_newer_file(tmp_path: Path) -> None:

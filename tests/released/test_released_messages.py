@@ -15,8 +15,15 @@ import pytest
 from released_contents import HERE
 from renamed_classes import RENAMED, name_today, today
 
+from twisted_kv.codec import Malformed
+from twisted_kv.state_machine.old_commands import OLD_MARK, decode_old
+from twisted_kv.transport.protocol import ROWS_ANSWER
+
 MESSAGES = json.loads((HERE / "messages.json").read_text())
-SEALED, STORED = MESSAGES["sealed"], MESSAGES["json"]
+OF_OLD_SERVERS = ("Install", "PullAnswer", "RowsAnswer")
+"""These had single rows, and only servers of one format exchange them."""
+SEALED = {name: each for name, each in MESSAGES["sealed"].items() if name.rpartition(":")[2] not in OF_OLD_SERVERS}
+STORED = MESSAGES["json"]
 HEADER_BYTES = 5
 EXAMPLES = [
     pytest.param(
@@ -49,6 +56,18 @@ def test_a_released_message_is_read_and_written_again(name: str, codec: str, con
     assert isinstance(message[0] if isinstance(message, tuple) else message, today(name))
     assert changes(message, plain(content)) == []
     assert lost(plain(content), plain(reader.encode(message))) == []
+
+
+def test_a_released_chunk_of_a_shard_is_read_from_a_converted_log() -> None:
+    examples = MESSAGES["sealed"]["twisted_kv.machines.commands:Install"]["examples"]
+    contents = [base64.b64decode(example["bytes"]) for example in examples]
+    assert contents and not [each for each in contents if changes(decode_old(OLD_MARK + each[1:]), plain(each))]
+
+
+def test_the_released_version_sends_no_snapshot_that_is_installed() -> None:
+    for example in MESSAGES["sealed"]["twisted_kv.transport.wire:RowsAnswer"]["examples"]:
+        with pytest.raises(Malformed):
+            ROWS_ANSWER.decode(base64.b64decode(example["bytes"]))
 
 
 @pytest.mark.parametrize(("name", "text"), [(name, text) for name, texts in STORED.items() for text in texts])

@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import base64
 import json
+from copy import deepcopy
 from pathlib import Path
 from typing import Any
 
@@ -28,7 +29,11 @@ pytestmark = pytest.mark.process
 
 @pytest.mark.parametrize("name", STORES)
 def test_inspect_prints_the_same_of_a_released_directory(name: str, tmp_path: Path) -> None:
-    assert missing(STORES[name]["disk"], on_disk(unpacked(name, tmp_path))) == []
+    """Except for the change logs of moving shards, which the conversion drops."""
+    printed = deepcopy(STORES[name]["disk"])
+    for replica in [replica for folder in printed.values() for replica in folder["replicas"]]:
+        replica["checked"]["rows"] -= replica["rows"].pop("ledger", 0)
+    assert missing(printed, on_disk(unpacked(name, tmp_path))) == []
 
 
 def test_the_directories_have_a_checkpoint_and_entries_behind_it() -> None:

@@ -58,7 +58,6 @@ class FakeMachine:
 
     def __init__(self, env):
         self._env = env
-        self.level = 3
         self.needs_claim = False
         self.has_confirmed_claim = True
         self.gone_shards = set()

@@ -19,7 +19,6 @@ from twisted_kv.replica.backup_handlers import BACKUP_SECONDS_MAX, BackupHandler
 from twisted_kv.replica.pending import ReadAbandoned
 from twisted_kv.replica.snapshots import Snapshots
 from twisted_kv.state_machine.commands import GROUP_COMMANDS, Done
-from twisted_kv.state_machine.feature_level import RAISED_REVISIONS_LEVEL
 from twisted_kv.state_machine.revisions import RAISE_REVISIONS, RaiseRevisions
 from twisted_kv.state_machine.rows import Row
 from twisted_kv.storage.directory import ReplicaDirectory, open_directory
@@ -63,7 +62,7 @@ class Group:
         if self.full:
             raise SaveRefused("disk full")
         checkpoint = self.directory.data.checkpoint()
-        write_rows(checkpoint, [Row(0, 1, "key", f"k{number:04}", "v" * 50) for number in range(index)])
+        write_rows(checkpoint, [Row(0, 1, "key", f"k{number:04}", "2 2 1\n" + "v" * 50) for number in range(index)])
         checkpoint.commit(index, 1)
 
 
@@ -106,7 +105,7 @@ def test_a_snapshot_contains_all_that_was_committed_when_it_was_requested(env: A
         rows += answer.rows
         if answer.last:
             break
-    assert [row.name for row in rows] == [f"k{number:04}" for number in range(300)]
+    assert [(row.name, row.value) for row in rows] == [(f"k{number:04}", "v" * 50) for number in range(300)]
 
 
 def test_a_snapshot_expires(env: Any) -> None:
@@ -183,7 +182,7 @@ def test_a_damaged_data_file_is_reported(env: Any) -> None:
     assert isinstance(answer, Rejected) and "damaged" in answer.text
 
 
-def test_the_revisions_are_raised_by_the_leader_of_a_group_that_counts_them(env: Any) -> None:
+def test_the_revisions_are_raised_by_the_leader(env: Any) -> None:
     group, handlers, _ = env
     submitted: list[Any] = []
 
@@ -191,10 +190,8 @@ def test_the_revisions_are_raised_by_the_leader_of_a_group_that_counts_them(env:
         submitted.append(GROUP_COMMANDS.decode(command))
         return succeed(Done([0, 3]))
 
-    group.submit, group.is_leader, group.level = submit, True, RAISED_REVISIONS_LEVEL - 1
+    group.submit, group.is_leader = submit, True
     raising = RaiseRevisions(77)
-    assert decoded(handlers.handlers[ADM_REVISIONS](RAISE_REVISIONS.encode(raising))).error == "Unavailable"
-    group.level = RAISED_REVISIONS_LEVEL
     assert decoded(handlers.handlers[ADM_REVISIONS](RAISE_REVISIONS.encode(raising))) == Done([0, 3])
     assert isinstance(decoded(handlers.handlers[ADM_REVISIONS](RAISE_REVISIONS.encode(RaiseRevisions(0)))), Rejected)
     assert submitted == [raising]

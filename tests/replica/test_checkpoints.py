@@ -12,7 +12,6 @@ from twisted_kv.errors import Overloaded
 from twisted_kv.interfaces import SaveRefused
 from twisted_kv.replica.checkpoints import Checkpoints, merge, slices
 from twisted_kv.replica.stats import Stats
-from twisted_kv.state_machine.feature_level import FORMAT_2_LEVEL
 from twisted_kv.state_machine.rows import BATCH_ROWS, ChangedRows, Changes
 from twisted_kv.storage.directory import open_directory
 
@@ -20,7 +19,6 @@ from twisted_kv.storage.directory import open_directory
 class DictMachine:
     """A state machine that is a dict."""
 
-    level = FORMAT_2_LEVEL
     unchanged_keys = dict
 
     def __init__(self):
@@ -210,7 +208,7 @@ def test_a_full_disk_ends_the_maintenance_of_the_file(env, monkeypatch):
         def abort(self):
             aborted.append(self)
 
-    def maintenance(level, key_counts):
+    def maintenance(key_counts):
         begun.append(Endless())
         return begun[-1] if len(begun) == 1 else None
 
@@ -243,12 +241,12 @@ def test_a_full_disk_does_not_wait_for_a_snapshot_that_waits_for_the_maintenance
             """It has no transaction."""
 
     monkeypatch.setattr(env.checkpoints._installer, "install", install)
-    monkeypatch.setattr(env.data, "maintenance", lambda level, key_counts: Endless())
+    monkeypatch.setattr(env.data, "maintenance", lambda key_counts: Endless())
     env.apply(1, a="1")
     for _ in range(20):
         one_turn(env.clock)
     env.checkpoints.install_snapshot("source", "endpoint")
-    monkeypatch.setattr(env.data, "maintenance", lambda level, key_counts: None)
+    monkeypatch.setattr(env.data, "maintenance", lambda key_counts: None)
     done = env.checkpoints.free_disk_space()
     env.turns()
     assert done.called and begun == [("source", "endpoint")]

@@ -29,7 +29,8 @@ from twisted_kv.state_machine.commands import (
     WrongGroup,
 )
 from twisted_kv.state_machine.configuration import Configuration
-from twisted_kv.state_machine.move_commands import PULLS, Drop, Freeze, PullAnswer, PullRows
+from twisted_kv.state_machine.move_commands import OTHER_FORMAT, PULLS, Drop, Freeze, PullAnswer, PullRows
+from twisted_kv.state_machine.operations import LEVELS
 from twisted_kv.state_machine.rows import BEGINNING
 from twisted_kv.state_machine.transactions import TRANSACTIONS, Step, Transaction
 from twisted_kv.transport.protocol import (
@@ -84,18 +85,15 @@ def test_invalid_operations_are_rejected_before_they_are_logged(group, replica, 
     assert replica.submitted == []
 
 
-def test_only_the_leader_rejects_requests_that_need_a_higher_level(group, replica):
+def test_only_the_leader_rejects_requests_that_need_a_higher_level(group, replica, monkeypatch):
     """An empty member has level 0. Clients would stay with it for ever."""
-    requests = {
-        "kv_write": GROUP_COMMANDS.encode(Write((Operation("i", "k", "1", 1, 1, 1),))),
-        "kv_read": ANY.encode(Read(("k",), entries=True)),
-    }
-    for verb, body in requests.items():
-        replica.is_leader = True
-        answer = decoded(group[verb](body))
-        assert isinstance(answer, Rejected) and answer.error == "Unavailable"
-        replica.is_leader = False
-        assert decoded(group[verb](body)) == NotLeading(1, 2)
+    monkeypatch.setitem(LEVELS, "i", 99)
+    body = GROUP_COMMANDS.encode(Write((Operation("i", "k", "1", 1, 1, 1),)))
+    replica.is_leader = True
+    answer = decoded(group["kv_write"](body))
+    assert isinstance(answer, Rejected) and answer.error == "Unavailable"
+    replica.is_leader = False
+    assert decoded(group["kv_write"](body)) == NotLeading(1, 2)
 
 
 def test_only_the_leader_judges_a_write(group, replica):
@@ -114,7 +112,7 @@ def test_without_a_configuration_no_write_is_too_large(replica):
 
     class New(Machine):
         configuration = Configuration(value_bytes_max=100)
-        level = 4
+        level = 0
 
         def wrong_group_outcomes(self, command):
             return tuple(WrongGroup(0, 0) for _ in command.operations)
@@ -136,10 +134,17 @@ def test_scenario_31_misdirected_writes_do_not_grow_the_log(group, replica):
 def test_open_needs_a_nonce_of_16_bytes(group, replica):
     replica.answer = (Done(1),)
     assert isinstance(decoded(group["kv_open"](GROUP_COMMANDS.encode(Open((1,), b"short")))), Rejected)
-    assert decoded(group["kv_open"](GROUP_COMMANDS.encode(Open((1,), bytes(16))))) == Outcomes(1, (Done(1),), 1)
+    assert decoded(group["kv_open"](GROUP_COMMANDS.encode(Open((1,), bytes(16))))) == Outcomes(1, (Done(1),), 5)
 
 
 PULL = PULLS.encode(PullRows(3, 4, BEGINNING, 1000, False, taker=9))
+
+
+@pytest.mark.parametrize("newer_fields", [(), ("", 5)], ids=["first release", "level 5"])
+def test_a_group_of_an_older_version_gets_no_rows(group, replica, newer_fields):
+    replica.is_leader, replica.held = True, PullAnswer("rows", last=True)
+    request = PULLS.encode(("pl", 3, 4, (None, False, -1, True), 1000, False, 0, 9, *newer_fields))
+    assert decoded(group["shard_pull"](request)) == Rejected(1, "BadRequest", OTHER_FORMAT.format(9))
 
 
 def test_followers_serve_rows_of_a_frozen_shard(group, replica):
@@ -280,15 +285,14 @@ def test_each_member_names_the_controllers(group, replica):
 
 
 @pytest.mark.parametrize(
-    ("by_follower", "level", "can_read", "answer"),
+    ("by_follower", "can_read", "answer"),
     [
-        (True, 4, True, PAGE),
-        (False, 4, True, NotLeading(1, 2)),  # an older client would take this member for the leader
-        (True, 3, True, NotLeading(1, 2)),  # the leader may not know the call
-        (True, 4, False, NotLeading(1, 2)),
+        (True, True, PAGE),
+        (False, True, NotLeading(1, 2)),  # an older client would take this member for the leader
+        (True, False, NotLeading(1, 2)),
     ],
 )
-def test_a_follower_answers_a_page_if_the_client_permits_it(by_follower, level, can_read, answer):
+def test_a_follower_answers_a_page_if_the_client_permits_it(by_follower, can_read, answer):
     class Reads:
         def can_read(self):
             return can_read
@@ -297,7 +301,7 @@ def test_a_follower_answers_a_page_if_the_client_permits_it(by_follower, level, 
             return PAGE
 
     replica, machine = FakeReplica(), Machine()
-    replica.is_leader, replica.error, machine.level = False, NotLeader(), level
+    replica.is_leader, replica.error = False, NotLeader()
     handlers = GroupHandlers(1, 7, lambda: replica, machine, Clock(), {}, follower_reads=Reads()).handlers
     query = ReadRange((1,), "", None, False, 10, 100, "keys", by_follower=by_follower)
     assert decoded(handlers[KV_SCAN](SCANS.encode(query))) == answer

@@ -1,5 +1,6 @@
 """The leader raises the feature level once all members support it."""
 
+import member_group
 import pytest
 from twisted.internet.defer import Deferred, succeed
 from twisted.internet.task import Clock
@@ -7,8 +8,8 @@ from twisted.internet.task import Clock
 from twisted_kv.consensus.types import NotLeader
 from twisted_kv.replica.level_raiser import CHECK_SECONDS, LevelRaiser
 from twisted_kv.replica.pending import LeadershipLost
+from twisted_kv.state_machine import feature_level
 from twisted_kv.state_machine.commands import GROUP_COMMANDS, Done, RaiseLevel
-from twisted_kv.state_machine.feature_level import FEATURE_LEVEL
 
 
 class FakeReplica:
@@ -32,7 +33,7 @@ class FakeReplica:
 def env():
     clock, replica, levels = Clock(), FakeReplica(), {2: 1}
     raiser = LevelRaiser(
-        replica, lambda: replica.level, lambda: levels, lambda: (2, 3), clock, {"kind": "group", "gid": 1, "node": 1}
+        replica, lambda: replica.level, lambda: levels, lambda: (2, 3), clock, {"kind": "group", "gid": 1, "node": 1}, 1
     )
     raiser.start()
     yield clock, replica, levels
@@ -63,8 +64,10 @@ def test_only_a_leader_raises_the_level_and_it_retries(env):
     assert replica.level == 1
 
 
-def test_a_group_with_two_releases_waits_for_the_last_member(make_group):
+def test_a_group_with_two_releases_waits_for_the_last_member(make_group, monkeypatch):
     """A server of the older release would stop at a command that it does not support."""
+    for module in (feature_level, member_group):
+        monkeypatch.setattr(module, "FEATURE_LEVEL", 1)
     group = make_group(raises_level=True, earlier=[2])
     group.initialize(1)
     group.advance(5)
@@ -73,15 +76,15 @@ def test_a_group_with_two_releases_waits_for_the_last_member(make_group):
     group.earlier.clear()
     group.start(2)
     group.advance(5)
-    assert {machine.level for machine in group.machines.values()} == {FEATURE_LEVEL}
-    assert group.members[1].status()["level"] == FEATURE_LEVEL
+    assert {machine.level for machine in group.machines.values()} == {1}
+    assert group.members[1].status()["level"] == 1
 
 
 def test_stop_while_a_command_is_in_flight():
     clock, replica, under_way = Clock(), FakeReplica(), Deferred()
     replica.submit = lambda command: under_way
     raiser = LevelRaiser(
-        replica, lambda: 0, lambda: {2: 1}, lambda: (2,), clock, {"kind": "group", "gid": 1, "node": 1}
+        replica, lambda: 0, lambda: {2: 1}, lambda: (2,), clock, {"kind": "group", "gid": 1, "node": 1}, 1
     )
     raiser.start()
     clock.advance(CHECK_SECONDS)

@@ -77,7 +77,7 @@ def test_a_member_reads_its_rows_over_several_turns(make_group):
     group.stop(1)
     with closing(open_directory(str(group.path / "1"), synchronous="OFF", ballast_bytes=0)) as directory:
         checkpoint = directory.data.checkpoint()
-        write_rows(checkpoint, [Row(0, 1, "key", f"{number:04}", "v" * 1000) for number in range(2500)])
+        write_rows(checkpoint, [Row(0, 1, "key", f"{number:04}", "2 2 1\n" + "v" * 1000) for number in range(2500)])
         checkpoint.commit(1, 1)
     group.start(1)
     seen = [group.members[1].status()["keys"]]
@@ -176,9 +176,10 @@ def test_hazard_28_a_snapshot_that_meets_a_full_disk_is_requested_again(make_gro
 
 
 def test_hazard_09_a_wiped_member_has_no_vote(make_group, tmp_path):
-    """It receives the log, and its status is "copy"."""
+    """It receives the log, and its status is "copy", until the leader lets it vote again."""
     group = make_group()
     group.initialize(3)
+    group.members[group.leader()]._changes._requests.next_return = lambda *_: None
     wiped = next(node for node in group.members if node != group.leader())
     group.stop(wiped)
     group.start(wiped, path=tmp_path / "blank")

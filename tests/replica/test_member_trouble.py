@@ -96,6 +96,8 @@ def test_a_non_voter_continues_from_an_older_copy_of_its_directory(make_group):
     """Its acknowledgements did not count. The leader sends it the missing entries once."""
     group = make_group()
     group.initialize(2)
+    for member in group.members.values():
+        member._changes._requests.next_return = lambda *_: None  # it gets no vote
     node = follower(group)
     group.stop(node)
     shutil.rmtree(group.path / str(node))

@@ -2,8 +2,10 @@
 
 import pytest
 from task_fakes import INSTALL, LAST, PULL, Env, chunk_at, old_owner_at
+from twisted.logger import Logger
 
 from twisted_kv.errors import BadRequest, Unavailable
+from twisted_kv.replica.old_owners import OlderGroups
 from twisted_kv.replica.reconciler import PAUSE_SECONDS
 from twisted_kv.state_machine.commands import Done
 from twisted_kv.state_machine.configuration import Configuration, GroupEntry, ShardOwner
@@ -12,8 +14,8 @@ from twisted_kv.state_machine.controller_commands import (
     ConfigurationAnswer,
 )
 from twisted_kv.state_machine.leader_tasks import AskDrop
-from twisted_kv.state_machine.move_commands import Dropped, PullAnswer
-from twisted_kv.transport.protocol import CTL_QUERY, SHARD_DROP, SHARD_PULL
+from twisted_kv.state_machine.move_commands import OTHER_FORMAT, Dropped, PullAnswer
+from twisted_kv.transport.protocol import ANSWERS, CTL_QUERY, SHARD_DROP, SHARD_PULL
 
 ASK_DROP = AskDrop(3, 4, ShardOwner(9, 1, 4), ("g",))
 REFUSED = BadRequest("this is a server of group 7, not of group 9")
@@ -109,3 +111,14 @@ def test_the_new_endpoints_of_the_old_owner_are_found_only_once():
     asked = [endpoints for endpoints, verb, _ in env.client.requests if verb == SHARD_PULL]
     assert asked[4:] == [("g",), ("moved",), ("moved",)], "after a failure it begins with those of the configuration"
     assert env.logged()[-1].last
+
+
+def test_an_old_owner_of_an_older_version_is_named_once_in_the_log(monkeypatch):
+    """Its rows have another form."""
+    answer = ANSWERS.decode(ANSWERS.encode(("pa", "rows", (), (None, True, 0, True), True, True, 10, ())))
+    env, events = Env([PULL], **{SHARD_PULL: answer}), []
+    monkeypatch.setattr(OlderGroups, "log", Logger(observer=events.append))
+    env.reconciler.start()
+    env.clock.pump([0.1] * 5)
+    assert len(env.client.requests) > 1 and env.logged() == []
+    assert [event["reason"] for event in events] == [OTHER_FORMAT.format(PULL.source.gid)]

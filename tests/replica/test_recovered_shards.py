@@ -15,7 +15,7 @@ from twisted_kv.state_machine.leader_tasks import DropTaken, TakenCopy
 from twisted_kv.state_machine.members import Members
 from twisted_kv.state_machine.move_commands import Drop, PullAnswer
 from twisted_kv.state_machine.rows import Batch
-from twisted_kv.state_machine.runs import encode_batch
+from twisted_kv.state_machine.runs import decode_run, encode_batch
 from twisted_kv.state_machine.sessions import COUNTER_ROW, counters_after_loss
 from twisted_kv.state_machine.shard import SESSION_SPACE, Shard
 from twisted_kv.transport.protocol import CTL_QUERY, SHARD_PULL
@@ -32,7 +32,8 @@ def test_a_recovered_group_gives_up_a_shard_that_only_the_lost_servers_had(older
     assert env.logged() == []
     env.clock.pump([0.5] * 4)
     counters = Batch(3, 5, SESSION_SPACE, {COUNTER_ROW: counters_after_loss(5)})
-    expected = msgspec.structs.replace(INSTALL, runs=tuple(encode_batch(counters, 0)))
+    revision = Batch(3, 5, "revision", {"current": str(6 << 40)})
+    expected = msgspec.structs.replace(INSTALL, runs=(*encode_batch(counters, 0), *encode_batch(revision, 0)))
     assert env.logged()[0] == (
         expected if older else msgspec.structs.replace(expected, cursor=PULL.cursor, total_bytes=0)
     )
@@ -66,20 +67,18 @@ def test_a_shard_that_was_found_again_is_not_given_up():
     assert env.logged() == []
 
 
-@pytest.mark.parametrize("level", [2, 3])
-def test_a_shard_that_was_given_up_has_new_sessions(level):
+def test_a_shard_that_was_given_up_has_new_sessions():
     """Clients may still use those that the lost servers have opened."""
     env = Env([PULL], **{SHARD_PULL: PullAnswer("gone"), CTL_QUERY: old_owner_at("g")})
     env.machine.members = Members(identity="me", former_identities=("before",))
     older = Shard()
     older.sessions.open(b"client")
     batch = Batch(3, 4, SESSION_SPACE, dict(older.sessions.rows()))
-    content = {"runs": tuple(encode_batch(batch, 0))} if level == 3 else {"rows": tuple(batch.rows())}
-    env.machine.older, env.machine.level, env.machine.answer = 4, level, msgspec.structs.replace(LAST, **content)
+    env.machine.older, env.machine.answer = 4, msgspec.structs.replace(LAST, runs=tuple(encode_batch(batch, 0)))
     env.reconciler.start()
     env.clock.pump([0.5] * round(2 * LOST_SHARD_SECONDS + 4))
     copy = Shard()
-    copy.install(env.logged()[0].batches())
+    copy.install(map(decode_run, env.logged()[0].runs))
     copy.finish_install()
     assert copy.sessions.open(b"client") == 1
     assert copy.sessions.open(b"another") > 5 << 32

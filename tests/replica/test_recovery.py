@@ -15,7 +15,6 @@ from twisted_kv.state_machine.commands import GROUP_COMMANDS, Configure, Done, O
 from twisted_kv.state_machine.configuration import shard_of
 from twisted_kv.state_machine.members import RECOVERY_EPOCHS, GroupMember, Members, encode_members, formed_members
 from twisted_kv.storage.directory import open_directory
-from twisted_kv.storage.schema import DATA_FORMAT_1
 
 VOTERS = {node: f"i{node}" for node in range(1, 6)}
 
@@ -118,25 +117,6 @@ def test_a_group_with_other_members_is_recovered_again(changing):
     group.put(2)
     assert changing.epochs() == {4: 2 * RECOVERY_EPOCHS}
     assert len(group.members[4]._epochs.members.former_identities) == 2
-
-
-@pytest.mark.parametrize("consensus", ["raft", "paxos"])
-def test_a_directory_of_the_first_release_is_recovered(tmp_path, consensus):
-    """Its data file has format 1, and its group feature level 0."""
-    for node in (1, 2, 3):
-        open_directory(str(tmp_path / str(node)), synchronous="OFF", ballast_bytes=0, data_kind=DATA_FORMAT_1).close()
-    group = Group(tmp_path, log_bytes_max=1, consensus=consensus, raises_level=True, earlier=(1, 2, 3))
-    group.initialize(5)
-    group.advance(1)
-    for node in (1, 2, 3):
-        group.stop(node)
-    recover_from(group, 2)
-    group.earlier.clear()
-    group.start(2)
-    confirm(group)
-    group.put(2)
-    assert group.machines[2].level > 0
-    group.close()
 
 
 # ── which directory, and which entries ─────────────────────────────────────────────────────────────

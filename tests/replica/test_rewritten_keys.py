@@ -12,7 +12,6 @@ from twisted_kv.consensus.types import Entry
 from twisted_kv.interfaces import SaveRefused
 from twisted_kv.replica import checkpoints
 from twisted_kv.replica.checkpoints import Checkpoints
-from twisted_kv.state_machine.feature_level import FORMAT_2_LEVEL
 from twisted_kv.state_machine.key_table import KeyTable
 from twisted_kv.state_machine.rows import ChangedRows, Changes
 from twisted_kv.storage.directory import open_directory
@@ -24,8 +23,6 @@ FEW, MANY = 8, 200
 
 class Tables:
     """A state machine that consists of the key tables of some shards, of which each can be dropped."""
-
-    level = FORMAT_2_LEVEL
 
     def __init__(self):
         self.tables = {(shard, 1): KeyTable() for shard in range(SHARDS)}
@@ -43,10 +40,10 @@ class Tables:
         self.tables[copy[0], copy[1] + 1] = KeyTable()
 
     def contents(self):
-        return {(*copy, name): table.get(name) for copy, table in self.tables.items() for name in table}
+        return {(*copy, name): table.record(name) for copy, table in self.tables.items() for name in table}
 
     def unchanged_keys(self):
-        return {(*copy, space): rows for copy, table in self.tables.items() for space, rows in table.unchanged}
+        return {(*copy, "key"): table.unchanged for copy, table in self.tables.items()}
 
     def take_changes(self):
         dropped, self.dropped = self.dropped, []

@@ -4,7 +4,7 @@ from collections import deque
 
 import pytest
 from replica_fakes import InlineDisk, ManualDisk, one_turn
-from row_helpers import read_rows, write_rows
+from row_helpers import read_rows, runs_of, write_rows
 from twisted.internet.defer import fail, succeed
 from twisted.internet.task import Clock
 from twisted.logger import globalLogPublisher
@@ -76,8 +76,8 @@ class Peer:
 
     def __init__(self, index, term, sender_term=0):
         self.answers = [
-            RowsAnswer(1, index, term, (Row(0, 1, "key", "fresh", "of the peer"),), False, sender_term),
-            RowsAnswer(1, index, term, (), True, sender_term),
+            RowsAnswer(1, index, term, False, runs_of([Row(0, 1, "key", "fresh", "of the peer")]), sender_term),
+            RowsAnswer(1, index, term, True, (), sender_term),
         ]
 
     def call(self, *_):
@@ -187,8 +187,8 @@ class Stream(Peer):
     def __init__(self, index, term, count):
         self.requests = 0
         rows = [(Row(0, 1, "key", f"k{number}", "of the peer"),) for number in range(count)]
-        self.answers = [RowsAnswer(1, index, term, row, False) for row in rows]
-        self.answers.append(RowsAnswer(1, index, term, (), True))
+        self.answers = [RowsAnswer(1, index, term, False, runs_of(row)) for row in rows]
+        self.answers.append(RowsAnswer(1, index, term, True, ()))
 
     def call(self, *_):
         self.requests += 1

@@ -5,7 +5,7 @@ import sqlite3
 import pytest
 from replica_fakes import InlineDisk
 from row_helpers import write_rows
-from twisted.internet.defer import Deferred, execute
+from twisted.internet.defer import Deferred, ensureDeferred, execute
 from twisted.internet.task import Clock
 
 from twisted_kv.errors import Overloaded
@@ -37,24 +37,23 @@ def write(directory, rows, index):
 
 
 def request_rows(snapshots, number=0, after=None, gid=7):
-    body = ROWS_REQUEST.encode(RowsRequest(gid, number, after, 1000))
-    return ROWS_ANSWER.decode(snapshots.handle_rows(body).result)
+    return ensureDeferred(snapshots.page(RowsRequest(gid, number, after, 1000), after)).result
 
 
 def test_all_chunks_are_of_one_index_despite_writes(env):
     """Hazard 31: also when a second checkpoint is written meanwhile."""
     snapshots, directory, _ = env
     answer = request_rows(snapshots)
-    got = list(answer.rows)
+    got = list(answer.chunk)
     write(directory, [Row(0, 1, "key", "k049", "changed"), Row(0, 1, "key", "new", "x")], 10)
-    while not answer.last:
+    while answer.chunk:
         answer = request_rows(snapshots, answer.snapshot, got[-1].key)
-        assert (answer.index, answer.term) == (9, 2)
-        got += answer.rows
+        assert answer.position == (9, 2)
+        got += answer.chunk
     assert got == ROWS
 
 
-def test_runs_are_sent_as_they_are_stored_if_the_peer_can_store_them(env):
+def test_runs_are_sent_as_they_are_stored(env):
     snapshots, directory, clock = env
     write(directory, [Row(0, 1, "key", "k049", "changed"), Row(0, 1, "key", "k000", None)], 10)
     number, runs = 0, []
@@ -64,7 +63,7 @@ def test_runs_are_sent_as_they_are_stored_if_the_peer_can_store_them(env):
         clock.advance(0)
         if answer.last:
             break
-        assert answer.rows == () and answer.index == 10
+        assert answer.index == 10
         number = answer.snapshot
         runs += answer.runs
     assert [(run.generation, run.row_count) for run in runs] == [(1, 50), (2, 2)]
@@ -77,16 +76,18 @@ def test_a_snapshot_expires_without_requests(env):
     answer = request_rows(snapshots)
     for _ in range(2):
         clock.advance(SNAPSHOT_SECONDS_MAX - 1)
-        answer = request_rows(snapshots, answer.snapshot, answer.rows[-1].key)
-        assert answer.rows
+        answer = request_rows(snapshots, answer.snapshot, answer.chunk[-1].key)
+        assert answer.chunk
     clock.advance(SNAPSHOT_SECONDS_MAX + 1)
-    assert request_rows(snapshots, answer.snapshot, answer.rows[-1].key).snapshot == 0
+    assert request_rows(snapshots, answer.snapshot, answer.chunk[-1].key).snapshot == 0
 
 
 def test_invalid_requests_get_no_rows(env):
     snapshots, _, _ = env
     assert request_rows(snapshots, gid=8).snapshot == 0
     assert ROWS_ANSWER.decode(snapshots.handle_rows(b"nonsense").result).snapshot == 0
+    negative = ROWS_REQUEST.encode(RowsRequest(7, 0, None, 1000, first_run=-1))
+    assert ROWS_ANSWER.decode(snapshots.handle_rows(negative).result).snapshot == 0
     beyond = RowKey((1 << 64) - 1, 0, "", "")  # valid in a message, but too large for SQLite
     assert request_rows(snapshots, after=beyond).snapshot == 0
 
@@ -97,19 +98,19 @@ def test_the_number_of_snapshots_is_limited(env):
     first = request_rows(snapshots)
     for _ in range(SNAPSHOTS_MAX):
         request_rows(snapshots)
-    assert request_rows(snapshots, first.snapshot, first.rows[-1].key).snapshot == 0
+    assert request_rows(snapshots, first.snapshot, first.chunk[-1].key).snapshot == 0
 
 
 def test_a_snapshot_in_use_stays_open_while_others_are_abandoned(env):
     """A member whose disk is full opens a new one every few seconds; the others must get all of their rows."""
     snapshots, _, _ = env
     answer = request_rows(snapshots)
-    got = list(answer.rows)
+    got = list(answer.chunk)
     for _ in range(SNAPSHOTS_MAX):
         request_rows(snapshots)
         answer = request_rows(snapshots, answer.snapshot, got[-1].key)
         assert answer.snapshot
-        got += answer.rows
+        got += answer.chunk
     assert got == ROWS[: len(got)]
 
 
@@ -138,15 +139,15 @@ def test_a_snapshot_is_closed_after_its_last_read(tmp_path, logged_errors):
     snapshots = Snapshots(7, directory.data, disk, Clock())
 
     def answers(*requests):
-        deferreds = [snapshots.handle_rows(ROWS_REQUEST.encode(RowsRequest(7, *request))) for request in requests]
+        deferreds = [ensureDeferred(snapshots.page(RowsRequest(7, *request), request[1])) for request in requests]
         disk.work()
-        return [ROWS_ANSWER.decode(deferred.result) for deferred in deferreds]
+        return [deferred.result for deferred in deferreds]
 
     (first,) = answers((0, None, 1000))
-    assert len(first.rows) == 3
-    last = (first.snapshot, first.rows[-1].key, 1000)
+    assert len(first.chunk) == 3
+    last = (first.snapshot, first.chunk[-1].key, 1000)
     once, twice = answers(last, last)
-    assert once.last and twice.last
+    assert once.snapshot and once.chunk == twice.chunk == ()
     snapshots.stop()
     disk.work()
     directory.close()
@@ -175,13 +176,13 @@ def test_the_next_chunk_is_read_while_the_previous_one_is_sent(env):
     (opened,) = snapshots._open.values()
     read, reads = opened.snapshot.rows, []
     opened.snapshot.rows = lambda after, size: (reads.append(after), read(after, size))[1]
-    got = list(answer.rows)
-    while not answer.last:
+    got = list(answer.chunk)
+    while answer.chunk:
         clock.advance(0)
         count = len(reads)
         answer = request_rows(snapshots, answer.snapshot, got[-1].key if got else None)
         assert len(reads) == count
-        got += answer.rows
+        got += answer.chunk
     assert got == ROWS
     assert len(reads) == len(set(reads))
 
@@ -191,9 +192,9 @@ def test_a_chunk_that_was_read_ahead_is_discarded_if_another_is_requested(env):
     snapshots, _, clock = env
     first = request_rows(snapshots)
     clock.advance(0)
-    assert request_rows(snapshots, first.snapshot, first.rows[0].key).rows[0] == first.rows[1]
+    assert request_rows(snapshots, first.snapshot, first.chunk[0].key).chunk[0] == first.chunk[1]
     clock.advance(0)
-    assert request_rows(snapshots, first.snapshot, None).rows == first.rows
+    assert request_rows(snapshots, first.snapshot, None).chunk == first.chunk
     (opened,) = snapshots._open.values()
     opened.snapshot.rows = lambda after, size: 1 / 0
     clock.advance(0)

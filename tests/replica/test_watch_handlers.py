@@ -26,7 +26,6 @@ from twisted_kv.state_machine.commands import (
     Position,
     Watch,
 )
-from twisted_kv.state_machine.feature_level import REVISIONS_LEVEL
 from twisted_kv.transport.protocol import KV_WATCH, NotLeading, Rejected, WrongCluster
 
 
@@ -34,7 +33,6 @@ class FakeMachine:
     """Serves shards 1 and 2; only the changes of shard 1 are recorded."""
 
     cluster = "ours"
-    level = REVISIONS_LEVEL
     serving = (1, 2)
 
     def revisions(self, shards: Iterable[int]) -> tuple[int, ...]:
@@ -126,8 +124,5 @@ def test_the_loss_of_the_leadership_does_not_block_the_reactor(member: Member, s
 def test_refused_requests(member: Member) -> None:
     assert isinstance(decoded(member.ask(Position(1, 6), cluster="another")), WrongCluster)
     assert isinstance(decoded(member.watch(b"garbage")), Rejected)
-    member.machine.level = REVISIONS_LEVEL - 1
-    refused = decoded(member.ask(Position(1, 6)))
-    assert isinstance(refused, Rejected) and refused.error == "Unavailable"
     member.replica.is_leader = False
-    assert decoded(member.ask(Position(1, 6))) == NotLeading(1, 2), "it may not know the present level"
+    assert decoded(member.ask(Position(1, 6))) == NotLeading(1, 2)

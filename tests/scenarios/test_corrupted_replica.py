@@ -13,7 +13,6 @@ from cluster_harness import SHARDS, ClusterHarness
 
 from twisted_kv.simulation.nemesis.random_limits import DEFAULT_KNOBS
 from twisted_kv.state_machine.configuration import shard_of
-from twisted_kv.state_machine.feature_level import REVISIONS_LEVEL
 
 GID = 100
 KNOBS = msgspec.structs.replace(DEFAULT_KNOBS, compare_seconds=2.0)
@@ -24,9 +23,6 @@ def start_group(make_harness: Any, log_bytes_max: int = 1 << 20) -> ClusterHarne
     harness: ClusterHarness = make_harness({GID: 3}, log_bytes_max=log_bytes_max, knobs=KNOBS)
     harness.violations_expected = True
     harness.join(GID)
-    # From then on, values are stored with their revisions.
-    machine = harness.cluster.machine(harness.leader(GID))
-    assert harness.world.run_until(lambda: machine.level >= REVISIONS_LEVEL, 10.0)
     for number in range(20):
         harness.wait(harness.clerk.put(f"k{number}", f"v{number}"))
     return harness

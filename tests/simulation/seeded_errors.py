@@ -4,7 +4,6 @@ Each function in ``SEEDED_ERRORS`` returns the violations.
 """
 
 from random import Random
-from tempfile import TemporaryDirectory
 
 from core_harness import observed
 from twisted.internet.defer import fail, succeed
@@ -17,16 +16,13 @@ from twisted_kv.consensus.raft.node import RaftNode
 from twisted_kv.consensus.types import HardState, Restored
 from twisted_kv.errors import BadRequest
 from twisted_kv.interfaces import LostAnswer
-from twisted_kv.replica import member
 from twisted_kv.replica.controller_handlers import FORWARDED
-from twisted_kv.replica.level_raiser import LevelRaiser
 from twisted_kv.replica.pending import PendingReads
 from twisted_kv.simulation.checkers import checkers
 from twisted_kv.simulation.checkers.availability import LEADERLESS_SECONDS, AvailabilityChecker
 from twisted_kv.simulation.checkers.behaviour_during_faults import ForwardingChecker, SaveCheckedDisk, check_stopped
 from twisted_kv.simulation.checkers.checkers import Violation
 from twisted_kv.simulation.checkers.invariants import InvariantChecker
-from twisted_kv.simulation.cluster import Cluster, ClusterOptions
 from twisted_kv.simulation.disk import SimulatedDisk
 from twisted_kv.simulation.links import Conditions
 from twisted_kv.simulation.nemesis.observed_member import ObservedCore, ObservedData
@@ -177,7 +173,6 @@ class Rows:
         return 0, 0
 
     batches = snapshot = close = position
-    has_runs = True
     replaced = ()
 
     def checkpoint(self, fresh, key_counts):
@@ -310,24 +305,6 @@ def check_availability(cluster, wiped=()):
     return found
 
 
-def raise_the_level_without_asking(monkeypatch):
-    """A leader raises the feature level without asking the other members."""
-
-    class HastyRaiser(LevelRaiser):
-        def __init__(self, replica, level, heard, others, *facts):
-            super().__init__(replica, level, heard, lambda: (), *facts)
-
-    monkeypatch.setattr(member, "LevelRaiser", HastyRaiser)
-    world = World(3)
-    with TemporaryDirectory() as path:
-        cluster = Cluster(world, path, ClusterOptions(1, {100: 3}, earlier=0.5))
-        assert [name for name in cluster.alive if cluster.runs_earlier_release(name)] == ["g100-2"]
-        world.run_until(lambda: cluster.checker.violations, 20)
-        for name in cluster.alive:
-            cluster.kill(name)
-    return cluster.checker.violations
-
-
 SEEDED_ERRORS = {
     checkers.LEADER_HAS_MAJORITY: never_step_down,
     checkers.LEADER_HAS_DISK: lead_with_a_hung_disk,
@@ -336,7 +313,6 @@ SEEDED_ERRORS = {
     checkers.MAJORITY_HAS_LEADER: have_no_leader,
     checkers.NO_SAVE_AFTER_FAILURE: save_again,
     checkers.SAVED_BEFORE_APPLIED: apply_before_the_save,
-    checkers.EARLIER_RELEASE: raise_the_level_without_asking,
     checkers.FILES_CONSISTENT: commit_rows_of_a_later_term,
     checkers.LOST_FORWARD_UNKNOWN: report_lost_changes_as_refused,
     checkers.UNKNOWN_ERROR_UNKNOWN: report_unknown_errors_as_refusals,

@@ -60,7 +60,7 @@ from twisted_kv.state_machine.shard_table import ShardTable
 from twisted_kv.state_machine.users import Users
 from twisted_kv.storage import data_store
 from twisted_kv.storage.log_store import LogStore
-from twisted_kv.storage.sqlite_file import _connect
+from twisted_kv.storage.sqlite_file import connect
 from twisted_kv.transport.chunks import Uploads
 
 
@@ -208,7 +208,7 @@ def leave_rows_out(monkeypatch):
 
 
 def let_readers_write(monkeypatch):
-    monkeypatch.setattr(data_store, "open_reader", lambda path: _connect(path, "rw"))
+    monkeypatch.setattr(data_store, "open_reader", lambda path: connect(path, "rw"))
     return run(monkeypatch, "rows", log_bytes_max=300)
 
 

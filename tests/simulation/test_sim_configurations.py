@@ -13,7 +13,6 @@ from twisted_kv.simulation.checkers.configurations import ConfigurationChecker, 
 from twisted_kv.simulation.checkers.invariants import InvariantChecker
 from twisted_kv.state_machine import config_controller
 from twisted_kv.state_machine.claims import Claims
-from twisted_kv.state_machine.commands import RaiseLevel
 from twisted_kv.state_machine.config_controller import ControllerMachine
 from twisted_kv.state_machine.configuration import (
     Configuration,
@@ -34,7 +33,6 @@ from twisted_kv.state_machine.controller_commands import (
     QueryConfiguration,
     Readdress,
 )
-from twisted_kv.state_machine.feature_level import CLAIMANT_LEVEL
 from twisted_kv.state_machine.rebalance import rebalance
 from twisted_kv.state_machine.rows import Row
 
@@ -233,7 +231,6 @@ def test_the_first_claim_is_final(monkeypatch):
 def test_a_recovered_group_gets_the_claim():
     """In a configuration of its own. Other controllers apply the first claim later."""
     controllers = Controllers()
-    controllers.apply(RaiseLevel(CLAIMANT_LEVEL, "1.0"))
     controllers.change(Join(groups(1)))
     controllers.apply(Claim(1, 1, "first"))
     same = Readdress(1, groups(1)[0][1])

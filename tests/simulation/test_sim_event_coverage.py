@@ -4,6 +4,7 @@ from functools import partial
 
 import msgspec
 import pytest
+from row_helpers import runs_of
 from twisted.internet.defer import succeed
 
 from twisted_kv.simulation.checkers.event_coverage import Coverage
@@ -76,7 +77,7 @@ def test_repeated_steps_of_a_migration(world: World, coverage: Coverage):
     apply(coverage, 100, 2, Drop(3, 1), Done(True))
     assert world.reached == {}
     gone = Row(1, 2, "key", "k", None)
-    apply(coverage, 100, 3, Install(1, 2, 1, (gone,), BEGINNING, True, True, 0), Done(True))
+    apply(coverage, 100, 3, Install(1, 2, 1, runs_of([gone]), BEGINNING, True, True, 0), Done(True))
     apply(coverage, 100, 4, Install(1, 2, 1, (), BEGINNING, True, True, 0), Done(False))
     apply(coverage, 100, 5, Drop(3, 1), Done(True))
     assert world.reached == {"key deleted while its shard was copied": 1, "install repeated": 1, "drop repeated": 1}
@@ -145,11 +146,11 @@ def test_a_snapshot_of_a_later_term(world: World, coverage: Coverage):
     network = ObservedNetwork(EchoNetwork(), ObservedMember(InvariantChecker(), coverage, 1, 1, "one"), lambda: 3)
     for term, verb in ((3, PEER_ROWS), (4, PEER_HELLO)):
         answers = []
-        answer = ROWS_ANSWER.encode(RowsAnswer(1, 9, term, (), True))
+        answer = ROWS_ANSWER.encode(RowsAnswer(1, 9, term, True, ()))
         network.call("peer:one", verb, answer, 1.0).addCallback(answers.append)
         assert ROWS_ANSWER.decode(answers[0]).term == term
     assert world.reached == {}
-    network.call("peer:one", PEER_ROWS, ROWS_ANSWER.encode(RowsAnswer(1, 9, 4, (), True)), 1.0)
+    network.call("peer:one", PEER_ROWS, ROWS_ANSWER.encode(RowsAnswer(1, 9, 4, True, ())), 1.0)
     assert world.reached == {"snapshot of a later term": 1}
 
 

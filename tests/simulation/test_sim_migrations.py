@@ -4,6 +4,7 @@ from typing import Any
 
 import msgspec
 import pytest
+from row_helpers import rows_in, runs_of
 
 from twisted_kv.simulation.checkers.checkers import (
     COMPLETE_COPY,
@@ -104,7 +105,13 @@ class CheckedGroups:
                 if answer.state == "handing":
                     self.apply(source.gid, Freeze(shard, source.num))
                 elif answer.state in ("ahead", "rows"):
-                    facts = (self.alter(answer.rows), answer.cursor, answer.level, answer.last, answer.total_bytes)
+                    facts = (
+                        runs_of(self.alter(tuple(rows_in(answer.runs)))),
+                        answer.cursor,
+                        answer.level,
+                        answer.last,
+                        answer.total_bytes,
+                    )
                     self.apply(gid, Install(shard, num, chunk, *facts))
             case AskDrop(shard=shard, num=num, source=source):
                 if self.apply(source.gid, Drop(shard, num)) == Done(True):
@@ -177,7 +184,7 @@ def test_writes_during_a_migration_are_in_the_copy(harness: CheckedGroups):
     harness.run_tasks()
     assert harness.found == []
     installed = [command for command in harness.logs[2] if isinstance(command, Install)]
-    assert any(row.value is None for command in installed for row in command.rows)
+    assert any(row.value is None for command in installed for row in rows_in(command.runs))
     assert harness.groups[2][0].serving == {0}
 
 
@@ -186,7 +193,7 @@ def one_is_gone(rows):
 
 
 def one_is_added(rows):
-    return (*rows, Row(0, 2, "key", "more", "z"))
+    return (*rows, Row(0, 2, "key", "more", "2 2 1\nz"))
 
 
 def all_are_changed(rows):

@@ -20,12 +20,10 @@ from twisted_kv.state_machine.commands import (
     Open,
     Operation,
     Position,
-    RaiseLevel,
     Watch,
     Write,
 )
 from twisted_kv.state_machine.configuration import GroupEntry, empty_configuration, next_configuration
-from twisted_kv.state_machine.feature_level import REVISIONS_LEVEL
 from twisted_kv.state_machine.shard_group import GroupMachine
 
 QUERY = Watch((Position(0, 2),), "", None)
@@ -41,7 +39,6 @@ class Group:
         self.index = 0
         members = [GroupEntry(1, 1, ("sim:1",))]
         self.apply(Configure("c", next_configuration(empty_configuration(1, 100), members, (1,)), True))
-        self.apply(RaiseLevel(REVISIONS_LEVEL, "1"))
         self.apply(Open((0,), bytes(16)))
         self.model.check_open(Open((0,), bytes(16)), (Done(1),), self.machine, "g1-1")
         self.keep(True)

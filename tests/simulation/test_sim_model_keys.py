@@ -9,7 +9,7 @@ import pytest
 
 from twisted_kv.simulation.checkers.model_keys import ModelKeys
 from twisted_kv.simulation.world import chance, one_of
-from twisted_kv.state_machine.commands import Entry, Operation, Refused
+from twisted_kv.state_machine.commands import Operation, Refused
 from twisted_kv.state_machine.leases import LEASE_CHANGES, LeaseChange
 from twisted_kv.state_machine.operations import OPERATIONS
 from twisted_kv.state_machine.shard import Shard
@@ -102,8 +102,6 @@ class Both:
         self.sequence = self.now = 0
 
     def start(self) -> None:
-        self.shard.keys.start_revisions()
-        assert self.model.start_revisions(1)
         self.shard.keep_history(True)
         self.model.start_history()
 
@@ -148,13 +146,3 @@ def test_both_answer_alike(seed: int) -> None:
     first = history.beginning + 1
     changes = [(revision, change.key) for revision, change in history.after(first, "")]
     assert changes == [change.place for change in both.model.history.between((first, ""), (1 << 60, ""))]
-
-
-def test_a_revision_that_is_given_again_is_noticed() -> None:
-    model = ModelKeys()
-    assert model.start_revisions(5)
-    model.execute("p", "a", "1", LIMIT)
-    assert model.start_revisions(5) and model.start_revisions(100)
-    assert model.entry("a") == Entry("a", "1", 100, 100, 1)
-    assert [change.place for change in model.history.by_key["a"]] == [(100, "a")]
-    assert not model.start_revisions(50)

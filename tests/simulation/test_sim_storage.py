@@ -14,7 +14,7 @@ from twisted_kv.simulation.nemesis.observed_member import ObservedData, Observed
 from twisted_kv.state_machine.rows import Row
 from twisted_kv.storage.directory import open_directory
 from twisted_kv.storage.log_store import LogStore
-from twisted_kv.storage.sqlite_file import _connect
+from twisted_kv.storage.sqlite_file import connect
 
 
 class CheckedFiles:
@@ -242,6 +242,6 @@ def test_a_reader_with_write_access_is_detected(checked: CheckedFiles, monkeypat
     assert (checked.found, snapshot.index) == (set(), 0)
     assert snapshot.rows(None, 1000) == []
     snapshot.close()
-    monkeypatch.setattr("twisted_kv.storage.data_store.open_reader", lambda path: _connect(path, "rw"))
+    monkeypatch.setattr("twisted_kv.storage.data_store.open_reader", lambda path: connect(path, "rw"))
     store.snapshot().close()
     assert checked.found == {ONE_WRITER}

@@ -19,7 +19,6 @@ class Store:
     def __init__(self) -> None:
         self.model = ReferenceModel(lambda checker, text: None)
         self.keys = self.model._shard(0).keys
-        self.keys.start_revisions(1)
         self.put("old", "0")
         self.watched = WatchedChanges(self.model, 1, "")
         self.watched.begin()

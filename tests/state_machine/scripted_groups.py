@@ -121,13 +121,9 @@ class Group:
         cursor: Cursor = BEGINNING,
         bytes_max: int = 100,
         freeze: bool = False,
-        level: int = 0,
     ) -> PullAnswer:
-        """Request rows until there are some, and apply the freeze if the group asks for it.
-
-        ``level``: feature level of the destination.
-        """
-        query = PullRows(shard, num, cursor, bytes_max, freeze, level=level)
+        """Request rows until there are some, and apply the freeze if the group asks for it."""
+        query = PullRows(shard, num, cursor, bytes_max, freeze)
         while (answer := self.machine.query(query)).state in ("sorting", "handing"):
             if answer.state == "handing":
                 self.apply(Freeze(shard, num))
@@ -136,7 +132,7 @@ class Group:
 
 def installing(answer: PullAnswer, shard: int, num: int, chunk: int = 0) -> Install:
     """Return the command by which the destination logs an answer."""
-    facts = (answer.rows, answer.cursor, answer.level, answer.last, answer.total_bytes, answer.runs)
+    facts = (answer.runs, answer.cursor, answer.level, answer.last, answer.total_bytes)
     return Install(shard, num, chunk, *facts)
 
 
@@ -147,9 +143,7 @@ def carry_out(groups: dict[int, Group], group: Group, task: Any, history: Histor
         command = Configure(CLUSTER, history.configurations[task.num], True)
     elif isinstance(task, Pull):
         source_group = groups[task.source.gid]
-        answer = source_group.ask(
-            task.shard, task.source.num, task.cursor, freeze=task.freeze, level=group.machine.level
-        )
+        answer = source_group.ask(task.shard, task.source.num, task.cursor, freeze=task.freeze)
         if answer.state in ("rows", "ahead"):
             command = installing(answer, task.shard, task.num, task.chunk)
     elif isinstance(task, HandOver):

@@ -8,7 +8,6 @@ from test_users import BOB
 
 from twisted_kv.state_machine import audit
 from twisted_kv.state_machine.audit import encode_record, find_broken_record, parse_record
-from twisted_kv.state_machine.commands import RaiseLevel
 from twisted_kv.state_machine.controller_commands import (
     AdminCommand,
     Audited,
@@ -19,7 +18,6 @@ from twisted_kv.state_machine.controller_commands import (
     RemoveUser,
     SetUser,
 )
-from twisted_kv.state_machine.feature_level import CLAIMANT_LEVEL
 from twisted_kv.state_machine.users import User
 
 
@@ -54,7 +52,6 @@ def test_records_do_not_depend_on_the_version_of_python(character: str) -> None:
     """The second character is not in the Unicode database of Python 3.11. Controllers on different versions would store
     different records, so the chain of hashes would seem to be broken after a change of the leader."""
     cluster = Cluster()
-    cluster.apply(RaiseLevel(CLAIMANT_LEVEL, "1"))
     cluster.administer(SetUser(User("bob", reads=("é/", character))))
     cluster.administer(RemoveUser(character))
     first, second = [parse_record(text).change for text in recorded(cluster)]

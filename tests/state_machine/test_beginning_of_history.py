@@ -7,7 +7,6 @@ from twisted_kv.state_machine.shard import Shard
 
 def shard_with(*keys: str) -> Shard:
     shard = Shard()
-    shard.start_revisions(1)
     for key in keys:
         shard.keys.change(key, "value")
     return shard

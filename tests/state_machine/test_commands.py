@@ -64,7 +64,7 @@ def test_each_codec_accepts_only_its_own_command(codec):
 
 def test_pulls_and_drops_are_understood_by_older_and_newer_versions():
     for codec, old, new, more in (
-        (PULLS, ["pl", 1, 2, [None, False, -1], 9, True], PullRows(1, 2, BEGINNING, 9, True), {"level": 3}),
+        (PULLS, ["pl", 1, 2, [None, False, -1], 9, True], PullRows(1, 2, BEGINNING, 9, True), {"format": 3}),
         (DROPS, ["d", 1, 2], Drop(1, 2), {}),
         (GROUP_COMMANDS, ["d", 1, 2], Drop(1, 2), {}),
     ):

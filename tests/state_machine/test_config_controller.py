@@ -19,7 +19,6 @@ from twisted_kv.state_machine.commands import (
     AdoptUsers,
     Done,
     Expired,
-    RaiseLevel,
     Refused,
     SetMembers,
 )
@@ -41,7 +40,6 @@ from twisted_kv.state_machine.controller_commands import (
     Readdress,
     SetUser,
 )
-from twisted_kv.state_machine.feature_level import CLAIMANT_LEVEL
 from twisted_kv.state_machine.leader_tasks import InitCluster
 from twisted_kv.state_machine.members import GroupMember, formed_members
 from twisted_kv.state_machine.rebalance import rebalance
@@ -831,10 +829,6 @@ def test_the_claim_of_a_group_of_another_cluster_can_be_deleted() -> None:
     cluster.changed(join(1, g1="theirs"))
     cluster.changed(Readdress(1, ("tcp:new:1",)))
     assert cluster.apply(Claim(1, 1, "ours")) == Done("theirs")
-    early = AdminCommand(cluster.session, 89, 89, Readdress(1, ("tcp:new:2",)), disclaimed="theirs")
-    refused = cluster.apply(early)
-    assert isinstance(refused, Refused) and refused.error == "Unavailable", "the feature level is too low"
-    cluster.apply(RaiseLevel(1, "1.0"))
     for sequence, disclaimed, claimant in ((90, "somebody else", "theirs"), (91, "theirs", "ours")):
         change = Readdress(1, (f"tcp:new:{sequence}",))
         cluster.apply(AdminCommand(cluster.session, sequence, sequence, change, disclaimed=disclaimed))
@@ -846,10 +840,6 @@ def test_a_recovered_group_gets_the_claim_of_the_one_before() -> None:
     cluster = Cluster()
     cluster.changed(join(1, g1="before"))
     change = AdminCommand(cluster.session, 89, 89, Readdress(1, ("tcp:new:1",)), disclaimed="before", claimant="after")
-    cluster.apply(RaiseLevel(CLAIMANT_LEVEL - 1, "1.0"))
-    refused = cluster.apply(change)
-    assert isinstance(refused, Refused) and refused.error == "Unavailable", "the feature level is too low"
-    cluster.apply(RaiseLevel(CLAIMANT_LEVEL, "1.0"))
     for sequence in (90, 91):
         # The second time the endpoints are the same, and nobody has the claim any more.
         configured = cluster.apply(msgspec.structs.replace(change, sequence=sequence, floor=sequence))
@@ -863,7 +853,6 @@ def test_a_group_recovered_from_an_old_directory_is_refused() -> None:
     """The directory of a server that was replaced does not contain that. The controllers know the later voters."""
     cluster = Cluster()
     cluster.changed(join(1, g1="before"))
-    cluster.apply(RaiseLevel(CLAIMANT_LEVEL, "1.0"))
     later = GroupVoters(3, ((2, "tcp:b:1"), (4, "")))
     assert cluster.apply(Claim(1, 1, "before", voters=later)) == Done("before")
     change = AdminCommand(cluster.session, 89, 89, Readdress(1, ("tcp:new:1",)), disclaimed="before", claimant="after")
@@ -879,14 +868,11 @@ def test_a_group_recovered_from_an_old_directory_is_refused() -> None:
 
 
 def test_the_controllers_ask_for_voters_that_they_lack() -> None:
-    """Only the group with the claim, and only once all controllers would store the answer."""
+    """Only the group with the claim."""
     cluster = Cluster()
     cluster.changed(join(1, g1="ours"))
     query = QueryConfiguration(-1, 1, identity="ours", epoch=2)
     claim = Claim(1, 1, "ours", voters=GroupVoters(2))
-    cluster.apply(claim)
-    assert not cluster.machine.query(query).lacks_voters
-    cluster.apply(RaiseLevel(CLAIMANT_LEVEL, "1.0"))
     assert cluster.machine.query(query).lacks_voters
     assert not cluster.machine.query(msgspec.structs.replace(query, identity="theirs")).lacks_voters
     cluster.apply(claim)

@@ -37,7 +37,6 @@ def test_writes_update_a_hash_that_is_half_done(data: dict[str, Any], steps: lis
     keys = KeyTable()
     for key, value in data.items():
         keys.change(key, value)
-    keys.start_revisions()  # those that are written later have records
     count = HashJob(keys)
     for step in steps:
         if isinstance(step, int):
@@ -103,7 +102,7 @@ def test_the_hash_depends_only_on_keys_and_values() -> None:
     one.write("gone", "x")
     one.write("gone", None, "d")
     one.write("k0", "z", "h")
-    two.write("k0", one.machine._shard_table.serving[shard_of("k0", SHARDS)].contents.keys.values["k0"])  # type: ignore[arg-type]
+    two.write("k0", one.machine._shard_table.serving[shard_of("k0", SHARDS)].contents.keys.get("k0"))  # type: ignore[arg-type]
     two.count()
     assert held(one) == held(two)
     two.write("k1", "other")
@@ -167,7 +166,7 @@ def test_replacing_the_state_drops_the_requests() -> None:
 def test_received_rows_update_the_hash() -> None:
     shard = Shard()
     count = shard.get_hash_job()
-    for rows in ({"a": "1", "b": b"2"}, {"a": "3", "c": None}, {"b": None}):
+    for rows in ({"a": "2 2 1\n1", "b": b"3 3 1\n2"}, {"a": "4 2 2\n3", "c": None}, {"b": None}):
         shard.install([Batch(0, 1, "key", rows)])
     assert count.content == shard.content == expected_hash({"a": "3"})
     shard.forget_hash()

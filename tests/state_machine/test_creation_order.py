@@ -6,7 +6,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from twisted_kv.state_machine.creation_order import RANGES_MAX
-from twisted_kv.state_machine.key_table import ENTRY_SPACE, KeyTable
+from twisted_kv.state_machine.key_table import KEY_SPACE, KeyTable
 from twisted_kv.state_machine.transaction_execution import execute_transaction
 from twisted_kv.state_machine.transactions import TRANSACTION_RESULTS, ByAge, Step, Transaction, check_parts
 
@@ -16,12 +16,11 @@ KEYS = st.sampled_from(["a", "b1", "b2", "b3", "c"])
 @given(st.lists(st.one_of(st.tuples(st.just("put"), KEYS), st.tuples(st.just("delete"), KEYS), st.sampled_from("hrl"))))
 def test_the_order_follows_every_change(changes: list[object]) -> None:
     table = KeyTable()
-    table.start_revisions()
     for change in changes:
         if change == "h":
             table.start_history()
         elif change == "l":  # as a snapshot does
-            table.load(ENTRY_SPACE, {"b2": "2 2 1\nloaded"})
+            table.load(KEY_SPACE, {"b2": "2 2 1\nloaded"})
         elif change == "r":
             present = [(entry.created, key) for key in table if "b" <= key < "c" and (entry := table.entry(key))]
             assert [*table.creation_orders.oldest_first(table, "b", "c")] == sorted(present)
@@ -34,7 +33,6 @@ def test_the_order_follows_every_change(changes: list[object]) -> None:
 
 def test_few_ranges_are_remembered() -> None:
     table = KeyTable()
-    table.start_revisions()
     table.change("b", "v")
     for number in range(3 * RANGES_MAX):
         assert [*table.creation_orders.oldest_first(table, "a", f"c{number}")] == [(2, "b")]
@@ -43,7 +41,6 @@ def test_few_ranges_are_remembered() -> None:
 
 def test_a_transaction_reads_by_age_also_what_it_has_changed() -> None:
     table = KeyTable()
-    table.start_revisions()
     for key in ("b", "a", "c"):
         table.change(key, key)
 

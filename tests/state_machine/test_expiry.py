@@ -9,19 +9,14 @@ from hypothesis import strategies as st
 from scripted_groups import VALUE_BYTES_MAX, Group, History, append, put, put_steps, put_ttl, settle
 
 from twisted_kv.simulation.checkers.model_keys import ModelKeys
-from twisted_kv.state_machine.commands import AdvanceClock, Done, Entry, RaiseLevel, Read, Refused
+from twisted_kv.state_machine.commands import AdvanceClock, Done, Entry, Read, Refused
 from twisted_kv.state_machine.expiry import EXPIRED_AT_ONCE, ExpiryTable
-from twisted_kv.state_machine.feature_level import REVISIONS_LEVEL
-from twisted_kv.state_machine.move_commands import PullRows
-from twisted_kv.state_machine.rows import BEGINNING
 from twisted_kv.state_machine.transactions import STEPS_MAX, Step, check_request
 
 
 def ready() -> tuple[History, dict[int, Group]]:
     """Return a history and groups, of which group 1 serves both shards with one key each, whose sequence is 1."""
     history, groups = serving_both()
-    for group in groups.values():
-        group.apply(RaiseLevel(REVISIONS_LEVEL, "1"))
     return history, groups
 
 
@@ -165,23 +160,10 @@ def test_a_restarted_replica_numbers_the_changes_alike() -> None:
     assert orders[0] == orders[1] and len(orders[0]) > 6
 
 
-def test_a_group_that_cannot_delete_them_gets_no_keys_that_expire() -> None:
-    history, groups = serving_both()
-    groups[1].apply(RaiseLevel(REVISIONS_LEVEL, "1"))
-    groups[1].write(put_ttl(K0, "a", 1000, 2))
-    configuration = history.assign(2, 1)
-    groups[1].configure(configuration)
-    query = PullRows(0, history.configurations[1].num, BEGINNING, 100, False, level=REVISIONS_LEVEL - 1)
-    assert groups[1].machine.query(query).state == "wait"
-    groups[2].apply(RaiseLevel(REVISIONS_LEVEL, "1"))
-    settle(groups, history)
-    assert ttl(groups[2]) == 1.0
-
-
 @pytest.mark.parametrize(("verb", "ttl_ms"), [("p", -1), ("p", 10**15), ("a", 5), ("g", 5)])
 def test_wrong_times_to_live_are_refused(verb: str, ttl_ms: int) -> None:
     steps = (Step(verb, K0, None if verb == "g" else "x", None, ttl_ms),)
-    refused = check_request(put_steps(K0, steps, 1), VALUE_BYTES_MAX, 2, REVISIONS_LEVEL)
+    refused = check_request(put_steps(K0, steps, 1), VALUE_BYTES_MAX, 2, 0)
     assert isinstance(refused, Refused) and "time to live" in refused.text
 
 
@@ -200,7 +182,6 @@ def test_as_the_model(steps: list[tuple[str, int, int]]) -> None:
     _, groups = ready()
     group, model, now = groups[1], ModelKeys(), 0
     model.execute("p", K0, "v", VALUE_BYTES_MAX)
-    model.start_revisions(group.machine.first_revision(0))
     names = [K0, f"{{{K0}}}1", f"{{{K0}}}2"]
     for sequence, (action, number, place) in enumerate(steps, 2):
         if action == "wait":

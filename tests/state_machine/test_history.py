@@ -17,10 +17,8 @@ from twisted_kv.state_machine.commands import (
     KeepHistory,
     Operation,
     Position,
-    RaiseLevel,
     Watch,
 )
-from twisted_kv.state_machine.feature_level import REVISIONS_LEVEL
 from twisted_kv.state_machine.history import ChangedKey, History, row_name
 from twisted_kv.state_machine.transactions import TRANSACTIONS, Step, Transaction
 from twisted_kv.state_machine.users import User, Users
@@ -122,10 +120,8 @@ def test_rows_are_sorted_after_a_restart() -> None:
 
 
 def ready() -> tuple[Configurations, dict[int, Group]]:
-    """Group 1 keeps the changes of shard 0 from revision 2 on, which has none."""
+    """Group 1 keeps the changes of shard 0 from revision 3 on, which has none."""
     configurations, groups = serving_both()
-    for group in groups.values():
-        group.apply(RaiseLevel(REVISIONS_LEVEL, "1"))
     groups[1].apply(KeepHistory((0,)))
     return configurations, groups
 
@@ -151,15 +147,15 @@ def test_a_watch_returns_every_change_once_wherever_the_shard_is() -> None:
     configurations, groups = ready()
     group = groups[1]
     (position,) = watch(group, Position(0, FROM_NOW_ON)).positions
-    assert position == Position(0, 3)
+    assert position == Position(0, 4)
     write(group, 2, Step("p", TAG + "b", "1"), Step("p", TAG + "a", "2"))
     group.checkpoint()
     write(group, 3, Step("d", TAG + "a"), Step("p", TAG + "c", "gone"), Step("d", TAG + "c"))
     group.restart()
-    expected = [(3, "a", "2", None), (3, "b", "1", None), (4, "a", None, "2")]
+    expected = [(4, "a", "2", None), (4, "b", "1", None), (5, "a", None, "2")]
     page = watch(group, position)
-    assert (told(page), page.positions, page.revisions) == (expected, (Position(0, 5),), (4,))
-    assert told(watch(group, Position(0, 3, TAG + "a"))) == expected[1:]
+    assert (told(page), page.positions, page.revisions) == (expected, (Position(0, 6),), (5,))
+    assert told(watch(group, Position(0, 4, TAG + "a"))) == expected[1:]
     assert told(watch(group, position, TAG + "b", TAG + "c")) == expected[1:2]
     configurations.assign(2, 1)
     settle(groups, configurations)
@@ -167,17 +163,17 @@ def test_a_watch_returns_every_change_once_wherever_the_shard_is() -> None:
     write(groups[2], 4, Step("p", TAG + "a", "3"))
     groups[2].checkpoint()
     groups[2].restart()
-    assert told(watch(groups[2], position)) == [*expected, (5, "a", "3", None)]
+    assert told(watch(groups[2], position)) == [*expected, (6, "a", "3", None)]
 
 
 def test_several_ranges_can_be_watched_together() -> None:
     group = ready()[1][1]
     write(group, 2, *[Step("p", TAG + key, "1") for key in "abcde"])
     ranges = ((f"{TAG}b", f"{TAG}c"), (f"{TAG}d", f"{TAG}e"))
-    page = group.machine.query(Watch((Position(0, 3),), f"{TAG}b", f"{TAG}e", ranges=ranges))
+    page = group.machine.query(Watch((Position(0, 4),), f"{TAG}b", f"{TAG}e", ranges=ranges))
     assert isinstance(page, ChangesPage)
     assert [key for _, key, *_ in told(page)] == ["b", "d"]
-    assert page.positions == (Position(0, 4),)
+    assert page.positions == (Position(0, 5),)
 
 
 def test_changed_keys() -> None:
@@ -185,29 +181,29 @@ def test_changed_keys() -> None:
     group = groups[1].machine
     write(groups[1], 2, Step("p", TAG + "b", "1"), Step("p", TAG + "a", "2"))
     write(groups[1], 3, Step("p", TAG + "c", "1"))
-    assert group.changed_keys(0, 2) == [TAG + "a", TAG + "b", TAG + "c"]
-    assert (group.changed_keys(0, 3), group.changed_keys(0, 4)) == ([TAG + "c"], [])
+    assert group.changed_keys(0, 3) == [TAG + "a", TAG + "b", TAG + "c"]
+    assert (group.changed_keys(0, 4), group.changed_keys(0, 5)) == ([TAG + "c"], [])
     assert group.changed_keys(0, 0) is None, "the history begins later"
     configurations.assign(2, 1)
     settle(groups, configurations)
-    assert group.changed_keys(0, 3) is None, "another group serves the shard"
+    assert group.changed_keys(0, 4) is None, "another group serves the shard"
 
 
 def test_what_is_not_kept_is_called_lost() -> None:
     group = ready()[1][1]
     write(group, 2, Step("p", TAG, "1"))
-    assert watch(group, Position(0, 1)).lost == (0,)
+    assert watch(group, Position(0, 2)).lost == (0,)
     group.apply(KeepHistory((0,), is_kept=False))
-    assert watch(group, Position(0, 3)).lost == (0,)
+    assert watch(group, Position(0, 4)).lost == (0,)
     group.apply(KeepHistory((0,)))
-    assert watch(group, Position(0, 3)).lost == (0,)
-    assert watch(group, Position(0, 4)).lost == ()
+    assert watch(group, Position(0, 4)).lost == (0,)
+    assert watch(group, Position(0, 5)).lost == ()
 
 
 def test_a_member_that_is_behind_does_not_move_a_position_back() -> None:
     """Else the changes of that revision would be returned again by the next leader."""
     group = ready()[1][1]
-    ahead = Position(0, 9, "k")
+    ahead = Position(0, 10, "k")
     assert watch(group, ahead).positions == (ahead,)
 
 
@@ -215,8 +211,8 @@ def test_changes_of_keys_that_the_caller_may_not_read_are_left_out() -> None:
     group = ready()[1][1]
     group.apply(AdoptUsers("cluster-a", Users(1, (User("bob", reads=(TAG + "b",)),))))
     write(group, 2, Step("p", TAG + "a", "1"), Step("p", TAG + "b", "2"))
-    page = watch(group, Position(0, 3), caller="user:bob")
-    assert (told(page), page.positions) == ([(3, "b", "2", None)], (Position(0, 4),))
+    page = watch(group, Position(0, 4), caller="user:bob")
+    assert (told(page), page.positions) == ([(4, "b", "2", None)], (Position(0, 5),))
 
 
 @pytest.mark.pure

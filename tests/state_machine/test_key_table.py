@@ -9,12 +9,9 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 
 from twisted_kv.state_machine.commands import Entry
-from twisted_kv.state_machine.key_order import RUN_KEYS
 from twisted_kv.state_machine.key_table import (
-    ENTRY_SPACE,
     KEY_SPACE,
     REVISION_ROW,
-    REVISION_ROWS,
     REVISION_SPACE,
     KeyTable,
 )
@@ -23,7 +20,6 @@ pytestmark = pytest.mark.usefixtures("stored_in_parts")
 
 KEYS = st.sampled_from(["a", "é", "z"])
 VALUES = st.none() | st.sampled_from(["", "1", "2é", b"3", "1 1 1\n"])
-START = "start"
 SAVE = "save"
 
 
@@ -32,18 +28,17 @@ class Model:
 
     def __init__(self) -> None:
         self.entries: dict[str, list[Any]] = {}
-        self.revision = 0
+        self.revision = 1
 
     def change(self, key: str, value: str | bytes | None) -> None:
-        if self.revision:
-            self.revision += 1
+        self.revision += 1
         if value is None:
             self.entries.pop(key, None)
         elif key in self.entries:
             _, _, created, version = self.entries[key]
-            self.entries[key] = [value, self.revision or 1, created, version + 1 if self.revision else 1]
+            self.entries[key] = [value, self.revision, created, version + 1]
         else:
-            self.entries[key] = [value, self.revision or 1, self.revision or 1, 1]
+            self.entries[key] = [value, self.revision, self.revision, 1]
 
 
 def size(part: str | bytes) -> int:
@@ -58,23 +53,19 @@ def check(table: KeyTable, model: Model) -> None:
 
 
 @settings(max_examples=300)
-@given(st.lists(st.tuples(KEYS, VALUES) | st.sampled_from([START, SAVE]), max_size=30))
+@given(st.lists(st.tuples(KEYS, VALUES) | st.just(SAVE), max_size=30))
 def test_every_change_gets_the_next_revision_and_checkpoints_restore_all(steps: list[Any]) -> None:
-    """Keys that are older than the revisions count as changed once, at revision 1."""
     table, model = KeyTable(), Model()
     stored: dict[str, dict[str, Any]] = {}
     for step in [*steps, SAVE]:
-        if step == START:
-            table.start_revisions()
-            model.revision = model.revision or 1
-        elif step == SAVE:
+        if step == SAVE:
             for space, rows in table.take_changes().items():
                 stored[space] = {
                     name: value for name, value in (stored.get(space, {}) | rows).items() if value is not None
                 }
             restored = KeyTable()
-            # These are stored with the copy.
-            restored.revision, restored.first_revision = table.revision, table.first_revision
+            # This is stored with the copy.
+            restored.revision = table.revision
             for space, rows in stored.items():
                 restored.load(space, rows)
             check(restored, model)
@@ -89,8 +80,6 @@ def test_rows_of_a_change_are_those_that_the_next_checkpoint_writes() -> None:
     """Except for the revision, which is stored with the copy."""
     table = KeyTable()
     table.change("old", "1")
-    assert [*table.rows_of("old")] == [(KEY_SPACE, "old")]
-    table.start_revisions()
     table.take_changes()
     expected = {*table.rows_of("old"), *table.rows_of("new")}
     table.change("old", "2")
@@ -98,7 +87,7 @@ def test_rows_of_a_change_are_those_that_the_next_checkpoint_writes() -> None:
     taken = table.take_changes()
     expected.remove((REVISION_SPACE, REVISION_ROW))
     assert {(space, name) for space, rows in taken.items() for name in rows} == expected
-    assert taken[KEY_SPACE] == {"old": None} and table.row_value(REVISION_SPACE, REVISION_ROW) == "3"
+    assert table.row_value(REVISION_SPACE, REVISION_ROW) == "4"
     for space, name in expected:
         assert table.row_value(space, name) == taken[space][name]
 
@@ -107,36 +96,21 @@ def test_received_rows_replace_what_is_there() -> None:
     source, copy = KeyTable(), KeyTable()
     source.change("a", "1")
     source.change("b", "1")
-    source.start_revisions()
-    copy.start_revisions()
     copy.install(KEY_SPACE, {name: source.row_value(KEY_SPACE, name) for name in "ab"})
     source.change("a", "2")
     source.change("b", None)
     source.change("c", b"3")
-    changed = source.take_changes() | {REVISION_SPACE: dict.fromkeys(REVISION_ROWS)}
+    changed = source.take_changes() | {REVISION_SPACE: {REVISION_ROW: None}}
     for space, rows in changed.items():
         copy.install(space, {name: source.row_value(space, name) for name in rows})
     assert copy.digest() == source.digest() and copy.bytes == source.bytes
-    assert copy.take_changes()[ENTRY_SPACE].keys() == {"a", "c"}
+    assert copy.take_changes()[KEY_SPACE].keys() == {"a", "b", "c"}
 
 
 def test_memory_is_freed_in_parts() -> None:
     table = KeyTable()
     table.change("a", "1")
-    table.start_revisions()
     for name in "bcd":
         table.change(name, "1")
-    assert [table.free(2), table.free(2), table.free(2)] == [True, True, False]
+    assert [table.free(2), table.free(2)] == [True, False]
     assert len(table) == 0
-
-
-def test_the_order_has_a_key_once_that_gets_its_first_revision_while_it_is_made() -> None:
-    """The key is stored elsewhere from then on, and keys are read in steps."""
-    keys = KeyTable()
-    names = [f"{number:05}" for number in range(RUN_KEYS + 1)]
-    for name in names:
-        keys.change(name, "old")
-    assert not keys.order.advance()
-    keys.start_revisions()
-    keys.change(names[0], "new")
-    assert [*keys.order.range("", None)] == names

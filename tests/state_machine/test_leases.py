@@ -9,8 +9,7 @@ from group_examples import K0, serving_both
 from scripted_groups import Group, History, append, opened, put, settle
 
 from twisted_kv.state_machine import expiry, transaction_execution
-from twisted_kv.state_machine.commands import AdvanceClock, Done, Entry, Operation, RaiseLevel, Read, Refused
-from twisted_kv.state_machine.feature_level import REVISIONS_LEVEL
+from twisted_kv.state_machine.commands import AdvanceClock, Done, Entry, Operation, Read, Refused
 from twisted_kv.state_machine.leases import LEASE_CHANGES, LEASE_MAX, LeaseChange, check_lease_change
 from twisted_kv.state_machine.shard import Shard
 from twisted_kv.state_machine.transactions import TRANSACTION_RESULTS, TRANSACTIONS, Step, Transaction, check_request
@@ -30,8 +29,6 @@ def steps(sequence: int, *chosen: Step) -> Operation:
 def ready() -> tuple[History, dict[int, Group]]:
     """Group 1 serves two keys that end with lease 7, whose time to live is 1000 ms and has begun at 0."""
     history, groups = serving_both()
-    for group in groups.values():
-        group.apply(RaiseLevel(REVISIONS_LEVEL, "1"))
     puts = (Step("p", K0, "a", lease=7), Step("p", OTHER, "b", lease=7))
     for operation in (change("grant", 2, 1000), steps(3, *puts)):
         (outcome,) = groups[1].write(operation)
@@ -106,7 +103,7 @@ def test_revoking_deletes_the_keys_of_that_lease_only() -> None:
     _, groups = ready()
     group = groups[1]
     group.write(append(K0, "x", 4, floor=4))
-    assert entries(group)[0] == Entry(K0, "ax", 3, 1, 3, 1.0, 7), "an append keeps the lease"
+    assert entries(group)[0] == Entry(K0, "ax", 4, 2, 3, 1.0, 7), "an append keeps the lease"
     group.write(put(OTHER, "c", 5, floor=5))
     assert group.write(change("revoke", 6)) == (Done(True),)
     kept = entries(group)
@@ -147,7 +144,6 @@ def execute(shard: Shard, operation: Operation, caller: str = "") -> Any:
 def test_others_can_neither_use_nor_see_a_lease() -> None:
     """The names of its keys may be secret."""
     shard = opened()
-    shard.keys.start_revisions()
     assert execute(shard, change("grant", 1, 1000)) == 1000
     look = steps(2, Step("p", K0, "a", lease=7), Step("q", K0, lease=7), Step("q", K0))
     assert execute(shard, look) == (None, [1000, 1000, [K0]], [7])
@@ -182,10 +178,7 @@ def test_wrong_changes_are_refused(value: Any) -> None:
     assert refused is not None and refused.error == "BadRequest"
 
 
-def test_leases_need_the_feature_level() -> None:
-    for level, error in ((REVISIONS_LEVEL - 1, "Unavailable"), (REVISIONS_LEVEL, None)):
-        refused = check_request(change("grant", 1, 5), LIMIT, 2, level)
-        assert (refused and refused.error) == error
+def test_only_a_put_without_a_time_to_live_can_have_a_lease() -> None:
     for step in (Step("p", K0, "a", None, 5, 7), Step("a", K0, "a", lease=7), Step("p", K0, "a", lease=-1)):
-        refused = check_request(steps(1, step), LIMIT, 2, REVISIONS_LEVEL)
+        refused = check_request(steps(1, step), LIMIT, 2, 0)
         assert refused is not None and "lease" in refused.text

@@ -61,9 +61,7 @@ def test_the_table_says_what_a_result_reveals(verb):
         assert rules.reveals == ("nothing" if absent == first else "existence")
 
 
-def test_the_first_release_knows_the_operations_of_level_0():
-    """An operation of a later level gets into no log that an older replica reads."""
-    assert {verb for verb, level in LEVELS.items() if level == 0} == {*"padh"}
+def test_every_operation_has_a_level_of_this_version():
     assert max(LEVELS.values()) <= FEATURE_LEVEL
 
 

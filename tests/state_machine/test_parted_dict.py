@@ -54,12 +54,11 @@ def test_keys_are_freed_in_steps() -> None:
 def test_a_large_shard_is_stored_in_parts_of_similar_size() -> None:
     """So that none of them grows for long."""
     keys = KeyTable()
-    keys.start_revisions()
     for number in range(SPLIT_KEYS):
         keys.change(f"{number}", "")
-    assert len(keys.parts) == 2
+    assert len(keys.records.parts) == 1
     keys.change("one more", "")
-    assert len(keys.parts) == 2 * PARTS and max(map(len, keys.parts)) < 2 * SPLIT_KEYS / PARTS
+    assert len(keys.records.parts) == PARTS and max(map(len, keys.records.parts)) < 2 * SPLIT_KEYS / PARTS
 
 
 def test_unchanged_rows_are_read_while_the_table_changes() -> None:

@@ -156,7 +156,7 @@ def test_each_value_is_read_once() -> None:
     for copy in copies.serving.values():
         copy.contents.keys = CountingTable()
     for key in [f"{number:03}" for number in range(200)]:
-        copies.serving[shard_of(key, SHARDS)].contents.keys.change(key, "x")
+        copies.serving[shard_of(key, SHARDS)].contents.keys.change(key, b"x")
     CountingTable.reads = 0
     page = read_range(ReadRange(tuple(range(SHARDS)), "", None, False, 200, 10_000, "items"), copies, SHARDS)
     assert page.count == 200 and CountingTable.reads == 200

@@ -4,10 +4,13 @@ from __future__ import annotations
 
 from hypothesis import given, settings
 from hypothesis import strategies as st
+from row_helpers import values_of
 from scripted_groups import filled, opened
 
 from twisted_kv.constants import SESSION_RESULT_BYTES_MAX
 from twisted_kv.state_machine.commands import Done, Expired, Operation, Refused
+from twisted_kv.state_machine.key_table import REVISION_SPACE
+from twisted_kv.state_machine.records import make_record
 from twisted_kv.state_machine.rows import BEGINNING, Row
 from twisted_kv.state_machine.shard import KEY_SPACE, SESSION_SPACE, Shard
 from twisted_kv.state_machine.shard_export import ShardExport
@@ -17,7 +20,7 @@ LIMIT = 1000
 
 def measured(shard):
     return sum(
-        len(part.encode() if isinstance(part, str) else part) for item in shard.keys.values.items() for part in item
+        len(part.encode() if isinstance(part, str) else part) for item in values_of(shard.keys).items() for part in item
     )
 
 
@@ -37,11 +40,11 @@ def test_retries_in_any_order_change_nothing_scenario_13(script, repeats):
         for sequence, (verb, key, value) in enumerate(script, 1)
     ]
     outcomes = [shard.execute(operation, LIMIT) for operation in operations]
-    after = dict(shard.keys.values.items())
+    after = dict(values_of(shard.keys).items())
     for position in repeats:
         if position < len(operations):
             assert shard.execute(operations[position], LIMIT) == outcomes[position]
-    assert shard.keys.values == after
+    assert values_of(shard.keys) == after
     assert shard.bytes == measured(shard)
 
 
@@ -50,7 +53,7 @@ def test_unknown_sessions_and_late_sequences_are_refused_hazard_42():
     assert shard.execute(Operation("p", "k", "v", 9, 1, 1), LIMIT) == Expired()
     assert shard.execute(Operation("p", "k", "new", 1, 7, 7), LIMIT) == Done()
     assert shard.execute(Operation("p", "k", "late", 1, 6, 6), LIMIT) == Expired()
-    assert shard.keys.values == {"k": "new"}
+    assert values_of(shard.keys) == {"k": "new"}
 
 
 def test_another_request_with_a_used_sequence_is_refused_hazard_42():
@@ -58,7 +61,7 @@ def test_another_request_with_a_used_sequence_is_refused_hazard_42():
     shard.execute(Operation("p", "k", "v", 1, 1, 1), LIMIT)
     answer = shard.execute(Operation("p", "k", "w", 1, 1, 1), LIMIT)
     assert isinstance(answer, Refused)
-    assert shard.keys.values == {"k": "v"}
+    assert values_of(shard.keys) == {"k": "v"}
 
 
 def test_a_refused_operation_stays_refused():
@@ -69,7 +72,7 @@ def test_a_refused_operation_stays_refused():
     assert isinstance(refused, Refused) and refused.error == "WrongType"
     shard.execute(Operation("d", "k", None, 1, 3, 1), LIMIT)
     assert shard.execute(Operation("a", "k", "text", 1, 2, 1), LIMIT) == refused
-    assert shard.keys.values == {}
+    assert values_of(shard.keys) == {}
 
 
 def test_an_operation_is_refused_if_its_result_cannot_be_stored():
@@ -81,7 +84,7 @@ def test_an_operation_is_refused_if_its_result_cannot_be_stored():
     assert shard.execute(Operation("h", "a", "1", 1, 3, 1), half) == Done("x" * half)
     refused = shard.execute(Operation("h", "b", "1", 1, 4, 1), half)
     assert isinstance(refused, Refused) and refused.error == "Overloaded"
-    assert shard.keys.values["b"] == "x" * half
+    assert values_of(shard.keys)["b"] == "x" * half
     assert shard.execute(Operation("h", "b", "1", 1, 4, 4), half) == Done("x" * half)
 
 
@@ -92,9 +95,9 @@ def test_taken_changes_do_not_change_later():
     first = shard.take_changes()
     shard.execute(Operation("a", "k", "2", 1, 3, 1), LIMIT)
     shard.execute(Operation("d", "gone", None, 1, 4, 1), LIMIT)
-    assert first[KEY_SPACE]["k"] == "1" and first[KEY_SPACE]["gone"] == "1"
+    assert first[KEY_SPACE] == {"k": "2 2 1\n1", "gone": "3 3 1\n1"}
     second = shard.take_changes()
-    assert second[KEY_SPACE]["k"] == "12" and second[KEY_SPACE]["gone"] is None
+    assert second[KEY_SPACE]["k"] == "4 2 2\n12" and second[KEY_SPACE]["gone"] is None
     assert shard.take_changes() == {}
 
 
@@ -105,11 +108,12 @@ def test_installed_rows_are_written_by_the_next_checkpoint_hazard_32():
     assert export.sort_some()
     batches, _, _ = export.chunk(BEGINNING, 10**6)
     destination.install(batches)
-    rows = [row for batch in batches for row in batch.rows()]
+    rows = [row for batch in batches for row in batch.rows() if row.space != REVISION_SPACE]
     taken = [Row(0, 1, space, *row) for space, named in destination.take_changes().items() for row in named.items()]
     assert {(row.space, row.name): row.value for row in taken} == {(row.space, row.name): row.value for row in rows}
     assert {row.space for row in taken} == {KEY_SPACE, SESSION_SPACE}
     half = Shard()
+    half.keys.revision = destination.keys.revision  # it is stored with the copy
     for row in taken:
         half.load(row.space, row.name, row.value, complete=False)
     assert half.digest() == destination.digest()
@@ -123,7 +127,7 @@ def test_the_digest_depends_on_types_and_not_on_order_hazard_20():
     def digest(*items):
         shard = Shard()
         for key, value in items:
-            shard.load(KEY_SPACE, key, value)
+            shard.load(KEY_SPACE, key, make_record(value, 2, 2, 1))
         return shard.digest()
 
     assert digest(("a", "1"), ("b", "2")) == digest(("b", "2"), ("a", "1"))
@@ -138,17 +142,17 @@ def test_taking_changes_does_not_copy_them():
     shard = filled(5)
     shard.take_changes()
     shard.execute(Operation("p", "k", "1", 1, 20, 20), LIMIT)
-    changed = shard.keys._changed_values
+    changed = shard.keys._changed_records
     assert shard.take_changes()[KEY_SPACE] is changed
 
 
 def test_keys_can_be_restored_together_or_one_by_one():
-    keys = {"a": "1", "é": "\N{EURO SIGN}", "b": b"\0\xff"}
+    keys = {"a": "2 2 1\n1", "é": "3 3 1\n\N{EURO SIGN}", "b": b"4 4 1\n\0\xff"}
     one, other = Shard(), Shard()
     for name, value in keys.items():
         one.load(KEY_SPACE, name, value)
-    other.keys.load(KEY_SPACE, {"a": "1"})
+    other.keys.load(KEY_SPACE, {"a": keys["a"]})
     other.keys.load(KEY_SPACE, {name: value for name, value in keys.items() if name != "a"})
-    assert (one.keys.values, one.bytes, one.digest()) == (other.keys.values, other.bytes, other.digest())
-    other.keys.load(KEY_SPACE, {"a": "22", "b": None, "never": None})
-    assert other.keys.values == {"a": "22", "é": "\N{EURO SIGN}"} and other.bytes == measured(other)
+    assert (values_of(one.keys), one.bytes, one.digest()) == (values_of(other.keys), other.bytes, other.digest())
+    other.keys.load(KEY_SPACE, {"a": "5 2 2\n22", "b": None, "never": None})
+    assert values_of(other.keys) == {"a": "22", "é": "\N{EURO SIGN}"} and other.bytes == measured(other)

@@ -13,11 +13,9 @@ from twisted_kv.constants import MIB, ROWS_CHUNK_BYTES
 from twisted_kv.state_machine import shard_export
 from twisted_kv.state_machine.commands import GROUP_COMMANDS, Done, Operation, Refused
 from twisted_kv.state_machine.expiry import EXPIRY_SPACE
-from twisted_kv.state_machine.feature_level import REVISIONS_LEVEL
-from twisted_kv.state_machine.key_table import ENTRY_SPACE
 from twisted_kv.state_machine.move_commands import Install
 from twisted_kv.state_machine.rows import BEGINNING
-from twisted_kv.state_machine.runs import encode_batch
+from twisted_kv.state_machine.runs import decode_run, encode_batch
 from twisted_kv.state_machine.shard import KEY_SPACE, Shard
 from twisted_kv.state_machine.shard_export import RUN_KEYS, ShardExport
 from twisted_kv.state_machine.transactions import TRANSACTIONS, Step, Transaction
@@ -57,8 +55,8 @@ def test_chunks_contain_everything_hazard_41(bytes_max, count):
     destination, chunks = copied(source, bytes_max)
     seen = [(row.space, row.name) for rows in chunks for row in rows]
     assert seen == sorted(set(seen))
-    assert (destination.keys.values, destination.bytes, destination.digest()) == (
-        source.keys.values,
+    assert (destination.keys.records, destination.bytes, destination.digest()) == (
+        source.keys.records,
         source.bytes,
         source.digest(),
     )
@@ -88,11 +86,11 @@ def test_a_shard_that_is_written_to_is_copied_completely(bytes_max, writes):
 
     destination, _ = copied(source, bytes_max, write)
     assert not left or bytes_max >= 1
-    assert (destination.keys.values, destination.bytes) == (source.keys.values, source.bytes)
+    assert (destination.keys.records, destination.bytes) == (source.keys.records, source.bytes)
     assert list(destination.sessions.rows()) == list(source.sessions.rows())
     taken = [row for named in destination.take_changes().values() for row in named.items()]
     assert {name: value for name, value in taken if value is not None} == {
-        **dict(source.keys.values.items()),
+        **dict(source.keys.records.items()),
         **dict(source.sessions.rows()),
     }
 
@@ -114,6 +112,7 @@ def test_a_cursor_is_valid_on_every_replica_of_the_source():
         for name, value in sorted(named.items()):
             if value is not None:
                 again.load(space, name, value)
+    again.keys.revision = source.keys.revision  # it is stored with the copy
     assert again.digest() == source.digest()
     for copy in (again, source, again):
         export = ShardExport(3, 5, copy)
@@ -122,8 +121,8 @@ def test_a_cursor_is_valid_on_every_replica_of_the_source():
         destination.install(batches)
     assert level and cursor.since == source.change_count == again.change_count
     destination.finish_install()
-    assert (destination.keys.values, list(destination.sessions.rows())) == (
-        source.keys.values,
+    assert (destination.keys.records, list(destination.sessions.rows())) == (
+        source.keys.records,
         list(source.sessions.rows()),
     )
 
@@ -132,27 +131,27 @@ def test_many_keys_are_sorted_in_steps():
     shard = Shard()
     names = [f"{number * 7919 % 50_021}" for number in range(2 * RUN_KEYS + 1)]
     for name in names:
-        shard.load(KEY_SPACE, name, "")
+        shard.load(KEY_SPACE, name, "2 2 1\n")
     export = ShardExport(3, 5, shard)
     steps = 1
     while not export.sort_some():
         steps += 1
     assert steps >= 6, "three lists are sorted, then merged"
     batches, _, level = export.chunk(BEGINNING, 1 << 30)
-    assert level and [row.name for row in rows_of(batches)] == sorted(names)
+    assert level and [row.name for row in rows_of(batches) if row.space == KEY_SPACE] == sorted(names)
 
 
 def test_many_keys_that_expire_are_sorted_in_steps() -> None:
     """Their times to live are rows, too."""
     shard = Shard()
     names = [f"{number * 7919 % 50_021}" for number in range(2 * RUN_KEYS + 1)]
-    shard.keys.load(ENTRY_SPACE, dict.fromkeys(names, "2 2 1\n"))
+    shard.keys.load(KEY_SPACE, dict.fromkeys(names, "2 2 1\n"))
     shard.keys.expiries.load(dict.fromkeys(names, '{"ttl_ms":1000}'))
     export, steps = ShardExport(3, 5, shard), 1
     while not export.sort_some():
         steps += 1
     assert steps >= 11, "three lists are sorted, then merged, both for the keys and for their times to live"
-    batches, _, _ = export.chunk(BEGINNING, 1 << 30, REVISIONS_LEVEL)
+    batches, _, _ = export.chunk(BEGINNING, 1 << 30)
     assert [row.name for row in rows_of(batches) if row.space == EXPIRY_SPACE] == sorted(names)
 
 
@@ -176,8 +175,8 @@ def test_an_export_continued_by_another_replica_is_complete():
         destination.install(batches)
     assert level and cursor.since == source.change_count == late.change_count > behind.change_count == 0
     destination.finish_install()
-    assert (destination.keys.values, list(destination.sessions.rows())) == (
-        source.keys.values,
+    assert (destination.keys.records, list(destination.sessions.rows())) == (
+        source.keys.records,
         list(source.sessions.rows()),
     )
 
@@ -197,25 +196,20 @@ class CountedLookUps:
         return self._contents.row_value(space, name)
 
 
-@pytest.mark.parametrize("changed", [0, 1, 500, 999, 1000])
-def test_a_chunk_looks_only_at_the_keys_that_it_contains(changed: int) -> None:
-    """The first ones have no revision, since they were not changed after the upgrade. To look for a million keys where
-    none is blocks the server for seconds."""
+def test_a_chunk_looks_only_at_the_keys_that_it_contains() -> None:
+    """To look at a million keys blocks the server for seconds."""
     shard = Shard()
     for number in range(1000):
-        shard.load(KEY_SPACE, f"{number:04d}", "value")
-    shard.start_revisions(1)
-    for number in range(1000 - changed, 1000):
-        shard.keys.change(f"{number:04d}", "changed")
+        shard.load(KEY_SPACE, f"{number:04d}", "2 2 1\nvalue")
     counted: Any = CountedLookUps(shard)
     export, cursor, names = ShardExport(3, 5, counted), BEGINNING, []
     assert export.sort_some()
     while not cursor.walked:
         counted.count = 0
-        batches, cursor, _ = export.chunk(cursor, 500, REVISIONS_LEVEL)
+        batches, cursor, _ = export.chunk(cursor, 500)
         rows = rows_of(batches)
         assert counted.count <= len(rows) + 1
-        names += [row.name for row in rows if row.space in (KEY_SPACE, ENTRY_SPACE)]
+        names += [row.name for row in rows if row.space == KEY_SPACE]
     assert sorted(names) == [f"{number:04d}" for number in range(1000)]
 
 
@@ -225,10 +219,10 @@ def moved_by_commands(source: Shard) -> Shard:
     while not export.sort_some():
         pass
     while not cursor.walked:
-        batches, cursor, level = export.chunk(cursor, ROWS_CHUNK_BYTES, REVISIONS_LEVEL)
+        batches, cursor, level = export.chunk(cursor, ROWS_CHUNK_BYTES)
         runs = tuple(run for batch in batches for run in encode_batch(batch, 0))
-        command = GROUP_COMMANDS.encode(Install(3, 5, 0, (), cursor, level, False, 0, runs))
-        destination.install(GROUP_COMMANDS.decode(command).batches())
+        command = GROUP_COMMANDS.encode(Install(3, 5, 0, runs, cursor, level, False, 0))
+        destination.install(map(decode_run, GROUP_COMMANDS.decode(command).runs))
     destination.finish_install()
     return destination
 
@@ -236,7 +230,6 @@ def moved_by_commands(source: Shard) -> Shard:
 def test_the_largest_changes_are_not_kept_for_those_who_watch() -> None:
     """Their row would be too large for a command, and even for a restart, which would stop the whole group."""
     source = Shard()
-    source.start_revisions(1)
     source.keep_history(True)
     session = source.sessions.open(b"n" * 16)
     for sequence, key in enumerate("ab", 1):
@@ -255,9 +248,8 @@ def test_the_largest_changes_are_not_kept_for_those_who_watch() -> None:
 def test_every_stored_result_fits_into_a_command() -> None:
     """Many small entries need more bytes than their keys and values have."""
     source = Shard()
-    source.start_revisions(1)
     names = [f"k{number:06d}" for number in range(30_000)]
-    source.keys.load(ENTRY_SPACE, {"k": "2 2 1\n" + "x" * (15 * MIB + MIB // 2), **dict.fromkeys(names, "2 2 1\n")})
+    source.keys.load(KEY_SPACE, {"k": "2 2 1\n" + "x" * (15 * MIB + MIB // 2), **dict.fromkeys(names, "2 2 1\n")})
     for name in names:
         source.keys.expiries.set(name, 1000)
     read = TRANSACTIONS.encode(Transaction((), (Step("g", "k", end="l"),)))

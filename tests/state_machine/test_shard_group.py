@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 from group_examples import K0, K1, cluster, moving, serving_both
-from row_helpers import load_rows
+from row_helpers import load_rows, rows_in
 from scripted_groups import CLUSTER, Group, History, append, installing, key_in, put, put_ttl, settle
 
 from twisted_kv.codec import Malformed
@@ -16,13 +16,11 @@ from twisted_kv.state_machine.commands import (
     Done,
     KeepHistory,
     Operation,
-    RaiseLevel,
     Refused,
     SetMembers,
     WrongGroup,
 )
 from twisted_kv.state_machine.configuration import Configuration, GroupEntry, ShardOwner
-from twisted_kv.state_machine.feature_level import MOVED_RUNS_LEVEL, REVISIONS_LEVEL
 from twisted_kv.state_machine.leader_tasks import AskDrop, FollowUsers, HandOver, NextConfiguration, Pull
 from twisted_kv.state_machine.members import GroupMember
 from twisted_kv.state_machine.move_commands import Drop, Dropped, Freeze, Install, PullAnswer, PullRows
@@ -141,7 +139,7 @@ def test_status_shows_the_progress_of_a_moving_shard():
     pull = next(task for task in destination.machine.tasks() if isinstance(task, Pull))
     assert destination.machine.status()["arriving"] == []
     answer = groups[1].ask(pull.shard, pull.source.num, bytes_max=0)
-    assert answer.rows
+    assert answer.runs
     destination.apply(installing(answer, pull.shard, pull.num))
     (arriving,) = destination.machine.status()["arriving"]
     assert arriving["shard"] == pull.shard and arriving["from"] == 1
@@ -285,7 +283,7 @@ def test_chunks_are_installed_once_and_in_order_scenario_28():
     while not answer.last and len(chunks) < 9:
         answer = groups[1].ask(0, 1, answer.cursor, bytes_max=1)
         chunks.append(installing(answer, 0, 2, len(chunks)))
-    assert len(chunks) == 3, "a key, a session, the counter"
+    assert len(chunks) == 4, "a key, the revision, a session, the counter"
     destination = groups[2]
     assert destination.apply(chunks[1]) == Done(False), "a gap"
     assert destination.apply(chunks[-1]) == Done(False), "the last chunk first"
@@ -293,9 +291,9 @@ def test_chunks_are_installed_once_and_in_order_scenario_28():
     assert destination.apply(chunks[0]) == Done(False), "repeated"
     assert destination.apply(installing(answer, 0, 1, 1)) == Done(False), "of another configuration"
     assert destination.get(K0) == WrongGroup(2, 1), "an incomplete copy is not served"
-    assert [destination.apply(chunk) for chunk in chunks[1:]] == [Done(True)] * 2
+    assert [destination.apply(chunk) for chunk in chunks[1:]] == [Done(True)] * 3
     destination.write(append(K0, "w", 2))
-    assert [destination.apply(chunk) for chunk in chunks] == [Done(False)] * 3, "late, after a client wrote"
+    assert [destination.apply(chunk) for chunk in chunks] == [Done(False)] * 4, "late, after a client wrote"
     assert destination.get(K0) == Done("vw")
 
 
@@ -384,19 +382,12 @@ def test_a_pending_drop_uses_the_newest_endpoints():
     assert expected in groups[2].machine.tasks()
 
 
-def test_only_a_group_of_level_3_gets_runs():
-    """The rows are the same."""
-    copies = []
-    for level in (MOVED_RUNS_LEVEL - 1, MOVED_RUNS_LEVEL):
-        _, groups = moving()
-        groups[1].write(Operation("p", key_in(0, 2, 1), b"\xff", 1, 2, 1))
-        groups[1].apply(Freeze(0, 1))
-        answer = groups[1].ask(0, 1, bytes_max=10_000, level=level)
-        assert (bool(answer.rows), bool(answer.runs)) == ((True, False) if level < 3 else (False, True))
-        assert groups[2].apply(installing(answer, 0, 2)) == Done(True)
-        assert groups[2].get(K0) == Done("v")
-        copies.append((groups[2].machine.digest(), groups[2].checkpoint()))
-    assert copies[0] == copies[1]
+def test_text_and_bytes_move_in_one_chunk():
+    _, groups = moving()
+    groups[1].write(put(key_in(0, 2, 1), b"\xff", 2))
+    groups[1].apply(Freeze(0, 1))
+    assert groups[2].apply(installing(groups[1].ask(0, 1, bytes_max=10_000), 0, 2)) == Done(True)
+    assert (groups[2].get(K0), groups[2].get(key_in(0, 2, 1))) == (Done("v"), Done(b"\xff"))
 
 
 def test_the_size_of_chunks_is_limited():
@@ -406,7 +397,7 @@ def test_the_size_of_chunks_is_limited():
     groups[1].apply(Freeze(0, 1))
     answer = groups[1].ask(0, 1, bytes_max=10**9)
     assert not answer.last
-    assert ROWS_CHUNK_BYTES // 2 < sum(row.size for row in answer.rows) <= ROWS_CHUNK_BYTES
+    assert ROWS_CHUNK_BYTES // 2 < sum(row.size for row in rows_in(answer.runs)) <= ROWS_CHUNK_BYTES
 
 
 # ── all groups leave ───────────────────────────────────────────────────────────────────────────────
@@ -494,13 +485,13 @@ def test_a_checkpoint_writes_only_changed_rows():
     settle(groups, history)
     keys = [f"{{{K0}}}{number}" for number in range(20_000)]
     groups[1].checkpoint()
-    load_rows(groups[1].machine, [Row(0, 1, "key", key, "v") for key in sorted(keys)])
+    load_rows(groups[1].machine, [Row(0, 1, "key", key, "2 2 1\nv") for key in sorted(keys)])
     assert groups[1].checkpoint() == set()
     groups[1].open(0)
     groups[1].write(*[put(key, "w", sequence) for sequence, key in enumerate(keys[:10], 1)])
     written = groups[1].checkpoint()
     assert sum(key[2] == "key" for key in written) == 10
-    assert len(written) <= 12
+    assert len(written) <= 13, "a session, their counter, the revision"
     assert groups[1].checkpoint() == set()
 
 
@@ -511,8 +502,8 @@ def test_taken_changes_do_not_change_later():
     before = dict(taken)
     groups[1].write(append(K0, "w", 2))
     assert taken == before
-    assert taken[0, 1, "key", K0] == "v"
-    assert groups[1].machine.take_changes().rows[0, 1, "key", K0] == "vw"
+    assert taken[0, 1, "key", K0] == "2 2 1\nv"
+    assert groups[1].machine.take_changes().rows[0, 1, "key", K0] == "3 2 2\nvw"
 
 
 def test_clear_resets_the_state():
@@ -535,7 +526,7 @@ def test_clear_resets_the_state():
 def test_rows_of_the_group_are_readable_json():
     _, groups = moving()
     groups[1].checkpoint()
-    assert groups[1].stored[0, 1, "copy", ""] == '{"num":1,"state":{"phase":"handing","taker":[2,2,2]}}'
+    assert groups[1].stored[0, 1, "copy", ""] == '{"num":1,"state":{"phase":"handing","taker":[2,2,2]},"revision":2}'
     assert groups[1].stored[-1, 0, "configuration", "current"].startswith('{"cluster":"cluster-a","mine":true')
 
 
@@ -658,15 +649,15 @@ def test_discarded_keys_are_freed_in_steps():
     """Freeing all at once would block the reactor."""
     _, groups = moving()
     machine = groups[1].machine
-    load_rows(machine, [Row(1, 1, "key", f"{{{K1}}}{number}", "v") for number in range(KEYS_FREED_AT_ONCE + 10)])
+    load_rows(machine, [Row(1, 1, "key", f"{{{K1}}}{number}", "2 2 1\nv") for number in range(KEYS_FREED_AT_ONCE + 10)])
     held = machine._shard_table.serving[1].contents
     machine.clear()
     assert machine.status()["keys"] == 0
-    before = len(held.keys.values)
+    before = len(held.keys)
     machine.free_memory()
-    assert len(held.keys.values) == before - KEYS_FREED_AT_ONCE
+    assert len(held.keys) == before - KEYS_FREED_AT_ONCE
     machine.free_memory()
-    assert not held.keys.values
+    assert not held.keys
 
 
 # ── recovered groups ───────────────────────────────────────────────────────────────────────────────
@@ -746,8 +737,7 @@ def test_a_recovered_group_uses_no_number_again():
     """Lost servers may have given the next session to a client, and the next revision to another change."""
     history, groups = serving_both()
     group = groups[1]
-    for command in (RaiseLevel(REVISIONS_LEVEL, "1"), KeepHistory((0,))):
-        group.apply(command)
+    group.apply(KeepHistory((0,)))
     before = group.machine.revisions([0])[0]
     recovered(group)
     group.configure(history.assign(1, 1))
@@ -765,8 +755,6 @@ def test_the_destination_of_a_shard_uses_no_number_of_lost_servers_again(monkeyp
     """They had sent it changes that the recovered directory lacks, so it asks only for later ones."""
     monkeypatch.setattr("twisted_kv.state_machine.shard.SESSIONS_MAX", 2)
     _, groups = moving("v" * 500)
-    for group in groups.values():
-        group.apply(RaiseLevel(REVISIONS_LEVEL, "1"))
     lost, survivor, destination = groups[1], Group(1), groups[2]
     for command in lost.log:
         survivor.apply(command)
@@ -775,14 +763,14 @@ def test_the_destination_of_a_shard_uses_no_number_of_lost_servers_again(monkeyp
         lost.write(append(K0, "w", sequence))
     cursor, chunk, is_level = BEGINNING, 0, False
     while not is_level:
-        answer = lost.ask(0, 1, cursor, level=REVISIONS_LEVEL)
+        answer = lost.ask(0, 1, cursor)
         assert answer.state == "ahead"
         destination.apply(installing(answer, 0, 2, chunk))
         cursor, chunk, is_level = answer.cursor, chunk + 1, answer.level
     number, _ = lost.open(0, b"m" * 16).value, lost.write(append(K0, "w", 10))
     (revision,) = lost.machine.revisions([0])
     recovered(survivor)
-    answer = survivor.ask(0, 1, cursor, 1 << 20, freeze=True, level=REVISIONS_LEVEL)
+    answer = survivor.ask(0, 1, cursor, 1 << 20, freeze=True)
     assert answer.last and destination.apply(installing(answer, 0, 2, chunk)) == Done(True)
     sessions = [destination.open(0, nonce * 16).value for nonce in (b"x", b"y")]
     assert min(sessions) > number
@@ -797,8 +785,6 @@ def test_a_shard_that_a_recovered_group_begins_again_uses_no_number_again():
     """Lost servers had applied the first configuration, too."""
     first = History(1).assign(2)
     lost, survivor = Group(2), Group(2)
-    for group in (lost, survivor):
-        group.apply(RaiseLevel(REVISIONS_LEVEL, "1"))
     lost.configure(first)
     number, _ = lost.open(0).value, lost.write(put(K0, "lost", 1))
     recovered(survivor)
@@ -810,12 +796,10 @@ def test_a_shard_that_a_recovered_group_begins_again_uses_no_number_again():
 def test_a_shard_that_a_recovered_group_receives_again_uses_no_number_again():
     """Lost servers had received it, too, and have served it."""
     history, groups = moving()
-    for group in groups.values():
-        group.apply(RaiseLevel(REVISIONS_LEVEL, "1"))
     lost, survivor = groups[2], Group(2)
     for command in lost.log:
         survivor.apply(command)
-    last = installing(groups[1].ask(0, 1, bytes_max=1 << 20, freeze=True, level=REVISIONS_LEVEL), 0, 2)
+    last = installing(groups[1].ask(0, 1, bytes_max=1 << 20, freeze=True), 0, 2)
     lost.apply(last)
     number, _ = lost.open(0, b"m" * 16).value, lost.write(put(K0, "lost", 2))
     recovered(survivor)
@@ -825,14 +809,11 @@ def test_a_shard_that_a_recovered_group_receives_again_uses_no_number_again():
     assert survivor.machine.revisions([0]) > lost.machine.revisions([0])
 
 
-@pytest.mark.parametrize("level", [REVISIONS_LEVEL, MOVED_RUNS_LEVEL])
-def test_a_shard_of_a_recovered_group_is_copied_again(level):
+def test_a_shard_of_a_recovered_group_is_copied_again():
     """Its destination has copied it from lost servers. It must get what was written since the recovery, and nothing
-    that the recovered directory lacks, except before level 4: older servers would keep that."""
+    that the recovered directory lacks."""
     history, groups = serving_both("v" * 500)
     lost, survivor, destination = groups[1], Group(1), groups[2]
-    for group in (lost, destination):
-        group.apply(RaiseLevel(REVISIONS_LEVEL if group is lost else level, "1"))
     for command in lost.log:
         survivor.apply(command)
     following = [history.assign(1, 1), history.assign(2, 1)]
@@ -841,11 +822,10 @@ def test_a_shard_of_a_recovered_group_is_copied_again(level):
         destination.configure(configuration)
     for sequence, key in enumerate(("b", "c", "d"), 2):
         lost.write(put(f"{{{K0}}}{key}", "lost", sequence))
-    if level == REVISIONS_LEVEL:
-        lost.write(put_ttl(f"{{{K0}}}d", "lost", 1000, 5))
+    lost.write(put_ttl(f"{{{K0}}}d", "lost", 1000, 5))
     cursor, chunk, is_level = BEGINNING, 0, False
     while not is_level:
-        answer = lost.ask(0, 1, cursor, level=level)
+        answer = lost.ask(0, 1, cursor)
         destination.apply(installing(answer, 0, 3, chunk))
         cursor, chunk, is_level = answer.cursor, chunk + 1, answer.level
     recovered(survivor)
@@ -860,17 +840,6 @@ def test_a_shard_of_a_recovered_group_is_copied_again(level):
     settle(groups, history)
     destination.restart()
     assert destination.phases() == {(0, 3): "serving"}
-    left = None if level == REVISIONS_LEVEL else "lost"
     keys = [K0, *[f"{{{K0}}}{key}" for key in "bcd"]]
-    assert [destination.get(key).value for key in keys] == ["new", left, "new", left]
+    assert [destination.get(key).value for key in keys] == ["new", None, "new", None]
     assert destination.machine.status()["expiring"] == 0
-
-
-def test_a_group_that_was_recovered_during_an_upgrade_uses_no_revision_again():
-    """The lost servers may have begun to count them before."""
-    history, groups = serving_both()
-    group = groups[1]
-    recovered(group)
-    group.apply(RaiseLevel(REVISIONS_LEVEL, "1"))
-    group.configure(history.assign(1, 1))
-    assert group.machine.revisions([0])[0] > 1 << 32

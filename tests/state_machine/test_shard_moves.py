@@ -8,8 +8,7 @@ from hypothesis import strategies as st
 from hypothesis.stateful import RuleBasedStateMachine, invariant, precondition, rule
 from scripted_groups import Group, History, append, carry_out, key_in, settle
 
-from twisted_kv.state_machine.commands import Done, Expired, GroupCommand, Operation, RaiseLevel, Write, WrongGroup
-from twisted_kv.state_machine.feature_level import MOVED_RUNS_LEVEL
+from twisted_kv.state_machine.commands import Done, Expired, GroupCommand, Operation, Write, WrongGroup
 from twisted_kv.state_machine.leader_tasks import NextConfiguration
 
 SHARDS = 3
@@ -63,11 +62,6 @@ class Moves(RuleBasedStateMachine):
         outcomes = self.groups[gid].apply(command)
         if isinstance(command, Write):
             self.answered(command.operations[0], outcomes[0])
-
-    @rule(gid=st.sampled_from(GIDS))
-    def raise_level(self, gid):
-        """From then on, the group gets runs in place of rows."""
-        self.groups[gid].apply(RaiseLevel(MOVED_RUNS_LEVEL, "x"))
 
     @rule(gid=st.sampled_from(GIDS))
     def checkpoint(self, gid):

@@ -62,7 +62,7 @@ def test_a_copy_with_a_new_number_keeps_its_rows_scenario_33():
     copies = ShardTable()
     copies.set_state(7, None, 2, Parked())
     copy = copies.find(7, 2)
-    copy.contents.load("key", "k", "v")
+    copy.contents.load("key", "k", "2 2 1\nv")
     copies.take_changes({})
     copies.set_state(7, copy, 9, Serving())
     assert copies.find(7, 9) is copy and copies.find(7, 2) is None
@@ -110,7 +110,9 @@ def test_the_order_of_all_keys_follows_moving_shards(steps):
             copies.set_state(shard, copy, copy.num, Absent())
             copies.free_memory()
         elif step == "load" and copy is not None:
-            copy.contents.keys.load("key", {key: "v", KEYS[0] if shard_of(KEYS[0], SHARDS) == shard else key: None})
+            copy.contents.keys.load(
+                "key", {key: "2 2 1\nv", KEYS[0] if shard_of(KEYS[0], SHARDS) == shard else key: None}
+            )
         elif step in ("put", "drop") and copy is not None:
             copy.contents.keys.change(key, "v" if step == "put" else None)
         elif step in ("advance", "scan"):

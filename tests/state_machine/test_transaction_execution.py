@@ -8,7 +8,7 @@ import pytest
 
 from twisted_kv.state_machine.commands import Done, Entry
 from twisted_kv.state_machine.key_order import RUN_KEYS
-from twisted_kv.state_machine.key_table import ENTRY_SPACE, KeyTable
+from twisted_kv.state_machine.key_table import KEY_SPACE, KeyTable
 from twisted_kv.state_machine.transaction_execution import execute_transaction
 from twisted_kv.state_machine.transactions import TRANSACTION_RESULTS, Condition, Step, Transaction, check_parts
 
@@ -17,7 +17,6 @@ from twisted_kv.state_machine.transactions import TRANSACTION_RESULTS, Condition
 def table() -> KeyTable:
     """``a`` to ``d`` have the revisions 2 to 5."""
     table = KeyTable()
-    table.start_revisions()
     for key, value in (("a", "é"), ("b", b"\xff"), ("c", b"text"), ("d", "")):
         table.change(key, value)
     return table
@@ -50,8 +49,7 @@ def test_a_range_of_many_keys_does_not_wait_until_all_are_sorted() -> None:
     """Every replica executes the transaction. To sort a million keys takes longer than an election timeout."""
     names = [f"{number:05d}" for number in range(5 * RUN_KEYS)]
     table = KeyTable()
-    table.start_revisions()
-    table.load(ENTRY_SPACE, dict.fromkeys(reversed(names), "2 2 1\n"))
+    table.load(KEY_SPACE, dict.fromkeys(reversed(names), "2 2 1\n"))
     read = Step("g", "00009", end="00012", keys_max=2)
     first = run(table, read)
     assert not table.order.advance(), "some keys are still to be sorted"

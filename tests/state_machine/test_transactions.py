@@ -6,10 +6,9 @@ from typing import Any
 
 import pytest
 
-from twisted_kv.state_machine import transaction_execution
+from twisted_kv.state_machine import transaction_execution, transactions
 from twisted_kv.state_machine.commands import Done, Entry, Operation, Refused
 from twisted_kv.state_machine.configuration import shard_of
-from twisted_kv.state_machine.feature_level import REVISIONS_LEVEL
 from twisted_kv.state_machine.key_table import KeyTable
 from twisted_kv.state_machine.operations import LEVELS, fnv1a
 from twisted_kv.state_machine.transaction_execution import execute_transaction
@@ -35,7 +34,6 @@ LIMIT = 100
 def table() -> KeyTable:
     """``a`` was changed twice (revisions 2 and 3), ``b`` once (4)."""
     table = KeyTable()
-    table.start_revisions()
     for key, value in (("a", "0"), ("a", "5"), ("b", b"x")):
         table.change(key, value)
     return table
@@ -224,8 +222,12 @@ def test_what_a_transaction_reads_and_writes() -> None:
     assert [*keys_read(Operation("p", "k", "", 1, 1, 1))] == []
 
 
-def test_every_replica_must_know_the_operations_in_a_transaction() -> None:
+def test_every_replica_must_know_the_operations_in_a_transaction(monkeypatch: pytest.MonkeyPatch) -> None:
     """One that does not would stop at the command."""
+    monkeypatch.setattr(transactions, "FEATURE_LEVEL", 1)
+    monkeypatch.setitem(LEVELS, "i", 1)
+    refused = check_request(Operation("i", "k", "1", 1, 1, 1), LIMIT, 1, 0)
+    assert refused is not None and refused.error == "Unavailable"
     for verb, known in (("p", True), ("i", False)):
         encoded = TRANSACTIONS.encode(Transaction((), (Step(verb, "k", "1"),)))
         refused = check_transaction("k", encoded, LIMIT, 1, level=LEVELS["i"] - 1)
@@ -236,25 +238,24 @@ def test_invalid_requests_are_refused_before_they_are_logged() -> None:
     shards = 128
     assert shard_of("x", shards) != shard_of("{t}a", shards)
     right = Transaction((Condition("{t}c", "value", "=", 0, ""),), (Step("p", "{t}b", "1"), Step("g", "{t}b")))
-    assert check_request(operation(right), LIMIT, shards, REVISIONS_LEVEL) is None
+    assert check_request(operation(right), LIMIT, shards, 0) is None
     refused = {
-        "Unavailable": [(operation(right), REVISIONS_LEVEL - 1), (Operation("i", "k", "1", 1, 1, 1), 0)],
         "WrongType": [
-            (operation(Transaction((), (Step("i", "{t}b", "1.5"),))), REVISIONS_LEVEL),
-            (operation(Transaction((), (Step("d", "{t}b", "1"),))), REVISIONS_LEVEL),
+            operation(Transaction((), (Step("i", "{t}b", "1.5"),))),
+            operation(Transaction((), (Step("d", "{t}b", "1"),))),
         ],
-        "KeyTooLong": [(operation(Transaction((Condition("", "version", "=", 1),))), REVISIONS_LEVEL)],
-        "ValueTooLarge": [(operation(Transaction((), (Step("p", "{t}b", "x" * 101),))), REVISIONS_LEVEL)],
+        "KeyTooLong": [operation(Transaction((Condition("", "version", "=", 1),)))],
+        "ValueTooLarge": [operation(Transaction((), (Step("p", "{t}b", "x" * 101),)))],
         "BadRequest": [
-            (operation(Transaction((), (Step("p", "x", "1"),))), REVISIONS_LEVEL),
-            (operation(Transaction((), (Step("?", "{t}b", "1"),))), REVISIONS_LEVEL),
-            (operation(Transaction((Condition("{t}c", "value", "="),))), REVISIONS_LEVEL),
-            (operation(Transaction((), (Step("g", "{t}b"),) * (STEPS_MAX + 1))), REVISIONS_LEVEL),
-            (Operation("t", "{t}a", "text", 1, 1, 1), REVISIONS_LEVEL),
-            (Operation("t", "{t}a", b"garbage", 1, 1, 1), REVISIONS_LEVEL),
+            operation(Transaction((), (Step("p", "x", "1"),))),
+            operation(Transaction((), (Step("?", "{t}b", "1"),))),
+            operation(Transaction((Condition("{t}c", "value", "="),))),
+            operation(Transaction((), (Step("g", "{t}b"),) * (STEPS_MAX + 1))),
+            Operation("t", "{t}a", "text", 1, 1, 1),
+            Operation("t", "{t}a", b"garbage", 1, 1, 1),
         ],
     }
     for error, requests in refused.items():
-        for request, level in requests:
-            answer = check_request(request, LIMIT, shards, level)
+        for request in requests:
+            answer = check_request(request, LIMIT, shards, 0)
             assert answer is not None and answer.error == error, (request, answer)

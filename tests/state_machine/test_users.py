@@ -15,7 +15,6 @@ from twisted_kv.state_machine.commands import (
     Done,
     Open,
     Operation,
-    RaiseLevel,
     Read,
     Refused,
     Scan,
@@ -30,7 +29,6 @@ from twisted_kv.state_machine.controller_commands import (
     RemoveUser,
     SetUser,
 )
-from twisted_kv.state_machine.feature_level import REVISIONS_LEVEL
 from twisted_kv.state_machine.users import User, Users, Verifier, prefixes, user_error
 
 PROOF = Verifier(b"s" * 16, 16384, b"k" * 32, b"v" * 32)
@@ -249,12 +247,11 @@ def test_the_number_of_users_is_limited(monkeypatch: pytest.MonkeyPatch) -> None
 
 
 def test_the_size_of_the_table_is_limited(monkeypatch: pytest.MonkeyPatch) -> None:
-    """The groups get it in one command. Controllers of the first release accept any size."""
-    monkeypatch.setattr(config_controller, "TABLE_BYTES_MAX", 1000)
+    """The groups get it in one command. An old command may have made it larger."""
     cluster = Cluster()
     many = tuple([f"{number}/" * 40 for number in range(20)])
     assert isinstance(cluster.administer(SetUser(User("ann", reads=many))), Configured)
-    cluster.apply(RaiseLevel(REVISIONS_LEVEL, "1"))
+    monkeypatch.setattr(config_controller, "TABLE_BYTES_MAX", 1000)
     assert isinstance(cluster.administer(SetUser(User("bob", reads=many))), Refused)
     assert isinstance(cluster.administer(SetUser(User("ann", reads=many[1:]))), Configured), "it becomes smaller"
     assert isinstance(cluster.administer(RemoveUser("ann")), Configured)

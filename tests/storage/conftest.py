@@ -7,15 +7,9 @@ from twisted_kv.storage.schema import DATA, empty_file
 
 
 @pytest.fixture
-def data_format():
-    """The format of the file; test modules replace this fixture to test others."""
-    return DATA
-
-
-@pytest.fixture
-def path(data_format, tmp_path):
+def path(tmp_path):
     """An empty data file."""
-    (tmp_path / DATA.file).write_bytes(empty_file(data_format))
+    (tmp_path / DATA.file).write_bytes(empty_file(DATA))
     return str(tmp_path / DATA.file)
 
 

@@ -21,17 +21,11 @@ from row_helpers import key_row, write_checkpoint, write_rows
 from sqlite_utils.cli import cli
 
 from twisted_kv.interfaces import SaveRefused
-from twisted_kv.state_machine.feature_level import FORMAT_2_LEVEL
 from twisted_kv.state_machine.rows import MACHINE_SHARD, Row, RowKey
 from twisted_kv.storage import sqlite_file
 from twisted_kv.storage.data_store import DataStore
 from twisted_kv.storage.errors import Damaged
-from twisted_kv.storage.schema import DATA, DATA_FORMAT_1, empty_file
-
-
-@pytest.fixture(params=[DATA, DATA_FORMAT_1], ids=["format 2", "format 1"])
-def data_format(request):
-    return request.param
+from twisted_kv.storage.schema import DATA, empty_file
 
 
 def read(store, bytes_max=1 << 20):
@@ -46,14 +40,6 @@ def read_pages(snapshot, bytes_max=1 << 20):
         rows += page
         after = page[-1].key
     return rows
-
-
-def maintain(store, level=FORMAT_2_LEVEL):
-    """Convert the file or merge its runs; return whether there was anything to do."""
-    work = store.maintenance(level, {})
-    while work is not None and work.step():
-        pass
-    return work is not None
 
 
 def open_after_crash(path, directory, name="copy.sqlite3"):
@@ -122,9 +108,9 @@ def test_hazard_18_32_rows_and_position_are_committed_together(data, path, tmp_p
 def test_the_file_is_read_ahead_before_sqlite_opens_it(path, monkeypatch):
     """Reading single pages from a cold disk is slow. Closing another descriptor later would release SQLite's locks."""
     done = []
-    connect = sqlite_file._connect
+    connect = sqlite_file.connect
     monkeypatch.setattr(os, "posix_fadvise", lambda file, *what: done.append(what), raising=False)
-    monkeypatch.setattr(sqlite_file, "_connect", lambda *where: (done.append("opened"), connect(*where))[1])
+    monkeypatch.setattr(sqlite_file, "connect", lambda *where: (done.append("opened"), connect(*where))[1])
     DataStore(path, "OFF").close()
     assert done[0][0] == 0 and done[-2][0] + done[-2][1] >= os.path.getsize(path)
     assert done[-1] == "opened"
@@ -250,10 +236,9 @@ def test_a_missing_row_is_detected(path, source):
     """When rows are loaded at start, and when they are sent to a peer."""
     data = DataStore(path, "OFF")
     write_checkpoint(data, [key_row(f"k{number}", "v", number) for number in range(9)])
-    table = "runs" if data.has_runs else "rows"
     data.close()
     with closing(sqlite3.connect(path)) as connection:
-        connection.execute(f"DELETE FROM {table} WHERE shard = 5")
+        connection.execute("DELETE FROM runs WHERE shard = 5")
         connection.commit()
     data = DataStore(path, "OFF")
     with pytest.raises(Damaged, match="8 rows"):
@@ -271,59 +256,6 @@ def test_a_changed_position_is_detected(path, sql):
     with pytest.raises(Damaged, match="position"):
         data.position()
     data.close()
-
-
-def test_a_file_is_converted_at_a_higher_feature_level(tmp_path):
-    """Until then the previous release can open it. A conversion that is interrupted changes nothing."""
-    path = str(tmp_path / DATA.file)
-    Path(path).write_bytes(empty_file(DATA_FORMAT_1))
-    data = DataStore(path, "OFF")
-    rows = [key_row(f"{number:05}", f"{number}" if number % 3 else b"\xff", number % 2) for number in range(5000)]
-    write_checkpoint(data, rows, index=7)
-    assert not maintain(data, FORMAT_2_LEVEL - 1) and not data.has_runs
-    work = data.maintenance(FORMAT_2_LEVEL, {})
-    assert work.step()
-    work.abort()
-    assert not data.has_runs and data.position() == (7, 1) and len(read(data)) == 5000
-    assert maintain(data) and data.has_runs
-    data.close()
-    data = DataStore(path, "OFF")
-    assert data.has_runs and data.position() == (7, 1)
-    assert read(data) == sorted(rows, key=lambda row: row.key)
-    write_checkpoint(data, [key_row("00001", None, 1)], index=8)
-    assert len(read(data)) == 4999
-    data.close()
-
-
-def test_a_file_is_not_converted_without_room_for_a_copy(tmp_path, monkeypatch):
-    """The attempt would fill the disk, and the file would not become smaller again: no later checkpoint had room."""
-    path = str(tmp_path / DATA.file)
-    Path(path).write_bytes(empty_file(DATA_FORMAT_1))
-    with closing(DataStore(path, "OFF")) as data:
-        write_checkpoint(data, [key_row(f"{number:05}", "v" * 400) for number in range(2000)])
-        monkeypatch.setattr(sqlite_file, "disk_bytes", lambda path: (data.bytes_used(), 1 << 30))
-        assert not maintain(data) and not data.has_runs
-        monkeypatch.setattr(sqlite_file, "disk_bytes", lambda path: (2 * data.bytes_used(), 1 << 30))
-        assert maintain(data) and data.has_runs
-
-
-def test_an_interrupted_conversion_leaves_room_for_the_next_one(tmp_path, monkeypatch):
-    """Its rows are deleted first. If they counted as used, a file would keep them and format 1 for ever."""
-    path = str(tmp_path / DATA.file)
-    Path(path).write_bytes(empty_file(DATA_FORMAT_1))
-    rows = [key_row(f"{number:05}", "v" * 4000) for number in range(5000)]
-    with closing(DataStore(path, "OFF")) as data:
-        write_checkpoint(data, rows)
-        size = data.bytes_used()
-        work = data.maintenance(FORMAT_2_LEVEL, {})
-        for _ in range(15):
-            assert work.step()
-        crashed = open_after_crash(path, tmp_path)
-    with closing(crashed):
-        disk_bytes = 3 * size
-        monkeypatch.setattr(sqlite_file, "disk_bytes", lambda path: (disk_bytes - os.path.getsize(path), disk_bytes))
-        assert maintain(crashed) and crashed.has_runs
-        assert read(crashed) == rows
 
 
 def test_a_vacuum_by_sqlite_utils_is_harmless(data, path):
@@ -350,11 +282,11 @@ class DataStoreComparison(RuleBasedStateMachine):
     keys = st.tuples(st.integers(-1, 2), st.integers(0, 2), st.sampled_from(["key", "session"]), names)
     values = st.none() | st.text(st.characters(exclude_categories=["Cs"]), max_size=20) | st.binary(max_size=20)
 
-    @initialize(kind=st.sampled_from([DATA, DATA_FORMAT_1]))
-    def begin(self, kind):
+    @initialize()
+    def begin(self):
         self.directory = tempfile.TemporaryDirectory()
         self.path = str(Path(self.directory.name) / "0.sqlite3")
-        Path(self.path).write_bytes(empty_file(kind))
+        Path(self.path).write_bytes(empty_file(DATA))
         self.data = DataStore(self.path, "OFF")
         self.committed, self.index, self.crashes = {}, 0, 0
         self.checkpoint, self.pending = None, {}
@@ -384,8 +316,7 @@ class DataStoreComparison(RuleBasedStateMachine):
     def drop(self, shard, num):
         if any(key[:2] == (shard, num) for key in self.written):
             return  # the rows of a copy are deleted before new ones are written
-        while not self.checkpoint.drop(shard, num):
-            pass
+        self.checkpoint.drop(shard, num)
         self.pending = {key: value for key, value in self.pending.items() if key[:2] != (shard, num)}
 
     @precondition(lambda self: self.checkpoint is not None)
@@ -402,10 +333,10 @@ class DataStoreComparison(RuleBasedStateMachine):
         self.checkpoint = None
 
     @precondition(lambda self: self.checkpoint is None)
-    @rule(steps=st.integers(1, 9), level=st.sampled_from([0, FORMAT_2_LEVEL]))
-    def maintain(self, steps, level):
-        """Convert the file or merge its runs, and stop after some steps."""
-        work = self.data.maintenance(level, {})
+    @rule(steps=st.integers(1, 9))
+    def maintain(self, steps):
+        """Merge runs, and stop after some steps."""
+        work = self.data.maintenance({})
         if work is not None and all(work.step() for _ in range(steps)):
             work.abort()
 

@@ -7,24 +7,20 @@ import pytest
 from twisted_kv.consensus.types import Position
 from twisted_kv.storage.errors import Damaged
 from twisted_kv.storage.position import DataState, Totals, read_state, write_state
-from twisted_kv.storage.schema import DATA, DATA_FORMAT_1, empty_file
+from twisted_kv.storage.schema import DATA, empty_file
 
 
-@pytest.fixture(params=[DATA, DATA_FORMAT_1], ids=["format 2", "format 1"])
-def connection(request, tmp_path):
-    (tmp_path / "file").write_bytes(empty_file(request.param))
+@pytest.fixture
+def connection(tmp_path):
+    (tmp_path / "file").write_bytes(empty_file(DATA))
     opened = sqlite3.connect(tmp_path / "file")
     yield opened
     opened.close()
 
 
-def has_runs(connection):
-    return connection.execute("PRAGMA user_version").fetchone() == (2,)
-
-
 def test_a_position_is_replaced(connection):
     assert read_state(connection, "here") == DataState(Position(0, 0), Totals(0, 0))
-    state = DataState(Position(7, 2), Totals(5, 1 << 40), 3 if has_runs(connection) else 0)
+    state = DataState(Position(7, 2), Totals(5, 1 << 40), 3)
     write_state(connection, state)
     assert read_state(connection, "here") == state
 
@@ -32,8 +28,6 @@ def test_a_position_is_replaced(connection):
 @pytest.mark.parametrize("column", ["idx", "term", "row_count", "crc_sum", "last_run"])
 def test_every_field_is_checked(connection, column):
     write_state(connection, DataState(Position(7, 2), Totals(5, 9), 4))
-    if column == "last_run" and not has_runs(connection):
-        return
     connection.execute(f"UPDATE position SET {column} = 1")
     with pytest.raises(Damaged, match="here is damaged \\(the position\\)"):
         read_state(connection, "here")

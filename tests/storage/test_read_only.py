@@ -40,7 +40,7 @@ def test_reading_leaves_no_files(tmp_path: Path) -> None:
     before = file_sizes(str(tmp_path))
     for kind, check, count, position in (
         (LOG, check_log, 5, Position(5, 2)),
-        (DATA, check_data, 17, Position(4, 2)),
+        (DATA, check_data, 18, Position(4, 2)),
     ):
         path = str(tmp_path / kind.file)
         with open_read_only(path, False, Clock(), 1) as connection:
@@ -119,5 +119,5 @@ def test_a_missing_row_is_detected(tmp_path: Path) -> None:
     connection.execute("DELETE FROM runs WHERE space = 'copy' AND shard = 1")
     connection.commit()
     connection.close()
-    with open_read_only(str(path), False, Clock(), 1) as connection, pytest.raises(Damaged, match="it has 16 rows"):
+    with open_read_only(str(path), False, Clock(), 1) as connection, pytest.raises(Damaged, match="it has 17 rows"):
         check_data(connection, str(path))

@@ -23,7 +23,7 @@ REST = "space, kind, first, last, row_count, crc, rows"
 def merge(data):
     """Merge until nothing is left to do; return the number of steps."""
     steps = 0
-    while (work := data.maintenance(0, key_counts(data))) is not None:
+    while (work := data.maintenance(key_counts(data))) is not None:
         while work.step():
             steps += 1
     return steps
@@ -150,7 +150,7 @@ def test_a_large_place_is_merged_in_several_transactions(data, monkeypatch):
         write_checkpoint(data, [key_row(name, value) for name, value in rows.items()])
     expected = sorted((name, value) for name, value in expected.items() if value is not None)
     sizes = []
-    while (work := data.maintenance(0, key_counts(data))) is not None:
+    while (work := data.maintenance(key_counts(data))) is not None:
         if all(work.step() for _ in range(15)):
             work.abort()
         assert [(row.name, row.value) for row in read_rows(data)] == expected
@@ -171,7 +171,7 @@ def test_large_values_are_merged_in_transactions_of_limited_size(data, path):
     """Their number alone says nothing about the memory and the room on the disk that a merge needs."""
     for number in range(GENERATIONS_MIN):
         write_checkpoint(data, [key_row(f"{each:03}", f"{number}" * 100_000) for each in range(120)])
-    work, sizes = data.maintenance(0, key_counts(data)), []
+    work, sizes = data.maintenance(key_counts(data)), []
     while work.step():
         sizes.append(os.path.getsize(f"{path}-wal"))
     assert max(sizes) < 2 * run_table.MERGED_BYTES

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import base64
 import json
 import sqlite3
 from pathlib import Path
@@ -47,7 +48,10 @@ def rows(path: Path, file: str, view: str) -> list[dict[str, Any]]:
 
 def test_the_view_of_keys(path: Path) -> None:
     shown = {row["key"]: row for row in rows(path, DATA.file, "keys")}
-    assert {key: row["value"] for key, row in shown.items()} == {**dict(VALUES), "picture": "iVBORw0K"}
+    assert {key: row["value"] for key, row in shown.items()} == {
+        **dict(VALUES),
+        "picture": base64.b64encode(b"2 2 1\n\x89PNG\r\n").decode(),
+    }
     assert (shown["picture"]["kind"], shown["picture"]["bytes"]) == ("bytes", 6)
     assert (shown["city"]["kind"], shown["city"]["bytes"]) == ("text", 7)
     assert all(row["shard"] == shard_of(key, SHARDS) and row["num"] == 1 for key, row in shown.items())
@@ -71,8 +75,8 @@ def test_the_views_of_keys_with_revisions(tmp_path: Path, value: Any) -> None:
     checkpoint = directory.data.checkpoint()
     numbers = [(10**digits, 10**other, 1) for digits in (0, 1, 2, 18) for other in (0, 1, 2, 18)]
     numbers.append((10**18, 10**18, 10**18))
-    stored = [Row(2, 1, "copy", "", '{"num":1,"revision":9}')]
-    stored += [Row(2, 1, "entry", f"k{place:02}", make_record(value, *each)) for place, each in enumerate(numbers)]
+    stored = [Row(2, 1, "copy", "", '{"num":1,"state":{"phase":"serving"},"revision":9}')]
+    stored += [Row(2, 1, "key", f"k{place:02}", make_record(value, *each)) for place, each in enumerate(numbers)]
     write_rows(checkpoint, stored)
     checkpoint.commit(4, 2)
     directory.close()

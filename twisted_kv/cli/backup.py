@@ -229,7 +229,7 @@ class Backup:
         self._on_progress(len(self._finished))
 
     async def _apply_ends(self, part: ShardFile, shard: int) -> ShardFile:
-        """Leave out the keys with a lease, and store when others expire: servers send this after the keys."""
+        """Leave out the keys with a lease, and store when others expire: older servers send this last."""
         if not part.ends.entries:
             return part
         final = self._archive.create_file(shard, "final")

@@ -28,6 +28,7 @@ from twisted_kv.errors import StartRefused
 from twisted_kv.state_machine.commands import GROUP_COMMANDS, Write
 from twisted_kv.state_machine.controller_commands import CONTROLLER_COMMANDS
 from twisted_kv.state_machine.leases import CHANGE_LEASE, LEASE_CHANGES
+from twisted_kv.state_machine.old_commands import OLD_MARK, decode_old, unmarked
 from twisted_kv.state_machine.operations import OPERATION_NAMES
 from twisted_kv.state_machine.transactions import TRANSACT, TRANSACTIONS
 from twisted_kv.storage.directory import disagreement
@@ -248,15 +249,15 @@ def decode_entry(encoded: bytes, with_values: bool = False) -> dict[str, Any]:
 def decode_command(encoded: bytes, with_values: bool = False) -> dict[str, Any]:
     """Decode a command of the controllers or of a group."""
     try:
-        command: Any = GROUP_COMMANDS.decode(encoded)
+        command: Any = decode_old(encoded) if encoded.startswith(OLD_MARK) else GROUP_COMMANDS.decode(encoded)
     except Malformed:
-        command = CONTROLLER_COMMANDS.decode(encoded)
+        command = CONTROLLER_COMMANDS.decode(unmarked(encoded))
     kind = _COMMANDS[command.__struct_config__.tag]
     if isinstance(command, Write):
         return {"kind": kind, "operations": [_operation(each, with_values) for each in command.operations]}
     fields = msgspec.structs.asdict(command)
-    if "rows" in fields:
-        fields["rows"] = len(fields["rows"]) + sum(run.row_count for run in fields.pop("runs"))
+    if "runs" in fields:
+        fields["rows"] = len(fields.get("rows", ())) + sum(run.row_count for run in fields.pop("runs"))
     return {"kind": kind, **msgspec.to_builtins(fields)}
 
 

@@ -213,8 +213,6 @@ def following_revision(manifest: Manifest, now: datetime) -> int:
 async def raise_revisions(clerk: Any, reactor: Any, network: Any, revision: int, timeout: float) -> None:
     """Continue the revisions of all shards from this number, where they are lower.
 
-    A group that has just started needs some seconds until its feature level allows it.
-
     Raises:
         CommandRefused: a group has an older version.
         KVError: those of some shards may be lower.

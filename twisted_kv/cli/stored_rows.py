@@ -1,4 +1,4 @@
-"""Describes the rows of a data file for ``twisted-kv inspect``. Reads both formats, and checks each row."""
+"""Describes the rows of a data file for ``twisted-kv inspect``. Checks each row."""
 
 from __future__ import annotations
 
@@ -15,11 +15,11 @@ from twisted_kv.state_machine.config_controller import CLUSTER_SPACE, CONFIGURAT
 from twisted_kv.state_machine.configuration import Configuration
 from twisted_kv.state_machine.expiry import EXPIRY_SPACE, ExpiryTable
 from twisted_kv.state_machine.group_state import AppliedConfiguration
-from twisted_kv.state_machine.key_table import ENTRY_SPACE, KEY_SPACE
+from twisted_kv.state_machine.key_table import KEY_SPACE
 from twisted_kv.state_machine.migration import COPY_ROWS
 from twisted_kv.state_machine.operations import size_of
 from twisted_kv.state_machine.records import numbers_of, value_in
-from twisted_kv.state_machine.rows import MACHINE_SHARD, Batch, Row, RowKey
+from twisted_kv.state_machine.rows import MACHINE_SHARD, Row, RowKey
 from twisted_kv.state_machine.sessions import COUNTER_ROW, describe_row
 from twisted_kv.state_machine.shard import SESSION_SPACE
 from twisted_kv.state_machine.shard_table import COPY_SPACE
@@ -36,12 +36,12 @@ def describe_state(connection: sqlite3.Connection, path: str) -> Report:
     copies: defaultdict[tuple[int, int], Counter[str]] = defaultdict(Counter)
     phases: dict[tuple[int, int], str] = {}
     newest: Report = {}
-    for shard, num, space, values in map(_with_plain_values, make_reader(connection, path).ordered(None)):
+    for shard, num, space, values in make_reader(connection, path).ordered(None):
         rows[space] += len(values)
         copy = copies[shard, num]
         if space == KEY_SPACE:
             copy["keys"] += len(values)
-            copy["bytes"] += sum(size_of(name) + size_of(value or "") for name, value in values.items())
+            copy["bytes"] += sum(size_of(name) + size_of(value_in(record or "")) for name, record in values.items())
         elif space == SESSION_SPACE:
             copy["sessions"] += sum(name != COUNTER_ROW and "." not in name for name in values)
         elif space == COPY_SPACE:
@@ -58,14 +58,6 @@ def describe_state(connection: sqlite3.Connection, path: str) -> Report:
     ]
     sessions = sum(copy["sessions"] for copy in copies.values())
     return {"rows": dict(sorted(rows.items())), **newest, "copies": sizes, "sessions": sessions}
-
-
-def _with_plain_values(batch: Batch) -> Batch:
-    """Return the records of keys as the values that users stored."""
-    if batch.space != ENTRY_SPACE:
-        return batch
-    values = {name: None if record is None else value_in(record) for name, record in batch.values.items()}
-    return batch._replace(space=KEY_SPACE, values=values)
 
 
 def _describe_configuration(text: str | bytes) -> Report:
@@ -91,11 +83,9 @@ def _describe_any(row: Row, _: EndsOfCopy) -> Report | None:
 
 
 def _describe_key(row: Row, ends_of: EndsOfCopy) -> Report | None:
-    if row.value is None or row.space not in (KEY_SPACE, ENTRY_SPACE):
+    if row.value is None or row.space != KEY_SPACE:
         return None
     place = {"shard": row.shard, "num": row.num, "key": row.name}
-    if row.space == KEY_SPACE:
-        return place | _describe_value(row)
     revision, created, version = numbers_of(row.value)
     plain = Row(row.shard, row.num, row.space, row.name, value_in(row.value))
     ends = ends_of(row.shard, row.num)
@@ -124,7 +114,7 @@ def describe_rows(connection: sqlite3.Connection, path: str, table: str) -> Iter
     @lru_cache(maxsize=1)
     def ends_of(shard: int, num: int) -> ExpiryTable:
         ends = ExpiryTable()
-        # These rows stand behind the keys. The first one has the name "", so the search begins before their space.
+        # The first row has the name "", so the search begins before their space.
         for batch in reader.ordered(RowKey(shard, num, EXPIRY_SPACE[:-1], "")):
             if batch[:3] != (shard, num, EXPIRY_SPACE):
                 break

@@ -112,7 +112,7 @@ class Batcher(ABC):
         leader: client of the group's leader, shared by both queues.
 
     Attributes:
-        level: feature level of the group (state_machine/feature_level), known once a session was opened.
+        level: as in Outcomes, known once a session was opened.
     """
 
     log: ClassVar[Logger] = Logger()

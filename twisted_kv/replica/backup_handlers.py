@@ -21,8 +21,10 @@ from twisted_kv.replica.ready_loop import Replica
 from twisted_kv.replica.snapshots import Snapshots
 from twisted_kv.replica.stats import Stats
 from twisted_kv.state_machine.commands import GROUP_COMMANDS, Read
-from twisted_kv.state_machine.feature_level import RAISED_REVISIONS_LEVEL
+from twisted_kv.state_machine.key_table import KEY_SPACE
+from twisted_kv.state_machine.records import value_in
 from twisted_kv.state_machine.revisions import RAISE_REVISIONS
+from twisted_kv.state_machine.rows import Row
 from twisted_kv.transport.protocol import (
     ADM_CUT,
     ADM_REVISIONS,
@@ -88,9 +90,7 @@ class BackupHandlers(Handlers):
 
     def raise_revisions(self, body: bytes) -> Deferred[Any]:
         """Handle ADM_REVISIONS."""
-        command, replica = RAISE_REVISIONS.decode(body), self._replica()
-        if replica is not None and replica.level < RAISED_REVISIONS_LEVEL:
-            return self._reject_level()
+        command = RAISE_REVISIONS.decode(body)
         return self._wrong_cluster(command.cluster) or self._submit(GROUP_COMMANDS.encode(command), unchanged)
 
     def stop(self) -> None:
@@ -117,11 +117,18 @@ class BackupHandlers(Handlers):
             return Busy(self._node, error.retry_after)
         except StartRefused as error:
             return Rejected(self._node, "Unavailable", str(error))
-        return Cut(self._node, opened.snapshot, opened.index, opened.term)
+        return Cut(self._node, opened.snapshot, *opened.position)
 
     async def _rows(self, request: RowsRequest) -> Any:
         try:
-            answer = await self._snapshots.chunk(request)
+            page = await self._snapshots.page(request, request.after)
         except StartRefused as error:  # the file is damaged: another member may have an intact one
             return Rejected(self._node, "Unavailable", str(error))
-        return CutRows(answer.snapshot, answer.index, answer.term, answer.rows, answer.last)
+        return CutRows(page.snapshot, *page.position, tuple(map(_without_revision, page.chunk)), not page.chunk)
+
+
+def _without_revision(row: Row) -> Row:
+    """Return a row as a backup gets it: a key with its value alone."""
+    if row.space != KEY_SPACE or row.value is None:
+        return row
+    return Row(row.shard, row.num, row.space, row.name, value_in(row.value))

@@ -20,6 +20,7 @@ from twisted_kv.interfaces import Handler
 from twisted_kv.replica.follower_reads import FollowerReads
 from twisted_kv.replica.handlers import NOT_READY_SECONDS, AnswerFunction, Handlers, IRequestReplica, unchanged
 from twisted_kv.replica.load_shedding import LoadLimiter
+from twisted_kv.replica.old_owners import OlderGroups
 from twisted_kv.replica.pending import LeadershipLost, Overwritten
 from twisted_kv.replica.stats import Stats
 from twisted_kv.state_machine.commands import (
@@ -37,9 +38,16 @@ from twisted_kv.state_machine.commands import (
     WrongGroup,
 )
 from twisted_kv.state_machine.configuration import Configuration, shard_of
-from twisted_kv.state_machine.feature_level import REVISIONS_LEVEL
 from twisted_kv.state_machine.group_state import Controllers
-from twisted_kv.state_machine.move_commands import DROPS, PULLS, Freeze, PullAnswer, PullRows
+from twisted_kv.state_machine.move_commands import (
+    DROPS,
+    PULL_FORMAT,
+    PULLS,
+    RECEIVED_PULLS,
+    Freeze,
+    PullAnswer,
+    PullRows,
+)
 from twisted_kv.state_machine.operations import check_key
 from twisted_kv.state_machine.transactions import OLD_SERVERS, check_request, check_transaction
 from twisted_kv.state_machine.write_requests import decode_write
@@ -50,6 +58,7 @@ from twisted_kv.transport.protocol import (
     KV_READ,
     KV_SCAN,
     KV_WRITE,
+    OPENED_LEVEL,
     SHARD_DROP,
     SHARD_PULL,
     WHO_REQUEST,
@@ -117,6 +126,7 @@ class GroupHandlers(Handlers):
         self._clock = clock
         self._asked_at = asked_at
         self._limiter = LoadLimiter(clock)
+        self._older_groups = OlderGroups()
 
     @property
     def handlers(self) -> Mapping[str, Handler]:
@@ -179,8 +189,6 @@ class GroupHandlers(Handlers):
         query = READS.decode(body)
         if foreign := self._wrong_cluster(query.cluster):
             return foreign
-        if query.entries and self._machine.level < REVISIONS_LEVEL:
-            return self._reject_level()
         for key in query.keys:
             refused = check_key(key)
             if refused is not None:
@@ -200,13 +208,11 @@ class GroupHandlers(Handlers):
         return self._machine.servers_num
 
     def _opened(self, outcomes: tuple[Outcome, ...]) -> Outcomes:
-        return Outcomes(self._node, outcomes, self._machine.level)
+        return Outcomes(self._node, outcomes, OPENED_LEVEL)
 
     def close(self, body: bytes) -> Deferred[Any]:
         """Handle KV_CLOSE."""
         command = CLOSE_SESSIONS.decode(body)
-        if self._machine.level < 1:
-            return self._reject("not every member of this group can close sessions yet")
         return self._wrong_cluster(command.cluster) or self._submit(body, unchanged)
 
     def scan(self, body: bytes) -> Deferred[Any]:
@@ -236,10 +242,9 @@ class GroupHandlers(Handlers):
         return await self._read(query, unchanged)
 
     def _can_follow(self) -> bool:
-        """Return whether this member can answer as a follower now. At a lower level, the leader may not know the call
-        that this needs."""
+        """Return whether this member can answer as a follower now."""
         reads = self._follower_reads
-        return reads is not None and self._machine.level >= REVISIONS_LEVEL and reads.can_read()
+        return reads is not None and reads.can_read()
 
     def _is_leader(self) -> bool:
         replica = self._replica()
@@ -255,6 +260,8 @@ class GroupHandlers(Handlers):
         """Handle SHARD_PULL. A frozen shard never changes, so any replica may send it; one in use only the leader."""
         query = PULLS.decode(body)
         wrong = self._wrong_server(self._gid, query.gid or self._gid) or self._wrong_cluster(query.cluster)
+        if not wrong and RECEIVED_PULLS.decode(body).format < PULL_FORMAT:
+            return self._reject(self._older_groups.report(query.taker))
         return wrong or ensureDeferred(self._pull(query))
 
     async def _pull(self, query: PullRows) -> Any:

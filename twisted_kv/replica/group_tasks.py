@@ -245,7 +245,7 @@ class GroupTasks:
         self._announcements = DeferredList(requests, consumeErrors=True)
 
     def _announce(self, task: Pull) -> Deferred[Any]:
-        whose = task.source.gid, self._gid, self._machine.cluster, self._machine.level
+        whose = task.source.gid, self._gid, self._machine.cluster
         request = PullRows(task.shard, task.source.num, NO_ROWS, 0, False, *whose)
         return self._ask(self._old_owners.endpoints(task), SHARD_PULL, PULLS.encode(request), ASK_SECONDS)
 
@@ -258,14 +258,14 @@ class GroupTasks:
 
     async def _log_chunk(self, task: Pull, answer: PullAnswer) -> bool:
         """Append a chunk to the log; return whether it was the next one of the state."""
-        facts = (answer.rows, answer.cursor, answer.level, answer.last, answer.total_bytes, answer.runs)
+        facts = (answer.runs, answer.cursor, answer.level, answer.last, answer.total_bytes)
         install = GROUP_COMMANDS.encode(Install(task.shard, task.num, task.chunk, *facts))
         reply = await self._replica.submit(install)
         self._count_chunk((task.shard, task.num), len(install), answer.last)
         return bool(reply == Done(True))
 
     async def _request_chunk(self, task: Pull) -> Any:
-        whose = task.source.gid, self._gid, self._machine.cluster, self._machine.level
+        whose = task.source.gid, self._gid, self._machine.cluster
         request = PullRows(task.shard, task.source.num, task.cursor, COPY_CHUNK_BYTES, task.freeze, *whose)
         return await self._old_owners.ask(task, SHARD_PULL, PULLS.encode(request))
 

@@ -1,8 +1,8 @@
 """Raises the feature level of a group when all its members support the next one (state_machine/feature_level).
 
-The leader checks that often. A member that has not sent a message since this process started counts as one of
-the first release. So a group with a dead member keeps its level until that member, or a learner in its place, is back,
-or until an administrator replaces it.
+The leader checks that often. A member that has not sent a message since this process started counts as one with
+level 0. So a group with a dead member keeps its level until that member, or a learner in its place, is back, or until
+an administrator replaces it.
 """
 
 from __future__ import annotations
@@ -31,7 +31,7 @@ class LevelRaiser:
     Args:
         level: returns the present level of the group.
         peer_levels: returns node → feature level that its program supports.
-        others: returns the other nodes of the group, without lost ones.
+        others: returns the other nodes of the group.
         of: fields that name this member in log messages.
         understood: the level that this program supports.
     """

@@ -45,7 +45,6 @@ from twisted_kv.replica.level_raiser import LevelRaiser
 from twisted_kv.replica.long_poll import LongPolls
 from twisted_kv.replica.member_changes import MemberChanges
 from twisted_kv.replica.member_parts import ITasks, MemberParts
-from twisted_kv.replica.plain_rows import PlainRows
 from twisted_kv.replica.ready_loop import Replica
 from twisted_kv.replica.reconciler import Reconciler
 from twisted_kv.replica.snapshots import Snapshots
@@ -108,7 +107,7 @@ class Member:
             parts.gid,
             lambda: self._replica,
             lambda: self._checkpoints,
-            Snapshots(parts.gid, PlainRows(parts.directory.data), parts.read_disk, parts.clock, BACKUP_SECONDS_MAX),
+            Snapshots(parts.gid, parts.directory.data, parts.read_disk, parts.clock, BACKUP_SECONDS_MAX),
             parts.stats,
             self._cluster,
         )

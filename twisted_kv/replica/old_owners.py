@@ -6,17 +6,18 @@ A shard that is being copied blocks the configuration that would contain the new
 from __future__ import annotations
 
 from collections.abc import Awaitable, Callable, Sequence
-from typing import Any
+from typing import Any, ClassVar
 
 from twisted.internet.interfaces import IReactorTime
+from twisted.logger import Logger
 
-from twisted_kv.errors import KVError
+from twisted_kv.errors import KVError, Unavailable
 from twisted_kv.interfaces import LeaderCall
 from twisted_kv.state_machine.commands import Done
 from twisted_kv.state_machine.configuration import Configuration, GroupEntry, ShardOwner
 from twisted_kv.state_machine.controller_commands import ConfigurationAnswer
 from twisted_kv.state_machine.leader_tasks import AskDrop, Pull
-from twisted_kv.state_machine.move_commands import PullAnswer
+from twisted_kv.state_machine.move_commands import OTHER_FORMAT, OldPullAnswer, PullAnswer
 
 ASK_SECONDS = 2.0
 SOURCE_TIMEOUT_SECONDS = 1.0
@@ -25,6 +26,23 @@ SOURCE_TIMEOUT_SECONDS = 1.0
 
 FetchConfiguration = Callable[[int, int], Awaitable[ConfigurationAnswer]]
 """Returns a configuration by its number, -1: the newest one, and who has claimed a gid in it."""
+
+
+class OlderGroups:
+    """Logs once for each group that no shards move to or from it, because it has another format."""
+
+    log: ClassVar[Logger] = Logger()
+
+    def __init__(self) -> None:
+        self._logged: set[int] = set()
+
+    def report(self, gid: int) -> str:
+        """Return the reason for a refusal."""
+        reason = OTHER_FORMAT.format(gid)
+        if gid not in self._logged:
+            self._logged.add(gid)
+            self.log.warn("Shards wait: {reason}", event="older_group", gid=gid, reason=reason)
+        return reason
 
 
 class OldOwners:
@@ -38,6 +56,7 @@ class OldOwners:
         self._ask = ask
         self._clock = clock
         self._configuration = configuration
+        self._older_groups = OlderGroups()
         self._refused_since: dict[tuple[int, int], float] = {}
         # (gid, joined) of an old owner → endpoints at which it was found, after those of the task were asked in vain.
         self._found_at: dict[tuple[int, int], tuple[str, ...]] = {}
@@ -47,7 +66,17 @@ class OldOwners:
         return self._found_at.get((task.source.gid, task.source.joined), task.endpoints)
 
     async def ask(self, task: Pull | AskDrop, verb: str, request: bytes) -> Any:
-        """Ask the old owner of a shard at its known endpoints, then at newer ones."""
+        """Ask the old owner of a shard at its known endpoints, then at newer ones.
+
+        Raises:
+            KVError: it does not answer, or runs an older version.
+        """
+        answer = await self._ask_anywhere(task, verb, request)
+        if isinstance(answer, OldPullAnswer):
+            raise Unavailable(self._older_groups.report(task.source.gid))
+        return answer
+
+    async def _ask_anywhere(self, task: Pull | AskDrop, verb: str, request: bytes) -> Any:
         owner, asked = (task.source.gid, task.source.joined), self.endpoints(task)
         try:
             answer = await self._ask(asked, verb, request, ASK_SECONDS)

@@ -22,7 +22,6 @@ from twisted_kv.replica.ready_loop import Replica
 from twisted_kv.replica.reconciler import NotReady
 from twisted_kv.state_machine.commands import GROUP_COMMANDS, Refused
 from twisted_kv.state_machine.configuration import Configuration
-from twisted_kv.state_machine.feature_level import MOVED_RUNS_LEVEL, REVISIONS_LEVEL
 from twisted_kv.state_machine.key_table import REVISION_ROW, REVISION_SPACE
 from twisted_kv.state_machine.leader_tasks import DropTaken, Pull, TakenCopy
 from twisted_kv.state_machine.move_commands import PULLS, Drop, PullAnswer, PullRows
@@ -37,7 +36,7 @@ LOST_SHARD_SECONDS = 60.0
 """Time to correct a wrong address of the old owner, before a recovered group gives up a shard that is gone there."""
 TAKEN_SECONDS = 3.0
 """The groups that got shards of this one are asked so often whether they have them."""
-NO_ROWS = Cursor(walked=True, since=1 << 62, revisions=True)
+NO_ROWS = Cursor(walked=True, since=1 << 62)
 """After all changes of a shard, so that the answer contains nothing."""
 
 
@@ -105,7 +104,7 @@ class RecoveredShards:
         older = self._machine.older_copy(task.shard, task.num)
         if not older:
             return self._with_new_numbers(task, PullAnswer("rows", (), task.cursor, True, True))
-        rows = PullRows(task.shard, older, task.cursor, COPY_CHUNK_BYTES, True, level=self._machine.level)
+        rows = PullRows(task.shard, older, task.cursor, COPY_CHUNK_BYTES, True)
         answer = self._machine.query(rows)
         if not isinstance(answer, PullAnswer) or answer.state != "rows":
             raise NotReady
@@ -114,15 +113,12 @@ class RecoveredShards:
     def _with_new_numbers(self, task: Pull, answer: PullAnswer) -> PullAnswer:
         """Add to the last chunk where new sessions and revisions begin: clients may still use those of lost servers,
         and of other groups that had the shard since the older copy."""
-        new = [Batch(task.shard, task.num, SESSION_SPACE, {COUNTER_ROW: counters_after_loss(task.num)})]
-        if self._machine.level >= REVISIONS_LEVEL:
-            revision = str((task.num + 1) << COPY_BITS)
-            new.append(Batch(task.shard, task.num, REVISION_SPACE, {REVISION_ROW: revision}))
-        if self._machine.level >= MOVED_RUNS_LEVEL:
-            runs = chain.from_iterable([encode_batch(batch, 0) for batch in new])
-            return msgspec.structs.replace(answer, runs=(*answer.runs, *runs))
-        rows = chain.from_iterable([batch.rows() for batch in new])
-        return msgspec.structs.replace(answer, rows=(*answer.rows, *rows))
+        new = [
+            Batch(task.shard, task.num, SESSION_SPACE, {COUNTER_ROW: counters_after_loss(task.num)}),
+            Batch(task.shard, task.num, REVISION_SPACE, {REVISION_ROW: str((task.num + 1) << COPY_BITS)}),
+        ]
+        runs = chain.from_iterable([encode_batch(batch, 0) for batch in new])
+        return msgspec.structs.replace(answer, runs=(*answer.runs, *runs))
 
     async def delete_taken(self, task: DropTaken) -> None:
         """Delete the copies that other groups have received, by their own account."""
@@ -140,9 +136,7 @@ class RecoveredShards:
         member = newest_member(newest, taker.gid)
         if member is None or len({*await claims_of(taker, member, self._configuration)}) > 1:
             return False  # the servers that have the gid now know nothing of that copy
-        request = PullRows(
-            copy.shard, taker.num, NO_ROWS, 0, False, taker.gid, self._gid, self._machine.cluster, self._machine.level
-        )
+        request = PullRows(copy.shard, taker.num, NO_ROWS, 0, False, taker.gid, self._gid, self._machine.cluster)
         try:
             answer = await self._ask(member.endpoints, SHARD_PULL, PULLS.encode(request), ASK_SECONDS)
         except KVError:

@@ -32,6 +32,7 @@ from twisted_kv.state_machine.members import (
     formed_members,
     parse_members,
 )
+from twisted_kv.state_machine.old_commands import unmarked
 from twisted_kv.state_machine.rows import MACHINE_SHARD, RowKey
 
 _MEMBERS: Codec[SetMembers] = Codec(SetMembers)
@@ -298,6 +299,6 @@ def _combine_slots(chosen: Survivor, survivors: Sequence[Survivor], ballot: int)
 def _members_in(command: bytes) -> Members | None:
     """Return the members that a command of the log sets; None if it is another command."""
     try:
-        return _MEMBERS.decode(command).members
+        return _MEMBERS.decode(unmarked(command)).members
     except Malformed:
         return None

@@ -33,9 +33,9 @@ from twisted_kv.interfaces import (
 from twisted_kv.replica.ready_loop import Replica
 from twisted_kv.replica.snapshots import is_of_later_term
 from twisted_kv.replica.stats import Stats
-from twisted_kv.state_machine.rows import Batch, RowKey, batches_of
+from twisted_kv.state_machine.rows import Batch
 from twisted_kv.state_machine.runs import decode_run
-from twisted_kv.transport.protocol import NO_RUNS, PEER_ROWS, ROWS_ANSWER, ROWS_REQUEST, RowsAnswer, RowsRequest
+from twisted_kv.transport.protocol import PEER_ROWS, ROWS_ANSWER, ROWS_REQUEST, RowsAnswer, RowsRequest
 
 ROWS_TIMEOUT_SECONDS = 5.0
 DISK_FULL_PAUSE_SECONDS = 2.0
@@ -201,9 +201,9 @@ class SnapshotInstaller:
 
     async def _receive(self, checkpoint: ICheckpoint, endpoint: str, received: deque[Batch]) -> RowsAnswer:
         """Receive the peer's snapshot; each chunk is decoded and written while the peer sends the next one."""
-        first_run = 0 if self._data_store.has_runs else NO_RUNS
+        first_run = 0
         first = None
-        request = self._request_rows(endpoint, 0, None, first_run)
+        request = self._request_rows(endpoint, 0, first_run)
         written: Deferred[None] = succeed(None)
         try:
             while True:
@@ -214,15 +214,13 @@ class SnapshotInstaller:
                 if answer.snapshot == 0 or (answer.index, answer.term) != (first.index, first.term):
                     raise SnapshotUnusable("the peer's snapshot has expired")
                 if not answer.last:
-                    after = answer.rows[-1].key if answer.rows else None
                     first_run += len(answer.runs)
-                    request = self._request_rows(endpoint, answer.snapshot, after, first_run)
+                    request = self._request_rows(endpoint, answer.snapshot, first_run)
                 runs, batches = answer.runs, await self._decode(answer)
                 before, written = written, succeed(None)  # its error cannot be raised a second time
                 await before
                 if batches:
-                    write = partial(checkpoint.append, runs) if runs else partial(checkpoint.write, batches)
-                    written = self._data_disk.run(write)
+                    written = self._data_disk.run(partial(checkpoint.append, runs))
                     received += batches
                 self.fetched_bytes += len(body)
                 if answer.last:
@@ -238,8 +236,6 @@ class SnapshotInstaller:
             request.cancel()
 
     async def _decode(self, answer: RowsAnswer) -> Sequence[Batch]:
-        if not answer.runs:
-            return tuple(batches_of(answer.rows))
         batches: list[Batch] = []
         for run in answer.runs:
             if batches and len(batches) % BATCHES_PER_TURN == 0:
@@ -247,8 +243,8 @@ class SnapshotInstaller:
             batches.append(decode_run(run))
         return batches
 
-    def _request_rows(self, endpoint: str, snapshot: int, after: RowKey | None, first_run: int) -> Deferred[bytes]:
-        request = RowsRequest(self._gid, snapshot, after, STREAM_CHUNK_BYTES, self._identity, first_run)
+    def _request_rows(self, endpoint: str, snapshot: int, first_run: int) -> Deferred[bytes]:
+        request = RowsRequest(self._gid, snapshot, None, STREAM_CHUNK_BYTES, self._identity, first_run)
         return self._network.call(endpoint, PEER_ROWS, ROWS_REQUEST.encode(request), ROWS_TIMEOUT_SECONDS)
 
     def _check_term(self, answer: RowsAnswer) -> None:

@@ -1,6 +1,6 @@
-"""Sends the newest checkpoint to a peer that is too far behind for the log, in chunks.
+"""Sends the newest checkpoint in chunks: to a peer that is too far behind for the log, or to a backup.
 
-If both stores have runs (state_machine/runs), these are sent as they are on disk; otherwise single rows. A snapshot is
+A peer gets runs (state_machine/runs) as they are on disk, a backup single rows. A snapshot is
 a read-only transaction of SQLite. It is closed when nobody asks for more, or when the disk is full, since the
 write-ahead log cannot be truncated meanwhile. The next chunk is read while one is being sent.
 """
@@ -9,7 +9,7 @@ from __future__ import annotations
 
 from collections.abc import Callable, Sequence
 from functools import partial
-from typing import Any, ClassVar, Protocol
+from typing import Any, ClassVar, NamedTuple, Protocol
 
 from twisted.internet.defer import Deferred, ensureDeferred, succeed
 from twisted.internet.interfaces import IDelayedCall, IReactorTime
@@ -21,15 +21,26 @@ from twisted_kv.errors import Overloaded
 from twisted_kv.interfaces import IDisk, ISnapshot
 from twisted_kv.state_machine.rows import Row, RowKey
 from twisted_kv.state_machine.runs import Run
-from twisted_kv.transport.protocol import NO_RUNS, ROWS_ANSWER, ROWS_REQUEST, RowsAnswer, RowsRequest
+from twisted_kv.transport.protocol import ROWS_ANSWER, ROWS_REQUEST, RowsAnswer, RowsRequest
 
 SNAPSHOT_SECONDS_MAX = 120.0
 SNAPSHOTS_MAX = 4
-EXPIRED = RowsAnswer(0, 0, 0, (), True)
 
 At = RowKey | int | None
 """Where a chunk begins: after this row, None: with the first one; or with the run of this number."""
 Chunk = Sequence[Row] | Sequence[Run]
+
+
+class Page(NamedTuple):
+    """Rows or runs of a snapshot; none at its end. The other fields as in RowsAnswer."""
+
+    snapshot: int
+    position: tuple[int, int] = (0, 0)
+    sender_term: int = 0
+    chunk: tuple[Any, ...] = ()
+
+
+EXPIRED = Page(0)
 
 
 def is_of_later_term(known: int, rows_term: int, sender_term: int) -> bool:
@@ -87,14 +98,14 @@ class Snapshots:
         try:
             request = ROWS_REQUEST.decode(body)
         except Malformed:
-            return succeed(ROWS_ANSWER.encode(EXPIRED))
-        return ensureDeferred(self.chunk(request)).addCallback(ROWS_ANSWER.encode)
+            return succeed(_encode_runs(EXPIRED))
+        return ensureDeferred(self.page(request, request.first_run)).addCallback(_encode_runs)
 
-    async def open(self) -> RowsAnswer:
+    async def open(self) -> Page:
         """Open a snapshot and return its number, index and term, without rows."""
         number = await self._begin()
         snapshot = self._open[number].snapshot
-        return RowsAnswer(number, snapshot.index, snapshot.term, (), False)
+        return Page(number, (snapshot.index, snapshot.term))
 
     def stop(self) -> None:
         """Close all snapshots, also one that is being opened."""
@@ -106,11 +117,11 @@ class Snapshots:
         for number in list(self._open):
             self._close(number)
 
-    async def chunk(self, request: RowsRequest) -> RowsAnswer:
+    async def page(self, request: RowsRequest, at: At) -> Page:
         """Return the next rows or runs; EXPIRED if the request is not valid or the snapshot is closed."""
         if request.gid != self._gid or request.identity not in ("", self._identity()):
             return EXPIRED
-        if not _is_valid(request.after):
+        if not _is_valid(at):
             return EXPIRED
         number = request.snapshot or await self._begin()
         opened = self._open.get(number)
@@ -119,18 +130,15 @@ class Snapshots:
         self._open[number] = self._open.pop(number)
         opened.expiry.reset(self._seconds_max)
         snapshot = opened.snapshot
-        sends_runs = request.first_run > NO_RUNS and snapshot.has_runs
-        at: At = request.first_run if sends_runs else request.after
         size = min(request.bytes_max, STREAM_CHUNK_BYTES)
         chunk: Any = await (opened.take(at, size) or self._read(opened, at, size))
         if not chunk:
             self._close(number)
         elif number in self._open:
             # Read the next chunk while this one is being sent.
-            following = request.first_run + len(chunk) if sends_runs else chunk[-1].key
+            following = at + len(chunk) if isinstance(at, int) else chunk[-1].key
             opened.next_read = self._clock.callLater(0, self._read_ahead, opened, following, size)
-        rows, runs = ((), tuple(chunk)) if sends_runs else (tuple(chunk), ())
-        return RowsAnswer(number, snapshot.index, snapshot.term, rows, not chunk, opened.sender_term, runs)
+        return Page(number, (snapshot.index, snapshot.term), opened.sender_term, tuple(chunk))
 
     def _read(self, opened: _OpenSnapshot, at: At, size: int) -> Deferred[Chunk]:
         read: Callable[[Any, int], Chunk] = opened.snapshot.runs if isinstance(at, int) else opened.snapshot.rows
@@ -205,6 +213,12 @@ class _OpenSnapshot:
             self.next_chunk = None
 
 
-def _is_valid(after: RowKey | None) -> bool:
-    """Return whether SQLite can store these integers: a request may contain larger ones."""
-    return after is None or max(after.shard, after.num) < 1 << 63
+def _encode_runs(page: Page) -> bytes:
+    return ROWS_ANSWER.encode(RowsAnswer(page.snapshot, *page.position, not page.chunk, page.chunk, page.sender_term))
+
+
+def _is_valid(at: At) -> bool:
+    """Return False for a negative number of a run, and for integers that SQLite cannot store."""
+    if isinstance(at, int):
+        return at >= 0
+    return at is None or max(at.shard, at.num) < 1 << 63

@@ -22,7 +22,6 @@ from twisted_kv.state_machine.commands import (
     KeepHistory,
     Watch,
 )
-from twisted_kv.state_machine.feature_level import REVISIONS_LEVEL
 from twisted_kv.transport.protocol import KV_WATCH, NotLeading
 
 
@@ -31,9 +30,6 @@ class IWatchedGroup(WatchedMachine, Protocol):
 
     @property
     def cluster(self) -> str: ...
-
-    @property
-    def level(self) -> int: ...
 
     @property
     def serving(self) -> Iterable[int]: ...
@@ -70,8 +66,6 @@ class WatchHandlers(Handlers):
     def watch(self, body: bytes) -> Deferred[Any]:
         """Handle KV_WATCH."""
         query = WATCHES.decode(body)
-        if self._machine.level < REVISIONS_LEVEL:
-            return self._reject_level()
         return self._wrong_cluster(query.cluster) or ensureDeferred(self._watch(query))
 
     async def _watch(self, query: Watch) -> Any:

@@ -22,8 +22,7 @@ async def update_addresses(
 ) -> None:
     """Readdress groups forever, whenever the configuration has other endpoints than they use.
 
-    Every second attempt withdraws the claim of a group that does not exist, to test a field that the previous release
-    does not know.
+    Every second attempt withdraws the claim of a group that does not exist, which must change nothing else.
 
     Args:
         moved: gids of groups that have ever changed their endpoints.

@@ -46,7 +46,6 @@ from twisted_kv.simulation.member_factory import (
 from twisted_kv.simulation.nemesis.replayed_commands import ReplayedCommands
 from twisted_kv.simulation.network import Hub
 from twisted_kv.simulation.replaceable_members import ReplaceableMembers
-from twisted_kv.simulation.rolling_upgrade import RollingUpgrade
 from twisted_kv.simulation.tcp_network import TcpHub
 from twisted_kv.simulation.world import Host, World
 from twisted_kv.storage.directory import open_directory
@@ -82,7 +81,6 @@ class Cluster(ReplaceableMembers):
         self._closing = False
         self._dead_groups: set[int] = set()
         self._torn: set[str] = set()
-        self._releases = RollingUpgrade(world, options.earlier, options.one_process)
         self._factory = MemberFactory(
             world,
             self.hub,
@@ -92,7 +90,6 @@ class Cluster(ReplaceableMembers):
             self._torn,
             self.replayed_commands,
             partial(self.endpoints, CONTROLLERS),
-            self._releases.earlier,
         )
         self._copies = DirectoryCopies()
         self._start_count = 0
@@ -109,7 +106,6 @@ class Cluster(ReplaceableMembers):
             for node in range(1, count + 1)
         ]
         self._by_name.update({spec.name: spec for spec in specs})
-        self._releases.add_members(spec.name for spec in specs)
         for spec in specs:
             if spec.name not in self._running:
                 self.restart(spec.name)
@@ -117,10 +113,6 @@ class Cluster(ReplaceableMembers):
     def kind_of(self, name: str) -> CoreKind:
         """Return the kind of a member's consensus core."""
         return CORE_KINDS[self._options.consensus.get(self._by_name[name].gid, RAFT.name)]
-
-    def runs_earlier_release(self, name: str) -> bool:
-        """Whether a member runs the previous release at its next start."""
-        return name in self._releases.earlier
 
     @property
     def on_crash_point(self) -> Callable[[str, str], None]:
@@ -189,18 +181,6 @@ class Cluster(ReplaceableMembers):
                 lambda failure: self.checker.report_stopped(failure.getTraceback())
             )
             self.world.clock.callLater(TERMINATE_SECONDS, self._finish_stop, member, boot)
-
-    def upgrade(self) -> bool:
-        """Restart a member of the previous release with this one. Returns whether there was one."""
-        name = self._releases.choose_member()
-        if name is None:
-            return False
-        for member in self._process_members(name):
-            self._releases.mark_upgraded(member)
-        self.world.trace.record_notable(name, "is upgraded")
-        if name in self._running:
-            self.terminate(name)
-        return True
 
     def fail_power_at_start(self, name: str) -> None:
         """Let the power fail while this member opens its directory at its next start."""

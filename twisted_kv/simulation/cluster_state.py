@@ -13,7 +13,6 @@ from twisted_kv.simulation.member_factory import MemberSpec, RunningMember
 from twisted_kv.simulation.world import World
 from twisted_kv.state_machine.configuration import Configuration
 from twisted_kv.state_machine.controller_commands import QueryConfiguration
-from twisted_kv.state_machine.feature_level import NEW_DIRECTORIES_LEVEL
 
 CONTROLLERS: Final = 0
 """The key of the controllers, where groups are listed by gid."""
@@ -164,8 +163,7 @@ class ClusterState:
     def _will_vote(self, name: str) -> bool:
         """Return whether this member has no vote, but gets one by itself."""
         replica = self.replica(name)
-        is_learner = replica is not None and replica.status().role is Role.LEARNER
-        return is_learner and self.machine(name).status()["level"] >= NEW_DIRECTORIES_LEVEL
+        return replica is not None and replica.status().role is Role.LEARNER
 
     def configurations_left(self, members: Mapping[int, Sequence[str]]) -> int:
         """Return how many configurations the slowest of these groups has still to apply, by its first living member."""

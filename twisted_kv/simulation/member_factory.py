@@ -7,7 +7,7 @@ starts and stops them.
 
 from __future__ import annotations
 
-from collections.abc import Callable, Collection, Mapping, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from functools import partial
 from typing import Any, Final, NamedTuple
 
@@ -33,7 +33,6 @@ from twisted_kv.replica.stats import Stats
 from twisted_kv.replica.watch_handlers import WatchHandlers
 from twisted_kv.simulation.checkers.behaviour_during_faults import ForwardingChecker, SaveCheckedDisk
 from twisted_kv.simulation.checkers.core_kinds import CoreKind
-from twisted_kv.simulation.checkers.earlier_release import PreviousReleaseLog, PreviousReleaseMachine
 from twisted_kv.simulation.checkers.event_coverage import Coverage
 from twisted_kv.simulation.checkers.invariants import InvariantChecker
 from twisted_kv.simulation.checkers.paxos_kind import PAXOS
@@ -55,10 +54,8 @@ from twisted_kv.simulation.tcp_network import PEER_PORT
 from twisted_kv.simulation.world import Host, World
 from twisted_kv.state_machine.config_controller import ControllerMachine
 from twisted_kv.state_machine.controller_commands import ADMIN_COMMANDS
-from twisted_kv.state_machine.feature_level import FEATURE_LEVEL
 from twisted_kv.state_machine.shard_group import GroupMachine
 from twisted_kv.storage.directory import ReplicaDirectory, open_directory
-from twisted_kv.storage.schema import DATA, DATA_FORMAT_1
 
 METHODS_NEEDING_SPACE: Final = frozenset(
     {"save", "reset", "bind", "begin_epoch", "checkpoint", "write", "append", "drop", "commit", "step"}
@@ -89,7 +86,6 @@ class ClusterOptions(NamedTuple):
             is listed under −gid.
         wire: use the production transport on simulated TCP (tcp_network.py).
         consensus: gid, or CONTROLLERS → "raft" or "paxos"; Raft by default.
-        earlier: probability that a member runs the previous release at first (checkers/earlier_release.py).
     """
 
     controllers: int = 3
@@ -101,7 +97,6 @@ class ClusterOptions(NamedTuple):
     rivals: Mapping[int, int] = {}
     wire: bool = False
     consensus: Mapping[int, str] = {}
-    earlier: float = 0.0
 
 
 DEFAULT_OPTIONS: Final = ClusterOptions()
@@ -161,7 +156,6 @@ class MemberFactory:
         replayed_commands: records commands to replay them.
         torn: names of members whose files end with an unfinished transaction; removed when such a member has started.
         controllers: returns the current endpoints of the controllers.
-        earlier: names of members that run the previous release.
 
     Attributes:
         power_fails_at_start: names of members whose power fails at their next start; removed when it has failed.
@@ -177,7 +171,6 @@ class MemberFactory:
         torn: set[str],
         replayed_commands: ReplayedCommands,
         controllers: Callable[[], Sequence[str]],
-        earlier: Collection[str] = frozenset(),
     ) -> None:
         self._world = world
         self._hub = hub
@@ -187,7 +180,6 @@ class MemberFactory:
         self._torn = torn
         self._replayed_commands = replayed_commands
         self._controllers = controllers
-        self._earlier = earlier
         self.power_fails_at_start: set[str] = set()
 
     def create(
@@ -216,14 +208,10 @@ class MemberFactory:
         network = self._options.knobs.wrap_network(ObservedNetwork(self._hub.at(host), observed, term))
         if spec.name in self.power_fails_at_start:
             self._fail_power(spec, process_name)
-        is_earlier, report = spec.name in self._earlier, self._checker.add_violation
-        opened = open_directory(spec.path, ballast_bytes=0, data_kind=DATA_FORMAT_1 if is_earlier else DATA)
+        report = self._checker.add_violation
+        opened = open_directory(spec.path, ballast_bytes=0)
         directory = SimulatedDirectory(opened, observed)
         machine: Any = GroupMachine(gid) if gid else ControllerMachine()
-        state_machine = machine
-        if is_earlier:
-            state_machine = PreviousReleaseMachine(machine, report, spec.name, gid != 0)
-            directory.log = PreviousReleaseLog(directory.log, report, spec.name, gid != 0)
         log_disk, data_disk = self._make_disk(host, process_name, "log"), self._make_disk(host, process_name, "data")
         asked_at: dict[int, float] = {}
         check_random, stats = self._world.random_for(f"{process_name}/comparing"), Stats()
@@ -235,10 +223,9 @@ class MemberFactory:
 
         def make_handlers(replica: Callable[[], Replica | None], long_polls: LongPolls) -> Mapping[str, Handler]:
             if gid:
-                # The previous release does not know reads by followers.
-                reads = None if is_earlier else FollowerReads(spec.node, gid, replica, peers, network, clock)
+                reads = FollowerReads(spec.node, gid, replica, peers, network, clock)
                 groups = GroupHandlers(spec.node, gid, replica, machine, clock, asked_at, follower_reads=reads)
-                own = {**groups.handlers, **({} if reads is None else reads.handlers)}
+                own = {**groups.handlers, **reads.handlers}
                 hash_handlers = HashHandlers(spec.node, gid, replica, machine, clock, long_polls)
                 watches = WatchHandlers(spec.node, replica, machine, clock, long_polls).handlers
                 return {**own, **hash_handlers.handlers, **check.handlers(hash_handlers), **watches}
@@ -288,14 +275,13 @@ class MemberFactory:
             make_core=make_core,
             codec=kind.codec,
             consensus=kind.name,
-            machine=ObservedMachine(state_machine, observed, directory.data.position, on_applied),
+            machine=ObservedMachine(machine, observed, directory.data.position, on_applied),
             log_bytes_max=self._options.log_bytes_max,
             stats=stats,
             consistency_check=check if gid else None,
             raises_level=True,
-            feature_level=0 if is_earlier else FEATURE_LEVEL,
             joins=spec.joins,
-            ask_controllers=partial(leaders, controllers) if gid and not is_earlier else None,
+            ask_controllers=partial(leaders, controllers) if gid else None,
         )
         try:
             member = Member(parts, make_handlers, make_tasks, failed)

@@ -91,8 +91,6 @@ RARE_EVENTS: Final[Mapping[str, str]] = {
     "repeat suppressed elsewhere": "A write was executed in one group, and its retry was suppressed in another.",
     "session expired": "A write was refused because its session, or its stored result, no longer existed.",
     "not served when applied": "A write was logged, and its group no longer served the shard when it was applied.",
-    # ── upgrades ───────────────────────────────────────────────────────────────────────────────────
-    "data file converted": "A member converted its data file after the feature level was raised.",
     # ── migrations ─────────────────────────────────────────────────────────────────────────────────
     "copied while served": "A group sent rows of a shard that it continued to serve.",
     "key deleted while its shard was copied": "A deletion was copied to the new owner of its shard.",

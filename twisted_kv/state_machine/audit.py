@@ -14,7 +14,6 @@ from typing import Final
 import msgspec
 
 from twisted_kv.state_machine.controller_commands import Change, Join, Leave, Move, Readdress, RemoveUser, SetUser
-from twisted_kv.state_machine.feature_level import QUOTING_LEVEL
 from twisted_kv.state_machine.quoting import quote
 
 RECORDS_MAX: Final = 10_000
@@ -86,16 +85,15 @@ def find_broken_record(texts: Sequence[str]) -> int | None:
     return None
 
 
-def describe_change(change: Change, level: int) -> str:
+def describe_change(change: Change, quoted: Callable[[str], str] = quote) -> str:
     """Describe a change in one line, without secrets.
 
-    The text is replicated state: controllers of different versions must write the same. ``level``: feature level of the
-    controllers; before level 4 they quote with ``repr``.
+    The text is replicated state: controllers of different versions must write the same.
 
-    >>> describe_change(Move(3, 100), 0)
+    >>> describe_change(Move(3, 100))
     'move shard 3 to group 100'
     """
-    return _describe_change(change, quote if level >= QUOTING_LEVEL else repr)[:CHANGE_CHARACTERS_MAX]
+    return _describe_change(change, quoted)[:CHANGE_CHARACTERS_MAX]
 
 
 def _describe_change(change: Change, quoted: Callable[[str], str]) -> str:

@@ -46,6 +46,11 @@ class ChangeLog:
         self._order.append(self.count)
         self._changed[f"{space}/{name}"] = str(self.count)
 
+    def clear(self, count: int) -> None:
+        """Forget all changes, which no checkpoint has written, and continue after this number."""
+        self.count = count
+        self._numbers, self._rows, self._order, self._changed = {}, {}, [], {}
+
     def changes_after(self, number: int) -> Iterator[tuple[int, str, str]]:
         """Yield (number, space, name) of each row whose last change has a higher number, in ascending order.
 

@@ -119,7 +119,7 @@ class AdoptUsers(msgspec.Struct, frozen=True, array_like=True, tag="u"):
 class AdoptControllers(msgspec.Struct, frozen=True, array_like=True, tag="a"):
     """Remember the endpoints of changed controllers. Ignored unless ``num`` (of Members) is higher than before.
 
-    Needs feature level 4. ``cluster`` as in Configure.
+    ``cluster`` as in Configure.
     """
 
     cluster: str
@@ -130,7 +130,7 @@ class AdoptControllers(msgspec.Struct, frozen=True, array_like=True, tag="a"):
 class CloseSessions(msgspec.Struct, frozen=True, array_like=True, tag="x"):
     """Delete sessions of a client that closes, given as (shard, number). Result: Done(how many existed).
 
-    Needs feature level 1. ``caller`` as in Open.
+    ``caller`` as in Open.
     """
 
     sessions: Annotated[tuple[tuple[int, int], ...], msgspec.Meta(max_length=SHARDS_MAX)]
@@ -141,7 +141,7 @@ class CloseSessions(msgspec.Struct, frozen=True, array_like=True, tag="x"):
 class AdvanceClock(msgspec.Struct, frozen=True, array_like=True, tag="k"):
     """Advance the clock of the group from ``since`` to ``now``, in ms, and delete the keys that are due.
 
-    Needs feature level 4. Result: Done(True), or Done(False) if the clock is not at ``since``.
+    Result: Done(True), or Done(False) if the clock is not at ``since``.
     """
 
     since: int
@@ -151,7 +151,7 @@ class AdvanceClock(msgspec.Struct, frozen=True, array_like=True, tag="k"):
 class KeepHistory(msgspec.Struct, frozen=True, array_like=True, tag="h"):
     """Record the changes of these shards from now on, for those who watch them (state_machine/history), or stop it.
 
-    Needs feature level 4. Result: Done(True). Shards that are not served here are left out.
+    Result: Done(True). Shards that are not served here are left out.
     """
 
     shards: Annotated[tuple[int, ...], msgspec.Meta(max_length=SHARDS_MAX)]
@@ -161,7 +161,7 @@ class KeepHistory(msgspec.Struct, frozen=True, array_like=True, tag="h"):
 class SetMembers(msgspec.Struct, frozen=True, array_like=True, tag="m"):
     """Change the servers of this group. The same command is used by groups and controllers.
 
-    Needs feature level 4. Result: Done(True), or Done(False) if ``members`` do not follow the present ones.
+    Result: Done(True), or Done(False) if ``members`` do not follow the present ones.
     """
 
     members: Members
@@ -203,7 +203,7 @@ GROUP_COMMANDS: Codec[GroupCommand] = Codec(GroupCommand, COMMAND_BYTES_MAX)
 class Read(msgspec.Struct, frozen=True, array_like=True, tag="r"):
     """Read keys. Result: a tuple with Done(value or None), WrongGroup or Refused for each key.
 
-    ``entries``: return the Entry of each key (state_machine/records) in place of its value. Needs feature level 4.
+    ``entries``: return the Entry of each key (state_machine/records) in place of its value.
     """
 
     keys: Annotated[tuple[str, ...], msgspec.Meta(max_length=OPERATIONS_PER_REQUEST_MAX)]

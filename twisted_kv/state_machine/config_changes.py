@@ -22,19 +22,18 @@ from twisted_kv.state_machine.controller_commands import (
     RemoveUser,
     SetUser,
 )
-from twisted_kv.state_machine.feature_level import FEATURE_LEVEL, UNIQUE_ADDRESSES_LEVEL
 from twisted_kv.state_machine.rebalance import rebalance
 from twisted_kv.state_machine.users import USERS_MAX, Users, user_error
 
 
 def apply_change(
-    newest: Configuration, change: ConfigurationChange, level: int = FEATURE_LEVEL
+    newest: Configuration, change: ConfigurationChange, refuses_shared_addresses: bool = True
 ) -> Configuration | Refused:
     """Return the configuration that follows ``newest``, or ``newest`` itself if nothing has to change.
 
-    ``level``: feature level of the controllers.
+    ``refuses_shared_addresses``: False only for old commands (state_machine/old_commands).
     """
-    if level >= UNIQUE_ADDRESSES_LEVEL and (refused := _check_unique(newest, change)):
+    if refuses_shared_addresses and (refused := _check_unique(newest, change)):
         return refused
     match change:
         case Join(groups=groups):

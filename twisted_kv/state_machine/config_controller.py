@@ -39,18 +39,10 @@ from twisted_kv.state_machine.controller_commands import (
     RemoveUser,
     SetUser,
 )
-from twisted_kv.state_machine.feature_level import (
-    CLAIMANT_LEVEL,
-    LEVEL_ROW,
-    LEVEL_SPACE,
-    NEW_DIRECTORIES_LEVEL,
-    REVISIONS_LEVEL,
-    FeatureLevel,
-    encode_level,
-    parse_level,
-)
+from twisted_kv.state_machine.feature_level import LEVEL_SPACE, FeatureLevel, LevelState
 from twisted_kv.state_machine.leader_tasks import InitCluster
 from twisted_kv.state_machine.members import MEMBERS_ROW, MEMBERS_SPACE, Members, encode_members, parse_members
+from twisted_kv.state_machine.old_commands import OLD_MARK, controller_rules, raise_old_level, unmarked
 from twisted_kv.state_machine.parted_dict import UnchangedRows
 from twisted_kv.state_machine.rows import MACHINE_SHARD, Batch, ChangedRows, Changes, LoadedRows, Place, Value
 from twisted_kv.state_machine.sessions import Sessions
@@ -89,7 +81,12 @@ class ControllerMachine:
         self.clear()
 
     def apply(self, index: int, command: bytes) -> Configured | Done | Refused | Expired:
-        match CONTROLLER_COMMANDS.decode(command):
+        value, is_old = CONTROLLER_COMMANDS.decode(unmarked(command)), command.startswith(OLD_MARK)
+        if is_old and self._levels.has_begun:
+            return Done(False)
+        if not is_old and not self._levels.has_begun:
+            self._levels.begin()
+        match value:
             case CreateCluster() as create:
                 return self._create_cluster(create)
             case OpenAdminSession(nonce=nonce):
@@ -98,8 +95,10 @@ class ControllerMachine:
                 return self._apply_admin_command(admin_command)
             case Claim() as claim:
                 return self._claim(claim)
-            case RaiseLevel() as raised:
-                return self._raise_level(raised)
+            case RaiseLevel() as raised if is_old:
+                return Done(raise_old_level(self._levels, raised))
+            case RaiseLevel(level=level, version=version):
+                return Done(self._levels.raise_to(FeatureLevel(level, version)))
             case SetMembers(members=members):
                 return self._set_members(members)
 
@@ -123,10 +122,7 @@ class ControllerMachine:
         controllers = tuple([voter.endpoint for voter in self.members.voters if voter.endpoint])
         users = self._users if newer else None
         has_claim = query.identity != "" and query.identity == claimed_by
-        # Controllers of an earlier release would not store the voters.
-        lacks_voters = (
-            has_claim and self.level >= CLAIMANT_LEVEL and self._claims.voters(claimed_by).epoch < query.epoch
-        )
+        lacks_voters = has_claim and self._claims.voters(claimed_by).epoch < query.epoch
         return ConfigurationAnswer(
             self._cluster,
             configuration,
@@ -168,7 +164,7 @@ class ControllerMachine:
         self._claims = Claims(self._store)
         self._sessions = Sessions()
         self._users = Users()
-        self._level = FeatureLevel()
+        self._levels = LevelState(self._store)
         self.members = Members()
         self._records: dict[int, str] = {}
         self._changed = {}
@@ -208,7 +204,7 @@ class ControllerMachine:
     @property
     def level(self) -> int:
         """The feature level: which commands the log may contain (state_machine/feature_level)."""
-        return self._level.level
+        return self._levels.level
 
     def _set_members(self, members: Members) -> Done:
         if members.num != self.members.num + 1:
@@ -218,15 +214,6 @@ class ControllerMachine:
             self._set_users(self._users.after_loss())
         self.members = members
         self._store(MEMBERS_SPACE, MEMBERS_ROW, encode_members(members))
-        return Done(True)
-
-    def _raise_level(self, command: RaiseLevel) -> Done:
-        level = FeatureLevel(command.level, command.version)
-        level.check()
-        if command.level <= self.level:
-            return Done(False)
-        self._level = level
-        self._store(LEVEL_SPACE, LEVEL_ROW, encode_level(level))
         return Done(True)
 
     def _create_cluster(self, command: CreateCluster) -> Done | Refused:
@@ -266,10 +253,6 @@ class ControllerMachine:
             return Refused("NotAuthorized", missing_right_text(command.caller, "change the cluster"))
         if isinstance(change, SetUser | RemoveUser):
             return self._change_users(change, command.pepper) or Done(self._newest.num)
-        if command.disclaimed and self.level < 1:
-            return Refused("Unavailable", "a claim can be void once all controllers run this release")
-        if command.claimant and self.level < CLAIMANT_LEVEL:
-            return Refused("Unavailable", "a group can be recovered once all controllers run this release")
         if command.claimant and command.known_epoch is not None:
             voters = self._claims.voters(command.disclaimed)
             if voters.epoch > command.known_epoch:
@@ -291,7 +274,7 @@ class ControllerMachine:
 
     def _following(self, command: AdminCommand, change: ConfigurationChange) -> Configuration | Refused:
         if not (isinstance(change, Readdress) and command.claimant):
-            return apply_change(self._newest, change, self.level)
+            return apply_change(self._newest, change, controller_rules(self._levels).refuses_shared_addresses)
         # The gid may belong to new servers since the recovered group has left.
         own = ("", command.disclaimed, command.claimant)
 
@@ -311,8 +294,7 @@ class ControllerMachine:
         users = apply_user_change(self._users, change)
         if isinstance(users, Refused):
             return users
-        # Earlier releases accept it, and controllers of both must decide alike.
-        is_limited = isinstance(change, SetUser) and self.level >= REVISIONS_LEVEL
+        is_limited = isinstance(change, SetUser) and controller_rules(self._levels).limits_users
         # Rights can be taken away also if the table was too large before.
         if is_limited and len(_encode_json(users)) > max(TABLE_BYTES_MAX, len(_encode_json(self._users))):
             return Refused("BadRequest", f"the table of users has at most {TABLE_BYTES_MAX >> 20} MiB")
@@ -328,7 +310,7 @@ class ControllerMachine:
         newest = self._newest_record
         result = "done" if isinstance(outcome, Done) else f"{outcome.error}: {outcome.text}"
         previous = audit.record_hash(self._records[newest]) if newest else audit.NO_PREVIOUS
-        text = audit.describe_change(command.change, self.level)
+        text = audit.describe_change(command.change, controller_rules(self._levels).quoted)
         record = audit.Record(newest + 1, command.at, command.caller, text, result, self._newest.num, previous)
         self._records[record.number] = audit.encode_record(record)
         self._store(AUDIT_SPACE, _number_name(record.number), self._records[record.number])
@@ -360,9 +342,9 @@ class ControllerMachine:
         if member is None or member.joined != joined:
             return Refused("NoSuchGroup", f"group {gid} did not join in configuration {joined}")
         identity = self._claims.claim(gid, joined, claim.identity)
-        if claim.voters is not None and identity == claim.identity and self.level >= CLAIMANT_LEVEL:
+        if claim.voters is not None and identity == claim.identity:
             self._claims.report_voters(identity, claim.voters)
-        if identity == claim.identity and self.level >= NEW_DIRECTORIES_LEVEL:
+        if identity == claim.identity and controller_rules(self._levels).stores_committed:
             self._claims.report_committed(identity, claim.committed)
         return Done(identity)
 
@@ -380,8 +362,7 @@ class ControllerMachine:
         yield CLUSTER_SPACE, "id", self._cluster
         for configuration in self._history:
             yield CONFIGURATION_SPACE, _number_name(configuration.num), _to_json(configuration)
-        if self.level:
-            yield LEVEL_SPACE, LEVEL_ROW, encode_level(self._level)
+        yield from self._levels.rows()
         if self.members.num:
             yield MEMBERS_SPACE, MEMBERS_ROW, encode_members(self.members)
         if self._users.version:
@@ -404,7 +385,7 @@ class ControllerMachine:
         elif space == USERS_SPACE:
             self._users = _from_json(value, _decode_users, "table of users")
         elif space == LEVEL_SPACE:
-            self._level = parse_level(value)
+            self._levels.load(name, value)
         elif space == AUDIT_SPACE:
             self._records[int(name)] = value
         else:

@@ -99,7 +99,6 @@ class HashJob:
         while not self._remaining and self._begun < self._parts:
             # Copying dicts is much faster than a set of keys.
             self._remaining = self._keys.records.parts[self._begun].copy()
-            self._remaining.update(self._keys.values.parts[self._begun])
             self._begun += 1
 
 

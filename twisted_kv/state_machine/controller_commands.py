@@ -90,9 +90,8 @@ class AdminCommand(msgspec.Struct, frozen=True, array_like=True, tag="A"):
         at: time of the request in seconds since 1970, by the clock of the server that received it; for the audit log.
         pepper: random bytes from a server with authentication, kept if the table of users has none (``Users.pepper``).
         disclaimed: only with Readdress: identity of a group of another cluster that was joined by mistake. Its claim to
-            the gid is deleted. Needs feature level 1.
+            the gid is deleted.
         claimant: identity of the group that gets the claim of ``disclaimed``, because it was recovered from that one.
-            Needs feature level 4.
         known_epoch: the last epoch of ``disclaimed`` (state_machine/members) that the directory of ``claimant`` knew.
             Refused if the controllers know a later one. None: not compared.
     """
@@ -122,9 +121,8 @@ class Claim(msgspec.Struct, frozen=True, array_like=True, tag="C"):
     The first claim wins. Result: Done(identity of the group with the claim); Refused if no such group joined.
 
     Attributes:
-        voters: of the group, if they have changed; stored if it has the claim. Needs feature level 4.
-        committed: (term, index) of an entry that the group has committed; stored if it has the claim. Needs feature
-            level 5.
+        voters: of the group, if they have changed; stored if it has the claim.
+        committed: (term, index) of an entry that the group has committed; stored if it has the claim.
     """
 
     gid: int

@@ -5,25 +5,13 @@ differ from the other replicas. So each new command or field belongs to a level.
 raises the level with a command when every member understands the next one, and uses nothing of a level before. A
 version refuses to open a directory whose level it does not understand.
 
-The release 0.1.0 has level 0, and there are stored data of level 4. What is new joins level 5 until a release has that,
-and then begins the next one.
-
-====  =============================================================================================
- 1    CloseSessions in groups; in the controllers, changes that delete a claim (``disclaimed``)
- 2    format 2 of data files (storage/run_table)
- 3    runs in Install (state_machine/move_commands)
- 4    revisions of keys, increments, transactions (state_machine/key_table, transactions); keys that
-      expire, leases, the history for watches (expiry, leases, history); changed members (members);
-      in the controllers, changes that give a claim to another group (``claimant``), and audit
-      records that do not depend on the version of Python (quoting)
- 5    raised revisions (revisions); reads by age in logged transactions (transactions.ByAge); in the
-      controllers, no address for two groups (config_changes); members that have lost their
-      directories vote again (members)
-====  =============================================================================================
+What is new joins the highest level until a release has that, and then begins the next one. Level 0 is in no release
+yet.
 """
 
 from __future__ import annotations
 
+from collections.abc import Callable, Iterator
 from typing import Final
 
 import msgspec
@@ -31,24 +19,8 @@ import msgspec
 from twisted_kv._version import __version__
 from twisted_kv.errors import StartRefused
 
-FEATURE_LEVEL: Final = 5
+FEATURE_LEVEL: Final = 0
 """The highest level that this version understands."""
-REVISIONS_LEVEL: Final = 4
-"""From this level on, shards count revisions, and the log may contain increments and transactions."""
-RAISED_REVISIONS_LEVEL: Final = 5
-"""From this level on, the log may contain RaiseRevisions."""
-NEW_DIRECTORIES_LEVEL: Final = 5
-"""From this level on, the log may contain members with a new directory in place of a lost one."""
-UNIQUE_ADDRESSES_LEVEL: Final = 5
-"""From this level on, the controllers refuse an address that is listed for another group."""
-CLAIMANT_LEVEL: Final = 4
-"""From this level on, the controllers can give the claim of a gid to a group that was recovered."""
-QUOTING_LEVEL: Final = 4
-"""From this level on, the audit log quotes text in the same way on every version of Python."""
-FORMAT_2_LEVEL: Final = 2
-"""From this level on, no member needs a data file that earlier versions can open."""
-MOVED_RUNS_LEVEL: Final = 3
-"""From this level on, the log may contain a moving shard as runs."""
 
 LEVEL_SPACE: Final = "level"
 LEVEL_ROW: Final = "current"
@@ -73,17 +45,73 @@ class FeatureLevel(msgspec.Struct, frozen=True):
             )
 
 
-def encode_level(level: FeatureLevel) -> str:
-    """Return the value of the row that stores the level."""
-    return msgspec.json.encode(level).decode()
+class LevelState:
+    """The part of a state machine that says by which rules its log is applied.
 
+    Args:
+        store: called with space, name and value of each row that changes; None deletes it.
 
-def parse_level(text: str | bytes) -> FeatureLevel:
-    """Parse the value of the row that stores the level.
-
-    Raises:
-        StartRefused: this version does not understand the level.
+    Attributes:
+        has_begun: whether a command of the present format was applied.
+        old_facts: until then, what old commands need to know of those before them (state_machine/old_commands).
     """
-    level = msgspec.json.decode(text, type=FeatureLevel)
-    level.check()
-    return level
+
+    def __init__(self, store: Callable[[str, str, str | None], None]) -> None:
+        self._store = store
+        self._current = FeatureLevel()
+        self.has_begun = False
+        self.old_facts: dict[str, int] = {}
+
+    @property
+    def level(self) -> int:
+        """The feature level."""
+        return self._current.level
+
+    def begin(self) -> None:
+        """Begin level 0, with the first command of the present format."""
+        for name in [*self.old_facts]:
+            self.set_old_fact(name, 0)
+        self._set(FeatureLevel())
+
+    def raise_to(self, level: FeatureLevel) -> bool:
+        """Store a level; return False if it was reached before.
+
+        Raises:
+            StartRefused: this version does not understand it.
+        """
+        level.check()
+        if level.level <= self.level:
+            return False
+        self._set(level)
+        return True
+
+    def set_old_fact(self, name: str, number: int) -> None:
+        """Store one of ``old_facts``; 0 deletes it."""
+        if number:
+            self.old_facts[name] = number
+            self._store(LEVEL_SPACE, name, str(number))
+        elif self.old_facts.pop(name, 0):
+            self._store(LEVEL_SPACE, name, None)
+
+    def rows(self) -> Iterator[tuple[str, str, str]]:
+        """Yield space, name and value of all rows."""
+        if self.has_begun:
+            yield LEVEL_SPACE, LEVEL_ROW, msgspec.json.encode(self._current).decode()
+        for name, number in sorted(self.old_facts.items()):
+            yield LEVEL_SPACE, name, str(number)
+
+    def load(self, name: str, value: str | bytes) -> None:
+        """Restore a stored row.
+
+        Raises:
+            StartRefused: this version does not understand the level.
+        """
+        if name == LEVEL_ROW:
+            self._current, self.has_begun = msgspec.json.decode(value, type=FeatureLevel), True
+            self._current.check()
+        else:
+            self.old_facts[name] = int(value)
+
+    def _set(self, level: FeatureLevel) -> None:
+        self._current, self.has_begun = level, True
+        self._store(LEVEL_SPACE, LEVEL_ROW, msgspec.json.encode(level).decode())

@@ -13,7 +13,7 @@ from typing import Final
 import msgspec
 
 from twisted_kv.state_machine.configuration import Configuration, ShardOwner
-from twisted_kv.state_machine.feature_level import LEVEL_ROW, LEVEL_SPACE, FeatureLevel, encode_level, parse_level
+from twisted_kv.state_machine.feature_level import LEVEL_SPACE, LevelState
 from twisted_kv.state_machine.members import MEMBERS_ROW, MEMBERS_SPACE, Members, encode_members, parse_members
 from twisted_kv.state_machine.rows import MACHINE_SHARD, Row, Value
 from twisted_kv.state_machine.users import Users
@@ -54,7 +54,7 @@ class GroupState:
     Attributes:
         applied: the applied configuration.
         users: users and their rights.
-        level: the feature level.
+        levels: the feature level.
         members: the servers of the group, as last changed.
         controllers: the controllers, as last changed.
         claimed_identity: that of the group when it had the claim of its gid, if it was recovered (Members); else "".
@@ -63,7 +63,7 @@ class GroupState:
 
     applied: AppliedConfiguration
     users: Users
-    level: FeatureLevel
+    levels: LevelState
     members: Members
     controllers: Controllers
     claimed_identity: str
@@ -105,11 +105,6 @@ class GroupState:
         self.users = users
         self._changed[_USERS_SPACE, "table"] = _to_json(users)
 
-    def raise_level(self, level: FeatureLevel) -> None:
-        """Store a higher feature level."""
-        self.level = level
-        self._changed[LEVEL_SPACE, LEVEL_ROW] = encode_level(level)
-
     def set_members(self, members: Members) -> None:
         """Store other members."""
         self.members = members
@@ -139,7 +134,7 @@ class GroupState:
         """Reset to the state of a new group."""
         self.applied = AppliedConfiguration()
         self.users = Users()
-        self.level = FeatureLevel()
+        self.levels = LevelState(self._store)
         self.members = Members()
         self.controllers = Controllers()
         self.claimed_identity = ""
@@ -163,7 +158,7 @@ class GroupState:
         elif row.space == _USERS_SPACE:
             self.users = msgspec.json.decode(value, type=Users)
         elif row.space == LEVEL_SPACE:
-            self.level = parse_level(value)
+            self.levels.load(row.name, value)
         elif row.space == MEMBERS_SPACE:
             self.members = parse_members(value)
         elif row.space == _CLAIM_SPACE:
@@ -179,8 +174,8 @@ class GroupState:
     def digest(self) -> int:
         """Return a 32-bit hash of this state, the same on every replica at the same log index."""
         total = zlib.crc32(_to_json(self.applied).encode())
-        if self.level.level:
-            total = zlib.crc32(encode_level(self.level).encode(), total)
+        for row in self.levels.rows():
+            total = zlib.crc32(" ".join(row).encode(), total)
         if self.members.num:
             total = zlib.crc32(encode_members(self.members).encode(), total)
         if self.claimed_identity:
@@ -194,6 +189,9 @@ class GroupState:
         for name, drop in sorted(self._pending_drops.items()):
             total = zlib.crc32(f"{name}{_to_json(drop)}".encode(), total)
         return total
+
+    def _store(self, space: str, name: str, value: str | None) -> None:
+        self._changed[space, name] = value
 
 
 def _to_json(value: msgspec.Struct) -> str:

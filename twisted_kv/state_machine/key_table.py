@@ -1,15 +1,13 @@
 """The keys of one shard copy with their values and revisions, and the rows that the next checkpoint must write.
 
 Every change gets the next number of the shard, its *revision*, which is stored with the value in a *record*
-(records.py). Before feature level 4 there are no revisions, and keys have plain values. These stay plain until their
-next change, so raising the level costs nothing; they count as changed once, when the count of revisions began.
+(records.py).
 """
 
 from __future__ import annotations
 
 import zlib
 from collections.abc import Callable, Iterable, Iterator, Mapping
-from itertools import chain
 from typing import Any, Final, Protocol
 
 from twisted_kv.state_machine.commands import Entry
@@ -24,21 +22,16 @@ from twisted_kv.state_machine.records import (
     FIRST_REVISION,
     entry_of,
     line_length,
-    make_record,
     next_record,
     value_in,
 )
 from twisted_kv.state_machine.rows import Value
 
 KEY_SPACE: Final = "key"
-"""Space of the rows with plain values."""
-ENTRY_SPACE: Final = "entry"
 """Space of the rows with records."""
 REVISION_SPACE: Final = "revision"
-"""Space of two rows of a moving shard. On disk, they are part of the row of the copy (migration.CopyRow)."""
+"""Space of one row of a moving shard. On disk, it is part of the row of the copy (migration.CopyRow)."""
 REVISION_ROW: Final = "current"
-FIRST_ROW: Final = "first"
-REVISION_ROWS: Final = (REVISION_ROW, FIRST_ROW)
 
 
 SPLIT_KEYS = 20_000
@@ -77,13 +70,11 @@ class StoredTable(Protocol):
 
 
 class KeyTable:
-    """Keys, values and revisions. A key is either in ``values`` or in ``records``.
+    """Keys, values and revisions.
 
     Attributes:
-        values: key → value, of keys without a revision.
         records: key → record.
-        revision: number of the last change; 0: there are no revisions.
-        first_revision: that of the keys in ``values``.
+        revision: number of the last change.
         expiries: when which keys expire.
         leases: when which leases expire; by number, as text.
         history: the last changes, if somebody watches the shard.
@@ -94,25 +85,21 @@ class KeyTable:
 
     __slots__ = (
         "_changed_records",
-        "_changed_values",
         "_order",
         "bytes",
         "creation_orders",
         "expiries",
-        "first_revision",
         "group_order",
         "history",
         "leases",
         "records",
         "revision",
         "tables",
-        "values",
     )
 
     def __init__(self) -> None:
-        self.values = PartedDict()
         self.records = PartedDict()
-        self.revision = self.first_revision = 0
+        self.revision = FIRST_REVISION
         self.bytes = 0
         self.expiries = ExpiryTable()
         self.leases = ExpiryTable()
@@ -122,49 +109,33 @@ class KeyTable:
             LEASE_SPACE: self.leases,
             HISTORY_SPACE: self.history,
         }
-        self._changed_values: dict[str, Value | None] = {}
         self._changed_records: dict[str, Value | None] = {}
         self._order: KeyOrder | None = None
         self.group_order: KeyOrder | None = None
         self.creation_orders = CreationOrders()
 
     def __len__(self) -> int:
-        return len(self.values) + len(self.records)
+        return len(self.records)
 
     def __iter__(self) -> Iterator[str]:
-        return chain(self.values, self.records)
+        return iter(self.records)
 
     def __contains__(self, key: object) -> bool:
-        return key in self.records or key in self.values
+        return key in self.records
 
     @property
-    def parts(self) -> list[dict[str, Value]]:
-        """Dicts which together contain all keys. A key moves at most to an earlier one."""
-        return [*self.records.parts, *self.values.parts]
-
-    @property
-    def spaces(self) -> Iterable[tuple[str, PartedDict]]:
-        """The spaces in which keys are stored, with their rows."""
-        return (KEY_SPACE, self.values), (ENTRY_SPACE, self.records)
-
-    @property
-    def unchanged(self) -> Iterable[tuple[str, UnchangedRows]]:
-        """The same spaces with the rows that ``take_changes`` would not return."""
-        values = UnchangedRows(self.values, self._changed_values)
-        return (KEY_SPACE, values), (ENTRY_SPACE, UnchangedRows(self.records, self._changed_records))
+    def unchanged(self) -> UnchangedRows:
+        """The records that ``take_changes`` would not return."""
+        return UnchangedRows(self.records, self._changed_records)
 
     def get(self, key: str) -> Value | None:
         """Return the value of a key, None if there is no such key."""
         record = self.records.get(key)
-        return self.values.get(key) if record is None else value_in(record)
+        return None if record is None else value_in(record)
 
     def record(self, key: str) -> Value | None:
         """Return the record of a key, None if there is no such key."""
-        record = self.records.get(key)
-        if record is None and (value := self.values.get(key)) is not None:
-            first = self.first_revision or FIRST_REVISION
-            return make_record(value, first, first, 1)
-        return record
+        return self.records.get(key)
 
     def entry(self, key: str) -> Entry | None:
         """Return a key with its value and numbers, None if there is no such key."""
@@ -176,19 +147,11 @@ class KeyTable:
         lease = self.expiries.lease_of(key)
         return (self.leases.remaining_ms(str(lease)) if lease else self.expiries.remaining_ms(key)), lease
 
-    def start_revisions(self, first: int = FIRST_REVISION) -> None:
-        """Count revisions from now on; no effect if that has begun already."""
-        if not self.revision:
-            self.revision = self.first_revision = first
-
     def change(self, key: str, value: Value | None, keeps_ttl: bool = False) -> None:
         """Store a value, or delete a key (None), as a change of its own.
 
         ``keeps_ttl``: whether the key still expires, if it did before.
         """
-        if not self.revision:
-            self._set_value(key, value)
-            return
         if self.history.is_kept:
             record = None if value is None else next_record(self.record(key), value, self.revision + 1)
             self.store_all({key: record}, {} if keeps_ttl else {key: NO_END})
@@ -206,22 +169,27 @@ class KeyTable:
             records[key] = self._changed_records[key] = f"{revision} {created} {int(version) + 1}\n{value}"
             self.bytes += len(value) - len(before)
         else:
-            self.store(key, None if value is None else next_record(self.record(key), value, revision))
+            self.store(key, None if value is None else next_record(old, value, revision))
 
     def store(self, key: str, record: Value | None) -> None:
         """Store a record, or delete a key (None). ``revision`` must be that of the record already."""
-        if key in self.values:
-            self._set_value(key, None)
-            if record is None:
-                return
-        old = self.records.get(key)
+        records = self.records.part(key)
+        old = records.get(key)
         self._changed_records[key] = record
         if record is not None:
-            self.records[key] = record
+            records[key] = record
             self.bytes += size_of(record) - line_length(record)
         elif old is not None:
-            del self.records[key]
-        self._count(key, old is not None, record is not None, 0 if old is None else size_of(old) - line_length(old))
+            del records[key]
+        if old is not None:
+            self.bytes -= size_of(old) - line_length(old)
+        if (old is None) is not (record is None):
+            self.bytes += size_of(key) if old is None else -size_of(key)
+            if self._order is not None:
+                self._order.record(key)
+            if self.group_order is not None:
+                self.group_order.record(key)
+            self._split_if_large()
 
     def store_all(self, changed: Mapping[str, Value | None], ends: Mapping[str, End]) -> None:
         """Store the records of a transaction, which all have the next revision; None deletes a key.
@@ -254,52 +222,22 @@ class KeyTable:
         old_lease = self.expiries.lease_of(key)
         return ChangedKey(key, record, ends[key].lease if key in ends else old_lease, self.record(key), old_lease)
 
-    def _set_value(self, key: str, value: Value | None) -> None:
-        old = self.values.get(key)
-        self._changed_values[key] = value
-        if value is not None:
-            self.values[key] = value
-            self.bytes += size_of(value)
-        elif old is not None:
-            del self.values[key]
-        self._count(key, old is not None, value is not None, 0 if old is None else size_of(old))
-
-    def _count(self, key: str, existed: bool, exists: bool, old_bytes: int) -> None:
-        self.bytes -= old_bytes
-        if existed is not exists:
-            self.bytes += size_of(key) if exists else -size_of(key)
-            if self._order is not None:
-                self._order.record(key)
-            if self.group_order is not None:
-                self.group_order.record(key)
-            if exists:
-                self._split_if_large()
-
     def _split_if_large(self) -> None:
-        """Store the keys in parts if there are many. Both dicts are split together, so their parts correspond."""
-        values, records = self.values, self.records
-        if len(records.parts) == 1 and len(records.parts[0]) + len(values.parts[0]) > SPLIT_KEYS:
-            values.split()
-            records.split()
+        parts = self.records.parts
+        if len(parts) == 1 and len(parts[0]) > SPLIT_KEYS:
+            self.records.split()
 
     def rows_of(self, key: str) -> Iterable[tuple[str, str]]:
         """Return (space, name) of the rows that a change of this key will change."""
-        if not self.revision:
-            return ((KEY_SPACE, key),)
-        rows: tuple[tuple[str, str], ...] = ((ENTRY_SPACE, key), (REVISION_SPACE, REVISION_ROW))
-        if self.history.is_kept:
-            rows = (*rows, (HISTORY_SPACE, row_name(self.revision + 1)))
-        return ((KEY_SPACE, key), *rows) if key in self.values else rows
+        rows = ((KEY_SPACE, key), (REVISION_SPACE, REVISION_ROW))
+        return (*rows, (HISTORY_SPACE, row_name(self.revision + 1))) if self.history.is_kept else rows
 
     def row_value(self, space: str, name: str) -> Value | None:
         """Return the present value of a row, or None if it was deleted."""
         table = self.tables.get(space)
         if table is not None:
             return table.row_value(name)
-        if space == REVISION_SPACE:
-            number = self.revision if name == REVISION_ROW else self.first_revision
-            return str(number) if number else None
-        return (self.values if space == KEY_SPACE else self.records).get(name)
+        return str(self.revision) if space == REVISION_SPACE else self.records.get(name)
 
     def install(self, space: str, rows: Mapping[str, Value | None]) -> None:
         """Store rows of another group; a value of None deletes the row. The next checkpoint writes them."""
@@ -308,7 +246,7 @@ class KeyTable:
             table.install(rows)
             return
         if space != REVISION_SPACE:
-            (self._changed_values if space == KEY_SPACE else self._changed_records).update(rows)
+            self._changed_records.update(rows)
         self.load(space, rows)
 
     def take_changes(self) -> dict[str, dict[str, Value | None]]:
@@ -317,10 +255,8 @@ class KeyTable:
         The maps are not copied, so the cost does not depend on the number of changed keys.
         """
         spaces: dict[str, dict[str, Value | None]] = {}
-        if self._changed_values:
-            spaces[KEY_SPACE], self._changed_values = self._changed_values, {}
         if self._changed_records:
-            spaces[ENTRY_SPACE], self._changed_records = self._changed_records, {}
+            spaces[KEY_SPACE], self._changed_records = self._changed_records, {}
         for space, table in self.tables.items():
             if changed := table.take_changes():
                 spaces[space] = changed
@@ -334,40 +270,33 @@ class KeyTable:
             return
         if space == REVISION_SPACE:
             self.revision = int(rows.get(REVISION_ROW) or self.revision)
-            self.first_revision = int(rows.get(FIRST_ROW) or self.first_revision)
             return
-        assert space in (KEY_SPACE, ENTRY_SPACE), f"keys have no space {space!r}"
-        stored = self.values if space == KEY_SPACE else self.records
+        assert space == KEY_SPACE, f"keys have no space {space!r}"
         self._order = None
         self.creation_orders.clear()
-        if replaced := stored.pop_all(rows):
-            self.bytes -= total_size(replaced) + self._sizes(space, replaced.values())
+        if replaced := self.records.pop_all(rows):
+            self.bytes -= _size_of_rows(replaced)
         present: Any = (
             {key: value for key, value in rows.items() if value is not None} if None in rows.values() else rows
         )
-        stored.update(present)
+        self.records.update(present)
         self._split_if_large()
         if self.group_order is not None:
             self.group_order.record_all(rows)
-        self.bytes += total_size(present) + self._sizes(space, present.values())
-
-    @staticmethod
-    def _sizes(space: str, stored: Any) -> int:
-        return total_size(stored) - (0 if space == KEY_SPACE else sum(map(line_length, stored)))
+        self.bytes += _size_of_rows(present)
 
     def digest(self) -> int:
         """Return a hash of keys, values and revisions, independent of their order."""
         total = self.revision + sum([table.digest() for table in self.tables.values()])
-        for stored in (self.values, self.records):
-            for key, value in stored.items():
-                named = zlib.crc32(key.encode())
-                total += zlib.crc32(value.encode(), named) if isinstance(value, str) else ~zlib.crc32(value, named)
+        for key, record in self.records.items():
+            named = zlib.crc32(key.encode())
+            total += zlib.crc32(record.encode(), named) if isinstance(record, str) else ~zlib.crc32(record, named)
         return total
 
     def free(self, keys_max: int) -> bool:
         """Delete at most ``keys_max`` keys of a discarded table; return whether any are left."""
         self._order = self.group_order = None
-        (self.values if len(self.values) else self.records).free(keys_max)
+        self.records.free(keys_max)
         return self.expiries.free(keys_max) or len(self) > 0
 
     def keys_between(self, start: str, end: str) -> Iterable[str]:
@@ -394,5 +323,10 @@ class KeyTable:
     def order(self) -> KeyOrder:
         """The keys in ascending order; made at the first use, then updated by every change."""
         if self._order is None or self._order.is_outdated:
-            self._order = KeyOrder(self.parts, self.__contains__)
+            self._order = KeyOrder(self.records.parts, self.__contains__)
         return self._order
+
+
+def _size_of_rows(records: Mapping[str, Value]) -> int:
+    """Return the size of keys and values."""
+    return total_size(records) + total_size(records.values()) - sum(map(line_length, records.values()))

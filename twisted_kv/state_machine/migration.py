@@ -14,7 +14,6 @@ import msgspec
 
 from twisted_kv.constants import ROWS_CHUNK_BYTES
 from twisted_kv.state_machine.configuration import NO_GROUP, Configuration, ShardOwner
-from twisted_kv.state_machine.records import FIRST_REVISION
 from twisted_kv.state_machine.rows import BEGINNING, Cursor
 
 ROUNDS_MAX: Final = 64
@@ -56,15 +55,6 @@ class Pulling(msgspec.Struct, frozen=True, tag="pulling", tag_field="phase"):
         """Whether the source must freeze its copy: nothing else is left to copy, or changes come too fast."""
         rounds_max = ROUNDS_MAX + ROUNDS_PER_CHUNK * self.total_bytes // ROWS_CHUNK_BYTES
         return self.cursor.walked and (self.level or self.rounds >= rounds_max)
-
-    @property
-    def lacks_revisions(self) -> bool:
-        """Whether rows were copied for a group that does not know revisions."""
-        return self.cursor != BEGINNING and not self.cursor.revisions
-
-    def restarted(self) -> Pulling:
-        """Return the state in which all rows are copied again. Chunks that were requested before are ignored."""
-        return Pulling(self.source, self.endpoints, self.chunk + 1)
 
 
 class Serving(msgspec.Struct, frozen=True, tag="serving", tag_field="phase"):
@@ -307,20 +297,15 @@ TRANSITIONS: Final[Mapping[tuple[type[State], type[Event]], _Transition | None]]
 }
 
 
-SERVING: Final = Serving()
+class CopyRow(msgspec.Struct, frozen=True):
+    """Value of the row in which number, state and revision of a copy are stored, as JSON.
 
-
-class CopyRow(msgspec.Struct, frozen=True, omit_defaults=True):
-    """Value of the row in which number and state of a copy are stored, as JSON.
-
-    Attributes:
-        revision, first: as in KeyTable; ``revision`` is 0 if there are no revisions.
+    ``twisted-kv backup`` reads it too, also from servers that count no revisions.
     """
 
     num: int
-    state: State = SERVING
+    state: State
     revision: int = 0
-    first: int = FIRST_REVISION
 
 
 COPY_ROWS: Final = msgspec.json.Decoder(CopyRow)

@@ -2,15 +2,18 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterator
-from typing import Literal
+from typing import Final, Literal
 
 import msgspec
 
 from twisted_kv.codec import Codec
 from twisted_kv.state_machine.configuration import NO_GROUP
-from twisted_kv.state_machine.rows import BEGINNING, Batch, Cursor, Row, batches_of
-from twisted_kv.state_machine.runs import Run, decode_run
+from twisted_kv.state_machine.rows import BEGINNING, Cursor
+from twisted_kv.state_machine.runs import Run
+
+PULL_FORMAT: Final = 6
+"""Older versions, whose keys have other forms, send their feature level in its place: up to 5, or nothing."""
+OTHER_FORMAT: Final = "group {} runs an older version of twisted-kv: shards move when both groups run the new one"
 
 
 class Install(msgspec.Struct, frozen=True, array_like=True, tag="i"):
@@ -19,28 +22,17 @@ class Install(msgspec.Struct, frozen=True, array_like=True, tag="i"):
     Attributes:
         shard, num: the copy in this group.
         chunk: number of the chunk, from 0.
-        rows: space, name and value of each row; a value of None deletes the row.
-        cursor, level, last, total_bytes, runs: as in PullAnswer. ``runs`` need feature level 3.
+        runs, cursor, level, last, total_bytes: as in PullAnswer.
     """
 
     shard: int
     num: int
     chunk: int
-    rows: tuple[Row, ...]
+    runs: tuple[Run, ...]
     cursor: Cursor
     level: bool
     last: bool
     total_bytes: int
-    runs: tuple[Run, ...] = ()
-
-    def batches(self) -> Iterator[Batch]:
-        """Yield all rows.
-
-        Raises:
-            Malformed: a run was changed.
-        """
-        yield from batches_of(self.rows)
-        yield from map(decode_run, self.runs)
 
 
 class Freeze(msgspec.Struct, frozen=True, array_like=True, tag="f"):
@@ -86,7 +78,6 @@ class PullRows(msgspec.Struct, frozen=True, array_like=True, tag="pl"):
         gid: the source group. If the address belonged to another group by mistake, that group would answer "gone" for
             a copy that it never had. 0: not checked.
         taker: the destination group; 0: not given, which servers with authentication refuse.
-        level: feature level of the destination group; from level 3 on, the answer has runs in place of rows.
     """
 
     shard: int
@@ -97,10 +88,10 @@ class PullRows(msgspec.Struct, frozen=True, array_like=True, tag="pl"):
     gid: int = NO_GROUP
     taker: int = NO_GROUP
     cluster: str = ""
-    level: int = 0
+    format: int = PULL_FORMAT
 
 
-class PullAnswer(msgspec.Struct, frozen=True, array_like=True, tag="pa"):
+class PullAnswer(msgspec.Struct, frozen=True, array_like=True, tag="pb"):
     """Rows of a moving shard, or the reason why there are none yet.
 
     Attributes:
@@ -108,23 +99,32 @@ class PullAnswer(msgspec.Struct, frozen=True, array_like=True, tag="pa"):
             "wait": this group has not applied the configuration yet, ask again later; "gone": the copy was deleted, so
             the destination has stored it. Two states are used inside the server only: "sorting": ask again in the
             next reactor turn; "handing": log Freeze, then ask again.
-        rows: in the order in which they must be stored.
+        runs: encoded rows of the copy in the source group. A chunk contains each row at most once.
         cursor: for the next request.
         level: whether there are no more rows at the moment.
         last: whether there will be none either, because the copy is frozen. With "wait": whether this group has the
             whole copy, and keeps it.
         total_bytes: size of all keys and values of the copy.
-        runs: encoded rows of the copy in the source group. A chunk contains each row at most once.
     """
 
     state: Literal["rows", "ahead", "sorting", "handing", "wait", "gone"]
-    rows: tuple[Row, ...] = ()
+    runs: tuple[Run, ...] = ()
     cursor: Cursor = BEGINNING
     level: bool = False
     last: bool = False
     total_bytes: int = 0
-    runs: tuple[Run, ...] = ()
 
 
+class OldPullAnswer(msgspec.Struct, frozen=True, array_like=True, tag="pa"):
+    """The answer of an older version to PullRows. Its content is not read."""
+
+
+class ReceivedPull(PullRows, frozen=True):
+    """A PullRows that may be of an older version."""
+
+    format: int = 0
+
+
+RECEIVED_PULLS: Codec[ReceivedPull] = Codec(ReceivedPull, 1 << 16)
 DROPS: Codec[Drop] = Codec(Drop, 1 << 12)
 PULLS: Codec[PullRows] = Codec(PullRows, 1 << 16)

@@ -12,7 +12,6 @@ from collections.abc import Callable, Collection, Mapping
 from typing import TYPE_CHECKING, Any, Final, Literal, NamedTuple
 
 from twisted_kv.constants import KEY_BYTES_MAX
-from twisted_kv.state_machine.feature_level import REVISIONS_LEVEL
 from twisted_kv.state_machine.outcomes import Done, Outcome, Refused
 from twisted_kv.state_machine.rows import Value
 
@@ -107,7 +106,7 @@ OPERATIONS: Final[Mapping[str, Rules]] = {
     "a": Rules(append, argument="value", reveals="nothing", ends_ttl=False, level=0),
     "d": Rules(delete, argument="nothing", reveals="existence", ends_ttl=True, level=0),
     "h": Rules(put_hash, argument="value", reveals="value", ends_ttl=False, level=0),
-    "i": Rules(increment, argument="number", reveals="computed", ends_ttl=False, level=REVISIONS_LEVEL),
+    "i": Rules(increment, argument="number", reveals="computed", ends_ttl=False, level=0),
 }
 """By verb."""
 
@@ -121,8 +120,8 @@ CHANGE_LEASE: Final = "l"
 
 LEVELS: Final[Mapping[str, int]] = {
     **{verb: rules.level for verb, rules in OPERATIONS.items()},
-    TRANSACT: REVISIONS_LEVEL,
-    CHANGE_LEASE: REVISIONS_LEVEL,
+    TRANSACT: 0,
+    CHANGE_LEASE: 0,
 }
 """All verbs of a log, each with the feature level that it needs."""
 

@@ -109,7 +109,7 @@ class _Reader:
         size = 0
         for name, table in zip(names, self._tables_of(names), strict=False):
             record = table.records.get(name)
-            # Most values are text with revisions; the call would take a tenth of the time of a page.
+            # Most values are text; the call would take a tenth of the time of a page.
             value = record.partition("\n")[2] if type(record) is str else table.get(name)
             assert value is not None, "the order contains only keys that exist"
             size += len(name) + len(value)

@@ -1,4 +1,4 @@
-"""Records: the stored form of keys from feature level 4 on: a line of numbers, then the value.
+"""Records: the stored form of keys, a line of numbers and then the value.
 
 The numbers are the revision of the last change, that of the creation, and the number of changes since then. They stand
 before the value because a separate object for each key would need several times as much memory.

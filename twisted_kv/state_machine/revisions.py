@@ -14,7 +14,7 @@ REVISION_MAX: Final = 1 << 62
 class RaiseRevisions(msgspec.Struct, frozen=True, array_like=True, tag="v"):
     """Continue the revisions of all served shards from this number, where they are lower.
 
-    Needs feature level 5. Result: Done(the served shards). ``cluster`` as in other commands (commands.py).
+    Result: Done(the served shards). ``cluster`` as in other commands (commands.py).
     """
 
     revision: Annotated[int, msgspec.Meta(ge=1, le=REVISION_MAX)]

@@ -17,7 +17,7 @@ from twisted_kv.state_machine.commands import Done, Expired, KeyRange, Operation
 from twisted_kv.state_machine.content_hash import HashJob
 from twisted_kv.state_machine.history import HISTORY_SPACE, row_name
 from twisted_kv.state_machine.key_table import KEY_SPACE as KEY_SPACE
-from twisted_kv.state_machine.key_table import NO_END, REVISION_ROW, REVISION_ROWS, REVISION_SPACE, KeyTable
+from twisted_kv.state_machine.key_table import NO_END, REVISION_ROW, REVISION_SPACE, KeyTable
 from twisted_kv.state_machine.leases import CHANGE_LEASE, LEASE_CHANGES, End, change_lease
 from twisted_kv.state_machine.operations import OPERATIONS, request_digest, size_of
 from twisted_kv.state_machine.records import value_in
@@ -109,12 +109,10 @@ class Shard:
         if self._change_log is not None:
             self._change_log.count = max(self._change_log.count, first)
 
-    def start_revisions(self, first: int) -> None:
-        """Count revisions from now on; no effect if that has begun already."""
-        if self._change_log is not None and not self.keys.revision:
-            for name in REVISION_ROWS:
-                self._change_log.record(REVISION_SPACE, name)
-        self.keys.start_revisions(first)
+    def forget_changes(self) -> None:
+        """Empty the change log (state_machine/old_commands)."""
+        if self._change_log is not None:
+            self._change_log.clear(self.first_change)
 
     def skip_numbers(self, recoveries: int) -> None:
         """Use no revision and no session number that a lost server may have used for something else, as often as the
@@ -124,7 +122,7 @@ class Shard:
 
     def raise_revision(self, revision: int) -> None:
         """Continue from this revision, unless it was reached already. Nobody can watch from an earlier one then."""
-        if 0 < self.keys.revision < revision:
+        if self.keys.revision < revision:
             self.keep_history(False)
             self.keys.revision = revision
             if self._change_log is not None:
@@ -188,8 +186,8 @@ class Shard:
         ):
             return _TOO_MANY_RESULTS
         new, outcome = rules.execute(old, operation.value, value_bytes_max)
-        # With revisions, also an equal value is a change; whether it is the same object depends on the process.
-        if new is not old or (self.keys.revision and new is not None and type(outcome) is Done):
+        # Also an equal value is a change; whether it is the same object depends on the process.
+        if new is not old or (new is not None and type(outcome) is Done):
             self._record_change(key, old, new)
             self.keys.change(key, new, keeps_ttl=not rules.ends_ttl)
         return outcome
@@ -275,7 +273,7 @@ class Shard:
                     else:
                         self._undecoded_sessions.pop(name, None)
                 continue
-            if self._hash_job is not None and space != REVISION_SPACE and space not in self.keys.tables:
+            if self._hash_job is not None and space == KEY_SPACE:
                 before = {key: self.keys.get(key) for key in rows}
                 self.keys.install(space, rows)
                 for key, old in before.items():
@@ -286,7 +284,7 @@ class Shard:
     def discard_received(self) -> None:
         """Delete all keys and sessions that were received, because they will be received again."""
         tables = [(space, table.names()) for space, table in self.keys.tables.items()]
-        spaces: list[tuple[str, Collection[str]]] = [*self.keys.spaces, *tables]
+        spaces: list[tuple[str, Collection[str]]] = [(KEY_SPACE, self.keys.records), *tables]
         spaces.append((SESSION_SPACE, self._undecoded_sessions))
         self.install([Batch(0, 0, space, dict.fromkeys(rows)) for space, rows in spaces if rows])
 

@@ -14,9 +14,7 @@ from typing import Final, NamedTuple
 
 import msgspec
 
-from twisted_kv.state_machine.feature_level import REVISIONS_LEVEL
-from twisted_kv.state_machine.key_table import ENTRY_SPACE, KEY_SPACE, REVISION_ROWS, REVISION_SPACE
-from twisted_kv.state_machine.records import value_in
+from twisted_kv.state_machine.key_table import KEY_SPACE, REVISION_ROW, REVISION_SPACE
 from twisted_kv.state_machine.rows import BEGINNING, NOT_STARTED, Batch, Cursor, Value, merge_names, sort_names
 from twisted_kv.state_machine.shard import SESSION_SPACE, Shard
 
@@ -48,8 +46,8 @@ class ShardExport:
         # Rows that change from now on are in the change log after this number.
         self._first_change = contents.change_count
         unsorted: Mapping[str, Iterable[Iterable[str]]] = {
-            KEY_SPACE: contents.keys.parts,
-            REVISION_SPACE: [REVISION_ROWS],
+            KEY_SPACE: contents.keys.records.parts,
+            REVISION_SPACE: [[REVISION_ROW]],
             **{space: [table.names()] for space, table in contents.keys.tables.items()},
             SESSION_SPACE: [[*contents.sessions.names()]],
         }
@@ -70,36 +68,31 @@ class ShardExport:
             parts.pop()
         return any(self._names.values())
 
-    def chunk(self, cursor: Cursor, bytes_max: int, level: int = 0) -> Chunk:
+    def chunk(self, cursor: Cursor, bytes_max: int) -> Chunk:
         """Return the next rows after a cursor, about ``bytes_max`` but at least one.
 
-        ``sort_some`` must have returned True before. ``level``: feature level of the destination.
-
-        If this group began without revisions, in an earlier release, and counts them now, it begins again.
+        ``sort_some`` must have returned True before.
         """
-        if NOT_STARTED < cursor.since < self._contents.first_change:
-            cursor = Cursor(revisions=cursor.revisions)  # as returned by lost servers
-        lacks_revisions = not cursor.revisions and (cursor == BEGINNING or self._contents.keys.revision)
-        if lacks_revisions and level >= REVISIONS_LEVEL:
-            cursor = Cursor(revisions=True)
+        if cursor.since != NOT_STARTED and cursor.since < self._contents.first_change:
+            cursor = BEGINNING  # lost servers have returned it, or those of an old version
         return self._changes_chunk(cursor, bytes_max) if cursor.walked else self._initial_chunk(cursor, bytes_max)
 
     def _initial_chunk(self, cursor: Cursor, bytes_max: int) -> Chunk:
         since = self._first_change if cursor.since == NOT_STARTED else min(cursor.since, self._first_change)
-        rows = _RowCollector(bytes_max, cursor.revisions)
+        rows = _RowCollector(bytes_max)
         after = cursor.after
         for space, name in self._names_after(after):
             value = self._contents.row_value(space, name)
             if value is None:
                 continue
             if not rows.add(space, name, value):
-                return Chunk(self._batches(rows), Cursor(after, False, since, cursor.revisions), False)
+                return Chunk(self._batches(rows), Cursor(after, False, since), False)
             after = (space, name)
-        following = Cursor(after, True, since, cursor.revisions)
+        following = Cursor(after, True, since)
         return Chunk(self._batches(rows), following, since >= self._contents.change_count)
 
     def _changes_chunk(self, cursor: Cursor, bytes_max: int) -> Chunk:
-        rows = _RowCollector(bytes_max, cursor.revisions)
+        rows = _RowCollector(bytes_max)
         since = cursor.since
         for number, space, name in self._contents.changes_after(cursor.since):
             if not rows.add(space, name, self._contents.row_value(space, name)):
@@ -113,39 +106,23 @@ class ShardExport:
         return tuple([Batch(self._shard, self._num, space, named) for space, named in rows.take()])
 
     def _names_after(self, after: tuple[str, str] | None) -> Iterator[tuple[str, str]]:
-        """Yield space and name of the rows after this one.
-
-        A key is in one of two spaces. Both are read together: one of them may lack a million keys in a row, and to look
-        for these would block the reactor for seconds.
-        """
-        records = self._contents.keys.records
-        if after is not None and after[0] == ENTRY_SPACE:
-            after = (KEY_SPACE, after[1])
+        """Yield space and name of the rows after this one."""
         for space, parts in self._names.items():
             if after is None or after[0] == space:
                 for name in _after(parts, after and after[1]):
-                    yield ENTRY_SPACE if space == KEY_SPACE and name in records else space, name
+                    yield space, name
                 after = None
 
 
 class _RowCollector:
-    """Rows of a chunk, up to about ``bytes_max`` but at least one.
+    """Rows of a chunk, up to about ``bytes_max`` but at least one."""
 
-    Args:
-        revisions: False: replace records of keys by their values, for a group that does not know revisions.
-    """
-
-    def __init__(self, bytes_max: int, revisions: bool) -> None:
-        self._revisions = revisions
+    def __init__(self, bytes_max: int) -> None:
         self._spaces: dict[str, dict[str, Value | None]] = {}
         self._bytes_left = bytes_max
 
     def add(self, space: str, name: str, value: Value | None) -> bool:
         """Add a row, unless there is no room. Returns whether it was added."""
-        if not self._revisions and space == ENTRY_SPACE:
-            space, value = KEY_SPACE, None if value is None else value_in(value)
-        elif not self._revisions and space not in (KEY_SPACE, SESSION_SPACE):
-            return True
         self._bytes_left -= _ROW_BYTES + len(name) + (0 if value is None else len(value))
         if self._bytes_left < 0 and self._spaces:
             return False

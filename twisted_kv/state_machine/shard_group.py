@@ -37,13 +37,14 @@ from twisted_kv.state_machine.commands import (
 )
 from twisted_kv.state_machine.configuration import Configuration, GroupEntry, ShardOwner
 from twisted_kv.state_machine.content_hash import ContentHashes
-from twisted_kv.state_machine.feature_level import REVISIONS_LEVEL, FeatureLevel
+from twisted_kv.state_machine.feature_level import FeatureLevel
 from twisted_kv.state_machine.group_state import AppliedConfiguration, Controllers, GroupState
-from twisted_kv.state_machine.key_table import ENTRY_SPACE, KEY_SPACE
+from twisted_kv.state_machine.key_table import KEY_SPACE
 from twisted_kv.state_machine.leader_tasks import Task
 from twisted_kv.state_machine.members import MEMBERS_SPACE, Members
 from twisted_kv.state_machine.migration import Leaving, Pulling
 from twisted_kv.state_machine.move_commands import Drop, Dropped, Freeze, Install, PullAnswer, PullRows
+from twisted_kv.state_machine.old_commands import OLD_MARK, OldGroupCommands
 from twisted_kv.state_machine.parted_dict import UnchangedRows
 from twisted_kv.state_machine.revisions import RaiseRevisions
 from twisted_kv.state_machine.rows import MACHINE_SHARD, Batch, ChangedRows, Changes, LoadedRows, Place
@@ -112,6 +113,7 @@ class GroupMachine:
             SetMembers: self._set_members,
             RaiseLevel: self._raise_level,
         }
+        self._old_commands = OldGroupCommands(self._shard_table, self._group_state, self._moves, self._commands)
         self._queries: Mapping[type, Callable[[Any], Any]] = {
             Read: self._client_requests.read,
             ReadRange: self._client_requests.read_range,
@@ -137,7 +139,12 @@ class GroupMachine:
         """
         if self.content_hashes.requests:
             self.content_hashes.before_apply(index)
+        levels = self._group_state.levels
+        if command.startswith(OLD_MARK):
+            return IGNORED if levels.has_begun else self._old_commands.apply(command)
         value = GROUP_COMMANDS.decode(command)
+        if not levels.has_begun:
+            levels.begin()
         return self._commands[type(value)](value)
 
     def query(
@@ -158,7 +165,7 @@ class GroupMachine:
 
     def load(self, batches: Iterable[Batch]) -> None:
         for batch in batches:
-            if batch.space in (KEY_SPACE, ENTRY_SPACE):
+            if batch.space == KEY_SPACE:
                 self._shard_table.load_keys(batch)
             else:
                 self._loaded.add(batch)
@@ -174,15 +181,10 @@ class GroupMachine:
                 else:
                     self._shard_table.load(row, row.value)
             yield
-        self._shard_table.keeps_revisions = self.level >= REVISIONS_LEVEL
         self._moves.forget_tasks()
 
     def unchanged_keys(self) -> Mapping[Place, UnchangedRows]:
-        return {
-            (copy.shard, copy.rows_num, space): rows
-            for copy in self._shard_table
-            for space, rows in copy.contents.keys.unchanged
-        }
+        return {(copy.shard, copy.rows_num, KEY_SPACE): copy.contents.keys.unchanged for copy in self._shard_table}
 
     def clear(self) -> None:
         self._group_state.clear()
@@ -273,7 +275,7 @@ class GroupMachine:
     @property
     def level(self) -> int:
         """The feature level: which commands the log may contain (state_machine/feature_level)."""
-        return self._group_state.level.level
+        return self._group_state.levels.level
 
     @property
     def members(self) -> Members:
@@ -339,10 +341,6 @@ class GroupMachine:
     def shards_with_history(self) -> Iterable[int]:
         """Return the served shards whose changes are recorded."""
         return [shard for shard, copy in self._shard_table.serving.items() if copy.contents.keys.history.is_kept]
-
-    def first_revision(self, shard: int) -> int:
-        """Return the revision at which a served shard began to count, 0 if it does not. It changes only by a move."""
-        return self._shard_table.serving[shard].contents.keys.first_revision
 
     def is_frozen(self, shard: int, num: int) -> bool:
         """Return whether the group has this copy and it will never change again."""
@@ -413,14 +411,4 @@ class GroupMachine:
         return APPLIED
 
     def _raise_level(self, command: RaiseLevel) -> Done:
-        level = FeatureLevel(command.level, command.version)
-        level.check()
-        if command.level <= self.level:
-            return IGNORED
-        self._group_state.raise_level(level)
-        if command.level >= REVISIONS_LEVEL:
-            self._shard_table.start_revisions(self._group_state.applied.configuration)
-            if self.members.identity:  # the group was recovered: lost servers may have counted before
-                self._shard_table.skip_numbers(len(self.members.former_identities))
-            self._moves.forget_tasks()
-        return APPLIED
+        return Done(self._group_state.levels.raise_to(FeatureLevel(command.level, command.version)))

@@ -15,7 +15,6 @@ import msgspec
 from twisted_kv.constants import ROWS_CHUNK_BYTES
 from twisted_kv.state_machine.commands import Configure, Done, Outcome, Refused
 from twisted_kv.state_machine.configuration import NO_GROUP
-from twisted_kv.state_machine.feature_level import MOVED_RUNS_LEVEL, REVISIONS_LEVEL
 from twisted_kv.state_machine.group_state import AppliedConfiguration, GroupState, PendingDrop
 from twisted_kv.state_machine.leader_tasks import (
     AskDrop,
@@ -47,8 +46,8 @@ from twisted_kv.state_machine.migration import (
     next_state,
 )
 from twisted_kv.state_machine.move_commands import Drop, Dropped, Freeze, Install, PullAnswer, PullRows
-from twisted_kv.state_machine.rows import BEGINNING
-from twisted_kv.state_machine.runs import encode_batch
+from twisted_kv.state_machine.rows import BEGINNING, Batch
+from twisted_kv.state_machine.runs import decode_run, encode_batch
 from twisted_kv.state_machine.shard_table import HeldShard, ShardTable
 from twisted_kv.state_machine.status import AccessDenied, ConfigurationApplied, PhaseChanged, phase_events
 
@@ -163,8 +162,8 @@ class ShardMoves:
 
     # ── moving shards ──────────────────────────────────────────────────────────────────────────────
 
-    def install(self, command: Install) -> Done:
-        """Store a chunk of a shard that another group hands over."""
+    def install(self, command: Install, batches: Iterable[Batch] | None = None) -> Done:
+        """Store a chunk of a shard that another group hands over. ``batches``: in place of its runs."""
         copy = self._shard_table.find(command.shard, command.num)
         if copy is None or not isinstance(copy.state, Pulling):
             return IGNORED
@@ -174,7 +173,7 @@ class ShardMoves:
             return IGNORED
         if command.cursor.begins_again_after(pulling.cursor):
             copy.contents.discard_received()
-        copy.contents.install(command.batches())
+        copy.contents.install(map(decode_run, command.runs) if batches is None else batches)
         if command.last:
             copy.contents.finish_install()
             if self._group_state.members.identity:
@@ -238,22 +237,17 @@ class ShardMoves:
             return PullAnswer("wait", last=not isinstance(copy.state, Pulling))
         if not _is_destination(copy.state, query.taker):
             return _refuse_taker(query)
-        if query.level < REVISIONS_LEVEL and any(map(len, copy.contents.keys.tables.values())):
-            # That group would keep expired keys for ever. It gets the shard when its servers are upgraded.
-            return PullAnswer("wait")
         frozen, bytes_max = isinstance(copy.state, Leaving), min(query.bytes_max, ROWS_CHUNK_BYTES)
         # A copy that fits into one chunk is frozen at once: one request then moves all of it.
         small = query.cursor == BEGINNING and copy.contents.bytes <= bytes_max
-        if not frozen and (query.freeze or small):
+        # Old commands may follow in the log, and no change log records what they change.
+        if not frozen and (query.freeze or small or not self._group_state.levels.has_begun):
             return PullAnswer("handing")
         if not copy.export.sort_some():
             return PullAnswer("sorting")
-        batches, cursor, level = copy.export.chunk(query.cursor, bytes_max, query.level)
-        answer = PullAnswer("rows" if frozen else "ahead", (), cursor, level, frozen and level, copy.contents.bytes)
-        if query.level >= MOVED_RUNS_LEVEL:
-            runs = chain.from_iterable([encode_batch(batch, 0) for batch in batches])
-            return msgspec.structs.replace(answer, runs=tuple(runs))
-        return msgspec.structs.replace(answer, rows=tuple(chain.from_iterable([batch.rows() for batch in batches])))
+        batches, cursor, level = copy.export.chunk(query.cursor, bytes_max)
+        runs = tuple(chain.from_iterable([encode_batch(batch, 0) for batch in batches]))
+        return PullAnswer("rows" if frozen else "ahead", runs, cursor, level, frozen and level, copy.contents.bytes)
 
     def _has_applied(self, num: int) -> bool:
         """Return whether configuration ``num`` is applied. If so, a missing copy with this number was deleted."""

@@ -12,12 +12,11 @@ from typing import Any, Final
 
 import msgspec
 
-from twisted_kv.state_machine.configuration import Configuration, shard_of
+from twisted_kv.state_machine.configuration import shard_of
 from twisted_kv.state_machine.key_order import KeyOrder
 from twisted_kv.state_machine.migration import (
     COPY_ROWS,
     SERVED_STATES,
-    SERVING,
     Absent,
     CopyRow,
     Handing,
@@ -26,8 +25,7 @@ from twisted_kv.state_machine.migration import (
     Serving,
     State,
 )
-from twisted_kv.state_machine.records import FIRST_REVISION
-from twisted_kv.state_machine.rows import COPY_BITS, RECOVERY_BITS, Batch, Row, Value
+from twisted_kv.state_machine.rows import RECOVERY_BITS, Batch, Row, Value
 from twisted_kv.state_machine.shard import Shard
 from twisted_kv.state_machine.shard_export import ShardExport
 
@@ -40,12 +38,10 @@ class ShardTable:
 
     Attributes:
         serving: shard → the copy that is served; updated by ``set_state``.
-        keeps_revisions: whether new copies count revisions.
     """
 
     def __init__(self) -> None:
         self.serving: dict[int, HeldShard] = {}
-        self.keeps_revisions = False
         self._first_change = 0
         self._by_shard: dict[int, list[HeldShard]] = {}
         self._deleted: list[tuple[int, int]] = []
@@ -62,20 +58,6 @@ class ShardTable:
         self._garbage += [copy for copies in self._by_shard.values() for copy in copies]
         self.serving, self._by_shard, self._deleted, self._order = {}, {}, [], None
         self._first_change = 0
-
-    def start_revisions(self, configuration: Configuration) -> None:
-        """Count revisions in all present and new copies, except in those that are frozen."""
-        self.keeps_revisions = True
-        for copy in self:
-            if isinstance(copy.state, Leaving):
-                continue
-            if isinstance(copy.state, Pulling) and copy.state.lacks_revisions:
-                # The source has left out all expiry times and leases.
-                copy.contents.discard_received()
-                copy.set_state(copy.num, copy.state.restarted())
-            # The source is that of the present holder, which a copy that will move is not.
-            is_moved = isinstance(copy.state, Handing) or configuration.sources[copy.shard] is not None
-            copy.start_revisions(is_moved)
 
     def number_changes(self, recoveries: int) -> None:
         """Number the changes of moving copies as those of a group that was recovered so many times (rows.Cursor)."""
@@ -117,8 +99,6 @@ class ShardTable:
         """Set number and state of a copy; None: of a new one. A copy that becomes ABSENT is deleted with its rows."""
         if copy is None:
             copy = self._add(shard, num)
-            if self.keeps_revisions:
-                copy.start_revisions(is_moved=isinstance(state, Pulling))
         copy.set_state(num, state)
         if type(state) in SERVED_STATES:
             self._serve(copy)
@@ -143,7 +123,7 @@ class ShardTable:
                 copy = self.serving.get(shard_of(key, shards))
                 return copy is not None and key in copy.contents.keys
 
-            tables = [part for copy in self.serving.values() for part in copy.contents.keys.parts]
+            tables = [part for copy in self.serving.values() for part in copy.contents.keys.records.parts]
             self._order = KeyOrder(tables, exists)
             for copy in self.serving.values():
                 copy.contents.keys.group_order = self._order
@@ -166,7 +146,7 @@ class ShardTable:
             return
         facts = COPY_ROWS.decode(value)
         copy.restore_state(facts.num, facts.state)
-        copy.restore_revisions(facts.revision, facts.first)
+        copy.restore_revision(facts.revision)
         if type(copy.state) in SERVED_STATES:
             self._serve(copy)
 
@@ -228,7 +208,7 @@ class HeldShard:
         self.state: State = Absent()
         self.contents = Shard()
         self._is_changed = False
-        self._saved_revisions = (0, 0)
+        self._saved_revision = 0
         self._export: ShardExport | None = None
 
     @property
@@ -248,14 +228,8 @@ class HeldShard:
 
     @property
     def row_value(self) -> str:
-        """Number, state and revisions as JSON text: the value of its row in the space "copy"."""
-        state, keys = self.state, self.contents.keys
-        if not keys.revision:
-            # The first release needs the state.
-            return msgspec.json.encode({"num": self.num, "state": state}).decode()
-        # A default value is recognised by its identity.
-        stored = CopyRow(self.num, SERVING if state == SERVING else state, keys.revision, keys.first_revision)
-        return msgspec.json.encode(stored).decode()
+        """Number, state and revision as JSON text: the value of its row in the space "copy"."""
+        return msgspec.json.encode(CopyRow(self.num, self.state, self.contents.keys.revision)).decode()
 
     def describe(self) -> dict[str, Any]:
         """Describe a copy that is not simply served, for ``pending``."""
@@ -280,32 +254,21 @@ class HeldShard:
             self.contents.track_changes()
         self.num, self.state = num, state
 
-    def restore_revisions(self, revision: int, first: int) -> None:
-        """Set the stored revisions; ``revision`` is 0 if there are none."""
-        if revision:
-            keys = self.contents.keys
-            keys.revision, keys.first_revision = self._saved_revisions = (revision, first)
+    def restore_revision(self, revision: int) -> None:
+        """Set the stored revision."""
+        self.contents.keys.revision = self._saved_revision = revision
 
     def number_changes_after(self, first: int) -> None:
         """Number the changes as those since a recovery, so that a destination copies all rows again."""
         self.contents.number_changes_after(first)
         self._export = None
 
-    def start_revisions(self, is_moved: bool) -> None:
-        """Count revisions from now on.
-
-        Args:
-            is_moved: whether the shard was in another group, which may have given higher revisions than this one. So
-                the count begins above all that any group can have reached.
-        """
-        self.contents.start_revisions(self.num << COPY_BITS if is_moved else FIRST_REVISION)
-
     def take_changes(self, spaces: dict[tuple[int, int, str], dict[str, Value | None]]) -> None:
         """Add the rows that changed since the last call."""
         shard, num = self.shard, self.rows_num
         for space, rows in self.contents.take_changes().items():
             spaces[shard, num, space] = rows
-        revisions = (self.contents.keys.revision, self.contents.keys.first_revision)
-        if self._is_changed or revisions != self._saved_revisions:
+        revision = self.contents.keys.revision
+        if self._is_changed or revision != self._saved_revision:
             spaces[shard, num, COPY_SPACE] = {"": self.row_value}
-            self._is_changed, self._saved_revisions = False, revisions
+            self._is_changed, self._saved_revision = False, revision

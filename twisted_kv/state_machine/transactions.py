@@ -43,7 +43,7 @@ _TELLING_VERBS: Final = frozenset(
 )
 """Those whose results need the right to read."""
 _READ_VERBS: Final = frozenset({READ_STEP, READ_LEASE})
-NEW_VERBS: Final = frozenset([verb for verb, level in LEVELS.items() if level])
+NEW_VERBS: Final = frozenset(LEVELS.keys() - {*"padh"})
 """Verbs that the first release does not know."""
 
 
@@ -205,8 +205,7 @@ def check_transaction(
     if only_reads and any(isinstance(part, Step) and part.verb not in _READ_VERBS for part in transaction.parts()):
         return Refused("BadRequest", "this call can only read")
     if level < FEATURE_LEVEL and any(
-        isinstance(part, Step) and (part.by_age is not None or LEVELS.get(part.verb, 0) > level)
-        for part in transaction.parts()
+        isinstance(part, Step) and LEVELS.get(part.verb, 0) > level for part in transaction.parts()
     ):
         return Refused("Unavailable", OLD_SERVERS)
     return check_parts(transaction, value_bytes_max) or _check_shard(key, transaction, shards)

@@ -14,6 +14,7 @@ import sqlite3
 import stat
 from collections.abc import Mapping
 from contextlib import ExitStack, suppress
+from functools import partial
 from typing import Final
 
 from twisted.logger import Logger
@@ -23,15 +24,15 @@ from twisted_kv.constants import KIB, MIB
 from twisted_kv.errors import StartRefused
 from twisted_kv.interfaces import SaveRefused
 from twisted_kv.storage.ballast import Ballast
+from twisted_kv.storage.conversion import convert_directory
 from twisted_kv.storage.data_store import DataStore
 from twisted_kv.storage.log_store import LogStore
 from twisted_kv.storage.nested_stores import NODE_PARTS, holds_replica
-from twisted_kv.storage.schema import DATA, LOG, Kind, empty_file
-from twisted_kv.storage.sqlite_file import DURABLE, check_sqlite, disk_bytes
+from twisted_kv.storage.schema import DATA, LOG, empty_file
+from twisted_kv.storage.sqlite_file import DURABLE, UNFINISHED, check_sqlite, disk_bytes
 
 _LOCK_FILE: Final = "lock"
 _BALLAST_FILE: Final = "ballast"
-_UNFINISHED: Final = ".new"
 
 
 # A directory that cannot be read, or on a file system that is never written, such as the image of an appliance.
@@ -137,16 +138,14 @@ def open_directory(
     synchronous: str = "FULL",
     create: bool = True,
     ballast_bytes: int = BALLAST_BYTES,
-    data_kind: Kind = DATA,
 ) -> ReplicaDirectory:
-    """Lock and open the directory of a replica; create it if it does not exist.
+    """Lock and open the directory of a replica; create it if it does not exist, convert it if it is old.
 
     Args:
         path: created with its parents, for its owner only.
         synchronous: setting of SQLite: FULL or EXTRA. OFF and NORMAL lose acknowledged writes in a power failure.
         create: whether a missing or empty directory is created or refused.
         ballast_bytes: space reserved for a full disk.
-        data_kind: definition of the data file of a new directory.
     Raises:
         StartRefused: one line that says what is wrong and what to do; its subclass Damaged if the files were changed.
             Nothing was repaired or deleted.
@@ -158,11 +157,12 @@ def open_directory(
         with ExitStack() as held:
             _check_path(path, create, durable)
             held.callback(os.close, _lock(path))
-            _create_files(path, durable, data_kind)
+            _create_files(path, durable)
             _refuse_read_only(path)
             ballast = Ballast(os.path.join(path, _BALLAST_FILE), ballast_bytes)
             if disk_bytes(path)[0] < _OPENING_BYTES:
                 ballast.release()
+            convert_directory(path, partial(_sync, durable=durable))
             log = LogStore(os.path.join(path, LOG.file), synchronous)
             held.callback(log.close)
             data = DataStore(os.path.join(path, DATA.file), synchronous)
@@ -243,7 +243,7 @@ def _lock(path: str) -> int:
     return descriptor
 
 
-def _create_files(path: str, durable: bool, data_kind: Kind) -> None:
+def _create_files(path: str, durable: bool) -> None:
     """Create both files if there is none, and check that both exist.
 
     Both are written and synced under temporary names, then renamed. So after a power failure a missing file has an
@@ -251,21 +251,21 @@ def _create_files(path: str, durable: bool, data_kind: Kind) -> None:
     """
     log, data = (os.path.join(path, kind.file) for kind in (LOG, DATA))
     if not os.path.lexists(log) and not os.path.lexists(data):
-        for file, kind in ((log, LOG), (data, data_kind)):
+        for file, kind in ((log, LOG), (data, DATA)):
             if os.path.lexists(f"{file}-wal"):
                 raise StartRefused(f"{file} is missing, its -wal is there: move the whole directory away")
-            _write(file + _UNFINISHED, empty_file(kind), durable)
+            _write(file + UNFINISHED, empty_file(kind), durable)
         _sync(path, durable)
-    unfinished = [file for file in (data, log) if not os.path.lexists(file) and os.path.lexists(file + _UNFINISHED)]
+    unfinished = [file for file in (data, log) if not os.path.lexists(file) and os.path.lexists(file + UNFINISHED)]
     for file in unfinished:
-        os.rename(file + _UNFINISHED, file)
+        os.rename(file + UNFINISHED, file)
     if unfinished:
         _sync(path, durable)
     for file in (log, data):
         if not os.path.isfile(file) or os.path.islink(file):
             raise StartRefused(f"{file} is missing: move the whole directory away, it then comes back as a copy")
     for name in os.listdir(path):
-        if name.endswith(_UNFINISHED):
+        if name.endswith(UNFINISHED):
             os.unlink(os.path.join(path, name))
 
 

@@ -16,7 +16,7 @@ from twisted_kv.codec import Codec, Malformed
 from twisted_kv.consensus.types import Entry, HardState, Position, Ready, Restored
 from twisted_kv.constants import MIB
 from twisted_kv.storage.schema import LOG, checksum
-from twisted_kv.storage.sqlite_file import SqliteFile, Statement, damaged, reading
+from twisted_kv.storage.sqlite_file import SqliteFile, Statement, check_pages, damaged, reading
 
 _ENTRIES: Codec[Entry] = Codec(Entry)
 
@@ -51,9 +51,8 @@ class LogReader:
         Raises:
             Damaged: a page or an entry was changed.
         """
+        check_pages(self._connection, self._path)
         with reading(self._path):
-            (complaint,) = self._connection.execute("PRAGMA quick_check(1)").fetchone()
-            self._check(complaint == "ok", complaint.replace("\n", " "))
             boundary = self.boundary()
             return Restored(self.hard_state(), boundary, tuple(self._entries_above(boundary.index)))
 

@@ -11,7 +11,7 @@ from twisted_kv.storage.sqlite_file import damaged, reading
 
 
 class Totals(NamedTuple):
-    """Number of rows, and the sum of the checksums of rows (format 1) or runs (format 2)."""
+    """Number of rows, and the sum of the checksums of their runs."""
 
     row_count: int = 0
     crc_sum: int = 0
@@ -26,7 +26,7 @@ class Totals(NamedTuple):
 
 
 class DataState(NamedTuple):
-    """What a data file contains. ``last_run``: id of the last valid run, in format 2."""
+    """What a data file contains. ``last_run``: id of the last valid run."""
 
     position: Position
     totals: Totals
@@ -43,14 +43,12 @@ def read_state(connection: sqlite3.Connection, path: str) -> DataState:
         row = connection.execute("SELECT * FROM position").fetchone()
     if row is None or checksum(*row[1:5], *row[6:]) != row[5]:
         raise damaged(path, "the position")
-    _, index, term, row_count, crc_sum, _, *last_run = row
-    return DataState(Position(index, term), Totals(row_count, crc_sum), *last_run)
+    _, index, term, row_count, crc_sum, _, last_run = row
+    return DataState(Position(index, term), Totals(row_count, crc_sum), last_run)
 
 
 def write_state(connection: sqlite3.Connection, state: DataState) -> None:
     """Replace position and totals, in the open transaction."""
-    (version,) = connection.execute("PRAGMA user_version").fetchone()
-    last_run = (state.last_run,) if version > 1 else ()
     facts = (state.position.index, state.position.term, *state.totals)
-    values = (1, *facts, checksum(*facts, *last_run), *last_run)
-    connection.execute(f"REPLACE INTO position VALUES ({', '.join('?' * len(values))})", values)
+    values = (*facts, checksum(*facts, state.last_run), state.last_run)
+    connection.execute("REPLACE INTO position VALUES (1, ?, ?, ?, ?, ?, ?)", values)

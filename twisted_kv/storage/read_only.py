@@ -9,15 +9,16 @@ from __future__ import annotations
 import os
 import sqlite3
 from collections.abc import Callable, Iterator
-from contextlib import contextmanager
+from contextlib import closing, contextmanager
 from typing import Any, Final, NamedTuple
 from urllib.parse import quote
 
 from twisted_kv.consensus.types import Position
+from twisted_kv.storage.conversion import convert_in_memory
 from twisted_kv.storage.data_store import check_rows
 from twisted_kv.storage.log_store import LogReader
-from twisted_kv.storage.schema import Kind
-from twisted_kv.storage.sqlite_file import check_sqlite, damaged, reading, use_no_temporary_files
+from twisted_kv.storage.schema import DATA, LOG, Kind
+from twisted_kv.storage.sqlite_file import check_pages, check_sqlite, damaged, reading, use_no_temporary_files
 
 _LOCK_SECONDS: Final = 1.0
 _STEPS_BETWEEN: Final = 20_000
@@ -50,6 +51,8 @@ def open_read_only(
     path: str, live: bool, seconds: Callable[[], float], seconds_max: float
 ) -> Iterator[sqlite3.Connection]:
     """Open a read-only connection with a transaction, so that all data read are consistent.
+
+    Of a file of an older version, this is a connection to a converted copy in memory.
 
     Args:
         path: an existing file.
@@ -86,7 +89,12 @@ def open_read_only(
         with reading(path):
             connection.execute("BEGIN")
             connection.execute("SELECT 1 FROM sqlite_schema").fetchone()
-        yield connection
+            kind = _find_old_kind(connection)
+        if kind is None:
+            yield connection
+        else:
+            with closing(convert_in_memory(connection, kind, path)) as converted:
+                yield converted
     except BaseException as error:
         if over and not isinstance(error, KeyboardInterrupt):
             raise TookTooLong from None
@@ -130,7 +138,7 @@ def check_data(connection: sqlite3.Connection, path: str) -> FileContent:
     Raises:
         Damaged: something was changed, removed or added.
     """
-    _check_pages(connection, path)
+    check_pages(connection, path)
     return FileContent(*check_rows(connection, path))
 
 
@@ -161,11 +169,10 @@ def read_format(connection: sqlite3.Connection, kind: Kind, path: str) -> int:
     return int(version)
 
 
-def _check_pages(connection: sqlite3.Connection, path: str) -> None:
-    with reading(path):
-        (complaint,) = connection.execute("PRAGMA quick_check(1)").fetchone()
-    if complaint != "ok":
-        raise damaged(path, complaint.replace("\n", " "))
+def _find_old_kind(connection: sqlite3.Connection) -> Kind | None:
+    (application_id,) = connection.execute("PRAGMA application_id").fetchone()
+    (version,) = connection.execute("PRAGMA user_version").fetchone()
+    return next((kind for kind in (LOG, DATA) if kind.is_old(application_id, version)), None)
 
 
 def _has_wal(path: str) -> bool:

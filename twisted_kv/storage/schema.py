@@ -1,8 +1,8 @@
 """Schemas of the two SQLite files, as one migration per format version.
 
 A new file is the copy of a database in memory, so it exists completely or not at all. An existing file of an older
-format is migrated in place; one of a newer format is refused. The views for people (storage/sql_views) are not part of
-the format: they are replaced at every start.
+format is migrated in place, unless storage/conversion has to replace it; one of a newer format is refused. The views
+for people (storage/sql_views) are not part of the format: they are replaced at every start.
 """
 
 from __future__ import annotations
@@ -28,9 +28,9 @@ class Kind(NamedTuple):
     Attributes:
         file: its name in the directory.
         application_id: stored in its header to recognise it.
-        steps: one SQL script per format version; a released one never changes.
+        steps: one SQL script per format version, from ``first`` on; a released one never changes.
         views: name → SELECT statement; these may change without a new format.
-        kept: older formats that are not migrated when a file is opened, but later by its store.
+        first: the oldest format that can be opened without a conversion.
         page_bytes: size of the pages of a new file.
     """
 
@@ -38,13 +38,17 @@ class Kind(NamedTuple):
     application_id: int
     steps: tuple[str, ...]
     views: Mapping[str, str] = MappingProxyType({})
-    kept: frozenset[int] = frozenset()
+    first: int = 1
     page_bytes: int = 4096
 
     @property
     def format(self) -> int:
         """Format version that this program writes."""
-        return len(self.steps)
+        return self.first + len(self.steps) - 1
+
+    def is_old(self, application_id: int, version: int) -> bool:
+        """Return whether a file with this header is of this kind, and needs a conversion."""
+        return application_id == self.application_id and 0 < version < self.first
 
 
 def checksum(*facts: object) -> int:
@@ -73,59 +77,39 @@ LOG: Final = Kind(
         CREATE TABLE entries (idx INTEGER PRIMARY KEY, term INTEGER NOT NULL, entry BLOB NOT NULL) STRICT;
         INSERT INTO hard_state VALUES (1, 0, 0, {checksum(0, 0)});
         INSERT INTO boundary VALUES (1, 0, 0, {checksum(0, 0)});
-        CREATE VIEW log AS SELECT idx, term, length(entry) AS bytes FROM entries;
         """,
     ),
     LOG_VIEWS,
+    first=2,
 )
-
-_START_FORMAT_2: Final = """
-    CREATE TABLE IF NOT EXISTS runs (
-        id INTEGER PRIMARY KEY, generation INTEGER NOT NULL,
-        shard INTEGER NOT NULL, num INTEGER NOT NULL, space TEXT NOT NULL,
-        kind TEXT NOT NULL, first TEXT NOT NULL, last TEXT NOT NULL,
-        row_count INTEGER NOT NULL, crc INTEGER NOT NULL, rows BLOB NOT NULL
-    ) STRICT;
-    CREATE INDEX IF NOT EXISTS runs_by_place ON runs (shard, num, space, generation, row_count);
-"""
 
 DATA: Final = Kind(
     "data.sqlite3",
     0x746B7664,
     (
         f"""
-        CREATE TABLE rows (
-            shard INTEGER NOT NULL, num INTEGER NOT NULL, space TEXT NOT NULL, name TEXT NOT NULL,
-            value ANY NOT NULL, crc INTEGER NOT NULL,
-            PRIMARY KEY (shard, num, space, name)
-        ) STRICT, WITHOUT ROWID;
+        CREATE TABLE runs (
+            id INTEGER PRIMARY KEY, generation INTEGER NOT NULL,
+            shard INTEGER NOT NULL, num INTEGER NOT NULL, space TEXT NOT NULL,
+            kind TEXT NOT NULL, first TEXT NOT NULL, last TEXT NOT NULL,
+            row_count INTEGER NOT NULL, crc INTEGER NOT NULL, rows BLOB NOT NULL
+        ) STRICT;
+        CREATE INDEX runs_by_place ON runs (shard, num, space, generation, row_count);
         CREATE TABLE position (
             one INTEGER PRIMARY KEY CHECK (one = 1), idx INTEGER NOT NULL, term INTEGER NOT NULL,
-            row_count INTEGER NOT NULL, crc_sum INTEGER NOT NULL, crc INTEGER NOT NULL
+            row_count INTEGER NOT NULL, crc_sum INTEGER NOT NULL, crc INTEGER NOT NULL, last_run INTEGER NOT NULL
         ) STRICT;
-        INSERT INTO position VALUES (1, 0, 0, 0, 0, {checksum(0, 0, 0, 0)});
-        CREATE VIEW keys AS SELECT shard, num, name AS key, value FROM rows WHERE space = 'key';
-        CREATE VIEW copies AS
-            SELECT shard, num, count(*) AS keys, sum(length(CAST(name AS BLOB)) + length(CAST(value AS BLOB))) AS bytes
-            FROM rows WHERE space = 'key' GROUP BY shard, num;
-        CREATE VIEW spaces AS SELECT space, count(*) AS rows FROM rows GROUP BY space;
-        """,
-        # The store has copied the rows before (storage/data_store).
-        f"""
-        {_START_FORMAT_2}
-        DROP TABLE rows;
-        ALTER TABLE position ADD COLUMN last_run INTEGER NOT NULL DEFAULT 0;
-        UPDATE position SET crc = {checksum(0, 0, 0, 0, 0)};
+        INSERT INTO position VALUES (1, 0, 0, 0, 0, {checksum(0, 0, 0, 0, 0)}, 0);
         """,
     ),
     DATA_VIEWS,
-    frozenset({1}),
+    first=3,
     # Larger pages make appending faster: SQLite reads and writes page by page.
     page_bytes=16_384,
 )
 
-DATA_FORMAT_1: Final = DATA._replace(steps=DATA.steps[:1], views={}, page_bytes=4096)
-"""As the first release creates the file."""
+WAL_MODE: Final = slice(18, 20)
+"""Read and write version in the header of a file: 2 means WAL mode, 1 does not (SQLite file format, section 1.3.3)."""
 
 _images: dict[tuple[int, tuple[str, ...], int], bytes] = {}
 
@@ -141,8 +125,7 @@ def empty_file(kind: Kind) -> bytes:
         _replace_views(connection, kind)
         made = bytearray(connection.serialize())
         connection.close()
-        # Read and write version 2 mean WAL mode (SQLite file format, section 1.3.3), so that no conversion is needed.
-        made[18:20] = b"\2\2"
+        made[WAL_MODE] = b"\2\2"
         _images[made_of] = bytes(made)
     return _images[made_of]
 
@@ -155,16 +138,12 @@ def migrate(connection: sqlite3.Connection, kind: Kind, path: str) -> None:
     """
     (application_id,) = connection.execute("PRAGMA application_id").fetchone()
     (version,) = connection.execute("PRAGMA user_version").fetchone()
-    if application_id != kind.application_id or version < 1:
+    if application_id != kind.application_id or version < kind.first:
         raise StartRefused(f"{path} is no {kind.file} of twisted-kv; move it away, or name another directory")
     if version > kind.format:
         raise StartRefused(
             f"{path} has format {version}, this program knows up to {kind.format}: start it with a newer twisted-kv"
         )
-    if version in kind.kept:
-        import sqlite_utils  # noqa: F401  # slow, and needed when the store migrates the file
-
-        return
     if version < kind.format:
         _migrate(connection, kind)
     try:
@@ -174,18 +153,6 @@ def migrate(connection: sqlite3.Connection, kind: Kind, path: str) -> None:
         # On a full disk the server starts with the old views.
         if not is_disk_full(error):
             raise
-
-
-def start_format_2(connection: sqlite3.Connection) -> None:
-    """Create the tables of format 2 of a data file, in the open transaction."""
-    for sql in _START_FORMAT_2.split(";"):
-        connection.execute(sql)
-
-
-def finish_migration(connection: sqlite3.Connection, kind: Kind) -> None:
-    """Migrate a file to the present format, in the open transaction. The tables of older formats are deleted."""
-    _migrate(connection, kind)
-    _replace_views(connection, kind)
 
 
 @contextmanager
@@ -215,7 +182,7 @@ def _migrate(connection: sqlite3.Connection, kind: Kind) -> None:
     from sqlite_utils import Database, Migrations
 
     migrations = Migrations("twisted_kv")
-    for number, script in enumerate(kind.steps, 1):
+    for number, script in enumerate(kind.steps, kind.first):
         _add_step(migrations, number, script)
     migrations.apply(Database(connection, execute_plugins=False, recursive_triggers=False))
 

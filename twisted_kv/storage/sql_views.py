@@ -99,8 +99,8 @@ _ROWS: Final = """
     WHERE value IS NOT NULL
 """
 
-# A key that was changed since its shard counts revisions has a line of numbers before its value. In base64, the end of
-# this line is found by the characters that only a newline can cause, since the line has no bytes but digits and spaces.
+# A key has a line of numbers before its value. In base64, the end of this line is found by the characters that only a
+# newline can cause, since the line has no bytes but digits and spaces.
 _LINE_BYTES_MAX: Final = 63
 _ENCODED_LINE: Final = " ".join(
     f"WHEN substr(value, {4 * group + 1}, 1) = 'C' THEN {3 * group + 1} "
@@ -109,21 +109,20 @@ _ENCODED_LINE: Final = " ".join(
     for group in range(_LINE_BYTES_MAX // 3)
 )
 _STORED_KEYS: Final = f"""
-    SELECT *, CASE WHEN space = 'key' THEN 0 WHEN kind = 'text' THEN instr(value, char(10))
+    SELECT *, CASE WHEN kind = 'text' THEN instr(value, char(10))
         WHEN typeof(value) = 'blob' THEN instr(value, X'0A') {_ENCODED_LINE} END AS line
-    FROM rows WHERE space IN ('key', 'entry')
+    FROM rows WHERE space = 'key'
 """
 _KEYS: Final = f"""
     SELECT shard, num, name AS key,
         CASE WHEN kind = 'text' OR typeof(value) = 'blob' THEN substr(value, line + 1) ELSE value END AS value,
-        kind, bytes - line AS bytes, CASE WHEN kind = 'text' AND line THEN CAST(value AS INTEGER) END AS revision
+        kind, bytes - line AS bytes, CASE WHEN kind = 'text' THEN CAST(value AS INTEGER) END AS revision
     FROM ({_STORED_KEYS})
 """
 
-# A copy of a shard without keys has a row in the space "copy". The state is left out if the copy is served.
+# A copy of a shard without keys has a row in the space "copy".
 _COPIES: Final = f"""
-    SELECT shard, num, max(CASE space WHEN 'copy' THEN coalesce(json_extract(value, '$.state.phase'), 'serving') END)
-            AS phase,
+    SELECT shard, num, max(CASE space WHEN 'copy' THEN json_extract(value, '$.state.phase') END) AS phase,
         sum(space <> 'copy') AS keys,
         sum(CASE WHEN space <> 'copy' THEN length(CAST(name AS BLOB)) + bytes - line ELSE 0 END) AS bytes,
         max(CASE space WHEN 'copy' THEN json_extract(value, '$.num') END) AS named,

@@ -45,6 +45,9 @@ _LEFT_BYTES_MAX: Final = 16 * MIB
 SQLITE_MIN: Final = (3, 37, 0)
 """The first version with STRICT tables."""
 
+UNFINISHED: Final = ".new"
+"""Ends the name of a file until it is complete."""
+
 Statement = tuple[str, Sequence[Any]]
 
 
@@ -70,7 +73,7 @@ class SqliteFile:
         if complaint := _wal_damage(path):
             raise damaged(self._wal_path, complaint)
         with reading(path):
-            self.connection = _connect(path, "rw")
+            self.connection = connect(path, "rw")
             try:
                 migrate(self.connection, kind, path)
                 self._set_pragmas(synchronous)
@@ -261,7 +264,7 @@ def disk_bytes(path: str) -> tuple[int, int]:
 
 def open_reader(path: str) -> sqlite3.Connection:
     """Open a read-only connection. During its transactions the write-ahead log cannot be reused."""
-    return _connect(path, "ro")
+    return connect(path, "ro")
 
 
 def _wal_damage(path: str) -> str | None:
@@ -302,6 +305,18 @@ def check_wal(path: str) -> None:
         raise damaged(f"{path}-wal", complaint)
 
 
+def check_pages(connection: sqlite3.Connection, path: str) -> None:
+    """Check the structure of all pages of a file.
+
+    Raises:
+        Damaged: one was changed.
+    """
+    with reading(path):
+        (complaint,) = connection.execute("PRAGMA quick_check(1)").fetchone()
+    if complaint != "ok":
+        raise damaged(path, complaint.replace("\n", " "))
+
+
 def damaged(path: str, complaint: str) -> Damaged:
     """Return the error for a file whose content was changed."""
     return Damaged(f"{path} is damaged ({complaint}): move the whole directory away, it then comes back as a copy")
@@ -326,7 +341,8 @@ def reading(path: str) -> Iterator[None]:
         raise damaged(path, "its schema") from error
 
 
-def _connect(path: str, mode: str) -> sqlite3.Connection:
+def connect(path: str, mode: str) -> sqlite3.Connection:
+    """Open an existing file; ``mode``: "ro" or "rw"."""
     connection = sqlite3.connect(
         f"file://{quote(os.path.abspath(path))}?mode={mode}",
         uri=True,

@@ -34,7 +34,7 @@ from twisted_kv.state_machine.controller_commands import (
     OpenAdminSession,
 )
 from twisted_kv.state_machine.members import Members
-from twisted_kv.state_machine.move_commands import PullAnswer
+from twisted_kv.state_machine.move_commands import OldPullAnswer, PullAnswer
 from twisted_kv.state_machine.rows import Row, RowKey
 from twisted_kv.state_machine.runs import Run
 from twisted_kv.state_machine.users import Users
@@ -131,10 +131,14 @@ class WrongServer(msgspec.Struct, frozen=True, array_like=True, tag="ws"):
 RefusalAnswer = NotLeading | Unsettled | Busy | Rejected | WrongCluster | WrongServer
 
 
+OPENED_LEVEL: Final = 5
+"""The last feature level of the older versions, whose clients read it."""
+
+
 class Outcomes(msgspec.Struct, frozen=True, array_like=True, tag="oc"):
     """One Outcome per operation, key or shard, in the order of the request. ``node`` is the leader.
 
-    ``level``: feature level of the group (state_machine/feature_level); only in answers to KV_OPEN.
+    ``level``: OPENED_LEVEL in answers to KV_OPEN; 0 from servers that cannot close sessions.
     ``servers_num``: grows when the group learns of a new configuration or of other controllers; 0: not in this answer.
     """
 
@@ -230,8 +234,7 @@ class ChangeMember(msgspec.Struct, frozen=True, array_like=True):
 
     Attributes:
         action: "add" a server as a learner; "check" whether it has caught up; "promote" it to a voter; "remove" a
-            server; "lead": let it lead; "lost": it will not come back, so the feature level does not wait for it;
-            "show": change nothing.
+            server; "lead": let it lead; "show": change nothing; "lost": the same, from older commands.
         endpoint: of the server to add.
         identity: of the group that has the claim of the gid; servers of others do not answer as its leader.
     """
@@ -244,15 +247,13 @@ class ChangeMember(msgspec.Struct, frozen=True, array_like=True):
     identity: str = ""
 
 
-NO_RUNS: Final = -1
-
-
 class RowsRequest(msgspec.Struct, frozen=True, array_like=True):
-    """Request for rows of the newest checkpoint, after the key ``after``. ``snapshot`` 0 opens a new snapshot.
+    """Request for a part of the newest checkpoint. ``snapshot`` 0 opens a new snapshot.
 
     Attributes:
-        identity: of the group, as in Iam; "" from the first release.
-        first_run: if the snapshot has runs, send these in place of rows, from this number on; NO_RUNS: send rows.
+        after: a backup gets the rows after this key.
+        identity: of the group, as in Iam.
+        first_run: a member gets the runs from this number on.
     """
 
     gid: int
@@ -260,22 +261,21 @@ class RowsRequest(msgspec.Struct, frozen=True, array_like=True):
     after: RowKey | None
     bytes_max: int
     identity: str = ""
-    first_run: int = NO_RUNS
+    first_run: int = 0
 
 
 class RowsAnswer(msgspec.Struct, frozen=True, array_like=True):
-    """The next rows or runs of a snapshot at (index, term). ``snapshot`` 0: it has expired, start again.
+    """The next runs of a snapshot at (index, term). ``snapshot`` 0: it has expired, start again.
 
-    ``sender_term``: term of the sender when it opened the snapshot; 0 with Paxos and from the first release.
+    ``sender_term``: term of the sender when it opened the snapshot; 0 with Paxos.
     """
 
     snapshot: int
     index: int
     term: int
-    rows: tuple[Row, ...]
     last: bool
+    runs: tuple[Run, ...]
     sender_term: int = 0
-    runs: tuple[Run, ...] = ()
 
 
 class DigestsRequest(msgspec.Struct, frozen=True, array_like=True):
@@ -361,8 +361,14 @@ class Cut(msgspec.Struct, frozen=True, array_like=True, tag="ct"):
     term: int
 
 
-class CutRows(RowsAnswer, frozen=True, array_like=True, tag="cr"):
-    """The next rows of such a snapshot."""
+class CutRows(msgspec.Struct, frozen=True, array_like=True, tag="cr"):
+    """The next rows of a snapshot for a backup; keys have their values alone. Other fields as in RowsAnswer."""
+
+    snapshot: int
+    index: int
+    term: int
+    rows: tuple[Row, ...]
+    last: bool
 
 
 class EventsRequest(msgspec.Struct, frozen=True, array_like=True):
@@ -441,6 +447,7 @@ Answer = (
     | Refused
     | Expired
     | PullAnswer
+    | OldPullAnswer
     | Scanned
     | RangePage
     | ChangesPage

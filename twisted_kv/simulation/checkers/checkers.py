@@ -18,7 +18,6 @@ STATE_MACHINE_SAFETY: Final = "state machine safety"
 SAVED_BEFORE_SENT: Final = "saved before sent"
 SAVED_BEFORE_APPLIED: Final = "saved before applied"
 FILES_CONSISTENT: Final = "files consistent"
-EARLIER_RELEASE: Final = "earlier release"
 NO_SAVE_AFTER_FAILURE: Final = "no save after a failed one"
 NOT_FORGOTTEN: Final = "saved state is kept"
 AS_WRITTEN: Final = "as written"
@@ -77,7 +76,6 @@ CHECKERS: Final[Mapping[str, str]] = {
     SAVED_BEFORE_SENT: "promises and acknowledgments are on disk before they are sent (Figure 2; Made Simple §2.5)",
     SAVED_BEFORE_APPLIED: "a member applies only entries that are saved in its own log",
     FILES_CONSISTENT: "a member commits no snapshot of a term that its log has not saved: it could not restart then",
-    EARLIER_RELEASE: "members of the previous release get no log command or row that they do not know",
     NO_SAVE_AFTER_FAILURE: "after a failed save a process never saves again, because the outcome is unknown",
     NOT_FORGOTTEN: "saved terms, votes and entries survive every restart and every installed snapshot",
     ON_MAJORITY: "committed entries are always on the disks of a majority (cores alone)",

@@ -26,6 +26,7 @@ from twisted_kv.state_machine.commands import (
 from twisted_kv.state_machine.configuration import Configuration, shard_of
 from twisted_kv.state_machine.controller_commands import CONTROLLER_COMMANDS, AdminCommand, Configured
 from twisted_kv.state_machine.move_commands import Drop, Install, PullAnswer, PullRows
+from twisted_kv.state_machine.runs import decode_run
 from twisted_kv.state_machine.users import Users
 from twisted_kv.transport.protocol import ROWS_ANSWER
 
@@ -104,10 +105,6 @@ class Coverage:
                 self.reach("save refused by a full disk")
             case "checkpoint" | "write" | "append" | "drop" | "commit":
                 self.reach("checkpoint refused by a full disk")
-
-    def on_converted(self) -> None:
-        """Handle the end of the conversion of a data file."""
-        self.reach("data file converted")
 
     def on_false_failure(self, name: str, work: Callable[[], Any]) -> None:
         if method_name(work) == "save":
@@ -217,7 +214,7 @@ class _GroupCoverage:
             case Install():
                 if reply.value is False:
                     self._coverage.reach("install repeated")
-                elif any(None in batch.values.values() for batch in value.batches()):
+                elif any(None in decode_run(run).values.values() for run in value.runs):
                     self._coverage.reach("key deleted while its shard was copied")
             case Drop():
                 if reply.value is True:

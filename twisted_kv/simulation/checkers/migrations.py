@@ -33,19 +33,15 @@ from twisted_kv.state_machine.commands import (
     Done,
     KeepHistory,
     Open,
-    RaiseLevel,
     Refused,
     SetMembers,
     Write,
 )
 from twisted_kv.state_machine.configuration import Configuration
-from twisted_kv.state_machine.feature_level import REVISIONS_LEVEL
 from twisted_kv.state_machine.key_table import KEY_SPACE
-from twisted_kv.state_machine.leader_tasks import Pull
 from twisted_kv.state_machine.migration import Leaving, Pulling
 from twisted_kv.state_machine.move_commands import Drop, Freeze, Install
 from twisted_kv.state_machine.revisions import RaiseRevisions
-from twisted_kv.state_machine.rows import BEGINNING
 from twisted_kv.state_machine.sessions import COUNTER_ROW
 from twisted_kv.state_machine.shard import SESSION_SPACE, Shard
 
@@ -173,8 +169,6 @@ class MigrationChecker:
                 self.model.raise_revisions(value.revision, machine, name)
             case Configure():
                 self._on_configuration(value, reply, before, current, name)
-                # A shard that the group had parked counts revisions already, if the level was raised meanwhile.
-                self.model.count_revisions(machine, name)
                 if group.identity and before.num == 0:
                     self._skip_numbers(machine, recoveries)
                 self._record_frozen(machine)
@@ -184,11 +178,6 @@ class MigrationChecker:
                 group.identity = members.identity
                 self._skip_numbers(machine, 1)
                 self._record_frozen(machine)
-            case RaiseLevel() if reply == Done(True):
-                self.model.count_revisions(machine, name)
-                self._on_level(group, machine)
-                if group.identity and value.level >= REVISIONS_LEVEL:
-                    self._skip_numbers(machine, recoveries)
             case Drop() if reply == Done(True):
                 self._dropped.add((value.shard, value.num))
             case Install() if reply == Done(True):
@@ -198,8 +187,7 @@ class MigrationChecker:
                     self._on_whole_copy(gid, group.latest[0], value.shard, value.num)
                 if value.last and not self._is_outdated(value.shard, value.num):
                     if group.identity:
-                        copy = machine._shard_table.find(value.shard, value.num)
-                        self.model.skip_numbers(value.shard, copy.contents.keys.first_revision, recoveries)
+                        self.model.skip_numbers(value.shard, recoveries)
                     self.model.check_copy(value.shard, machine, name)
         if current != before and not (isinstance(value, Configure) and current.num == before.num + 1):
             self._report(MIGRATION_ORDER, f"{name} goes from configuration {before.num} to {current.num} with {value}")
@@ -222,7 +210,7 @@ class MigrationChecker:
         for copy in machine._shard_table:
             is_changing = not isinstance(copy.state, Pulling) and (copy.shard, copy.num) not in self._frozen
             if is_changing and not self._is_outdated(copy.shard, copy.num):
-                self.model.skip_numbers(copy.shard, copy.contents.keys.first_revision, recoveries)
+                self.model.skip_numbers(copy.shard, recoveries)
 
     def _on_install(self, group: _GroupHistory, value: Install, name: str) -> None:
         copy = (value.shard, value.num)
@@ -230,12 +218,6 @@ class MigrationChecker:
         if value.chunk != expected:
             self._report(MIGRATION_ORDER, f"{name} installs chunk {value.chunk} of copy {copy}, not {expected}")
         group.chunks[copy] = -1 if value.last else value.chunk + 1
-
-    def _on_level(self, group: _GroupHistory, machine: Any) -> None:
-        """A copy that was begun without revisions is received again. One more chunk may have been requested before."""
-        for task in machine.tasks():
-            if isinstance(task, Pull) and task.cursor == BEGINNING and group.chunks.get((task.shard, task.num)):
-                group.chunks[task.shard, task.num] += 1
 
     def _record_frozen(self, machine: Any) -> None:
         """Record the content of newly frozen copies."""
@@ -319,14 +301,10 @@ class _GroupHistory:
 
 
 def _row_hashes(contents: Shard) -> Mapping[tuple[str, str], int]:
-    """Return (space, name) → hash of the value, for all keys and sessions of a copy.
-
-    Revisions are not included, since groups of the previous release do not have them.
-    """
+    """Return (space, name) → hash of the value, for all keys and sessions of a copy."""
     rows = {(SESSION_SPACE, name): zlib.crc32(value) for name, value in contents.sessions.rows()}
-    for key in contents.keys:
-        value = contents.keys.get(key)
-        rows[KEY_SPACE, key] = zlib.crc32(value.encode()) if isinstance(value, str) else ~zlib.crc32(value or b"")
+    for key, record in contents.keys.records.items():
+        rows[KEY_SPACE, key] = zlib.crc32(record.encode()) if isinstance(record, str) else ~zlib.crc32(record)
     return rows
 
 

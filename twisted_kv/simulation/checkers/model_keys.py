@@ -70,8 +70,7 @@ class ModelKeys:
     Attributes:
         present: key → what is known of it.
         leases: number → lease.
-        revision: of the last change; 0: changes are not counted.
-        first: the revision at which counting began.
+        revision: of the last change.
         changed: keys that the last command has changed.
         history: all changes.
         lease_owners: users who ever had a lease → a key of this shard.
@@ -80,30 +79,11 @@ class ModelKeys:
     def __init__(self) -> None:
         self.present: dict[str, ModelKey] = {}
         self.leases: dict[int, ModelLease] = {}
-        self.revision = self.first = self._highest = 0
+        self.revision = 1
         self.changed: set[str] = set()
         self.history = ModelHistory()
         self.lease_owners: dict[str, str] = {}
         self._group_time: int | None = None
-
-    def start_revisions(self, first: int) -> bool:
-        """Count revisions from ``first`` on; present keys then count as changed once. 0: do not count.
-
-        Another number than before means that the shard is or was in a group of the previous release. Returns False if
-        revisions would be given again.
-        """
-        if first == self.first:
-            return True
-        self._highest = max(self._highest, self.revision)
-        self.first = self.revision = first
-        number = first or 1
-        self.present = {
-            key: found._replace(revision=number, created=number, version=1) for key, found in self.present.items()
-        }
-        self.history = ModelHistory()
-        for key in sorted(self.present):
-            self.history.add(number, key, _plain(key, self.present), None)
-        return not first or first > self._highest
 
     def start_history(self) -> None:
         """Record changes. That begins with a revision without changes; in a new shard this is the present one."""
@@ -183,7 +163,7 @@ class ModelKeys:
 
     def _conclude(self, before: dict[str, ModelKey]) -> None:
         """Count a command that has changed something."""
-        if self.changed and self.revision:
+        if self.changed:
             self.revision += 1
             for key in sorted(self.changed):
                 self.history.add(self.revision, key, _plain(key, self.present), _plain(key, before))
@@ -200,8 +180,8 @@ class ModelKeys:
         if value is None:
             del self.present[key]
             return outcome.value
-        revision = self.revision + 1 if self.revision else 1
-        numbers = (revision, old.created or revision, old.version + 1) if self.revision else (1, 1, 1)
+        revision = self.revision + 1
+        numbers = (revision, old.created or revision, old.version + 1)
         self.present[key] = ModelKey(value, *numbers, *(() if verb in ENDS_TTL and not keeps_end else old[4:]))
         return outcome.value
 

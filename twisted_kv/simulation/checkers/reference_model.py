@@ -84,27 +84,16 @@ class ReferenceModel:
         """Return the number of the last change of a shard."""
         return self._shard(shard).keys.revision
 
-    def count_revisions(self, machine: Any, name: str) -> None:
-        """A group may count revisions from now on. Who watches a shard relies on that before its next write."""
-        for shard in sorted(machine.serving - self._forgotten):
-            self._keys_of(shard, machine, name)
-
-    def skip_numbers(self, shard: int, first_revision: int, recoveries: int) -> None:
+    def skip_numbers(self, shard: int, recoveries: int) -> None:
         """A group that has lost servers begins new revisions and sessions of a shard 2³² higher for each recovery, and
-        a new history.
-
-        Args:
-            first_revision: at which the group began to count.
-        """
-        model = self._shard(shard)
-        model.keys.start_revisions(first_revision)
-        model.skip_numbers(recoveries << 32)
+        a new history."""
+        self._shard(shard).skip_numbers(recoveries << 32)
 
     def raise_revisions(self, revision: int, machine: Any, name: str) -> None:
         """A group continues the revisions of its shards from this number, where they are lower, with a new history."""
         for shard in sorted(machine.serving - self._forgotten):
-            keys = self._keys_of(shard, machine, name)
-            if 0 < keys.revision < revision:
+            keys = self._shard(shard).keys
+            if keys.revision < revision:
                 keys.revision, keys.history.kept_since = revision, None
 
     def check_write(self, write: Write, outcomes: Sequence[Outcome], machine: Any, name: str) -> None:
@@ -125,7 +114,6 @@ class ReferenceModel:
             if shard in self._forgotten:
                 continue
             model = self._shard(shard)
-            self._keys_of(shard, machine, name)
             allowed = may_execute(machine.users, write.caller, operation)
             expected = model.execute(operation, configuration.value_bytes_max, write.caller, allowed)
             self._compare(_is_equal(expected, outcome), operation, outcome, expected, name)
@@ -154,7 +142,7 @@ class ReferenceModel:
     def check_clock(self, now: int, machine: Any, name: str) -> None:
         """Check which keys and leases end when the clock of a group has advanced."""
         for shard in sorted(machine.serving - self._forgotten):
-            keys = self._keys_of(shard, machine, name)
+            keys = self._shard(shard).keys
             ending = keys.ending
             keys.advance_clock(now)
             self._compare_keys(shard, ending, machine, name)
@@ -167,7 +155,7 @@ class ReferenceModel:
         self._shard(shard).keys.stop_clock()
         if shard not in machine.serving:
             return  # the group was recovered, and waits for its claim
-        keys = self._keys_of(shard, machine, name)
+        keys = self._shard(shard).keys
         self._compare_keys(shard, sorted(keys.present), machine, name)
         self._compare_leases(shard, machine, name)
         self._compare_history(shard, machine, name)
@@ -175,19 +163,12 @@ class ReferenceModel:
     def check_history(self, command: KeepHistory, machine: Any, name: str) -> None:
         """Check whether a group records changes from now on."""
         for shard in sorted(machine.serving.intersection(command.shards) - self._forgotten):
-            keys = self._keys_of(shard, machine, name)
+            keys = self._shard(shard).keys
             if not command.is_kept:
                 keys.history.kept_since = None
             elif keys.history.kept_since is None:
                 keys.start_history()
             self._compare_history(shard, machine, name)
-
-    def _keys_of(self, shard: int, machine: Any, name: str) -> ModelKeys:
-        """Return the keys of a served shard, which count revisions as its group does."""
-        keys = self._shard(shard).keys
-        if not keys.start_revisions(machine.first_revision(shard)):
-            self._report(MATCHES_MODEL, f"{name} gives revisions of shard {shard} that were given before")
-        return keys
 
     def _compare_keys(self, shard: int, names: Sequence[str], machine: Any, name: str) -> None:
         """Compare some keys with those that a group has stored, and the revision of their shard."""
@@ -299,9 +280,8 @@ class _ShardModel:
     def skip_numbers(self, count: int) -> None:
         """Leave out numbers that may have been used."""
         self._opened += count
-        if self.keys.revision:
-            self.keys.revision += count
-            self.keys.history.kept_since = None
+        self.keys.revision += count
+        self.keys.history.kept_since = None
 
     def open(self, nonce: bytes, caller: str = "") -> int:
         """Return the session of this caller and nonce, opening it if necessary. Beyond the limit another session is

@@ -27,7 +27,6 @@ _STEPS: Final = (
     "trim",  # truncating the log
     "install",  # committing a snapshot; after: the log is not reset yet
     "reset",  # resetting the log after a snapshot; after: the state machine is not loaded yet
-    "convert",  # each step of converting a data file to the next format; after: it is converted
     "merge",  # each step of merging runs in a data file; after: they are merged
     "configure",  # before: proposing a configuration; after: applying it
     "take",  # the same for a chunk of a shard, and so on
@@ -64,11 +63,11 @@ CRASH_POINTS: Final[tuple[str, ...]] = (
 ELECTION_POINTS: Final = tuple(f"{when} {what}" for what in _STEPS[:3] + _STEPS[5:6] for when in ("before", "after"))
 LOG_POINTS: Final = tuple(f"{when} {what}" for what in ("append", "cut", "commit") for when in ("before", "after"))
 SNAPSHOT_POINTS: Final = (
-    *(f"{when} {what}" for what in _STEPS[7:13] for when in ("before", "after")),
+    *(f"{when} {what}" for what in _STEPS[7:12] for when in ("before", "after")),
     *CRASH_POINTS[-3:],
 )
 MIGRATION_POINTS: Final = (
-    *(f"{when} {what}" for what in _STEPS[13:] for when in ("before", "save", "after")),
+    *(f"{when} {what}" for what in _STEPS[12:] for when in ("before", "save", "after")),
     *SHARD_READ_POINTS,
 )
 

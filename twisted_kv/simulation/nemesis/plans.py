@@ -55,14 +55,11 @@ class ShapeHints(msgspec.Struct, frozen=True):
         chunk_bytes: size of the chunks that receivers of rows request; empty: as in ``Knobs``.
         short_lived_key_clients: clients with short-lived keys in a shard that all clients use.
         users: clients are users with permissions, which administrators change.
-        coordination: probability that some clients use watches, leases and locks, unless members begin with the
-            previous release; 1: none does.
+        coordination: probability that some clients use watches, leases and locks.
         replacements: an operator replaces servers by new ones.
         recoveries: groups and controllers lose a majority of their servers for good, and an operator recovers them.
         old_directories: they are recovered from directories that may be old. So acknowledged writes can be lost, and no
             clients are used that would report this.
-        upgrades: probability that some members begin with the previous release although clients use calls that it does
-            not know. All members are upgraded before the end.
         is_short: few clients call for a short time, so that thousands of runs are possible.
     """
 
@@ -88,7 +85,6 @@ class ShapeHints(msgspec.Struct, frozen=True):
     replacements: bool = False
     recoveries: bool = False
     old_directories: bool = False
-    upgrades: float = 0.0
     is_short: bool = False
 
 
@@ -409,7 +405,6 @@ PLANS: Final[Mapping[str, Plan]] = {
                 members=(3,),
                 coordination=1.0,
                 replacements=True,
-                upgrades=0.3,
                 is_short=True,
             ),
             consensus=MIXED,

@@ -5,8 +5,7 @@ again that were decided long ago. Commands are replayed in bursts, above all dur
 the system promises to handle them:
 
 - Proposed by the leader again, whether or not they were applied, because they are harmless when repeated
-  (state_machine/*commands.py): Configure, Install, Freeze, Dropped, AdoptUsers of a group; Found of the controllers;
-  RaiseLevel of both.
+  (state_machine/*commands.py): Configure, Install, Freeze, Dropped, AdoptUsers of a group; Found of the controllers.
 - Sent to their request handler again: Drop, Open, CloseSessions, Enroll and Claim; Write and Administer only if they
   were applied with a final outcome. Otherwise the client may have been informed that the command was not executed, and
   then it must not be sent again. A Write also goes to other groups, as a retry does after its shard has moved.
@@ -33,7 +32,6 @@ from twisted_kv.state_machine.commands import (
     Done,
     Expired,
     Open,
-    RaiseLevel,
     Refused,
     Write,
 )
@@ -67,7 +65,6 @@ _TASK_WEIGHTS: Final[Mapping[type, float]] = {
     Drop: 3.0,
     CreateCluster: 0.2,
     AdoptUsers: 2.0,
-    RaiseLevel: 0.5,
 }
 """Commands that leaders propose because of their state → weight."""
 _REQUEST_WEIGHTS: Final[Mapping[type, float]] = {

@@ -157,8 +157,8 @@ class RunClients:
             )
 
     def _make_scanning_clients(self) -> Iterator[Actor]:
-        """Yield a client that reads pages of scans, which the previous release does not know."""
-        if self._users is None and (self._shape.ends_upgraded or not self._shape.earlier):
+        """Yield a client that reads pages of scans."""
+        if self._users is None:
             clock, random, make_clerk = (
                 self._world.clock,
                 self._world.random_for("scanner"),

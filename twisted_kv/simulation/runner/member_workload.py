@@ -83,6 +83,4 @@ class ServerReplacer(Operator):
     async def _replace(self, gid: int, old: str, new: str, is_lost: bool) -> None:
         cluster = self._cluster
         admin = self._admin(gid)
-        if is_lost:
-            await admin.give_up(cluster.node_of(old))
         await admin.replace(cluster.node_of(old), cluster.node_of(new), cluster.peer_endpoint(new), is_lost)

@@ -11,7 +11,6 @@ import msgspec
 from twisted_kv.simulation.member_factory import CORE_KINDS
 from twisted_kv.simulation.nemesis.plans import MIXED, Plan, ShapeHints
 from twisted_kv.simulation.nemesis.random_limits import DEFAULT_KNOBS, Knobs, draw_knobs
-from twisted_kv.simulation.rolling_upgrade import PREVIOUS_RELEASE_SHARES
 from twisted_kv.simulation.world import one_of
 
 TIMEOUT_SECONDS_MAX: Final = 10.0
@@ -50,8 +49,7 @@ class Shape(msgspec.Struct, frozen=True):
         replacements, recoveries, old_directories: as in ``ShapeHints``.
         is_short: as in ``ShapeHints``. Only some of the clients with leases, watches and locks are used, and the idle
             cluster is checked in some runs only.
-        ends_upgraded: the upgrade of members with the previous release is completed when the faults end.
-        one_process, rivals, knobs, earlier: as for ``ClusterOptions``.
+        one_process, rivals, knobs: as for ``ClusterOptions``.
         apart_from_clients: isolated members cannot be reached by clients either.
     """
 
@@ -81,11 +79,9 @@ class Shape(msgspec.Struct, frozen=True):
     wire: bool = False
     large_value_clients: int = 0
     short_lived_key_clients: int = 0
-    earlier: float = 0.0
     replacements: bool = False
     recoveries: bool = False
     old_directories: bool = False
-    ends_upgraded: bool = False
     is_short: bool = False
 
 
@@ -94,8 +90,6 @@ def draw_shape(random: Random, plan: Plan) -> Shape:
     hints = plan.shape
     groups = {100 + number: one_of(random, hints.members) for number in range(one_of(random, hints.groups))}
     first_gid = next(iter(groups))
-    ends_upgraded = hints.upgrades > 0 and random.random() < hints.upgrades
-    needs_this_release = hints.coordination == 1 or hints.replacements or hints.recoveries
     shape = Shape(
         groups=groups,
         log_bytes_max=one_of(random, hints.log_bytes_max),
@@ -121,29 +115,18 @@ def draw_shape(random: Random, plan: Plan) -> Shape:
         shard_moves=random.random() < hints.shard_moves,
         wire=one_of(random, hints.wire),
         short_lived_key_clients=one_of(random, hints.short_lived_key_clients),
-        earlier=_draw_earlier(random, ends_upgraded, plan.has_no_faults or needs_this_release),
         conditional=one_of(random, (0.0, 0.3, 0.8)),
         coordination=random.random() < hints.coordination,
         replacements=hints.replacements,
         recoveries=hints.recoveries,
         old_directories=hints.old_directories,
-        ends_upgraded=ends_upgraded,
         is_short=hints.is_short,
     )
     if shape.old_directories:
         # With lost deletions, the linearizability check would take too long.
         simple = {"full_mix": False, "conditional": 0.0, "coordination": False}
         shape = msgspec.structs.replace(shape, single_writer_clients=0, **simple)
-    if shape.earlier and not ends_upgraded:  # the previous release does not know these calls
-        shape = msgspec.structs.replace(shape, conditional=0.0, coordination=False)
     return _with_parts(random, shape) if shape.wire else shape
-
-
-def _draw_earlier(random: Random, ends_upgraded: bool, needs_this_release: bool) -> float:
-    """Draw the share of members that begin with the previous release."""
-    if ends_upgraded:
-        return one_of(random, (0.3, 1.0))
-    return 0.0 if needs_this_release else one_of(random, PREVIOUS_RELEASE_SHARES)
 
 
 def draw_consensus(random: Random, wanted: str, gids: Iterable[int]) -> Mapping[int, str]:

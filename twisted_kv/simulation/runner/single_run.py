@@ -41,7 +41,6 @@ from twisted_kv.simulation.history import History
 from twisted_kv.simulation.linearizability import Verdict, findings
 from twisted_kv.simulation.nemesis.nemesis import Nemesis
 from twisted_kv.simulation.nemesis.plans import Plan
-from twisted_kv.simulation.rolling_upgrade import start_upgrades
 from twisted_kv.simulation.runner.clients import SHARDS, SHORT_RUN_SHARE, RunClients, checker_of
 from twisted_kv.simulation.runner.hostile_clients import HostileClient
 from twisted_kv.simulation.runner.member_workload import Operator, ServerReplacer
@@ -122,7 +121,6 @@ class Run:
                 shape.rivals,
                 shape.wire,
                 self._consensus,
-                shape.earlier,
             ),
         )
         self._nemesis = Nemesis(world, self._cluster, plan)
@@ -267,8 +265,6 @@ class Run:
         self._writes_before = self._history.writes_count
         self.world.trace.record_notable(RUN, "faults begin")
         self._nemesis.start()
-        members = sum(map(len, self._cluster.groups.values()))
-        self._stop_upgrades = start_upgrades(self.world, self._cluster.upgrade, members)
         for hostile in self._hostile_clients:
             hostile.start()
         for operator in self._operators:
@@ -289,7 +285,6 @@ class Run:
 
     def _end_faults(self) -> None:
         self._clients.stop_replacing_clerks()
-        self._stop_upgrades()
         for hostile in self._hostile_clients:
             hostile.stop()
         if self._shape.ending == "the power fails":
@@ -298,8 +293,6 @@ class Run:
                 self._cluster.kill(name)
         self.world.trace.record_notable(RUN, "faults end", by=self._shape.ending)
         self._nemesis.calm()
-        while self._shape.ends_upgraded and self._cluster.upgrade():
-            pass
         if self._shape.is_short:
             self._finish_calls()
         self._recovery.wait_for_calls(self._operators)

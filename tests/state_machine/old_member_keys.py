@@ -1,0 +1,22 @@
+"""The keys of ``write_old_members.py``, and how both the old and the present version read them."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+from typing import Any
+
+from twisted_kv.state_machine.commands import Read
+
+CLUSTER, SHARDS, GIDS = "cluster-a", 2, (1, 2, 3)
+KEYS = tuple(f"k{number}" for number in range(14))
+
+
+def read_keys(machine: Any, with_revisions: bool) -> list[str]:
+    """Return what a group answers for each key, and the revisions of its shards."""
+    answers = machine.query(Read(KEYS, entries=with_revisions))
+    return [*map(repr, answers), repr(with_revisions and machine.revisions(range(SHARDS)))]
+
+
+def as_text(values: Mapping[str, Any]) -> list[str]:
+    """Return the value of each key in a form that JSON can store."""
+    return [repr(values.get(key)) for key in KEYS]
