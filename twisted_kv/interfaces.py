@@ -13,7 +13,6 @@ if TYPE_CHECKING:
     from twisted.internet.defer import Deferred
 
     from twisted_kv.consensus.types import Entry, HardState, Ready, Restored, Ticket
-    from twisted_kv.state_machine.members import Members
     from twisted_kv.state_machine.parted_dict import UnchangedRows
     from twisted_kv.state_machine.rows import Batch, Changes, Place, Row, RowKey
     from twisted_kv.state_machine.runs import Run
@@ -164,10 +163,6 @@ class IStateMachine(Protocol):
     @property
     def level(self) -> int:
         """The feature level of the group (state_machine/feature_level)."""
-
-    @property
-    def members(self) -> Members:
-        """The servers of the group, as last changed; another object after each change."""
 
     def status(self) -> Mapping[str, Any]:
         """Return numbers for people: keys, bytes, shards, migrations."""

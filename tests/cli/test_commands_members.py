@@ -11,7 +11,7 @@ from twisted_kv.cli.commands import members
 from twisted_kv.client.controller_clerk import Owner
 from twisted_kv.state_machine.commands import Done, Refused
 from twisted_kv.state_machine.member_report import ServerProgress, encode_report, report_of
-from twisted_kv.state_machine.members import GroupMember, Members, encode_members, formed_members
+from twisted_kv.state_machine.members import GroupMember, Members, formed_members
 from twisted_kv.transport.protocol import CHANGE_MEMBERS, Iam
 
 PROXIES = {node: f"tcp:proxy{node}:1" for node in (1, 2, 3)}
@@ -40,7 +40,7 @@ class Group:
             self.members = self.members.with_voter(request.node)
         elif request.action == "remove" and present is not None:
             self.members = self.members.without(request.node)
-        return succeed(Done(encode_members(self.members)))
+        return succeed(Done(encode_report(report_of(self.members))))
 
     def owner(self, gid: int, timeout: float) -> Deferred[Owner]:
         made = [call[2] for call in self._changes if call[0] == "readdress"]

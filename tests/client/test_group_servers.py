@@ -15,7 +15,8 @@ from twisted_kv.client.member_admin import RETRY_SECONDS
 from twisted_kv.errors import BadRequest, KVError, NoSuchGroup
 from twisted_kv.state_machine.commands import Done, Refused
 from twisted_kv.state_machine.configuration import Configuration, GroupEntry
-from twisted_kv.state_machine.members import ADDRESS_IN_USE, ServerChange, encode_members, formed_members
+from twisted_kv.state_machine.member_report import encode_report, report_of
+from twisted_kv.state_machine.members import ADDRESS_IN_USE, ServerChange, formed_members
 from twisted_kv.transport.protocol import CHANGE_MEMBERS, KV_CONTROLLERS, PresentControllers
 
 MEMBERS = formed_members({1: "a", 2: "b", 3: "c"}, {1: "e1", 2: "e2", 3: "e3"})
@@ -45,7 +46,7 @@ class Clerk:
         self.asked.append((next(iter(endpoints)), request.action, request.node))
         if request.action == "add" and self.refusals:
             return succeed(self.refusals.pop(0))
-        return succeed(Done(encode_members(MEMBERS)))
+        return succeed(Done(encode_report(report_of(MEMBERS))))
 
     def begin(self, change: ServerChange) -> Any:
         async def begin() -> None:
@@ -111,7 +112,7 @@ class Controllers(Clerk):
     def call_leader(self, endpoints: Any, verb: str, body: bytes, timeout: float) -> Deferred[Any]:
         if verb != KV_CONTROLLERS:
             answer = super().call_leader(endpoints, verb, body, timeout)
-            return answer.addCallback(lambda _: Done(encode_members(msgspec.structs.replace(MEMBERS, num=1))))
+            return answer.addCallback(lambda _: Done(encode_report(report_of(msgspec.structs.replace(MEMBERS, num=1)))))
         self.asked.append((next(iter(endpoints)), "controllers", 0))
         asked = [each for each in self.asked if each[1] == "controllers"]
         is_known = self.known_after is not None and len(asked) > self.known_after

@@ -19,7 +19,7 @@ from twisted_kv.client.member_admin import (
 from twisted_kv.errors import BadRequest, Unavailable
 from twisted_kv.state_machine.commands import Done, Refused
 from twisted_kv.state_machine.member_report import encode_report, report_of
-from twisted_kv.state_machine.members import encode_members, formed_members
+from twisted_kv.state_machine.members import formed_members
 from twisted_kv.transport.protocol import ADM_MEMBERS, CHANGE_MEMBERS
 
 FORMED = formed_members({1: "a", 2: "b", 3: "c"}, {1: "e1", 2: "e2", 3: "e3"})
@@ -42,13 +42,13 @@ class Leader:
         assert (verb, request.gid, request.cluster, request.identity) == (ADM_MEMBERS, 7, "ours", "joined")
         if request.action == "show":
             self.earlier -= 1
-            return succeed(Done(encode_members(MEMBERS if self.earlier < 0 else FORMED)))
+            return succeed(Done(encode_report(report_of(MEMBERS if self.earlier < 0 else FORMED))))
         self.requests.append((request.action, request.node))
         self.endpoints = endpoints
         if self.refused.get(request.action, 0):
             self.refused[request.action] -= 1
             return succeed(Refused(self.error, self.text or f"{self.refused[request.action]} entries behind"))
-        return succeed(Done(encode_members(MEMBERS)))
+        return succeed(Done(encode_report(report_of(MEMBERS))))
 
 
 @pytest.fixture

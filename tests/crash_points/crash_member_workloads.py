@@ -204,7 +204,11 @@ class Leader(EmptyNetwork):
             node = int(endpoint[1:])
             self._incarnation = hello.incarnation
             self._voters = ((1, hello.incarnation), (2, "b" * 32), (3, "c" * 32))
-            answer = Hello("group", GID, node, self._voters[node - 1][1], "raft", self._voters, hello.formed)
+            sender = ("group", GID, node, self._voters[node - 1][1], "raft")
+            has_group = hello.membership is not None
+            answer = (
+                Hello(*sender, "member", hello.membership) if has_group else Hello(*sender, "waiting", None, (1, 2, 3))
+            )
             return succeed(HELLO.encode(answer))
         assert verb == PEER_ROWS
         after = ROWS_REQUEST.decode(body).after
@@ -227,7 +231,7 @@ class Leader(EmptyNetwork):
         sender = message.sender
         self.received.clear()
         incarnation = dict(self._voters)[sender]
-        step = Step(GID, sender, incarnation, 1, MESSAGES.encode((message,)))
+        step = Step(GID, sender, 0, incarnation, 1, MESSAGES.encode((message,)))
         driver.member.handlers[PEER_STEP](STEP.encode(step))
         driver.wait_until(lambda: bool(self.received))
         return self.received[-1]

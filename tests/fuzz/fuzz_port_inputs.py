@@ -23,6 +23,7 @@ from twisted_kv.credentials import LOGIN, PROVE
 from twisted_kv.errors import WrongType
 from twisted_kv.replica.controller_handlers import FORWARDED
 from twisted_kv.state_machine import commands, controller_commands, move_commands
+from twisted_kv.state_machine.members import Membership, formed_members
 from twisted_kv.state_machine.operations import OPERATION_NAMES
 from twisted_kv.transport import chunks, protocol
 from twisted_kv.transport.jelly import to_jelly
@@ -263,17 +264,18 @@ class InputGenerator:
             fields = [values.of_kind(field.type) for field in _fields(kind)[3:]]
             messages.append(kind(sender, to, values.number(), *fields))
         incarnation = values.text() if random.random() < 0.3 else f"{sender}"
-        return protocol.Step(GID, sender, incarnation, to, MESSAGES.encode(tuple(messages)))
+        return protocol.Step(GID, sender, 0, incarnation, to, MESSAGES.encode(tuple(messages)))
 
     def _hello(self, hello: protocol.Hello) -> protocol.Hello:
         """Return a greeting of a member, with at most one wrong value."""
         random = self.random
-        voters = one_of(random, (hello.voters, (), ((1, "x"), (2, "x"), (3, "x")), ((1, "a"), (1, "b"))))
-        own = ("group", GID, one_of(random, (1, 2, 3)), hello.incarnation, "raft", voters, hello.formed)
+        others = Membership(formed_members({1: "x", 2: "x", 3: "x"}, {}, "x").without(1))
+        membership = one_of(random, (hello.membership, None, others))
+        own = ("group", GID, one_of(random, (1, 2, 3)), hello.incarnation, "raft", hello.phase, membership)
         given = list(own)
         if random.random() < 0.2:
             place = int(random.random() * len(own))
-            given[place] = (hello.kind, hello.gid, hello.node, "", hello.consensus, hello.voters, True)[place]
+            given[place] = (hello.kind, hello.gid, hello.node, "", hello.consensus, "waiting", hello.membership)[place]
         return protocol.Hello(*given)
 
     def _call(self, name: bytes, arguments: Any, keywords: Any = NO_KEYWORDS) -> bytes:

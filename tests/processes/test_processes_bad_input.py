@@ -302,8 +302,9 @@ def bodies():
             AdminCommand(1, 1, 1, Join(((number, ("tcp:h:1", "")),))), AdminCommand(1, 1, 1, Readdress(number, ())),
             AdminCommand(1, 1, 1, Leave((number, number))),
             RowsRequest(number, number, None, number), RowsRequest(1, 0, RowKey(number, number, "", ""), number),
-            Step(number, number, "x", number, b"x"), Step(1, 1, "x", 1, valid), Who(),
-            Hello("group", 1, number, "x", "raft", ((number, "x"),), True), Hello("controller", 0, 1, "", ""),
+            Step(number, number, number, "x", number, b"x"), Step(1, 1, 0, "x", 1, valid), Who(),
+            Hello("group", 1, number, "x", "raft", "waiting", None, (number,)),
+            Hello("controller", 0, 1, "", "", "member"),
         ))  # fmt: skip
 
 

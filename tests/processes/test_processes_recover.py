@@ -13,7 +13,7 @@ from process_harness import (
     start_writers,
 )
 
-from twisted_kv.replica.identity import EXCLUDED_MESSAGE
+from twisted_kv.replica.member_record import EXCLUDED_MESSAGE
 from twisted_kv.state_machine.commands import GROUP_COMMANDS, Write
 from twisted_kv.storage.directory import open_directory
 

@@ -256,7 +256,7 @@ async def test_invalid_server_certificates_are_refused(harness, logged_errors):
 async def test_internal_calls_need_a_server_certificate(harness):
     """Users, administrators, servers of other groups and of other clusters are refused."""
     [controller], [member, *_] = harness.cluster.controllers, harness.cluster.groups[GID]
-    step, hello = STEP.encode(Step(GID, 2, "x", 1, b"")), HELLO.encode(Hello("group", GID, 2, "x", "raft"))
+    step, hello = STEP.encode(Step(GID, 2, 0, "x", 1, b"")), HELLO.encode(Hello("group", GID, 2, "x", "raft", "member"))
     peers = [
         (member, protocol.PEER_STEP, step),
         (member, protocol.PEER_HELLO, hello),
@@ -313,13 +313,13 @@ async def test_a_server_cannot_impersonate_another(harness):
     [controller], [member, *_] = harness.cluster.controllers, harness.cluster.groups[GID]
     async with harness.other_clients_served(), harness.network_with(harness.by_certificate("group-100-2")) as network:
         for sender in (1, 3, -3):
-            step = STEP.encode(Step(GID, sender, "x", 1, b""))
+            step = STEP.encode(Step(GID, sender, 0, "x", 1, b""))
             text = await refusal(
                 network.call(member.endpoint, protocol.PEER_STEP, step, TIMEOUT_SECONDS), CallNotAuthorized
             )
             assert f"peer 100/2 claims to be group 100/{abs(sender)}" in text
         for gid, node in ((GID, 3), (0, 1), (200, 2)):
-            hello = HELLO.encode(Hello("group", gid, node, "x", "raft"))
+            hello = HELLO.encode(Hello("group", gid, node, "x", "raft", "member"))
             text = await refusal(
                 network.call(member.endpoint, protocol.PEER_HELLO, hello, TIMEOUT_SECONDS), CallNotAuthorized
             )
@@ -341,7 +341,10 @@ async def test_a_server_cannot_impersonate_another(harness):
                     assert f"group 200/1 claims to be group {taker}" in text
         # Its own name is accepted.
         await network.call(
-            member.endpoint, protocol.PEER_HELLO, HELLO.encode(Hello("group", GID, 2, "x", "raft")), TIMEOUT_SECONDS
+            member.endpoint,
+            protocol.PEER_HELLO,
+            HELLO.encode(Hello("group", GID, 2, "x", "raft", "member")),
+            TIMEOUT_SECONDS,
         )
     assert "peer 100/2 claims to be group 100/3" in harness.new_log(member)
 

@@ -48,8 +48,4 @@ class ChangingGroup:
 
     def epochs(self) -> dict[int, int]:
         """Return node → its epoch, without servers that wait to be added."""
-        return {
-            node: member._epochs.members.epoch
-            for node, member in self.group.members.items()
-            if member._epochs is not None
-        }
+        return {node: each.record.members.epoch for node, each in self.group.members.items() if each.replica}

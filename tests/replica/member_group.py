@@ -22,6 +22,7 @@ from twisted_kv.state_machine.configuration import empty_configuration, next_con
 from twisted_kv.state_machine.feature_level import FEATURE_LEVEL
 from twisted_kv.state_machine.shard_group import GroupMachine
 from twisted_kv.storage.directory import open_directory
+from twisted_kv.transport.protocol import HELLO, PEER_HELLO
 
 GID = 7
 CONFIGURATION = next_configuration(empty_configuration(4), (Listed(GID, 1, ("e",)),), (GID,) * 4)
@@ -52,12 +53,16 @@ class Closable(InlineDisk):
 
 
 class MemoryNetwork:
-    """Delivers messages in the next turn of the clock, except to the endpoints in ``cut``."""
+    """Delivers messages in the next turn of the clock, except to the endpoints in ``cut``.
+
+    The nodes in ``deaf`` get no answers to their greetings.
+    """
 
     def __init__(self, clock):
         self.clock = clock
         self.handlers = {}
         self.cut = set()
+        self.deaf = set()
         self.on_lost = {}
 
     def watch(self, endpoint, lost):
@@ -73,6 +78,8 @@ class MemoryNetwork:
     def call(self, endpoint, verb, body, timeout):
         if endpoint not in self.handlers or endpoint in self.cut:
             return fail(NotSent("no listener"))
+        if verb == PEER_HELLO and HELLO.decode(body).node in self.deaf:
+            return fail(NotSent("no route"))
         return self.handlers[endpoint][verb](body)
 
 
@@ -101,7 +108,17 @@ class RecordingCheck:
 
 
 class Group:
-    def __init__(self, path: Path, size=3, log_bytes_max=-1, consensus="raft", raises_level=False, earlier=()):
+    def __init__(
+        self,
+        path: Path,
+        size=3,
+        log_bytes_max=-1,
+        consensus="raft",
+        raises_level=False,
+        earlier=(),
+        started=None,
+        seed=0,
+    ):
         self.raises_level = raises_level
         self.earlier = set(earlier)
         """Nodes that run a release with feature level 0."""
@@ -116,11 +133,13 @@ class Group:
         self.checks = {}
         self.data_disks = {}
         self.failures = []
-        for node in self.peers:
+        self._starts = 1000 * seed
+        for node in self.peers if started is None else started:
             self.start(node)
 
     def start(self, node, gid=GID, path=None, joins=False):
         """``joins``: it waits to be added to the group."""
+        self._starts += 1
         machine = WithoutTasks(GroupMachine(gid))
         core, codec = CORES[self.consensus]
         self.data_disks[node] = Closable()
@@ -136,7 +155,7 @@ class Group:
             read_disk=Closable(),
             network=self.network,
             clock=self.clock,
-            random=Random(f"{node}/{len(self.machines)}"),
+            random=Random(f"{node}/{self._starts}"),
             make_core=lambda me, voters, restored, applied: core(me, voters, restored, Random(node), applied=applied),
             codec=codec,
             consensus=self.consensus,

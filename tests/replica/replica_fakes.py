@@ -9,7 +9,6 @@ from twisted.internet.task import Clock
 
 from twisted_kv.consensus.types import NotLeader, Ready, Role, SoftState, Status, Ticket
 from twisted_kv.interfaces import NotSent
-from twisted_kv.state_machine.members import Members
 
 LEADING = Ready(standing=SoftState(Role.LEADER, 1, 1))
 
@@ -65,7 +64,6 @@ class RecordingMachine:
 
     def __init__(self):
         self.applied = []
-        self.members = Members()
 
     def apply(self, index, command):
         if command == b"break":
@@ -168,6 +166,12 @@ class RecordingListener:
     def free_disk_space(self):
         self.events.append(("free disk space", None))
         return succeed(None)
+
+    def wait_for_members(self):
+        return succeed(None)
+
+    def learn_members(self, endpoint):
+        return succeed(True)
 
     def on_failed(self, failure):
         self.failure = failure

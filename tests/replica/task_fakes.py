@@ -13,7 +13,7 @@ from twisted_kv.state_machine.configuration import Configuration, GroupEntry, Sh
 from twisted_kv.state_machine.controller_commands import ConfigurationAnswer
 from twisted_kv.state_machine.group_state import AppliedConfiguration, Controllers
 from twisted_kv.state_machine.leader_tasks import Pull
-from twisted_kv.state_machine.members import Members
+from twisted_kv.state_machine.members import Members, Recoveries
 from twisted_kv.state_machine.move_commands import Install, PullAnswer
 from twisted_kv.state_machine.rows import Cursor
 
@@ -22,6 +22,7 @@ class FakeLeader:
     """A fake leader that records commands."""
 
     is_leader = True
+    members = Members()
     standing = SoftState(Role.LEADER, 1, 1)
 
     def __init__(self):
@@ -62,7 +63,7 @@ class FakeMachine:
         self.needs_claim = False
         self.has_confirmed_claim = True
         self.gone_shards = set()
-        self.members = Members()
+        self.recoveries = Recoveries()
         self.controllers = Controllers()
         self.applied = AppliedConfiguration()
         self.queries = []

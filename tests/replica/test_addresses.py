@@ -11,7 +11,7 @@ from twisted.internet.task import Clock
 
 from twisted_kv.replica.addresses import CHECK_SECONDS, Addresses
 from twisted_kv.state_machine.members import formed_members
-from twisted_kv.transport.protocol import MembersNote
+from twisted_kv.transport.protocol import Hello
 
 MEMBERS = formed_members({1: "i1", 2: "i2"}, {1: "old1", 2: "old2"})
 
@@ -23,17 +23,17 @@ class Network:
         self.directories = directories
         self.asked: list[str] = []
 
-    async def ask(self, endpoint: str) -> MembersNote | None:
+    async def ask(self, endpoint: str) -> Hello | None:
         self.asked.append(endpoint)
         found = self.directories.get(endpoint)
-        return None if found is None else MembersNote("group", 7, int(found[1:]), found, "raft")
+        return None if found is None else Hello("group", 7, int(found[1:]), found, "raft", "member")
 
 
 def make(network: Network, **listed: str) -> tuple[Addresses, dict[int, str], Clock]:
     clock, peers = Clock(), {int(node[1:]): endpoint for node, endpoint in listed.items()}
     parts: Any = SimpleNamespace(peers=peers, node=1, clock=clock, log_fields={})
-    epochs: Any = SimpleNamespace(members=MEMBERS)
-    addresses = Addresses(parts, lambda: epochs, network.ask)
+    record: Any = SimpleNamespace(members=MEMBERS, listed=dict(peers))
+    addresses = Addresses(parts, record, network.ask)
     peers.clear()
     peers.update(MEMBERS.endpoints)
     return addresses, peers, clock

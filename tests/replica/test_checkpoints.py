@@ -1,7 +1,7 @@
 """A checkpoint writes the changed rows of one log index, in slices; after a full disk, the next one has them."""
 
 import pytest
-from replica_fakes import InlineDisk, one_turn
+from replica_fakes import InlineDisk, RecordingListener, one_turn
 from row_helpers import read_rows
 from twisted.internet.defer import Deferred, ensureDeferred
 from twisted.internet.task import Clock
@@ -49,7 +49,7 @@ class Env:
     def make(self, log_bytes_max=1):
         return Checkpoints(
             7,
-            None,
+            RecordingListener([]),
             self.machine,
             self.directory.log,
             self.data,

@@ -11,7 +11,7 @@ from twisted_kv.state_machine.configuration import Configuration, GroupEntry, Sh
 from twisted_kv.state_machine.controller_commands import CONFIGURATION_QUERIES, ConfigurationAnswer
 from twisted_kv.state_machine.group_state import AppliedConfiguration
 from twisted_kv.state_machine.leader_tasks import AskDrop, DropTaken, FollowUsers, NextConfiguration
-from twisted_kv.state_machine.members import Members
+from twisted_kv.state_machine.members import Recoveries
 from twisted_kv.transport.protocol import CTL_CLAIM, CTL_NEXT, CTL_QUERY, SHARD_DROP, SHARD_PULL
 
 
@@ -38,7 +38,7 @@ def test_a_recovered_group_waits_for_the_claim():
     answer = ConfigurationAnswer("C", configuration(2), "before")
     env = Env([NextConfiguration(2)], **{CTL_NEXT: answer})
     env.machine.applied = AppliedConfiguration("C", True, configuration(2))
-    env.machine.members = Members(identity="me", former_identities=("oldest", "before"))
+    env.machine.recoveries = Recoveries(identity="me", former_identities=("oldest", "before"))
     env.reconciler.poke()
     assert env.logged() == env.other_clusters == []
     env.client.answers[CTL_NEXT] = msgspec.structs.replace(answer, claimed_by="me")
@@ -66,7 +66,7 @@ def test_whether_a_group_was_recovered_is_decided_after_the_log_is_applied():
     env.replica.all_applied = Deferred()
     env.reconciler.poke()
     assert env.logged() == env.other_clusters == []
-    env.machine.members = Members(identity="me", former_identities=("before",))
+    env.machine.recoveries = Recoveries(identity="me", former_identities=("before",))
     env.replica.all_applied.callback(())
     assert env.logged() == env.other_clusters == []
 
@@ -80,7 +80,7 @@ def claims_of(claimed_by):
 def test_a_recovered_group_asks_others_for_nothing_without_the_claim(task):
     """It may lack writes, and the servers that have them may come back."""
     env = Env([task], **claims_of("before"), **{SHARD_PULL: LAST, SHARD_DROP: Done(True)})
-    env.machine.members, env.machine.needs_claim = Members(identity="me", former_identities=("before",)), True
+    env.machine.recoveries, env.machine.needs_claim = Recoveries(identity="me", former_identities=("before",)), True
     env.machine.has_confirmed_claim = False
     env.reconciler.poke()
     assert env.logged() == [] and {verb for _, verb, _ in env.client.requests} == {CTL_QUERY}
@@ -109,7 +109,7 @@ def test_the_claim_of_each_membership_counts():
         return ConfigurationAnswer("C", newest if num in (-1, 5) else configuration(2), "before" if num == 2 else "me")
 
     env = Env([PULL], **{CTL_QUERY: answer, SHARD_PULL: LAST})
-    env.machine.members, env.machine.needs_claim = Members(identity="me", former_identities=("before",)), True
+    env.machine.recoveries, env.machine.needs_claim = Recoveries(identity="me", former_identities=("before",)), True
     env.machine.has_confirmed_claim = False
     env.reconciler.poke()
     assert env.machine.lacks_claim and env.logged() == []

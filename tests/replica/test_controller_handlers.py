@@ -33,6 +33,7 @@ from twisted_kv.state_machine.controller_commands import (
     Readdress,
 )
 from twisted_kv.state_machine.feature_level import CLAIMANT_LEVEL
+from twisted_kv.state_machine.members import GroupMember, Members
 from twisted_kv.state_machine.users import User, Users
 from twisted_kv.transport.protocol import Busy, NotLeading, Rejected, Unsettled, WrongCluster
 
@@ -197,9 +198,11 @@ def test_a_long_poll_ends_when_the_controllers_change(replica):
     """Else a group whose leader is lost soon could know only controllers that are gone."""
     request = ConfigurationRequest(replica)
     for num, is_answered in ((1, False), (2, True)):
-        replica.held = replica.answer = ConfigurationAnswer("C", Configuration(num=1), "", None, ("c4",), num)
+        replica.held = replica.answer = ConfigurationAnswer("C", Configuration(num=1), "")
+        replica.members = Members(num, voters=(GroupMember(4, "d", "c4"),))
         request.waits.check()
         assert request.answered.called is is_answered
+    assert (decoded(request.answered).controllers, decoded(request.answered).controllers_num) == (("c4",), 2)
 
 
 @pytest.mark.parametrize(

@@ -1,53 +1,75 @@
-"""The epoch of a member is restored after a crash between its two files."""
-
-import re
-import sqlite3
-from contextlib import closing
+"""The record of the members is on disk before any data that follow a change; an epoch begins with saved entries."""
 
 import pytest
 from changing_group import ChangingGroup
 from msgspec.structs import replace
-from twisted.internet.defer import Deferred, ensureDeferred
+from twisted.internet.defer import Deferred
 
 from twisted_kv.consensus.paxos.messages import Accept
 from twisted_kv.consensus.raft.messages import Append
 from twisted_kv.consensus.types import Entry, Position
-from twisted_kv.replica.epochs import MEMBERS_FACT, Epochs
+from twisted_kv.state_machine.commands import Done, SetMembers
+from twisted_kv.state_machine.members import GroupMember, Membership
 
 
-def test_an_epoch_that_only_the_data_file_has_is_entered(make_group):
-    """A checkpoint can contain the change, and the power fail before the log has the epoch."""
-    changing = ChangingGroup(make_group(raises_level=True, log_bytes_max=1))
+@pytest.mark.parametrize("consensus", ["raft", "paxos"])
+@pytest.mark.parametrize("change", ["add", "add_learner"])
+def test_no_checkpoint_passes_a_change_that_is_not_saved(make_group, consensus, change):
+    """After a crash the change would be neither in the record nor applied again."""
+    changing = ChangingGroup(make_group(consensus=consensus, log_bytes_max=1))
     group = changing.group
     follower = next(node for node in group.members if node != group.leader())
-    disk, log = group.members[follower]._parts.log_disk, group.members[follower]._parts.directory.log
-    run = disk.run
-    disk.run = lambda work: Deferred() if getattr(work, "func", None) == log.begin_epoch else run(work)
+    parts = group.members[follower].parts
+    run, log, before = parts.log_disk.run, parts.directory.log, group.members[follower].replica.applied
+    parts.log_disk.run = lambda work: Deferred() if getattr(work, "func", None) == log.bind else run(work)
     group.start(4, joins=True)
-    changing.change(changing.admin.add(4, "e4"))
-    group.advance(1)
+    changing.change(getattr(changing.admin, change)(4, "e4"))
+    group.put(2)
+    assert parts.directory.data.position()[0] == before < group.members[follower].replica.applied
     group.stop(follower)
-    with closing(sqlite3.connect(group.path / str(follower) / "log.sqlite3")) as file:
-        assert MEMBERS_FACT not in [name for (name,) in file.execute("SELECT name FROM identity")]
-    with closing(sqlite3.connect(group.path / str(follower) / "data.sqlite3")) as file:
-        assert any(re.search(r"epoch\W+1", str(row)) for row in file.execute("SELECT rows FROM runs"))
     group.start(follower)
     group.put(2)
     group.advance(1)
-    assert set(changing.epochs().values()) == {1}
+    assert len({member.record.membership.members for member in group.members.values()}) == 1
     assert len(group.digests()) == 1 and group.failures == []
 
 
-def test_a_member_that_stops_while_it_enters_an_epoch_at_its_start_runs_nothing(make_group, monkeypatch):
-    group, saved = make_group(), Deferred()
+@pytest.mark.parametrize("consensus", ["raft", "paxos"])
+def test_a_snapshot_is_installed_only_with_the_members_of_its_source(make_group, consensus):
+    """It may pass over a change. The member would ignore the next one, and apply entries after the end of its epoch."""
+    changing = ChangingGroup(make_group(consensus=consensus, log_bytes_max=1))
+    group = changing.group
+    behind = next(node for node in group.members if node != group.leader())
+    member = group.members[behind]
+    group.network.cut.add(f"e{behind}")
+    group.network.deaf.add(behind)
+    group.start(4, joins=True)
+    changing.change(changing.admin.add_learner(4, "e4"))
+    group.put(5)
+    group.network.cut.clear()
     group.advance(1)
-    group.stop(1)
-    monkeypatch.setattr(Epochs, "recover", lambda epochs, restored, position: saved.addCallback(lambda _: restored))
-    group.start(1)
-    member = group.members[1]
-    group.stop(1)
-    saved.callback(None)
-    assert member.replica is None and group.failures == []
+    assert member.stats.snapshots_failed and not member.stats.snapshots_installed
+    member._running._changes.stop()  # it might ask the others by itself
+    group.network.deaf.clear()
+    group.advance(3)
+    assert member.stats.snapshots_installed and member.record.members.find(4) is not None
+
+
+def test_a_change_that_was_made_from_other_members_has_no_effect(make_group):
+    group = make_group()
+    members = group.members[group.leader()].record.members
+    first, second = (members.with_learner(GroupMember(node, "x", f"e{node}")) for node in (4, 5))
+    assert [group.submit(SetMembers(each)) for each in (first, second)] == [Done(True), Done(False)]
+    assert {member.record.members for member in group.members.values()} == {first}
+
+
+def test_commands_before_the_present_epoch_have_no_effect(make_group):
+    """A log that was recovered with Paxos can have a change whose predecessor is lost."""
+    changing = ChangingGroup(make_group())
+    changing.change(changing.admin.remove(next(node for node in (1, 2) if node != changing.group.leader())))
+    member = changing.group.members[changing.group.leader()]
+    proposed = member.record.members.with_learner(GroupMember(4, "x", "e4"))
+    assert not member._running.change_members(proposed, Position(member.record.start.index - 1, 1))
 
 
 @pytest.mark.parametrize("consensus", ["raft", "paxos"])
@@ -58,7 +80,7 @@ def test_a_later_epoch_begins_with_the_entries_on_disk(make_group, consensus):
     other = next(each for each in group.members if each not in (node, group.leader()))
     group.network.cut.add(f"e{node}")
     member = group.members[node]
-    core, status, log = member.replica._core, member.replica.status(), member._parts.directory.log
+    core, status, log = member.replica._core, member.replica.status(), member.parts.directory.log
     last = log.restore().entries[-1]
     first, second = (Entry(last.index + place, status.term, (b"%d" % place,)) for place in (1, 2))
     if consensus == "raft":
@@ -68,9 +90,9 @@ def test_a_later_epoch_begins_with_the_entries_on_disk(make_group, consensus):
         core.step(Append(other, node, status.term + 1, last.index, last.term, 0, (corrected,)))
     else:
         core.step(Accept(status.leader, node, status.term, 0, (first, second)))
-    members = replace(member._epochs.members, num=1, epoch=1)
-    ensureDeferred(member._follow(members, Position(second.index, status.term + 1)))
-    assert member._epochs.members.epoch == 1
+    members = replace(member.record.members, num=1, epoch=1)
+    member._running._epochs.learn(Membership(members, (second.index, status.term + 1)))
+    assert member.record.members.epoch == 1
     assert log.restore().entries == member.replica.restored(second.index).entries
 
 
@@ -81,10 +103,10 @@ def test_a_leader_that_missed_the_end_of_its_epoch_keeps_only_saved_entries(make
     node = group.leader()
     group.network.cut |= set(group.peers.values())
     member = group.members[node]
-    log, last = member._parts.directory.log, member.replica.applied
+    log, last = member.parts.directory.log, member.replica.applied
     member.replica.submit(b"waits").addErrback(lambda _: None)
-    members = replace(member._epochs.members, num=1, epoch=1)
-    ensureDeferred(member._follow(members, Position(last + 5, 9999)))
+    members = replace(member.record.members, num=1, epoch=1)
+    member._running._epochs.learn(Membership(members, (last + 5, 9999)))
     group.advance(0.5)
-    assert member._epochs.members.epoch == 1
+    assert member.record.members.epoch == 1
     assert log.restore().entries == member.replica.restored(last + 5).entries

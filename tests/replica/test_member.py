@@ -10,6 +10,7 @@ from row_helpers import write_rows
 from twisted.internet.defer import Deferred, fail
 from twisted.python.failure import Failure
 
+from twisted_kv.consensus.types import Position
 from twisted_kv.constants import ELECTION_TICKS, HEARTBEAT_TICKS, TICK_SECONDS
 from twisted_kv.errors import BadRequest, StartRefused
 from twisted_kv.interfaces import SaveRefused
@@ -32,22 +33,6 @@ def test_a_single_member_leads(make_group):
     group = make_group(size=1)
     group.initialize(2)
     assert group.members[1].status()["role"] == "leader"
-
-
-def test_the_consistency_check_follows_its_member(make_group):
-    group = make_group()
-    leader = group.leader()
-    follower = 1 if leader != 1 else 2
-    for node in (leader, follower):
-        assert group.checks[node].calls[0] == ("start", frozenset({1, 2, 3}))
-    assert group.checks[leader].calls[-1] == "leads"
-    assert group.checks[follower].calls[-1] == "follows"
-    group.checks[follower].failed(Failure(StartRefused("it differs")))
-    group.advance(1)
-    assert group.members[follower].status()["role"] == "stopped"
-    assert [failure.value.text for failure in group.failures] == ["it differs"]
-    assert "stop" in group.checks[follower].calls
-    assert "stop" not in group.checks[leader].calls
 
 
 def test_all_members_report_the_same_identity(make_group):
@@ -175,23 +160,6 @@ def test_hazard_28_a_snapshot_that_meets_a_full_disk_is_requested_again(make_gro
     assert group.failures == []
 
 
-def test_hazard_09_a_wiped_member_has_no_vote(make_group, tmp_path):
-    """It receives the log, and its status is "copy"."""
-    group = make_group()
-    group.initialize(3)
-    wiped = next(node for node in group.members if node != group.leader())
-    group.stop(wiped)
-    group.start(wiped, path=tmp_path / "blank")
-    group.advance(5)
-    assert group.members[wiped].status()["role"] == "copy"
-    assert group.members[wiped].status()["voter"] is False
-    assert len(group.digests()) == 1
-    other = next(node for node in group.members if node not in (wiped, group.leader()))
-    group.stop(other)
-    group.advance(5)
-    assert not any(member.replica.is_leader for member in group.members.values())
-
-
 def test_malformed_messages_of_peers_are_bad_requests(make_group):
     """The broker logs them at a limited rate (hazard S13)."""
     group = make_group(size=1)
@@ -284,3 +252,15 @@ def test_hazard_16_a_minority_acknowledges_nothing(make_group):
     group.advance(3)
     assert answer.called
     assert len(seen) == 1
+
+
+def test_a_member_that_stops_while_it_asks_the_controllers_runs_nothing(make_group, monkeypatch):
+    group, reported = make_group(), Deferred()
+    group.advance(1)
+    group.stop(1)
+    monkeypatch.setattr("twisted_kv.replica.member.read_report", lambda *_: reported)
+    group.start(1)
+    member = group.members[1]
+    group.stop(1)
+    reported.callback(Position())
+    assert member.replica is None and group.failures == []

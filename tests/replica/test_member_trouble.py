@@ -71,8 +71,8 @@ def test_a_member_stops_for_good_also_if_its_disk_is_broken(make_group):
     """Its directory cannot be marked. The process must end nevertheless."""
     group = make_group()
     member = group.members[group.leader()]
-    member._parts.log_disk.run = lambda work: fail(OSError("I/O error"))
-    member.on_directory_outdated(7)
+    member.parts.log_disk.run = lambda work: fail(OSError("I/O error"))
+    member._running.on_directory_outdated(7)
     assert [failure.type for failure in group.failures] == [StartRefused]
     assert member.status()["role"] == "stopped"
 
@@ -94,12 +94,10 @@ def test_a_restart_is_not_taken_for_an_older_copy(make_group, consensus):
 @pytest.mark.pure
 def test_a_non_voter_continues_from_an_older_copy_of_its_directory(make_group):
     """Its acknowledgements did not count. The leader sends it the missing entries once."""
-    group = make_group()
-    group.initialize(2)
-    node = follower(group)
-    group.stop(node)
-    shutil.rmtree(group.path / str(node))
-    group.start(node)
+    changing = ChangingGroup(make_group())
+    group, node = changing.group, 4
+    group.start(node, joins=True)
+    changing.change(changing.admin.add_learner(node, "e4"))
     group.advance(3)
     assert group.members[node].status()["role"] == "copy"
     restore_older_copy(group, node, 5)
@@ -121,11 +119,11 @@ def test_a_save_on_a_full_disk_abandons_an_installation(make_group, consensus):
     group.initialize(2)
     node = follower(group)
     member = group.members[node]
-    replica, disk, refused = member.replica, member._parts.log_disk, []
+    replica, disk, refused = member.replica, member.parts.log_disk, []
 
     def run(work):
         is_save = getattr(getattr(work, "func", None), "__name__", "") == "save"
-        if is_save and member._checkpoints._installer._installing and not refused:
+        if is_save and member._running.checkpoints._installer._installing and not refused:
             refused.append(True)
             return fail(SaveRefused("log.sqlite3: database or disk is full"))
         return Closable.run(disk, work)
@@ -152,11 +150,11 @@ def test_a_member_with_a_full_disk_enters_the_next_epoch_when_it_has_room(make_g
     changing = ChangingGroup(group)
     node = follower(group)
     member = group.members[node]
-    disk, refused = member._parts.log_disk, []
+    disk, refused = member.parts.log_disk, []
 
     def run(work):
         if getattr(getattr(work, "func", None), "__name__", "") == "begin_epoch" and len(refused) < 5:
-            refused.append(member._epochs.members.epoch)
+            refused.append(member.record.members.epoch)
             return fail(SaveRefused("log.sqlite3: database or disk is full"))
         return Closable.run(disk, work)
 
@@ -215,7 +213,7 @@ def test_disk_space_is_reserved_again_as_soon_as_there_is_room(make_group):
     group = make_group(log_bytes_max=500)
     group.initialize(2)
     member, asked = group.members[group.leader()], []
-    directory = member._parts.directory
+    directory = member.parts.directory
 
     class Directory:
         """The same directory; records how much must be free besides the reserve."""
@@ -227,7 +225,7 @@ def test_disk_space_is_reserved_again_as_soon_as_there_is_room(make_group):
             asked.append(spare)
             return True
 
-    object.__setattr__(member._parts, "directory", Directory())
+    object.__setattr__(member.parts, "directory", Directory())
     group.advance(1)
     assert asked == []
     group.put(40)

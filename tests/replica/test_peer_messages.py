@@ -15,13 +15,13 @@ class Note(msgspec.Struct, frozen=True, tag="n", array_like=True):
 
 
 CODEC = Codec(tuple[Note, ...])
-VOTERS = {1: "i1", 2: "i2", 3: "i3"}
-ENDPOINTS = {1: "e1", 2: "e2", 3: "e3"}
+DIRECTORIES = {1: "i1", 2: "i2", 3: "i3", -4: "i4"}
+ENDPOINTS = {1: "e1", 2: "e2", 3: "e3", 4: "e4"}
 
 
 def make_messenger(me, incarnation=None, gid=7):
     network = RecordingNetwork()
-    return PeerMessenger(gid, me, incarnation or f"i{abs(me)}", VOTERS, ENDPOINTS, CODEC, network), network
+    return PeerMessenger(gid, me, incarnation or f"i{abs(me)}", DIRECTORIES, ENDPOINTS, CODEC, network), network
 
 
 def body_from(sender, to, **other):
@@ -45,8 +45,9 @@ def test_hazard_09_messages_of_a_wiped_member_do_not_count_as_the_voters():
     assert make_messenger(2)[0].decode(body_from(1, 2, incarnation="new")) == ()
 
 
-def test_messages_of_a_copy_are_accepted_with_its_own_id():
-    assert len(make_messenger(2)[0].decode(body_from(-1, 2, incarnation="new"))) == 1
+def test_messages_of_a_learner_are_accepted_from_its_directory_only():
+    assert len(make_messenger(2)[0].decode(body_from(-4, 2))) == 1
+    assert make_messenger(2)[0].decode(body_from(-4, 2, incarnation="lost")) == ()
 
 
 def test_a_copy_ignores_messages_to_the_voter():

@@ -331,10 +331,10 @@ def test_a_snapshot_may_be_complete_while_an_epoch_is_left(env):
     env.core.readys.append(Ready(hard_state=HardState(1, 1)))
     env.replica.wake()
     turn(env.clock)
-    left = ensureDeferred(env.replica.leave_epoch())
+    left = ensureDeferred(env.replica.end_epoch())
     ended = env.replica.pause().addCallback(lambda _: env.replica.has_epoch_ended)
     env.disk.finish()
-    assert left.result is True and ended.result is True
+    assert left.called and ended.result is True
 
 
 def test_a_snapshot_request_is_passed_to_the_listener(env):

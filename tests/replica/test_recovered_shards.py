@@ -12,7 +12,7 @@ from twisted_kv.state_machine.configuration import Configuration, GroupEntry, Sh
 from twisted_kv.state_machine.controller_commands import CONFIGURATION_QUERIES, ConfigurationAnswer
 from twisted_kv.state_machine.group_state import AppliedConfiguration
 from twisted_kv.state_machine.leader_tasks import DropTaken, TakenCopy
-from twisted_kv.state_machine.members import Members
+from twisted_kv.state_machine.members import Recoveries
 from twisted_kv.state_machine.move_commands import Drop, PullAnswer
 from twisted_kv.state_machine.rows import Batch
 from twisted_kv.state_machine.runs import encode_batch
@@ -25,7 +25,7 @@ from twisted_kv.transport.protocol import CTL_QUERY, SHARD_PULL
 def test_a_recovered_group_gives_up_a_shard_that_only_the_lost_servers_had(older, logged_lines):
     """After a minute, in which a wrong address of the old owner can be corrected. Then its own older copy is used."""
     env = Env([PULL], **{SHARD_PULL: PullAnswer("gone"), CTL_QUERY: old_owner_at("g")})
-    env.machine.members = Members(identity="me", former_identities=("before",))
+    env.machine.recoveries = Recoveries(identity="me", former_identities=("before",))
     env.machine.older, env.machine.answer = older, LAST
     env.reconciler.start()
     env.clock.pump([0.5] * round(2 * LOST_SHARD_SECONDS))
@@ -44,7 +44,7 @@ def test_a_recovered_group_gives_up_a_shard_that_only_the_lost_servers_had(older
 def test_a_recovered_group_waits_once_for_all_lost_shards_before_it_serves(needs_claim):
     """Each belongs to another configuration, and the group serves nothing until it knows the newest one."""
     env = Env([PULL], **{SHARD_PULL: PullAnswer("gone"), CTL_QUERY: old_owner_at("g")})
-    env.machine.members = Members(identity="me", former_identities=("before",))
+    env.machine.recoveries = Recoveries(identity="me", former_identities=("before",))
     env.machine.older, env.machine.needs_claim = 0, needs_claim
     env.reconciler.start()
     env.clock.pump([0.5] * round(4 + 2 * LOST_SHARD_SECONDS))
@@ -56,7 +56,7 @@ def test_a_recovered_group_waits_once_for_all_lost_shards_before_it_serves(needs
 def test_a_shard_that_was_found_again_is_not_given_up():
     """The first answer came from a wrong address, which was corrected; so may a later one."""
     env = Env([PULL], **{SHARD_PULL: PullAnswer("gone"), CTL_QUERY: old_owner_at("g")})
-    env.machine.members = Members(identity="me", former_identities=("before",))
+    env.machine.recoveries = Recoveries(identity="me", former_identities=("before",))
     env.machine.older = 0
     env.reconciler.start()
     for state in ("gone", "wait", "gone"):
@@ -70,7 +70,7 @@ def test_a_shard_that_was_found_again_is_not_given_up():
 def test_a_shard_that_was_given_up_has_new_sessions(level):
     """Clients may still use those that the lost servers have opened."""
     env = Env([PULL], **{SHARD_PULL: PullAnswer("gone"), CTL_QUERY: old_owner_at("g")})
-    env.machine.members = Members(identity="me", former_identities=("before",))
+    env.machine.recoveries = Recoveries(identity="me", former_identities=("before",))
     older = Shard()
     older.sessions.open(b"client")
     batch = Batch(3, 4, SESSION_SPACE, dict(older.sessions.rows()))

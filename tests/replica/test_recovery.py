@@ -9,15 +9,15 @@ from msgspec.structs import replace
 
 from twisted_kv.consensus.types import Entry, HardState, Position, Restored
 from twisted_kv.errors import StartRefused
-from twisted_kv.replica.epochs import MEMBERS_FACT, START_FACT
 from twisted_kv.replica.recovery import Survivor, check_survivors, read_survivor, recover, save_recovery
 from twisted_kv.state_machine.commands import GROUP_COMMANDS, Configure, Done, Operation, SetMembers, Write
 from twisted_kv.state_machine.configuration import shard_of
-from twisted_kv.state_machine.members import RECOVERY_EPOCHS, GroupMember, Members, encode_members, formed_members
+from twisted_kv.state_machine.members import RECOVERY_EPOCHS, GroupMember, Membership, formed_members, read_membership
 from twisted_kv.storage.directory import open_directory
 from twisted_kv.storage.schema import DATA_FORMAT_1
 
 VOTERS = {node: f"i{node}" for node in range(1, 6)}
+FOUNDED = formed_members(VOTERS, {}, "founded")
 
 
 @pytest.fixture(params=["raft", "paxos"])
@@ -94,13 +94,13 @@ def test_a_majority_that_comes_back_is_excluded(changing):
 
 
 def test_a_server_with_an_empty_directory_needs_a_new_number(changing):
-    """With its old options it finds the group as it was formed, and then that it was recovered."""
+    """With its old options it finds that its number was removed."""
     group = changing.group
     lose_majority(group)
     group.start(1, path=group.path / "wiped")
     group.advance(5)
     [failure] = group.failures
-    assert "start it with an empty directory, --join and a new --node" in str(failure)
+    assert "an empty directory, --join and --node 4" in str(failure)
     group.members = {3: group.members[3]}
     group.put(1)
 
@@ -117,7 +117,7 @@ def test_a_group_with_other_members_is_recovered_again(changing):
     lose_majority(group, 4, joins=True)
     group.put(2)
     assert changing.epochs() == {4: 2 * RECOVERY_EPOCHS}
-    assert len(group.members[4]._epochs.members.former_identities) == 2
+    assert len(group.members[4].record.members.former_identities) == 2
 
 
 @pytest.mark.parametrize("consensus", ["raft", "paxos"])
@@ -142,13 +142,13 @@ def test_a_directory_of_the_first_release_is_recovered(tmp_path, consensus):
 # ── which directory, and which entries ─────────────────────────────────────────────────────────────
 
 
-def survivor(node, entries, consensus="raft", position=(0, 0), promised=9, vote=0, voters=VOTERS, facts=()):
+def survivor(node, entries, consensus="raft", position=(0, 0), promised=9, vote=0, facts=()):
     """Return a directory with entries given as (index, term)."""
-    identity = {"kind": "group", "gid": "7", "node": str(node), "consensus": consensus, "formed": "yes"}
-    identity |= {"incarnation": VOTERS[node], "voters": ",".join(f"{each}={voters[each]}" for each in voters)}
+    identity = {"kind": "group", "gid": "7", "node": str(node), "consensus": consensus}
+    identity |= {"incarnation": VOTERS[node], **Membership(FOUNDED).facts}
     listed = tuple(Entry(index, term, (b"%d/%d" % (index, term),)) for index, term in entries)
     restored = Restored(HardState(promised, vote), Position(*position), listed)
-    return Survivor(f"d{node}", identity | dict(facts), restored, Position(*position), Members())
+    return Survivor(f"d{node}", identity | dict(facts), restored, Position(*position))
 
 
 def places(recovery):
@@ -166,7 +166,7 @@ def test_raft_continues_the_log_with_the_last_term():
     members = GROUP_COMMANDS.decode(command).members
     assert members.voters == (GroupMember(2, "new", ""),)
     assert (members.num, members.epoch, members.last_node) == (1, RECOVERY_EPOCHS, 5)
-    assert recovery.facts[START_FACT] == "3.10" and recovery.facts[MEMBERS_FACT] == encode_members(members)
+    assert read_membership(recovery.facts) == Membership(members, (3, 10), (3, 10))
 
 
 def test_paxos_combines_the_slots_of_all_directories():
@@ -191,7 +191,7 @@ def test_paxos_combines_the_slots_of_all_directories():
 )
 def test_paxos_combines_the_slots_of_two_epochs(later, earlier, combined):
     """A server may have begun the later one while it lacked slots that were decided before."""
-    facts = {MEMBERS_FACT: encode_members(formed_members(VOTERS, {}).without(5)), START_FACT: "3.1001"}
+    facts = Membership(FOUNDED.without(5), (3, 1001), (3, 1001)).facts
     directories = [survivor(1, later, "paxos", facts=facts), survivor(2, earlier, "paxos", vote=5)]
     recovery = recover(directories, "new", "identity")
     assert places(recovery) == list(enumerate(combined, 1)) and recovery.empty_slots == ()
@@ -199,8 +199,8 @@ def test_paxos_combines_the_slots_of_two_epochs(later, earlier, combined):
 
 def test_paxos_uses_a_slot_of_a_server_that_has_heard_of_much_later_voters():
     """To replace one server takes two epochs."""
-    now = formed_members(VOTERS, {}).with_learner(GroupMember(6, "i6", "e6")).with_voter(6).without(5)
-    facts = {MEMBERS_FACT: encode_members(now), START_FACT: "9.1001"}
+    now = FOUNDED.with_learner(GroupMember(6, "i6", "e6")).with_voter(6).without(5)
+    facts = Membership(now, (9, 1001), (9, 1001)).facts
     one = survivor(1, [(1, 1001), (3, 1001)], "paxos")
     two = survivor(2, [(1, 1001), (2, 1001), (3, 1001)], "paxos", vote=3, facts=facts)
     assert recover([one, two], "new", "identity").empty_slots == ()
@@ -208,9 +208,9 @@ def test_paxos_uses_a_slot_of_a_server_that_has_heard_of_much_later_voters():
 
 def test_paxos_does_not_continue_with_a_server_whose_missing_slots_are_too_old():
     """Those of the directory that has them do not count for it: they may be void in its epoch."""
-    one = formed_members(VOTERS, {}).without(5)
-    facts = [{MEMBERS_FACT: encode_members(one.without(4)), START_FACT: "9.1001"}]
-    facts.append({MEMBERS_FACT: encode_members(one), START_FACT: "7.1001"})
+    one = FOUNDED.without(5)
+    facts = [Membership(one.without(4), (9, 1001), (9, 1001)).facts]
+    facts.append(Membership(one, (7, 1001), (7, 1001)).facts)
     copying = survivor(1, [(9, 1001)], "paxos", position=(2, 0), facts=facts[0])
     complete = survivor(2, [(7, 1001), (8, 1001)], "paxos", position=(6, 0), vote=8, facts=facts[1])
     old = survivor(3, [(index, 1001) for index in range(1, 7)], "paxos", vote=6)
@@ -229,12 +229,12 @@ def test_a_slot_that_is_known_to_be_decided_keeps_its_value():
 
 def test_entries_after_the_end_of_an_epoch_stay_void():
     """A majority may have them, but no server has applied them (state_machine/members)."""
-    following = formed_members(VOTERS, {}).without(5)
+    following = FOUNDED.without(5)
     last = Entry(2, 1, (GROUP_COMMANDS.encode(SetMembers(following)),))
     directory = survivor(1, [(1, 1)])
     facts = directory.facts
     entries = (Entry(1, 1), last, Entry(3, 1, (b"void",)))
-    ended = Survivor("d", facts, Restored(HardState(1, 1), Position(), entries), Position(), Members())
+    ended = Survivor("d", facts, Restored(HardState(1, 1), Position(), entries), Position())
     recovery = recover([ended], "new", "identity")
     assert ended.last == Position(2, 1)
     assert [entry.index for entry in recovery.entries] == [3]
@@ -243,8 +243,8 @@ def test_entries_after_the_end_of_an_epoch_stay_void():
 
 def test_the_directory_of_the_last_epoch_is_used():
     """Unless it lacks the entry that began the epoch: it has only heard of it."""
-    members = formed_members(VOTERS, {}).without(5)
-    facts = {MEMBERS_FACT: encode_members(members), START_FACT: "2.1"}
+    members = FOUNDED.without(5)
+    facts = Membership(members, (2, 1), (2, 1)).facts
     earlier = survivor(1, [(1, 1), (2, 3), (3, 3)])
     assert recover([earlier, later := survivor(2, [(1, 1), (2, 1)], facts=facts)], "n", "i").survivor is later
     assert recover([earlier, survivor(2, [(1, 1)], facts=facts)], "n", "i").survivor is earlier
@@ -252,7 +252,7 @@ def test_the_directory_of_the_last_epoch_is_used():
 
 def test_entries_of_a_former_leader_do_not_count_as_those_of_the_next_epoch():
     """They were never committed, but reach as far as the entry that has begun the epoch."""
-    facts = {MEMBERS_FACT: encode_members(formed_members(VOTERS, {}).without(5)), START_FACT: "3.3"}
+    facts = Membership(FOUNDED.without(5), (3, 3), (3, 3)).facts
     former = survivor(1, [(1, 1), (2, 1), (3, 1)], facts=facts)
     behind = survivor(2, [(1, 1), (2, 3)])
     assert recover([former, behind], "new", "identity").survivor is behind
@@ -261,7 +261,10 @@ def test_entries_of_a_former_leader_do_not_count_as_those_of_the_next_epoch():
 @pytest.mark.parametrize(
     ("directories", "text"),
     [
-        ([survivor(1, []), survivor(2, [], voters={1: "other"})], "d1 and d2 belong to different groups"),
+        (
+            [survivor(1, []), survivor(2, [], facts=Membership(replace(FOUNDED, identity="other")).facts)],
+            "d1 and d2 belong to different groups",
+        ),
         ([survivor(1, []), survivor(2, [], facts={"gid": "8"})], "d1 and d2 belong to different groups"),
         ([survivor(1, []), survivor(1, [])], "both belong to node 1"),
         ([survivor(node, []) for node in (1, 2, 5)], "nodes 1, 2, 5 are a majority"),
@@ -282,15 +285,16 @@ def test_a_majority_counts_if_the_group_was_recovered_without_it():
 
 def test_the_directory_of_a_removed_server_is_refused():
     """It may be the newest one by its log, but the others have gone on without it."""
-    facts = {MEMBERS_FACT: encode_members(formed_members(VOTERS, {}).without(1)), START_FACT: "2.1"}
+    facts = Membership(FOUNDED.without(1), (2, 1), (2, 1)).facts
     with pytest.raises(StartRefused, match="d1 belongs to node 1, which was removed from the group"):
         check_survivors([survivor(1, [(1, 1), (2, 1)], facts=facts)])
 
 
 def test_unusable_directories_are_refused():
-    for fact, text in (({"formed": ""}, "never belonged"), ({"outdated": "7"}, "cannot be used any more")):
-        with pytest.raises(StartRefused, match=text):
-            survivor(1, [], facts=fact)
+    with pytest.raises(StartRefused, match="never belonged"):
+        Survivor("d1", {"node": "1"}, Restored(), Position())
+    with pytest.raises(StartRefused, match="cannot be used any more"):
+        survivor(1, [], facts={"outdated": "7"})
     check_survivors([survivor(1, []), survivor(2, [])])
 
 

@@ -4,7 +4,7 @@ from contextlib import closing
 from random import Random
 
 import pytest
-from replica_fakes import InlineDisk, one_turn
+from replica_fakes import InlineDisk, RecordingListener, one_turn
 from row_helpers import read_rows
 from twisted.internet.task import Clock
 
@@ -92,8 +92,9 @@ def test_hazard_28_stored_keys_are_those_of_one_index(tmp_path, monkeypatch, log
     disk = SometimesFull(random)
     directory = open_directory(str(tmp_path / "d"), synchronous="OFF", ballast_bytes=0)
     data, log = directory.data, directory.log
+    replica = RecordingListener([])
     written = Checkpoints(
-        7, None, machine, log, data, InlineDisk(), disk, None, clock, 1000, lambda index: None, failures.append
+        7, replica, machine, log, data, InlineDisk(), disk, None, clock, 1000, lambda index: None, failures.append
     )
     states, positions = {0: {}}, set()
     for index in range(1, 600):

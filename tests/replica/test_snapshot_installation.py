@@ -49,8 +49,11 @@ class FakeReplica:
     def step(self, message):
         self.events.append(message)
 
-    def check_members(self, position):
-        """The snapshot contains the same members."""
+    def learn_members(self, endpoint):
+        return succeed(True)
+
+    def wait_for_members(self):
+        return succeed(None)
 
 
 class Memory:

@@ -197,11 +197,11 @@ def test_plain_calls_have_the_caller_of_the_client() -> None:
 
 
 def hello(gid: int, node: int) -> bytes:
-    return protocol.HELLO.encode(protocol.Hello("group" if gid else "controller", gid, node, "i", "raft"))
+    return protocol.HELLO.encode(protocol.Hello("group" if gid else "controller", gid, node, "i", "raft", "member"))
 
 
 def step(gid: int, node: int) -> bytes:
-    return protocol.STEP.encode(protocol.Step(gid, node, "i", 1, b"x"))
+    return protocol.STEP.encode(protocol.Step(gid, node, 0, "i", 1, b"x"))
 
 
 MESSAGES = [

@@ -84,7 +84,6 @@ def test_handlers_of_each_kind(tmp_path: Path) -> None:
         protocol.PEER_HELLO,
         protocol.PEER_STEP,
         protocol.PEER_ROWS,
-        protocol.PEER_MEMBERS,
         protocol.ADM_MEMBERS,
         protocol.WHO,
     }

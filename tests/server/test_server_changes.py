@@ -15,7 +15,8 @@ from twisted_kv.errors import BadRequest
 from twisted_kv.server import server_changes
 from twisted_kv.server.server_changes import ServerChanges
 from twisted_kv.state_machine.commands import Done, Refused
-from twisted_kv.state_machine.members import GroupMember, ServerChange, encode_members, formed_members
+from twisted_kv.state_machine.member_report import encode_report, report_of
+from twisted_kv.state_machine.members import GroupMember, ServerChange, formed_members
 from twisted_kv.transport.protocol import CHANGE_MEMBERS, Iam
 
 
@@ -51,7 +52,7 @@ class Cluster:
             self.members = self.members.with_voter(request.node)
         elif request.action == "remove":
             self.members = self.members.without(request.node)
-        return succeed(Done(encode_members(self.members)))
+        return succeed(Done(encode_report(report_of(self.members))))
 
 
 @pytest.fixture

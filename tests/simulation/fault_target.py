@@ -140,7 +140,7 @@ class FakeCluster:
 
     def withholds_messages(self):
         body = MESSAGES.encode(tuple(ONE_OF_EACH))
-        step = STEP.encode(Step(100, 1, "", 2, body))
+        step = STEP.encode(Step(100, 1, 0, "", 2, body))
         return any(self.hub.must_withhold(name, step) for name in self.alive for _ in range(200))
 
 

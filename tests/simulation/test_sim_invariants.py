@@ -152,7 +152,7 @@ def test_a_promise_before_it_is_durable(message, kept):
     save(checker, Ready(hard_state=HardState(4, 2), entries=(Entry(7, 4),)))
     real = SimpleNamespace(send=lambda *what: sent.append(what), call="call", watch="watch", close="close")
     network = ObservedNetwork(real, observed(checker, "a"), lambda: 0)
-    network.send("sim:b", PEER_STEP, STEP.encode(Step(1, 1, "", 2, MESSAGES.encode((message,)))))
+    network.send("sim:b", PEER_STEP, STEP.encode(Step(1, 1, 0, "", 2, MESSAGES.encode((message,)))))
     network.send("sim:b", "another verb", b"")
     assert (checker.violations == []) is kept
     assert (len(sent), network.close) == (2, "close")

@@ -252,7 +252,7 @@ def recover_from(harness: CheckedGroups, first: int) -> LostWrites:
     for index, command in enumerate(harness.logs[1][: first - 1], 1):
         replica.real.apply(index, GROUP_COMMANDS.encode(command))
     lost = harness.moves.on_entries_lost(1, first, first)
-    members = Members().recovered(1, GroupMember(1, "new", ""), "new", "old")
+    members = Members().recovered(GroupMember(1, "new", ""), "new")
     replica.apply(first, GROUP_COMMANDS.encode(SetMembers(members)))
     return lost
 

@@ -563,8 +563,8 @@ def test_hazard_45_a_retried_change_makes_one_configuration() -> None:
 def test_recovered_controllers_use_no_session_number_again() -> None:
     """Lost ones may have given the next number to an administrator."""
     cluster = Cluster()
-    members = formed_members({1: "a"}, {}).recovered(1, GroupMember(1, "b", ""), "recovered", "before")
-    assert cluster.apply(SetMembers(members)) == Done(True)
+    members = formed_members({1: "a"}, {}).recovered(GroupMember(1, "b", ""), "recovered")
+    assert cluster.apply(SetMembers(members)) == SetMembers(members)
     assert cluster.apply(OpenAdminSession(b"another")).value > 1 << 32
     assert cluster.apply(OpenAdminSession(b"admin")).value == cluster.session
 
@@ -585,8 +585,8 @@ def test_groups_follow_the_users_of_recovered_controllers(is_known: bool) -> Non
         follow()
     later = cluster.machine.users.with_user(User("eve", admin=True))
     group.apply(1, GROUP_COMMANDS.encode(AdoptUsers(cluster.machine.status()["cluster"], later)))
-    members = formed_members({1: "a"}, {}).recovered(1, GroupMember(1, "b", ""), "recovered", "before")
-    assert cluster.apply(SetMembers(members)) == Done(True)
+    members = formed_members({1: "a"}, {}).recovered(GroupMember(1, "b", ""), "recovered")
+    assert cluster.apply(SetMembers(members)) == SetMembers(members)
     follow()
     assert group.users == cluster.machine.users and group.users.users == ((bob,) if is_known else ())
     cluster.changed(SetUser(User("bob")))

@@ -1,10 +1,11 @@
 from __future__ import annotations
 
+import msgspec
 import pytest
 
 from twisted_kv.codec import Malformed
 from twisted_kv.state_machine.member_report import ServerProgress, encode_report, parse_report, report_of
-from twisted_kv.state_machine.members import encode_members, formed_members, parse_members
+from twisted_kv.state_machine.members import formed_members, parse_members
 
 MEMBERS = formed_members({1: "a", 2: "b"}, {1: "tcp:a:1"})
 
@@ -14,7 +15,7 @@ def test_a_report_is_also_a_list_of_members() -> None:
     report = report_of(MEMBERS, 1, (ServerProgress(2, True, 3),))
     assert parse_report(encode_report(report)) == report
     assert parse_members(encode_report(report)) == MEMBERS
-    assert parse_report(encode_members(MEMBERS)) == report_of(MEMBERS)
+    assert parse_report(msgspec.json.encode(MEMBERS).decode()) == report_of(MEMBERS)
     with pytest.raises(Malformed):
         parse_report("[")
 

@@ -5,7 +5,7 @@ from __future__ import annotations
 import pytest
 
 from twisted_kv.codec import Malformed
-from twisted_kv.state_machine.members import GroupMember, encode_members, formed_members, parse_members
+from twisted_kv.state_machine.members import GroupMember, Membership, formed_members, parse_members, read_membership
 
 FORMED = formed_members({1: "a", 2: "b"}, {1: "e1", 2: "e2"})
 FOURTH = GroupMember(4, "d", "e4")
@@ -52,7 +52,8 @@ def test_only_a_new_server_replaces_another_one() -> None:
 
 def test_members_are_stored_as_json() -> None:
     added = FORMED.with_learner(FOURTH)
-    assert parse_members(encode_members(added)) == added
+    assert read_membership(Membership(added, (7, 2)).facts) == Membership(added, (7, 2))
+    assert read_membership({}) is None
     for text in ("", "[]", '{"num": "x"}'):
         with pytest.raises(Malformed, match="cannot be read"):
             parse_members(text)
@@ -62,6 +63,6 @@ def test_others_accept_the_members_after_a_recovery() -> None:
     """The surviving server may know fewer changes than the lost ones had told."""
     founded = formed_members({1: "a", 2: "b", 3: "c"}, {})
     changed = founded.without(1).without(2)
-    recovered = founded.recovered(1, GroupMember(3, "new", ""), "after", "before")
+    recovered = founded.recovered(GroupMember(3, "new", ""), "after")
     assert changed.told_num == changed.num == 2 > recovered.num
     assert recovered.told_num > changed.told_num

@@ -24,7 +24,7 @@ from twisted_kv.state_machine.commands import (
 from twisted_kv.state_machine.configuration import Configuration, GroupEntry, ShardOwner
 from twisted_kv.state_machine.feature_level import MOVED_RUNS_LEVEL, REVISIONS_LEVEL
 from twisted_kv.state_machine.leader_tasks import AskDrop, FollowUsers, HandOver, NextConfiguration, Pull
-from twisted_kv.state_machine.members import GroupMember
+from twisted_kv.state_machine.members import GroupMember, Members
 from twisted_kv.state_machine.move_commands import Drop, Dropped, Freeze, Install, PullAnswer, PullRows
 from twisted_kv.state_machine.rows import BEGINNING, Cursor, Row
 from twisted_kv.state_machine.shard_group import GroupMachine
@@ -674,9 +674,10 @@ def test_discarded_keys_are_freed_in_steps():
 
 def recovered(group):
     """Apply the command at the end of the log of a recovered directory (replica/recovery)."""
-    members = group.machine.members
-    following = members.recovered(members.num + 1, GroupMember(3, "new", ""), f"recovery {members.num}", "before")
-    assert group.apply(SetMembers(following)) == Done(True)
+    before = group.machine.recoveries
+    members = Members(identity=before.identity or "founded", former_identities=before.former_identities)
+    recovery = SetMembers(members.recovered(GroupMember(3, "new", ""), f"recovery {before.count}"))
+    assert group.apply(recovery) == recovery
 
 
 def test_a_recovered_group_serves_from_the_next_configuration_on():

@@ -21,7 +21,7 @@ from twisted_kv.cli.command_runner import CommandRefused, Status, ask_for, write
 from twisted_kv.cli.options import PathParameter, with_reactor
 from twisted_kv.errors import StartRefused
 from twisted_kv.interfaces import SaveRefused
-from twisted_kv.replica.identity import EXCLUDED
+from twisted_kv.replica.member_record import EXCLUDED
 from twisted_kv.replica.recovery import Survivor, check_survivors, read_survivor, recover, save_recovery
 from twisted_kv.storage.directory import ReplicaDirectory, open_directory
 from twisted_kv.storage.schema import DATA, LOG

@@ -13,9 +13,9 @@ from typing import ClassVar, Final
 from twisted.logger import Logger
 
 from twisted_kv.consensus.types import NodeID
-from twisted_kv.replica.epochs import Epochs
 from twisted_kv.replica.member_parts import MemberParts
-from twisted_kv.transport.protocol import MembersNote
+from twisted_kv.replica.member_record import MemberRecord
+from twisted_kv.transport.protocol import Hello
 
 CHECK_SECONDS: Final = 5.0
 
@@ -24,49 +24,36 @@ class Addresses:
     """The addresses in the options of one member.
 
     Args:
-        epochs: returns its epochs; None until the group has formed.
-        ask: returns the note of the server at an endpoint; None if there is none.
+        ask: returns the greeting of the server at an endpoint; None if there is none.
     """
 
     log: ClassVar[Logger] = Logger()
 
-    def __init__(
-        self,
-        parts: MemberParts,
-        epochs: Callable[[], Epochs | None],
-        ask: Callable[[str], Awaitable[MembersNote | None]],
-    ) -> None:
+    def __init__(self, parts: MemberParts, record: MemberRecord, ask: Callable[[str], Awaitable[Hello | None]]) -> None:
         self._parts = parts
-        self._epochs = epochs
+        self._record = record
         self._ask = ask
-        self.listed = dict(parts.peers)
         self._checking: set[NodeID] = set()
         self._next_check = 0.0
-
-    @property
-    def own(self) -> str:
-        """The address of this server; "" if it is not in its options."""
-        return self.listed.get(self._parts.node, "")
 
     async def check_listed(self) -> None:
         """Check the listed addresses that the group does not know, but not too often."""
         now = self._parts.clock.seconds()
         if now >= self._next_check:
             self._next_check = now + CHECK_SECONDS
-            for node, endpoint in self.listed.items():
+            for node, endpoint in self._record.listed.items():
                 await self.check(node, endpoint)
 
     async def check(self, node: NodeID, endpoint: str) -> None:
         """Use this address of a member if its directory answers only there."""
-        epochs, known = self._epochs(), self._parts.peers.get(node, "")
-        member = None if epochs is None else epochs.members.find(node)
+        member, known = self._record.members.find(node), self._parts.peers.get(node, "")
         if member is None or endpoint in ("", known) or node in self._checking:
             return
         self._checking.add(node)
         found = []
         for address in (known, endpoint):
-            note = await self._ask(address) if address else None
-            if note is not None and (note.node, note.incarnation) == (node, member.incarnation):
+            hello = await self._ask(address) if address else None
+            if hello is not None and (hello.node, hello.incarnation) == (node, member.incarnation):
                 found.append(address)
         self._checking.discard(node)
         if found == [endpoint]:

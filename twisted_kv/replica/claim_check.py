@@ -13,12 +13,12 @@ from typing import ClassVar, Protocol
 from twisted.logger import Logger
 
 from twisted_kv.errors import StartRefused
-from twisted_kv.replica.identity import EXCLUDED_MESSAGE
+from twisted_kv.replica.member_record import EXCLUDED_MESSAGE
 from twisted_kv.replica.reconciler import NotReady
 from twisted_kv.state_machine.configuration import NO_GROUP, GroupEntry
 from twisted_kv.state_machine.controller_commands import ConfigurationAnswer
 from twisted_kv.state_machine.group_state import AppliedConfiguration
-from twisted_kv.state_machine.members import Members
+from twisted_kv.state_machine.members import Recoveries
 
 
 class IClaimant(Protocol):
@@ -27,7 +27,7 @@ class IClaimant(Protocol):
     @property
     def applied(self) -> AppliedConfiguration: ...
     @property
-    def members(self) -> Members: ...
+    def recoveries(self) -> Recoveries: ...
     @property
     def needs_claim(self) -> bool: ...
     def has_shards_of(self, member: GroupEntry) -> bool: ...
@@ -102,7 +102,7 @@ class ClaimCheck:
         is_mine = claimed_by in ("", self._identity)
         has_served = not is_mine and self._has_served_as(member)
         # It can also belong to a group that was recovered from another directory of the same group.
-        if claimed_by in self._machine.members.former_identities or (has_served and self._machine.needs_claim):
+        if claimed_by in self._machine.recoveries.former_identities or (has_served and self._machine.needs_claim):
             if not self._has_reported:
                 self._has_reported = True
                 self.log.warn(

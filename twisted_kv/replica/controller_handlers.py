@@ -179,7 +179,7 @@ class ControllerHandlers(Handlers):
         query = CONFIGURATION_QUERIES.decode(body)
         if query.users is not None:
             return self._reject("users are no part of a configuration")
-        return self._wrong_cluster(query.cluster) or self._read(query, self._if_created)
+        return self._wrong_cluster(query.cluster) or self._read(query, self._with_controllers)
 
     def users(self, body: bytes) -> Deferred[Any]:
         """Handle CTL_USERS; the answer contains no secrets."""
@@ -211,7 +211,7 @@ class ControllerHandlers(Handlers):
             if replica is None or replica.standing.leader == NOBODY:
                 return True
             newest: ConfigurationAnswer = replica.query(msgspec.structs.replace(query, num=-1))
-            has_changed = query.controllers is not None and newest.controllers_num > query.controllers
+            has_changed = query.controllers is not None and replica.members.told_num > query.controllers
             is_newer = newest.configuration.num >= query.num or newest.users is not None
             return is_newer or has_changed or newest.lacks_voters
 
@@ -230,12 +230,19 @@ class ControllerHandlers(Handlers):
         if replica is not None and isinstance(answer, ConfigurationAnswer):
             self._reports.lead(replica.standing.term)
             self._reports.add(query, answer)
-        return self._if_created(answer)
+        return self._with_controllers(answer)
 
-    def _if_created(self, answer: ConfigurationAnswer | Refused) -> Any:
-        if isinstance(answer, ConfigurationAnswer) and not answer.cluster:
+    def _with_controllers(self, answer: ConfigurationAnswer | Refused) -> Any:
+        """Return an answer with the present controllers, if these have ever changed."""
+        replica = self._replica()
+        if not isinstance(answer, ConfigurationAnswer):
+            return answer
+        if replica is None or not answer.cluster:
             return Busy(self._node, NOT_READY_SECONDS)
-        return answer
+        members = replica.members
+        # A server that was recovered may not know its own endpoint.
+        endpoints = tuple([voter.endpoint for voter in members.voters if voter.endpoint and members.num])
+        return msgspec.structs.replace(answer, controllers=endpoints, controllers_num=members.told_num)
 
     def _command(self, body: bytes, codec: Codec[Any], make_answer: Callable[[Any], Any]) -> Deferred[Any]:
         command = codec.decode(body)

@@ -2,7 +2,8 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Awaitable, Callable, Mapping, Sequence
+from functools import partial
 from typing import Any, ClassVar
 
 import msgspec
@@ -106,14 +107,22 @@ class GroupTasks:
 
     @property
     def work(self) -> Mapping[type, Callable[[Any], Any]]:
-        return {
+        functions: Mapping[type, Callable[[Any], Awaitable[None]]] = {
             NextConfiguration: self.next_configuration,
             FollowUsers: self.follow_users,
             Pull: self.pull,
             HandOver: self.freeze_abandoned,
             AskDrop: self.delete_at_source,
-            DropTaken: self.delete_taken,
+            DropTaken: self._recovered_shards.delete_taken,
         }
+        return {kind: partial(self._with_claim, function) for kind, function in functions.items()}
+
+    async def _with_claim(self, function: Callable[[Any], Awaitable[None]], task: Any) -> None:
+        """Execute a task. A recovered group executes none before it has the claim of its gid."""
+        if self._machine.lacks_claim:
+            await self._replica.read(Read(()))
+            await self._claim.confirm()
+        await function(task)
 
     async def next_configuration(self, task: NextConfiguration) -> None:
         """Fetch the next configuration, check that its group of this gid is this one, and append it to the log."""
@@ -149,7 +158,7 @@ class GroupTasks:
         """Wait for configuration ``num``, or for a newer table than version ``users``, which is appended to the log."""
         # Before level 4, other controllers cannot be logged, and would be reported again at once.
         known = self._machine.controllers.num if self._machine.level >= REVISIONS_LEVEL else None
-        group = (self._identity, self._machine.members.epoch)
+        group = (self._identity, self._replica.members.epoch)
         query = QueryConfiguration(num, self._gid, users, "", known, *group)
         patience = CONFIGURATION_HELD_SECONDS + ASK_SECONDS
         answer = _expect_configuration(
@@ -173,7 +182,7 @@ class GroupTasks:
             committed = await find_committed(self._replica)
         member = answer.configuration.member(self._gid)
         if member is not None and (answer.lacks_voters or committed > answer.committed):
-            members = self._machine.members
+            members = self._replica.members
             servers = tuple([(voter.node, voter.endpoint) for voter in members.voters])
             voters = GroupVoters(members.epoch, servers) if answer.lacks_voters else None
             report = Claim(self._gid, member.joined, self._identity, answer.cluster, voters, committed)
@@ -199,18 +208,11 @@ class GroupTasks:
             raise NotReady
         return str(granted.value)
 
-    async def _confirm_claim(self) -> None:
-        """A recovered group does nothing for others before it has the claim."""
-        if self._machine.lacks_claim:
-            await self._replica.read(Read(()))
-            await self._claim.confirm()
-
     async def pull(self, task: Pull) -> None:
         """Copy a shard: fetch its chunks and append them to the log. While one is logged, the next one is requested.
 
         This ends when the freeze has to be requested, or when the state did not expect a chunk.
         """
-        await self._confirm_claim()
         logged: Deferred[bool] = succeed(True)
         owner = (task.source.gid, task.source.joined)
         self._copying.append(owner)
@@ -313,7 +315,6 @@ class GroupTasks:
 
         Otherwise no later configuration could be applied.
         """
-        await self._confirm_claim()
         gid, now = task.taker.gid, self._clock.seconds
         self._asked_at[gid] = now()
         try:
@@ -327,7 +328,6 @@ class GroupTasks:
 
     async def delete_at_source(self, task: AskDrop) -> None:
         """Have the old owner delete a shard that was taken over, and record that in the log."""
-        await self._confirm_claim()
         if task.endpoints:
             whose = task.source.gid, self._gid, self._machine.cluster
             drop = GROUP_COMMANDS.encode(Drop(task.shard, task.source.num, *whose))
@@ -335,11 +335,6 @@ class GroupTasks:
             if not (isinstance(answer, Done) and answer.value is True):
                 raise NotReady
         await self._replica.submit(GROUP_COMMANDS.encode(Dropped(task.shard, task.source.num)))
-
-    async def delete_taken(self, task: DropTaken) -> None:
-        """Delete shards that other groups have taken over from a group that was recovered."""
-        await self._confirm_claim()
-        await self._recovered_shards.delete_taken(task)
 
 
 def _expect_configuration(answer: Any) -> ConfigurationAnswer:

@@ -20,6 +20,7 @@ from twisted_kv.replica.load_shedding import LoadLimiter
 from twisted_kv.replica.pending import LeadershipLost, Overwritten, ReadAbandoned
 from twisted_kv.replica.stats import Stats
 from twisted_kv.state_machine.commands import Done, Outcome, WrongGroup
+from twisted_kv.state_machine.members import Members
 from twisted_kv.state_machine.transactions import OLD_SERVERS
 from twisted_kv.subclassable import mypyc_attr
 from twisted_kv.transport.protocol import (
@@ -47,6 +48,9 @@ class IRequestReplica(Protocol):
 
     @property
     def identity(self) -> str: ...
+
+    @property
+    def members(self) -> Members: ...
 
     @property
     def standing(self) -> SoftState: ...

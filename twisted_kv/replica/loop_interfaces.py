@@ -30,11 +30,17 @@ class IReplicaListener(Protocol):
     def on_directory_outdated(self, index: int) -> None:
         """The log lacks entries up to this index that this member had acknowledged: the replica must stop."""
 
-    def ends_epoch(self, members: Members) -> bool:
-        """The members were changed; return whether this core ends, because there are other voters."""
+    def change_members(self, proposed: Members, position: Position) -> bool:
+        """A command at this position sets the members; return whether it has that effect.
 
-    def on_epoch_ended(self, start: Position) -> None:
-        """The entry at ``start`` was the last one of this core; ``start_epoch`` continues with another core."""
+        If it changes the voters, this core ends, and the listener continues with another one.
+        """
+
+    def wait_for_members(self) -> Deferred[None]:
+        """As in the replica."""
+
+    def learn_members(self, endpoint: str) -> Deferred[bool]:
+        """As in the replica."""
 
     def on_failed(self, failure: Failure) -> None:
         """The replica has stopped after an error; nothing was answered since."""

@@ -5,27 +5,26 @@ A change that would leave the group without a reachable majority is refused, wit
 
 from __future__ import annotations
 
-from collections.abc import Awaitable, Callable, Mapping
+from collections.abc import Callable, Mapping
 from typing import Any, Final
 
+import msgspec
 from twisted.internet.defer import Deferred, ensureDeferred, gatherResults
 from twisted.internet.task import deferLater
 
 from twisted_kv.codec import Malformed
-from twisted_kv.consensus.quorum import is_quorum
-from twisted_kv.consensus.types import NOBODY, NodeID, Status, TransferLeadership
+from twisted_kv.consensus.types import NOBODY, NodeID, TransferLeadership
 from twisted_kv.constants import ELECTION_TICKS, TICK_SECONDS
 from twisted_kv.interfaces import CallNotAuthorized, Handler, LostAnswer, NotSent
-from twisted_kv.replica.epochs import Epochs
+from twisted_kv.replica.greetings import CALL_SECONDS, Greetings, group_name
 from twisted_kv.replica.handlers import Handlers, unchanged
 from twisted_kv.replica.member_parts import MemberParts
+from twisted_kv.replica.member_progress import MemberProgress
+from twisted_kv.replica.member_record import MemberRecord
 from twisted_kv.replica.ready_loop import Replica
 from twisted_kv.state_machine.commands import GROUP_COMMANDS, Done, Refused, SetMembers
-from twisted_kv.state_machine.configuration import NO_GROUP
-from twisted_kv.state_machine.feature_level import REVISIONS_LEVEL
 from twisted_kv.state_machine.member_report import ServerProgress, encode_report, report_of
 from twisted_kv.state_machine.members import GroupMember, Members
-from twisted_kv.state_machine.transactions import OLD_SERVERS
 from twisted_kv.transport.protocol import (
     ADM_MEMBERS,
     CHANGE_MEMBERS,
@@ -33,45 +32,35 @@ from twisted_kv.transport.protocol import (
     WHO,
     WHO_REQUEST,
     ChangeMember,
-    MembersNote,
     NotLeading,
     Who,
 )
 
-CALL_SECONDS: Final = 1.0
 ANSWERS_SECONDS_MAX: Final = 2 * ELECTION_TICKS * TICK_SECONDS
 """A voter that has not answered a new leader for so long is inactive, or copies the data."""
-ENTRIES_BEHIND_MAX: Final = 1000
-"""A learner that lacks more cannot become a voter yet."""
 
 
 class MemberRequests(Handlers):
     """The handler of ADM_MEMBERS.
 
     Args:
-        replica: returns the running replica, ``epochs`` its epochs; None until the group has formed.
-        ask: returns the note of the server at an endpoint (PEER_MEMBERS); None if there is none.
+        replica: returns the running replica; None until this directory is a member.
         cluster: as in Handlers.
-
-    Attributes:
-        lost: voters that will not come back, as administrators said. The feature level of the group does not wait for
-            them.
     """
 
     def __init__(
         self,
         parts: MemberParts,
+        record: MemberRecord,
+        greetings: Greetings,
         replica: Callable[[], Replica | None],
-        epochs: Callable[[], Epochs | None],
-        ask: Callable[[str], Awaitable[MembersNote | None]],
         cluster: Callable[[], str],
     ) -> None:
         super().__init__(parts.node, replica, parts.stats, cluster)
         self._parts = parts
+        self._record = record
+        self._greetings = greetings
         self._running = replica
-        self._epochs = epochs
-        self._ask = ask
-        self.lost: set[NodeID] = set()
 
     @property
     def handlers(self) -> Mapping[str, Handler]:
@@ -80,10 +69,10 @@ class MemberRequests(Handlers):
 
     def learners(self) -> list[dict[str, Any]]:
         """Return the servers that are being added, as plain values: node endpoint answers behind; [] if not leading."""
-        replica, epochs = self._running(), self._epochs()
-        if replica is None or epochs is None or not replica.is_leader:
+        replica = self._running()
+        if replica is None or not replica.is_leader:
             return []
-        found = [(learner, _seen_progress(replica.status(), learner.node)) for learner in epochs.members.learners]
+        found = [(learner, self._seen(replica).of(learner.node)) for learner in replica.members.learners]
         return [
             {"node": node.node, "endpoint": node.endpoint, "answers": seen.answers, "behind": seen.behind}
             for node, seen in found
@@ -96,14 +85,12 @@ class MemberRequests(Handlers):
         return wrong or ensureDeferred(self._change(request))
 
     async def _change(self, request: ChangeMember) -> Any:
-        replica, epochs = self._running(), self._epochs()
-        if replica is None or epochs is None or not replica.is_leader:
+        replica = self._running()
+        if replica is None or not replica.is_leader:
             return NotLeading(self._node, NOBODY if replica is None else replica.standing.leader)
-        members = epochs.members
-        if request.identity not in ("", replica.identity, *members.former_identities):
+        members = replica.members
+        if request.identity not in ("", members.identity, *members.former_identities):
             return NotLeading(self._node, NOBODY)
-        if replica.level < REVISIONS_LEVEL:
-            return self._wait_for_level(replica, members, epochs.levels, request)
         try:
             if request.action == "lead":
                 self._transfer(replica, members, request.node)
@@ -112,13 +99,13 @@ class MemberRequests(Handlers):
             if request.action == "add":
                 following = await self._with_learner(members, request)
             elif request.action in ("check", "promote"):
-                following = await self._with_voter(replica, members, request.node, epochs.start.index)
+                following = await self._with_voter(replica, members, request.node)
                 if request.action == "check" and not isinstance(following, Refused):
                     following = members
             else:
-                if not await self._wait_for_answers(replica, epochs.start.index):
+                if not await self._wait_for_answers(replica):
                     return NotLeading(self._node, replica.standing.leader)
-                following = self._without(replica, members, request.node, epochs.start.index)
+                following = self._without(replica, members, request.node)
                 if request.node == self._node and not isinstance(following, Refused):
                     # Who leads the next epoch must have the entry that begins it.
                     await replica.transfer_leadership()
@@ -135,24 +122,6 @@ class MemberRequests(Handlers):
                 return answer
         return Done(encode_report(report_of(following)))
 
-    def _wait_for_level(
-        self, replica: Replica, members: Members, levels: Mapping[NodeID, int], request: ChangeMember
-    ) -> Refused:
-        """Refuse a request until the group has the feature level for it."""
-        others = members.incarnations.keys() - self.lost - {self._node}
-        old = {node for node in others if levels.get(node, 0) < REVISIONS_LEVEL}
-        active = {peer.node for peer in replica.status().peers if peer.active}
-        if request.action == "lost" and request.node in old - active:
-            self.lost.add(request.node)
-            old.discard(request.node)
-        if not old:
-            return Refused("Unavailable", OLD_SERVERS)  # for a moment only
-        answering = ", ".join(map(str, sorted(old & active)))
-        silent = ", ".join(map(str, sorted(old - active)))
-        reasons = [f"an earlier version runs on node {answering}"] if answering else []
-        reasons += [f"node {silent} does not answer"] if silent else []
-        return Refused("Unavailable", f"all servers of the group must run this version first: {'; '.join(reasons)}")
-
     def _transfer(self, replica: Replica, members: Members, node: NodeID) -> None:
         if node not in members.incarnations:
             raise ValueError(f"node {node} is no voter")
@@ -161,6 +130,9 @@ class MemberRequests(Handlers):
 
     # ── progress ───────────────────────────────────────────────────────────────────────────────────
 
+    def _seen(self, replica: Replica) -> MemberProgress:
+        return MemberProgress(self._node, replica.status(), replica.members, self._record.start.index)
+
     async def _report(self, replica: Replica, members: Members) -> Done:
         others = [node for node in members.endpoints if node != self._node]
         found = [ensureDeferred(self._progress(replica, members, node)) for node in others]
@@ -168,15 +140,15 @@ class MemberRequests(Handlers):
 
     async def _progress(self, replica: Replica, members: Members, node: NodeID) -> ServerProgress:
         """Return how far another member is. A learner that lacks many entries says how much it has copied."""
-        seen = _seen_progress(replica.status(), node)
-        is_near = seen.behind is not None and seen.behind <= ENTRIES_BEHIND_MAX
-        if not seen.answers or is_near or node in members.incarnations:
-            return seen
-        note = await self._ask(members.endpoints[node])
-        if note is None:
-            return ServerProgress(node, False)
-        total = int(self._parts.machine.status().get("bytes", 0)) if note.fetched_bytes else 0
-        return ServerProgress(node, True, seen.behind, note.fetched_bytes, total)
+        seen = self._seen(replica)
+        progress = seen.of(node)
+        if not progress.answers or seen.is_near(node) or node in members.incarnations:
+            return progress
+        hello = await self._greetings.ask(members.endpoints[node])
+        if hello is None:
+            return msgspec.structs.replace(progress, answers=False)
+        total = int(self._parts.machine.status().get("bytes", 0)) if hello.fetched_bytes else 0
+        return msgspec.structs.replace(progress, fetched_bytes=hello.fetched_bytes, total_bytes=total)
 
     # ── changes ────────────────────────────────────────────────────────────────────────────────────
 
@@ -184,162 +156,54 @@ class MemberRequests(Handlers):
         present = members.find(request.node)
         if present is None:
             members.check_number(request.node)
-        note = await self._ask(request.endpoint)
-        if present is not None and _has_lost_directory(present, note):
-            return self._refuse_again(members, present)
-        if present is not None and present.endpoint == request.endpoint:
+        elif present.endpoint == request.endpoint:
             return members
-        if note is None:
-            return await self._without_note(request.endpoint)
-        parts = self._parts
-        if (note.kind, note.gid, note.consensus) != (parts.kind, parts.gid, parts.consensus):
-            core = f" with {note.consensus}" if note.consensus != parts.consensus else ""
-            return self._other_server(request.endpoint, note.gid, note.node, core)
-        if note.node != request.node:
-            return Refused("BadRequest", f"{request.endpoint} is node {note.node}, not {request.node}")
-        if note.members is not None or note.is_member:
+        hello = await self._greetings.answer_of(request.endpoint)
+        if isinstance(hello, str):
+            return await self._refuse_silent(request.endpoint, hello)
+        if hello.node != request.node:
+            return Refused("BadRequest", f"{request.endpoint} is node {hello.node}, not {request.node}")
+        if hello.phase != "waiting":
             return Refused("BadRequest", f"{request.endpoint} belongs to a group already: it needs an empty directory")
-        return members.with_learner(GroupMember(request.node, note.incarnation, request.endpoint))
+        return members.with_learner(GroupMember(request.node, hello.incarnation, request.endpoint))
 
-    def _refuse_again(self, members: Members, lost: GroupMember) -> Refused:
-        name = self._parts.gid if self._parts.gid != NO_GROUP else "controller"
-        return Refused(
-            "BadRequest",
-            f"node {lost.node} was added with another directory: remove it with twisted-kv member remove {name} "
-            f"{lost.node}, and start a new server instead, whose numbers begin at {members.last_node + 1} now",
-        )
-
-    async def _without_note(self, endpoint: str) -> Refused:
-        """Return why a server sends no note. With certificates, only servers of the same group may ask for it."""
+    async def _refuse_silent(self, endpoint: str, problem: str) -> Refused:
+        """Return why a server does not greet. With certificates, only servers of the same group may ask for that."""
         try:
             answer = await self._parts.network.call(endpoint, WHO, WHO_REQUEST.encode(Who()), CALL_SECONDS)
             server = IAM.decode(answer)
         except CallNotAuthorized as error:
             return Refused("BadRequest", f"{endpoint} refuses this server: {error}")
         except (NotSent, LostAnswer, Malformed) as error:
-            text = f"{endpoint} does not answer: start the new server with --join ({error})"
-            return Refused("Unavailable", text)
+            return Refused("Unavailable", f"{endpoint} does not answer: start the new server with --join ({error})")
         if (server.gid, server.node) == (self._parts.gid, self._node):
             return Refused("BadRequest", f"{endpoint} is the server that leads this group")
-        return self._other_server(endpoint, server.gid, server.node)
+        if server.gid != self._parts.gid:
+            problem = f"{endpoint} is node {server.node} of {group_name(server.gid)}"
+        # A server may have begun to listen between the two questions.
+        error_name = "BadRequest" if problem.startswith(f"{endpoint} ") else "Unavailable"
+        return Refused(error_name, f"{problem}: it cannot join {group_name(self._parts.gid)}")
 
-    def _other_server(self, endpoint: str, gid: int, node: NodeID, core: str = "") -> Refused:
-        names = [f"group {each}" if each != NO_GROUP else "the controllers" for each in (gid, self._parts.gid)]
-        return Refused("BadRequest", f"{endpoint} is node {node} of {names[0]}{core}: it cannot join {names[1]}")
-
-    async def _with_voter(self, replica: Replica, members: Members, node: NodeID, start: int) -> Members | Refused:
-        """Return the members with another voter; ``start`` as for ``_needed_index``."""
+    async def _with_voter(self, replica: Replica, members: Members, node: NodeID) -> Members | Refused:
         if node in members.incarnations:
             return members
-        if (learner := members.find(node)) is not None:
+        following = members.with_voter(node)
+        if not self._seen(replica).is_near(node):
             progress = await self._progress(replica, members, node)
-            if not progress.answers or (progress.behind is None and not progress.fetched_bytes):
-                if _has_lost_directory(learner, await self._ask(learner.endpoint)):
-                    return self._refuse_again(members, learner)
-                return Refused("Unavailable", f"node {node} does not answer")
-            if progress.behind is None or progress.behind > ENTRIES_BEHIND_MAX:
-                return Refused("Unavailable", f"node {node}: {progress.text}")
-        following, status = members.with_voter(node), replica.status()
-        # With Paxos, the other voters may lack entries of the epoch before, and could not lead if this server was lost.
-        complete = self._complete(status, start)
-        if -node in complete:
-            complete.add(node)
-        return self._refuse_without(self._node, complete, following, status) or following
+            has_answered = progress.answers and (progress.behind is not None or progress.fetched_bytes)
+            return Refused("Unavailable", f"node {node}{f': {progress.text}' if has_answered else ' does not answer'}")
+        return self._seen(replica).refuse_promotion(following) or following
 
-    def next_return(self, replica: Replica, epochs: Epochs, new: Mapping[NodeID, str]) -> Members | None:
-        """Return the members after the next step in which a server votes again that has lost its directory.
-
-        First the new directory replaces the lost one as a learner, when it has copied the data, then it votes.
-
-        Args:
-            new: number → new directory, which answers at the address of a silent member.
-        """
-        members, status, start = epochs.members, replica.status(), epochs.start.index
-        for learner in members.learners:
-            if learner.returns and learner.node not in new and _is_near(status, learner.node):
-                following = members.with_voter(learner.node)
-                complete = self._complete(status, start)
-                if -learner.node in complete:
-                    complete.add(learner.node)
-                return None if self._refuse_without(self._node, complete, following, status) else following
-        for node, incarnation in new.items():
-            if _is_near(status, node):
-                following = members.with_new_directory(node, incarnation)
-                complete = self._complete(status, _needed_index(status, start))
-                if following.epoch == members.epoch or not self._refuse_without(node, complete, following, status):
-                    return following
-        return None
-
-    async def _wait_for_answers(self, replica: Replica, start: int) -> bool:
-        """Wait until it is known which voters answer: at first a new leader takes all of them for active.
-
-        Return whether this replica still leads.
-        """
+    async def _wait_for_answers(self, replica: Replica) -> bool:
+        """Wait until it is known which voters answer. Return whether this replica still leads."""
         clock = self._parts.clock
         deadline = clock.seconds() + ANSWERS_SECONDS_MAX
-        while clock.seconds() < deadline:
-            status = replica.status()
-            if all(peer.matched >= _needed_index(status, start) for peer in status.peers if peer.voter and peer.active):
-                break
+        while clock.seconds() < deadline and not self._seen(replica).are_voters_known:
             await deferLater(clock, TICK_SECONDS)
         return replica.is_leader
 
-    def _without(self, replica: Replica, members: Members, node: NodeID, start: int) -> Members | Refused:
-        """Return the members without a server; ``start`` as for ``_needed_index``."""
+    def _without(self, replica: Replica, members: Members, node: NodeID) -> Members | Refused:
         if members.find(node) is None and node <= members.last_node:
             return members
-        following, status = members.without(node), replica.status()
-        if following.epoch == members.epoch:
-            return following
-        complete = self._complete(status, _needed_index(status, start))
-        return self._refuse_without(node, complete, following, status) or following
-
-    def _complete(self, status: Status, index: int) -> set[NodeID]:
-        """Return the servers that answer and have all entries up to an index. Learners are negative."""
-        return {peer.node for peer in status.peers if peer.active and peer.matched >= index} | {self._node}
-
-    def _refuse_without(
-        self, node: NodeID, complete: set[NodeID], following: Members, status: Status
-    ) -> Refused | None:
-        """Refuse a change after which fewer than a majority of the voters are complete."""
-        voters = frozenset(following.incarnations)
-        if is_quorum(complete, voters):
-            return None
-        missing = [(each, _seen_progress(status, each)) for each in sorted(voters - complete)]
-        reasons = "; ".join(f"node {each}: {progress.text}" for each, progress in missing)
-        return Refused("Unavailable", f"the group could not serve without node {node}: {reasons}")
-
-
-def _is_near(status: Status, node: NodeID) -> bool:
-    """Return whether a learner answers, and lacks only a few entries."""
-    behind = _seen_progress(status, node).behind
-    return behind is not None and behind <= ENTRIES_BEHIND_MAX
-
-
-def _has_lost_directory(member: GroupMember, note: MembersNote | None) -> bool:
-    """Return whether a server with the number of a member waits to be added, with another directory."""
-    if note is None or note.members is not None:
-        return False
-    return note.node == member.node and note.incarnation != member.incarnation
-
-
-def _needed_index(status: Status, start: int) -> int:
-    """Return up to which entry a voter must have all if another one is removed.
-
-    Args:
-        start: index of the entry that began the present epoch. With Paxos, a majority of the epoch before may have
-            entries up to there that most of the present voters lack.
-    """
-    return max(1, start, status.commit - ENTRIES_BEHIND_MAX)
-
-
-def _seen_progress(status: Status, node: NodeID) -> ServerProgress:
-    """Return how far another member is, by its last answer to the leader with this status."""
-    # A server with a new directory answers as a learner, while its number may still be that of a voter.
-    peer = next((peer for peer in status.peers if abs(peer.node) == node and peer.active), None)
-    if peer is None:
-        return ServerProgress(node, False)
-    is_copy = peer.node < 0 and any(other.voter and other.node == node for other in status.peers)
-    # Until its first answer it counts as active, but has no entry.
-    behind = max(0, status.commit - peer.matched) if peer.matched else None
-    return ServerProgress(node, True, behind, is_copy=is_copy)
+        following = members.without(node)
+        return self._seen(replica).refuse_removal(node, following) or following

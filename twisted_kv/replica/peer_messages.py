@@ -23,12 +23,12 @@ class PeerMessenger:
         gid: the group, 0 for the controller.
         me: this node's id, negative for a learner.
         incarnation: random id of this directory.
-        voters: node → incarnation of every voter's directory.
+        directories: id for the core → incarnation, of every voter and learner; updated when learners change.
         endpoints: node → client endpoint string.
         codec: of tuples of the core's messages.
         feature_level: supported by this program; it is sent along.
         epoch: of the core; messages of other epochs are dropped.
-        on_later_epoch: called with the number of a node that sends messages of a later epoch.
+        on_later_epoch: called for each message of a later epoch.
 
     Attributes:
         levels: node → feature level that its program supports, from its last message, learners included.
@@ -39,18 +39,18 @@ class PeerMessenger:
         gid: int,
         me: NodeID,
         incarnation: str,
-        voters: Mapping[NodeID, str],
+        directories: Mapping[NodeID, str],
         endpoints: Mapping[NodeID, str],
         codec: Codec[tuple[Any, ...]],
         network: INetwork,
         feature_level: int = FEATURE_LEVEL,
         epoch: int = 0,
-        on_later_epoch: Callable[[NodeID], None] = lambda node: None,
+        on_later_epoch: Callable[[], None] = lambda: None,
     ) -> None:
         self._gid = gid
         self._node = me
         self._incarnation = incarnation
-        self._voters = voters
+        self._directories = directories
         self._endpoints = endpoints
         self._codec = codec
         self._network = network
@@ -69,7 +69,7 @@ class PeerMessenger:
             if endpoint is None:
                 continue
             body = self._codec.encode(tuple(bundle))
-            step = Step(self._gid, self._node, self._incarnation, receiver, body, self._feature_level, self._epoch)
+            step = Step(self._gid, self._node, self._epoch, self._incarnation, receiver, body, self._feature_level)
             self._network.send(endpoint, PEER_STEP, STEP.encode(step))
 
     def decode(self, body: bytes) -> tuple[Any, ...]:
@@ -80,10 +80,10 @@ class PeerMessenger:
         """
         step = STEP.decode(body)
         if step.gid == self._gid and step.epoch > self._epoch:
-            self._on_later_epoch(abs(step.sender))
+            self._on_later_epoch()
         if step.gid != self._gid or step.to != self._node or step.epoch != self._epoch:
             return ()
-        if step.sender > 0 and self._voters.get(step.sender) != step.incarnation:
+        if self._directories.get(step.sender) != step.incarnation:
             return ()
         messages = self._codec.decode(step.body)
         if any(message.sender != step.sender for message in messages):

@@ -37,6 +37,8 @@ from twisted_kv.interfaces import IConsensus, IDisk, ILogStore, IStateMachine, S
 from twisted_kv.replica.loop_interfaces import IMessenger, IReplicaListener
 from twisted_kv.replica.pending import PendingCommands, PendingReads
 from twisted_kv.replica.stats import Stats
+from twisted_kv.state_machine.commands import Done, SetMembers
+from twisted_kv.state_machine.members import Members
 
 STALL_SECONDS = ELECTION_TICKS * TICK_SECONDS
 SAVE_RETRY_SECONDS = 0.5
@@ -52,7 +54,9 @@ class Replica:
         listener: is notified.
         counts: receives the statistics.
         of: fields that name this member in log messages.
-        identity: of its group; tells it from another group with the same gid.
+
+    Attributes:
+        members: of its group; the listener keeps them up to date.
     """
 
     log: ClassVar[Logger] = Logger()
@@ -69,9 +73,8 @@ class Replica:
         listener: IReplicaListener,
         counts: Stats | None = None,
         of: Mapping[str, Any] | None = None,
-        identity: str = "",
     ) -> None:
-        self.identity = identity
+        self.members = Members()
         self._log_fields = dict(of or {})
         self._stats = counts = counts or Stats()
         self._core = core
@@ -88,7 +91,6 @@ class Replica:
         self._next_run: IDelayedCall | None = None
         self._next_tick: IDelayedCall | None = None
         self._save_retry: IDelayedCall | None = None
-        self._members = machine.members
         self._epoch_ended = False
         self._in_loop = False
         self._processing = False
@@ -100,6 +102,11 @@ class Replica:
         self._stopped = False
 
     # ── requests ───────────────────────────────────────────────────────────────────────────────────
+
+    @property
+    def identity(self) -> str:
+        """Identity of its group; tells it from another group with the same gid."""
+        return self.members.identity
 
     @property
     def standing(self) -> SoftState:
@@ -254,7 +261,7 @@ class Replica:
             self._next_run = self._clock.callLater(0, self._run_loop)
 
     def transfer_leadership(self) -> Deferred[None]:
-        """Transfer the leadership to another replica; fires when that is done, or after HAND_OVER_SECONDS."""
+        """Transfer the leadership to another replica; fires when that is done, or after TRANSFER_SECONDS_MAX."""
         done: Deferred[None] = Deferred()
         deadline = self._clock.seconds() + TRANSFER_SECONDS_MAX
         if self.is_leader and any(peer.voter and peer.active for peer in self.status().peers):
@@ -270,11 +277,13 @@ class Replica:
         look()
         return done
 
-    def check_members(self, position: Position) -> None:
-        """A snapshot was installed at this position: it may contain other members."""
-        if self._has_epoch_ended():
-            self._end_epoch()
-            self._listener.on_epoch_ended(position)
+    def wait_for_members(self) -> Deferred[None]:
+        """Fire when all applied changes of the members are on disk: a checkpoint does not contain them."""
+        return self._listener.wait_for_members()
+
+    def learn_members(self, endpoint: str) -> Deferred[bool]:
+        """Save the members that a peer knows, since its snapshot does not contain them; False if that is impossible."""
+        return self._listener.learn_members(endpoint)
 
     def compact(self, index: int) -> None:
         """Delete the entries up to this applied index from the memory of the core."""
@@ -284,19 +293,11 @@ class Replica:
         """Return what another core needs to continue with the entries up to this index."""
         return self._core.restored(index)
 
-    async def leave_epoch(self) -> bool:
-        """Stop this core, because the others are in a later epoch; ``start_epoch`` continues with another core.
-
-        Return False, with nothing done, if the epoch ends by itself now, or the state is being replaced by a snapshot.
-        """
-        if self._paused or self._epoch_ended:
-            return False
+    async def end_epoch(self) -> None:
+        """Stop this core when no ``Ready`` is being processed; ``start_epoch`` continues with another one."""
         # Not a pause: a snapshot may be complete meanwhile, and pauses the loop itself.
         await self._wait_until_idle()
-        must_end = not self._epoch_ended
-        if must_end:
-            self._end_epoch()
-        return must_end
+        self._end_epoch()
 
     def start_epoch(self, core: IConsensus, messenger: IMessenger) -> None:
         """Continue with another core."""
@@ -403,12 +404,11 @@ class Replica:
             self._core.step(SaveResumed())
         self._messenger.send(ready.messages)
         if ready.committed:
-            last = self._apply(ready.committed)
+            self._apply(ready.committed)
             if self._epoch_ended:
                 self._core.advance(ready)
                 self._processing = False
                 self._end_epoch()
-                self._listener.on_epoch_ended(Position(last.index, last.term))
                 return
         for confirmed in ready.reads:
             self._reads.confirm(confirmed.token, confirmed.index)
@@ -426,8 +426,8 @@ class Replica:
         if not self._in_loop:
             self.wake()
 
-    def _apply(self, entries: tuple[Entry, ...]) -> Entry:
-        """Apply entries, then answer: after an exception none of them has been answered. Return the last one.
+    def _apply(self, entries: tuple[Entry, ...]) -> None:
+        """Apply entries, then answer: after an exception none of them has been answered.
 
         What follows the end of an epoch is not applied: it belongs to a log that nobody continues.
         """
@@ -438,19 +438,23 @@ class Replica:
             replies = [self._machine.apply(entry.index, command) for command in entry.commands]
             self._applied = entry.index
             counts.applied += len(replies)
+            for place, reply in enumerate(replies):
+                if type(reply) is SetMembers:
+                    replies[place] = self._change_members(reply.members, entry)
             settled.append((entry.index, entry.term, replies))
-            if self._has_epoch_ended():
-                self._epoch_ended = True
+            if self._epoch_ended:
                 break
         for index, term, replies in settled:
             self._commands.settle(index, term, replies)
         counts.applies.observe(self._clock.seconds() - begun)
         self._listener.on_applied(entries[: len(settled)])
-        return entries[len(settled) - 1]
 
-    def _has_epoch_ended(self) -> bool:
-        before, self._members = self._members, self._machine.members
-        return self._members is not before and self._listener.ends_epoch(self._members)
+    def _change_members(self, proposed: Members, entry: Entry) -> Done:
+        epoch = self.members.epoch
+        has_effect = self._listener.change_members(proposed, Position(entry.index, entry.term))
+        if has_effect and proposed.epoch > epoch:
+            self._epoch_ended = True
+        return Done(has_effect)
 
     async def tell_last_index(self, index: int) -> None:
         """Let the others know that the last entry of this epoch is committed, as far as they answer soon.

@@ -91,7 +91,7 @@ class RecoveredShards:
             )
         # While a recovered group serves nothing yet, it waits once for all of its lost shards.
         since = min(self._gone_since.values()) if self._machine.needs_claim else self._gone_since[copy]
-        if not self._machine.members.identity or now - since < LOST_SHARD_SECONDS:
+        if not self._machine.recoveries.count or now - since < LOST_SHARD_SECONDS:
             raise NotReady
         if copy not in self._given_up:
             self._given_up.add(copy)

@@ -8,7 +8,8 @@ can have been decided (Lamport, Paxos Made Simple §2.2).
 
 from __future__ import annotations
 
-from collections.abc import Mapping, Sequence
+from collections.abc import Iterator, Mapping, Sequence
+from contextlib import suppress
 from typing import NamedTuple
 
 import msgspec
@@ -19,20 +20,10 @@ from twisted_kv.consensus.quorum import is_quorum
 from twisted_kv.consensus.types import NOBODY, Entry, HardState, NodeID, Position, Restored
 from twisted_kv.errors import StartRefused
 from twisted_kv.interfaces import IDataStore, ILogStore
-from twisted_kv.replica.epochs import MEMBERS_FACT, PREVIOUS_START_FACT, START_FACT, format_position, parse_position
-from twisted_kv.replica.group_formation import group_identity
-from twisted_kv.replica.identity import EXCLUDED, LOST_FACT, OUTDATED, read_voters
+from twisted_kv.replica.lost_servers import LOST_FACT
+from twisted_kv.replica.member_record import EXCLUDED, OUTDATED
 from twisted_kv.state_machine.commands import GROUP_COMMANDS, SetMembers
-from twisted_kv.state_machine.members import (
-    MEMBERS_ROW,
-    MEMBERS_SPACE,
-    GroupMember,
-    Members,
-    encode_members,
-    formed_members,
-    parse_members,
-)
-from twisted_kv.state_machine.rows import MACHINE_SHARD, RowKey
+from twisted_kv.state_machine.members import GroupMember, Members, Membership, read_membership
 
 _MEMBERS: Codec[SetMembers] = Codec(SetMembers)
 
@@ -45,96 +36,65 @@ class Survivor:
         facts: the identity of the directory.
         restored: its log.
         position: up to which its data contain the log.
-        members: of its state machine, as of this position.
 
     Attributes:
-        node, founders, hard_state: from the log. ``founders`` are the voters with which the group has formed.
+        node, hard_state: from the log.
         epoch, start: the last epoch that it has entered, and the entry that began it.
+        starts: epoch → the entry that began it, as far as the record says.
         entries: those after ``position`` that count in this epoch, ascending.
         last: index and term of the last one.
+        members: after these entries.
 
     Raises:
         StartRefused: no group can continue with this directory.
     """
 
-    def __init__(
-        self, path: str, facts: Mapping[str, str], restored: Restored, position: Position, members: Members
-    ) -> None:
-        if not facts.get("formed"):
+    def __init__(self, path: str, facts: Mapping[str, str], restored: Restored, position: Position) -> None:
+        membership = read_membership(facts)
+        if membership is None:
             raise StartRefused(f"{path} never belonged to a group")
         if OUTDATED in facts:
             raise StartRefused(f"{path} cannot be used any more: a server that starts with it says why")
         self.path, self.facts, self.position, self.hard_state = path, facts, position, restored.hard_state
         self.node: NodeID = int(facts["node"])
-        self.founders = dict(read_voters(facts))
-        self._applied_members = members
-        self._entered, self.start = formed_members(self.founders, {}), Position()
-        if MEMBERS_FACT in facts:
-            self._entered, self.start = parse_members(facts[MEMBERS_FACT]), parse_position(facts[START_FACT])
-        entries = [entry for entry in restored.entries if entry.index > position.index]
-        if members.epoch > self._entered.epoch:
-            # It has crashed before the log was in the epoch of the data (replica/epochs).
-            self._entered, self.start, entries = members, position, []
-        self.epoch = self._entered.epoch
-        self.entries, _ = self.end_epoch(entries)
+        self._recorded, self.start = membership.members, Position(*membership.start)
+        self.epoch = self._recorded.epoch
+        self.starts = {self.epoch: self.start}
+        if membership.previous_start != membership.start:
+            self.starts[self.epoch - 1] = Position(*membership.previous_start)
+        self.entries, self.members = self.end_epoch([each for each in restored.entries if each.index > position.index])
         self.last = Position(self.entries[-1].index, self.entries[-1].term) if self.entries else position
 
-    @property
-    def identity(self) -> str:
-        """Identity of the group."""
-        return self._entered.identity or group_identity(self.founders)
-
-    @property
-    def has_start(self) -> bool:
-        """Whether it has the entry that began its epoch; else it lacks entries that others have.
+    def has_entry(self, start: Position) -> bool:
+        """Return whether it has the entry that began an epoch; else it lacks entries that others have.
 
         With Raft, an entry of a former leader, which was never committed, can be in its place.
         """
         is_raft = self.facts["consensus"] == "raft"
-        is_other = any(entry.index == self.start.index and entry.term != self.start.term for entry in self.entries)
-        return self.last.index >= self.start.index and not (is_raft and is_other)
+        is_other = any(entry.index == start.index and entry.term != start.term for entry in self.entries)
+        return self.last.index >= start.index and not (is_raft and is_other)
 
-    @property
-    def log_epoch(self) -> int:
-        """The epoch of its last entry, which is an earlier one if it has only heard of the present epoch."""
-        return self.epoch if self.has_start else self.end_epoch(self.entries[:-1])[1].epoch
-
-    @property
-    def members(self) -> Members:
-        """The newest members that it knows."""
-        _, applied = self.end_epoch(self.entries)
-        return applied if applied.num > self._entered.num else self._entered
+    def log_epoch(self, survivors: Sequence[Survivor]) -> int:
+        """Return the epoch of its last entry, as far as these directories show: it may have only heard of its own."""
+        starts = {epoch: start for each in survivors for epoch, start in each.starts.items() if epoch <= self.epoch}
+        begun = [epoch for epoch, start in starts.items() if self.has_entry(start)]
+        logged = [members.epoch for entry in self.entries[:-1] for members in _members_in(entry)]
+        return min(self.epoch, max([0, *begun, *logged]))
 
     def end_epoch(self, entries: Sequence[Entry]) -> tuple[list[Entry], Members]:
-        """Return the entries after the data without those that follow the end of the epoch.
-
-        Also return the members in the state machine after these entries.
-        """
-        members = self._applied_members
+        """Return the entries after the data without those that follow the end of the epoch, and the members then."""
+        members = self._recorded
         for place, entry in enumerate(entries):
-            for command in entry.commands:
-                following = _members_in(command)
-                if following is not None and following.num == members.num + 1:
-                    members = following
-            if entry.index > self.start.index and members.epoch > self.epoch:
+            for proposed in _members_in(entry) if entry.index > self.start.index else ():
+                members = members.followed_by(proposed) or members
+            if members.epoch > self.epoch:
                 return list(entries[: place + 1]), members
         return list(entries), members
 
 
 def read_survivor(path: str, log: ILogStore, data: IDataStore) -> Survivor:
     """Read what recovery needs of an open directory. Raises StartRefused."""
-    restored = log.restore()
-    snapshot = data.snapshot()
-    try:
-        rows = snapshot.rows(RowKey(MACHINE_SHARD, 0, MEMBERS_SPACE, ""), 1)
-        position = Position(snapshot.index, snapshot.term)
-    finally:
-        snapshot.close()
-    found = [
-        row.value for row in rows if (row.shard, row.space, row.name) == (MACHINE_SHARD, MEMBERS_SPACE, MEMBERS_ROW)
-    ]
-    members = parse_members(found[0] or "") if found else Members()
-    return Survivor(path, log.identity(), restored, position, members)
+    return Survivor(path, log.identity(), log.restore(), Position(*data.position()))
 
 
 class Recovery(NamedTuple):
@@ -168,7 +128,7 @@ def check_survivors(survivors: Sequence[Survivor], again: bool = False) -> None:
     first = survivors[0]
     for other in survivors[1:]:
         same = [other.facts[name] == first.facts[name] for name in ("kind", "gid", "consensus")]
-        if not all(same) or (other.founders, other.identity) != (first.founders, first.identity):
+        if not all(same) or other.members.identity != first.members.identity:
             raise StartRefused(f"{first.path} and {other.path} belong to different groups")
         if other.node == first.node:
             raise StartRefused(f"{first.path} and {other.path} both belong to node {first.node}")
@@ -205,29 +165,24 @@ def recover(survivors: Sequence[Survivor], incarnation: str, identity: str) -> R
     """
     chosen = _most_advanced(survivors)
     is_paxos, term = chosen.facts["consensus"] == "paxos", max(each.hard_state.term for each in survivors)
-    entries, applied = chosen.end_epoch(chosen.entries)
+    entries, members = chosen.entries, chosen.members
     replaced: tuple[Entry, ...] = ()
     empty: tuple[int, ...] = ()
     if is_paxos:
         term = next_ballot(chosen.node, term)
         combined, empty = _combine_slots(chosen, survivors, term)
-        entries, applied = chosen.end_epoch(combined)
+        entries, members = chosen.end_epoch(combined)
         replaced = tuple(entries)
     else:
         term += 1
     index = (entries[-1].index if entries else chosen.position.index) + 1
-    known = chosen.members.find(chosen.node)
-    survivor = GroupMember(chosen.node, incarnation, "" if known is None else known.endpoint)
-    following = chosen.members.recovered(applied.num + 1, survivor, identity, chosen.identity)
-    start = format_position(Position(index, term))
+    known = members.find(chosen.node)
+    following = members.recovered(GroupMember(chosen.node, incarnation, known.endpoint if known else ""), identity)
     facts = {
+        **Membership(following, (index, term), (index, term)).facts,
         "incarnation": incarnation,
-        MEMBERS_FACT: encode_members(following),
-        START_FACT: start,
-        # It may know a later one, which the lost servers have begun.
-        PREVIOUS_START_FACT: start,
         EXCLUDED: "",
-        LOST_FACT: msgspec.json.encode([each.endpoint for each in chosen.members.voters if each != known]).decode(),
+        LOST_FACT: msgspec.json.encode([each.endpoint for each in members.voters if each != known]).decode(),
     }
     # With Paxos, it counts the decided slots, and a member leads only with those up to the start of its epoch.
     hard_state = HardState(term, index if is_paxos else NOBODY)
@@ -250,7 +205,7 @@ def _most_advanced(survivors: Sequence[Survivor]) -> Survivor:
     if survivors[0].facts["consensus"] == "paxos":
         covered = max(each.position.index for each in survivors)
         usable = [each for each in survivors if _has_slots_up_to(covered, each, survivors)]
-    return max(usable, key=_rank)
+    return max(usable, key=lambda each: (each.log_epoch(survivors), *_rank(each)))
 
 
 def _has_slots_up_to(last: int, chosen: Survivor, survivors: Sequence[Survivor]) -> bool:
@@ -264,16 +219,17 @@ def _with_slots_for(chosen: Survivor, survivors: Sequence[Survivor]) -> Sequence
 
     A server may begin an epoch without all slots of the one before, so a directory of that one counts.
     """
-    return [each for each in survivors if chosen.log_epoch - each.log_epoch <= 1]
+    epoch = chosen.log_epoch(survivors)
+    return [each for each in survivors if epoch - each.log_epoch(survivors) <= 1]
 
 
-def _rank(survivor: Survivor) -> tuple[int, int, int]:
-    """Return a key by which the most advanced directory is the greatest."""
+def _rank(survivor: Survivor) -> tuple[int, int]:
+    """Return a key by which the most advanced directory of an epoch is the greatest."""
     last = survivor.last
     if survivor.facts["consensus"] == "paxos":
         # Ballots of single slots say nothing about the others.
-        return survivor.log_epoch, survivor.position.index, last.index
-    return survivor.log_epoch, last.term, last.index
+        return survivor.position.index, last.index
+    return last.term, last.index
 
 
 def _combine_slots(chosen: Survivor, survivors: Sequence[Survivor], ballot: int) -> tuple[list[Entry], tuple[int, ...]]:
@@ -295,9 +251,8 @@ def _combine_slots(chosen: Survivor, survivors: Sequence[Survivor], ballot: int)
     return [accepted.get(index) or Entry(index, ballot) for index in range(first, last + 1)], empty
 
 
-def _members_in(command: bytes) -> Members | None:
-    """Return the members that a command of the log sets; None if it is another command."""
-    try:
-        return _MEMBERS.decode(command).members
-    except Malformed:
-        return None
+def _members_in(entry: Entry) -> Iterator[Members]:
+    """Yield the members that the commands of an entry set."""
+    for command in entry.commands:
+        with suppress(Malformed):  # it is another command
+            yield _MEMBERS.decode(command).members

@@ -17,7 +17,7 @@ from twisted.internet.task import deferLater
 from twisted.logger import Logger
 
 from twisted_kv.codec import Malformed
-from twisted_kv.consensus.types import Position, SnapshotFailed, SnapshotInstalled, SnapshotSource
+from twisted_kv.consensus.types import SnapshotFailed, SnapshotInstalled, SnapshotSource
 from twisted_kv.constants import STREAM_CHUNK_BYTES
 from twisted_kv.interfaces import (
     ICheckpoint,
@@ -44,6 +44,7 @@ BATCHES_PER_TURN = 4
 """Batches that are decoded, loaded or freed in one reactor turn; a chunk has about twelve."""
 NEEDED = "a save needs the room"
 VOTERS_CHANGED = "the voters of the group were changed meanwhile"
+MEMBERS_UNKNOWN = "the peer does not name the members of this epoch"
 
 
 class SnapshotUnusable(Exception):
@@ -168,6 +169,8 @@ class SnapshotInstaller:
             if self._cancelled:
                 raise SnapshotUnusable(self._reason)
             answer = await self._receive(checkpoint, endpoint, received)
+            if not await self._replica.learn_members(endpoint):
+                raise SnapshotUnusable(MEMBERS_UNKNOWN)
             idle = self._replica.pause()
             held = True
             await idle
@@ -197,7 +200,6 @@ class SnapshotInstaller:
         )
         self._replica.resume(answer.index)
         self._replica.step(SnapshotInstalled(answer.index, answer.term))
-        self._replica.check_members(Position(answer.index, answer.term))
 
     async def _receive(self, checkpoint: ICheckpoint, endpoint: str, received: deque[Batch]) -> RowsAnswer:
         """Receive the peer's snapshot; each chunk is decoded and written while the peer sends the next one."""

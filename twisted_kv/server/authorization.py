@@ -59,7 +59,6 @@ ALLOWED_ROLES: Final[Mapping[str, frozenset[Role]]] = {
     protocol.PEER_ROWS: _PEERS,
     protocol.PEER_DIGESTS: _PEERS,
     protocol.PEER_VERDICT: _PEERS,
-    protocol.PEER_MEMBERS: _PEERS,
     protocol.PEER_INDEX: _PEERS,
     protocol.SHARD_PULL: _GROUPS,
     protocol.SHARD_DROP: _GROUPS,
@@ -257,7 +256,7 @@ def _with_sender_check(
         try:
             claimed = claim(body)
         except Malformed as error:
-            raise BadRequest(str(error)) from None
+            raise BadRequest(f"{error}; {title} may run another version of twisted-kv") from None
         if claimed not in _sender_names(identity):
             raise NotAuthorized(f"{title} claims to be {' '.join(claimed)}")
         return handler(body)

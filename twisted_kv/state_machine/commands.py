@@ -161,7 +161,8 @@ class KeepHistory(msgspec.Struct, frozen=True, array_like=True, tag="h"):
 class SetMembers(msgspec.Struct, frozen=True, array_like=True, tag="m"):
     """Change the servers of this group. The same command is used by groups and controllers.
 
-    Needs feature level 4. Result: Done(True), or Done(False) if ``members`` do not follow the present ones.
+    The state machine returns it to the replica, which keeps the members (replica/epochs). Result: Done(True), or
+    Done(False) if ``members`` do not follow the present ones.
     """
 
     members: Members

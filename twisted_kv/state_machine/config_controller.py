@@ -50,7 +50,7 @@ from twisted_kv.state_machine.feature_level import (
     parse_level,
 )
 from twisted_kv.state_machine.leader_tasks import InitCluster
-from twisted_kv.state_machine.members import MEMBERS_ROW, MEMBERS_SPACE, Members, encode_members, parse_members
+from twisted_kv.state_machine.members import RECOVERIES_ROW, RECOVERIES_SPACE, Recoveries, parse_recoveries
 from twisted_kv.state_machine.parted_dict import UnchangedRows
 from twisted_kv.state_machine.rows import MACHINE_SHARD, Batch, ChangedRows, Changes, LoadedRows, Place, Value
 from twisted_kv.state_machine.sessions import Sessions
@@ -78,9 +78,6 @@ class ControllerMachine:
 
     Args:
         on_event: called with each new configuration, for the log of the server; no part of the state.
-
-    Attributes:
-        members: the controllers, as last changed.
     """
 
     def __init__(self, on_event: Callable[[ConfigurationCreated], None] = lambda _: None) -> None:
@@ -88,7 +85,7 @@ class ControllerMachine:
         self._changed: dict[tuple[int, int, str, str], Value | None] = {}
         self.clear()
 
-    def apply(self, index: int, command: bytes) -> Configured | Done | Refused | Expired:
+    def apply(self, index: int, command: bytes) -> Configured | Done | Refused | Expired | SetMembers:
         match CONTROLLER_COMMANDS.decode(command):
             case CreateCluster() as create:
                 return self._create_cluster(create)
@@ -100,8 +97,8 @@ class ControllerMachine:
                 return self._claim(claim)
             case RaiseLevel() as raised:
                 return self._raise_level(raised)
-            case SetMembers(members=members):
-                return self._set_members(members)
+            case SetMembers() as change:
+                return self._set_members(change)
 
     def query(self, query: Any) -> Any:
         if isinstance(query, QueryUsers):
@@ -119,23 +116,15 @@ class ControllerMachine:
         member = configuration.member(query.gid)
         claimed_by = "" if member is None else self._claims.identity(member.gid, member.joined)
         newer = query.users is not None and self._users.version > query.users
-        # A server that was recovered may not know its own endpoint.
-        controllers = tuple([voter.endpoint for voter in self.members.voters if voter.endpoint])
         users = self._users if newer else None
         has_claim = query.identity != "" and query.identity == claimed_by
         # Controllers of an earlier release would not store the voters.
         lacks_voters = (
             has_claim and self.level >= CLAIMANT_LEVEL and self._claims.voters(claimed_by).epoch < query.epoch
         )
+        committed = self._claims.committed(claimed_by)
         return ConfigurationAnswer(
-            self._cluster,
-            configuration,
-            claimed_by,
-            users,
-            controllers,
-            self.members.told_num,
-            lacks_voters,
-            self._claims.committed(claimed_by),
+            self._cluster, configuration, claimed_by, users, lacks_voters=lacks_voters, committed=committed
         )
 
     def tasks(self) -> Sequence[InitCluster]:
@@ -169,7 +158,7 @@ class ControllerMachine:
         self._sessions = Sessions()
         self._users = Users()
         self._level = FeatureLevel()
-        self.members = Members()
+        self._recoveries = Recoveries()
         self._records: dict[int, str] = {}
         self._changed = {}
         self._loaded = LoadedRows()
@@ -210,15 +199,13 @@ class ControllerMachine:
         """The feature level: which commands the log may contain (state_machine/feature_level)."""
         return self._level.level
 
-    def _set_members(self, members: Members) -> Done:
-        if members.num != self.members.num + 1:
-            return Done(False)
-        if members.identity != self.members.identity:  # the controllers were recovered
+    def _set_members(self, command: SetMembers) -> SetMembers:
+        if command.members.recoveries.count > self._recoveries.count:
+            self._recoveries = command.members.recoveries
+            self._store(RECOVERIES_SPACE, RECOVERIES_ROW, _to_json(self._recoveries))
             self._sessions.skip_numbers()
             self._set_users(self._users.after_loss())
-        self.members = members
-        self._store(MEMBERS_SPACE, MEMBERS_ROW, encode_members(members))
-        return Done(True)
+        return command
 
     def _raise_level(self, command: RaiseLevel) -> Done:
         level = FeatureLevel(command.level, command.version)
@@ -382,8 +369,8 @@ class ControllerMachine:
             yield CONFIGURATION_SPACE, _number_name(configuration.num), _to_json(configuration)
         if self.level:
             yield LEVEL_SPACE, LEVEL_ROW, encode_level(self._level)
-        if self.members.num:
-            yield MEMBERS_SPACE, MEMBERS_ROW, encode_members(self.members)
+        if self._recoveries.count:
+            yield RECOVERIES_SPACE, RECOVERIES_ROW, _to_json(self._recoveries)
         if self._users.version:
             yield USERS_SPACE, "table", _to_json(self._users)
 
@@ -399,8 +386,8 @@ class ControllerMachine:
             self._claims.load(space, name, value)
         elif space == CONFIGURATION_SPACE:
             self._load_configuration(value)
-        elif space == MEMBERS_SPACE:
-            self.members = parse_members(value)
+        elif space == RECOVERIES_SPACE:
+            self._recoveries = parse_recoveries(value)
         elif space == USERS_SPACE:
             self._users = _from_json(value, _decode_users, "table of users")
         elif space == LEVEL_SPACE:

@@ -14,7 +14,7 @@ import msgspec
 
 from twisted_kv.state_machine.configuration import Configuration, ShardOwner
 from twisted_kv.state_machine.feature_level import LEVEL_ROW, LEVEL_SPACE, FeatureLevel, encode_level, parse_level
-from twisted_kv.state_machine.members import MEMBERS_ROW, MEMBERS_SPACE, Members, encode_members, parse_members
+from twisted_kv.state_machine.members import RECOVERIES_ROW, RECOVERIES_SPACE, Recoveries, parse_recoveries
 from twisted_kv.state_machine.rows import MACHINE_SHARD, Row, Value
 from twisted_kv.state_machine.users import Users
 
@@ -55,16 +55,16 @@ class GroupState:
         applied: the applied configuration.
         users: users and their rights.
         level: the feature level.
-        members: the servers of the group, as last changed.
+        recoveries: of the group (replica/recovery).
         controllers: the controllers, as last changed.
-        claimed_identity: that of the group when it had the claim of its gid, if it was recovered (Members); else "".
+        claimed_identity: that of the group when it had the claim of its gid, if it was recovered; else "".
         clock: how long the group has had a leader and keys that expire, in ms (state_machine/expiry).
     """
 
     applied: AppliedConfiguration
     users: Users
     level: FeatureLevel
-    members: Members
+    recoveries: Recoveries
     controllers: Controllers
     claimed_identity: str
     clock: int
@@ -82,7 +82,7 @@ class GroupState:
     @property
     def needs_claim(self) -> bool:
         """Whether the group was recovered, and has not got the claim of its gid since: it must serve nothing."""
-        return self.members.identity != self.claimed_identity
+        return self.recoveries.identity != self.claimed_identity
 
     def set_applied(self, applied: AppliedConfiguration, is_outdated: bool = False) -> None:
         """Store the applied configuration, and update the endpoints of pending drops from it.
@@ -93,7 +93,7 @@ class GroupState:
         self.applied = applied
         self._changed[_CONFIGURATION_SPACE, "current"] = _to_json(applied)
         if applied.mine and self.needs_claim and not is_outdated:
-            self.claimed_identity = self.members.identity
+            self.claimed_identity = self.recoveries.identity
             self._changed[_CLAIM_SPACE, "current"] = self.claimed_identity
         for (shard, num), drop in self._pending_drops.items():
             endpoints = applied.configuration.endpoints_of(drop.source)
@@ -110,10 +110,10 @@ class GroupState:
         self.level = level
         self._changed[LEVEL_SPACE, LEVEL_ROW] = encode_level(level)
 
-    def set_members(self, members: Members) -> None:
-        """Store other members."""
-        self.members = members
-        self._changed[MEMBERS_SPACE, MEMBERS_ROW] = encode_members(members)
+    def set_recoveries(self, recoveries: Recoveries) -> None:
+        """Store that the group was recovered."""
+        self.recoveries = recoveries
+        self._changed[RECOVERIES_SPACE, RECOVERIES_ROW] = _to_json(recoveries)
 
     def set_controllers(self, controllers: Controllers) -> None:
         """Store other controllers."""
@@ -140,7 +140,7 @@ class GroupState:
         self.applied = AppliedConfiguration()
         self.users = Users()
         self.level = FeatureLevel()
-        self.members = Members()
+        self.recoveries = Recoveries()
         self.controllers = Controllers()
         self.claimed_identity = ""
         self.clock = 0
@@ -164,8 +164,8 @@ class GroupState:
             self.users = msgspec.json.decode(value, type=Users)
         elif row.space == LEVEL_SPACE:
             self.level = parse_level(value)
-        elif row.space == MEMBERS_SPACE:
-            self.members = parse_members(value)
+        elif row.space == RECOVERIES_SPACE:
+            self.recoveries = parse_recoveries(value)
         elif row.space == _CLAIM_SPACE:
             self.claimed_identity = str(value)
         elif row.space == _CONTROLLERS_SPACE:
@@ -181,8 +181,8 @@ class GroupState:
         total = zlib.crc32(_to_json(self.applied).encode())
         if self.level.level:
             total = zlib.crc32(encode_level(self.level).encode(), total)
-        if self.members.num:
-            total = zlib.crc32(encode_members(self.members).encode(), total)
+        if self.recoveries.count:
+            total = zlib.crc32(_to_json(self.recoveries).encode(), total)
         if self.claimed_identity:
             total = zlib.crc32(self.claimed_identity.encode(), total)
         if self.controllers.num:

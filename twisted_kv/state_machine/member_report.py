@@ -16,7 +16,7 @@ class ServerProgress(msgspec.Struct, frozen=True):
         behind: committed entries that it lacks; None: unknown.
         fetched_bytes: received so far of the data of another server, which it copies if the log is not enough.
         total_bytes: size of all keys and values; only beside ``fetched_bytes``.
-        is_copy: whether it has the number of a voter, but has lost the directory of that: it does not vote.
+        is_copy: whether it is a learner in place of a voter whose directory was lost.
     """
 
     node: int
@@ -35,8 +35,6 @@ class ServerProgress(msgspec.Struct, frozen=True):
         """
         if not self.answers:
             return "no answer"
-        if self.is_copy:
-            return "does not vote, since its directory was lost"
         if self.fetched_bytes:
             return f"has copied {self.fetched_bytes / 1e6:.1f} of about {self.total_bytes / 1e6:.1f} MB"
         if self.behind is None:

@@ -1,4 +1,5 @@
-"""The servers of a group, or of the controllers, as a replicated fact.
+"""The servers of a group, or of the controllers. Commands in the log change them, and each member keeps the result in
+one record (replica/member_record); the state machine has no copy.
 
 The log consists of *epochs*, each with fixed voters. The command that changes the voters is the last one of its epoch
 that takes effect; then every member starts a new consensus core with the new voters (replica/epochs). So the cores
@@ -11,14 +12,20 @@ added as a learner, which has no vote, and becomes a voter when it has caught up
 from __future__ import annotations
 
 from collections.abc import Iterable, Mapping
-from typing import Final, NamedTuple
+from enum import Enum
+from typing import Final, NamedTuple, TypeVar
 
 import msgspec
 
 from twisted_kv.codec import Malformed
 
-MEMBERS_SPACE: Final = "members"
-MEMBERS_ROW: Final = "current"
+T = TypeVar("T")
+
+RECOVERIES_SPACE: Final = "members"
+RECOVERIES_ROW: Final = "current"
+MEMBERSHIP_FACT: Final = "membership"
+REMOVED_FACT: Final = "removed"
+"""Names of facts in the log file: the record, and that the directory was a member and is none any more."""
 CONTROLLERS: Final = 0
 """Number of the controllers, in place of a gid."""
 ADDRESS_IN_USE: Final = "is the address of another member"
@@ -42,6 +49,15 @@ class GroupMember(msgspec.Struct, frozen=True):
     returns: bool = False
 
 
+class Relation(Enum):
+    """What another group is to a group."""
+
+    SAME = "same"
+    SUCCESSOR = "recovered from the same group, and later"
+    FORMER = "of the same origin, and not later"
+    OTHER = "founded separately"
+
+
 class Members(msgspec.Struct, frozen=True):
     """All servers of a group. Stored as JSON.
 
@@ -50,8 +66,7 @@ class Members(msgspec.Struct, frozen=True):
         epoch: number of changes of the voters so far.
         voters, learners: in ascending order of their numbers.
         last_node: the highest number that was ever used.
-        identity: of the group, if it was recovered (replica/recovery); "": it follows from the voters with which the
-            group has formed.
+        identity: random id of the group, made when it was founded or recovered (replica/recovery).
         former_identities: those before; each recovery adds one.
         former_epochs: for each of these the last epoch that the recovered directory knew.
         promoted: the server that the last change has made a voter; 0: the last change was another one.
@@ -70,6 +85,30 @@ class Members(msgspec.Struct, frozen=True):
     def find(self, node: int) -> GroupMember | None:
         """Return the server with this number, or None."""
         return next((member for member in (*self.voters, *self.learners) if member.node == node), None)
+
+    def has_directory(self, node: int, incarnation: str) -> bool:
+        """Return whether this directory is the voter or the learner of its number."""
+        found = self.find(node)
+        return found is not None and found.incarnation == incarnation
+
+    def relation_of(self, other: Members) -> Relation:
+        """Return what another group is to this one.
+
+        >>> first = formed_members({1: "x"}, {}, "a")
+        >>> second = first.recovered(GroupMember(1, "y", ""), "b")
+        >>> first.relation_of(second).name, second.relation_of(first).name, first.relation_of(Members()).name
+        ('SUCCESSOR', 'FORMER', 'OTHER')
+        """
+        if other.identity == self.identity:
+            return Relation.SAME
+        if (*other.former_identities, other.identity)[0] != (*self.former_identities, self.identity)[0]:
+            return Relation.OTHER
+        return Relation.SUCCESSOR if other.epoch > self.epoch else Relation.FORMER
+
+    def followed_by(self, proposed: Members) -> Members | None:
+        """Return the members after a command; None if it has no effect, because it was not made from these."""
+        # No command changes the identity, which those of converted logs do not contain.
+        return msgspec.structs.replace(proposed, identity=self.identity) if proposed.num == self.num + 1 else None
 
     @property
     def endpoints(self) -> Mapping[int, str]:
@@ -137,11 +176,12 @@ class Members(msgspec.Struct, frozen=True):
         return self._with_voters(remaining)
 
     def with_new_directory(self, node: int, incarnation: str) -> Members:
-        """Return the members after a server has lost its directory. It is a learner until it votes again."""
+        """Return the members after a server has lost its directory. A voter is a learner until it votes again."""
         lost, others = self.find(node), self.without(node)
         assert lost is not None
-        again = GroupMember(node, incarnation, lost.endpoint, returns=True)
-        return msgspec.structs.replace(others, learners=(*others.learners, again))
+        again = GroupMember(node, incarnation, lost.endpoint, returns=lost.returns or lost in self.voters)
+        learners = sorted([*others.learners, again], key=lambda learner: learner.node)
+        return msgspec.structs.replace(others, learners=tuple(learners))
 
     def check_replacement(self, old: int, new: int) -> None:
         """Raise ValueError if ``new`` cannot take the place of ``old``. An interrupted replacement can go on."""
@@ -165,18 +205,56 @@ class Members(msgspec.Struct, frozen=True):
         """The number of changes for others. After a recovery it is above all that the lost servers may have told."""
         return self.num + RECOVERY_EPOCHS * len(self.former_identities)
 
-    def recovered(self, num: int, survivor: GroupMember, identity: str, former_identity: str) -> Members:
+    @property
+    def recoveries(self) -> Recoveries:
+        """What the state machine keeps of these members."""
+        return Recoveries(self.identity, self.former_identities) if self.former_identities else Recoveries()
+
+    def recovered(self, survivor: GroupMember, identity: str) -> Members:
         """Return the members after the group was recovered from one server. No lost one has reached their epoch.
 
         Args:
-            num: number of changes afterwards, by the state machine of the survivor.
             survivor: its incarnation is a new one.
-            identity, former_identity: of the group, afterwards and before.
+            identity: of the group, afterwards.
         """
         epoch = (self.epoch // RECOVERY_EPOCHS + 1) * RECOVERY_EPOCHS
-        last_node = max(self.last_node, survivor.node)
-        former = (*self.former_identities, former_identity), (*self.former_epochs, self.epoch)
-        return Members(num, epoch, (survivor,), (), last_node, identity, *former)
+        former = (*self.former_identities, self.identity), (*self.former_epochs, self.epoch)
+        return Members(self.num + 1, epoch, (survivor,), (), max(self.last_node, survivor.node), identity, *former)
+
+
+class Membership(msgspec.Struct, frozen=True):
+    """The record of the members. Stored as JSON in the log file, and sent to other servers.
+
+    Attributes:
+        start: index and term of the entry that began the epoch of the members.
+        previous_start: of the entry that began the epoch before; ``start`` if the server was not in that.
+    """
+
+    members: Members
+    start: tuple[int, int] = (0, 0)
+    previous_start: tuple[int, int] = (0, 0)
+
+    @property
+    def facts(self) -> dict[str, str]:
+        """The facts for the log file. Only programs of users read those beside the record itself."""
+        voters = ",".join(f"{voter.node}={voter.incarnation}" for voter in self.members.voters)
+        return {MEMBERSHIP_FACT: msgspec.json.encode(self).decode(), "formed": "yes", "voters": voters}
+
+
+class Recoveries(msgspec.Struct, frozen=True):
+    """The recoveries of a group, as far as its state machine has applied them. Stored as JSON.
+
+    Attributes:
+        identity, former_identities: as in Members; "" and none if the group was never recovered.
+    """
+
+    identity: str = ""
+    former_identities: tuple[str, ...] = ()
+
+    @property
+    def count(self) -> int:
+        """How often the group was recovered."""
+        return len(self.former_identities)
 
 
 class ServerChange(NamedTuple):
@@ -193,7 +271,7 @@ class ServerChange(NamedTuple):
     removed: int = 0
 
 
-def formed_members(voters: Mapping[int, str], endpoints: Mapping[int, str]) -> Members:
+def formed_members(voters: Mapping[int, str], endpoints: Mapping[int, str], identity: str = "") -> Members:
     """Return the members of a group that has just formed.
 
     Args:
@@ -201,21 +279,26 @@ def formed_members(voters: Mapping[int, str], endpoints: Mapping[int, str]) -> M
         endpoints: node → endpoint.
     """
     members = [GroupMember(node, voters[node], endpoints.get(node, "")) for node in sorted(voters)]
-    return Members(0, 0, tuple(members), (), max(voters, default=0))
+    return Members(0, 0, tuple(members), (), max(voters, default=0), identity)
 
 
-def encode_members(members: Members) -> str:
-    """Return the members as JSON."""
-    return msgspec.json.encode(members).decode()
+def read_membership(facts: Mapping[str, str]) -> Membership | None:
+    """Return the record among the facts of a log file; None: the directory has never belonged to a group."""
+    return _parse(facts[MEMBERSHIP_FACT], Membership) if MEMBERSHIP_FACT in facts else None
 
 
 def parse_members(text: str | bytes) -> Members:
-    """Return the members from JSON.
+    """Return the members from JSON. Raises Malformed."""
+    return _parse(text, Members)
 
-    Raises:
-        Malformed: it is none.
-    """
+
+def parse_recoveries(text: str | bytes) -> Recoveries:
+    """Return the recoveries from JSON. Raises Malformed."""
+    return _parse(text, Recoveries)
+
+
+def _parse(text: str | bytes, kind: type[T]) -> T:
     try:
-        return msgspec.json.decode(text, type=Members)
+        return msgspec.json.decode(text, type=kind)
     except msgspec.DecodeError as error:
         raise Malformed(f"a list of members that cannot be read: {error}") from None

@@ -41,7 +41,7 @@ from twisted_kv.state_machine.feature_level import REVISIONS_LEVEL, FeatureLevel
 from twisted_kv.state_machine.group_state import AppliedConfiguration, Controllers, GroupState
 from twisted_kv.state_machine.key_table import ENTRY_SPACE, KEY_SPACE
 from twisted_kv.state_machine.leader_tasks import Task
-from twisted_kv.state_machine.members import MEMBERS_SPACE, Members
+from twisted_kv.state_machine.members import RECOVERIES_SPACE, Recoveries
 from twisted_kv.state_machine.migration import Leaving, Pulling
 from twisted_kv.state_machine.move_commands import Drop, Dropped, Freeze, Install, PullAnswer, PullRows
 from twisted_kv.state_machine.parted_dict import UnchangedRows
@@ -128,9 +128,9 @@ class GroupMachine:
         """Apply a command of the log.
 
         Returns:
-            For Write and Open a tuple of Outcomes. For CloseSessions Done(number of deleted sessions). For others
-            Done(True) if the state is now as the command requests, Done(False) if the command was ignored, or Refused
-            if it contradicts the state.
+            For Write and Open a tuple of Outcomes. For CloseSessions Done(number of deleted sessions). For SetMembers
+            the command itself, for the replica. For others Done(True) if the state is now as the command requests,
+            Done(False) if the command was ignored, or Refused if it contradicts the state.
 
         Raises:
             Malformed: this is not a group command. Request handlers check this before, so it means a bug or damage.
@@ -169,8 +169,8 @@ class GroupMachine:
                 assert row.value is not None, "deleted rows are left out"
                 if row.shard == MACHINE_SHARD:
                     self._group_state.load(row, row.value)
-                    if row.space == MEMBERS_SPACE:
-                        self._shard_table.number_changes(len(self.members.former_identities))
+                    if row.space == RECOVERIES_SPACE:
+                        self._shard_table.number_changes(self.recoveries.count)
                 else:
                     self._shard_table.load(row, row.value)
             yield
@@ -240,7 +240,7 @@ class GroupMachine:
     @property
     def lacks_claim(self) -> bool:
         """Whether this server must do nothing for other groups, because its group was recovered and may lack writes."""
-        identity = self._expected_identity or self.members.identity
+        identity = self._expected_identity or self.recoveries.identity
         return identity != self._group_state.claimed_identity and not self.has_confirmed_claim
 
     def expect_identity(self, identity: str) -> None:
@@ -276,9 +276,9 @@ class GroupMachine:
         return self._group_state.level.level
 
     @property
-    def members(self) -> Members:
-        """The servers of the group, as last changed."""
-        return self._group_state.members
+    def recoveries(self) -> Recoveries:
+        """The recoveries of the group."""
+        return self._group_state.recoveries
 
     @property
     def servers_num(self) -> int:
@@ -401,16 +401,13 @@ class GroupMachine:
             copy.contents.raise_revision(command.revision)
         return Done(sorted(self._shard_table.serving))
 
-    def _set_members(self, command: SetMembers) -> Done:
-        if command.members.num != self.members.num + 1:
-            return IGNORED
-        if command.members.identity != self.members.identity:  # the group was recovered
-            self._shard_table.number_changes(len(command.members.former_identities))
+    def _set_members(self, command: SetMembers) -> SetMembers:
+        if command.members.recoveries.count > self.recoveries.count:
+            self._group_state.set_recoveries(command.members.recoveries)
+            self._shard_table.number_changes(self.recoveries.count)
             self._shard_table.skip_numbers(1)
-        self._group_state.set_members(command.members)
-        if self._group_state.needs_claim:
             self._moves.stop_serving()
-        return APPLIED
+        return command
 
     def _raise_level(self, command: RaiseLevel) -> Done:
         level = FeatureLevel(command.level, command.version)
@@ -420,7 +417,7 @@ class GroupMachine:
         self._group_state.raise_level(level)
         if command.level >= REVISIONS_LEVEL:
             self._shard_table.start_revisions(self._group_state.applied.configuration)
-            if self.members.identity:  # the group was recovered: lost servers may have counted before
-                self._shard_table.skip_numbers(len(self.members.former_identities))
+            if self.recoveries.identity:  # the group was recovered: lost servers may have counted before
+                self._shard_table.skip_numbers(self.recoveries.count)
             self._moves.forget_tasks()
         return APPLIED

@@ -114,7 +114,7 @@ class ShardMoves:
         # Nothing was changed so far: a configuration is applied as a whole or not at all.
         for shard, copy, named, successor in turns:
             self._shard_table.set_state(shard, copy, named, successor)
-            if copy is None and self._group_state.members.identity and shard in self._shard_table.serving:
+            if copy is None and self._recoveries and shard in self._shard_table.serving:
                 # The group was recovered. Lost servers may have begun with this shard already.
                 self._shard_table.serving[shard].contents.skip_numbers(self._recoveries)
         applied = AppliedConfiguration(command.cluster, command.mine, following)
@@ -128,7 +128,7 @@ class ShardMoves:
 
     @property
     def _recoveries(self) -> int:
-        return len(self._group_state.members.former_identities)
+        return self._group_state.recoveries.count
 
     def _is_blocked(self) -> bool:
         return any(type(copy.state) in BLOCKING_STATES for copy in self._shard_table)
@@ -177,7 +177,7 @@ class ShardMoves:
         copy.contents.install(command.batches())
         if command.last:
             copy.contents.finish_install()
-            if self._group_state.members.identity:
+            if self._recoveries:
                 # The group was recovered. Lost servers may have served this copy already.
                 copy.contents.skip_numbers(self._recoveries)
             self._group_state.add_pending_drop(
@@ -273,7 +273,7 @@ class ShardMoves:
                 yield HandOver(copy.shard, copy.num, state.taker)
         for (shard, num), owed in sorted(self._group_state.pending_drops.items()):
             yield AskDrop(shard, num, owed.source, owed.endpoints)
-        if self._group_state.members.identity and (taken := tuple(self._taken_copies())):
+        if self._recoveries and (taken := tuple(self._taken_copies())):
             yield DropTaken(taken)
 
     def _taken_copies(self) -> Iterator[TakenCopy]:

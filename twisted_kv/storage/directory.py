@@ -13,7 +13,7 @@ import os
 import sqlite3
 import stat
 from collections.abc import Mapping
-from contextlib import ExitStack, suppress
+from contextlib import ExitStack, closing, suppress
 from typing import Final
 
 from twisted.logger import Logger
@@ -22,10 +22,12 @@ from twisted_kv.consensus.types import Position
 from twisted_kv.constants import KIB, MIB
 from twisted_kv.errors import StartRefused
 from twisted_kv.interfaces import SaveRefused
+from twisted_kv.state_machine.rows import MACHINE_SHARD, RowKey
 from twisted_kv.storage.ballast import Ballast
 from twisted_kv.storage.data_store import DataStore
 from twisted_kv.storage.log_store import LogStore
 from twisted_kv.storage.nested_stores import NODE_PARTS, holds_replica
+from twisted_kv.storage.old_members import convert_members, has_old_members
 from twisted_kv.storage.schema import DATA, LOG, Kind, empty_file
 from twisted_kv.storage.sqlite_file import DURABLE, check_sqlite, disk_bytes
 
@@ -168,6 +170,8 @@ def open_directory(
             data = DataStore(os.path.join(path, DATA.file), synchronous)
             held.callback(data.close)
             _check_consistency(path, log, data)
+            if has_old_members(log.identity()):
+                convert_members(log, _applied_members(data), data.position())
             # SQLite syncs the directory after it has created a -wal file, but ignores errors.
             _sync(path, durable)
             if not ballast.reserve():
@@ -182,6 +186,12 @@ def open_directory(
         raise StartRefused(
             f"{error.filename or path}: {error.strerror}; name a directory that can be written"
         ) from error
+
+
+def _applied_members(data: DataStore) -> str | None:
+    with closing(data.snapshot()) as snapshot:
+        rows = snapshot.rows(RowKey(MACHINE_SHARD, 0, "members", ""), 1)
+    return next((str(row.value) for row in rows if (row.shard, row.space) == (MACHINE_SHARD, "members")), None)
 
 
 def _check_path(path: str, create: bool, durable: bool) -> None:

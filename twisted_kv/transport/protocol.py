@@ -33,7 +33,7 @@ from twisted_kv.state_machine.controller_commands import (
     Configured,
     OpenAdminSession,
 )
-from twisted_kv.state_machine.members import Members
+from twisted_kv.state_machine.members import Membership
 from twisted_kv.state_machine.move_commands import PullAnswer
 from twisted_kv.state_machine.rows import Row, RowKey
 from twisted_kv.state_machine.runs import Run
@@ -45,7 +45,6 @@ PEER_STEP = "peer_step"  # Step, one way
 PEER_ROWS = "peer_rows"  # RowsRequest → RowsAnswer
 PEER_DIGESTS = "peer_digests"  # DigestsRequest → Digests | Turned
 PEER_VERDICT = "peer_verdict"  # Verdict → Done | Turned
-PEER_MEMBERS = "peer_members"  # MembersNote → MembersNote
 PEER_INDEX = "peer_index"  # IndexRequest → Done(index) | Turned
 SHARD_PULL = "shard_pull"  # PullRows → PullAnswer | Refused | Turned
 SHARD_DROP = "shard_drop"  # Drop → Done | Refused | Turned
@@ -154,17 +153,24 @@ class PresentControllers(msgspec.Struct, frozen=True, array_like=True, tag="pc")
 # ── between the members of a group ─────────────────────────────────────────────────────────────────
 
 
+Phase = Literal["waiting", "member", "removed"]
+"""A directory has never been a member of a group, is one, or was one."""
+
+
 class Hello(msgspec.Struct, frozen=True, array_like=True):
-    """The greeting that members of a group exchange until it has formed (replica/group_formation).
+    """What a server tells the others of its group about itself, as request and as answer (replica/greetings).
 
     Attributes:
         kind: "controller" or "group".
         gid: 0 for a controller.
-        node: number of the member, from 1.
+        node: its number, from 1.
         incarnation: random id of its directory.
         consensus: "raft" or "paxos".
-        voters: node → incarnation, as this member has accepted and saved them, ascending; empty: not yet.
-        formed: whether all voters have accepted the same.
+        phase: of its directory.
+        membership: its record; None if it has none, or withholds it.
+        founds_with: numbers of the servers with which it would found a group, ascending; none: it would not.
+        endpoint: by its options; "" if they do not contain it.
+        fetched_bytes: received so far, while it replaces its data by that of another server.
     """
 
     kind: Literal["controller", "group"]
@@ -172,8 +178,11 @@ class Hello(msgspec.Struct, frozen=True, array_like=True):
     node: int
     incarnation: str
     consensus: str
-    voters: tuple[tuple[int, str], ...] = ()
-    formed: bool = False
+    phase: Phase
+    membership: Membership | None = None
+    founds_with: tuple[int, ...] = ()
+    endpoint: str = ""
+    fetched_bytes: int = 0
 
 
 class Step(msgspec.Struct, frozen=True, array_like=True):
@@ -182,47 +191,17 @@ class Step(msgspec.Struct, frozen=True, array_like=True):
     The receiver drops it unless gid, receiver, incarnation and epoch are right.
 
     Attributes:
-        level: feature level that the sender supports (state_machine/feature_level).
         epoch: of the sender's core (state_machine/members).
+        level: feature level that the sender supports (state_machine/feature_level).
     """
 
     gid: int
     sender: int
+    epoch: int
     incarnation: str
     to: int
     body: bytes
     level: int = 0
-    epoch: int = 0
-
-
-class MembersNote(msgspec.Struct, frozen=True, array_like=True):
-    """The members of a group, as the sender knows them. A server that is to join answers without any.
-
-    Attributes:
-        kind, gid, node, incarnation, consensus: of the sender, as in Hello.
-        founders: node → incarnation of the voters with which the group has formed; its identity.
-        members: of the newest epoch that the sender has entered.
-        start: index and term of the entry that began this epoch.
-        fetched_bytes: received so far, while the sender replaces its data by that of another server.
-        is_member: whether the sender belongs to a group, also if it does not say of which members.
-        endpoint: of the sender, by its options; "" if they do not contain it.
-        is_new: whether the directory of the sender never was that of a member, so that it can replace a lost one.
-        place: number of the receiver, if its new directory may replace the one that the group knows.
-    """
-
-    kind: Literal["controller", "group"]
-    gid: int
-    node: int
-    incarnation: str
-    consensus: str
-    founders: tuple[tuple[int, str], ...] = ()
-    members: Members | None = None
-    start: tuple[int, int] = (0, 0)
-    fetched_bytes: int = 0
-    is_member: bool = False
-    endpoint: str = ""
-    is_new: bool = False
-    place: int = 0
 
 
 class ChangeMember(msgspec.Struct, frozen=True, array_like=True):
@@ -230,8 +209,7 @@ class ChangeMember(msgspec.Struct, frozen=True, array_like=True):
 
     Attributes:
         action: "add" a server as a learner; "check" whether it has caught up; "promote" it to a voter; "remove" a
-            server; "lead": let it lead; "lost": it will not come back, so the feature level does not wait for it;
-            "show": change nothing.
+            server; "lead": let it lead; "show", and "lost" of earlier programs: change nothing.
         endpoint: of the server to add.
         identity: of the group that has the claim of the gid; servers of others do not answer as its leader.
     """
@@ -411,7 +389,6 @@ class Waits(msgspec.Struct, frozen=True, array_like=True):
 
 
 HELLO: Codec[Hello] = Codec(Hello, 1 << 16)
-MEMBERS_NOTES: Codec[MembersNote] = Codec(MembersNote, 1 << 16)
 CHANGE_MEMBERS: Codec[ChangeMember] = Codec(ChangeMember, 1 << 13)
 STEP: Codec[Step] = Codec(Step, WIRE_BODY_BYTES_MAX)
 ROWS_REQUEST: Codec[RowsRequest] = Codec(RowsRequest, 1 << 20)

@@ -102,7 +102,7 @@ def write_members(report: MembersReport, as_json: bool) -> None:
     rows = []
     for server in (*report.voters, *report.learners):
         found = progress.get(server.node)
-        kind = "learner" if server in report.learners else "copy" if found is not None and found.is_copy else "voter"
+        kind = "copy" if found is not None and found.is_copy else "learner" if server in report.learners else "voter"
         row = {"node": server.node, "endpoint": server.endpoint, "voter": kind == "voter"}
         columns = [str(server.node), server.endpoint, kind]
         if server.node == report.leader:

@@ -156,7 +156,7 @@ class MigrationChecker:
     ) -> None:
         before, current = group.configuration, machine.configuration
         group.configuration = current
-        recoveries = len(machine.members.former_identities)
+        recoveries = machine.recoveries.count
         match value:
             case Write():
                 self.model.check_write(value, reply, machine, name)
@@ -180,8 +180,8 @@ class MigrationChecker:
                 self._record_frozen(machine)
             case Freeze():
                 self._record_frozen(machine)
-            case SetMembers(members=members) if members.identity != group.identity:
-                group.identity = members.identity
+            case SetMembers(members=members) if members.recoveries.identity != group.identity:
+                group.identity = members.recoveries.identity
                 self._skip_numbers(machine, 1)
                 self._record_frozen(machine)
             case RaiseLevel() if reply == Done(True):
@@ -240,7 +240,7 @@ class MigrationChecker:
     def _record_frozen(self, machine: Any) -> None:
         """Record the content of newly frozen copies."""
         # The public interface returns no rows of a copy that is not served.
-        identity = machine.members.identity
+        identity = machine.recoveries.identity
         for copy in machine._shard_table:
             if isinstance(copy.state, Leaving) and identity not in self._frozen.get((copy.shard, copy.num), {}):
                 self._frozen.setdefault((copy.shard, copy.num), {})[identity] = _row_hashes(copy.contents)
@@ -257,7 +257,7 @@ class MigrationChecker:
         copied = _row_hashes(machine._shard_table.find(value.shard, value.num).contents)
         frozen = min(versions.values(), key=lambda rows: len(copied.items() ^ rows.items()))
         wrong = sorted({row for row, _ in copied.items() ^ frozen.items()})
-        if machine.members.identity:  # the group was recovered, and leaves out numbers
+        if machine.recoveries.identity:  # the group was recovered, and leaves out numbers
             wrong = [row for row in wrong if row != (SESSION_SPACE, COUNTER_ROW)]
         if wrong:
             text = ", ".join(f"{row} {_difference(copied, frozen, row)}" for row in wrong[:5])

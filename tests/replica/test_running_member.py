@@ -1,0 +1,43 @@
+"""What a running member tells the parts around it, and other servers."""
+
+from member_group import GID
+from test_recovery import confirm, recover_from
+from twisted.python.failure import Failure
+
+from twisted_kv.errors import StartRefused
+from twisted_kv.transport.protocol import HELLO, PEER_HELLO, Hello
+
+
+def test_the_consistency_check_follows_its_member(make_group):
+    group = make_group()
+    leader = group.leader()
+    follower = 1 if leader != 1 else 2
+    for node in (leader, follower):
+        assert group.checks[node].calls[0] == ("start", frozenset({1, 2, 3}))
+    assert group.checks[leader].calls[-1] == "leads"
+    assert group.checks[follower].calls[-1] == "follows"
+    group.checks[follower].failed(Failure(StartRefused("it differs")))
+    group.advance(1)
+    assert group.members[follower].status()["role"] == "stopped"
+    assert [failure.value.text for failure in group.failures] == ["it differs"]
+    assert "stop" in group.checks[follower].calls
+    assert "stop" not in group.checks[leader].calls
+
+
+def test_a_recovered_group_does_not_name_its_members_before_it_has_its_claim(make_group):
+    """The servers of the former group would stop for good. But no group may take its servers for new ones."""
+    group = make_group()
+    group.initialize(1)
+    for node in (1, 2, 3):
+        group.stop(node)
+    recover_from(group, 3)
+    group.start(3)
+    group.leader()
+
+    def answer():
+        hello = HELLO.encode(Hello("group", GID, 2, "x", "raft", "member"))
+        return HELLO.decode(group.members[3].handlers[PEER_HELLO](hello).result)
+
+    assert (answer().phase, answer().membership) == ("member", None)
+    confirm(group)
+    assert answer().membership == group.members[3].record.membership

@@ -1,0 +1,67 @@
+"""How far the members are, as their leader sees it, and whether the group could serve after a change of the voters."""
+
+from __future__ import annotations
+
+from typing import Final
+
+from twisted_kv.consensus.quorum import is_quorum
+from twisted_kv.consensus.types import NodeID, Status
+from twisted_kv.state_machine.commands import Refused
+from twisted_kv.state_machine.member_report import ServerProgress
+from twisted_kv.state_machine.members import Members
+
+ENTRIES_BEHIND_MAX: Final = 1000
+"""A learner that lacks more cannot become a voter yet."""
+
+
+class MemberProgress:
+    """The progress of the members at one moment.
+
+    Args:
+        leader: its number.
+        status: of its core.
+        start: index of the entry that began the present epoch. With Paxos, a majority of the epoch before may have
+            entries up to there that most of the present voters lack.
+    """
+
+    def __init__(self, leader: NodeID, status: Status, members: Members, start: int) -> None:
+        self._leader = leader
+        self._members = members
+        self._commit = status.commit
+        self._start = start
+        self._needed = max(1, start, status.commit - ENTRIES_BEHIND_MAX)
+        self._matched = {abs(peer.node): peer.matched for peer in status.peers if peer.active}
+
+    def of(self, node: NodeID) -> ServerProgress:
+        """Return how far another member is, by its last answer."""
+        member, matched = self._members.find(node), self._matched.get(node)
+        # Until its first answer it counts as active, but has no entry.
+        behind = max(0, self._commit - matched) if matched else None
+        is_copy = member is not None and member.returns and member in self._members.learners
+        return ServerProgress(node, matched is not None, behind, is_copy=is_copy)
+
+    def is_near(self, node: NodeID) -> bool:
+        """Return whether another member answers, and lacks only a few entries."""
+        behind = self.of(node).behind
+        return behind is not None and behind <= ENTRIES_BEHIND_MAX
+
+    @property
+    def are_voters_known(self) -> bool:
+        """Whether each voter is silent or has answered: at first a new leader takes all of them for active."""
+        return all(self._matched.get(node, self._needed) >= self._needed for node in self._members.incarnations)
+
+    def refuse_promotion(self, following: Members) -> Refused | None:
+        """Refuse another voter if the others could not lead after the loss of the leader."""
+        return self._refuse(self._leader, following, self._start)
+
+    def refuse_removal(self, node: NodeID, following: Members) -> Refused | None:
+        """Refuse a change after which fewer than a majority of the voters answer and have nearly all entries."""
+        return None if following.epoch == self._members.epoch else self._refuse(node, following, self._needed)
+
+    def _refuse(self, node: NodeID, following: Members, index: int) -> Refused | None:
+        voters = frozenset(following.incarnations)
+        complete = {each for each, matched in self._matched.items() if matched >= index} | {self._leader}
+        if is_quorum(complete, voters):
+            return None
+        reasons = "; ".join(f"node {each}: {self.of(each).text}" for each in sorted(voters - complete))
+        return Refused("Unavailable", f"the group could not serve without node {node}: {reasons}")

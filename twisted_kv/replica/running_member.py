@@ -1,0 +1,265 @@
+"""The phase of a server whose directory is a member: its replica, checkpoints and background tasks, which all exist."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Mapping
+from functools import partial
+from typing import Any, Final, Protocol, cast
+
+from twisted.internet.defer import CancelledError, Deferred, ensureDeferred
+from twisted.python.failure import Failure
+
+from twisted_kv.consensus.types import (
+    NOBODY,
+    Entry,
+    NodeID,
+    PeerUnreachable,
+    Position,
+    Restored,
+    Role,
+    SnapshotSource,
+    SoftState,
+)
+from twisted_kv.constants import MIB
+from twisted_kv.errors import StartRefused
+from twisted_kv.replica.checkpoints import Checkpoints
+from twisted_kv.replica.epochs import Epochs
+from twisted_kv.replica.expiry_clock import Clocked, ExpiryClock
+from twisted_kv.replica.greetings import Greetings
+from twisted_kv.replica.level_raiser import LevelRaiser
+from twisted_kv.replica.long_poll import LongPolls
+from twisted_kv.replica.member_changes import MemberChanges
+from twisted_kv.replica.member_parts import ITasks, MemberParts
+from twisted_kv.replica.member_record import OUTDATED, MemberRecord, outdated_message
+from twisted_kv.replica.ready_loop import Replica
+from twisted_kv.replica.reconciler import Reconciler
+from twisted_kv.state_machine.members import Members
+from twisted_kv.state_machine.shard_group import GroupMachine
+from twisted_kv.transport.protocol import Hello
+
+CLAIM_SECONDS: Final = 1.0
+"""A group that has just started waits so long for an answer of the controllers."""
+DISK_SPARE_BYTES: Final = 16 * MIB
+"""With less free space, reserving some would soon stop the saves."""
+
+
+class IServer(Protocol):
+    """What outlasts the phases of a member (replica/member)."""
+
+    parts: MemberParts
+    record: MemberRecord
+    greetings: Greetings
+    long_polls: LongPolls
+    make_tasks: Callable[[Replica, str], ITasks]
+
+    def close_snapshots(self) -> None:
+        """Close the snapshots that others read."""
+
+    def on_removed(self) -> None:
+        """This directory is no member any more."""
+
+    def on_failed(self, failure: Failure) -> None:
+        """The server must stop."""
+
+
+class IBackground(Protocol):
+    """Work beside the replica."""
+
+    def start(self) -> None: ...
+    def stop(self) -> None: ...
+
+
+class RunningMember:
+    """A member of a group, and the listener of its replica.
+
+    Args:
+        restored, applied, reported: as for Epochs.
+    """
+
+    def __init__(self, server: IServer, restored: Restored, applied: int, reported: Position) -> None:
+        self._server = server
+        self._parts = parts = server.parts
+        self._record = record = server.record
+        self._group = cast(GroupMachine, parts.machine) if parts.kind == "group" else None
+        self._watched: set[tuple[NodeID, str]] = set()
+        self._led_since: float | None = None
+        self._stopped = False
+        self._epochs = epochs = Epochs(parts, record, self, restored, applied, reported)
+        self.replica = replica = epochs.replica
+        self.checkpoints = Checkpoints(
+            parts.gid,
+            replica,
+            parts.machine,
+            parts.directory.log,
+            parts.directory.data,
+            parts.log_disk,
+            parts.data_disk,
+            parts.network,
+            parts.clock,
+            parts.log_bytes_max,
+            self._compact_log,
+            server.on_failed,
+            parts.stats,
+            parts.log_fields,
+            replica.identity,
+            int(parts.random.random() * parts.log_bytes_max),
+        )
+        work = server.make_tasks(replica, replica.identity).work
+        self._reconciler = Reconciler(replica, parts.machine.tasks, work, parts.clock)
+        self._changes = MemberChanges(parts, record, server.greetings, epochs, self._may_act, self._stop_for_good)
+        self._background: list[IBackground] = [self._reconciler, self._changes]
+        if self._group is not None:
+            self._background.append(ExpiryClock(replica, cast(Clocked, self._group), parts.clock))
+        if parts.raises_level:
+            levels = (lambda: replica.level, lambda: epochs.levels, lambda: parts.peers.keys() - {parts.node})
+            self._background.append(LevelRaiser(replica, *levels, parts.clock, parts.log_fields, parts.feature_level))
+
+    def start(self) -> None:
+        """Start the replica and all work beside it."""
+        if self._parts.consistency_check is not None:
+            voters = frozenset(self._record.members.incarnations)
+            self._parts.consistency_check.start(self.replica, voters, self.on_failed)
+        self._watch_peers()
+        self.replica.start()
+        for work in self._background:
+            work.start()
+
+    def stop(self) -> None:
+        """Stop the work beside the replica, which may still hand over its leadership."""
+        for work in self._background:
+            work.stop()
+        if self._parts.consistency_check is not None:
+            self._parts.consistency_check.stop()
+
+    async def close(self) -> None:
+        """Stop the replica; return when no checkpoint is being written."""
+        self._stopped = True
+        self.replica.stop()
+        await self.checkpoints.stop()
+
+    def answer(self, hello: Hello) -> Hello:
+        """Return the answer to a greeting."""
+        self._changes.on_hello(hello)
+        # A server of the former group would stop for good, although it may have to take the place of this one.
+        is_withheld = not self._may_act() and self._record.members.find(hello.node) is None
+        membership = None if is_withheld else self._record.membership
+        return self._server.greetings.own(membership=membership, fetched_bytes=self.checkpoints.fetched_bytes)
+
+    @property
+    def answering(self) -> Replica | None:
+        """The replica, unless it leads a group that has just started, perhaps after it was recovered without these
+        servers. Then it answers clients only when the controllers have said who has the claim, or are silent."""
+        group, replica = self._group, self.replica
+        if group is None or group.has_confirmed_claim or not replica.is_leader or self._led_since is None:
+            return replica
+        return None if self._parts.clock.seconds() - self._led_since < CLAIM_SECONDS else replica
+
+    def status(self) -> dict[str, Any]:
+        """Return the fields of ``twisted-kv status`` that only a running member has."""
+        core, reported = self.replica.status(), self._epochs.reported.index
+        role = "stopped" if self._stopped else core.role.value
+        facts: dict[str, Any] = {"role": role, "term": core.term, "leader": core.leader, "applied": core.applied}
+        facts |= {"commit": core.commit, "voter": core.role is not Role.LEARNER, "behind": core.behind}
+        if core.leader == NOBODY and reported > core.last:
+            facts["missing"] = reported - core.last
+        if self.replica.disk_full:
+            facts["disk_full"] = True
+        return {**facts, "voters": len(self._record.members.voters), **self.checkpoints.status()}
+
+    def _may_act(self) -> bool:
+        return self._group is None or not self._group.lacks_claim
+
+    def _watch_peers(self) -> None:
+        """Tell the core when the connection to a peer breaks."""
+        for node, endpoint in self._parts.peers.items():
+            # A new server may have the endpoint of a removed one.
+            if node != self._parts.node and (node, endpoint) not in self._watched:
+                self._watched.add((node, endpoint))
+                self._parts.network.watch(endpoint, partial(self.replica.step, PeerUnreachable(node)))
+
+    def _stop_for_good(self, reason: str, facts: Mapping[str, str]) -> None:
+        """Stop, and mark the directory with facts so that it is never used again."""
+        self.stop()
+        self.replica.stop()
+        marked = ensureDeferred(self._record.mark(facts))
+        marked.addCallback(lambda _: self.on_failed(Failure(StartRefused(reason))))
+
+    # ── notifications of the replica (ready_loop) ──────────────────────────────────────────────────
+
+    def on_applied(self, entries: tuple[Entry, ...]) -> None:
+        self.checkpoints.on_applied(entries)
+        self._reconciler.poke()
+        self._server.long_polls.check()
+
+    def on_soft_state(self, standing: SoftState) -> None:
+        if self._led_since is None and standing.leader != NOBODY:
+            self._led_since = self._parts.clock.seconds()
+        self._reconciler.poke()
+        if self._parts.consistency_check is not None:
+            self._parts.consistency_check.on_role_change()
+        self._server.long_polls.check()
+
+    def on_fetch_requested(self, source: SnapshotSource) -> None:
+        self.checkpoints.install_snapshot(source, self._parts.peers[abs(source.peer)])
+
+    def on_directory_outdated(self, index: int) -> None:
+        self._stop_for_good(outdated_message(str(index)), {OUTDATED: str(index)})
+
+    def on_failed(self, failure: Failure) -> None:
+        self._server.on_failed(failure)
+
+    def free_disk_space(self) -> Deferred[None]:
+        """The disk is full: write a checkpoint into the reserved space, then delete the log that it covers."""
+        return ensureDeferred(self._free_disk_space())
+
+    async def _free_disk_space(self) -> None:
+        directory, run = self._parts.directory, self._parts.log_disk.run
+        # SQLite cannot truncate a write-ahead log while somebody reads a snapshot.
+        self._server.close_snapshots()
+        await run(directory.release_ballast)
+        await self.checkpoints.free_disk_space()
+        if not self._stopped:
+            await run(directory.reserve_ballast)
+
+    def _compact_log(self, index: int) -> None:
+        """Delete applied entries. If a full disk has used the reserved space, reserve it again when there is room."""
+        self.replica.compact(index)
+        reserve = partial(self._parts.directory.reserve_ballast, spare=DISK_SPARE_BYTES)
+        # Without the reserve a replica works as well: if the disk is broken, the next save shows it.
+        self._parts.log_disk.run(reserve).addErrback(lambda failure: failure.trap(OSError, CancelledError))
+
+    # ── the record of the members (epochs) ─────────────────────────────────────────────────────────
+
+    def change_members(self, proposed: Members, position: Position) -> bool:
+        return self._epochs.change(proposed, position)
+
+    def wait_for_members(self) -> Deferred[None]:
+        return self._epochs.wait_until_saved()
+
+    def learn_members(self, endpoint: str) -> Deferred[bool]:
+        return ensureDeferred(self._learn_members(endpoint))
+
+    async def _learn_members(self, endpoint: str) -> bool:
+        hello, own = await self._server.greetings.ask(endpoint), self._record.members
+        found = None if hello is None else hello.membership
+        # A later epoch is entered after the next message of the leader, which cancels the snapshot anyway.
+        if found is None or found.members.identity != own.identity or found.members.epoch > own.epoch:
+            return False
+        self._epochs.learn(found)
+        await self._epochs.wait_until_saved()
+        return True
+
+    def on_later_epoch(self) -> None:
+        self._changes.on_later_epoch()
+
+    def cancel_snapshot(self) -> Deferred[None]:
+        return self.checkpoints.cancel_snapshot()
+
+    def on_members_changed(self) -> None:
+        if self._record.phase == "removed":
+            self._server.on_removed()
+            return
+        self._watch_peers()
+        if self._parts.consistency_check is not None:
+            self._parts.consistency_check.set_voters(frozenset(self._record.members.incarnations))
+        self._server.long_polls.check()
