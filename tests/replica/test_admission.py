@@ -4,11 +4,12 @@ import shutil
 
 import pytest
 from changing_group import ChangingGroup
+from founding_explorer import explore
 from member_group import GID, Group
 from twisted.internet.defer import Deferred, succeed
 
 from twisted_kv.errors import StartRefused
-from twisted_kv.replica.admission import WAITING_SECONDS
+from twisted_kv.replica.admission import WAITING_SECONDS, Admission
 from twisted_kv.state_machine.members import Membership, formed_members, read_membership
 from twisted_kv.transport.protocol import HELLO, PEER_HELLO, Hello
 
@@ -170,3 +171,24 @@ def test_a_server_that_stops_while_it_waits_asks_nobody(group):
     group.advance(0.5)
     group.stop(1)
     assert group.clock.getDelayedCalls() == [] and group.failures == []
+
+
+@pytest.mark.pure
+@pytest.mark.parametrize(
+    ("faults", "has_twin"),
+    [
+        ((), False),
+        pytest.param(("crash", "wipe"), False, marks=pytest.mark.long),
+        pytest.param((), True, marks=pytest.mark.long),
+    ],
+)
+def test_one_group_serves_in_every_order_of_events(faults, has_twin):
+    states, bad_events = explore(faults, has_twin)
+    assert bad_events is None and states > 30
+
+
+@pytest.mark.pure
+@pytest.mark.long
+def test_the_explorer_finds_a_late_answer_that_is_not_dropped(monkeypatch):
+    monkeypatch.setattr(Admission, "_founder", property(lambda _: "", lambda _, founder: None), raising=False)
+    assert ("wipe", 1, 0) in explore(("wipe",))[1]

@@ -139,10 +139,18 @@ class Epochs:
             restored, epoch_start=record.start, previous_start=previous_start, reported=self.reported
         )
         core = parts.make_core(record.core_id, frozenset(record.members.incarnations), restored, applied)
-        sender = parts.gid, record.core_id, record.incarnation
-        receivers = self._directories, parts.peers, parts.codec, parts.network
-        epoch = record.members.epoch, self._listener.on_later_epoch
-        messenger = PeerMessenger(*sender, *receivers, parts.feature_level, *epoch)
+        messenger = PeerMessenger(
+            parts.gid,
+            record.core_id,
+            record.incarnation,
+            self._directories,
+            parts.peers,
+            parts.codec,
+            parts.network,
+            parts.feature_level,
+            record.members.epoch,
+            self._listener.on_later_epoch,
+        )
         self.levels = messenger.levels
         return core, messenger
 
