@@ -149,7 +149,7 @@ def test_a_full_disk_is_one_line(run: Any, group: Path, monkeypatch: pytest.Monk
 def test_the_controllers(run: Any, tmp_path: Path) -> None:
     example_directories.make_controller_directory(tmp_path / "c")
     directory = open_directory(str(tmp_path / "c"))
-    directory.log.bind({"voters": "1=a,2=b,3=c", "formed": "yes"})
+    directory.log.bind(example_directories.FORMED)
     directory.close()
     result = run(str(tmp_path / "c"), typed="controller")
     assert result.return_value == 0

@@ -42,13 +42,13 @@ class Leader:
         assert (verb, request.gid, request.cluster, request.identity) == (ADM_MEMBERS, 7, "ours", "joined")
         if request.action == "show":
             self.earlier -= 1
-            return succeed(Done(encode_report(report_of(MEMBERS if self.earlier < 0 else FORMED))))
+            return succeed(Done(encode_report(MEMBERS if self.earlier < 0 else report_of(FORMED))))
         self.requests.append((request.action, request.node))
         self.endpoints = endpoints
         if self.refused.get(request.action, 0):
             self.refused[request.action] -= 1
             return succeed(Refused(self.error, self.text or f"{self.refused[request.action]} entries behind"))
-        return succeed(Done(encode_report(report_of(MEMBERS))))
+        return succeed(Done(encode_report(MEMBERS)))
 
 
 @pytest.fixture

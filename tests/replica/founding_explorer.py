@@ -1,8 +1,8 @@
 """Tries every order of the events in which three servers found a group, on the classes that real servers run.
 
 An event is a greeting or an answer that arrives, a save that ends, or a fault; a lost message is one that is late.
-Timers are left out: each server always has a question on its way to each peer. A state is reached again by repeating its
-events.
+Timers are left out: each server always has a question on its way to each peer. A state is reached again by repeating
+its events.
 """
 
 from __future__ import annotations

@@ -71,6 +71,7 @@ def test_unreliable(tmp_path: Path) -> None:
     """
 
     async def scenario(lab: SimulatedLabCluster) -> None:
+        await lab.lead(CONTROLLERS, 2)
         lab.isolate_from_peers(CONTROLLERS, ISOLATED)
         lab.set_unreliable(True)
         await gather(administer(lab, gid, 2 + gid // 10 % 2, 3 - gid // 10 % 2) for gid in range(100, 300, 10))
