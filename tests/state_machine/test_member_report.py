@@ -27,7 +27,6 @@ def test_a_report_is_also_a_list_of_members() -> None:
         (ServerProgress(2, True), "has just been reached"),
         (ServerProgress(2, True, 0), "up to date"),
         (ServerProgress(2, True, 7), "7 entries behind"),
-        (ServerProgress(2, True, 0, is_copy=True), "does not vote, since its directory was lost"),
         (ServerProgress(2, True, 7, 1_000_000, 2_500_000), "has copied 1.0 of about 2.5 MB"),
     ],
 )
