@@ -13,6 +13,7 @@ from twisted.internet.defer import Deferred, gatherResults
 from twisted.logger import LogLevel, formatEvent, globalLogPublisher
 
 from twisted_kv.storage.disk_executor import (
+    BESIDE_SECONDS,
     BUSY_SECONDS,
     PROBES,
     THREAD_SECONDS,
@@ -131,6 +132,19 @@ async def test_a_thread_takes_over_while_the_disk_is_busy():
     with pytest.raises(ZeroDivisionError):
         await disk.run(lambda: 1 / 0).addTimeout(60, reactor)
     await disk.close().addTimeout(60, reactor)
+
+
+@pytest_twisted.ensureDeferred
+async def test_a_thread_takes_over_while_long_work_runs_beside():
+    """Without waiting for the first slow sync, which would block the reactor."""
+    clock = SetClock()
+    disk = AdaptiveDisk(clock)
+    long_work = disk_for_long_work(reactor, disk)
+    await long_work.run(lambda: None).addTimeout(60, reactor)
+    assert await disk.run(threading.current_thread).addTimeout(60, reactor) is not threading.main_thread()
+    clock.now += BESIDE_SECONDS
+    assert await disk.run(threading.current_thread) is threading.main_thread()
+    await gatherResults([disk.close(), long_work.close()]).addTimeout(60, reactor)
 
 
 @pytest_twisted.ensureDeferred

@@ -129,7 +129,7 @@ def test_a_trim_in_slices_survives_a_crash(log, path, tmp_path):
 
 
 def test_the_bytes_trimmed_at_once_are_limited(log):
-    log.save(Ready(entries=entries(*range(1, 8), commands=(bytes(1_500_000),))))
+    log.save(Ready(entries=entries(*range(1, 8), commands=(bytes(200_000),))))
     calls = 1
     while not log.trim(7, 1, 1000):
         calls += 1

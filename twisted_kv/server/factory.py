@@ -274,7 +274,7 @@ def _member(
     core, core_settings = CORES[settings.consensus], settings_for(settings.round_trip_ms / 1000)
     directory = directory or open_directory(str(settings.data))
     log_disk, read_disk = choose_disks(str(settings.data), reactor, 2)
-    data_disk = disk_for_long_work(reactor)
+    data_disk = disk_for_long_work(reactor, log_disk)
     try:
         parts = MemberParts(
             kind=kind,

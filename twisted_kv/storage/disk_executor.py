@@ -1,14 +1,15 @@
 """Runs blocking disk operations, directly or in a thread.
 
 On a fast disk a commit takes less time than the switch to a thread; on a slow one it would block the reactor. So the
-speed of fsync is measured at the start. A fast disk is slow at times, for example while a checkpoint is written: then a
-thread takes over. Time in which the work waited for a processor does not count: another thread would wait as well.
+speed of fsync is measured at the start. A fast disk is slow at times, and then a thread takes over: while a checkpoint
+or a snapshot is written, and after any work that took long. Time in which the work waited for a processor does not
+count: another thread would wait as well.
 """
 
 from __future__ import annotations
 
 import os
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
 from functools import partial
 from typing import Any, Final, TypeVar
 
@@ -24,6 +25,8 @@ BUSY_SECONDS: Final = 0.01
 """After work that took longer, the disk counts as busy."""
 THREAD_SECONDS: Final = 1.0
 """For so long, a thread then does the work."""
+BESIDE_SECONDS: Final = 0.1
+"""And for so long after each step of long work on the same disk."""
 PROBES: Final = 20
 PROBE_BYTES: Final = 4096
 SLOW_FSYNC_SECONDS: Final = 0.0015
@@ -67,16 +70,20 @@ class ThreadDisk:
 
     Args:
         reactor: its thread receives the results.
+        beside: disks on the same device, whose syncs this work delays.
     """
 
-    def __init__(self, reactor: IReactorFromThreads) -> None:
+    def __init__(self, reactor: IReactorFromThreads, beside: Sequence[AdaptiveDisk] = ()) -> None:
         self._reactor = reactor
+        self._beside = beside
         self._pool: ThreadPool | None = None
         self._open = True
 
     def run(self, work: Callable[[], T]) -> Deferred[T]:
         """Run the work in the thread; the Deferred fires in the reactor's. Cancelling it does not stop the work."""
         assert self._open
+        for disk in self._beside:
+            disk.expect_delays()
         if self._pool is None:
             self._pool = ThreadPool(1, 1, "twisted-kv disk")
             self._pool.start()
@@ -118,6 +125,10 @@ class AdaptiveDisk:
         """Return a Deferred that fires when all work is done and the thread has ended."""
         return self._thread.close()
 
+    def expect_delays(self) -> None:
+        """Other work on the same device begins."""
+        self._busy_until = max(self._busy_until, self._seconds() + BESIDE_SECONDS)
+
     def _measure(self, work: Callable[[], T]) -> T:
         waited, begun = self._waited(), self._seconds()
         try:
@@ -153,13 +164,16 @@ def choose_disks(path: str, reactor: Any, count: int) -> tuple[AdaptiveDisk | Th
     return tuple(ThreadDisk(reactor) if slow else AdaptiveDisk(reactor) for _ in range(count))
 
 
-def disk_for_long_work(reactor: Any) -> DirectDisk | ThreadDisk:
+def disk_for_long_work(reactor: Any, *beside: AdaptiveDisk | ThreadDisk) -> DirectDisk | ThreadDisk:
     """Return a disk for operations that may take long on any file system: a thread.
 
     Args:
         reactor: if it supports no threads, like the clock of a test, the work runs directly.
+        beside: as for ThreadDisk.
     """
-    return ThreadDisk(reactor) if IReactorFromThreads.providedBy(reactor) else DirectDisk()
+    if not IReactorFromThreads.providedBy(reactor):
+        return DirectDisk()
+    return ThreadDisk(reactor, [disk for disk in beside if isinstance(disk, AdaptiveDisk)])
 
 
 def fsync_seconds(path: str, seconds: Callable[[], float]) -> float:

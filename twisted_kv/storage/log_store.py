@@ -23,7 +23,7 @@ _ENTRIES: Codec[Entry] = Codec(Entry)
 # Entries per statement; SQLite keeps one prepared statement for each number of entries.
 _UPSERT_MAX: Final = 64
 # The time to delete an entry depends on its size, so a slice is limited in bytes too.
-_TRIM_BYTES: Final = 4 * MIB
+_TRIM_BYTES: Final = MIB // 2
 
 
 class LogReader:
