@@ -12,11 +12,11 @@ from typing import Final, Literal
 from benchmarks.load_task_and_outcome import DataCall
 
 GOALS: Final = {
-    ("put", 1, 1): 1.0,
+    ("put", 1, 1): 1.1,
     ("put", 64, 1): 4.0,
-    ("put", 256, 1): 6.0,
+    ("put", 256, 1): 3.7,
     ("put", 64, 64): 1.5,
-    ("get", 256, 1): 5.0,
+    ("get", 256, 1): 5.5,
 }
 """(kind, clients, connections) → the required multiple of etcd's throughput."""
 

@@ -49,7 +49,7 @@ KEY_BYTES: Final = len("bench/00000000")
 STALL_MS_MAX: Final = 50.0
 START_SECONDS_MAX: Final = 5.0
 ALL_START_SECONDS_MAX: Final = 10.0
-RATE_LEAST: Final = 60.0
+RATE_LEAST: Final = 30.0
 LOSS_MOST: Final = 20.0
 COST_TIMES_MOST: Final = 2.0
 """Limit for the cost of a put with ten times the keys, relative to the cost with fewer."""

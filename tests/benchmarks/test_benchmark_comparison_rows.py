@@ -5,7 +5,7 @@ from benchmarks.comparison_rows import GOALS, Row, rows_of
 
 def test_the_default_rows_have_goals() -> None:
     assert {(row.kind, row.clients, row.connections) for row in rows_of([1, 64, 256])} == set(GOALS)
-    assert [row.goal for row in rows_of([256, 1, 64])] == [1.0, 4.0, 6.0, 1.5, 5.0]
+    assert [row.goal for row in rows_of([256, 1, 64])] == [1.1, 4.0, 3.7, 1.5, 5.5]
 
 
 def test_one_client_needs_no_second_connection() -> None:

@@ -77,7 +77,7 @@ def test_ratios_are_computed_per_round_and_compared_with_the_goal() -> None:
     assert table.head == ("operations/s: median (least–greatest)", "Ours", "etcd", "ours / etcd", "goal")
     assert table.lines[0][1:3] == ("much", "much, too")
     assert table.lines[1] == (
-        "put, 1 client, one connection", "200 (100–300)", "150 (100–200)", "1.25 (1.00–1.50)", "≥ 1, met",
+        "put, 1 client, one connection", "200 (100–300)", "150 (100–200)", "1.25 (1.00–1.50)", "≥ 1.1, met",
     )  # fmt: skip
     assert table.lines[2][3:] == ("1.00 (1.00–1.00)", "≥ 4, not met")
     assert result.details().lines[0] == (
@@ -95,7 +95,7 @@ def test_missing_systems_and_rows_are_listed_with_the_reason() -> None:
         assert "Ours, get 64: it cannot\n" in text
         assert "this run has no etcd, so there are no ratios\n" in text
     line = result.throughput().lines[1]
-    assert line[2:] == ("not run", "–", "≥ 1")
+    assert line[2:] == ("not run", "–", "≥ 1.1")
 
 
 @pytest.mark.parametrize(("others", "expected"), [(0.01, False), (1.5, True)])
