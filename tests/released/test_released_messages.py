@@ -20,8 +20,8 @@ from twisted_kv.state_machine.old_commands import OLD_MARK, decode_old
 from twisted_kv.transport.protocol import ROWS_ANSWER
 
 MESSAGES = json.loads((HERE / "messages.json").read_text())
-OF_OLD_SERVERS = ("Install", "PullAnswer", "RowsAnswer")
-"""These had single rows, and only servers of one format exchange them."""
+OF_OLD_SERVERS = ("Hello", "Step", "Install", "PullAnswer", "RowsAnswer")
+"""Only servers of one format exchange these."""
 SEALED = {name: each for name, each in MESSAGES["sealed"].items() if name.rpartition(":")[2] not in OF_OLD_SERVERS}
 STORED = MESSAGES["json"]
 HEADER_BYTES = 5

@@ -52,7 +52,7 @@ def start_member(path: Path, gid: int) -> Group:
         for entry in directory.log.restore().entries[directory.data.position()[0] :]:
             member.machine.apply(entry.index, *entry.commands)
     member.checkpoint()
-    member.stored.pop((-1, 0, "members", "current"), None)  # its JSON has more fields today; the digest covers it
+    member.stored.pop((-1, 0, "members", "current"), None)  # a converted one has more fields, which are not read
     return member
 
 

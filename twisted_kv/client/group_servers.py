@@ -15,7 +15,7 @@ from twisted.internet.task import deferLater
 from twisted_kv.client.changed_endpoints import endpoints_after
 from twisted_kv.client.controller_clerk import Owner
 from twisted_kv.client.member_admin import MemberAdmin
-from twisted_kv.errors import BadRequest, KVError, NoSuchGroup, Unavailable
+from twisted_kv.errors import BadRequest, KVError, NoSuchGroup
 from twisted_kv.interfaces import LeaderCall
 from twisted_kv.state_machine.configuration import Configuration
 from twisted_kv.state_machine.member_report import MembersReport
@@ -83,7 +83,6 @@ class GroupServers:
         Raises:
             KVError: that is impossible.
         """
-        await self._complete_upgrade(change.removed)
         if change.added is not None:
             if change.removed:
                 await self.admin.check_replacement(change.removed, change.added[0])
@@ -94,7 +93,6 @@ class GroupServers:
         """Make a change, and return the members afterwards. Can be repeated after an interruption."""
         if change.added is not None:
             self.admin.ask_also(change.added[1])
-        await self._complete_upgrade(change.removed)
         if change.added is None:
             members = await self.admin.remove(change.removed)
         elif not change.removed:
@@ -129,15 +127,6 @@ class GroupServers:
                 raise
         await self.admin.remove(removed)
         return True
-
-    async def _complete_upgrade(self, removed: int) -> None:
-        """If the group has been upgraded but for the server to remove, which is lost, let it not wait for that."""
-        if not removed:
-            return
-        try:
-            await self.admin.members()
-        except Unavailable:
-            await self.admin.give_up(removed)
 
     async def _numbers(self, *others: str) -> dict[str, int]:
         """Return endpoint → number, for those endpoints of the group and ``others`` at which a member answers."""

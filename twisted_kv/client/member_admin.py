@@ -110,26 +110,12 @@ class MemberAdmin:
         except ValueError as error:
             raise BadRequest(str(error)) from None
 
-    async def give_up(self, node: int) -> None:
-        """Let a group that is being upgraded no longer wait for a server that is lost.
-
-        Only members that run this version can be changed, so each group waits until all of them do.
-
-        Raises:
-            Unavailable: the server answers, or others run an earlier version.
-        """
-        await self._repeat("lost", node)
-
     async def add_learner(self, node: int, endpoint: str) -> None:
         """Add a server that does not vote yet. It may have been started just now, and not listen yet."""
-        await self._repeat("add", node, endpoint)
-
-    async def _repeat(self, action: str, node: int, endpoint: str = "") -> None:
-        """Repeat a request until it is accepted, or the timeout has passed."""
         deadline = self._clock.seconds() + self._seconds
         while True:
             try:
-                await self._change(action, node, endpoint)
+                await self._change("add", node, endpoint)
                 return
             except Unavailable:
                 if self._clock.seconds() >= deadline:

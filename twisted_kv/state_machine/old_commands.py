@@ -199,8 +199,8 @@ class OldGroupCommands:
                 is_moved = isinstance(phase, Handing) or state.applied.configuration.sources[copy.shard] is not None
                 keys.revision = copy.num << COPY_BITS if is_moved else FIRST_REVISION
                 _renumber(copy, keys.revision)
-        if state.members.identity:  # the group was recovered
-            self._shard_table.skip_numbers(len(state.members.former_identities))
+        if state.recoveries.count:  # the group was recovered
+            self._shard_table.skip_numbers(state.recoveries.count)
         self._moves.forget_tasks()
 
     def _install(self, command: OldInstall) -> None:
