@@ -9,7 +9,7 @@ import ssl
 import subprocess
 import sys
 from collections.abc import Callable, Iterator
-from http.client import HTTPSConnection
+from http.client import HTTPConnection, HTTPSConnection
 from pathlib import Path
 
 import pytest
@@ -60,7 +60,8 @@ def start(tmp_path: Path) -> Iterator[Callable[..., int]]:
 
 
 def test_commands(start: Callable[..., int]) -> None:
-    address = f"127.0.0.1:{start()}"
+    [web] = free_ports(1)
+    address = f"127.0.0.1:{start(f'--web=tcp:{web}:interface=127.0.0.1')}"
     etcdctl = Etcdctl(f"--endpoints={address}")
     lease = etcdctl("lease grant 600").split()[1]
     assert etcdctl(f"put job/1 one --lease {lease}") == "OK\n"
@@ -87,6 +88,10 @@ def test_commands(start: Callable[..., int]) -> None:
     assert json.loads(etcdctl("endpoint hashkv -w json"))[0]["HashKV"]["hash"]
     assert etcdctl("alarm list") == "" and "Finished" in etcdctl("defrag")
     assert "is not supported by twisted-kv" in etcdctl("member remove 1", status=1)
+    monitoring = HTTPConnection("127.0.0.1", web, timeout=SECONDS_MAX)
+    monitoring.request("GET", "/metrics")
+    assert b'twisted_kv_etcd_calls_total{api="grpc",code="12"} 1' in monitoring.getresponse().read()
+    monitoring.close()
 
 
 def test_users_over_tls(start: Callable[..., int], tmp_path: Path) -> None:

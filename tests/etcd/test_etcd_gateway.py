@@ -175,3 +175,17 @@ def test_native_clients_read_the_same_values(server: EtcdTestServer) -> None:
     values = [server.clerk_of("").get(f"{{etcd:default}}{key}") for key in ("name", "raw")]
     server.run()
     assert [value.result for value in values] == ["Zoë", b"\xff"]  # type: ignore[attr-defined]
+
+
+def test_the_hash_is_that_of_all_keys_at_a_revision(server: EtcdTestServer) -> None:
+    hashes = []
+    for key, value in (("a", "1"), ("b", "1"), ("a", "2")):
+        server.put(key, value)
+        hashes.append(server.ask("/v3/maintenance/hash")["hash"])
+    assert len({*hashes}) == 3 and type(hashes[0]) is int
+    assert [server.ask("/v3/maintenance/hashkv", revision=revision)["hash"] for revision in (2, 3, 4)] == hashes
+
+
+def test_there_is_no_alarm_and_nothing_to_defragment(server: EtcdTestServer) -> None:
+    assert server.ask("/v3/maintenance/alarm") == server.ask("/v3/maintenance/defragment") == {}
+    assert server.post("/v3/maintenance/alarm", {"action": "ACTIVATE", "alarm": "NOSPACE"})[0] == 501

@@ -9,6 +9,7 @@ import sys
 from contextlib import suppress
 from pathlib import Path
 from random import Random
+from struct import pack
 from typing import Any
 
 from fuzz_servers import Finding
@@ -28,6 +29,17 @@ from twisted_kv.etcd.grpc_messages import METHODS
 PATHS = [*METHODS, *[b"/etcdserverpb.Watch/Watch", b"/etcdserverpb.KV/Txn"] * 8]
 NUMBERS = (0, 1, 1, 2, 3, 5, 60, -1, 2**63 - 1, -(2**63))
 TEXTS = (b"", b"a", b"a", b"b", b"\0", b"\xff", b"a/", b"root", b"x" * 5000, b"y" * 70_000)
+FRAMES = (
+    *[(0, data) for data in (b"", bytes(5))],
+    *[(1, headers) for headers in (b"", b"\x83\x86\x84\x01\x01h", b"\0\1a\1b")],
+    (2, bytes(5)),
+    (3, bytes(4)),
+    *[(4, b"\0\4" + window) for window in (bytes(4), b"\x7f\xff\xff\xff")],
+    (6, bytes(8)),
+    *[(8, more) for more in (bytes(4), b"\x7f\xff\xff\xff")],
+    (9, b""),
+)
+"""Type and payload: data, headers, priority, reset, settings, ping, window, continuation."""
 
 
 def draw_message(random: Random, described: Any, depth: int = 4) -> dict[str, Any]:
@@ -51,6 +63,13 @@ def _draw_value(random: Random, field: Any, depth: int) -> Any:
     if field.type == field.TYPE_BOOL:
         return True
     return random.randrange(6) if field.type == field.TYPE_ENUM else random.choice(NUMBERS)
+
+
+def _draw_frame(random: Random, stream: int) -> bytes:
+    """Return a frame that the client's own h2 might refuse to send."""
+    kind, payload = random.choice(FRAMES)
+    flags, stream = random.choice((0, 1, 4, 5, 5)), random.choice((0, stream, stream, stream, stream + 2))
+    return len(payload).to_bytes(3, "big") + pack(">BBI", kind, flags, stream) + payload
 
 
 def _damaged(random: Random, data: bytes) -> bytes:
@@ -87,6 +106,8 @@ class Grpc(Target):
             for verb in (other, "flush"):
                 if random.random() < (0.1 if verb in ("damage", "goaway") else 0.6):
                     steps.append([verb, 2 * call + 1, random.choice((0, 1, 7, 100_000))])
+            if random.random() < 0.1:
+                steps.append(["frame", _draw_frame(random, 2 * call + 1)])
         return steps
 
     def feed(self, given: list[Any]) -> Verdict:
@@ -96,6 +117,8 @@ class Grpc(Target):
             if verb in ("flush", "damage"):
                 data = frames.data_to_send()
                 self._deliver(connection, frames, _damaged(Random(data), data) if verb == "damage" else data)
+            elif verb == "frame":
+                self._deliver(connection, frames, frames.data_to_send() + arguments[0])
             elif verb in ("pause", "resume"):
                 if connection.transport.connected:
                     getattr(connection.transport.producer, f"{verb}Producing")()
