@@ -211,5 +211,5 @@ def test_a_large_export_is_refused_with_advice(monkeypatch: pytest.MonkeyPatch) 
 
 
 def test_the_document_has_the_recommended_commands() -> None:
-    page = (Path(__file__).parents[2] / "docs" / "etcd.md").read_text().replace(r"\|", "|")
-    assert import_formats._REDIS_ADVICE in page and import_formats._CSV_ADVICE in page
+    for name, advice in (("redis.md", import_formats._REDIS_ADVICE), ("etcd.md", import_formats._CSV_ADVICE)):
+        assert advice in (Path(__file__).parents[2] / "docs" / name).read_text().replace(r"\|", "|")
