@@ -44,6 +44,11 @@ def test_watches_are_numbered_and_cancelled(server: EtcdTestServer, client: Grpc
     assert not server.clerk_of("")._watch_requests.is_waiting
 
 
+def test_a_refused_watch_uses_no_number(client: GrpcClient) -> None:
+    stream = client.begin("Watch").send(create(b"a"), create(b"b", watch_id=1), create(b"c", range_end=b"a"))
+    assert changes(stream.send(cancel(1), create(b"d")))[-1] == (1, [])
+
+
 def test_the_number_of_watches_is_limited(client: GrpcClient, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr("twisted_kv.etcd.watch.WATCHES_MAX", 1)
     stream = client.begin("Watch").send(create(b"a"), create(b"b"), cancel(0), create(b"c"))

@@ -28,7 +28,7 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 
 from twisted_kv.codec import Codec, Malformed
-from twisted_kv.etcd.grpc_server import GrpcConnection
+from twisted_kv.etcd.grpc_server import GrpcCall
 from twisted_kv.replica.group_handlers import GroupHandlers
 from twisted_kv.server.authentication import ConnectionPermissions
 from twisted_kv.state_machine import commands, move_commands
@@ -89,8 +89,9 @@ def test_a_handler_that_raises_is_found(monkeypatch: pytest.MonkeyPatch, tmp_pat
 
 
 @pytest.mark.usefixtures("quick")
-def test_a_call_that_outlives_its_connection_is_found(monkeypatch: pytest.MonkeyPatch, tmp_path: Path) -> None:
-    monkeypatch.setattr(GrpcConnection, "connectionLost", lambda self, reason=None: None)
+def test_bytes_of_a_call_that_stay_counted_are_found(monkeypatch: pytest.MonkeyPatch, tmp_path: Path) -> None:
+    hold = GrpcCall._hold
+    monkeypatch.setattr(GrpcCall, "_hold", lambda self, size: hold(self, max(0, size)))
     findings = findings_of(Grpc, tmp_path)
     assert findings and "never released" in findings[0]
 

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Sequence
+from itertools import count
 from typing import Any, Final
 
 from twisted.internet.defer import CancelledError, Deferred
@@ -167,16 +168,14 @@ class WatchStream:
         refused = TOO_MANY_REQUESTS[1] if len(self._watches) >= WATCHES_MAX else ""
         is_numbered_here = watch.id == 0
         if is_numbered_here:
-            while self._next_id in self._watches:
-                self._next_id += 1
-            watch.id = self._next_id
+            watch.id = next(number for number in count(self._next_id) if number not in self._watches)
         elif watch.id in self._watches:
             refused = DUPLICATE_ID
         if await watch.create(refused):
             self._watches[watch.id] = watch
             self._start(watch)
         if is_numbered_here and watch.id != NO_WATCH:
-            self._next_id += 1
+            self._next_id = watch.id + 1
 
     async def _cancel(self, watch_id: int) -> None:
         watch = self._watches.pop(watch_id, None)
@@ -198,6 +197,8 @@ class WatchStream:
             self._start(watch)
 
     def _start(self, watch: Watch) -> None:
+        if self._failed.called:
+            return
         running = Deferred.fromCoroutine(self._run(watch)).addErrback(self._on_error)
         if watch.id in self._watches:
             self._running[watch.id] = running
