@@ -12,6 +12,7 @@ from twisted_kv.state_machine.config_changes import apply_change
 from twisted_kv.state_machine.config_controller import ControllerMachine
 from twisted_kv.state_machine.configuration import Configuration, GroupEntry, empty_configuration, next_configuration
 from twisted_kv.state_machine.controller_commands import CONTROLLER_COMMANDS, CreateCluster, Join
+from twisted_kv.state_machine.members import Membership, formed_members
 from twisted_kv.state_machine.shard_group import GroupMachine
 from twisted_kv.storage.directory import ReplicaDirectory, open_directory
 
@@ -25,6 +26,7 @@ VALUES: tuple[tuple[str, str | bytes], ...] = (
     ("picture", b"\x89PNG\r\n"),
     ("city", "Zürich"),
 )
+FORMED = Membership(formed_members({1: "a", 2: "b", 3: "c"}, {}, "group")).facts
 
 
 def first_configuration() -> Configuration:
@@ -45,7 +47,7 @@ def group_commands() -> list[bytes]:
 def make_group_directory(path: Path, close: bool = True) -> ReplicaDirectory:
     """Make a group's directory with entries 1 to 5 and a checkpoint at 4."""
     directory = open_directory(str(path))
-    directory.bind({**IDENTITY, "voters": "1=a,2=b,3=c", "formed": "yes"})
+    directory.bind({**IDENTITY, **FORMED})
     configure, opened, write = group_commands()
     entries = (Entry(1, 2), Entry(2, 2, (configure,)), Entry(3, 2, (opened,)), Entry(4, 2, (write,)))
     directory.log.save(Ready(hard_state=HardState(2, 1), entries=entries))

@@ -15,7 +15,7 @@ from twisted_kv.cli import recover
 from twisted_kv.cli.all_commands import cli
 from twisted_kv.consensus.types import Restored
 from twisted_kv.interfaces import SaveRefused
-from twisted_kv.replica.identity import EXCLUDED
+from twisted_kv.replica.member_record import EXCLUDED
 from twisted_kv.storage.directory import open_directory
 from twisted_kv.storage.log_store import LogStore
 from twisted_kv.storage.sqlite_file import SqliteFile
@@ -149,7 +149,7 @@ def test_a_full_disk_is_one_line(run: Any, group: Path, monkeypatch: pytest.Monk
 def test_the_controllers(run: Any, tmp_path: Path) -> None:
     example_directories.make_controller_directory(tmp_path / "c")
     directory = open_directory(str(tmp_path / "c"))
-    directory.log.bind({"voters": "1=a,2=b,3=c", "formed": "yes"})
+    directory.log.bind(example_directories.FORMED)
     directory.close()
     result = run(str(tmp_path / "c"), typed="controller")
     assert result.return_value == 0

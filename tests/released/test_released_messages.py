@@ -16,7 +16,10 @@ from released_contents import HERE
 from renamed_classes import RENAMED, name_today, today
 
 MESSAGES = json.loads((HERE / "messages.json").read_text())
-SEALED, STORED = MESSAGES["sealed"], MESSAGES["json"]
+OF_OLD_SERVERS = ("Hello", "Step")
+"""Only servers of one format exchange these."""
+SEALED = {name: each for name, each in MESSAGES["sealed"].items() if name.rpartition(":")[2] not in OF_OLD_SERVERS}
+STORED = MESSAGES["json"]
 HEADER_BYTES = 5
 EXAMPLES = [
     pytest.param(
