@@ -18,7 +18,7 @@ from twisted_kv.state_machine.commands import GROUP_COMMANDS, Done, Read, Write
 from twisted_kv.state_machine.rows import Row
 from twisted_kv.storage.directory import open_directory
 from twisted_kv.storage.log_store import LogStore
-from twisted_kv.transport.protocol import IAM, PEER_STEP, WHO
+from twisted_kv.transport.protocol import IAM, PEER_STEP, WHO, Iam
 
 
 def test_three_members_elect_a_leader_and_replicate(make_group):
@@ -261,6 +261,7 @@ def test_a_member_that_stops_while_it_asks_the_controllers_runs_nothing(make_gro
     monkeypatch.setattr("twisted_kv.replica.member.read_report", lambda *_: reported)
     group.start(1)
     member = group.members[1]
+    assert IAM.decode(member.handlers[WHO](b"").result) == Iam(GID, 1, ""), "readdress would use a part of its record"
     group.stop(1)
     reported.callback(Position())
     assert member.replica is None and group.failures == []

@@ -36,6 +36,7 @@ from twisted_kv.replica.removal import REMOVED, Removal
 from twisted_kv.replica.running_member import RunningMember
 from twisted_kv.replica.snapshots import Snapshots
 from twisted_kv.replica.stats import Stats
+from twisted_kv.state_machine.members import Members
 from twisted_kv.state_machine.rows import take_batches
 from twisted_kv.state_machine.shard_group import GroupMachine
 from twisted_kv.transport.protocol import HELLO, IAM, PEER_HELLO, PEER_ROWS, PEER_STEP, WHO, Hello, Iam
@@ -273,11 +274,12 @@ class Member:
         return succeed(b"")
 
     def _identify(self, _: bytes) -> Deferred[bytes]:
-        parts, members, facts = self.parts, self.record.members, self.parts.machine.status()
+        parts, facts = self.parts, self.parts.machine.status()
+        members = Members() if self.replica is None else self.replica.members
         iam = Iam(
             parts.gid,
             parts.node,
-            self.identity,
+            members.identity,
             str(facts.get("cluster", "")),
             members.former_identities,
             members.former_epochs,

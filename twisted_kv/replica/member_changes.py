@@ -15,6 +15,7 @@ from typing import Any, Final
 
 from twisted.internet.defer import ensureDeferred, gatherResults
 from twisted.internet.interfaces import IDelayedCall
+from twisted.python.failure import Failure
 
 from twisted_kv.consensus.types import NOBODY, LearnerSeen, NodeID, NotLeader
 from twisted_kv.constants import TICK_SECONDS
@@ -87,7 +88,7 @@ class MemberChanges:
         members = None if hello.membership is None else hello.membership.members
         if members is not None and members.epoch > self._record.members.epoch:
             # All members that this one knows may have been replaced.
-            self._run(self._ask_members, *([members.endpoints.get(hello.node, "")] * self._record.is_in(members)))
+            self._run(self._ask_members, members.endpoints.get(hello.node, "") if self._record.is_in(members) else "")
 
     def on_later_epoch(self) -> None:
         """A message names a later epoch."""
@@ -124,11 +125,15 @@ class MemberChanges:
         """Start some work, unless it is still running."""
         if work not in self._busy and not self._stopped:
             self._busy.add(work)
-            ensureDeferred(work(*arguments)).addCallback(lambda _: self._busy.discard(work))
+            ensureDeferred(work(*arguments)).addBoth(self._on_done, work)
 
-    async def _ask_members(self, *further: str) -> None:
+    def _on_done(self, result: Failure | None, work: Callable[..., Any]) -> Failure | None:
+        self._busy.discard(work)
+        return result
+
+    async def _ask_members(self, further: str = "") -> None:
         others = [endpoint for node, endpoint in self._parts.peers.items() if node != self._parts.node]
-        answers = await gatherResults([ensureDeferred(self.ask(each)) for each in dict.fromkeys([*further, *others])])
+        answers = await gatherResults([ensureDeferred(self.ask(each)) for each in dict.fromkeys([further, *others])])
         members = self._record.members
         groups = [hello.membership.members for hello in answers if hello is not None and hello.membership is not None]
         foreign = Counter(group.identity for group in groups if members.relation_of(group) is Relation.OTHER)
