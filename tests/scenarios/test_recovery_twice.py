@@ -8,8 +8,9 @@ from __future__ import annotations
 from typing import Any
 
 import pytest
-from recovery_steps import a_key_of, member_admin, readdress, recover_group
+from recovery_steps import a_key_of, member_admin, readdress, recover_alone, recover_group
 
+from twisted_kv.cli.check_joining_servers import verify_readdress
 from twisted_kv.errors import Conflict
 from twisted_kv.state_machine.configuration import shard_of
 from twisted_kv.testing import SimulatedCluster
@@ -97,4 +98,26 @@ def test_revisions_of_a_shard_that_other_recovered_groups_have_had() -> None:
         cluster.run(two.put(key, "written by two"))
         with pytest.raises(Conflict):
             cluster.run(one.put(key, "overwritten", if_revision=read.revision))
+        inner.checker.violations.clear()
+
+
+def test_sessions_and_revisions_after_a_recovery_from_a_better_directory() -> None:
+    """Both directories had the same numbers, and neither knows what the group of the other has given out."""
+    with SimulatedCluster(seed=5, groups=1, shards=4) as cluster:
+        inner: Any = cluster._cluster
+        admin, one, two = cluster.controller_clerk(), cluster.clerk("one"), cluster.clerk("two")
+        cluster.kill("g100-1", "g100-2", "g100-3")
+        recover_group(cluster, admin, 100, "g100-3")
+        cluster.run(one.append("key", "x"))
+        read = cluster.run(one.entry("key"))
+        cluster.kill("g100-3")
+        recover_alone(inner, "g100-1", "g100-2", "g100-3")
+        cluster.pass_time(5)
+        checked = cluster.run(verify_readdress(admin, cluster.clock, 100, ["sim:g100-1"], 5.0, True))
+        for claim in checked.claims:
+            cluster.run(admin.readdress(100, ["sim:g100-1"], **claim))
+        cluster.run(two.append("key", "x"))
+        assert cluster.run(two.entry("key")).revision > read.revision
+        cluster.run(one.append("key", "x"))
+        assert cluster.run(two.get("key")) == "xx", "one client's append was taken for that of the other"
         inner.checker.violations.clear()

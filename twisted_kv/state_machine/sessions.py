@@ -95,8 +95,13 @@ class Sessions:
 
     def skip_numbers(self, times: int = 1) -> None:
         """Give new sessions numbers that no lost server has given to a client."""
-        self._opened += times * NUMBERS_SKIPPED
-        self._mark(self._opened)
+        self.raise_number(self._opened + times * NUMBERS_SKIPPED)
+
+    def raise_number(self, number: int) -> None:
+        """Give new sessions numbers above this one."""
+        if self._opened < number:
+            self._opened = number
+            self._mark(number)
 
     def close(self, number: int) -> bool:
         """Delete a session. Returns whether it existed."""

@@ -117,7 +117,11 @@ class ShardMoves:
                 # The group was recovered. Lost servers may have begun with this shard already.
                 self._shard_table.serving[shard].contents.skip_numbers(self._recoveries)
         applied = AppliedConfiguration(command.cluster, command.mine, following)
+        was_waiting = self._group_state.needs_claim
         self._group_state.set_applied(applied, command.is_outdated)
+        if was_waiting and not self._group_state.needs_claim and self._group_state.levels.has_begun:
+            # The group may have been recovered from another directory before, and have served.
+            self._shard_table.begin_generation(following.num)
         self._on_event(ConfigurationApplied(following.num, sum(gid == self._gid for gid in following.shards)))
         self._report_phases([(shard, successor) for shard, _, _, successor in turns])
         self._tasks = None

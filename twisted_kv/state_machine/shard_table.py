@@ -25,7 +25,7 @@ from twisted_kv.state_machine.migration import (
     Serving,
     State,
 )
-from twisted_kv.state_machine.rows import RECOVERY_BITS, Batch, Row, Value
+from twisted_kv.state_machine.rows import COPY_BITS, RECOVERY_BITS, Batch, Row, Value
 from twisted_kv.state_machine.shard import Shard
 from twisted_kv.state_machine.shard_export import ShardExport
 
@@ -66,13 +66,19 @@ class ShardTable:
             copy.number_changes_after(self._first_change)
 
     def skip_numbers(self, recoveries: int) -> None:
-        """Use no revision and no session number again that lost servers may have used (Shard.skip_numbers).
+        """Use no revision and no session number again that lost servers may have used (Shard.skip_numbers)."""
+        for contents in self._counting():
+            contents.skip_numbers(recoveries)
 
-        Copies that are frozen or received have the numbers of another group.
-        """
-        for copy in self:
-            if not isinstance(copy.state, Leaving | Pulling):
-                copy.contents.skip_numbers(recoveries)
+    def begin_generation(self, num: int) -> None:
+        """Continue revisions and sessions above all that any group has given out before configuration ``num``."""
+        for contents in self._counting():
+            contents.sessions.raise_number(num << COPY_BITS)
+            contents.raise_revision(num << COPY_BITS)
+
+    def _counting(self) -> list[Shard]:
+        """Return the shards that this group numbers. Frozen and received ones have the numbers of another group."""
+        return [copy.contents for copy in self if not isinstance(copy.state, Leaving | Pulling)]
 
     def free_memory(self) -> None:
         """Free some memory of discarded copies; all at once would block the reactor."""

@@ -171,6 +171,10 @@ class MigrationChecker:
                 self._on_configuration(value, reply, before, current, name)
                 if group.identity and before.num == 0:
                     self._skip_numbers(machine, recoveries)
+                if current != before and value.mine and not value.is_outdated and group.serves_as != group.identity:
+                    group.serves_as = group.identity
+                    for shard in self._changing_shards(machine):
+                        self.model.begin_generation(shard, current.num)
                 self._record_frozen(machine)
             case Freeze():
                 self._record_frozen(machine)
@@ -207,10 +211,12 @@ class MigrationChecker:
 
     def _skip_numbers(self, machine: Any, recoveries: int) -> None:
         """The group was recovered: it leaves out the numbers that lost servers may have used."""
-        for copy in machine._shard_table:
-            is_changing = not isinstance(copy.state, Pulling) and (copy.shard, copy.num) not in self._frozen
-            if is_changing and not self._is_outdated(copy.shard, copy.num):
-                self.model.skip_numbers(copy.shard, recoveries)
+        for shard in self._changing_shards(machine):
+            self.model.skip_numbers(shard, recoveries)
+
+    def _changing_shards(self, machine: Any) -> list[int]:
+        copies = [(copy.shard, copy.num) for copy in machine._shard_table if not isinstance(copy.state, Pulling)]
+        return [copy[0] for copy in copies if copy not in self._frozen and not self._is_outdated(*copy)]
 
     def _on_install(self, group: _GroupHistory, value: Install, name: str) -> None:
         copy = (value.shard, value.num)
@@ -269,6 +275,7 @@ class _GroupHistory:
 
     Attributes:
         identity: that of the members; it changes when the group is recovered from the loss of its majority.
+        serves_as: the identity with which it has last begun to serve.
         chunks: copy → number of the next chunk; −1 if the copy is complete.
         writes: index, key and value of each write.
     """
@@ -278,7 +285,7 @@ class _GroupHistory:
         self.latest: LogPosition = (beginning[0], -1)
         self.writes: list[tuple[int, str, Any]] = []
         self.configuration = Configuration()
-        self.identity = ""
+        self.identity = self.serves_as = ""
         self.chunks: dict[tuple[int, int], int] = {}
         self._positions: list[LogPosition] = []
         self._tasks: list[Sequence[Any]] = []

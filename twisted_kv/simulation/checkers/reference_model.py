@@ -89,6 +89,10 @@ class ReferenceModel:
         a new history."""
         self._shard(shard).skip_numbers(recoveries << 32)
 
+    def begin_generation(self, shard: int, num: int) -> None:
+        """A recovered group that begins to serve by configuration ``num`` has no new numbers below ``num`` × 2⁴⁰."""
+        self._shard(shard).raise_numbers(num << 40)
+
     def raise_revisions(self, revision: int, machine: Any, name: str) -> None:
         """A group continues the revisions of its shards from this number, where they are lower, with a new history."""
         for shard in sorted(machine.serving - self._forgotten):
@@ -282,6 +286,12 @@ class _ShardModel:
         self._opened += count
         self.keys.revision += count
         self.keys.history.kept_since = None
+
+    def raise_numbers(self, lowest: int) -> None:
+        """Continue from this number, unless it was reached already."""
+        self._opened = max(self._opened, lowest)
+        if self.keys.revision < lowest:
+            self.keys.revision, self.keys.history.kept_since = lowest, None
 
     def open(self, nonce: bytes, caller: str = "") -> int:
         """Return the session of this caller and nonce, opening it if necessary. Beyond the limit another session is
