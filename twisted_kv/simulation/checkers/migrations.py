@@ -171,11 +171,11 @@ class MigrationChecker:
                 self._on_configuration(value, reply, before, current, name)
                 if group.identity and before.num == 0:
                     self._skip_numbers(machine, recoveries)
+                self._record_frozen(machine)
                 if current != before and value.mine and not value.is_outdated and group.serves_as != group.identity:
                     group.serves_as = group.identity
                     for shard in self._changing_shards(machine):
                         self.model.begin_generation(shard, current.num)
-                self._record_frozen(machine)
             case Freeze():
                 self._record_frozen(machine)
             case SetMembers(members=members) if members.recoveries.identity != group.identity:
