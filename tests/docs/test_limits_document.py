@@ -123,7 +123,8 @@ SOURCES = {
     "calls of gRPC on one connection; watches in one call": ("etcd.grpc_server.CALLS_MAX", "etcd.watch.WATCHES_MAX"),
     "token of an etcd client without use at this server": ("etcd.access.TOKEN_SECONDS",),
     "connections to `--redis`": ("redis.connection.CONNECTIONS_MAX",),
-    "request to `--redis`, or all of a `MULTI`; before the login": (
+    "request to `--redis`: words; size, also of a whole `MULTI`; before the login": (
+        "redis.requests.LIMITS.words_max",
         "redis.requests.LIMITS.bytes_max",
         "redis.requests.UNAUTHENTICATED_LIMITS.bytes_max",
     ),

@@ -6,6 +6,7 @@ import os
 import re
 import subprocess
 import sys
+import urllib.request
 from collections.abc import Iterator
 from contextlib import contextmanager
 from pathlib import Path
@@ -61,8 +62,8 @@ def test_the_page_names_the_commands_that_are_served() -> None:
 @pytest.mark.long
 def test_the_lock_and_the_copy(tmp_path: Path) -> None:
     """Another kv-node stands in for Redis."""
-    ports = free_ports(4)
-    with node(tmp_path, *ports[:2]), node(tmp_path, *ports[2:]):
+    *ports, web = free_ports(5)
+    with node(tmp_path, *ports[:2]), node(tmp_path, *ports[2:], "--web", f"tcp:{web}:interface=127.0.0.1"):
         old, new = connect(ports[1]), connect(ports[3], db=1)
         values = {b"\xff%d" % number: b"\xfe" * number for number in range(1100)}
         old.mset(values)
@@ -73,6 +74,9 @@ def test_the_lock_and_the_copy(tmp_path: Path) -> None:
         assert subprocess.run([sys.executable, "-c", program], capture_output=True, check=True).stdout == b"1\n"
         assert new.mget(values) == [*values.values()]
         assert (new.expiretime(b"\xff1"), new.ttl(b"\xff2"), new.exists("report")) == (2**32, -1, 0)
+        with urllib.request.urlopen(f"http://127.0.0.1:{web}/metrics", timeout=SECONDS_MAX) as page:
+            counted = dict(re.findall(r"^twisted_kv_redis_(\w+) (.+)$", page.read().decode(), re.M))
+        assert float(counted["connections"]) >= 1 and float(counted["commands_total"]) > len(values)
         with redis.RedisCluster("127.0.0.1", ports[1], socket_timeout=SECONDS_MAX) as cluster:
             assert cluster.mget_nonatomic([b"\xff1", b"\xff2"]) == [b"\xfe", b"\xfe\xfe"]
 

@@ -28,7 +28,9 @@ class FakeWebServer:
     def __init__(self) -> None:
         self.shown: list[Any] = []
 
-    def set_members(self, views: Any, links: Any, stalls: Any, guard: Any, keys: Any, names: Any, readers: Any) -> None:
+    def set_members(
+        self, views: Any, links: Any, stalls: Any, guard: Any, keys: Any, names: Any, readers: Any, redis: Any
+    ) -> None:
         self.shown = list(views)
         self.keys, self.names, self.readers = keys, names, readers
 

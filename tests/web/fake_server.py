@@ -135,4 +135,5 @@ class FakeRefusals:
 def server_of(links: FakeNetwork, *views: MemberView, guard: FakeRefusals | None = None) -> tuple[ServerView, Probes]:
     """Return the view of a server, and probes that have run once."""
     endpoints = {endpoint for view in views for endpoint in (*view.peers.values(), *view.controllers)}
-    return ServerView(views, Port(), links, ReactorLag(), guard), Probes(lambda: endpoints, links, links.clock)
+    redis = SimpleNamespace(clients=[1, 2], commands=30)
+    return ServerView(views, Port(), links, ReactorLag(), guard, redis), Probes(lambda: endpoints, links, links.clock)

@@ -155,10 +155,14 @@ class RedisConnection(Protocol):
         parts: list[bytes] = []
         size, protocol = 0, self.client.protocol
         for reply in replies:
-            if isinstance(reply, Exception) and type(reply) is not RedisError:
+            if type(reply) is bytes:  # as ``encode``, without a call
+                part = b"$%d\r\n%b\r\n" % (len(reply), reply)
+            elif isinstance(reply, Exception) and type(reply) is not RedisError:
                 self._write(b"".join(parts))
                 raise reply
-            parts.append(part := encode(reply, protocol))
+            else:
+                part = encode(reply, protocol)
+            parts.append(part)
             size += len(part)
             if size > WRITE_BYTES:
                 await self._send_parts(parts)

@@ -20,6 +20,7 @@ from twisted_kv.transport.rate_limit import client_network
 VERSION: Final = "7.0.15"
 """The version of Redis whose commands these are: clients choose commands by it."""
 SLOTS: Final = 16_384
+PATTERNS_MAX: Final = 16
 SETTINGS: Final = {
     b"appendfsync": b"always",
     b"appendonly": b"yes",
@@ -120,6 +121,8 @@ def list_clients(client: Client) -> Reply:
 
 def get_settings(client: Client, *texts: bytes) -> Reply:
     """CONFIG GET pattern…"""
+    if len(texts) > PATTERNS_MAX:
+        raise RedisError(f"ERR at most {PATTERNS_MAX} patterns")
     patterns = [Pattern(text.lower()) for text in texts]
     return {name: value for name, value in SETTINGS.items() if any(pattern.matches(name) for pattern in patterns)}
 

@@ -20,7 +20,8 @@ LINE_BYTES_MAX: Final = 64 * KIB
 WINDOW_BYTES: Final = 16 * KIB
 """About so much is parsed at a time."""
 
-_LONG_COLLECTION: Final = re.compile(rb"[*%~>|][0-9]{3}")
+_KINDS: Final = bytes.maketrans(b"%~>|123456789", b"****000000000")
+"""Makes the mark of every collection a star, and every digit 0."""
 _WORD: Final = re.compile(rb"""([^\s"']*+)(?:"((?:\\.|[^"\\])*+)"|'((?:\\'|[^'])*+)')?(?:\s+|\Z)""", re.DOTALL)
 _ESCAPE: Final = re.compile(rb"\\(?:x([0-9a-fA-F]{2})|(.))", re.DOTALL)
 _ESCAPED: Final = {b"n": b"\n", b"r": b"\r", b"t": b"\t", b"b": b"\b", b"a": b"\a"}
@@ -33,7 +34,7 @@ class Limits(NamedTuple):
     bytes_max: int
 
 
-LIMITS: Final = Limits(1024 * 1024, 2 * VALUE_BYTES_CEILING)
+LIMITS: Final = Limits(200_000, 2 * VALUE_BYTES_CEILING)
 UNAUTHENTICATED_LIMITS: Final = Limits(10, 16 * KIB)
 
 
@@ -114,7 +115,7 @@ class RequestParser:
         collections, and its result counts only if it encodes to the same bytes.
         """
         window = self._buffer[:WINDOW_BYTES]
-        if _LONG_COLLECTION.search(window):
+        if b"*000" in window.translate(_KINDS):
             return []
         reader = self._hiredis.Reader()
         reader.feed(window)

@@ -32,6 +32,8 @@ STREAK_MAX: Final = 8
 one. Otherwise the transactions of other servers on this key could fail for ever."""
 PAUSE_SECONDS_MAX: Final = 0.2
 
+_AFTER_FAILURE: Final = "an earlier command on this shard has failed"
+
 
 class Job(msgspec.Struct, gc=False):
     """A command that is executed atomically: ``run(view, *arguments)`` returns its reply, or raises a RedisError.
@@ -81,16 +83,16 @@ class ShardQueue:
 
     Args:
         reads: reads entries.
-        shards: the number of shards of the cluster.
+        shard: its number.
         now: returns the ms since 1970.
     """
 
     def __init__(
-        self, clerk: Clerk, reads: ShardReads, shards: int, clock: IReactorTime, now: Callable[[], int]
+        self, clerk: Clerk, reads: ShardReads, shard: int, clock: IReactorTime, now: Callable[[], int]
     ) -> None:
         self._clerk = clerk
         self._reads = reads
-        self._shards = shards
+        self._shard = shard
         self._clock = clock
         self._now = now
         self._waiting: deque[_Queued] = deque()
@@ -144,13 +146,13 @@ class ShardQueue:
                 middle = len(batch) // 2
                 if await self._settle(batch[:middle]):
                     return await self._settle(batch[middle:])
-                _fail(batch[middle:], _AFTER_FAILURE)
+                _fail(batch[middle:], Unavailable(_AFTER_FAILURE))
                 return False
         except Exception as error:
             # A write with an unknown outcome could take effect after later commands of its connection.
             later, self._waiting = self._waiting, deque()
-            _fail(batch, translated(error))
-            _fail(later, _AFTER_FAILURE)
+            _fail(batch, error)
+            _fail(later, Unavailable(_AFTER_FAILURE))
             return False
         for (_, replies, place), result in zip(batch, results, strict=True):
             replies.set(place, result)
@@ -174,7 +176,7 @@ class ShardQueue:
         """Return some keys, and whether they are of one moment."""
         # Before the read: afterwards a key could count as expired whose time to live has been extended meanwhile.
         now = self._now()
-        fields = await self._reads.read(keys, self._shards)
+        fields = await self._reads.read(keys, [self._shard] * len(keys))
         if fields is not None:
             entries = [each and Entry(*each) for each in fields]
         else:
@@ -214,9 +216,6 @@ class ShardQueue:
             self._paused_until = now + min(2 * (now - began), PAUSE_SECONDS_MAX)
 
 
-_AFTER_FAILURE: Final = translated(Unavailable("an earlier command on this shard has failed"))
-
-
 def _fail(jobs: Sequence[_Queued], error: Exception) -> None:
     for _, replies, place in jobs:
-        replies.set(place, error)
+        replies.set(place, translated(error))

@@ -17,7 +17,6 @@ from twisted_kv.client.clerk import Clerk
 from twisted_kv.client.leader_client import LeaderClient
 from twisted_kv.client.range_reader import ATTEMPT_SECONDS
 from twisted_kv.state_machine.commands import READS, Done, Read
-from twisted_kv.state_machine.configuration import shards_of
 from twisted_kv.transport.protocol import KV_READ, Outcomes
 
 BATCH_KEYS: Final = 1000
@@ -38,19 +37,19 @@ class ShardReads:
         self._clock = clock
         self._reads_entries = reads_entries
         self._keys: list[str] = []
-        self._shards = 0
+        self._shards: list[int] = []
         self._waiting: list[tuple[Deferred[list[Any] | None], int]] = []
         self._timer: IDelayedCall | None = None
 
-    def read(self, keys: Sequence[str], shards: int) -> Deferred[list[Any] | None]:
+    def read(self, keys: Sequence[str], shards: Sequence[int]) -> Deferred[list[Any] | None]:
         """Fires with the result of each key, None for an absent one; or with None if some key was not read.
 
         Args:
-            shards: the number of shards of the cluster.
+            shards: of each key.
         """
         done: Deferred[list[Any] | None] = Deferred()
         self._keys += keys
-        self._shards = shards
+        self._shards += shards
         self._waiting.append((done, len(self._keys)))
         if len(self._keys) >= BATCH_KEYS:
             self.flush()
@@ -62,15 +61,17 @@ class ShardReads:
         """Send the reads that wait."""
         if self._timer is not None and self._timer.active():
             self._timer.cancel()
-        keys, waiting = self._keys, self._waiting
-        self._keys, self._waiting, self._timer = [], [], None
-        shards = shards_of(keys, self._shards)
+        keys, shards, waiting = self._keys, self._shards, self._waiting
+        self._keys, self._shards, self._waiting, self._timer = [], [], [], None
         leaders = {shard: self._clerk.leader_of(shard) for shard in set(shards)}
         places: dict[LeaderClient | None, list[int]] = {leader: [] for leader in leaders.values()}
+        if len(places) == 1:
+            self._ask(leaders[shards[0]], keys).addCallback(_deliver, waiting)
+            return
         for place, shard in enumerate(shards):
             places[leaders[shard]].append(place)
         asked = [self._ask(leader, [keys[place] for place in some]) for leader, some in places.items()]
-        gatherResults(asked).addCallback(self._deliver, [*chain(*places.values())], waiting)
+        gatherResults(asked).addCallback(_merge, [*chain(*places.values())]).addCallback(_deliver, waiting)
 
     def _ask(self, leader: LeaderClient | None, keys: list[str]) -> Deferred[list[Any]]:
         if leader is None or not leader.leader_known or self._clerk.is_closed:
@@ -78,17 +79,19 @@ class ShardReads:
         query = Read(tuple(keys), self._clerk.caller, self._clerk.cluster, self._reads_entries)
         return leader.attempt(KV_READ, READS.encode(query), ATTEMPT_SECONDS).addCallback(_results_of, len(keys))
 
-    @staticmethod
-    def _deliver(
-        answers: list[list[Any]], places: list[int], waiting: list[tuple[Deferred[list[Any] | None], int]]
-    ) -> None:
-        results: list[Any] = [None] * len(places)
-        for place, result in zip(places, chain(*answers), strict=True):
-            results[place] = result
-        start = 0
-        for done, end in waiting:
-            own, start = results[start:end], end
-            done.callback(None if _FAILED in own else own)
+
+def _merge(answers: list[list[Any]], places: list[int]) -> list[Any]:
+    results: list[Any] = [None] * len(places)
+    for place, result in zip(places, chain(*answers), strict=True):
+        results[place] = result
+    return results
+
+
+def _deliver(results: list[Any], waiting: list[tuple[Deferred[list[Any] | None], int]]) -> None:
+    start = 0
+    for done, end in waiting:
+        own, start = results[start:end], end
+        done.callback(None if _FAILED in own else own)
 
 
 def _results_of(answer: Any, count: int) -> list[Any]:

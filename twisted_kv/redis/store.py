@@ -21,7 +21,7 @@ from twisted_kv.redis import key_commands, string_commands
 from twisted_kv.redis.replies import CROSS_SHARD, OK, RedisError, Reply
 from twisted_kv.redis.shard_queue import Job, Replies, ShardQueue
 from twisted_kv.redis.shard_reads import ShardReads
-from twisted_kv.redis.stored_keys import from_stored
+from twisted_kv.redis.stored_keys import from_stored, values_of
 from twisted_kv.redis.view import KEYS_MAX, View
 from twisted_kv.state_machine.configuration import shard_of, shards_of
 
@@ -54,12 +54,13 @@ class Store:
         return closed
 
     async def get_all(self, keys: Sequence[str]) -> list[Reply]:
-        """Return the replies to a GET of each key, as ``execute`` but faster."""
-        now = self._now()
-        values = await self._values.read(keys, await self._count_shards())
+        """Return the replies to a GET of each key of a database, as ``execute`` but faster."""
+        now, count = self._now(), await self._count_shards()
+        shards = [shard_of(keys[0], count)] * len(keys) if keys[0][0] == "{" else shards_of(keys, count)
+        values = await self._values.read(keys, shards)
         if values is None:
             return await self.execute([Job(string_commands.get, (key,), (key,)) for key in keys])
-        return [None if value is None or (item := from_stored(value, now)) is None else item.value for value in values]
+        return values_of(values, now)
 
     async def execute(self, jobs: Sequence[Job]) -> list[Reply]:
         """Return the replies to some jobs, as in ``Replies``. Those on the same shard are executed in their order."""
@@ -77,9 +78,14 @@ class Store:
 
     async def read_revisions(self, keys: Sequence[str]) -> dict[str, int]:
         """Return key → revision, as ``View.revision``; of at most KEYS_MAX keys."""
-        await self._count_shards()
-        found, _ = await self._queue_of(shard_of(keys[0], self._shards)).read(keys)
-        return {key: 0 if item is None else revision for key, (revision, item) in found.items()}
+        by_shard: dict[int, list[str]] = {}
+        for key, shard in zip(keys, shards_of(keys, await self._count_shards()), strict=True):
+            by_shard.setdefault(shard, []).append(key)
+        revisions: dict[str, int] = {}
+        for shard, some in by_shard.items():
+            found, _ = await self._queue_of(shard).read(some)
+            revisions |= {key: 0 if item is None else revision for key, (revision, item) in found.items()}
+        return revisions
 
     async def count(self, prefix: str) -> int:
         """Return the number of keys with a prefix, including those that have just expired."""
@@ -110,7 +116,7 @@ class Store:
     def _queue_of(self, shard: int) -> ShardQueue:
         queue = self._queues.get(shard)
         if queue is None:
-            queue = self._queues[shard] = ShardQueue(self._clerk, self._entries, self._shards, self._clock, self._now)
+            queue = self._queues[shard] = ShardQueue(self._clerk, self._entries, shard, self._clock, self._now)
         return queue
 
     def _route(self, job: Job, replies: Replies, place: int, idle: list[ShardQueue]) -> None:

@@ -11,6 +11,7 @@ begins with a line that has its deadline, and the key counts as absent from then
 from __future__ import annotations
 
 import re
+from collections.abc import Sequence
 from typing import Final
 
 import msgspec
@@ -55,6 +56,16 @@ def from_stored(stored: Value, now: int) -> Item | None:
         return Item(value)
     deadline = int(line[1])
     return None if 0 < deadline < now else Item(value[line.end() :], deadline)
+
+
+def values_of(found: Sequence[Value | None], now: int) -> list[bytes | None]:
+    """Return the values of ``from_stored``, faster; None for a key that is absent or has expired."""
+    return [
+        stored.encode()
+        if type(stored) is str and stored[:1] != "\0"
+        else (None if stored is None or (item := from_stored(stored, now)) is None else item.value)
+        for stored in found
+    ]
 
 
 def key_of(stored: str, prefix: str) -> bytes:

@@ -68,7 +68,7 @@ def group_server(settings: Settings, reactor: Any, failed: Callable[[Failure], N
         clerks = ClientCache(partial(key_clerk, controllers, reactor, network), group_functions)
         lag, events = ReactorLag(reactor), RecentEvents()
         announcer = UnjoinedAnnouncer(settings, member.peers, controllers, machine, network, reactor)
-        web.set_members(lag, (settings, member))
+        web.set_members(lag, (settings, member), redis=redis.listener)
         etcd.connect(lambda: controllers, users_of(member))
         redis.connect(lambda: controllers, users_of(member))
         own: dict[str, ScriptFunction] = {

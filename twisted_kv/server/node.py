@@ -106,7 +106,7 @@ def node_server(settings: Settings, reactor: Any, failed: Callable[[Failure], No
         clerks = ClientCache(partial(key_clerk, (endpoint,), reactor, network), group_functions)
         lag = ReactorLag(reactor)
         unjoined, events = UnjoinedGroups(reactor.seconds), RecentEvents()
-        web.set_members(lag, (for_controller, controller), (for_group, group))
+        web.set_members(lag, (for_controller, controller), (for_group, group), redis=redis.listener)
         etcd.connect(lambda: (endpoint,), users_of(controller))
         redis.connect(lambda: (endpoint,), users_of(controller))
         announcement = Announcement(admin, settings.advertise or endpoint, reactor, failed)

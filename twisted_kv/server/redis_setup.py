@@ -25,6 +25,7 @@ from twisted_kv.transport.network import PBNetwork
 
 if TYPE_CHECKING:
     from twisted_kv.redis.connection import RedisFactory
+    from twisted_kv.redis.state import Listener
     from twisted_kv.redis.store import Store
 
 
@@ -48,6 +49,11 @@ class RedisSetup:
         self._stores = ClientCache(self._make_store, lambda store: {"store": lambda: store}, _is_used)
         self._factory: RedisFactory | None = None
         self._port: Any = None
+
+    @property
+    def listener(self) -> Listener | None:
+        """Its clients and counts, once it listens."""
+        return None if self._factory is None else self._factory.listener
 
     def listen(self, port: Any) -> Deferred[None]:
         """Fires when the endpoint is bound; fails with StartRefused if that is not possible."""

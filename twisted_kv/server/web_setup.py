@@ -33,6 +33,7 @@ from twisted_kv.transport.network import ITlsContext, PBNetwork
 if TYPE_CHECKING:
     from twisted_kv.web.console_auth import ConsoleAccess
     from twisted_kv.web.server import WebServer
+    from twisted_kv.web.server_interfaces import IRedisListener
     from twisted_kv.web.slow_requests import SlowRequests
 
 MemberWithSettings = tuple[Settings, Member]
@@ -65,7 +66,9 @@ class WebSetup:
         """Start the web server, if there is one."""
         return succeed(None) if self._web_server is None else self._web_server.listen(port)
 
-    def set_members(self, reactor_lag: ReactorLag, *members: MemberWithSettings) -> None:
+    def set_members(
+        self, reactor_lag: ReactorLag, *members: MemberWithSettings, redis: IRedisListener | None = None
+    ) -> None:
         """Connect the web server with the members; their directories are open."""
         if self._web_server is None:
             return
@@ -101,6 +104,7 @@ class WebSetup:
             self._console_access(members),
             administrators.names,
             readers.names,
+            redis,
         )
 
     def _console_access(self, members: Sequence[MemberWithSettings]) -> ConsoleAccess:

@@ -39,6 +39,8 @@ _OF_SERVERS: Final = (
     Metric("twisted_kv_certificate_expiry_seconds", "gauge", "Time until a certificate or its authority expires."),
     Metric("twisted_kv_certificate_files_unusable", "gauge", "1: new files do not match, the old ones are used."),
     Metric("twisted_kv_transfer_bytes", "gauge", "Large requests and answers in transfer."),
+    Metric("twisted_kv_redis_connections", "gauge", "Open connections to --redis."),
+    Metric("twisted_kv_redis_commands_total", "counter", "Commands of Redis clients that were answered."),
     Metric("twisted_kv_etcd_connections", "gauge", "Open connections to --etcd."),
     Metric("twisted_kv_etcd_calls_total", "counter", "Calls to --etcd that have ended.", ("api", "code")),
 )

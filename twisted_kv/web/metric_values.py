@@ -82,6 +82,9 @@ def _of_server(server: ServerView) -> Values:
     yield "connections_refused_total", (), port.refused
     yield "complaints_total", (), port.client_errors
     yield "transfer_bytes", (), port.transfer_bytes
+    if server.redis is not None:
+        yield "redis_connections", (), len(server.redis.clients)
+        yield "redis_commands_total", (), server.redis.commands
     yield from _of_refusals(server.refusal_counters)
 
 

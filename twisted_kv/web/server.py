@@ -32,7 +32,15 @@ from twisted_kv.web.health import Check, all_passed, run_checks
 from twisted_kv.web.metric_values import Sample, samples_of
 from twisted_kv.web.peer_probes import Probes
 from twisted_kv.web.restricted_http import Answer, Page, Root, make_factory
-from twisted_kv.web.server_interfaces import IPort, IReactorLag, IRefusalCounters, IWebNetwork, MemberView, ServerView
+from twisted_kv.web.server_interfaces import (
+    IPort,
+    IReactorLag,
+    IRedisListener,
+    IRefusalCounters,
+    IWebNetwork,
+    MemberView,
+    ServerView,
+)
 
 UNAUTHENTICATED: Final = "stranger"
 
@@ -103,6 +111,7 @@ class WebServer:
         keys: ConsoleAccess | None = None,
         names: Callable[[str], ControllerFunctions] | None = None,
         key_functions: Callable[[str], KeyFunctions] | None = None,
+        redis: IRedisListener | None = None,
     ) -> None:
         """Add the members; their directories are open.
 
@@ -117,7 +126,7 @@ class WebServer:
             self._names = names
             self._auth = ConsoleAuth(keys, self._reactor, self._run_in_thread)
         assert self._main_port is not None, "listen comes first"
-        self._server = ServerView(members, self._main_port, network, reactor_lag, refusal_counters)
+        self._server = ServerView(members, self._main_port, network, reactor_lag, refusal_counters, redis)
         self._probes = Probes(partial(other_servers, members), network, self._reactor)
         self._watch = Watch(network, partial(controllers_of, members), self._reactor, time.time, self._own_state)
 

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Callable, Mapping, Sequence, Sized
 from dataclasses import dataclass, field
 from pathlib import Path
 from typing import Any, Protocol
@@ -62,6 +62,15 @@ class IPort(Protocol):
     def client_errors(self) -> int: ...
     @property
     def transfer_bytes(self) -> int: ...
+
+
+class IRedisListener(Protocol):
+    """The listener of ``--redis`` (redis/state)."""
+
+    @property
+    def clients(self) -> Sized: ...
+    @property
+    def commands(self) -> int: ...
 
 
 class IWebNetwork(INetwork, Protocol):
@@ -147,3 +156,4 @@ class ServerView:
     network: IWebNetwork
     reactor_lag: IReactorLag
     refusal_counters: IRefusalCounters | None = None
+    redis: IRedisListener | None = None

@@ -1,0 +1,323 @@
+"""Runs the test suites of Redis and of its clients against a cluster of processes, while leaders are killed.
+
+    python tests/redis/run_redis_suites.py                 all suites in Python; they are downloaded with pip
+    python tests/redis/run_redis_suites.py redis-py        one of them
+    python tests/redis/run_redis_suites.py --source DIR    also Redis' own, from its source of version 7.0; needs tclsh
+    python tests/redis/run_redis_suites.py --original      against redis-server from PATH, which is not killed
+
+The cluster has three controllers and two groups of three; the suites use the listener of a controller. A test may fail
+only if it sends a command that is refused, or is listed in DIFFERENT. Many tests count on answers within milliseconds,
+so after any other failure the suite runs again without kills, and the test must pass then.
+"""
+
+from __future__ import annotations
+
+import argparse
+import os
+import re
+import signal
+import subprocess
+import sys
+import tempfile
+import time
+from collections.abc import Sequence
+from pathlib import Path
+from typing import Any, NamedTuple
+from xml.etree import ElementTree
+
+from resp_client import SocketClient
+from twisted.internet.defer import CancelledError, ensureDeferred
+from twisted.internet.task import deferLater, react
+from twisted.internet.threads import deferToThread
+
+from twisted_kv import ControllerClerk
+from twisted_kv.cli.local_cluster import Child, LocalCluster, free_ports
+from twisted_kv.cluster_status.query import member_status, query_all
+from twisted_kv.state_machine.configuration import shard_of
+from twisted_kv.transport.network import PBNetwork
+
+HERE = Path(__file__).resolve().parent
+GIDS = (100, 101)
+SIZE = 3
+DATABASE = 9
+START_SECONDS = 120.0
+SUITE_SECONDS = 1200.0
+FIRST_KILL_SECONDS = 1.0
+"""After the first command of a suite."""
+DEAD_SECONDS = 5.0
+ALIVE_SECONDS = 15.0
+
+REFUSED = re.compile(r"unknown (sub)?command|twisted-kv has no Lua|not allowed inside a transaction")
+DIFFERENT: dict[str, tuple[str, ...]] = {}
+"""Reason, as in docs/redis.md → patterns for the names of tests that fail because of it."""
+UNITS = ("type/string", "type/incr", "expire", "keyspace", "scan", "multi", "protocol")
+
+Results = dict[str, str | None]
+"""Test → None if it has passed, else its failure."""
+
+
+class Suite(NamedTuple):
+    """A suite for pytest.
+
+    Attributes:
+        passed_min: so many tests pass here.
+        source: the package whose source has the tests, if they are not installed.
+    """
+
+    passed_min: int
+    packages: tuple[str, ...]
+    arguments: tuple[str, ...]
+    source: str = ""
+
+
+SUITES = {
+    "redis-py": Suite(
+        1,
+        (),
+        (
+            *[f"tests/test_{name}.py" for name in ("commands", "pipeline", "lock", "encoding")],
+            *["--redis-url={url}", "--redis-mod-url={url}", "--redis-ssl-url={url}", "--capture=fd"],
+            *["-m", "not onlycluster and not redismod and not ssl and not replica"],
+        ),
+        "redis==8.1.0",
+    ),
+    "dogpile.cache": Suite(
+        1, ("dogpile.cache==1.5.0",), ("tests/cache/test_redis_backend.py",), "dogpile_cache==1.5.0"
+    ),
+    "tooz": Suite(
+        1,
+        ("tooz[redis,etcd3gw,memcached,ipc]==9.1.0", "testtools", "fixtures", "ddt"),
+        ("--pyargs", "tooz.tests.test_coordination"),
+    ),
+    "libraries": Suite(
+        1, ("limits==5.8.0", "django-redis==7.0.0", "flask-session==0.8.0"), (str(HERE / "libraries" / "in_use.py"),)
+    ),
+}
+OWN, OWN_PASSED_MIN = "runtest", 1
+
+
+class Cluster(LocalCluster):
+    """A cluster whose first controller has the option --redis."""
+
+    def __init__(self, reactor: Any, directory: Path, port: int) -> None:
+        super().__init__(reactor, directory)
+        self.reactor = reactor
+        self.port = port
+        self.kills = 0
+
+    def spawn(self, child: Child) -> None:
+        if child.name == "controller-1":
+            child.arguments = [*child.arguments, "--redis", f"tcp:{self.port}:interface=127.0.0.1"]
+        super().spawn(child)
+
+    async def start(self) -> None:
+        """Start all servers, and join the groups."""
+        self.start_controllers(SIZE)
+        for gid in GIDS:
+            self.start_group(gid, SIZE)
+        admin = ControllerClerk(self.controller_endpoints, self.reactor)
+        shards = (await admin.join({gid: self.endpoints(gid) for gid in GIDS}, timeout=START_SECONDS)).shards
+        await admin.close()
+        owner = shards[shard_of(f"{{redis:{DATABASE}}}", len(shards))]
+        self._members = {child.endpoint: child for child in self.groups[owner]}
+
+    async def kill_leaders(self) -> None:
+        """Kill the leader of the group with DATABASE, which has half of database 0 too, again and again."""
+        network, before = PBNetwork(self.reactor), await deferToThread(count_connections, self.port)
+        try:
+            # Until somebody else has connected.
+            while await deferToThread(count_connections, self.port) == (before := before + 1):
+                await deferLater(self.reactor, 0.2)
+            await deferLater(self.reactor, FIRST_KILL_SECONDS)
+            while True:
+                for endpoint, answer in (await query_all(network, [*self._members], "status")).items():
+                    if isinstance(answer, dict) and member_status(answer, "group")["role"] == "leader":
+                        await self._kill(self._members[endpoint])
+                        break
+        finally:
+            await network.close()
+
+    async def _kill(self, leader: Child) -> None:
+        leader.kill(signal.SIGKILL)
+        self.kills += 1
+        try:
+            await deferLater(self.reactor, DEAD_SECONDS)
+        finally:
+            await leader.gone()
+            self.spawn(leader)
+        await deferLater(self.reactor, ALIVE_SECONDS)
+
+
+class Original:
+    """redis-server in place of the cluster."""
+
+    kills = 0
+
+    def __init__(self, reactor: Any, directory: Path, port: int) -> None:
+        self._command = ["redis-server", "--bind", "127.0.0.1", "--port", str(port), "--dir", str(directory)]
+        for name in ("REPLICAOF", "SLAVEOF", "MIGRATE", "SHUTDOWN"):  # it must connect to nothing, and stay
+            self._command += ["--rename-command", name, ""]
+
+    async def start(self) -> None:
+        self._process = subprocess.Popen(self._command, stdout=subprocess.DEVNULL)
+
+    async def stop(self) -> None:
+        self._process.kill()
+        self._process.wait()
+
+    async def kill_leaders(self) -> None:
+        pass
+
+
+def count_connections(port: int) -> int:
+    client = SocketClient(port)
+    try:
+        return int(client.ask("INFO", "stats").partition(b"total_connections_received:")[2].split()[0])
+    finally:
+        client.close()
+
+
+def flush(port: int) -> None:
+    """Delete all keys, as soon as all groups serve."""
+    client, deadline = SocketClient(port), time.monotonic() + START_SECONDS
+    while (reply := client.ask("FLUSHALL")) != "OK":
+        assert time.monotonic() < deadline, reply
+    client.close()
+
+
+def install(directory: Path, suites: Sequence[Suite]) -> None:
+    """Install the suites in a virtual environment, and unpack their sources."""
+    subprocess.run([sys.executable, "-m", "venv", "--without-pip", directory / "venv"], check=True)
+    pip = [sys.executable, "-m", "pip", "-q", "--python", directory / "venv" / "bin" / "python"]
+    packages = ["redis==8.1.0", "pytest>=9,<10", "pytest-timeout", "pytest-asyncio"]
+    subprocess.run([*pip, "install", *packages, *[name for suite in suites for name in suite.packages]], check=True)
+    for source in [suite.source for suite in suites if suite.source and not folder_of(directory, suite).exists()]:
+        download = ["download", "--no-deps", "--no-binary", source.partition("=")[0], "-d", directory, source]
+        subprocess.run([*pip, *download], check=True)
+        subprocess.run(["tar", "-xf", f"{source.replace('==', '-')}.tar.gz"], cwd=directory, check=True)
+
+
+def folder_of(directory: Path, suite: Suite) -> Path:
+    return directory / suite.source.replace("==", "-")
+
+
+def run_pytest(directory: Path, suite: Suite, port: int) -> Results:
+    url, report_file = f"redis://127.0.0.1:{port}/{DATABASE}?socket_timeout=120", directory / f"{port}.xml"
+    # Options for the tests of this project mean nothing to them.
+    environment = {name: value for name, value in os.environ.items() if name != "PYTEST_ADDOPTS"}
+    environment |= {"PYTHONPATH": str(HERE / "libraries"), "REDIS_PORT": str(port), "DOGPILE_REDIS_PORT": str(port)}
+    environment["TOOZ_TEST_URL"] = f"redis://127.0.0.1:{port}?db={DATABASE}&timeout=5"
+    command = [directory / "venv" / "bin" / "python", "-m", "pytest", "-p", "only_this_port", "-p", "no:cacheprovider"]
+    command += ["--timeout=120", "--tb=native", f"--junitxml={report_file}"]
+    command += [word.format(url=url) for word in suite.arguments]
+    if not suite.source:
+        command += ["--noconftest", "-c", os.devnull]
+    report_file.unlink(missing_ok=True)
+    ended = subprocess.run(
+        command, cwd=folder_of(directory, suite), env=environment, capture_output=True, text=True, timeout=SUITE_SECONDS
+    )
+    assert ended.returncode in (0, 1), ended.stdout + ended.stderr
+    results: Results = {}
+    for case in ElementTree.parse(report_file).iter("testcase"):
+        if case.find("skipped") is None:
+            name = f"{case.get('classname', '').rpartition('.')[2]}.{case.get('name')}"
+            failures = [part.text or "" for part in case if part.tag in ("failure", "error")]
+            results[name] = "\n".join([results.get(name) or "", *failures]).strip() or None
+    return results
+
+
+def run_own(source: Path, port: int) -> Results:
+    # It listens on the port that is 32 below its base.
+    command = f"./runtest --host 127.0.0.1 --port {port} --baseport {free_ports(1)[0] + 32} --clients 1 --durable"
+    command += " --singledb --ignore-encoding --ignore-digest" + "".join([f" --single unit/{unit}" for unit in UNITS])
+    words = [*command.split(), "--tags", "-needs:repl -needs:debug -slow"]
+    environment = {**os.environ, "TERM": "dumb"}
+    ended = subprocess.run(words, cwd=source, env=environment, capture_output=True, text=True, timeout=SUITE_SECONDS)
+    text, end, _ = ended.stdout.partition("The End")
+    assert end, ended.stdout[-3000:] + ended.stderr
+    results: Results = {}
+    for outcome, name, rest in re.findall(r"^\[(ok|err)\]: (.*?)(?: \(\d+ ms\))?\n((?:(?!\[).*\n)*)", text, re.M):
+        name = name.partition(" in tests/")[0]
+        while name in results:
+            name += "'"
+        results[name] = None if outcome == "ok" else f"{name}\n{rest}"
+    return results
+
+
+def unexpected(results: Results) -> dict[str, str]:
+    """Return the failures for which there is no known reason."""
+    listed = [pattern for patterns in DIFFERENT.values() for pattern in patterns]
+    return {
+        name: failure
+        for name, failure in results.items()
+        if failure and not REFUSED.search(failure) and not any(re.search(pattern, name) for pattern in listed)
+    }
+
+
+def report(text: str) -> None:
+    sys.stdout.write(f"{text}\n")
+    sys.stdout.flush()
+
+
+async def check(servers: Cluster | Original, name: str, port: int, directory: Path, source: Path) -> bool:
+    """Run a suite; print its result, and return whether it is the expected one."""
+
+    def run() -> Results:
+        return run_own(source, port) if name == OWN else run_pytest(directory, SUITES[name], port)
+
+    await deferToThread(flush, port)
+    began, kills = time.monotonic(), servers.kills
+    killing = ensureDeferred(servers.kill_leaders())
+    try:
+        results = await deferToThread(run)
+    finally:
+        killing.cancel()
+        await killing.addErrback(lambda failure: failure.trap(CancelledError))
+    failed, kills = unexpected(results), servers.kills - kills
+    if isinstance(servers, Cluster) and failed:
+        report(f"{name}: again without kills, because of {', '.join(failed)}")
+        await deferToThread(flush, port)
+        again = await deferToThread(run)
+        results |= {test: again.get(test, failed[test]) for test in failed}
+        failed = unexpected(results)
+    passed = [*results.values()].count(None)
+    facts = f"{passed} of {len(results)} passed, {kills} kills, {time.monotonic() - began:.0f} s"
+    if isinstance(servers, Original):
+        report(f"{name}: {facts}; failed: {', '.join([test for test in results if results[test]])}")
+        return True
+    for test, failure in failed.items():
+        report(f"── {test}\n{failure[-1000:]}")
+    is_expected = not failed and kills > 0 and passed >= (OWN_PASSED_MIN if name == OWN else SUITES[name].passed_min)
+    report(f"{name}: {'ok' if is_expected else 'FAILED'}: {facts}")
+    return is_expected
+
+
+def main() -> None:
+    parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
+    parser.add_argument("names", nargs="*", help=f"of {', '.join(SUITES)}, {OWN} (default: all)")
+    parser.add_argument("--suites", type=Path, help="directory for the downloaded suites (default: a temporary one)")
+    parser.add_argument("--source", type=Path, help="source of Redis, with its program runtest")
+    parser.add_argument("--original", action="store_true", help="run the suites against Redis")
+    options = parser.parse_args()
+    names = options.names or [*SUITES, *([OWN] if options.source else [])]
+
+    async def run(reactor: Any) -> None:
+        with tempfile.TemporaryDirectory(prefix="twisted-kv-suites-") as folder:
+            directory = (options.suites or Path(folder)).resolve()
+            directory.mkdir(exist_ok=True)
+            install(directory, [SUITES[name] for name in names if name != OWN])
+            [port] = free_ports(1)
+            servers = (Original if options.original else Cluster)(reactor, Path(folder), port)
+            try:
+                await servers.start()
+                passed = [await check(servers, name, port, directory, options.source) for name in names]
+            finally:
+                await servers.stop()
+        if not all(passed):
+            raise SystemExit(1)
+
+    react(lambda reactor: ensureDeferred(run(reactor)))
+
+
+if __name__ == "__main__":
+    main()
