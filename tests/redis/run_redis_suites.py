@@ -7,7 +7,7 @@
 
 The cluster has three controllers and two groups of three; the suites use the listener of a controller. A test may fail
 only if it sends a command that is refused, or is listed in DIFFERENT. Many tests count on answers within milliseconds,
-so after any other failure the suite runs again without kills, and the test must pass then.
+so after any other failure the test runs again without kills, and must pass then.
 """
 
 from __future__ import annotations
@@ -51,6 +51,8 @@ REFUSED = re.compile(r"unknown (sub)?command|twisted-kv has no Lua|not allowed i
 DIFFERENT: dict[str, tuple[str, ...]] = {}
 """Reason, as in docs/redis.md → patterns for the names of tests that fail because of it."""
 UNITS = ("type/string", "type/incr", "expire", "keyspace", "scan", "multi", "protocol")
+SKIPPED = "/script timeout|OOM|use-memory|queueing commands #2|Blocking commands|^MULTI with "
+"""Tests of Redis that send refused commands, and would then leave their connection in MULTI for all later tests."""
 
 Results = dict[str, str | None]
 """Test → None if it has passed, else its failure."""
@@ -130,10 +132,12 @@ class Cluster(LocalCluster):
                 await deferLater(self.reactor, 0.2)
             await deferLater(self.reactor, FIRST_KILL_SECONDS)
             while True:
-                for endpoint, answer in (await query_all(network, [*self._members], "status")).items():
-                    if isinstance(answer, dict) and member_status(answer, "group")["role"] == "leader":
-                        await self._kill(self._members[endpoint])
-                        break
+                answers = await query_all(network, [*self._members], "status")
+                roles = {member_status(each, "group")["role"]: at for at, each in answers.items() if type(each) is dict}
+                # Not before the last one is back, which a slow machine delays.
+                if "leader" in roles and all(type(each) is dict for each in answers.values()):
+                    await self._kill(self._members[roles["leader"]])
+                await deferLater(self.reactor, 0.2)
         finally:
             await network.close()
 
@@ -155,7 +159,7 @@ class Original:
 
     def __init__(self, reactor: Any, directory: Path, port: int) -> None:
         self._command = ["redis-server", "--bind", "127.0.0.1", "--port", str(port), "--dir", str(directory)]
-        for name in ("REPLICAOF", "SLAVEOF", "MIGRATE", "SHUTDOWN"):  # it must connect to nothing, and stay
+        for name in ("REPLICAOF", "SLAVEOF", "MIGRATE"):  # it must connect to nothing
             self._command += ["--rename-command", name, ""]
 
     async def start(self) -> None:
@@ -201,13 +205,22 @@ def folder_of(directory: Path, suite: Suite) -> Path:
     return directory / suite.source.replace("==", "-")
 
 
-def run_pytest(directory: Path, suite: Suite, port: int) -> Results:
+def run_pytest(directory: Path, suite: Suite, port: int, is_repeated: bool) -> Results:
     url, report_file = f"redis://127.0.0.1:{port}/{DATABASE}?socket_timeout=120", directory / f"{port}.xml"
     # Options for the tests of this project mean nothing to them.
     environment = {name: value for name, value in os.environ.items() if name != "PYTEST_ADDOPTS"}
     environment |= {"PYTHONPATH": str(HERE / "libraries"), "REDIS_PORT": str(port), "DOGPILE_REDIS_PORT": str(port)}
     environment["TOOZ_TEST_URL"] = f"redis://127.0.0.1:{port}?db={DATABASE}&timeout=5"
-    command = [directory / "venv" / "bin" / "python", "-m", "pytest", "-p", "only_this_port", "-p", "no:cacheprovider"]
+    command = [
+        directory / "venv" / "bin" / "python",
+        "-m",
+        "pytest",
+        "-p",
+        "only_this_port",
+        "-o",
+        f"cache_dir={directory}/{port}",
+    ]
+    command += ["--last-failed" if is_repeated else "--cache-clear"]
     command += ["--timeout=120", "--tb=native", f"--junitxml={report_file}"]
     command += [word.format(url=url) for word in suite.arguments]
     if not suite.source:
@@ -226,21 +239,22 @@ def run_pytest(directory: Path, suite: Suite, port: int) -> Results:
     return results
 
 
-def run_own(source: Path, port: int) -> Results:
+def run_own(source: Path, port: int, units: Sequence[str], skipped: Sequence[str]) -> Results:
     # It listens on the port that is 32 below its base.
     command = f"./runtest --host 127.0.0.1 --port {port} --baseport {free_ports(1)[0] + 32} --clients 1 --durable"
-    command += " --singledb --ignore-encoding --ignore-digest" + "".join([f" --single unit/{unit}" for unit in UNITS])
+    command += " --singledb --ignore-encoding --ignore-digest" + "".join([f" --single unit/{unit}" for unit in units])
     words = [*command.split(), "--tags", "-needs:repl -needs:debug -slow"]
+    words += [word for pattern in skipped for word in ("--skiptest", pattern)]
     environment = {**os.environ, "TERM": "dumb"}
     ended = subprocess.run(words, cwd=source, env=environment, capture_output=True, text=True, timeout=SUITE_SECONDS)
     text, end, _ = ended.stdout.partition("The End")
     assert end, ended.stdout[-3000:] + ended.stderr
     results: Results = {}
     for outcome, name, rest in re.findall(r"^\[(ok|err)\]: (.*?)(?: \(\d+ ms\))?\n((?:(?!\[).*\n)*)", text, re.M):
-        name = name.partition(" in tests/")[0]
+        name, _, file = name.partition(" in tests/")
         while name in results:
             name += "'"
-        results[name] = None if outcome == "ok" else f"{name}\n{rest}"
+        results[name] = None if outcome == "ok" else f"{file}\n{rest}"
     return results
 
 
@@ -262,14 +276,18 @@ def report(text: str) -> None:
 async def check(servers: Cluster | Original, name: str, port: int, directory: Path, source: Path) -> bool:
     """Run a suite; print its result, and return whether it is the expected one."""
 
-    def run() -> Results:
-        return run_own(source, port) if name == OWN else run_pytest(directory, SUITES[name], port)
+    def run(failed: dict[str, str]) -> Results:
+        """Run all tests, or at least those that have failed."""
+        if name != OWN:
+            return run_pytest(directory, SUITES[name], port, bool(failed))
+        units = [unit for unit in UNITS if any(text.startswith(f"unit/{unit}.") for text in failed.values())]
+        return run_own(source, port, units or UNITS, [SKIPPED] if isinstance(servers, Cluster) else [])
 
     await deferToThread(flush, port)
     began, kills = time.monotonic(), servers.kills
     killing = ensureDeferred(servers.kill_leaders())
     try:
-        results = await deferToThread(run)
+        results = await deferToThread(run, {})
     finally:
         killing.cancel()
         await killing.addErrback(lambda failure: failure.trap(CancelledError))
@@ -277,7 +295,7 @@ async def check(servers: Cluster | Original, name: str, port: int, directory: Pa
     if isinstance(servers, Cluster) and failed:
         report(f"{name}: again without kills, because of {', '.join(failed)}")
         await deferToThread(flush, port)
-        again = await deferToThread(run)
+        again = await deferToThread(run, failed)
         results |= {test: again.get(test, failed[test]) for test in failed}
         failed = unexpected(results)
     passed = [*results.values()].count(None)
