@@ -17,7 +17,7 @@ from twisted_kv.consensus.raft.node import RaftNode
 from twisted_kv.consensus.types import HardState, Restored
 from twisted_kv.errors import BadRequest
 from twisted_kv.interfaces import LostAnswer
-from twisted_kv.replica import member
+from twisted_kv.replica import running_member
 from twisted_kv.replica.controller_handlers import FORWARDED
 from twisted_kv.replica.level_raiser import LevelRaiser
 from twisted_kv.replica.pending import PendingReads
@@ -317,7 +317,7 @@ def raise_the_level_without_asking(monkeypatch):
         def __init__(self, replica, level, heard, others, *facts):
             super().__init__(replica, level, heard, lambda: (), *facts)
 
-    monkeypatch.setattr(member, "LevelRaiser", HastyRaiser)
+    monkeypatch.setattr(running_member, "LevelRaiser", HastyRaiser)
     world = World(3)
     with TemporaryDirectory() as path:
         cluster = Cluster(world, path, ClusterOptions(1, {100: 3}, earlier=0.5))
