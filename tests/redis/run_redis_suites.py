@@ -20,7 +20,7 @@ import subprocess
 import sys
 import tempfile
 import time
-from collections.abc import Sequence
+from collections.abc import Collection, Sequence
 from pathlib import Path
 from typing import Any, NamedTuple
 from xml.etree import ElementTree
@@ -48,8 +48,15 @@ DEAD_SECONDS = 5.0
 ALIVE_SECONDS = 15.0
 
 REFUSED = re.compile(r"unknown (sub)?command|twisted-kv has no Lua|not allowed inside a transaction")
-DIFFERENT: dict[str, tuple[str, ...]] = {}
-"""Reason, as in docs/redis.md → patterns for the names of tests that fail because of it."""
+DIFFERENT = {
+    "filters and fields of CLIENT LIST": "test_client_list_(types_not_replica|replica|client_id)|_filter_by_laddr",
+    "settings of Redis": "test_config_get|test_slowlog_",
+    "the number of commands": "test_command(_count)?$",
+    "two databases in a command": "test_copy_to_another_database",
+    "a value of 5 MB": "test_large_responses",
+    "a write must take less than 0.1 s": "test_interrupted_command",
+}
+"""Reason → pattern for the names of the tests of redis-py that can fail because of it."""
 UNITS = ("type/string", "type/incr", "expire", "keyspace", "scan", "multi", "protocol")
 SKIPPED = "/script timeout|OOM|use-memory|queueing commands #2|Blocking commands|^MULTI with "
 """Tests of Redis that send refused commands, and would then leave their connection in MULTI for all later tests."""
@@ -205,7 +212,7 @@ def folder_of(directory: Path, suite: Suite) -> Path:
     return directory / suite.source.replace("==", "-")
 
 
-def run_pytest(directory: Path, suite: Suite, port: int, is_repeated: bool) -> Results:
+def run_pytest(directory: Path, suite: Suite, port: int, names: Collection[str]) -> Results:
     url, report_file = f"redis://127.0.0.1:{port}/{DATABASE}?socket_timeout=120", directory / f"{port}.xml"
     # Options for the tests of this project mean nothing to them.
     environment = {name: value for name, value in os.environ.items() if name != "PYTEST_ADDOPTS"}
@@ -217,10 +224,10 @@ def run_pytest(directory: Path, suite: Suite, port: int, is_repeated: bool) -> R
         "pytest",
         "-p",
         "only_this_port",
-        "-o",
-        f"cache_dir={directory}/{port}",
+        "-p",
+        "no:cacheprovider",
     ]
-    command += ["--last-failed" if is_repeated else "--cache-clear"]
+    command += ["-k", " or ".join([re.split(r"[.\[]", name)[1] for name in names])]
     command += ["--timeout=120", "--tb=native", f"--junitxml={report_file}"]
     command += [word.format(url=url) for word in suite.arguments]
     if not suite.source:
@@ -260,11 +267,10 @@ def run_own(source: Path, port: int, units: Sequence[str], skipped: Sequence[str
 
 def unexpected(results: Results) -> dict[str, str]:
     """Return the failures for which there is no known reason."""
-    listed = [pattern for patterns in DIFFERENT.values() for pattern in patterns]
     return {
         name: failure
         for name, failure in results.items()
-        if failure and not REFUSED.search(failure) and not any(re.search(pattern, name) for pattern in listed)
+        if failure and not REFUSED.search(failure) and not re.search("|".join(DIFFERENT.values()), name)
     }
 
 
@@ -279,7 +285,7 @@ async def check(servers: Cluster | Original, name: str, port: int, directory: Pa
     def run(failed: dict[str, str]) -> Results:
         """Run all tests, or at least those that have failed."""
         if name != OWN:
-            return run_pytest(directory, SUITES[name], port, bool(failed))
+            return run_pytest(directory, SUITES[name], port, failed)
         units = [unit for unit in UNITS if any(text.startswith(f"unit/{unit}.") for text in failed.values())]
         return run_own(source, port, units or UNITS, [SKIPPED] if isinstance(servers, Cluster) else [])
 

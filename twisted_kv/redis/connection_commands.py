@@ -31,6 +31,11 @@ SETTINGS: Final = {
 }
 """Settings of Redis that describe this store."""
 
+_NO_SECRET: Final = (
+    "ERR AUTH <password> called without any password configured for the default user. "
+    "Are you sure your configuration is correct?"
+)
+"""redis-py compares all of it."""
 _NAME: Final = re.compile(rb"[!-~]{0,256}")
 
 
@@ -64,7 +69,7 @@ async def auth(client: Client, *words: bytes) -> Reply:
     if len(words) > 2:
         raise RedisError(SYNTAX)
     if len(words) == 1 and not access.is_enabled:
-        raise RedisError("ERR AUTH <password> called without any password configured for the default user.")
+        raise RedisError(_NO_SECRET)
     name, secret = (DEFAULT_USER, *words)[-2:]
     client.login = await access.authenticate(client_network(client.peer), name, secret)
     return OK
