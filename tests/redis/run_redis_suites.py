@@ -53,10 +53,10 @@ DIFFERENT = {
     "settings of Redis": "test_config_get|test_slowlog_",
     "the number of commands": "test_command(_count)?$",
     "two databases in a command": "test_copy_to_another_database",
-    "a value of 5 MB": "test_large_responses",
+    "a value above 2 MiB": "test_large_responses|Very big payload",
     "a write must take less than 0.1 s": "test_interrupted_command",
 }
-"""Reason → pattern for the names of the tests of redis-py that can fail because of it."""
+"""Reason → pattern for the names of the tests that can fail because of it."""
 UNITS = ("type/string", "type/incr", "expire", "keyspace", "scan", "multi", "protocol")
 SKIPPED = "/script timeout|OOM|use-memory|queueing commands #2|Blocking commands|^MULTI with "
 """Tests of Redis that send refused commands, and would then leave their connection in MULTI for all later tests."""
@@ -218,15 +218,7 @@ def run_pytest(directory: Path, suite: Suite, port: int, names: Collection[str])
     environment = {name: value for name, value in os.environ.items() if name != "PYTEST_ADDOPTS"}
     environment |= {"PYTHONPATH": str(HERE / "libraries"), "REDIS_PORT": str(port), "DOGPILE_REDIS_PORT": str(port)}
     environment["TOOZ_TEST_URL"] = f"redis://127.0.0.1:{port}?db={DATABASE}&timeout=5"
-    command = [
-        directory / "venv" / "bin" / "python",
-        "-m",
-        "pytest",
-        "-p",
-        "only_this_port",
-        "-p",
-        "no:cacheprovider",
-    ]
+    command = [directory / "venv" / "bin" / "python", "-m", "pytest", "-ponly_this_port", "-pno:cacheprovider"]
     command += ["-k", " or ".join([re.split(r"[.\[]", name)[1] for name in names])]
     command += ["--timeout=120", "--tb=native", f"--junitxml={report_file}"]
     command += [word.format(url=url) for word in suite.arguments]
