@@ -54,6 +54,7 @@ DIFFERENT = {
     "the number of commands": "test_command(_count)?$",
     "two databases in a command": "test_copy_to_another_database",
     "a value above 2 MiB": "test_large_responses|Very big payload",
+    "a refused script, whose error the test hides": "test_update_capabilities_with_group_id_nonexistent",
     "a write must take less than 0.1 s": "test_interrupted_command",
 }
 """Reason → pattern for the names of the tests that can fail because of it."""
@@ -81,7 +82,7 @@ class Suite(NamedTuple):
 
 SUITES = {
     "redis-py": Suite(
-        1,
+        229,
         (),
         (
             *[f"tests/test_{name}.py" for name in ("commands", "pipeline", "lock", "encoding")],
@@ -91,18 +92,18 @@ SUITES = {
         "redis==8.1.0",
     ),
     "dogpile.cache": Suite(
-        1, ("dogpile.cache==1.5.0",), ("tests/cache/test_redis_backend.py",), "dogpile_cache==1.5.0"
+        73, ("dogpile.cache==1.5.0",), ("tests/cache/test_redis_backend.py",), "dogpile_cache==1.5.0"
     ),
     "tooz": Suite(
-        1,
+        35,
         ("tooz[redis,etcd3gw,memcached,ipc]==9.1.0", "testtools", "fixtures", "ddt"),
         ("--pyargs", "tooz.tests.test_coordination"),
     ),
     "libraries": Suite(
-        1, ("limits==5.8.0", "django-redis==7.0.0", "flask-session==0.8.0"), (str(HERE / "libraries" / "in_use.py"),)
+        6, ("limits==5.8.0", "django-redis==7.0.0", "flask-session==0.8.0"), (str(HERE / "libraries" / "in_use.py"),)
     ),
 }
-OWN, OWN_PASSED_MIN = "runtest", 1
+OWN, OWN_PASSED_MIN = "runtest", 207
 
 
 class Cluster(LocalCluster):
@@ -217,7 +218,7 @@ def run_pytest(directory: Path, suite: Suite, port: int, names: Collection[str])
     # Options for the tests of this project mean nothing to them.
     environment = {name: value for name, value in os.environ.items() if name != "PYTEST_ADDOPTS"}
     environment |= {"PYTHONPATH": str(HERE / "libraries"), "REDIS_PORT": str(port), "DOGPILE_REDIS_PORT": str(port)}
-    environment["TOOZ_TEST_URL"] = f"redis://127.0.0.1:{port}?db={DATABASE}&timeout=5"
+    environment["TOOZ_TEST_URL"] = f"redis://127.0.0.1:{port}?db={DATABASE}"
     command = [directory / "venv" / "bin" / "python", "-m", "pytest", "-ponly_this_port", "-pno:cacheprovider"]
     command += ["-k", " or ".join([re.split(r"[.\[]", name)[1] for name in names])]
     command += ["--timeout=120", "--tb=native", f"--junitxml={report_file}"]
