@@ -62,7 +62,7 @@ def test_a_member_reads_its_rows_over_several_turns(make_group):
     group.stop(1)
     with closing(open_directory(str(group.path / "1"), synchronous="OFF", ballast_bytes=0)) as directory:
         checkpoint = directory.data.checkpoint()
-        write_rows(checkpoint, [Row(0, 1, "key", f"{number:04}", "v" * 1000) for number in range(2500)])
+        write_rows(checkpoint, [Row(0, 1, "key", f"{number:04}", "2 2 1\n" + "v" * 1000) for number in range(2500)])
         checkpoint.commit(1, 1)
     group.start(1)
     seen = [group.members[1].status()["keys"]]

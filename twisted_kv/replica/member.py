@@ -30,7 +30,6 @@ from twisted_kv.replica.lost_servers import check_recovery
 from twisted_kv.replica.member_parts import ITasks, MemberParts
 from twisted_kv.replica.member_record import MemberRecord
 from twisted_kv.replica.member_requests import MemberRequests
-from twisted_kv.replica.plain_rows import PlainRows
 from twisted_kv.replica.ready_loop import Replica
 from twisted_kv.replica.removal import REMOVED, Removal
 from twisted_kv.replica.running_member import RunningMember
@@ -94,7 +93,7 @@ class Member:
             parts.gid,
             lambda: self.replica,
             lambda: None if self._running is None else self._running.checkpoints,
-            Snapshots(parts.gid, PlainRows(data), disk, clock, BACKUP_SECONDS_MAX),
+            Snapshots(parts.gid, data, disk, clock, BACKUP_SECONDS_MAX),
             parts.stats,
             self._cluster,
         )

@@ -24,6 +24,7 @@ from twisted_kv.replica.lost_servers import LOST_FACT
 from twisted_kv.replica.member_record import EXCLUDED, OUTDATED
 from twisted_kv.state_machine.commands import GROUP_COMMANDS, SetMembers
 from twisted_kv.state_machine.members import GroupMember, Members, Membership, read_membership
+from twisted_kv.state_machine.old_commands import unmarked
 
 _MEMBERS: Codec[SetMembers] = Codec(SetMembers)
 
@@ -255,4 +256,4 @@ def _members_in(entry: Entry) -> Iterator[Members]:
     """Yield the members that the commands of an entry set."""
     for command in entry.commands:
         with suppress(Malformed):  # it is another command
-            yield _MEMBERS.decode(command).members
+            yield _MEMBERS.decode(unmarked(command)).members
