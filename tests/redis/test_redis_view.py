@@ -13,7 +13,6 @@ from twisted_kv.state_machine.transactions import TRANSACTION_RESULTS, TRANSACTI
 @pytest.mark.parametrize(("count", "changed"), [(1, 0), (128, 127), (129, 0), (129, 128), (KEYS_MAX, 300)])
 def test_nothing_is_written_if_any_used_key_has_changed(count: int, changed: int) -> None:
     view, table = View({}, 0), KeyTable()
-    table.start_revisions()
     for number in range(count):
         view.get(str(number))
         view.put(str(number), b"new")
