@@ -31,6 +31,6 @@ def test_gets_follow_shards_that_have_moved(server: SimulatedRedis) -> None:
 
 def test_values_that_do_not_fit_into_one_answer(server: SimulatedRedis) -> None:
     client, value = server.connect(1), bytes(2_000_000)
-    assert client.ask_all(*[["SET", key, value] for key in range(4)]) == ["OK"] * 4
-    assert client.ask_all(*[f"GET {key}" for key in range(4)]) == [value] * 4
-    assert client.ask(["DEL", *range(4)]) == 4
+    assert client.ask_all(*[["SET", key, value] for key in range(10)]) == ["OK"] * 10
+    assert client.ask_all(*[f"GET {key}" for key in range(10)]) == [value] * 10
+    assert client.ask(["DEL", *range(10)]) == 10

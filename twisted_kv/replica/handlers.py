@@ -19,7 +19,7 @@ from twisted_kv.interfaces import Handler
 from twisted_kv.replica.load_shedding import LoadLimiter
 from twisted_kv.replica.pending import LeadershipLost, Overwritten, ReadAbandoned
 from twisted_kv.replica.stats import Stats
-from twisted_kv.state_machine.commands import Done, Outcome, WrongGroup
+from twisted_kv.state_machine.commands import Done, Entry, Outcome, WrongGroup
 from twisted_kv.state_machine.members import Members
 from twisted_kv.state_machine.transactions import OLD_SERVERS
 from twisted_kv.subclassable import mypyc_attr
@@ -212,6 +212,8 @@ class Handlers:
         size = 0
         for place, outcome in enumerate(outcomes):
             value = outcome.value if type(outcome) is Done else None
+            if type(value) is Entry:
+                value = value.value
             if type(value) is str or type(value) is bytes:
                 size += len(value)
                 if size > OUTCOMES_CHARACTERS_MAX and place:
