@@ -232,3 +232,42 @@ async def test_a_server_that_died_before_the_upgrade_is_replaced(tmp_path, monke
         await harness.in_thread(subprocess.check_call, [sys.executable, "-m", "twisted_kv.cli", *replace])
         await harness.kill(servers[0])
         assert await harness.clerk.get("key", timeout=TIMEOUT_SECONDS) == "value"
+
+
+@pytest.mark.parametrize("consensus", ["raft", "paxos"])
+@process_test
+async def test_a_group_with_a_replaced_server_and_a_copy_is_upgraded(consensus, tmp_path, monkeypatch):
+    """The copy had lost its directory and never voted again; now it does. Old commands still change the members."""
+    monkeypatch.chdir(tmp_path)
+    old = extract(LEVEL_4, tmp_path / "old")
+    use_version(monkeypatch, old)
+    async with ProcessHarness(tmp_path, consensus=consensus) as harness:
+        servers = harness.cluster.groups[100]
+
+        async def replace(place, node):
+            new = successor(harness, servers[place], node)
+            harness.cluster.spawn(new)
+            await harness.status(new)
+            await run_old_command(harness, old, "member", "replace", "100", str(place + 1), f"{node}={new.endpoint}")
+            await harness.wait_for_end(servers[place])
+            servers[place] = new
+
+        async def has(server, **wanted):
+            return wanted.items() <= (await harness.status(server)).items()
+
+        await harness.join(100)
+        await harness.clerk.put("key", "value", timeout=TIMEOUT_SECONDS)
+        await replace(0, 4)
+        copy = servers[2]
+        await harness.kill(copy)
+        shutil.rmtree(tmp_path / copy.name)
+        harness.restart(copy)
+        await harness.wait_until(lambda: has(copy, keys=1, voter=False))
+        monkeypatch.delenv("PYTHONPATH")
+        await harness.kill(*servers, *harness.cluster.controllers)
+        harness.restart(*servers, *harness.cluster.controllers)
+        await harness.wait_until(lambda: has(copy, keys=1, voter=True))
+        await replace(1, 5)
+        await harness.kill(servers[0])
+        await harness.clerk.append("key", "s", timeout=TIMEOUT_SECONDS)
+        assert await harness.clerk.get("key", timeout=TIMEOUT_SECONDS) == "values"
