@@ -23,6 +23,7 @@ from twisted_kv.consensus.types import Entry, HardState, Ready, Restored
 from twisted_kv.errors import StartRefused
 from twisted_kv.interfaces import SaveRefused
 from twisted_kv.state_machine.rows import Batch, Place, Row
+from twisted_kv.state_machine.runs import Run, decode_run
 from twisted_kv.storage import run_table, sqlite_file
 from twisted_kv.storage.directory import ReplicaDirectory, open_directory
 
@@ -108,16 +109,21 @@ class MarkedCheckpoint:
         self.replaced = checkpoint.replaced
 
     def write(self, batches: Sequence[Batch], unchanged: bool = False) -> None:
+        self._note(batches)
+        self._checkpoint.write(batches, unchanged)
+
+    def append(self, runs: Sequence[Run]) -> None:
+        self._note([decode_run(run) for run in runs])
+        self._checkpoint.append(runs)
+
+    def _note(self, batches: Sequence[Batch]) -> None:
         changed = {(*batch[:3], name): value for batch in batches for name, value in batch.values.items()}
         values = [[key, None if value is None else value_checksum(value)] for key, value in changed.items()]
         self._steps.append(["write", values])
-        self._checkpoint.write(batches, unchanged)
 
-    def drop(self, shard: int, num: int) -> bool:
-        is_done = bool(self._checkpoint.drop(shard, num))
-        if is_done:
-            self._steps.append(["drop", shard, num])
-        return is_done
+    def drop(self, shard: int, num: int) -> None:
+        self._checkpoint.drop(shard, num)
+        self._steps.append(["drop", shard, num])
 
     def commit(self, index: int, term: int) -> None:
         effect = ["commit", index, term, self._fresh, self._steps]
@@ -332,8 +338,8 @@ def slices(stores: Stores) -> None:
 
         def write(number: int = number, meanwhile: Iterator[int] = meanwhile) -> None:
             checkpoint = stores.data.checkpoint()
-            while number == 2 and not checkpoint.drop(0, 1):
-                stores.vote(1, 1)
+            if number == 2:
+                checkpoint.drop(0, 1)
             for place in range(6):
                 write_rows(checkpoint, keys(30 * place, 30, f"s{number}", size=400))
                 for index in islice(meanwhile, 1):  # a repeated checkpoint does not save entries twice
