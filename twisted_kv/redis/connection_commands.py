@@ -20,6 +20,7 @@ from twisted_kv.transport.rate_limit import client_network
 VERSION: Final = "7.0.15"
 """The version of Redis whose commands these are: clients choose commands by it."""
 SLOTS: Final = 16_384
+PATTERNS_MAX: Final = 16
 SETTINGS: Final = {
     b"appendfsync": b"always",
     b"appendonly": b"yes",
@@ -30,6 +31,11 @@ SETTINGS: Final = {
 }
 """Settings of Redis that describe this store."""
 
+_NO_SECRET: Final = (
+    "ERR AUTH <password> called without any password configured for the default user. "
+    "Are you sure your configuration is correct?"
+)
+"""redis-py compares all of it."""
 _NAME: Final = re.compile(rb"[!-~]{0,256}")
 
 
@@ -63,7 +69,7 @@ async def auth(client: Client, *words: bytes) -> Reply:
     if len(words) > 2:
         raise RedisError(SYNTAX)
     if len(words) == 1 and not access.is_enabled:
-        raise RedisError("ERR AUTH <password> called without any password configured for the default user.")
+        raise RedisError(_NO_SECRET)
     name, secret = (DEFAULT_USER, *words)[-2:]
     client.login = await access.authenticate(client_network(client.peer), name, secret)
     return OK
@@ -120,6 +126,8 @@ def list_clients(client: Client) -> Reply:
 
 def get_settings(client: Client, *texts: bytes) -> Reply:
     """CONFIG GET pattern…"""
+    if len(texts) > PATTERNS_MAX:
+        raise RedisError(f"ERR at most {PATTERNS_MAX} patterns")
     patterns = [Pattern(text.lower()) for text in texts]
     return {name: value for name, value in SETTINGS.items() if any(pattern.matches(name) for pattern in patterns)}
 
