@@ -64,6 +64,8 @@ class Log(NamedTuple):
                 return self._replace(boundary=(index, term), entries=())
             case ["bind", values]:
                 return self._replace(identity=tuple(sorted((dict(self.identity) | values).items())))
+            case ["epoch", values, saved]:
+                return self.after(["bind", values]).after(saved)
         raise AssertionError(effect)
 
     def repaired(self, data: Data) -> Log:

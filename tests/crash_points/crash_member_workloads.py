@@ -45,6 +45,7 @@ from twisted_kv.state_machine.controller_commands import (
     Readdress,
 )
 from twisted_kv.state_machine.move_commands import Drop, Freeze, Install
+from twisted_kv.state_machine.records import make_record
 from twisted_kv.state_machine.rows import Batch, Cursor, Row
 from twisted_kv.state_machine.runs import encode_batch
 from twisted_kv.state_machine.shard_group import GroupMachine
@@ -299,7 +300,8 @@ def follower_installs(driver: MemberDriver, leader: Leader) -> None:
     leader.append(driver, 2, 1, (0, 0), *_batch(1, 3, 1), commit=2)
     leader.install(driver, 2, 2, (20, 2), rows)
     leader.append(driver, 2, 2, (20, 2), *_batch(21, 3, 2), commit=21)
-    leader.install(driver, 3, 4, (40, 3), [*rows, *(row for row in keys(0, 20, "x", shard=0))])
+    records = [Row(0, 1, "key", row.name, make_record(row.value, 1, 1, 1)) for row in keys(0, 20, "x")]
+    leader.install(driver, 3, 4, (40, 3), [*rows, *records])
     leader.append(driver, 3, 4, (40, 3), *_batch(41, 2, 4), commit=41)
     leader.vote(driver, 2, 5)
 

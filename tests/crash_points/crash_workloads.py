@@ -22,6 +22,7 @@ from row_helpers import write_rows
 from twisted_kv.consensus.types import Entry, HardState, Ready, Restored
 from twisted_kv.errors import StartRefused
 from twisted_kv.interfaces import SaveRefused
+from twisted_kv.state_machine.members import Membership, formed_members
 from twisted_kv.state_machine.rows import Batch, Place, Row
 from twisted_kv.state_machine.runs import Run, decode_run
 from twisted_kv.storage import run_table, sqlite_file
@@ -73,6 +74,13 @@ class MarkedLog:
         hard_state = None if ready.hard_state is None else (ready.hard_state.term, ready.hard_state.vote)
         effect = ["save", hard_state, ready.cut, [entry_summary(entry) for entry in ready.entries]]
         self._marked(effect, self._log.save, ready)
+
+    def begin_epoch(
+        self, identity: Mapping[str, str], hard_state: HardState, first: int, entries: Sequence[Entry] = ()
+    ) -> None:
+        saved = ["save", (hard_state.term, hard_state.vote), first, [entry_summary(entry) for entry in entries]]
+        effect = ["epoch", dict(identity), saved]
+        self._marked(effect, self._log.begin_epoch, identity, hard_state, first, entries)
 
     def trim(self, index: int, term: int, rows_max: int) -> bool:
         return bool(self._marked(["trim", index, term], self._log.trim, index, term, rows_max))
@@ -418,9 +426,8 @@ def creation(stores: Stores) -> None:
 def formation(stores: Stores) -> None:
     values = {"kind": "group", "gid": "7", "node": "1", "consensus": "raft", "incarnation": "0123456789abcdef" * 2}
     stores.bind(**values)
-    stores.bind(voters="1=a,2=b,3=c", formed="")
     stores.vote(1, 2)
-    stores.bind(voters="1=a,2=b,3=c", formed="yes")
+    stores.bind(**Membership(formed_members({1: "a", 2: "b", 3: "c"}, {}, "group")).facts)
     stores.append(1, 2, 1)
 
 
