@@ -130,8 +130,7 @@ async def _check_majority_lost(admin: IServerProbe, gid: int, owner: Owner) -> N
     if 2 * len(running) > len(known):
         raise CommandRefused(
             f"group {gid} has not lost its majority: {', '.join(running)} still run, with writes that the recovered "
-            "server may lack; nothing was changed. Stop the recovered server, then replace it: twisted-kv member "
-            "replace"
+            "server may lack; nothing was changed. Stop the recovered server, and start it with an empty directory"
         )
 
 

@@ -131,7 +131,10 @@ def outage_text(outage: Mapping[str, Any]) -> str:
     """
     title = "the controller" if outage["group"] == "controller" else f"group {outage['group']}"
     if outage.get("other_group_joined"):
-        return f"{title} cannot serve: its servers have joined with other directories; recovered ones need readdress"
+        return (
+            f"{title} cannot serve: its servers have joined with other directories; recovered ones need readdress. If "
+            "they were started with empty ones, put those back that they had"
+        )
     if "missing" in outage:
         return (
             f"{title} cannot serve: the last {outage['missing']} entries that it had committed are on no server that "

@@ -58,7 +58,8 @@ class Admission:
         parts = self._parts
         if parts.joins:
             self.log.info(
-                "This server waits until it is added to its group with twisted-kv member add",
+                "This server waits until it is added to its group with twisted-kv member add. If it has only lost its "
+                "disk, the leader adds it by itself, provided that the others are a majority",
                 event="joining",
                 **parts.log_fields,
             )
@@ -123,7 +124,8 @@ class Admission:
             self._found_if_all_wait()
         else:
             listed = ", ".join(map(str, answer.founds_with))
-            self._problems[node] = f"{endpoint} lists the nodes {listed}" if listed else f"{endpoint} is not ready"
+            reason = "is not ready" if answer.phase != "waiting" else "starts, or has --join in place of --peer"
+            self._problems[node] = f"{endpoint} lists the nodes {listed}" if listed else f"{endpoint} {reason}"
         self._report_problems()
 
     def _describe_group(self, membership: Membership) -> str:

@@ -59,7 +59,7 @@ LEADER_SECONDS: Final = 2.0
 WAIT_SECONDS: Final = 0.2
 MAJORITY_RUNS: Final = (
     "the group has not lost its majority: its servers still ask for configurations, with writes that the recovered one "
-    "may lack. Stop that, then replace it: twisted-kv member replace"
+    "may lack. Stop that, and start it with an empty directory"
 )
 FORWARDED: Final = "peer_"
 """Prefix of verbs for forwarded requests, which are not forwarded again."""
