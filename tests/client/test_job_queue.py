@@ -13,9 +13,9 @@ from twisted_kv import LeaseLost, WrongType
 from twisted_kv.testing import SimulatedCluster
 
 
-@pytest.fixture(scope="module")
+@pytest.fixture
 def cluster() -> Iterator[SimulatedCluster]:
-    with SimulatedCluster(seed=1, groups=2, controllers=1, shards=8) as cluster:
+    with SimulatedCluster(seed=6, groups=2, controllers=1, shards=8) as cluster:
         yield cluster
 
 

@@ -46,8 +46,8 @@ PLANTS: Final = {
     # The names of a new directory's files are not synced before they are renamed (hazard 35).
     "unsynced-names": Plant(
         "twisted_kv.storage.directory",
-        "            _write(file + _UNFINISHED, empty_file(kind), durable)\n        _sync(path, durable)\n",
-        "            _write(file + _UNFINISHED, empty_file(kind), False)\n        _sync(path, durable)\n",
+        "            _write(file + UNFINISHED, empty_file(kind), durable)\n        _sync(path, durable)\n",
+        "            _write(file + UNFINISHED, empty_file(kind), False)\n        _sync(path, durable)\n",
     ),
     # Every failed save counts as certainly not done (hazard 27).
     "definite": Plant(

@@ -45,11 +45,13 @@ class KvLab(SimulatedLabCluster):
         history: calls and results of ``recorded`` and of the generic test.
     """
 
-    def __init__(self, path: Path, servers: int, log_bytes_max: int = -1, shards: int = 1, *, consensus: str) -> None:
+    def __init__(
+        self, path: Path, servers: int, log_bytes_max: int = -1, shards: int = 1, *, consensus: str, seed: int = 1
+    ) -> None:
         self.nodes = range(1, servers + 1)
         self._shards = shards
         self.history = History()
-        super().__init__(Settings(str(path), log_bytes_max, (GID,), consensus=consensus))
+        super().__init__(Settings(str(path), log_bytes_max, (GID,), consensus=consensus, seed=seed))
 
     def run_checked(self, scenario: Callable[[KvLab], Coroutine[Any, Any, None]]) -> None:
         """Give the group all shards, run the scenario, and check that the history is linearizable."""

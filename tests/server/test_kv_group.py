@@ -19,7 +19,7 @@ from twisted_kv.storage.directory import ReplicaDirectory
 class FakeParts:
     """A network, a member and a client in one."""
 
-    replica = None
+    replica = security = None
 
     def __init__(self) -> None:
         self.handlers = {"kv_write": succeed}

@@ -26,7 +26,7 @@ LEVEL_SPACE: Final = "level"
 LEVEL_ROW: Final = "current"
 
 
-class FeatureLevel(msgspec.Struct, frozen=True):
+class FeatureLevel(msgspec.Struct, frozen=True, omit_defaults=True):
     """The feature level of a group, stored as JSON.
 
     Attributes:
