@@ -13,7 +13,7 @@ from twisted_kv import LeaseLost, WrongType
 from twisted_kv.testing import SimulatedCluster
 
 
-@pytest.fixture
+@pytest.fixture(scope="module")
 def cluster() -> Iterator[SimulatedCluster]:
     with SimulatedCluster(seed=6, groups=2, controllers=1, shards=8) as cluster:
         yield cluster
