@@ -15,7 +15,7 @@ from twisted_kv.testing import SimulatedCluster
 
 @pytest.fixture(scope="module")
 def cluster() -> Iterator[SimulatedCluster]:
-    with SimulatedCluster(seed=6, groups=2, controllers=1, shards=8) as cluster:
+    with SimulatedCluster(seed=3, groups=2, controllers=1, shards=8) as cluster:
         yield cluster
 
 

@@ -7,7 +7,7 @@ from twisted.internet.defer import Deferred, succeed
 
 from twisted_kv.errors import StartRefused
 from twisted_kv.interfaces import SaveRefused
-from twisted_kv.transport.protocol import ADM_MEMBERS, CHANGE_MEMBERS, ChangeMember
+from twisted_kv.transport.protocol import ADM_MEMBERS, CHANGE_MEMBERS, HELLO, PEER_HELLO, ChangeMember
 
 
 @pytest.fixture(params=["raft", "paxos"])
@@ -65,6 +65,24 @@ def test_a_server_that_learns_of_its_removal_while_it_stops_asks_nobody(changing
     saved.callback(None)  # the last save ends before the disk is closed
     closed.callback(None)
     assert member.record.phase == "removed" and member._phase is member._running and group.failures == []
+
+
+def test_a_removed_server_can_be_stopped_while_it_asks_the_others(changing):
+    group = changing.group
+    removed = next(node for node in group.members if node != group.leader())
+    call, asked = group.network.call, []
+
+    def hold(endpoint, verb, body, timeout):
+        if verb != PEER_HELLO or HELLO.decode(body).phase != "removed":
+            return call(endpoint, verb, body, timeout)
+        asked.append(endpoint)
+        return Deferred()
+
+    group.network.call = hold
+    changing.change(changing.admin.remove(removed))
+    group.advance(1)
+    group.stop(removed)
+    assert asked and group.failures == []
 
 
 @pytest.fixture

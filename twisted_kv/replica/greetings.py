@@ -96,7 +96,8 @@ class Greetings:
 
     def ask_all(self, endpoints: Iterable[str]) -> Deferred[list[Hello | None]]:
         """Ask several servers at the same time."""
-        return gatherResults([ensureDeferred(self.ask(endpoint)) for endpoint in endpoints], consumeErrors=True)
+        asked = gatherResults([ensureDeferred(self.ask(endpoint)) for endpoint in endpoints], consumeErrors=True)
+        return asked.addErrback(lambda failure: failure.value.subFailure)
 
     def _is_for_this_group(self, hello: Hello) -> bool:
         parts = self._parts
