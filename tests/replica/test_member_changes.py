@@ -9,6 +9,7 @@ from twisted.internet.defer import fail
 from twisted_kv.constants import ELECTION_TICKS
 from twisted_kv.errors import StartRefused
 from twisted_kv.state_machine.members import Membership
+from twisted_kv.transport.protocol import PEER_STEP
 
 
 @pytest.fixture(params=["raft", "paxos"])
@@ -230,3 +231,20 @@ def test_hazard_37_a_directory_of_another_group_is_refused(make_group):
     assert ["another group of the same gid" in failure.value.text for failure in group.failures] == [True]
     del group.members[2]
     group.initialize(1)
+
+
+def test_a_new_directory_votes_only_when_it_has_the_data(changing):
+    """It could help to elect a leader that lacks what the lost one had acknowledged."""
+    group = changing.group
+    lost = next(node for node in group.members if node != group.leader())
+    group.stop(lost)
+    group.start(lost, path=group.path / "empty")
+    handlers = group.network.handlers[f"e{lost}"]
+    group.network.handlers[f"e{lost}"] = {**handlers, PEER_STEP: lambda body: None}
+    group.advance(4)
+    assert (
+        group.members[lost].status()["role"] == "copy" and lost not in group.members[lost].record.members.incarnations
+    )
+    group.network.handlers[f"e{lost}"] = handlers
+    group.advance(3)
+    assert group.members[lost].status()["voter"] and len(group.digests()) == 1
