@@ -123,7 +123,7 @@ RARE_EVENTS: Final[Mapping[str, str]] = {
 }
 
 LIKELY_PLANS: Final[Mapping[str, str]] = {
-    "leader with a hung disk": "disks",
+    "leader with a hung disk": "clocks",
     "leader with a full disk": "disks",
     "save refused by a full disk": "disks",
     "checkpoint refused by a full disk": "disks",
