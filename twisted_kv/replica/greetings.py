@@ -9,8 +9,9 @@ from collections.abc import Iterable
 from typing import Any, ClassVar, Final
 
 import msgspec
-from twisted.internet.defer import Deferred, ensureDeferred, gatherResults
+from twisted.internet.defer import Deferred, FirstError, ensureDeferred, gatherResults
 from twisted.logger import Logger
+from twisted.python.failure import Failure
 
 from twisted_kv.codec import Malformed
 from twisted_kv.interfaces import LostAnswer, NotSent
@@ -97,8 +98,13 @@ class Greetings:
     def ask_all(self, endpoints: Iterable[str]) -> Deferred[list[Hello | None]]:
         """Ask several servers at the same time."""
         asked = gatherResults([ensureDeferred(self.ask(endpoint)) for endpoint in endpoints], consumeErrors=True)
-        return asked.addErrback(lambda failure: failure.value.subFailure)
+        return asked.addErrback(_first_error)
 
     def _is_for_this_group(self, hello: Hello) -> bool:
         parts = self._parts
         return (hello.kind, hello.gid, hello.consensus) == (parts.kind, parts.gid, parts.consensus)
+
+
+def _first_error(failure: Failure) -> Failure:
+    assert isinstance(failure.value, FirstError)
+    return failure.value.subFailure
