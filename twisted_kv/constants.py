@@ -45,6 +45,8 @@ OUTBOX_BYTES_MAX: Final = 32 * MIB
 TICK_SECONDS: Final = 0.05
 HEARTBEAT_TICKS: Final = 2
 ELECTION_TICKS: Final = 8
+# A spare gets the place of a voter that is silent for so long: longer than a machine needs to restart.
+REPLACE_SECONDS_DEFAULT: Final = 300
 
 # Long poll: if there is no configuration after the group's own, the controller delays its answer for so long.
 CONFIGURATION_HELD_SECONDS: Final = 2.0

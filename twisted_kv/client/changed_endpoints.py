@@ -48,18 +48,18 @@ def endpoints_after(
     >>> endpoints_after(["proxy1", "proxy2"], {"proxy1": 1}, after, (4, "inner4"), 2).endpoints
     ('proxy1', 'inner4')
     """
-    inner = {voter.endpoint: voter.node for voter in members.voters}
+    inner = {each.endpoint: each.node for each in (*members.places, *members.spares)}
     found = {endpoint: nodes.get(endpoint, inner.get(endpoint, 0)) for endpoint in listed}
     kept = [endpoint for endpoint in listed if not removed or found[endpoint] != removed]
     unclear: list[str] = []
     if removed and len(kept) == len(listed):
         # The removed server does not answer: its endpoint is the one that belongs to no other server.
         unclear = [endpoint for endpoint in listed if not found[endpoint]]
-        missing = members.incarnations.keys() - found.values() - ({added[0]} if added else set())
+        missing = {*inner.values(), *members.incarnations} - {*found.values()} - ({added[0]} if added else set())
         if len(unclear) <= len(missing):
             unclear = []
         elif not missing:
             kept, unclear = [endpoint for endpoint in listed if found[endpoint]], []
-    if added is not None and added[0] in members.incarnations and added[0] not in found.values():
+    if added is not None and added[0] in inner.values() and added[0] not in found.values():
         kept.append(added[1])
     return ChangedEndpoints(tuple(kept), tuple(unclear))

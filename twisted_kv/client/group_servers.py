@@ -84,10 +84,12 @@ class GroupServers:
             KVError: that is impossible.
         """
         if change.added is not None:
+            is_spare = False
             if change.removed:
-                await self.admin.check_replacement(change.removed, change.added[0])
+                members = await self.admin.check_replacement(change.removed, change.added[0])
+                is_spare = members.find(change.removed) in members.spares
             await self._free_address(change.removed, *change.added)
-            await self.admin.add_learner(*change.added)
+            await self.admin.add_learner(*change.added, is_spare)
 
     async def complete(self, change: ServerChange) -> MembersReport:
         """Make a change, and return the members afterwards. Can be repeated after an interruption."""
@@ -98,8 +100,9 @@ class GroupServers:
         elif not change.removed:
             members = await self.admin.add(*change.added)
         else:
-            await self.admin.check_replacement(change.removed, change.added[0])
+            members = await self.admin.check_replacement(change.removed, change.added[0])
             if await self._free_address(change.removed, *change.added):
+                await self.admin.add_learner(*change.added, members.find(change.removed) in members.spares)
                 members = await self.admin.add(*change.added)
             else:
                 old = (await self.admin.members()).find(change.removed)

@@ -80,43 +80,55 @@ class MemberAdmin:
         return await self._change("show")
 
     async def add(self, node: int, endpoint: str) -> MembersReport:
-        """Add a server, and wait until it has caught up and votes."""
-        await self.add_learner(node, endpoint)
-        return await self._promote(node, endpoint)
+        """Add a server, and wait until it has caught up and votes. A spare only catches up."""
+        members = await self.add_learner(node, endpoint)
+        if members.find(node) not in members.spares:
+            return await self._promote(node, endpoint)
+        await self._prepare_vote(node, endpoint)
+        return members
+
+    async def set_replicas(self, replicas: int) -> MembersReport:
+        """Set how many voters the group is meant to have. With 2, either of two voters may go on alone."""
+        return await self._change("set", replicas=replicas)
 
     async def replace(self, node: int, new_node: int, endpoint: str, is_dead: bool) -> MembersReport:
         """Replace a server by another one.
 
         A dead server is removed before the new one votes: else the majority would be larger for a moment, and all
-        others be needed.
+        others be needed. The successor of a spare is a spare.
 
         Raises:
             BadRequest: the new server cannot take the place of the other one; nothing was changed.
         """
-        await self.check_replacement(node, new_node)
-        await self.add_learner(new_node, endpoint)
+        members = await self.check_replacement(node, new_node)
+        is_spare = members.find(node) in members.spares
+        members = await self.add_learner(new_node, endpoint, is_spare)
         await self._wait_for("check", new_node)
-        if is_dead:
+        if members.find(new_node) in members.spares and members.find(node) not in members.places:
+            await self._prepare_vote(new_node, endpoint)
+            return await self.remove(node)
+        # A spare votes first, so that a repeated command finds that it is meant to.
+        if is_dead and members.find(new_node) not in members.spares:
             await self.remove(node)
             return await self._promote(new_node, endpoint)
         await self._promote(new_node, endpoint)
         return await self.remove(node)
 
-    async def check_replacement(self, node: int, new_node: int) -> None:
-        """Raise BadRequest if ``new_node`` cannot take the place of ``node``."""
+    async def check_replacement(self, node: int, new_node: int) -> MembersReport:
+        """Return the members; raise BadRequest if ``new_node`` cannot take the place of ``node``."""
         members = await self.members()
         try:
             members.check_replacement(node, new_node)
         except ValueError as error:
             raise BadRequest(str(error)) from None
+        return members
 
-    async def add_learner(self, node: int, endpoint: str) -> None:
+    async def add_learner(self, node: int, endpoint: str, is_spare: bool = False) -> MembersReport:
         """Add a server that does not vote yet. It may have been started just now, and not listen yet."""
         deadline = self._clock.seconds() + self._seconds
         while True:
             try:
-                await self._change("add", node, endpoint)
-                return
+                return await self._change("add", node, endpoint, is_spare=is_spare)
             except Unavailable:
                 if self._clock.seconds() >= deadline:
                     raise
@@ -128,10 +140,13 @@ class MemberAdmin:
             with suppress(KVError):
                 self._endpoints = tuple(dict.fromkeys((*self._endpoints, *await self._find_endpoints())))
 
-    async def _promote(self, node: int, endpoint: str) -> MembersReport:
+    async def _prepare_vote(self, node: int, endpoint: str) -> None:
+        await self._wait_for("check", node)
         if self._before_vote is not None:
-            await self._wait_for("check", node)
             await self._before_vote(node, endpoint)
+
+    async def _promote(self, node: int, endpoint: str) -> MembersReport:
+        await self._prepare_vote(node, endpoint)
         return await self._until_led(await self._wait_for("promote", node))
 
     async def _wait_for(self, action: str, node: int) -> MembersReport:
@@ -176,10 +191,11 @@ class MemberAdmin:
             await deferLater(self._clock, ELECTION_RETRY_SECONDS)
         return changed
 
-    async def _change(self, action: Any, node: int = 0, endpoint: str = "") -> MembersReport:
+    async def _change(self, action: Any, node: int = 0, endpoint: str = "", **fields: Any) -> MembersReport:
         if not 0 <= node < 2**63:
             raise BadRequest(f"{node} is not the number of a server")
-        body = CHANGE_MEMBERS.encode(ChangeMember(self._gid, action, node, endpoint, self._cluster, self._identity))
+        group = self._cluster, self._identity
+        body = CHANGE_MEMBERS.encode(ChangeMember(self._gid, action, node, endpoint, *group, **fields))
         answer = await self._call_leader(self._endpoints, ADM_MEMBERS, body, self._seconds)
         if isinstance(answer, Refused):
             raise by_name(answer.error, answer.text)

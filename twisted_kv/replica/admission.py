@@ -18,7 +18,7 @@ from twisted_kv.errors import StartRefused
 from twisted_kv.replica.greetings import Greetings
 from twisted_kv.replica.member_parts import MemberParts
 from twisted_kv.replica.member_record import MemberRecord
-from twisted_kv.state_machine.members import Members, Membership, formed_members
+from twisted_kv.state_machine.members import PAIR, Members, Membership, formed_members
 from twisted_kv.transport.protocol import Hello
 
 ASK_SECONDS: Final = 0.1
@@ -88,7 +88,7 @@ class Admission:
             return self._greetings.own()
         if (hello.node,) == self._founds_with[:1]:
             self._founder = hello.incarnation
-        return self._greetings.own(founds_with=self._founds_with)
+        return self._greetings.own(founds_with=self._founds_with, is_spare=self._parts.is_spare)
 
     def stop(self) -> None:
         """Stop asking."""
@@ -149,7 +149,8 @@ class Admission:
             identity = f"{self._parts.random.getrandbits(128):032x}"
             # Without endpoints: each member has its own, which may be those of proxies.
             voters = {**self._waiting, node: self._record.incarnation}
-            self._accept(Membership(formed_members(voters, {}, identity)))
+            replicas = PAIR if len(voters) == PAIR and self._parts.kind == "group" else 0
+            self._accept(Membership(formed_members(voters, {}, identity, replicas)))
 
     def _accept(self, membership: Membership) -> None:
         is_same_group = self._record.members.identity in ("", membership.members.identity)

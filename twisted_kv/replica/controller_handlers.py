@@ -31,6 +31,7 @@ from twisted_kv.state_machine.controller_commands import (
     CLAIMS,
     CONFIGURATION_QUERIES,
     CONTROLLER_COMMANDS,
+    END_EPOCHS,
     OPEN_ADMIN_SESSIONS,
     USER_QUERIES,
     AdminCommand,
@@ -45,6 +46,7 @@ from twisted_kv.transport.protocol import (
     CTL_AUDIT,
     CTL_CHANGE,
     CTL_CLAIM,
+    CTL_END_EPOCH,
     CTL_ENROLL,
     CTL_NEXT,
     CTL_QUERY,
@@ -98,6 +100,7 @@ class ControllerHandlers(Handlers):
             CTL_ENROLL: self.enroll,
             CTL_CHANGE: self.change,
             CTL_CLAIM: self.claim,
+            CTL_END_EPOCH: self.end_epoch,
             CTL_QUERY: self.query,
             CTL_USERS: self.users,
             CTL_AUDIT: self.audit,
@@ -167,6 +170,11 @@ class ControllerHandlers(Handlers):
     def claim(self, body: bytes) -> Deferred[Any]:
         """Handle CTL_CLAIM."""
         return self._command(body, CLAIMS, unchanged)
+
+    def end_epoch(self, body: bytes) -> Deferred[Any]:
+        """Handle CTL_END_EPOCH."""
+        request = END_EPOCHS.decode(body)
+        return self._read(request, unchanged) if request.is_query else self._submit(body, unchanged)
 
     def query(self, body: bytes) -> Deferred[Any]:
         """Handle CTL_QUERY: linearizable, so that it reflects every change completed before."""

@@ -3,13 +3,15 @@
 A member changes its record when it applies a command, or when another one answers with a later record. One that enters
 an epoch in the second way may vote at once. To campaign, it needs the entry that began the epoch; with Paxos, the one
 that began the epoch before. Messages of other epochs are dropped.
+
+A voter of two can also leave an epoch before it has ended (replica/pair). Its core gets no message from then on.
 """
 
 from __future__ import annotations
 
 from collections.abc import Callable, Coroutine, Mapping
 from functools import partial
-from typing import Any, ClassVar, Protocol
+from typing import Any, ClassVar, Final, Protocol
 
 import msgspec
 from twisted.internet.defer import Deferred, DeferredLock, ensureDeferred
@@ -17,12 +19,15 @@ from twisted.logger import Logger
 
 from twisted_kv.consensus.types import LearnerSeen, NodeID, Position, Restored
 from twisted_kv.interfaces import IConsensus
+from twisted_kv.replica.epoch_end import EpochEnd, end_alone
 from twisted_kv.replica.loop_interfaces import IReplicaListener
 from twisted_kv.replica.member_parts import MemberParts
 from twisted_kv.replica.member_record import MemberRecord
 from twisted_kv.replica.peer_messages import PeerMessenger
 from twisted_kv.replica.ready_loop import Replica
 from twisted_kv.state_machine.members import Members, Membership
+
+ALL_ENTRIES: Final = 1 << 62
 
 
 class IEpochListener(IReplicaListener, Protocol):
@@ -47,7 +52,6 @@ class Epochs:
     Attributes:
         replica: runs the core of the present epoch.
         reported: an entry that the group had committed before this member started.
-        levels: as in PeerMessenger.
     """
 
     log: ClassVar[Logger] = Logger()
@@ -67,13 +71,28 @@ class Epochs:
         self._saving = DeferredLock()
         self._directories = _directories(record.members)
         self.reported = reported
-        self.levels: Mapping[NodeID, int] = {}
         core, messenger = self._make_core(restored, applied)
         files = parts.directory.log, parts.log_disk
         self.replica = Replica(
             core, parts.machine, *files, messenger, parts.clock, applied, listener, parts.stats, parts.log_fields
         )
         self.replica.members = record.members
+
+    def start(self) -> None:
+        """Start the replica; its core does nothing in an epoch that this member has left."""
+        if self._record.has_left:
+            self._save(self._stop_core)
+        self.replica.start()
+
+    @property
+    def levels(self) -> Mapping[NodeID, int]:
+        """As in PeerMessenger."""
+        return self._messenger.levels
+
+    @property
+    def heard(self) -> tuple[int, int]:
+        """A value that changes with each message of a voter, and with each epoch."""
+        return self._record.members.epoch, self._messenger.from_voters
 
     def change(self, proposed: Members, position: Position) -> bool:
         """Apply a command at this position; return whether it has an effect. The record can be ahead of the log."""
@@ -94,12 +113,42 @@ class Epochs:
             self._save(self._record.save)
             self._on_changed()
 
+    def own_end(self) -> EpochEnd | None:
+        """Return how this voter of two would end the present epoch alone; None if it must not."""
+        record, is_paxos = self._record, self._parts.consensus == "paxos"
+        own = record.members.find(self._parts.node)
+        assert own is not None
+        return end_alone(own, record.members, record.start, self.replica.restored(ALL_ENTRIES), is_paxos)
+
+    def leave(self) -> Deferred[None]:
+        """Leave the present epoch for good, unless it ends meanwhile; fire when that is on disk."""
+        self._save(partial(self._leave, self._record.members.epoch))
+        return self.wait_until_saved()
+
     def wait_until_saved(self) -> Deferred[None]:
         """Fire when all changes so far are on disk."""
         return self._saving.run(lambda: None)
 
     def _save(self, work: Callable[[], Coroutine[Any, Any, None]]) -> None:
         self._saving.run(lambda: ensureDeferred(work())).addErrback(self._listener.on_failed)
+
+    async def _stop_core(self) -> None:
+        self._messenger.close()
+        await self.replica.leave_epoch()
+
+    async def _leave(self, epoch: int) -> None:
+        record = self._record
+        if epoch != record.members.epoch:
+            return
+        await self._stop_core()
+        await self._listener.cancel_snapshot()
+        await record.leave_epoch(self.replica.restored(ALL_ENTRIES))
+        self.log.warn(
+            "The other server is silent: this one has left epoch {epoch}, and asks the controllers to go on alone",
+            event="epoch_left",
+            **self._parts.log_fields,
+            epoch=epoch,
+        )
 
     async def _enter(self, membership: Membership) -> None:
         record, replica = self._record, self.replica
@@ -108,7 +157,9 @@ class Epochs:
         await replica.end_epoch()
         await self._listener.cancel_snapshot()
         await replica.tell_last_index(membership.start[0])
-        restored = replica.restored(membership.start[0])
+        end = self.own_end() if record.has_left and membership.ended_by == record.incarnation else None
+        has_won = end is not None and end.following.start == membership.start
+        restored = end.restored if end is not None and has_won else replica.restored(membership.start[0])
         await record.begin_epoch(membership, restored)
         self.log.info(
             "Epoch {epoch}: the voters are {voters}",
@@ -139,7 +190,7 @@ class Epochs:
             restored, epoch_start=record.start, previous_start=previous_start, reported=self.reported
         )
         core = parts.make_core(record.core_id, frozenset(record.members.incarnations), restored, applied)
-        messenger = PeerMessenger(
+        self._messenger = PeerMessenger(
             parts.gid,
             record.core_id,
             record.incarnation,
@@ -151,8 +202,7 @@ class Epochs:
             record.members.epoch,
             self._listener.on_later_epoch,
         )
-        self.levels = messenger.levels
-        return core, messenger
+        return core, self._messenger
 
 
 def _directories(members: Members) -> dict[NodeID, str]:

@@ -23,7 +23,7 @@ from twisted_kv.replica.ready_loop import Replica
 from twisted_kv.replica.reconciler import NotReady, task_key
 from twisted_kv.replica.recovered_shards import NO_ROWS, RecoveredShards
 from twisted_kv.replica.stats import Stats
-from twisted_kv.state_machine.claims import GroupVoters
+from twisted_kv.state_machine.claims import voters_of
 from twisted_kv.state_machine.commands import (
     GROUP_COMMANDS,
     AdoptControllers,
@@ -175,14 +175,14 @@ class GroupTasks:
     async def _report(self, answer: ConfigurationAnswer) -> None:
         """Report what the controllers lack: the voters, and sometimes an entry that this group has committed."""
         committed = (0, 0)
-        if self._clock.seconds() >= self._next_report:
+        members = self._replica.members
+        if self._clock.seconds() >= self._next_report or answer.lacks_voters:
             self._next_report = self._clock.seconds() + REPORT_SECONDS
             committed = await find_committed(self._replica)
         member = answer.configuration.member(self._gid)
-        if member is not None and (answer.lacks_voters or committed > answer.committed):
-            members = self._replica.members
-            servers = tuple([(voter.node, voter.endpoint) for voter in members.voters])
-            voters = GroupVoters(members.epoch, servers) if answer.lacks_voters else None
+        # Only a confirmed leader reports voters: the controllers conclude that no later epoch had begun before.
+        if member is not None and committed[1] and (answer.lacks_voters or committed > answer.committed):
+            voters = voters_of(members, answer.recoveries) if answer.lacks_voters else None
             report = Claim(self._gid, member.joined, self._identity, answer.cluster, voters, committed)
             await self._ask(self._controllers, CTL_CLAIM, CONTROLLER_COMMANDS.encode(report), ASK_SECONDS)
 

@@ -2,14 +2,14 @@
 
 A member without a leader asks the others for their records: it may have been cut off while the voters changed, or
 removed. The leader asks the silent members, which so get its record. If a new directory answers at the address of one,
-the leader gives it that place as a learner, and the vote when it has caught up. Each step follows from the record, so
-a new leader continues.
+the leader gives it that place as a learner, and the vote when it has caught up. The place of one that stays silent
+goes to a spare. Each step follows from the record, so a new leader continues.
 """
 
 from __future__ import annotations
 
 from collections import Counter
-from collections.abc import Callable, Coroutine, Mapping
+from collections.abc import Callable, Collection, Coroutine, Mapping
 from contextlib import suppress
 from typing import Any, Final
 
@@ -67,6 +67,7 @@ class MemberChanges:
         self._lost = lost_endpoints(parts, record)
         self._tells_lost_at = 0.0
         self._led_at = parts.clock.seconds()
+        self._silent_since: dict[NodeID, float] = {}
         self._next: IDelayedCall | None = None
         self._busy: set[Callable[..., Any]] = set()
         self._stopped = False
@@ -114,6 +115,8 @@ class MemberChanges:
             self._greetings.ask_all(each for each in self._lost if each not in self._parts.peers.values())
         if replica.is_leader:
             self._run(self._lead)
+        elif replica.standing.leader != NOBODY:
+            self._silent_since.clear()
         # A learner keeps its leader when that is silent, since it cannot elect another one.
         if replica.standing.leader != NOBODY and replica.status().silent_ticks * TICK_SECONDS < LEADERLESS_SECONDS:
             self._led_at = now
@@ -143,6 +146,9 @@ class MemberChanges:
     async def _lead(self) -> None:
         members, progress = self._record.members, self._progress()
         silent = [node for node in members.endpoints if node != self._parts.node and not progress.of(node).answers]
+        # A learner counts as answering for a moment after each attempt to reach it.
+        still = {node: since for node, since in self._silent_since.items() if progress.of(node).behind is None}
+        self._silent_since = dict.fromkeys(silent, self._parts.clock.seconds()) | still
         for learner in members.learners:
             if learner.node in silent:
                 self._replica.step(LearnerSeen(-learner.node))
@@ -154,15 +160,16 @@ class MemberChanges:
             if not members.has_directory(node, hello.incarnation)
         }
         is_current = self._record.members is members and self._replica.is_leader and not self._stopped
-        if is_current and (following := self._next_change(members, new)) is not None:
+        if is_current and (following := self._next_change(members, new, silent)) is not None:
             with suppress(NotLeader, Overloaded):
                 self._replica.submit(GROUP_COMMANDS.encode(SetMembers(following))).addErrback(lambda _: None)
 
-    def _next_change(self, members: Members, new: Mapping[NodeID, str]) -> Members | None:
+    def _next_change(self, members: Members, new: Mapping[NodeID, str], silent: Collection[NodeID]) -> Members | None:
         """Return the members after the next change that needs no command; None if there is none.
 
         Args:
             new: number → new directory that answers at the address of this member.
+            silent: the members that had not answered when this check began.
         """
         # The record has no addresses of a group that never changed.
         if members.num and (moved := members.moved_to(self._parts.peers)) is not members:
@@ -177,7 +184,17 @@ class MemberChanges:
             following = members.with_new_directory(node, incarnation)
             if progress.refuse_removal(node, following) is None:
                 return following
+        spare = next((each.node for each in members.spares if progress.is_near(each.node)), None)
+        for member in members.places:
+            if spare is not None and member.node in silent and self._is_overdue(member.node):
+                following = members.with_spare_for(member.node, spare)
+                if progress.refuse_removal(member.node, following) is None:
+                    return following
         return None
+
+    def _is_overdue(self, node: NodeID) -> bool:
+        now = self._parts.clock.seconds()
+        return 0 <= self._parts.replace_seconds <= now - self._silent_since.get(node, now)
 
     def _progress(self) -> MemberProgress:
         record = self._record

@@ -12,6 +12,7 @@ from twisted.python.failure import Failure
 
 from twisted_kv.codec import Codec
 from twisted_kv.consensus.types import NodeID, Restored
+from twisted_kv.constants import ELECTION_TICKS, REPLACE_SECONDS_DEFAULT
 from twisted_kv.interfaces import IConsensus, IDataStore, IDisk, ILogStore, INetwork, IStateMachine
 from twisted_kv.replica.committed_report import AskControllers
 from twisted_kv.replica.ready_loop import Replica
@@ -86,6 +87,9 @@ class MemberParts:
         joins: whether a new directory waits until it is added to an existing group.
         feature_level: supported by this program (state_machine/feature_level).
         ask_controllers: sends a request to the leading controller; None: this is a controller.
+        election_ticks: as in the settings of the core.
+        is_spare: whether a new directory is to be added as a spare.
+        replace_seconds: as leader, it gives the place of a server that is silent for so long to a spare; -1: never.
     """
 
     kind: Kind
@@ -110,6 +114,9 @@ class MemberParts:
     joins: bool = False
     feature_level: int = FEATURE_LEVEL
     ask_controllers: AskControllers | None = None
+    election_ticks: int = ELECTION_TICKS
+    is_spare: bool = False
+    replace_seconds: float = REPLACE_SECONDS_DEFAULT
 
     @property
     def log_fields(self) -> Mapping[str, Any]:

@@ -25,6 +25,8 @@ OUTDATED: Final = "outdated"
 """Name of the fact that marks a directory as unusable; its value is the index up to which entries are missing."""
 EXCLUDED: Final = "excluded"
 """Name of the fact that marks a directory of a group that was recovered without it; "": this was undone."""
+LEFT: Final = "left"
+"""Name of the fact with the last epoch that this directory has left, to end it alone (replica/pair)."""
 EXCLUDED_MESSAGE: Final = (
     "this group was recovered without this server (twisted-kv recover), so it cannot come back with this directory. To "
     "add it again, start it with an empty directory, --join and a new --node"
@@ -62,6 +64,7 @@ class MemberRecord:
         self.membership: Membership | None = None
         self.members = Members()
         self._was_member = REMOVED_FACT in facts
+        self._left = facts.get(LEFT)
         if (stored := read_membership(facts)) is not None:
             voters = stored.members.incarnations
             # The record of a group that has never changed contains no endpoints.
@@ -74,6 +77,11 @@ class MemberRecord:
     def phase(self) -> Phase:
         """Whether this directory is a member."""
         return "member" if self.is_in(self.members) else "removed" if self._was_member else "waiting"
+
+    @property
+    def has_left(self) -> bool:
+        """Whether this directory takes no more part in the present epoch."""
+        return self._left == str(self.members.epoch)
 
     @property
     def core_id(self) -> NodeID:
@@ -109,15 +117,22 @@ class MemberRecord:
             restored: what the log is to contain. Later entries belong to the epoch before, where they were never
                 committed. The file may also lack what the last messages of that epoch have changed.
         """
-        is_next = self.phase == "member" and membership.members.epoch == self.members.epoch + 1
-        previous_start = (self.start.index, self.start.term) if is_next else membership.start
-        membership = Membership(membership.members, membership.start, previous_start)
+        membership = membership.entered_from(self.membership if self.phase == "member" else None)
+        await self._save_with_log(self._facts(membership), restored)
+        self.use(membership)
+
+    async def leave_epoch(self, restored: Restored) -> None:
+        """Save that this directory has left the present epoch, with a log that does not change until the next one."""
+        epoch = str(self.members.epoch)
+        await self._save_with_log({LEFT: epoch}, restored)
+        self._left = epoch
+
+    async def _save_with_log(self, facts: Mapping[str, str], restored: Restored) -> None:
         last = restored.entries[-1].index if restored.entries else restored.boundary.index
         first = restored.unsaved_from or last + 1
         unsaved = [entry for entry in restored.entries if entry.index >= first]
-        begin, facts = self._parts.directory.log.begin_epoch, self._facts(membership)
-        await self._save_when_there_is_room(partial(begin, facts, restored.hard_state, first, unsaved))
-        self.use(membership)
+        save = self._parts.directory.log.begin_epoch
+        await self._save_when_there_is_room(partial(save, facts, restored.hard_state, first, unsaved))
 
     async def mark(self, facts: Mapping[str, str]) -> None:
         """Try to save why this server stops. If the disk is full or broken, it finds that out again at its start."""

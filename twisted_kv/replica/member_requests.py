@@ -68,13 +68,14 @@ class MemberRequests(Handlers):
         return {ADM_MEMBERS: self._handler(ADM_MEMBERS, self.change)}
 
     def learners(self) -> list[dict[str, Any]]:
-        """Return the servers that are being added, as plain values: node endpoint answers behind; [] if not leading."""
+        """Return the servers that are being added, and the spares, as plain values; [] if not leading."""
         replica = self._running()
         if replica is None or not replica.is_leader:
             return []
         found = [(learner, self._seen(replica).of(learner.node)) for learner in replica.members.learners]
         return [
             {"node": node.node, "endpoint": node.endpoint, "answers": seen.answers, "behind": seen.behind}
+            | ({"spare": True} if node.is_spare else {})
             for node, seen in found
         ]
 
@@ -98,6 +99,8 @@ class MemberRequests(Handlers):
                 return await self._report(replica, members)
             if request.action == "add":
                 following = await self._with_learner(members, request)
+            elif request.action == "set":
+                following = self._with_replicas(members, request.replicas)
             elif request.action in ("check", "promote"):
                 following = await self._with_voter(replica, members, request.node)
                 if request.action == "check" and not isinstance(following, Refused):
@@ -165,7 +168,15 @@ class MemberRequests(Handlers):
             return Refused("BadRequest", f"{request.endpoint} is node {hello.node}, not {request.node}")
         if hello.phase != "waiting":
             return Refused("BadRequest", f"{request.endpoint} belongs to a group already: it needs an empty directory")
-        return members.with_learner(GroupMember(request.node, hello.incarnation, request.endpoint))
+        is_spare = hello.is_spare or request.is_spare
+        return members.with_learner(GroupMember(request.node, hello.incarnation, request.endpoint, is_spare=is_spare))
+
+    def _with_replicas(self, members: Members, replicas: int) -> Members:
+        if self._parts.kind == "controller":
+            raise ValueError("the controllers always need a majority: nobody could decide which of two goes on")
+        if replicas < 1:
+            raise ValueError("a group has at least one replica")
+        return members.with_replicas(replicas)
 
     async def _refuse_silent(self, endpoint: str, problem: str) -> Refused:
         """Return why a server does not greet. With certificates, only servers of the same group may ask for that."""

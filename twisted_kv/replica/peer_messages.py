@@ -32,6 +32,7 @@ class PeerMessenger:
 
     Attributes:
         levels: node → feature level that its program supports, from its last message, learners included.
+        from_voters: number of requests of voters so far.
     """
 
     def __init__(
@@ -58,6 +59,11 @@ class PeerMessenger:
         self._epoch = epoch
         self._on_later_epoch = on_later_epoch
         self.levels: dict[NodeID, int] = {}
+        self.from_voters = 0
+
+    def close(self) -> None:
+        """Drop all messages that arrive from now on."""
+        self._directories = {}
 
     def send(self, messages: Iterable[Any]) -> None:
         """Send each message to its ``to``; those to one receiver are sent together, in order."""
@@ -89,4 +95,5 @@ class PeerMessenger:
         if any(message.sender != step.sender for message in messages):
             raise Malformed("a message names another sender than its envelope")
         self.levels[abs(step.sender)] = step.level
+        self.from_voters += step.sender > 0
         return messages

@@ -299,6 +299,11 @@ class Replica:
         await self._wait_until_idle()
         self._end_epoch()
 
+    async def leave_epoch(self) -> None:
+        """As ``end_epoch``, but the next one may be long in coming: report that there is no leader."""
+        await self.end_epoch()
+        self._on_soft_state(SoftState(Role.FOLLOWER, self._standing.term, NOBODY))
+
     def start_epoch(self, core: IConsensus, messenger: IMessenger) -> None:
         """Continue with another core."""
         campaigns = self._standing.role is Role.LEADER

@@ -84,13 +84,22 @@ class Survivor:
 
     def end_epoch(self, entries: Sequence[Entry]) -> tuple[list[Entry], Members]:
         """Return the entries after the data without those that follow the end of the epoch, and the members then."""
-        members = self._recorded
-        for place, entry in enumerate(entries):
-            for proposed in _members_in(entry) if entry.index > self.start.index else ():
-                members = members.followed_by(proposed) or members
-            if members.epoch > self.epoch:
-                return list(entries[: place + 1]), members
-        return list(entries), members
+        return until_epoch_ends(entries, self._recorded, self.start)
+
+
+def until_epoch_ends(entries: Sequence[Entry], recorded: Members, start: Position) -> tuple[list[Entry], Members]:
+    """Return the entries without those that follow the end of an epoch, and the members after them.
+
+    Args:
+        recorded, start: members of this epoch, and the entry that began it.
+    """
+    members = recorded
+    for place, entry in enumerate(entries):
+        for proposed in _members_in(entry) if entry.index > start.index else ():
+            members = members.followed_by(proposed) or members
+        if members.epoch > recorded.epoch:
+            return list(entries[: place + 1]), members
+    return list(entries), members
 
 
 def read_survivor(path: str, log: ILogStore, data: IDataStore) -> Survivor:
@@ -185,10 +194,15 @@ def recover(survivors: Sequence[Survivor], incarnation: str, identity: str) -> R
         EXCLUDED: "",
         LOST_FACT: msgspec.json.encode([each.endpoint for each in members.voters if each != known]).decode(),
     }
-    # With Paxos, it counts the decided slots, and a member leads only with those up to the start of its epoch.
-    hard_state = HardState(term, index if is_paxos else NOBODY)
-    end = Entry(index, term, (GROUP_COMMANDS.encode(SetMembers(following)),))
+    hard_state, end = last_entry(following, Position(index, term), is_paxos)
     return Recovery(chosen, facts, hard_state, (*replaced, end), empty, identity)
+
+
+def last_entry(following: Members, start: Position, is_paxos: bool) -> tuple[HardState, Entry]:
+    """Return hard state and entry with which one server ends an epoch, in a term of its own."""
+    # With Paxos, it counts the decided slots, and a member leads only with those up to the start of its epoch.
+    hard_state = HardState(start.term, start.index if is_paxos else NOBODY)
+    return hard_state, Entry(start.index, start.term, (GROUP_COMMANDS.encode(SetMembers(following)),))
 
 
 def save_recovery(log: ILogStore, recovery: Recovery) -> None:

@@ -31,9 +31,10 @@ from twisted_kv.replica.long_poll import LongPolls
 from twisted_kv.replica.member_changes import MemberChanges
 from twisted_kv.replica.member_parts import ITasks, MemberParts
 from twisted_kv.replica.member_record import OUTDATED, MemberRecord, outdated_message
+from twisted_kv.replica.pair import Pair
 from twisted_kv.replica.ready_loop import Replica
 from twisted_kv.replica.reconciler import Reconciler
-from twisted_kv.state_machine.members import Members
+from twisted_kv.state_machine.members import PAIR, Members
 from twisted_kv.state_machine.shard_group import GroupMachine
 from twisted_kv.transport.protocol import Hello
 
@@ -107,7 +108,8 @@ class RunningMember:
         work = server.make_tasks(replica, replica.identity).work
         self._reconciler = Reconciler(replica, parts.machine.tasks, work, parts.clock)
         self._changes = MemberChanges(parts, record, server.greetings, epochs, self._may_act, self._stop_for_good)
-        self._background: list[IBackground] = [self._reconciler, self._changes]
+        self._pair = Pair(parts, record, epochs)
+        self._background: list[IBackground] = [self._reconciler, self._changes, self._pair]
         if self._group is not None:
             self._background.append(ExpiryClock(replica, cast(Clocked, self._group), parts.clock))
         if parts.raises_level:
@@ -120,7 +122,7 @@ class RunningMember:
             voters = frozenset(self._record.members.incarnations)
             self._parts.consistency_check.start(self.replica, voters, self.on_failed)
         self._watch_peers()
-        self.replica.start()
+        self._epochs.start()
         for work in self._background:
             work.start()
 
@@ -164,7 +166,16 @@ class RunningMember:
             facts["missing"] = reported - core.last
         if self.replica.disk_full:
             facts["disk_full"] = True
-        return {**facts, "voters": len(self._record.members.voters), **self.checkpoints.status()}
+        members = self._record.members
+        if members.replicas:
+            facts["replicas"] = members.replicas
+        # The first commit of an epoch shows that a second voter has entered it.
+        is_alone = len(members.voters) == 1 or (members.promoted and core.commit <= self._record.start.index)
+        if members.replicas == PAIR and self.replica.is_leader and is_alone:
+            facts["alone"] = True
+        if members.find(self._parts.node) in members.spares:
+            facts["spare"] = True
+        return {**facts, "voters": len(members.voters), **self.checkpoints.status()}
 
     def _may_act(self) -> bool:
         return self._group is None or not self._group.lacks_claim
@@ -260,6 +271,7 @@ class RunningMember:
             self._server.on_removed()
             return
         self._watch_peers()
+        self._pair.start()
         if self._parts.consistency_check is not None:
             self._parts.consistency_check.set_voters(frozenset(self._record.members.incarnations))
         self._server.long_polls.check()

@@ -24,6 +24,7 @@ from twisted_kv.state_machine.controller_commands import (
     ADMIN_COMMANDS,
     CLAIMS,
     CONFIGURATION_QUERIES,
+    END_EPOCHS,
     AdminCommand,
     SetUser,
 )
@@ -74,6 +75,7 @@ ALLOWED_ROLES: Final[Mapping[str, frozenset[Role]]] = {
     protocol.CTL_QUERY: _ALL,
     protocol.CTL_NEXT: _GROUPS,
     protocol.CTL_CLAIM: _GROUPS,
+    protocol.CTL_END_EPOCH: _GROUPS,
     protocol.CTL_USERS: _ADMINS,
     protocol.CTL_AUDIT: _ADMINS,
     protocol.ADM_CUT: _ADMINS,
@@ -93,6 +95,7 @@ ALLOWED_ROLES: Final[Mapping[str, frozenset[Role]]] = {
             protocol.CTL_QUERY,
             protocol.CTL_NEXT,
             protocol.CTL_CLAIM,
+            protocol.CTL_END_EPOCH,
             protocol.CTL_USERS,
             protocol.CTL_AUDIT,
         )
@@ -304,6 +307,10 @@ def _claim_sender(body: bytes) -> tuple[str, str]:
     return "group", str(CLAIMS.decode(body).gid)
 
 
+def _end_epoch_sender(body: bytes) -> tuple[str, str]:
+    return "group", str(END_EPOCHS.decode(body).gid)
+
+
 def _pull_sender(body: bytes) -> tuple[str, str]:
     return "group", str(PULLS.decode(body).taker)
 
@@ -323,6 +330,7 @@ _SENDERS: Final[Mapping[str, Callable[[bytes], tuple[str, str]]]] = {
     protocol.SHARD_PULL: _pull_sender,
     protocol.SHARD_DROP: _drop_sender,
     protocol.CTL_CLAIM: _claim_sender,
+    protocol.CTL_END_EPOCH: _end_epoch_sender,
     protocol.CTL_NEXT: _query_sender,
     protocol.WHO_WAITS: _announcement_sender,
 }

@@ -300,6 +300,9 @@ def _member(
             raises_level=True,
             joins=settings.joins,
             ask_controllers=ask_controllers,
+            election_ticks=core_settings.election_ticks,
+            is_spare=settings.is_spare,
+            replace_seconds=settings.replace_seconds,
         )
         return Member(parts, handlers, tasks, failed)
     except StartRefused:

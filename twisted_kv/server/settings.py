@@ -16,6 +16,7 @@ from typing import Any, Final, Literal
 from twisted_kv.consensus.paxos.ballots import NODES_MAX
 from twisted_kv.constants import (
     LOG_BYTES_MAX_DEFAULT,
+    REPLACE_SECONDS_DEFAULT,
     SHARDS_DEFAULT,
     SHARDS_MAX,
     VALUE_BYTES_CEILING,
@@ -81,6 +82,8 @@ class Settings:
         redis: server endpoint for clients of Redis; None: none.
         log_format: "text" (the log of twistd) or "json".
         joins: whether this replica waits to be added to an existing group.
+        is_spare: whether it is added as a spare.
+        replace_seconds: a spare takes the place of a server that is silent for so long; -1: never.
     """
 
     kind: Kind
@@ -108,6 +111,8 @@ class Settings:
     log_format: str = "text"
     joins: bool = False
     redis: str | None = None
+    is_spare: bool = False
+    replace_seconds: int = REPLACE_SECONDS_DEFAULT
 
     @property
     def credentials(self) -> Credentials | None:
@@ -148,6 +153,7 @@ def settings_from(kind: Kind, given: Mapping[str, Any], config: Mapping[str, Any
             except ValueError as error:
                 raise BadSettings(f"{'' if name in given else place}--{name}: {error}") from None
         values[option.attribute] = value
+    values["joins"] = values.get("joins") or values.get("is_spare", False)
     settings = Settings(**values)
     _check_together(settings)
     return settings
@@ -155,7 +161,8 @@ def settings_from(kind: Kind, given: Mapping[str, Any], config: Mapping[str, Any
 
 def _check_together(settings: Settings) -> None:
     if settings.joins and settings.peers:
-        raise BadSettings("--join is for an existing group, which knows its members: leave out --peer")
+        option = "--spare" if settings.is_spare else "--join"
+        raise BadSettings(f"{option} is for an existing group, which knows its members: leave out --peer")
     if settings.kind != "node" and not settings.joins and not settings.peers:
         raise BadSettings("--peer is missing")
     if settings.kind != "node" and not settings.joins and settings.node not in settings.peers:
@@ -278,6 +285,24 @@ _OPTIONS: Final = (
         False,
         flag=True,
         attribute="joins",
+    ),
+    Option(
+        "spare",
+        read_flag,
+        "As --join, but once added only copy the data, until a voter has been silent for --replace-after.",
+        _WITH_PEERS,
+        False,
+        flag=True,
+        attribute="is_spare",
+    ),
+    Option(
+        "replace-after",
+        read_seconds,
+        "Seconds of silence after which the leader gives the place of a voter to a spare; -1: never "
+        f"(default {REPLACE_SECONDS_DEFAULT}).",
+        _WITH_PEERS,
+        REPLACE_SECONDS_DEFAULT,
+        attribute="replace_seconds",
     ),
     Option("gid", number(1), "Number of the group, from 1.", ("group",)),
     Option(

@@ -3,32 +3,46 @@
 A group reports its voters, so that a group recovered from an older directory can be refused (replica/recovery): the
 directory of a server that was replaced does not contain that, and lacks all writes since then. It also reports an entry
 that it has committed, so that older copies of its directories are noticed (replica/committed_report).
+
+For groups of two the controllers are the view service: they decide which server may end an epoch alone (replica/pair).
 """
 
 from __future__ import annotations
 
 from collections.abc import Callable, Iterator
-from typing import Final
+from typing import Final, TypeVar, cast
 
 import msgspec
 
 from twisted_kv.codec import Malformed
+from twisted_kv.state_machine.members import Members, Membership
+
+T = TypeVar("T")
 
 CLAIM_SPACE: Final = "claim"  # gid.joined → identity
 VOTERS_SPACE: Final = "voters"  # identity → GroupVoters
 COMMITTED_SPACE: Final = "committed"  # identity → term.index
+DECISION_SPACE: Final = "decision"  # identity → Membership
+SPACES: Final = (CLAIM_SPACE, COMMITTED_SPACE, DECISION_SPACE, VOTERS_SPACE)
 
 
-class GroupVoters(msgspec.Struct, frozen=True):
+class GroupVoters(msgspec.Struct, frozen=True, omit_defaults=True):
     """The voters of a group in one of its epochs (state_machine/members). Stored as JSON.
 
     Attributes:
         epoch: 0: as the group has formed.
         servers: (number, endpoint at which the others reach it) of each voter.
+        recoveries: of the controllers, before the leader of this epoch has confirmed that it leads.
     """
 
     epoch: int = 0
     servers: tuple[tuple[int, str], ...] = ()
+    recoveries: int = 0
+
+
+def voters_of(members: Members, recoveries: int) -> GroupVoters:
+    """Return what the controllers store of these members."""
+    return GroupVoters(members.epoch, tuple([(voter.node, voter.endpoint) for voter in members.voters]), recoveries)
 
 
 class Claims:
@@ -43,6 +57,7 @@ class Claims:
         self._identities: dict[tuple[int, int], str] = {}
         self._voters: dict[str, GroupVoters] = {}
         self._committed: dict[str, tuple[int, int]] = {}
+        self._decisions: dict[str, Membership] = {}
 
     def identity(self, gid: int, joined: int) -> str:
         """Return the identity of the group that claimed ``gid`` when it joined; "" if none did."""
@@ -56,6 +71,14 @@ class Claims:
         """Return (term, index) of the last entry that a group has reported as committed; (0, 0) if it never did."""
         return self._committed.get(identity, (0, 0))
 
+    def decision(self, identity: str) -> Membership | None:
+        """Return the record with which a server of a group has last ended an epoch alone; None if none has."""
+        return self._decisions.get(identity)
+
+    def has_claim(self, gid: int, identity: str) -> bool:
+        """Return whether a group has a claim of this gid. It keeps that after it has left."""
+        return any(key[0] == gid and claimed_by == identity for key, claimed_by in self._identities.items())
+
     def claim(self, gid: int, joined: int, identity: str) -> str:
         """Claim a gid for a group, unless it is claimed already. Returns the identity of the group that has it."""
         key = (gid, joined)
@@ -65,8 +88,12 @@ class Claims:
         return self._identities[key]
 
     def report_voters(self, identity: str, voters: GroupVoters) -> None:
-        """Store the voters of a group that has a claim, unless those of a later epoch are known."""
-        if identity in self._identities.values() and voters.epoch > self.voters(identity).epoch:
+        """Store the voters of a group that has a claim, unless later ones are known."""
+        known = self.voters(identity)
+        if identity in self._identities.values() and (voters.recoveries, voters.epoch) > (
+            known.recoveries,
+            known.epoch,
+        ):
             self._voters[identity] = voters
             self._store(VOTERS_SPACE, identity, msgspec.json.encode(voters).decode())
 
@@ -75,6 +102,19 @@ class Claims:
         if committed > self.committed(identity):
             self._committed[identity] = committed
             self._store(COMMITTED_SPACE, identity, _committed_text(committed))
+
+    def decide(self, following: Membership) -> None:
+        """Store the record with which a server ends an epoch alone."""
+        identity = following.members.identity
+        self._decisions[identity] = following
+        self._store(DECISION_SPACE, identity, msgspec.json.encode(following).decode())
+        self.report_voters(identity, voters_of(following.members, self.voters(identity).recoveries))
+
+    def forget_decisions(self) -> None:
+        """The controllers were recovered: the lost ones may have committed other decisions in place of these."""
+        for identity in self._decisions:
+            self._store(DECISION_SPACE, identity, None)
+        self._decisions.clear()
 
     def replace(self, gid: int, identity: str, claimant: str) -> bool:
         """Delete the claims of a group, or give them to another one; return whether there was any.
@@ -89,10 +129,10 @@ class Claims:
             else:
                 del self._identities[key]
             self._store(CLAIM_SPACE, _claim_name(key), claimant or None)
-        if claims and self._voters.pop(identity, None) is not None:
-            self._store(VOTERS_SPACE, identity, None)
-        if claims and self._committed.pop(identity, None) is not None:
-            self._store(COMMITTED_SPACE, identity, None)
+        reports = {VOTERS_SPACE: self._voters, COMMITTED_SPACE: self._committed, DECISION_SPACE: self._decisions}
+        for space, stored in cast("dict[str, dict[str, object]]", reports).items():
+            if claims and stored.pop(identity, None) is not None:
+                self._store(space, identity, None)
         return bool(claims)
 
     def rows(self) -> Iterator[tuple[str, str, str]]:
@@ -101,6 +141,8 @@ class Claims:
             yield CLAIM_SPACE, _claim_name(key), self._identities[key]
         for identity in sorted(self._committed):
             yield COMMITTED_SPACE, identity, _committed_text(self._committed[identity])
+        for identity in sorted(self._decisions):
+            yield DECISION_SPACE, identity, msgspec.json.encode(self._decisions[identity]).decode()
         for identity in sorted(self._voters):
             yield VOTERS_SPACE, identity, msgspec.json.encode(self._voters[identity]).decode()
 
@@ -113,15 +155,20 @@ class Claims:
         if space == CLAIM_SPACE:
             gid, _, joined = name.partition(".")
             self._identities[int(gid), int(joined)] = text
-            return
-        if space == COMMITTED_SPACE:
+        elif space == COMMITTED_SPACE:
             term, _, index = text.partition(".")
             self._committed[name] = int(term), int(index)
-            return
-        try:
-            self._voters[name] = msgspec.json.decode(text, type=GroupVoters)
-        except msgspec.DecodeError as error:
-            raise Malformed(f"voters that cannot be read: {error}") from None
+        elif space == DECISION_SPACE:
+            self._decisions[name] = _parse(text, Membership)
+        else:
+            self._voters[name] = _parse(text, GroupVoters)
+
+
+def _parse(text: str, kind: type[T]) -> T:
+    try:
+        return msgspec.json.decode(text, type=kind)
+    except msgspec.DecodeError as error:
+        raise Malformed(f"voters that cannot be read: {error}") from None
 
 
 def _committed_text(committed: tuple[int, int]) -> str:

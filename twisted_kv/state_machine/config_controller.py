@@ -15,8 +15,8 @@ import msgspec
 
 from twisted_kv.codec import Codec, Malformed
 from twisted_kv.constants import SHARDS_MAX, VALUE_BYTES_CEILING
-from twisted_kv.state_machine import audit
-from twisted_kv.state_machine.claims import CLAIM_SPACE, COMMITTED_SPACE, VOTERS_SPACE, Claims, GroupVoters
+from twisted_kv.state_machine import audit, claims
+from twisted_kv.state_machine.claims import Claims, GroupVoters
 from twisted_kv.state_machine.commands import Done, Expired, RaiseLevel, Refused, SetMembers
 from twisted_kv.state_machine.config_changes import apply_change, apply_user_change, readdress
 from twisted_kv.state_machine.configuration import Configuration, GroupEntry, empty_configuration
@@ -30,6 +30,7 @@ from twisted_kv.state_machine.controller_commands import (
     ConfigurationChange,
     Configured,
     CreateCluster,
+    EndEpoch,
     Join,
     OpenAdminSession,
     QueryAudit,
@@ -47,6 +48,7 @@ from twisted_kv.state_machine.parted_dict import UnchangedRows
 from twisted_kv.state_machine.rows import MACHINE_SHARD, Batch, ChangedRows, Changes, LoadedRows, Place, Value
 from twisted_kv.state_machine.sessions import Sessions
 from twisted_kv.state_machine.users import TABLE_BYTES_MAX, Users, missing_right_text
+from twisted_kv.state_machine.view_service import end_epoch
 
 T = TypeVar("T")
 
@@ -66,7 +68,7 @@ class ConfigurationCreated(NamedTuple):
 
 
 class ControllerMachine:
-    """An IStateMachine over CONTROLLER_COMMANDS. Queries: QueryConfiguration, QueryUsers, QueryAudit.
+    """An IStateMachine over CONTROLLER_COMMANDS. Queries: QueryConfiguration, QueryUsers, QueryAudit, EndEpoch.
 
     Args:
         on_event: called with each new configuration, for the log of the server; no part of the state.
@@ -92,6 +94,8 @@ class ControllerMachine:
                 return self._apply_admin_command(admin_command)
             case Claim() as claim:
                 return self._claim(claim)
+            case EndEpoch() as request:
+                return end_epoch(request, self._claims, self._recoveries.count)
             case RaiseLevel() as raised if is_old:
                 return Done(raise_old_level(self._levels, raised))
             case RaiseLevel(level=level, version=version):
@@ -104,6 +108,9 @@ class ControllerMachine:
             return self._users.without_secrets()
         if isinstance(query, QueryAudit):
             return self._query_audit(query)
+        if isinstance(query, EndEpoch):
+            assert query.is_query
+            return end_epoch(query, self._claims, self._recoveries.count)
         assert isinstance(query, QueryConfiguration), query
         return self._query_configuration(query)
 
@@ -117,10 +124,15 @@ class ControllerMachine:
         newer = query.users is not None and self._users.version > query.users
         users = self._users if newer else None
         has_claim = query.identity != "" and query.identity == claimed_by
-        lacks_voters = has_claim and self._claims.voters(claimed_by).epoch < query.epoch
-        committed = self._claims.committed(claimed_by)
+        voters, recoveries = self._claims.voters(claimed_by), self._recoveries.count
         return ConfigurationAnswer(
-            self._cluster, configuration, claimed_by, users, lacks_voters=lacks_voters, committed=committed
+            self._cluster,
+            configuration,
+            claimed_by,
+            users,
+            lacks_voters=has_claim and (voters.recoveries, voters.epoch) < (recoveries, query.epoch),
+            committed=self._claims.committed(claimed_by),
+            recoveries=recoveries,
         )
 
     def tasks(self) -> Sequence[InitCluster]:
@@ -200,6 +212,7 @@ class ControllerMachine:
             self._recoveries = command.members.recoveries
             self._store(RECOVERIES_SPACE, RECOVERIES_ROW, _to_json(self._recoveries))
             self._sessions.skip_numbers()
+            self._claims.forget_decisions()
             self._set_users(self._users.after_loss())
         return command
 
@@ -363,7 +376,7 @@ class ControllerMachine:
             raise Malformed(f"a {space} row is text")
         if space == CLUSTER_SPACE:
             self._cluster = value
-        elif space in (CLAIM_SPACE, COMMITTED_SPACE, VOTERS_SPACE):
+        elif space in claims.SPACES:
             self._claims.load(space, name, value)
         elif space == CONFIGURATION_SPACE:
             self._load_configuration(value)

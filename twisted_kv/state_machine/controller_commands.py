@@ -11,6 +11,7 @@ from twisted_kv.constants import COMMAND_BYTES_MAX
 from twisted_kv.state_machine.claims import GroupVoters
 from twisted_kv.state_machine.commands import RaiseLevel, SetMembers
 from twisted_kv.state_machine.configuration import Configuration
+from twisted_kv.state_machine.members import Membership
 from twisted_kv.state_machine.users import User, Users
 
 
@@ -133,7 +134,24 @@ class Claim(msgspec.Struct, frozen=True, array_like=True, tag="C"):
     committed: tuple[int, int] = (0, 0)
 
 
-ControllerCommand = CreateCluster | OpenAdminSession | AdminCommand | Claim | RaiseLevel | SetMembers
+class EndEpoch(msgspec.Struct, frozen=True, array_like=True, tag="V"):
+    """Let one voter of two end their epoch alone (replica/pair). The first request for an epoch wins.
+
+    Result: Done(the last such decision about this epoch or a later one: a Membership as JSON), or Refused.
+
+    Attributes:
+        following: the record of the next epoch; ``ended_by`` names the directory that asks.
+        last: (term, index) of its last entry.
+        is_query: decide nothing; the result is Done("") if this request would win.
+    """
+
+    gid: int
+    following: Membership
+    last: tuple[int, int]
+    is_query: bool = False
+
+
+ControllerCommand = CreateCluster | OpenAdminSession | AdminCommand | Claim | EndEpoch | RaiseLevel | SetMembers
 
 
 class QueryConfiguration(msgspec.Struct, frozen=True, array_like=True, tag="q"):
@@ -169,6 +187,7 @@ class ConfigurationAnswer(msgspec.Struct, frozen=True, array_like=True, tag="qa"
         controllers_num: number of their changes so far.
         lacks_voters: whether the group that asks has the claim, and should report its voters with a Claim.
         committed: (term, index) of the last entry that the group with the claim has reported as committed.
+        recoveries: of the controllers so far.
     """
 
     cluster: str
@@ -179,6 +198,7 @@ class ConfigurationAnswer(msgspec.Struct, frozen=True, array_like=True, tag="qa"
     controllers_num: int = 0
     lacks_voters: bool = False
     committed: tuple[int, int] = (0, 0)
+    recoveries: int = 0
 
 
 class QueryUsers(msgspec.Struct, frozen=True, array_like=True, tag="qu"):
@@ -213,6 +233,7 @@ CONTROLLER_COMMANDS: Codec[ControllerCommand] = Codec(ControllerCommand, COMMAND
 OPEN_ADMIN_SESSIONS: Codec[OpenAdminSession] = Codec(OpenAdminSession, 1 << 12)
 ADMIN_COMMANDS: Codec[AdminCommand] = Codec(AdminCommand, 1 << 20)
 CLAIMS: Codec[Claim] = Codec(Claim, 1 << 16)
+END_EPOCHS: Codec[EndEpoch] = Codec(EndEpoch, 1 << 16)
 CONFIGURATION_QUERIES: Codec[QueryConfiguration] = Codec(QueryConfiguration, 1 << 12)
 USER_QUERIES: Codec[QueryUsers] = Codec(QueryUsers, 1 << 10)
 AUDIT_QUERIES: Codec[QueryAudit] = Codec(QueryAudit, 1 << 10)

@@ -13,7 +13,7 @@ from __future__ import annotations
 
 from collections.abc import Iterable, Mapping
 from enum import Enum
-from typing import Final, NamedTuple, TypeVar
+from typing import Any, Final, NamedTuple, TypeVar
 
 import msgspec
 
@@ -28,6 +28,8 @@ REMOVED_FACT: Final = "removed"
 """Names of facts in the log file: the record, and that the directory was a member and is none any more."""
 CONTROLLERS: Final = 0
 """Number of the controllers, in place of a gid."""
+PAIR: Final = 2
+"""``Members.replicas`` of a group whose servers may go on alone (replica/pair)."""
 ADDRESS_IN_USE: Final = "is the address of another member"
 RECOVERY_EPOCHS: Final = 1_000_000
 """A recovery begins the next epoch that is a multiple of this."""
@@ -40,13 +42,15 @@ class GroupMember(msgspec.Struct, frozen=True):
         node: its number; another server never gets it, but one that has lost its directory keeps it.
         incarnation: random id of its directory.
         endpoint: at which the others reach it; Twisted client endpoint string.
-        returns: whether it votes again by itself, since only its directory was lost.
+        returns: whether it gets the vote without a command, since it has the place of a voter.
+        is_spare: whether it is a learner that waits for the place of a silent voter.
     """
 
     node: int
     incarnation: str
     endpoint: str
     returns: bool = False
+    is_spare: bool = False
 
 
 class Relation(Enum):
@@ -70,6 +74,7 @@ class Members(msgspec.Struct, frozen=True):
         former_identities: those before; each recovery adds one.
         former_epochs: for each of these the last epoch that the recovered directory knew.
         promoted: the server that the last change has made a voter; 0: the last change was another one.
+        replicas: how many voters the group is meant to have; 0: not set. Only PAIR has an effect.
     """
 
     num: int = 0
@@ -81,6 +86,7 @@ class Members(msgspec.Struct, frozen=True):
     former_identities: tuple[str, ...] = ()
     former_epochs: tuple[int, ...] = ()
     promoted: int = 0
+    replicas: int = 0
 
     def find(self, node: int) -> GroupMember | None:
         """Return the server with this number, or None."""
@@ -120,6 +126,16 @@ class Members(msgspec.Struct, frozen=True):
         """Number → incarnation of the voters."""
         return {member.node: member.incarnation for member in self.voters}
 
+    @property
+    def places(self) -> tuple[GroupMember, ...]:
+        """The voters, and the learners that get the vote without a command."""
+        return (*self.voters, *(learner for learner in self.learners if learner.returns))
+
+    @property
+    def spares(self) -> tuple[GroupMember, ...]:
+        """The learners that wait for a place."""
+        return tuple([learner for learner in self.learners if learner.is_spare])
+
     def with_endpoints(self, known: Mapping[int, str]) -> Members:
         """Return the members with the endpoints of those voters that have none, as far as they are known."""
         voters = [
@@ -158,7 +174,7 @@ class Members(msgspec.Struct, frozen=True):
 
     def with_voter(self, node: int) -> Members:
         """Return the members after a learner has become a voter. Raises ValueError as above."""
-        promoted = [learner for learner in self.learners if learner.node == node]
+        promoted = [msgspec.structs.replace(each, is_spare=False) for each in self.learners if each.node == node]
         if not promoted:
             raise ValueError(f"node {node} is no learner")
         return self._with_voters([*self.voters, *promoted], node)
@@ -177,11 +193,38 @@ class Members(msgspec.Struct, frozen=True):
 
     def with_new_directory(self, node: int, incarnation: str) -> Members:
         """Return the members after a server has lost its directory. A voter is a learner until it votes again."""
-        lost, others = self.find(node), self.without(node)
-        assert lost is not None
-        again = GroupMember(node, incarnation, lost.endpoint, returns=lost.returns or lost in self.voters)
-        learners = sorted([*others.learners, again], key=lambda learner: learner.node)
-        return msgspec.structs.replace(others, learners=tuple(learners))
+        return self._with_learners({node: {"incarnation": incarnation}})
+
+    def without_vote_of(self, node: int) -> Members:
+        """Return the members after a voter has become a learner, which votes again when it has caught up."""
+        return self._with_learners({node: {}})
+
+    def with_spare_for(self, node: int, spare: int) -> Members:
+        """Return the members after a spare has got the place of a server, which is a spare now.
+
+        >>> spare = GroupMember(3, "z", "c", is_spare=True)
+        >>> after = formed_members({1: "x", 2: "y"}, {}).with_learner(spare).with_spare_for(2, 3)
+        >>> [[each.node for each in some] for some in (after.voters, after.places, after.spares)]
+        [[1], [1, 3], [2]]
+        """
+        waits, returns = {"returns": False, "is_spare": True}, {"returns": True, "is_spare": False}
+        return self._with_learners({node: waits, spare: returns})
+
+    def with_replicas(self, replicas: int) -> Members:
+        """Return the members with this setting; the same ones if they have it."""
+        if replicas == self.replicas:
+            return self
+        return msgspec.structs.replace(self, num=self.num + 1, promoted=0, replicas=replicas)
+
+    def _with_learners(self, changes: Mapping[int, Mapping[str, Any]]) -> Members:
+        """Return the members with these servers as learners, with these fields. Only the first can be a voter."""
+        others = self.without(next(iter(changes)))
+        learners = {learner.node: learner for learner in others.learners}
+        for node, fields in changes.items():
+            present = self.find(node)
+            assert present is not None
+            learners[node] = msgspec.structs.replace(present, **{"returns": present in self.places, **fields})
+        return msgspec.structs.replace(others, learners=tuple([learners[node] for node in sorted(learners)]))
 
     def check_replacement(self, old: int, new: int) -> None:
         """Raise ValueError if ``new`` cannot take the place of ``old``. An interrupted replacement can go on."""
@@ -195,7 +238,7 @@ class Members(msgspec.Struct, frozen=True):
 
     def _with_voters(self, voters: Iterable[GroupMember], promoted: int = 0) -> Members:
         ascending = tuple(sorted(voters, key=lambda voter: voter.node))
-        learners = tuple([learner for learner in self.learners if learner not in ascending])
+        learners = tuple([learner for learner in self.learners if learner.node != promoted])
         return msgspec.structs.replace(
             self, num=self.num + 1, epoch=self.epoch + 1, voters=ascending, learners=learners, promoted=promoted
         )
@@ -219,7 +262,8 @@ class Members(msgspec.Struct, frozen=True):
         """
         epoch = (self.epoch // RECOVERY_EPOCHS + 1) * RECOVERY_EPOCHS
         former = (*self.former_identities, self.identity), (*self.former_epochs, self.epoch)
-        return Members(self.num + 1, epoch, (survivor,), (), max(self.last_node, survivor.node), identity, *former)
+        last_node = max(self.last_node, survivor.node)
+        return Members(self.num + 1, epoch, (survivor,), (), last_node, identity, *former, replicas=self.replicas)
 
 
 class Membership(msgspec.Struct, frozen=True):
@@ -227,12 +271,20 @@ class Membership(msgspec.Struct, frozen=True):
 
     Attributes:
         start: index and term of the entry that began the epoch of the members.
-        previous_start: of the entry that began the epoch before; ``start`` if the server was not in that.
+        previous_start: of the entry that began the epoch before; ``start`` if the server was not in that, or if no
+            majority has committed its end.
+        ended_by: the directory that has ended the epoch before alone (replica/pair); "": a majority has.
     """
 
     members: Members
     start: tuple[int, int] = (0, 0)
     previous_start: tuple[int, int] = (0, 0)
+    ended_by: str = ""
+
+    def entered_from(self, own: Membership | None) -> Membership:
+        """Return this record as a server stores it that was a member by another one so far; None: by none."""
+        is_next = own is not None and self.members.epoch == own.members.epoch + 1 and not self.ended_by
+        return msgspec.structs.replace(self, previous_start=own.start if own is not None and is_next else self.start)
 
     @property
     def facts(self) -> dict[str, str]:
@@ -271,7 +323,9 @@ class ServerChange(NamedTuple):
     removed: int = 0
 
 
-def formed_members(voters: Mapping[int, str], endpoints: Mapping[int, str], identity: str = "") -> Members:
+def formed_members(
+    voters: Mapping[int, str], endpoints: Mapping[int, str], identity: str = "", replicas: int = 0
+) -> Members:
     """Return the members of a group that has just formed.
 
     Args:
@@ -279,12 +333,17 @@ def formed_members(voters: Mapping[int, str], endpoints: Mapping[int, str], iden
         endpoints: node → endpoint.
     """
     members = [GroupMember(node, voters[node], endpoints.get(node, "")) for node in sorted(voters)]
-    return Members(0, 0, tuple(members), (), max(voters, default=0), identity)
+    return Members(0, 0, tuple(members), (), max(voters, default=0), identity, replicas=replicas)
 
 
 def read_membership(facts: Mapping[str, str]) -> Membership | None:
     """Return the record among the facts of a log file; None: the directory has never belonged to a group."""
-    return _parse(facts[MEMBERSHIP_FACT], Membership) if MEMBERSHIP_FACT in facts else None
+    return parse_membership(facts[MEMBERSHIP_FACT]) if MEMBERSHIP_FACT in facts else None
+
+
+def parse_membership(text: str | bytes) -> Membership:
+    """Return the record from JSON. Raises Malformed."""
+    return _parse(text, Membership)
 
 
 def parse_members(text: str | bytes) -> Members:

@@ -60,6 +60,7 @@ CTL_CHANGE = "ctl_change"  # Administer → Configured | Refused | Expired | Tur
 CTL_QUERY = "ctl_query"  # QueryConfiguration → ConfigurationAnswer | Refused | Turned
 CTL_NEXT = "ctl_next"  # QueryConfiguration → ConfigurationAnswer | Refused | Turned
 CTL_CLAIM = "ctl_claim"  # Claim → Done | Refused | Turned
+CTL_END_EPOCH = "ctl_end_epoch"  # EndEpoch → Done | Refused | Turned
 CTL_USERS = "ctl_users"  # QueryUsers → Users | Turned
 CTL_AUDIT = "ctl_audit"  # QueryAudit → Audited | Turned
 ADM_CUT = "adm_cut"  # CutRequest → Cut | Turned
@@ -175,6 +176,7 @@ class Hello(msgspec.Struct, frozen=True, array_like=True):
         founds_with: numbers of the servers with which it would found a group, ascending; none: it would not.
         endpoint: by its options; "" if they do not contain it.
         fetched_bytes: received so far, while it replaces its data by that of another server.
+        is_spare: whether it was started to become a spare.
     """
 
     kind: Literal["controller", "group"]
@@ -187,6 +189,7 @@ class Hello(msgspec.Struct, frozen=True, array_like=True):
     founds_with: tuple[int, ...] = ()
     endpoint: str = ""
     fetched_bytes: int = 0
+    is_spare: bool = False
 
 
 class Step(msgspec.Struct, frozen=True, array_like=True):
@@ -213,17 +216,21 @@ class ChangeMember(msgspec.Struct, frozen=True, array_like=True):
 
     Attributes:
         action: "add" a server as a learner; "check" whether it has caught up; "promote" it to a voter; "remove" a
-            server; "lead": let it lead; "show", and "lost" of earlier programs: change nothing.
+            server; "lead": let it lead; "set" the number of replicas; "show", and "lost" of earlier programs: change
+            nothing.
         endpoint: of the server to add.
         identity: of the group that has the claim of the gid; servers of others do not answer as its leader.
+        is_spare: whether the server is added as a spare, also if it was not started as one.
     """
 
     gid: int
-    action: Literal["add", "check", "promote", "remove", "lead", "lost", "show"]
+    action: Literal["add", "check", "promote", "remove", "lead", "set", "lost", "show"]
     node: int = 0
     endpoint: str = ""
     cluster: str = ""
     identity: str = ""
+    replicas: int = 0
+    is_spare: bool = False
 
 
 class RowsRequest(msgspec.Struct, frozen=True, array_like=True):

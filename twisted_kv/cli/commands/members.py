@@ -104,6 +104,8 @@ def write_members(report: MembersReport, as_json: bool) -> None:
         found = progress.get(server.node)
         kind = "copy" if found is not None and found.is_copy else "learner" if server in report.learners else "voter"
         row = {"node": server.node, "endpoint": server.endpoint, "voter": kind == "voter"}
+        if server.is_spare:
+            kind, row["spare"] = "spare", True
         columns = [str(server.node), server.endpoint, kind]
         if server.node == report.leader:
             row |= {"leader": True, "answers": True, "behind": 0}
@@ -116,7 +118,7 @@ def write_members(report: MembersReport, as_json: bool) -> None:
         if not as_json:
             render.write_line("\t".join(columns))
     if as_json:
-        render.write_json({"members": rows})
+        render.write_json({"members": rows} | ({"replicas": report.replicas} if report.replicas else {}))
 
 
 @member.command("list")
@@ -137,10 +139,10 @@ def list_members(options: ConnectionOptions, group: int) -> int:
 @click.argument("server", type=ServerParameter(), metavar="N=ENDPOINT")
 @pass_connection_options
 def add_member(options: ConnectionOptions, group: int, server: tuple[int, str]) -> int:
-    """Add a server, which was started with --join and an empty directory.
+    """Add a server, which was started with --join or --spare, and an empty directory.
 
-    It copies the data, and then votes. N must be higher than every number that was used in this group. If the command
-    is interrupted, give it again.
+    It copies the data, and then votes; a spare waits until a voter stays away. N must be higher than every number that
+    was used in this group. If the command is interrupted, give it again.
 
     \b
     twisted-kv member add 100 4=tcp:10.0.0.4:7101
@@ -189,6 +191,22 @@ def let_lead(options: ConnectionOptions, group: int, node: int) -> int:
     twisted-kv member lead 100 2
     """
     return run_member_command(options, group, lambda servers: servers.admin.lead(node))
+
+
+@member.command("set")
+@group_argument
+@click.option("--replicas", type=click.IntRange(1, 999), required=True, help="Voters that the group is meant to have.")
+@pass_connection_options
+def set_replicas(options: ConnectionOptions, group: int, replicas: int) -> int:
+    """Set how many voters a group is meant to have; no server is added or removed.
+
+    With 2, either of two voters goes on alone when the other one is lost. With any other number, two voters need each
+    other.
+
+    \b
+    twisted-kv member set 100 --replicas 2
+    """
+    return run_member_command(options, group, lambda servers: servers.admin.set_replicas(replicas))
 
 
 @plan.group("member")

@@ -105,13 +105,12 @@ class PaxosNode(Core[State]):
         """Return what to save: the hard state on a new ballot, and sometimes together with new entries.
 
         The commit index in it spares a group that restarts from proposing again all slots since its last checkpoints.
-        It is also saved as soon as it has reached the slot that a node needs to campaign: two nodes may restart, and
-        the third be lost.
+        It is also saved as soon as it has reached the slot that a node needs to campaign, or to go on alone: all may
+        restart, and one of them be lost.
         """
         state, saved, entries = self._state, self._saved.vote, self._state.slots.take_unsaved()
-        saves_commit = saved < state.needed.index <= state.commit or (
-            bool(entries) and state.commit >= saved + COMMIT_SAVE_INTERVAL_SLOTS
-        )
+        has_reached = saved < state.needed.index <= state.commit or saved < state.epoch_start <= state.commit
+        saves_commit = has_reached or (bool(entries) and state.commit >= saved + COMMIT_SAVE_INTERVAL_SLOTS)
         hard_state = None if self._is_promise_saved() and not saves_commit else HardState(state.ballot, state.commit)
         return hard_state, None, entries
 
