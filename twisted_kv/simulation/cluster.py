@@ -18,6 +18,8 @@ from twisted.python.failure import Failure
 
 from twisted_kv.client.clerk import Clerk
 from twisted_kv.client.controller_clerk import ControllerClerk
+from twisted_kv.client.leader_pool import LeaderPool
+from twisted_kv.client.member_admin import MemberAdmin
 from twisted_kv.consensus.types import NotLeader
 from twisted_kv.errors import Overloaded, StartRefused
 from twisted_kv.interfaces import INetwork
@@ -48,6 +50,7 @@ from twisted_kv.simulation.network import Hub
 from twisted_kv.simulation.replaceable_members import ReplaceableMembers
 from twisted_kv.simulation.tcp_network import TcpHub
 from twisted_kv.simulation.world import Host, World
+from twisted_kv.state_machine.members import PAIR
 from twisted_kv.storage.directory import open_directory
 
 __all__ = ["CONTROLLERS", "Cluster", "ClusterOptions"]
@@ -57,6 +60,8 @@ SUPERVISOR_SECONDS: Final = 0.5
 
 TERMINATE_SECONDS: Final = 10.0
 """The longest time that a clean stop may take."""
+
+SPARE_SECONDS: Final = 60.0
 
 
 class Cluster(ReplaceableMembers):
@@ -97,6 +102,19 @@ class Cluster(ReplaceableMembers):
         for gid, count in {CONTROLLERS: options.controllers, **options.groups}.items():
             self._add_group(gid, count)
         self._rivals = options.rivals
+        self.self_changing.update(
+            gid for gid, count in options.groups.items() if count == PAIR or gid in options.spares
+        )
+        for gid, count in options.spares.items():
+            adding = self._add_spares(gid, [self.add_server(gid, is_spare=True) for _ in range(count)])
+            ensureDeferred(adding).addErrback(lambda failure: self.checker.report_stopped(failure.getTraceback()))
+
+    async def _add_spares(self, gid: int, names: Sequence[str]) -> None:
+        host, random = self._new_host(f"operator of spares {gid}")
+        call_leader = LeaderPool(host.clock, random, self.hub.at(host))
+        admin = MemberAdmin(gid, self.endpoints(gid), call_leader, host.clock, SPARE_SECONDS, lambda line: None)
+        for name in names:
+            await admin.add_learner(self.node_of(name), self.peer_endpoint(name))
 
     def _add_group(self, key: int, count: int) -> None:
         """Create the members of a group, and start them."""
@@ -219,7 +237,8 @@ class Cluster(ReplaceableMembers):
         """Whether the copy of a member's directory is outdated and can replace it without losing acknowledged
         writes."""
         specs = self._specs[self._by_name[name].key]
-        leader = self.leader(specs[0].key)
+        # A server of two could go on alone with the copy, before the controllers know of the later writes.
+        leader = None if specs[0].key in self.self_changing else self.leader(specs[0].key)
         if leader is None or any(spec.name not in self._running or spec.name in self.checker.wiped for spec in specs):
             return False
         standings = [replica.standing for spec in specs if (replica := self.replica(spec.name)) is not None]

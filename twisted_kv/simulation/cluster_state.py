@@ -6,7 +6,10 @@ from collections.abc import Iterator, Mapping, Sequence
 from typing import Any, Final
 
 from twisted_kv.consensus.types import Role
+from twisted_kv.constants import HEARTBEAT_TICKS
+from twisted_kv.replica.epochs import ALL_ENTRIES
 from twisted_kv.replica.ready_loop import Replica
+from twisted_kv.replica.recovery import until_epoch_ends
 from twisted_kv.simulation.checkers.invariants import InvariantChecker
 from twisted_kv.simulation.disk import SimulatedDisk
 from twisted_kv.simulation.member_factory import MemberSpec, RunningMember
@@ -23,11 +26,13 @@ class ClusterState:
 
     Attributes:
         checker: checks the invariants of all replicas.
+        self_changing: gids of the groups that change their voters by themselves: groups of two, and those with spares.
     """
 
     def __init__(self, world: World, checker: InvariantChecker) -> None:
         self.world = world
         self.checker = checker
+        self.self_changing: set[int] = set()
         self._specs: dict[int, list[MemberSpec]] = {}
         self._by_name: dict[str, MemberSpec] = {}
         self._running: dict[str, RunningMember] = {}
@@ -67,10 +72,35 @@ class ClusterState:
         """Return the members of a group that have lost their disk. One that votes again has a complete disk, and is
         counted among the others from then on."""
         for name in self.groups[gid]:
-            replica = self.replica(name)
-            if replica is not None and replica.status().voter and name not in self._flipped | self._outdated:
+            is_complete = self.replica(name) is not None and not self._will_vote(name)
+            if is_complete and name not in self._flipped | self._outdated:
                 self.checker.wiped.discard(name)
         return [name for name in self.groups[gid] if name in self.checker.wiped]
+
+    def survives_loss(self, gid: int) -> bool:
+        """Return whether a group that changes its voters by itself would survive the loss of any server now.
+
+        All of them run, have applied the start of one epoch, and answer its leader; no change of the voters is begun.
+        """
+        leader = self.leader(gid)
+        if leader is None or self.without_disk(gid) or not all(map(self.replica, self.groups[gid])):
+            return False
+        records = [self._running[name].member.record for name in self.groups[gid]]
+        members, status = self._running[leader].member.record.members, self._running[leader].member.status()
+        for name, record in zip(self.groups[gid], records, strict=True):
+            replica = self.replica(name)
+            assert replica is not None
+            _, after = until_epoch_ends(replica.restored(ALL_ENTRIES).entries, record.members, record.start)
+            saved = self._running[name].directory.read_log()
+            has_saved_start = self.checker.kind_of(name).chained or saved.hard_state.vote >= record.start.index
+            if after.epoch != members.epoch or replica.applied < record.start.index or not has_saved_start:
+                return False
+            if replica.has_epoch_ended or replica.status().silent_ticks > HEARTBEAT_TICKS or self.is_paused(name):
+                return False
+        leading = self.replica(leader)
+        assert leading is not None
+        have_all = [peer for peer in leading.status().peers if peer.voter and peer.active and peer.matched]
+        return members.places == members.voters and len(have_all) == status["voters"] - 1 > 0
 
     def node_of(self, name: str) -> int:
         """Return the number of a member in its group."""
@@ -143,8 +173,8 @@ class ClusterState:
             if len(applied) > 1:
                 return f"members of group {gid} have applied different indexes: {sorted(applied)}"
             for name in names:
-                if name in self.checker.wiped and self._will_vote(name):
-                    return f"{name} does not vote yet, since it has lost its directory"
+                if (name in self.checker.wiped or gid in self.self_changing) and self._will_vote(name):
+                    return f"{name} does not vote yet, since it has lost its directory or its vote"
         configuration = self.newest_configuration()
         for gid, names in members.items():
             if gid == CONTROLLERS:
@@ -163,7 +193,9 @@ class ClusterState:
     def _will_vote(self, name: str) -> bool:
         """Return whether this member has no vote, but gets one by itself."""
         replica = self.replica(name)
-        return replica is not None and replica.status().role is Role.LEARNER
+        if replica is None or replica.status().role is not Role.LEARNER:
+            return False
+        return replica.members.find(self.node_of(name)) not in replica.members.spares
 
     def configurations_left(self, members: Mapping[int, Sequence[str]]) -> int:
         """Return how many configurations the slowest of these groups has still to apply, by its first living member."""

@@ -86,6 +86,8 @@ class ClusterOptions(NamedTuple):
             is listed under −gid.
         wire: use the production transport on simulated TCP (tcp_network.py).
         consensus: gid, or CONTROLLERS → "raft" or "paxos"; Raft by default.
+        spares: gid → number of spares, which are added as soon as the group has formed.
+        replace_seconds: as ``--replace-after``.
     """
 
     controllers: int = 3
@@ -97,6 +99,8 @@ class ClusterOptions(NamedTuple):
     rivals: Mapping[int, int] = {}
     wire: bool = False
     consensus: Mapping[int, str] = {}
+    spares: Mapping[int, int] = {}
+    replace_seconds: float = 1.0
 
 
 DEFAULT_OPTIONS: Final = ClusterOptions()
@@ -109,6 +113,7 @@ class MemberSpec(NamedTuple):
         key: key of the group in this cluster: its gid, CONTROLLERS, or −gid for a second group with this gid.
         wire: whether it uses the production transport.
         joins: it waits to be added to its group.
+        is_spare: as a spare.
     """
 
     name: str
@@ -117,6 +122,7 @@ class MemberSpec(NamedTuple):
     path: str
     wire: bool = False
     joins: bool = False
+    is_spare: bool = False
 
     @property
     def gid(self) -> int:
@@ -282,6 +288,9 @@ class MemberFactory:
             raises_level=True,
             joins=spec.joins,
             ask_controllers=partial(leaders, controllers) if gid else None,
+            election_ticks=self._options.knobs.settings.election_ticks,
+            is_spare=spec.is_spare,
+            replace_seconds=self._options.replace_seconds,
         )
         try:
             member = Member(parts, make_handlers, make_tasks, failed)

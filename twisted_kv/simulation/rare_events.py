@@ -112,6 +112,10 @@ RARE_EVENTS: Final[Mapping[str, str]] = {
     "session of another caller refused": "A write with the session of another caller was refused.",
     "restart with users": "A member loaded its table of users at a restart.",
     "snapshot with users": "A member got a table of users with a snapshot.",
+    # ── groups of two, and spares ──────────────────────────────────────────────────────────────────
+    "server goes on alone": "The controllers let one server of two end an epoch without the other one.",
+    "both servers left an epoch": "Both servers of two asked to go on alone, and the second one was refused.",
+    "spare took a place": "A spare got the place of a server that had been silent.",
     # ── controllers ────────────────────────────────────────────────────────────────────────────────
     "controllers elect during a migration": "The controllers elected a leader while a shard was moving.",
     "forward lost": "A controller forwarded a change to its leader, and got no answer.",
@@ -147,6 +151,9 @@ LIKELY_PLANS: Final[Mapping[str, str]] = {
     "snapshot with users": "rights",
     "group readdressed": "members",
     "another group of the gid": "rivals",
+    "server goes on alone": "pairs",
+    "both servers left an epoch": "pairs",
+    "spare took a place": "pairs",
 }
 """Event that few plans reach → the one that reaches it most often."""
 

@@ -33,12 +33,13 @@ class ReplaceableMembers(ClusterState):
     def kill(self, name: str, torn: bool = False) -> None:
         """End a process at this instant."""
 
-    def add_server(self, gid: int) -> str:
+    def add_server(self, gid: int, is_spare: bool = False) -> str:
         """Start another server, which waits to be added to a group. Returns its name."""
         used = [spec for spec in self._by_name.values() if spec.key == gid]
         node = max(spec.node for spec in used) + 1
         name = f"{used[0].name.rpartition('-')[0]}-{node}"
-        spec = used[0]._replace(name=name, node=node, path=os.path.join(self._path, name), joins=True)
+        path = os.path.join(self._path, name)
+        spec = used[0]._replace(name=name, node=node, path=path, joins=True, is_spare=is_spare)
         self._specs[gid].append(spec)
         self._by_name[name] = spec
         self.restart(name)

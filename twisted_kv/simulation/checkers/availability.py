@@ -2,7 +2,7 @@
 
 A majority works if its members run, have healthy log disks, and can reach each other over links that lose at most one
 message in ten. A violation is reported if there was such a majority for ``LEADERLESS_SECONDS``, and no leader in the
-whole group.
+whole group. Groups that change their voters by themselves are checked only when the faults end (runner/recovery.py).
 """
 
 from __future__ import annotations
@@ -26,6 +26,7 @@ class IObservedCluster(Protocol):
     """A cluster as this checker sees it."""
 
     hub: Hub
+    self_changing: set[int]
 
     @property
     def groups(self) -> Mapping[int, Sequence[str]]: ...
@@ -62,8 +63,9 @@ class AvailabilityChecker:
         """Check the current state; called every ``CHECK_SECONDS``."""
         since: dict[tuple[str, ...], float] = {}
         for gid, members in self._cluster.groups.items():
-            if gid < 0:
-                continue  # a second group with this gid, which the controllers refuse
+            # Negative: a second group with this gid, which the controllers refuse.
+            if gid < 0 or gid in self._cluster.self_changing:
+                continue
             running = [name for name in members if name in self._cluster.alive and not self._cluster.is_paused(name)]
             if any(self._is_leader(name) for name in running):
                 continue

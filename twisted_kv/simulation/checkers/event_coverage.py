@@ -20,11 +20,13 @@ from twisted_kv.state_machine.commands import (
     Done,
     Expired,
     Refused,
+    SetMembers,
     Write,
     WrongGroup,
 )
 from twisted_kv.state_machine.configuration import Configuration, shard_of
-from twisted_kv.state_machine.controller_commands import CONTROLLER_COMMANDS, AdminCommand, Configured
+from twisted_kv.state_machine.controller_commands import CONTROLLER_COMMANDS, AdminCommand, Configured, EndEpoch
+from twisted_kv.state_machine.members import parse_membership
 from twisted_kv.state_machine.move_commands import Drop, Install, PullAnswer, PullRows
 from twisted_kv.state_machine.runs import decode_run
 from twisted_kv.state_machine.users import Users
@@ -202,6 +204,10 @@ class _GroupCoverage:
                 if value.caller:
                     self._on_user_write(command, reply)
                 return
+            case SetMembers(members=members):
+                if any(spare.node < members.last_node for spare in members.spares):
+                    self._coverage.reach("spare took a place")
+                return
             case AdoptUsers() if reply == Done(True):
                 if _removes_permissions(self._users, value.users) and machine.status()["migrations"]:
                     self._coverage.reach("permission lost during a migration")
@@ -286,6 +292,9 @@ class _ControllerCoverage:
             if (value.session, value.sequence) in self._changes:
                 self._coverage.reach("change repeated")
             self._changes.add((value.session, value.sequence))
+        elif isinstance(value, EndEpoch) and isinstance(reply, Done):
+            has_won = parse_membership(str(reply.value)).ended_by == value.following.ended_by
+            self._coverage.reach("server goes on alone" if has_won else "both servers left an epoch")
 
 
 def _removes_permissions(before: Users, after: Users) -> bool:

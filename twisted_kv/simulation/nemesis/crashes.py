@@ -113,7 +113,12 @@ class Crashes(Faults):
         gid = self._choose_gid()
         members = self._cluster.groups[gid]
         wiped = self._cluster.without_disk(gid)
-        if len(wiped) < (len(members) - 1) // 2:
+        if gid in self._cluster.self_changing:
+            # A flipped bit may be found only after its server has gone on alone.
+            has_enough = inject != self._cluster.flip_bit and self._cluster.survives_loss(gid)
+        else:
+            has_enough = len(wiped) < (len(members) - 1) // 2
+        if has_enough:
             name = one_of(self._random, [name for name in members if name not in wiped])
             inject(name)
             self._undo_later(self._restart, name)

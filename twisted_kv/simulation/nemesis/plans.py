@@ -61,6 +61,7 @@ class ShapeHints(msgspec.Struct, frozen=True):
         old_directories: they are recovered from directories that may be old. So acknowledged writes can be lost, and no
             clients are used that would report this.
         is_short: few clients call for a short time, so that thousands of runs are possible.
+        self_changing: probability that the last group is one of two servers, or has a spare.
     """
 
     controllers: tuple[int, ...] = (3,)
@@ -86,6 +87,7 @@ class ShapeHints(msgspec.Struct, frozen=True):
     recoveries: bool = False
     old_directories: bool = False
     is_short: bool = False
+    self_changing: float = 0.2
 
 
 class Plan(msgspec.Struct, frozen=True):
@@ -362,6 +364,16 @@ PLANS: Final[Mapping[str, Plan]] = {
             | {"crash_while_saving": 1.0, "kill_at_log_write": 1.0, "kill_at_snapshot": 1.0}
             | {"kill_at_epoch": 3.0},
             shape=ShapeHints(groups=(1, 2), log_bytes_max=(300, 1_000, 10_000, 1 << 20), replacements=True),
+        ),
+        Plan(
+            "pairs",
+            {"crash": 3.0, "crash_leader": 3.0, "crash_group": 1.0, "terminate": 1.0, "crash_while_saving": 1.0}
+            | {"isolate_leader": 3.0, "minority": 2.0, "one_way": 2.0, "cut_off_controllers": 1.0, "halves": 3.0}
+            | {"pause": 1.0, "pause_leader": 2.0, "withhold": 1.0, "storm": 1.0, "slow_disk": 1.0}
+            | {"stalled_disk": 0.5, "full_disk": 0.5, "power_cut": 1.0, "kill_at_epoch": 3.0},
+            (0.2, 1.0),
+            shape=ShapeHints(groups=(1,), reads=0.4, coordination=0.0, replacements=True, self_changing=1.0),
+            consensus=MIXED,
         ),
         Plan(
             "recoveries",

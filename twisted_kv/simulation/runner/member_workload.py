@@ -66,8 +66,9 @@ class ServerReplacer(Operator):
             return
         cluster = self._cluster
         gid = one_of(self._random, [gid for gid in cluster.groups if gid >= 0])
+        may_be_lost = gid not in cluster.self_changing or cluster.survives_loss(gid)
         old, new = one_of(self._random, list(cluster.groups[gid])), cluster.add_server(gid)
-        is_lost = chance(self._random, 0.5)
+        is_lost = chance(self._random, 0.5) and may_be_lost
         self._world.trace.record_notable("operator", "replaces a server", old=old, new=new, lost=is_lost)
         if is_lost:
             cluster.lose(old)

@@ -126,13 +126,16 @@ class Recovery:
             clients: names of hosts that the other members cannot reach either.
 
         Returns:
-            gid → connected members. Wiped members do not vote, so they are no part of a majority.
+            gid → connected members. Wiped members do not vote, so they are no part of a majority. A group of two, or
+            one with spares, lacks one server, if it can.
         """
         healed: dict[int, Sequence[str]] = {}
         rest: list[str] = []
         for gid, members in self.all_members().items():
             candidates = [name for name in members if name not in self._cluster.checker.wiped]
             chosen = shuffled(self._random, candidates)[: len(members) // 2 + 1]
+            if gid in self._cluster.self_changing:
+                chosen = shuffled(self._random, members)[self._cluster.survives_loss(gid) :]
             healed[gid] = [name for name in members if name in chosen]
             rest += [name for name in members if name not in chosen]
         self._cluster.hub.partition(rest, [*clients, *(name for names in healed.values() for name in names)])

@@ -40,7 +40,13 @@ class GroupRecoverer(Operator):
         cluster = self._cluster
         # Controllers cannot continue without their last configurations: the groups have applied them.
         lowest = 1 if self._from_old_directories else CONTROLLERS
-        gid = one_of(self._random, [gid for gid in cluster.groups if gid >= lowest])
+        # A server of two that has left its epoch needs controllers that remember their decisions.
+        if not all(map(cluster.survives_loss, cluster.self_changing)):
+            lowest = 1
+        gids = [gid for gid in cluster.groups if gid >= lowest and gid not in cluster.self_changing]
+        if not gids:
+            return
+        gid = one_of(self._random, gids)
         before = list(cluster.groups[gid])
         left = await self._switch_off(before) if self._from_old_directories else ()
         found = cluster.lose_majority(gid, self._random, left)

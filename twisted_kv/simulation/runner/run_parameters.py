@@ -15,6 +15,8 @@ from twisted_kv.simulation.world import one_of
 
 TIMEOUT_SECONDS_MAX: Final = 10.0
 CLOSING_SECONDS: Final = (0.3, 2.0)
+SELF_CHANGING: Final = ((2, 0), (2, 0), (2, 1), (3, 1))
+"""Voters and spares of a group that changes its voters by itself."""
 
 Ending = Literal["all heals", "a majority heals", "the power fails"]
 ENDINGS: Final[Sequence[Ending]] = ("all heals", "the power fails", "a majority heals", "a majority heals")
@@ -49,7 +51,7 @@ class Shape(msgspec.Struct, frozen=True):
         replacements, recoveries, old_directories: as in ``ShapeHints``.
         is_short: as in ``ShapeHints``. Only some of the clients with leases, watches and locks are used, and the idle
             cluster is checked in some runs only.
-        one_process, rivals, knobs: as for ``ClusterOptions``.
+        one_process, rivals, knobs, spares: as for ``ClusterOptions``.
         apart_from_clients: isolated members cannot be reached by clients either.
     """
 
@@ -83,6 +85,7 @@ class Shape(msgspec.Struct, frozen=True):
     recoveries: bool = False
     old_directories: bool = False
     is_short: bool = False
+    spares: Mapping[int, int] = {}
 
 
 def draw_shape(random: Random, plan: Plan) -> Shape:
@@ -126,7 +129,14 @@ def draw_shape(random: Random, plan: Plan) -> Shape:
         # With lost deletions, the linearizability check would take too long.
         simple = {"full_mix": False, "conditional": 0.0, "coordination": False}
         shape = msgspec.structs.replace(shape, single_writer_clients=0, **simple)
-    return _with_parts(random, shape) if shape.wire else shape
+    if shape.wire:
+        shape = _with_parts(random, shape)
+    # A recovery needs another group.
+    can_change = not hints.one_process and not (hints.recoveries and len(groups) == 1)
+    if can_change and random.random() < hints.self_changing:
+        gid, (voters, spares) = max(groups), one_of(random, SELF_CHANGING)
+        shape = msgspec.structs.replace(shape, groups={**groups, gid: voters}, spares={gid: spares} if spares else {})
+    return shape
 
 
 def draw_consensus(random: Random, wanted: str, gids: Iterable[int]) -> Mapping[int, str]:

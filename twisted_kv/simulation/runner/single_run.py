@@ -121,6 +121,7 @@ class Run:
                 shape.rivals,
                 shape.wire,
                 self._consensus,
+                shape.spares,
             ),
         )
         self._nemesis = Nemesis(world, self._cluster, plan)
