@@ -75,7 +75,7 @@ class MemberRequests(Handlers):
         found = [(learner, self._seen(replica).of(learner.node)) for learner in replica.members.learners]
         return [
             {"node": node.node, "endpoint": node.endpoint, "answers": seen.answers, "behind": seen.behind}
-            | ({"spare": True} if node.is_spare else {})
+            | ({"spare": True} if node.is_spare else {"returns": True} if node.returns else {})
             for node, seen in found
         ]
 
