@@ -229,3 +229,30 @@ def test_endpoints_that_several_servers_of_a_host_would_bind() -> None:
         for node, host in enumerate(THREE, 1)
     ]
     assert find_shared_endpoints(parse_description(described())) == []
+
+
+def pairs(**changes: Any) -> dict[str, Any]:
+    return described(**{"replicas": 2, "controllers": {"port": 7001}, "groups": {"100": {"port": 7101}}, **changes})
+
+
+def test_two_replicas_get_three_controllers_on_three_hosts() -> None:
+    layout = parse_description(pairs())
+    assert [server.host.name for server in layout.controllers] == THREE
+    assert [server.host.name for server in layout.groups[100]] == ["a", "b"]
+    assert find_critical_hosts(layout) == []
+
+
+@pytest.mark.parametrize(
+    ("changes", "reason"),
+    [
+        ({"controllers": {"hosts": ["a", "a", "c"], "port": 7001}}, "would stop with a: .* a has 2 of 3"),
+        ({"hosts": {"a": "10.0.0.1", "b": "10.0.0.2"}}, "would stop with a: .* a has 1 of 2"),
+        ({"groups": {"100": {"hosts": ["b", "b"], "port": 7101}}}, "both servers are on b"),
+        ({"groups": {"100": {"hosts": THREE, "port": 7101}}}, "replicas is 2, but hosts has 3 entries"),
+        ({"replicas": 4}, "has only 3"),
+        ({"replicas": "two"}, "replicas: "),
+    ],
+)
+def test_groups_of_two_that_one_host_would_stop_are_refused(changes: dict[str, Any], reason: str) -> None:
+    with pytest.raises(InvalidDescription, match=reason):
+        parse_description(pairs(**changes))

@@ -22,9 +22,10 @@ from twisted_kv.cli.local_cluster import Child, LocalCluster
 from twisted_kv.cluster_status.query import member_status, query_all
 from twisted_kv.errors import KVError
 from twisted_kv.state_machine.configuration import shard_of
+from twisted_kv.state_machine.members import PAIR
 from twisted_kv.transport.network import PBNetwork
 
-GROUP_SIZE = 3
+CONTROLLERS = 3
 PARAGRAPH_CHARACTERS_MIN = 200
 STEP_SECONDS_MAX = 60.0
 POLL_SECONDS = 0.1
@@ -40,6 +41,7 @@ async def demo(
     bar: Callable[[str, int], Any],
     keep: bool,
     consensus: str = "raft",
+    replicas: int = 3,
 ) -> None:
     """Run the demo in a new directory, and stop all processes at the end.
 
@@ -48,6 +50,7 @@ async def demo(
     Args:
         keep: leave the cluster running until this is cancelled.
         consensus: as for ``LocalCluster``.
+        replicas: servers of each group.
     Raises:
         CommandRefused: a value was not read back, or the cluster did not work as expected.
     """
@@ -57,7 +60,7 @@ async def demo(
     network = PBNetwork(reactor)
     keep_logs = True
     try:
-        tour = Demo(reactor, cluster, network, make_clerk, make_admin, write_line, bar)
+        tour = Demo(reactor, cluster, network, make_clerk, make_admin, write_line, bar, replicas)
         try:
             await tour.run(python_texts())
         except KVError as error:
@@ -100,6 +103,7 @@ class Demo:
         make_clerk, make_admin: create a Clerk and a ControllerClerk for the endpoints of the controllers.
         write_line: writes a line.
         bar: a context manager that shows progress, called with title and total.
+        replicas: servers of each group.
     """
 
     def __init__(
@@ -111,7 +115,9 @@ class Demo:
         make_admin: Callable[[list[str]], Any],
         write_line: Callable[[str], None],
         bar: Callable[[str, int], Any],
+        replicas: int = 3,
     ) -> None:
+        self._replicas = replicas
         self._reactor = reactor
         self._cluster = cluster
         self._network = network
@@ -128,7 +134,8 @@ class Demo:
         Raises:
             CommandRefused: a value was not read back, or the cluster did not work as expected.
         """
-        await self._run_step("starting 3 controllers and 2 groups of 3, each its own twistd process", self._start())
+        servers = f"{CONTROLLERS} controllers and 2 groups of {self._replicas}"
+        await self._run_step(f"starting {servers}, each its own twistd process", self._start())
         clerk = self._make_clerk(self._cluster.controller_endpoints)
         admin = self._make_admin(self._cluster.controller_endpoints)
         try:
@@ -136,6 +143,8 @@ class Demo:
             await self._run_step(f"loading {len(texts)} texts that ship with Python", self._load(clerk, texts))
             await self._run_step("reading all of them back", self._read_back(clerk))
             await self._run_step("killing the leader of group 100 (SIGKILL)", self._kill_leader(clerk))
+            if self._replicas == PAIR:
+                await self._run_step("group 100 lives on one server; waiting for the other one", self._wait_for_pair())
             await self._run_step("starting and joining group 102 while writing", self._add_group(clerk, admin))
             await self._run_step("removing group 101 while writing", self._remove_group(clerk, admin))
             await self._run_step("reading everything back again", self._read_back(clerk))
@@ -152,13 +161,13 @@ class Demo:
     # ── the steps ──────────────────────────────────────────────────────────────────────────────────
 
     async def _start(self) -> str:
-        self._cluster.start_controllers(GROUP_SIZE)
-        self._cluster.start_group(100, GROUP_SIZE)
-        self._cluster.start_group(101, GROUP_SIZE)
+        self._cluster.start_controllers(CONTROLLERS)
+        self._cluster.start_group(100, self._replicas)
+        self._cluster.start_group(101, self._replicas)
         leader, _ = await self._wait_for_leader(self._cluster.controllers, "controller")
         await self._wait_for_leader(self._cluster.groups[100], "group")
         await self._wait_for_leader(self._cluster.groups[101], "group")
-        return f"9 processes are running; {leader.name} leads the controllers"
+        return f"{CONTROLLERS + 2 * self._replicas} processes are running; {leader.name} leads the controllers"
 
     async def _join(self, admin: Any, *gids: int) -> str:
         configuration = await admin.join({gid: self._cluster.endpoints(gid) for gid in gids})
@@ -207,8 +216,16 @@ class Demo:
         self._cluster.spawn(leader)
         return f"{successor.name} leads after {leader.name} was killed; the next write took {pause:.2f} s"
 
+    async def _wait_for_pair(self) -> str:
+        async def check() -> bool:
+            _, status = await self._wait_for_leader(self._cluster.groups[100], "group")
+            return not status.get("alone")
+
+        await self._wait_until("group 100 has two voters", check)
+        return "it was started again, has caught up, and votes"
+
     async def _add_group(self, clerk: Any, admin: Any) -> str:
-        self._cluster.start_group(102, GROUP_SIZE)
+        self._cluster.start_group(102, self._replicas)
         await self._wait_for_leader(self._cluster.groups[102], "group")
         before = (await clerk.configuration()).shards
         return await self._write_during(clerk, before, admin.join({102: self._cluster.endpoints(102)}))

@@ -33,6 +33,10 @@ EXAMPLE: Final = """\
 # The directory for the data of all servers. Each one has its own in it, such as controller-1 or group-100-2.
 data = "/var/lib/twisted-kv"
 
+# For groups of two servers, set this and delete the lists of hosts below. The first two hosts then have the data, and
+# the first three a controller each.
+# replicas = 2
+
 # The machines: a name of your choice, and the address at which the others reach it. Servers listen on this address if
 # it is an IP address, otherwise on all interfaces; { address = "kv1.example.org", interface = "10.0.0.1" } sets both.
 [hosts]

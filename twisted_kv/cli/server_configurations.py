@@ -17,8 +17,10 @@ from typing import Any, Final
 from twisted.internet.endpoints import quoteStringArgument
 
 from twisted_kv.server.settings import BadSettings, Kind, number, options_of, settings_from
+from twisted_kv.state_machine.members import PAIR
 
 PORT_MAX: Final = (1 << 16) - 1
+CONTROLLERS_MIN: Final = 3
 DERIVED_OPTIONS: Final = frozenset({"data", "listen", "node", "peer", "gid", "controller"})
 """Options that are derived from the description, so they cannot be set in it."""
 
@@ -98,23 +100,32 @@ def parse_description(description: Mapping[str, Any]) -> ClusterLayout:
     Raises:
         InvalidDescription: a key is unknown or missing, or a server would refuse its configuration.
     """
-    _check_keys(description, {"data", "hosts", "controllers", "groups", "options"}, "the description")
+    _check_keys(description, {"data", "replicas", "hosts", "controllers", "groups", "options"}, "the description")
     data = description.get("data")
     if not isinstance(data, str) or not data:
         raise InvalidDescription("data is missing: the directory for the data directories of all servers")
     hosts = _parse_hosts(_get_table(description, "hosts"))
     places = _ServerBuilder(hosts, data.rstrip("/"), _parse_options(description.get("options", {})))
-    seats = places.assign_hosts("controller", _get_table(description, "controllers"), "controllers")
+    replicas = _parse_replicas(description, hosts)
+    of_controllers = {"hosts": [*hosts][: max(replicas, CONTROLLERS_MIN)]} if replicas else {}
+    of_groups = {"hosts": [*hosts][:replicas]} if replicas else {}
+    seats = places.assign_hosts(
+        "controller", {**of_controllers, **_get_table(description, "controllers")}, "controllers"
+    )
     controllers = places.make_servers("controller", 0, seats, ())
     groups: dict[int, tuple[Server, ...]] = {}
     endpoints = [server.endpoint for server in controllers]
     for gid, table in sorted(_parse_groups(_get_table(description, "groups")).items()):
-        seats = places.assign_hosts(f"group-{gid}", table, f"groups.{gid}")
+        seats = places.assign_hosts(f"group-{gid}", {**of_groups, **table}, f"groups.{gid}")
+        if replicas not in (0, len(seats)):
+            raise InvalidDescription(f"groups.{gid}: replicas is {replicas}, but hosts has {len(seats)} entries")
         groups[gid] = places.make_servers("group", gid, seats, endpoints)
     layout = ClusterLayout(tuple(hosts.values()), controllers, groups)
     for host in layout.hosts:
         if not layout.servers_on(host):
             raise InvalidDescription(f"no server is on the host {host.name!r}")
+    if replicas == PAIR and (problems := _find_critical_hosts_of_pairs(layout)):
+        raise InvalidDescription(problems[0])
     return layout
 
 
@@ -126,10 +137,28 @@ def format_toml(values: Mapping[str, Any]) -> str:
 def find_critical_hosts(layout: ClusterLayout) -> list[str]:
     """Return a line for each host whose failure costs a group, or the controllers, their majority."""
     lines = []
-    for title, servers in [("the controllers", layout.controllers), *_group_titles(layout.groups)]:
+    groups = [(f"group {gid}", servers) for gid, servers in layout.groups.items() if len(servers) != PAIR]
+    for title, servers in [("the controllers", layout.controllers), *groups]:
         for host, count in Counter(server.host.name for server in servers).items():
             if 1 < len(servers) <= 2 * count:
                 lines.append(f"{title}: {count} of {len(servers)} are on {host}, and without it nobody has a majority")
+    return lines + _find_critical_hosts_of_pairs(layout)
+
+
+def _find_critical_hosts_of_pairs(layout: ClusterLayout) -> list[str]:
+    """Return a line for each host whose failure stops a group of two."""
+    controllers = Counter(server.host.name for server in layout.controllers)
+    lines = []
+    for gid, servers in layout.groups.items():
+        for host, count in Counter(server.host.name for server in servers if len(servers) == PAIR).items():
+            if count == PAIR:
+                lines.append(f"group {gid}: both servers are on {host}, and fail together")
+            elif 2 * controllers[host] >= len(layout.controllers):
+                lines.append(
+                    f"group {gid} would stop with {host}: the other server goes on alone only if a majority of the "
+                    f"controllers agrees, and {host} has {controllers[host]} of {len(layout.controllers)}. Put three "
+                    "controllers on three hosts; the third one can be small"
+                )
     return lines
 
 
@@ -239,6 +268,19 @@ def _parse_hosts(table: Mapping[str, Any]) -> dict[str, Host]:
     return hosts
 
 
+def _parse_replicas(description: Mapping[str, Any], hosts: Mapping[str, Host]) -> int:
+    """Return the number of servers of each group; 0 if it is not given."""
+    if "replicas" not in description:
+        return 0
+    try:
+        replicas: int = number(1)(description["replicas"])
+    except ValueError as error:
+        raise InvalidDescription(f"replicas: {error}") from None
+    if replicas > len(hosts):
+        raise InvalidDescription(f"replicas is {replicas}, but [hosts] has only {len(hosts)}")
+    return replicas
+
+
 def _parse_groups(table: Mapping[str, Any]) -> dict[int, Mapping[str, Any]]:
     groups = {}
     for key, value in table.items():
@@ -298,10 +340,6 @@ def _checkable_value(key: str, value: Any) -> Any:
 
 def _fill_placeholders(value: Any, name: str, host: Host) -> Any:
     return value.replace("{name}", name).replace("{host}", host.name) if isinstance(value, str) else value
-
-
-def _group_titles(groups: Mapping[int, tuple[Server, ...]]) -> list[tuple[str, tuple[Server, ...]]]:
-    return [(f"group {gid}", servers) for gid, servers in groups.items()]
 
 
 def _format_value(value: Any) -> str:

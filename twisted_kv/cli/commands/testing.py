@@ -39,16 +39,18 @@ TESTS = cli.add_section("Tests")
     show_default=True,
     help="Consensus algorithm; mixed: Raft for one group, Paxos for all others.",
 )
-def demo(keep: bool, consensus: str) -> int:
+@click.option("--replicas", type=click.IntRange(2, 5), default=3, show_default=True, help="Servers of each group.")
+def demo(keep: bool, consensus: str, replicas: int) -> int:
     """Start a cluster on this machine and show what it can do.
 
-    Runs three controllers and two groups of three servers, each as a twistd process. Loads texts, kills a leader, moves
+    Runs three controllers and two groups, each server as a twistd process. Loads texts, kills a leader, moves
     shards while writing, and reads everything back.
 
     \b
     twisted-kv demo
     twisted-kv demo --keep
     twisted-kv demo --consensus paxos
+    twisted-kv demo --replicas 2
     """
 
     async def work(reactor: Any) -> int:
@@ -60,6 +62,7 @@ def demo(keep: bool, consensus: str) -> int:
             render.progress_bar,
             keep,
             consensus,
+            replicas,
         )
         return Status.DONE
 
