@@ -66,6 +66,21 @@ def test_without_a_majority_nothing_is_changed(answers: list[Iam | None]) -> Non
     assert "--unchecked" in failure.getErrorMessage()
 
 
+def test_only_voters_count_for_the_majority() -> None:
+    """A server that went on alone is one; two spares and a voter of three are none."""
+    assert identity(Admin([Iam(100, 1, "X", voters=((1, "a"),)), None, None])) == "X"
+    three = ((1, "a"), (2, "b"), (3, "c"))
+    answers = [Iam(100, node, "X", voters=three) if node not in (2, 3) else None for node in range(1, 6)]
+    assert identity(Admin(answers), "abcde").check(CommandRefused)
+
+
+def test_a_spare_does_not_stand_for_the_address_of_a_voter() -> None:
+    first, second, spare = [Iam(100, node, "X", voters=((1, "a"), (2, "b"))) for node in (1, 2, 3)]
+    ended: list[Any] = []
+    ensureDeferred(complete_endpoints(Admin([first, spare], [second]), ["a", "c"], "X")).addBoth(ended.append)
+    assert ended == [["a", "c", "b"]]
+
+
 def test_the_error_lists_missing_and_waiting_servers() -> None:
     message = identity(Admin([iam(""), None, iam("")])).getErrorMessage()
     assert "formed one group (no answer: b; waiting for the others: a, c); nothing was changed" in message

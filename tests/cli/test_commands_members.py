@@ -38,6 +38,8 @@ class Group:
             self.members = self.members.with_learner(GroupMember(request.node, "new", request.endpoint))
         elif request.action == "promote" and request.node not in self.members.incarnations:
             self.members = self.members.with_voter(request.node)
+        elif request.action == "set":
+            self.members = self.members.with_replicas(request.replicas)
         elif request.action == "remove" and present is not None:
             self.members = self.members.without(request.node)
         return succeed(Done(encode_report(report_of(self.members))))
@@ -119,7 +121,18 @@ def test_a_new_server_can_have_the_address_of_the_lost_one(command_line: Command
     assert group.actions() == ["add"], "a server that still runs is not removed"
     group.silent = {2}
     assert command_line.run("member", "replace", "100", "2", "4=tcp:inner2:1")[0] == 0
-    assert group.actions() == ["add", "remove", "add", "check", "promote"]
+    assert group.actions() == ["add", "remove", "add", "add", "check", "promote"]
+
+
+def test_a_group_of_two_and_its_spare_are_listed(command_line: CommandLine, group: Group) -> None:
+    group.members = group.members.without(3).with_learner(GroupMember(4, "d", "tcp:inner4:1", is_spare=True))
+    status, out, errors = command_line.run("member", "set", "100", "--replicas", "2")
+    assert (status, out.splitlines()[-1]) == (0, b"4\ttcp:inner4:1\tspare")
+    assert errors == "twisted-kv: replicas = 2: either voter can go on alone\n"
+    group.members = group.members.without_vote_of(2)
+    assert "lives on one server" in command_line.run("member", "list", "100")[2]
+    found = json.loads(command_line.run("member", "list", "100", "--json")[1])
+    assert (found["replicas"], [row.get("spare") for row in found["members"]]) == (2, [None, None, True])
 
 
 def test_a_repeated_command_completes_the_configuration(command_line: CommandLine, group: Group) -> None:

@@ -55,6 +55,8 @@ class FakeServer:
         ({**MEMBER, "behind": 1001}, ("--serving",), 1, "group follower\n"),
         ({**MEMBER, "behind": None}, ("--serving",), 1, "group follower\n"),
         ({**MEMBER, "behind": None}, (), 0, "group follower\n"),
+        ({**MEMBER, "role": "learner", "voter": False}, ("--serving",), 1, "group learner\n"),
+        ({**MEMBER, "role": "learner", "voter": False, "spare": True}, ("--serving",), 0, "group learner\n"),
         (NODE, (), 0, "controller follower, group candidate\n"),
         (NODE, ("--serving",), 1, "controller follower, group candidate\n"),
         (NODE, ("--json",), 0, '{"controller": "follower", "group": "candidate"}\n'),

@@ -66,3 +66,36 @@ def test_an_interrupted_change_is_continued() -> None:
 def test_impossible_changes_are_refused(change: ServerChange, text: str) -> None:
     with pytest.raises(BadRequest, match=text):
         plan_servers(report(), change)
+
+
+PAIR = formed_members({1: "a", 2: "b"}, {1: "e1", 2: "e2"}, replicas=2)
+WITH_SPARE = report_of(PAIR.with_learner(GroupMember(3, "c", "e3", is_spare=True)))
+
+
+def test_two_voters_survive_a_failure_only_as_a_pair() -> None:
+    assert server_plan_lines(plan_servers(report(), ServerChange(7, None, 3)))[-1].endswith("set 7 --replicas 2")
+    assert server_plan_lines(plan_servers(report_of(PAIR), ServerChange(7, (3, "e3")))) == [
+        "group 7 now: voters 1, 2; survives the failure of 1",
+        "afterwards: voters 1, 2, 3; survives the failure of 1",
+    ]
+
+
+@pytest.mark.parametrize(
+    ("change", "is_spare", "afterwards"),
+    [
+        (ServerChange(7, (4, "e4")), True, "voters 1, 2; survives the failure of 1; with spares 3, 4: of 3"),
+        (ServerChange(7, (4, "e4"), 3), False, "voters 1, 2; survives the failure of 1; with spares 4: of 2"),
+        (ServerChange(7, (3, "e3"), 2), False, "voters 1, 3; survives the failure of 1"),
+        (ServerChange(7, None, 3), False, "voters 1, 2; survives the failure of 1"),
+        (ServerChange(7, None, 2), False, "voters 1; survives no failure; with spares 3: of 0"),
+    ],
+)
+def test_spares(change: ServerChange, is_spare: bool, afterwards: str) -> None:
+    assert server_plan_lines(plan_servers(WITH_SPARE, change, is_spare)) == [
+        "group 7 now: voters 1, 2; survives the failure of 1; with spares 3: of 2",
+        f"afterwards: {afterwards}",
+    ]
+
+
+def test_a_spare_that_is_added_again_stays_one() -> None:
+    assert not plan_servers(WITH_SPARE, ServerChange(7, (3, "e3")))["changes"]

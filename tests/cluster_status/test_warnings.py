@@ -23,6 +23,12 @@ def test_every_problem_has_a_message() -> None:
             {"group": 7, "node": 4, "endpoint": "tcp:e:1", "answers": True, "behind": None},
             {"group": "controller", "node": 5, "endpoint": "tcp:f:1", "answers": False, "behind": None},
         ],
+        "spares": [
+            {"group": 7, "node": 5, "answers": True, "behind": 3, "spare": True},
+            {"group": 7, "node": 6, "answers": True, "behind": 1001, "spare": True},
+        ],
+        "alone": [7],
+        "survives": [{"group": 7, "now": 0, "with_spares": 1}],
         "unreachable": ["tcp:d:1"],
     }
     assert warning_lines(found, [8]) == [
@@ -43,6 +49,8 @@ def test_every_problem_has_a_message() -> None:
         "a recovered group goes on after a minute",
         "node 4 is being added to group 7: it copies the data",
         "node 5 is being added to the controllers: it does not answer",
+        "node 6, a spare of group 7, is not ready: 1001 entries behind",
+        "WARNING: group 7 lives on one server: until a second one votes, new writes are on one disk only",
     ]
     assert set(found) == {*OPTIONAL_FIELDS, "unreachable"}
     assert warning_lines({"unreachable": []}, []) == []

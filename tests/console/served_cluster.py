@@ -67,10 +67,10 @@ class ServedCluster:
             command = [*twistd(), "-n", "--pidfile=", *server.arguments]
             server.process = subprocess.Popen(command, cwd=self.directory, stdout=log, stderr=log)
 
-    def start_joining(self, gid: int, node: int) -> str:
+    def start_joining(self, gid: int, node: int, option: str = "--join") -> str:
         """Start a server that waits to be added to a group; return its endpoint."""
         at, web = free_ports(2)
-        options = ["kv-group", "--gid", str(gid), "--node", str(node), "--controller", self.controller, "--join"]
+        options = ["kv-group", "--gid", str(gid), "--node", str(node), "--controller", self.controller, option]
         self._add(f"{gid}-{node}", at, web, options)
         self.start(f"{gid}-{node}")
         return self.servers[f"{gid}-{node}"].endpoint

@@ -369,6 +369,23 @@ def test_a_certificate_of_an_administrator_needs_no_login(tls_node: TlsNode, con
     page.wait_for_selector('#enter:has-text("Log out alice")')
 
 
+def test_a_group_of_two_with_a_spare_loses_a_server(console: Any, tmp_path: Path) -> None:
+    cluster = ServedCluster(tmp_path)
+    try:
+        cluster.begin()
+        cluster.kv("member", "set", "100", "--replicas", "2")
+        cluster.kv("member", "remove", "100", "3")
+        cluster.kv("member", "add", "100", f"4={cluster.start_joining(100, 4, '--spare')}", "--timeout", "30")
+        page = ready(console(cluster.page()))
+        page.wait_for_selector('#g100:has-text("group of two"):has-text("survives 1 further failure, 2 with spares")')
+        page.wait_for_selector('#g100 .role[data-role="spare"]')
+        cluster.kill("100-2")
+        page.wait_for_selector('#troubles:has-text("group 100 lives on one server")')
+        assert page.locator("#g100 tbody tr").count() == 3
+    finally:
+        cluster.end()
+
+
 @pytest.fixture
 def large(browser: Any) -> Iterator[str]:
     """1,024 shards of 100 simulated groups."""

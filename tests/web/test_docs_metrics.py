@@ -113,7 +113,9 @@ def labels_with(series: str) -> tuple[str, ...]:
 
 def test_important_conditions_have_alerts() -> None:
     names = {rule["alert"] for rule in RULES}
-    expected = "NoLeader SlowFsync Stalls ReplicaLagging MigrationStuck DiskFull ControllersUnreachable"
+    expected = (
+        "NoLeader SlowFsync Stalls ReplicaLagging MigrationStuck DiskFull ControllersUnreachable GroupOnOneServer"
+    )
     assert names >= {f"TwistedKv{name}" for name in expected.split()}
     assert len(names) == len(RULES)
     for rule in RULES:

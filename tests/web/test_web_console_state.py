@@ -140,3 +140,20 @@ def test_the_state_of_a_large_cluster_is_small() -> None:
     loads = dict.fromkeys(range(1024), (1000, 10**6, 10**6, 10**6))
     parts = state_parts(sample(healthy(1024, gids)), loads, loads)
     assert len(json.dumps(parts, separators=(",", ":"))) < 150_000
+
+
+def test_a_group_of_two_with_a_spare() -> None:
+    """The server that is away has one line, and the spare is no trouble."""
+    spare = member(100, 3, role="learner", voter=False, spare=True)
+    now = report({100: [member(100, 1, replicas=2), member(100, 2), spare]}, [100])
+    now["survives"] = [{"group": 100, "now": 1, "with_spares": 2}]
+    now["spares"] = [{"group": 100, "node": 3, "answers": True, "behind": 0, "spare": True}]
+    shown = group(state_of(now), 100)
+    assert (shown["is_pair"], shown["survives"]) == (True, "survives 1 further failure, 2 with spares")
+    assert (shown["trouble"], shown["under_way"], shown["members"][2]["role"]) == (None, [], "spare")
+
+    del now["groups"][100][1]
+    away = {"group": 100, "node": 2, "endpoint": "tcp:g100:2", "answers": False, "behind": None, "returns": True}
+    shown = group(state_of(now | {"alone": [100], "joining": [away], "unreachable": ["tcp:g100:2"]}), 100)
+    assert shown["trouble"].startswith("group 100 lives on one server")
+    assert [line["role"] for line in shown["members"]] == ["leader", "spare", "silent"]

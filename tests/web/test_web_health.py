@@ -27,6 +27,12 @@ def test_all_checks_pass(tmp_path: Path) -> None:
     assert wrong(group_view(tmp_path, Replica()), controller_view(tmp_path, Replica())) == {}
 
 
+def test_a_server_that_has_caught_up_is_ready_when_it_votes(tmp_path: Path) -> None:
+    """Until then a rolling restart must not stop the other server of two. A spare never votes."""
+    assert wrong(group_view(tmp_path, Replica(), voter=False)) == {"vote": "it does not vote yet"}
+    assert wrong(group_view(tmp_path, Replica(), voter=False, spare=True)) == {}
+
+
 def test_before_the_directories_are_open_nothing_is_ready() -> None:
     assert not all_passed(run_checks(None, None))
 
@@ -36,7 +42,7 @@ def test_every_check_has_a_name(tmp_path: Path) -> None:
         FakeNetwork(Clock()), controller_view(tmp_path, Replica()), group_view(tmp_path, Replica())
     )
     checks = run_checks(server, probes)
-    names = ["directory", "formed", "leader", "applied", "disk"]
+    names = ["directory", "formed", "leader", "applied", "disk", "vote"]
     assert [check.name for check in checks] == [*names, *names, "configuration", "controllers"]
     assert {check.member for check in checks} == {"controller node 1", "group 100 node 1"}
 

@@ -156,3 +156,11 @@ def test_every_metric_has_a_value(tmp_path: Path) -> None:
     view.member.stats.count_answer(KV_WRITE, Outcomes)
     returned = {f"twisted_kv_{name[0]}" for name in values(view, guard=FakeRefusals())}
     assert returned == METRICS.keys()
+
+
+def test_a_lone_server_and_spares(tmp_path: Path) -> None:
+    learners = [{"spare": True, "behind": behind} for behind in (0, 1001, None)] + [{"returns": True, "behind": 0}]
+    leader = values(group_view(tmp_path, Replica(), alone=True, learners=learners))
+    assert [leader[name, *GROUP] for name in ("alone", "spare", "spares_ready")] == [1, 0, 1]
+    spare = values(group_view(tmp_path, Replica(), role="learner", spare=True))
+    assert [spare.get((name, *GROUP)) for name in ("alone", "spare", "spares_ready")] == [0, 1, None]

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-from collections import Counter
 from collections.abc import Mapping, Sequence
 from typing import Any, Final, NamedTuple, Protocol
 
@@ -41,10 +40,9 @@ async def verify_group(
     while True:
         known = await admin.probe(endpoints, timeout=QUERY_SECONDS)
         _check_membership(gid, known, cluster)
-        identities = Counter(server.identity for server in known.values() if server is not None and server.identity)
-        for identity, count in identities.items():
-            if 2 * count > len(known):
-                return identity
+        for server in known.values():
+            if server is not None and server.identity and _has_majority(known, server.identity):
+                return server.identity
         if clock.seconds() >= deadline:
             raise CommandRefused(
                 f"group {gid} is not ready: no majority of its servers has formed one group"
@@ -126,8 +124,8 @@ async def verify_readdress(
 async def _check_majority_lost(admin: IServerProbe, gid: int, owner: Owner) -> None:
     """Refuse a recovered group while most servers of the former one run: they have all writes, and would stop."""
     known = await admin.probe(owner.endpoints, timeout=QUERY_SECONDS)
-    running = [endpoint for endpoint, server in known.items() if server and server.identity == owner.identity]
-    if 2 * len(running) > len(known):
+    if _has_majority(known, owner.identity):
+        running = [endpoint for endpoint, server in known.items() if server and server.identity == owner.identity]
         raise CommandRefused(
             f"group {gid} has not lost its majority: {', '.join(running)} still run, with writes that the recovered "
             "server may lack; nothing was changed. Stop the recovered server, and start it with an empty directory"
@@ -193,7 +191,7 @@ async def complete_endpoints(admin: IServerProbe, endpoints: Sequence[str], iden
     """Return the endpoints of a group with those of its other servers that answer there: a client must find each one.
 
     Args:
-        endpoints: some of them, as given; if they are as many as the group has servers, they are complete.
+        endpoints: some of them, as given; they are complete if they are as many as its voters, without spares.
         identity: of the group.
     """
     known = await admin.probe(endpoints, timeout=QUERY_SECONDS)
@@ -201,7 +199,7 @@ async def complete_endpoints(admin: IServerProbe, endpoints: Sequence[str], iden
     voters = max([server.voters for server in members], key=len, default=())
     found = {server.node for server in members}
     missing = [endpoint for node, endpoint in voters if node not in found and endpoint not in endpoints]
-    if len(endpoints) >= len(voters) or not missing:
+    if len(endpoints) - len(found - dict(voters).keys()) >= len(voters) or not missing:
         return [*endpoints]
     others = await admin.probe(missing, timeout=QUERY_SECONDS)
     return [*endpoints, *[at for at, server in others.items() if server is not None and server.identity == identity]]
@@ -213,8 +211,7 @@ async def find_unavailable(admin: Any, gids: Sequence[int], timeout: float) -> l
     for gid in gids:
         owner = await admin.owner(gid, timeout=timeout)
         known = await admin.probe(owner.endpoints, timeout=QUERY_SECONDS) if owner.endpoints else {}
-        members = [server for server in known.values() if server is not None and server.identity == owner.identity]
-        if owner.identity and 2 * len(members) <= len(known):
+        if owner.identity and not _has_majority(known, owner.identity):
             unavailable.append(gid)
     return unavailable
 
@@ -234,6 +231,17 @@ async def find_recovered(admin: IServerProbe, endpoints: Sequence[str]) -> Iam |
     known = await admin.probe(endpoints, timeout=QUERY_SECONDS)
     recovered = [server for server in known.values() if server is not None and server.former_identities]
     return max(recovered, key=lambda server: len(server.former_identities), default=None)
+
+
+def _has_majority(known: Mapping[str, Iam | None], identity: str) -> bool:
+    """Return whether most of the voters at these endpoints answer, by the record of any member; spares do not count."""
+    members = [server for server in known.values() if server is not None and server.identity == identity]
+    for voters in [dict(member.voters) for member in members]:
+        # Older servers do not name the voters.
+        answering = [server for server in members if server.node in voters or not voters]
+        if 2 * len(answering) > min(len(known), len(voters or known)):
+            return True
+    return False
 
 
 def _missing_servers_text(known: Mapping[str, Iam | None]) -> str:

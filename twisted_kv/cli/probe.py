@@ -1,7 +1,7 @@
 """``twisted-kv probe``: a health check of one server, for example in a container.
 
-A server is alive if it answers, in any state. It is serving if each of its members knows a leader and has caught up
-with it. A restart does not help a server that is alive but not serving: it needs its peers.
+A server is alive if it answers, in any state. It is serving if each of its members knows a leader, has caught up
+with it, and votes or is a spare. A restart does not help a server that is alive but not serving: it needs its peers.
 """
 
 from __future__ import annotations
@@ -22,7 +22,7 @@ from twisted_kv.interfaces import CallNotAuthorized, LostAnswer, NotSent
 
 @click.command("probe")
 @click.argument("endpoint")
-@click.option("--serving", is_flag=True, help="Exit with 1 unless the server knows a leader and has caught up with it.")
+@click.option("--serving", is_flag=True, help="Exit with 1 unless the server knows a leader, has caught up, and votes.")
 @pass_connection_options
 def probe_command(options: ConnectionOptions, endpoint: str, serving: bool) -> int:
     """Show the state of one server, for health checks.
@@ -79,4 +79,6 @@ def _serving_problem(kind: str, member: Mapping[str, Any]) -> str:
     behind = member.get("behind", 0)  # older servers do not send it
     if behind is None:
         return f"its {kind} is fetching the data of another member"
+    if not member.get("voter", True) and not member.get("spare"):
+        return f"it does not vote in its {kind} yet"
     return f"its {kind} is {behind} entries behind its leader" if behind > BEHIND_ENTRIES_MAX else ""

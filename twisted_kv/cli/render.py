@@ -12,6 +12,7 @@ from typing import Any, Protocol
 from twisted_kv.cluster_status import warnings
 from twisted_kv.cluster_status.migration_progress import arriving_shards
 from twisted_kv.cluster_status.number_ranges import format_ranges
+from twisted_kv.cluster_status.redundancy import survived_lines
 from twisted_kv.state_machine.commands import Entry
 from twisted_kv.state_machine.configuration import NO_GROUP, Configuration
 
@@ -102,20 +103,23 @@ def write_status(report: Mapping[str, Any], as_json: bool) -> None:
         return
     titles = {"controller": report["controller"]}
     titles |= {f"group {gid}": members for gid, members in report["groups"].items()}
-    rows = [
-        [title, *(format_cell(member.get(name)) for name in MEMBER_COLUMNS)]
-        for title, ms in titles.items()
-        for member in ms
-    ]
+    rows = [[title, *_member_cells(member)] for title, members in titles.items() for member in members]
     write_table(["", *MEMBER_COLUMNS], rows)
     config = report["config"]
     if config and (config["num"] or not report.get("unconfirmed")):
         write_line(f"configuration {config['num']}, {len(config['groups'])} groups, {len(config['shards'])} shards")
+    for line in survived_lines(report):
+        write_line(line)
     for gid, members in report["groups"].items():
         for shard in arriving_shards(members):
             write_line(moving_shard_line({**shard, "to": gid}))
     for line in warnings.warning_lines(report, [gid for gid, members in report["groups"].items() if not members]):
         write_line(line)
+
+
+def _member_cells(member: Mapping[str, Any]) -> list[str]:
+    shown = {**member, "role": "spare"} if member.get("spare") else member
+    return [format_cell(shown.get(name)) for name in MEMBER_COLUMNS]
 
 
 def write_next_status(report: Mapping[str, Any], as_json: bool) -> None:

@@ -8,6 +8,7 @@ from contextlib import contextmanager
 from typing import Any, Final
 
 from twisted_kv.cli.render import columns, moving_shard_line, write_line
+from twisted_kv.cluster_status.redundancy import survived_lines
 from twisted_kv.cluster_status.warnings import warning_lines
 
 HEADER: Final = (
@@ -82,6 +83,7 @@ def table_rows(frame: Mapping[str, Any]) -> list[list[str]]:
         found.append([name, up, role, *format_numbers(group), ""])
         for member in group["members"]:
             role = member["role"] if member["voter"] is not False or member["role"] == "forming" else "copy"
+            role = "spare" if member.get("spare") else role
             found.append(["", str(member["node"]), role, *format_numbers(member), member["endpoint"]])
     return found
 
@@ -108,4 +110,4 @@ def format_number(name: str, value: Any) -> str:
 def lines_below(frame: Mapping[str, Any]) -> list[str]:
     """Return the lines below the table."""
     silent = [group["group"] for group in frame["groups"] if not group["up"]]
-    return [*map(moving_shard_line, frame["arriving"]), *warning_lines(frame, silent)]
+    return [*survived_lines(frame), *map(moving_shard_line, frame["arriving"]), *warning_lines(frame, silent)]

@@ -1,6 +1,6 @@
 """Finds the groups that cannot serve, full disks, and shards without a group.
 
-A group, or the controller, can serve if a majority of its servers answer as voters and one of them knows a leader.
+A group, or the controller, can serve if a majority of its voters answer and one of them knows a leader.
 During an election it therefore has no leader for a moment. Groups that left are not checked.
 """
 
@@ -9,8 +9,10 @@ from __future__ import annotations
 from collections.abc import Iterable, Mapping
 from typing import Any
 
-from twisted_kv.cluster_status.fields import Groups, Member, Members
+from twisted_kv.cluster_status.fields import Groups, Member, Members, knows_leader, leader_of
+from twisted_kv.cluster_status.redundancy import count_places, count_ready_spares
 from twisted_kv.state_machine.configuration import NO_GROUP
+from twisted_kv.state_machine.members import PAIR
 
 Outage = dict[str, Any]
 """``group``: "controller" or a gid; ``servers``: how many it has; ``voters``: how many of them answer and vote;
@@ -18,7 +20,8 @@ Outage = dict[str, Any]
 that joined with this gid, as after the loss of their disks; ``recovering``, only if True: the group was recovered, and
 does not know the newest configuration yet; ``unconfigured``, only if True: they have received no configuration since
 the group has joined; ``unlisted``: number of its leader, if that is no server of the configuration; ``missing``: number
-of committed entries that no server which answers has."""
+of committed entries that no server which answers has; ``needed``: the majority of its voters, if that is less than the
+majority of ``servers``; ``pair``, only if True: it is a group of two."""
 
 
 def find_outages(controllers: int, members: Members, listed: Mapping[int, int], groups: Groups) -> list[Outage]:
@@ -73,12 +76,19 @@ def count_unowned_shards(config: Mapping[str, Any]) -> int:
 def _find_outage(name: Any, servers: int, members: Members) -> Outage | None:
     """Return why a group with so many addresses cannot serve; None if it can."""
     others = [member for member in members if member.get("other_group_joined")]
-    if others and 2 * len(_voters(member for member in members if member not in others)) > servers:
+    own = [member for member in members if member not in others]
+    # Spares, and servers that have lost their vote, have an address too.
+    needed = min(servers, count_voters(own) or servers) // 2 + 1
+    if others and len(_voters(own)) >= needed:
         # A single server was recovered, or lost its disk, and the group serves without it.
-        members, others = [member for member in members if member not in others], []
+        members, others = own, []
     voters = _voters(members)
-    known = any(member.get("leader", True) for member in members)
+    known = knows_leader(members)
     outage = {"group": name, "servers": servers, "voters": len(voters), "leader": known}
+    if needed <= servers // 2:
+        outage["needed"] = needed
+    if any(member.get("replicas") == PAIR for member in members):
+        outage["pair"] = True
     if voters and not known and (missing := min([member.get("missing", 0) for member in members])):
         return outage | {"missing": missing}
     if others:
@@ -87,14 +97,14 @@ def _find_outage(name: Any, servers: int, members: Members) -> Outage | None:
         return outage | {"recovering": True}
     if members and all(member.get("configuration") == 0 for member in members):
         return outage | {"unconfigured": True}
-    leaders = {member.get("leader", 0) for member in members} - {0}
+    leaders = {member.get("leader", 0) for member in members if member.get("voter", True)} - {0}
     answered = {member.get("node") for member in members}
     lacks_addresses = name != "controller" and count_voters(members) > servers
     has_all = name != "controller" and len(answered) == servers
     if (lacks_addresses or has_all) and len(leaders) == 1 and not leaders & answered:
         return outage | {"unlisted": min(leaders)}
     # If addresses are missing, only the leader shows that there is a majority.
-    has_majority = 2 * len(voters) > servers or (lacks_addresses and bool(leaders))
+    has_majority = len(voters) >= needed or (lacks_addresses and bool(leaders))
     return None if has_majority and known else outage
 
 
@@ -104,17 +114,22 @@ def _voters(members: Iterable[Member]) -> set[Any]:
 
 
 def count_voters(members: Members) -> int:
-    """Return how many voters a group has, as its members say; 0 if none does."""
-    return int(max([member.get("voters", 0) for member in members], default=0))
+    """Return how many voters a group has, by its leader, else by any member; 0 if none answers."""
+    return int(leader_of(members).get("voters") or max([member.get("voters", 0) for member in members], default=0))
 
 
 def find_missing_addresses(listed: Mapping[int, int], groups: Groups) -> dict[int, int]:
-    """Return gid → number of voters, of the groups that have fewer addresses in the configuration.
+    """Return gid → number of servers that may come to lead, of the groups with fewer addresses in the configuration.
 
     >>> find_missing_addresses({7: 2, 8: 3}, {7: [{"voters": 3}], 8: [{"voters": 3}]})
     {7: 3}
     """
-    return {gid: count for gid in listed if (count := count_voters(groups.get(gid, ()))) > listed[gid]}
+    return {gid: count for gid in listed if (count := _count_servers(groups.get(gid, ()))) > listed[gid]}
+
+
+def _count_servers(members: Members) -> int:
+    leader = leader_of(members)
+    return count_places(leader) + count_ready_spares(leader) if leader else count_voters(members)
 
 
 def outage_text(outage: Mapping[str, Any]) -> str:
@@ -141,7 +156,7 @@ def outage_text(outage: Mapping[str, Any]) -> str:
             "answers: start one that has them; if all directories are older copies, recover --again accepts the loss"
         )
     servers, voters = outage["servers"], outage["voters"]
-    if 2 * voters > servers:
+    if voters >= outage.get("needed", servers // 2 + 1):
         if outage["leader"] and outage.get("unconfigured"):
             return f"{title} cannot serve: it has joined, but reaches no controller: see its option --controller"
         if outage["leader"] and outage.get("recovering"):
@@ -151,4 +166,9 @@ def outage_text(outage: Mapping[str, Any]) -> str:
             return f"{title} cannot serve: the address of its leader, node {leader}, is missing: readdress it"
         return f"{title} cannot serve: it has no leader"
     count = {0: "none", 1: "one"}.get(voters, str(voters))
-    return f"{title} cannot serve: of its {servers} servers {count} answer{'' if voters > 1 else 's'} as a voter"
+    text = f"{title} cannot serve: of its {servers} servers {count} answer{'' if voters > 1 else 's'} as a voter"
+    if not outage.get("pair"):
+        return text
+    if voters:
+        return f"{text}; its log says why it does not go on alone"
+    return f"{text}; start the one that went on alone, which has the newest writes"

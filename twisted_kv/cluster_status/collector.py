@@ -14,7 +14,7 @@ from twisted_kv.cluster_status.availability import (
     find_missing_addresses,
     find_outages,
 )
-from twisted_kv.cluster_status.fields import Groups, Members, gid_of, node_of
+from twisted_kv.cluster_status.fields import Groups, Members, gid_of, knows_leader, leader_of, node_of
 from twisted_kv.cluster_status.migration_progress import with_rates
 from twisted_kv.cluster_status.query import (
     RETRY_SECONDS,
@@ -28,7 +28,8 @@ from twisted_kv.cluster_status.query import (
     unqueried_controllers,
     without_former_controllers,
 )
-from twisted_kv.cluster_status.removed_groups import removed_group_states
+from twisted_kv.cluster_status.redundancy import find_survived
+from twisted_kv.cluster_status.removed_groups import FREE, removed_group_states
 
 RATE_SECONDS: Final = 1.0
 
@@ -51,10 +52,13 @@ async def cluster_status(
       a controller)
     - "unserved", "without_room", "ownerless": groups that cannot serve, full disks, shards without a group
       (availability)
-    - "missing_addresses": gid → number of voters of groups that have fewer addresses in the configuration
+    - "missing_addresses": gid → number of servers of groups that have fewer addresses in the configuration
     - "gone": gid → shards that it should receive, and their old owners no longer have
     - "not_joined": gid → endpoints of running servers whose group is in no configuration
     - "ahead": gid → number of the configuration that the group has and no controller knows
+    - "joining", "spares": learners, as their leaders report them
+    - "alone": gids of the groups of two that live on one server
+    - "survives": how many more failures each group survives (redundancy)
 
     While shards are moving, this takes a second longer, to measure rates.
 
@@ -106,7 +110,7 @@ class StatusCollector:
             if is_controller_status(answer)
         ]
         self._update_configuration(members)
-        is_confirmed = not members or any(member.get("leader", True) for member in members)
+        is_confirmed = not members or knows_leader(members)
         listed: Mapping[int, Sequence[str]] = self._config.get("groups", {})
         groups = {**self._former, **listed}
         servers = dict.fromkeys(endpoint for endpoints in groups.values() for endpoint in endpoints)
@@ -134,6 +138,17 @@ class StatusCollector:
         unjoined = not_joined(members, groups) if is_confirmed else {}
         ahead = await self._find_ahead(by_group) if members and is_confirmed else {}
         expected = {endpoint for gid in shown for endpoint in groups.get(gid, ())}
+        unreachable = [
+            *(endpoint for endpoint, answer in answers.items() if not is_controller_status(answer)),
+            *(at for at in statuses if at in expected and at not in answers and not is_status(statuses[at])),
+        ]
+        # A group that has left is needed until its shards have moved.
+        needed = {"controller": members} | {gid: shown[gid] for gid in shown if left.get(gid) != FREE}
+        findings = {
+            **find_learners({"controller": members, **by_group}, unreachable),
+            "alone": [name for name in needed if leader_of(needed[name]).get("alone")],
+            "survives": find_survived(needed, unserved),
+        }
         return {
             "controller": [
                 {name: value for name, value in member.items() if name not in _ABOUT_OTHERS}
@@ -152,15 +167,8 @@ class StatusCollector:
             **({"gone": gone} if (gone := find_gone_shards(by_group)) else {}),
             **({"not_joined": unjoined} if unjoined else {}),
             **({"ahead": ahead} if ahead else {}),
-            **({"joining": joining} if (joining := find_joining_servers(members, by_group)) else {}),
-            "unreachable": [
-                *(endpoint for endpoint, answer in answers.items() if not is_controller_status(answer)),
-                *(
-                    endpoint
-                    for endpoint in statuses
-                    if endpoint in expected and endpoint not in answers and not is_status(statuses[endpoint])
-                ),
-            ],
+            **{name: found for name, found in findings.items() if found},
+            "unreachable": unreachable,
         }
 
     async def _find_ahead(self, groups: Groups) -> dict[int, int]:
@@ -198,14 +206,16 @@ def find_strangers(listed: Mapping[int, Members], unserved: Container[Any]) -> l
     ]
 
 
-def find_joining_servers(controllers: Members, groups: Mapping[int, Members]) -> list[dict[str, Any]]:
-    """Return the servers that are being added to a group, as their leaders report them."""
-    return [
-        {"group": name, **learner}
-        for name, members in (("controller", controllers), *groups.items())
-        for member in members
-        for learner in member.get("learners", ())
-    ]
+def find_learners(groups: Mapping[Any, Members], unreachable: Container[str]) -> dict[str, list[dict[str, Any]]]:
+    """Return the learners as their leaders report them: the ``spares``, and all others as ``joining``."""
+    found: dict[str, list[dict[str, Any]]] = {"joining": [], "spares": []}
+    for name, members in groups.items():
+        for learner in leader_of(members).get("learners", ()):
+            # For a leader, a learner counts as answering for a moment after each attempt to reach it.
+            is_silent = learner["behind"] is None and learner["endpoint"] in unreachable
+            entry = {"group": name, **learner, "answers": learner["answers"] and not is_silent}
+            found["spares" if "spare" in learner else "joining"].append(entry)
+    return found
 
 
 def not_joined(controllers: Members, known: Container[int]) -> dict[int, list[str]]:

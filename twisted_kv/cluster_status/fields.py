@@ -5,6 +5,8 @@ from __future__ import annotations
 from collections.abc import Mapping, Sequence
 from typing import Any, Final
 
+from twisted_kv.constants import BEHIND_ENTRIES_MAX
+
 Member = Mapping[str, Any]
 Members = Sequence[Member]
 Groups = Mapping[int, Members]
@@ -29,6 +31,22 @@ def gid_of(member: Member, listed: int) -> int:
 def representative_member(members: Members) -> Member:
     """Return the status of the leader, else of the member that has applied most; {} without members."""
     return max(members, key=lambda member: (member.get("role") == "leader", member.get("applied", 0)), default={})
+
+
+def leader_of(members: Members) -> Member:
+    """Return the status of the leader; {} without one. A former leader may not know yet that it was replaced."""
+    leaders = [member for member in members if member.get("role") == "leader"]
+    return max(leaders, key=lambda member: member.get("term", 0), default={})
+
+
+def knows_leader(members: Members) -> bool:
+    """Return whether a voter knows a leader. A learner keeps its leader when that is silent."""
+    return any(member.get("leader", True) for member in members if member.get("voter", True))
+
+
+def is_ready_spare(learner: Mapping[str, Any]) -> bool:
+    """Return whether a learner in the status of a leader is a spare that has caught up."""
+    return "spare" in learner and learner["behind"] is not None and learner["behind"] <= BEHIND_ENTRIES_MAX
 
 
 def pending(members: Members, phases: Sequence[str]) -> list[Mapping[str, Any]]:

@@ -5,49 +5,53 @@ from __future__ import annotations
 from collections.abc import Collection, Mapping
 from typing import Any
 
-from twisted_kv.consensus.quorum import majority
+from twisted_kv.cluster_status.redundancy import survived_at_once, survived_with_spares
 from twisted_kv.errors import BadRequest
 from twisted_kv.state_machine.member_report import MembersReport
-from twisted_kv.state_machine.members import GroupMember, Members, ServerChange
+from twisted_kv.state_machine.members import PAIR, GroupMember, Members, ServerChange
 
 
-def plan_servers(report: MembersReport, change: ServerChange) -> dict[str, Any]:
+def plan_servers(report: MembersReport, change: ServerChange, is_spare: bool = False) -> dict[str, Any]:
     """Return the effect of a change.
 
     Args:
         report: the present members, from their leader.
+        is_spare: whether a new server is started as a spare.
     Returns:
-        ``group``: gid or "controller"; ``changes``: whether the voters would change; ``before`` and ``after``: of each
+        ``group``: gid or "controller"; ``changes``: whether the servers would change; ``before`` and ``after``: of each
         the ``voters`` (their numbers), ``survives`` (how many of them may fail) and ``survives_now`` (how many more
-        may fail, beside those that do not vote at present; negative: the group could not serve).
+        may fail, beside those that do not vote at present; negative: the group could not serve); if there are
+        ``spares`` (their numbers), also ``survives_with_spares`` (how many more, one after another).
     Raises:
         BadRequest: the group would refuse the change.
     """
     failed = {each.node for each in report.progress if each.is_copy or not each.answers}
-    after = _members_after(report, change)
+    failed -= {change.added[0]} if change.added and report.find(change.added[0]) in report.learners else set()
+    after = _members_after(report, change, is_spare)
     return {
         "group": change.gid or "controller",
-        "changes": after.incarnations.keys() != report.incarnations.keys(),
-        "before": _tolerance(report.incarnations, failed),
-        "after": _tolerance(after.incarnations, failed),
+        "changes": after.num != report.num,
+        "before": _tolerance(report, failed),
+        "after": _tolerance(after, failed),
     }
 
 
-def _members_after(members: Members, change: ServerChange) -> Members:
+def _members_after(members: Members, change: ServerChange, is_spare: bool) -> Members:
     try:
         if change.added is not None:
             node, endpoint = change.added
             if change.removed:
                 members.check_replacement(change.removed, node)
-            present = members.find(node)
+            present, replaced = members.find(node), members.find(change.removed)
+            takes_place = replaced in members.places
             if present is None:
-                replaced = members.find(change.removed)
+                is_spare = is_spare or replaced in members.spares
                 if replaced is not None and replaced.endpoint == endpoint:
                     members = members.without(change.removed)
-                members = members.with_learner(GroupMember(node, "", endpoint))
+                members = members.with_learner(GroupMember(node, "", endpoint, is_spare=is_spare))
             elif present.endpoint != endpoint:
                 raise ValueError(f"node {node} is at {present.endpoint}")
-            if node not in members.incarnations:
+            if node not in members.incarnations and (takes_place or members.find(node) not in members.spares):
                 members = members.with_voter(node)
         was_removed = members.find(change.removed) is None and change.removed <= members.last_node
         return members if was_removed else members.without(change.removed)
@@ -55,13 +59,14 @@ def _members_after(members: Members, change: ServerChange) -> Members:
         raise BadRequest(str(error)) from None
 
 
-def _tolerance(voters: Collection[int], failed: Collection[int]) -> dict[str, Any]:
-    spare = len(voters) - majority(frozenset(voters))
-    return {
-        "voters": sorted(voters),
-        "survives": spare,
-        "survives_now": spare - sum(node in failed for node in voters),
-    }
+def _tolerance(members: Members, failed: Collection[int]) -> dict[str, Any]:
+    voters, is_pair = sorted(members.incarnations), members.replicas == PAIR
+    now = survived_at_once(len(voters), sum(node not in failed for node in voters), is_pair)
+    found = {"voters": voters, "survives": survived_at_once(len(voters), len(voters), is_pair), "survives_now": now}
+    if spares := [spare.node for spare in members.spares]:
+        later = survived_with_spares(now, len(members.places), sum(node not in failed for node in spares), is_pair)
+        found |= {"spares": spares, "survives_with_spares": later}
+    return found
 
 
 def server_plan_lines(plan: Mapping[str, Any]) -> list[str]:
@@ -71,7 +76,10 @@ def server_plan_lines(plan: Mapping[str, Any]) -> list[str]:
     if not plan["changes"]:
         return [f"nothing would change: {name}: {_tolerance_text(before)}"]
     lines = [f"{name} now: {_tolerance_text(before)}", f"afterwards: {_tolerance_text(after)}"]
-    if len(after["voters"]) > len(before["voters"]) and after["survives"] == before["survives"]:
+    count = len(after["voters"])
+    if count == PAIR and not after["survives"] and plan["group"] != "controller":
+        lines.append(f"two voters need each other, unless you set: member set {plan['group']} --replicas 2")
+    elif count > len(before["voters"]) and count % 2 == 0 and after["survives"] == before["survives"]:
         lines.append("an even number of voters survives no more failures: add another server")
     if after["survives_now"] < 0:
         lines.append("the change would be refused")
@@ -89,5 +97,7 @@ def _tolerance_text(group: Mapping[str, Any]) -> str:
     if group["survives_now"] < 0:
         return f"{text}, but too many do not vote now: it cannot serve"
     if group["survives_now"] < group["survives"]:
-        return f"{text}, but some do not vote now: of {group['survives_now']} more"
+        text += f", but some do not vote now: of {group['survives_now']} more"
+    if "spares" in group:
+        text += f"; with spares {', '.join(map(str, group['spares']))}: of {group['survives_with_spares']}"
     return text

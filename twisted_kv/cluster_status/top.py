@@ -70,6 +70,7 @@ def _group(members: Sequence[Mapping[str, Any]], servers: int | None, seen: Stat
 def _member(member: Mapping[str, Any], group: Sequence[Mapping[str, Any]], seen: StatusSample) -> Line:
     holds = member.get("kind") != "controller"
     line = {name: member.get(name) for name in ("node", "endpoint", "role", "term", "voter")}
+    line |= {"spare": True} if member.get("spare") else {}
     line["lag"] = _lag(member, group)
     line |= {name: member.get(name) if holds else None for name in ("keys", "bytes", "shards")}
     line["operations_per_second"] = _rate(member, seen)

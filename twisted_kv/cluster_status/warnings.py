@@ -6,6 +6,7 @@ from collections.abc import Container, Mapping, Sequence
 from typing import Any, Final
 
 from twisted_kv.cluster_status import availability, removed_groups
+from twisted_kv.cluster_status.fields import is_ready_spare
 from twisted_kv.state_machine.config_changes import lost_configurations_text
 from twisted_kv.state_machine.configuration import NO_GROUP
 
@@ -23,6 +24,9 @@ OPTIONAL_FIELDS: Final = (
         "ownerless",
         "gone",
         "joining",
+        "spares",
+        "alone",
+        "survives",
     ),
 )
 """Fields of a report that are present only if they are not empty."""
@@ -49,19 +53,35 @@ def warning_lines(found: Mapping[str, Any], silent: Container[int]) -> list[str]
         *map(_full_disk_text, found.get("without_room", ())),
         *map(_unowned_shards_text, filter(None, [found.get("ownerless")])),
         *(_gone_shards_text(gid, shards) for gid, shards in found.get("gone", {}).items()),
-        *map(joining_server_text, found.get("joining", ())),
+        *map(learner_text, found.get("joining", ())),
+        *(learner_text(spare) for spare in found.get("spares", ()) if not is_ready_spare(spare)),
+        *(f"WARNING: {alone_text(gid)}" for gid in found.get("alone", ())),
     ]
 
 
-def joining_server_text(server: Mapping[str, Any]) -> str:
-    """Return the message for a server that is being added.
+def alone_text(gid: int) -> str:
+    """Return the message for a group of two that has one voter."""
+    return f"group {gid} lives on one server: until a second one votes, new writes are on one disk only"
 
-    >>> joining_server_text({"group": 7, "node": 4, "answers": True, "behind": 12})
+
+def learner_text(server: Mapping[str, Any]) -> str:
+    """Return the message for a server that does not vote yet, or for a spare that could not take over.
+
+    >>> learner_text({"group": 7, "node": 4, "answers": True, "behind": 12})
     'node 4 is being added to group 7: 12 entries behind'
+    >>> learner_text({"group": 7, "node": 2, "answers": False, "behind": None, "returns": True})
+    'node 2 of group 7 votes when it has caught up: it does not answer'
+    >>> learner_text({"group": 7, "node": 4, "answers": True, "behind": None, "spare": True})
+    'node 4, a spare of group 7, is not ready: it copies the data'
     """
     to = "the controllers" if server["group"] == "controller" else f"group {server['group']}"
     progress = "it copies the data" if server["behind"] is None else f"{server['behind']} entries behind"
-    return f"node {server['node']} is being added to {to}: {progress if server['answers'] else 'it does not answer'}"
+    state = f" is being added to {to}"
+    if "spare" in server:
+        state = f", a spare of {to}, is not ready"
+    elif "returns" in server:
+        state = f" of {to} votes when it has caught up"
+    return f"node {server['node']}{state}: {progress if server['answers'] else 'it does not answer'}"
 
 
 def _foreign_controller_text(endpoint: str, cluster: str) -> str:

@@ -59,7 +59,8 @@ async def list_servers(names: ControllerFunctions, wanted: Mapping[str, Any]) ->
     if type(gid) is not int:
         raise WrongType("the number of a group is an integer")
     report: MembersReport = await names["servers"](gid)
-    progress = {each.node: each.text for each in report.progress}
+    spares = {spare.node for spare in report.spares}
+    progress = {each.node: f"spare, {each.text}" if each.node in spares else each.text for each in report.progress}
     servers = [
         {"node": server.node, "endpoint": server.endpoint, "text": progress.get(server.node, "leader")}
         for server in (*report.voters, *report.learners)

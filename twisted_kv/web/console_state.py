@@ -9,11 +9,13 @@ from __future__ import annotations
 from collections.abc import Mapping, Sequence
 from typing import Any, Final
 
-from twisted_kv.cluster_status.fields import representative_member
+from twisted_kv.cluster_status.fields import is_ready_spare, leader_of, representative_member
 from twisted_kv.cluster_status.poll import StatusSample
+from twisted_kv.cluster_status.redundancy import survived_text
 from twisted_kv.cluster_status.top import frame
-from twisted_kv.cluster_status.warnings import joining_server_text
+from twisted_kv.cluster_status.warnings import alone_text, learner_text
 from twisted_kv.state_machine.configuration import NO_GROUP
+from twisted_kv.state_machine.members import PAIR
 
 LAG_MAX: Final = 1000
 STALL_MS_MAX: Final = 400.0
@@ -95,7 +97,8 @@ def _group(group: Mapping[str, Any], report: Mapping[str, Any]) -> dict[str, Any
     is_controller = gid == "controller"
     left = None if is_controller else report.get("left", {}).get(gid)
     joining = {each["node"]: each for each in report.get("joining", ()) if each["group"] == gid}
-    lines = [_member(line, line["node"] in joining) for line in group["members"]]
+    late = [each for each in report.get("spares", ()) if each["group"] == gid and not is_ready_spare(each)]
+    lines = [_member(line, joining.get(line["node"])) for line in group["members"]]
     answering = {line["endpoint"] for line in lines}
     configured = report["config"].get("groups", {})
     if is_controller:
@@ -105,15 +108,19 @@ def _group(group: Mapping[str, Any], report: Mapping[str, Any]) -> dict[str, Any
         listed = configured.get(gid, ())
     silent = [_silent_member(at) for at in listed if at not in answering and at in report["unreachable"]]
     shown = {line["node"] for line in lines}
-    lines += [_joining_member(each) for node, each in joining.items() if node not in shown]
+    unlisted = [each for each in joining.values() if each["endpoint"] not in listed]
+    lines += [_joining_member(each) for each in unlisted if each["node"] not in shown]
     own = {name: value for name, value in group.items() if name != "members"}
     members = sorted([*lines, *silent], key=lambda line: (line["node"] is None, line["node"] or 0, line["endpoint"]))
+    is_alone = gid in report.get("alone", ())
     return {
         **own,
         "servers": len(members) if is_controller else group["servers"],
         "left": left,
-        "under_way": [joining_server_text(each) for each in joining.values()],
-        "trouble": _group_problem(group, lines, len(silent), is_controller),
+        "is_pair": leader_of(report["groups"].get(gid, ())).get("replicas") == PAIR,
+        "survives": next((survived_text(each) for each in report.get("survives", ()) if each["group"] == gid), None),
+        "under_way": [learner_text(each) for each in (*joining.values(), *late)],
+        "trouble": alone_text(gid) if is_alone else _group_problem(group, lines, len(silent), is_controller),
         "members": members,
     }
 
@@ -144,10 +151,12 @@ def _group_problem(
     return f"{name}: {worst}" if worst else None
 
 
-def _member(line: Mapping[str, Any], is_joining: bool = False) -> dict[str, Any]:
-    if is_joining:
+def _member(line: Mapping[str, Any], learner: Mapping[str, Any] | None) -> dict[str, Any]:
+    if learner is not None and "returns" not in learner:
         return {**line, "role": "joining", "wrong": None}
-    role = line["role"] if line["voter"] is not False or line["role"] in ("forming", "stopped") else "copy"
+    role = line["role"]
+    if line["voter"] is False and role not in ("forming", "stopped"):
+        role = "spare" if line.get("spare") else "copy"
     return {**line, "role": role, "wrong": _member_problem(line, role)}
 
 

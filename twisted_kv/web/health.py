@@ -1,7 +1,7 @@
 """Health checks of a server for ``/readyz``.
 
 A server is ready if each of its members could serve a client. A follower is ready, too, but only when it has caught up
-with the leader: a rolling restart stops the next member as soon as this one is ready.
+with the leader and votes: a rolling restart stops the next member as soon as this one is ready.
 """
 
 from __future__ import annotations
@@ -46,12 +46,13 @@ def all_passed(checks: Sequence[Check]) -> bool:
 def _checks(view: MemberView, probes: Probes) -> Iterator[Check]:
     of = f"{view.kind} {view.gid} node {view.node}" if view.gid else f"{view.kind} node {view.node}"
     replica = view.member.replica
-    stopped = view.member.status()["role"] == "stopped"
-    yield Check(of, "directory", "the replica has stopped" if stopped else None)
+    status = view.member.status()
+    yield Check(of, "directory", "the replica has stopped" if status["role"] == "stopped" else None)
     yield Check(of, "formed", NOT_FORMED if replica is None else None)
     checks: dict[str, Callable[[IRunningReplica], str | None]] = {"leader": _leader, "applied": _applied, "disk": _disk}
     for name, check in checks.items():
         yield Check(of, name, NOT_FORMED if replica is None else check(replica))
+    yield Check(of, "vote", None if status["voter"] or status.get("spare") else "it does not vote yet")
     if view.kind == "group":
         yield Check(of, "configuration", _configuration(view))
         yield Check(of, "controllers", _controllers(view, probes))

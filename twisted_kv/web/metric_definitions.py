@@ -46,7 +46,9 @@ _OF_SERVERS: Final = (
 )
 _OF_MEMBERS: Final = (
     Metric("twisted_kv_formed", "gauge", "1: the group has formed."),
-    Metric("twisted_kv_voter", "gauge", "1: the member votes; 0: it is a copy."),
+    Metric("twisted_kv_voter", "gauge", "1: the member votes; 0: it is a copy or a spare."),
+    Metric("twisted_kv_spare", "gauge", "1: the member is a spare."),
+    Metric("twisted_kv_spares_ready", "gauge", "Spares that have caught up with this leader."),
     Metric("twisted_kv_has_leader", "gauge", "1: the member knows a leader."),
     Metric("twisted_kv_is_leader", "gauge", "1: the member is the leader."),
     Metric("twisted_kv_term", "gauge", "Current term."),
@@ -83,6 +85,7 @@ _OF_MEMBERS: Final = (
     Metric("twisted_kv_sessions", "gauge", "Sessions of clients."),
 )
 _OF_GROUPS: Final = (
+    Metric("twisted_kv_alone", "gauge", "1: this leader of a group of two is its only voter."),
     Metric("twisted_kv_controllers", "gauge", "Controllers in the settings."),
     Metric("twisted_kv_controllers_reachable", "gauge", "Controllers that answered the last probe."),
     Metric("twisted_kv_keys", "gauge", "Keys in all shards held."),

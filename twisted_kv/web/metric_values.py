@@ -16,6 +16,7 @@ from typing import Any, Final, NamedTuple
 
 import twisted
 from twisted_kv._version import __version__
+from twisted_kv.cluster_status.redundancy import count_ready_spares
 from twisted_kv.consensus.types import NOBODY, Role
 from twisted_kv.replica.stats import Histogram, Stats
 from twisted_kv.state_machine.commands import Expired, Refused, WrongGroup
@@ -115,6 +116,9 @@ def _of_member(view: MemberView, server: ServerView, probes: Probes) -> Values:
     if replica is not None:
         yield from _of_replica(replica)
     yield "voter", (), status["voter"]
+    yield "spare", (), status.get("spare", False)
+    if status["role"] == "leader":
+        yield "spares_ready", (), count_ready_spares(status)
     yield "snapshot_arrived_bytes", (), status.get("fetched_bytes", 0)
     yield "sessions", (), status["sessions"]
     if view.kind == "controller":
@@ -183,6 +187,7 @@ def _of_replica(replica: IRunningReplica) -> Values:
 def _of_group(view: MemberView, status: Mapping[str, Any], probes: Probes) -> Values:
     counts = view.member.stats
     yield "configuration", (), status["configuration"]
+    yield "alone", (), status.get("alone", False)
     yield "controllers", (), len(view.controllers)
     yield "controllers_reachable", (), sum(probes.answers(endpoint) is True for endpoint in view.controllers)
     yield "keys", (), status["keys"]

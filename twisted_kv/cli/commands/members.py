@@ -20,7 +20,7 @@ from twisted_kv.client.leader_pool import LeaderPool
 from twisted_kv.cluster_status.server_plan import plan_servers, server_plan_lines
 from twisted_kv.server.settings import split_numbered
 from twisted_kv.state_machine.member_report import MembersReport
-from twisted_kv.state_machine.members import CONTROLLERS, ServerChange
+from twisted_kv.state_machine.members import CONTROLLERS, PAIR, ServerChange
 from twisted_kv.transport.endpoints import check_endpoint
 
 SERVERS = cli.add_section("Servers")
@@ -119,6 +119,14 @@ def write_members(report: MembersReport, as_json: bool) -> None:
             render.write_line("\t".join(columns))
     if as_json:
         render.write_json({"members": rows} | ({"replicas": report.replicas} if report.replicas else {}))
+    elif report.replicas:
+        write_error(f"replicas = {report.replicas}: {_replicas_text(report)}")
+
+
+def _replicas_text(members: MembersReport) -> str:
+    if members.replicas != PAIR or len(members.voters) > PAIR:
+        return "the group needs a majority of its voters"
+    return "either voter can go on alone" if len(members.voters) == PAIR else "the group lives on one server"
 
 
 @member.command("list")
@@ -218,11 +226,11 @@ def plan_member() -> None:
     """
 
 
-def show_server_plan(options: ConnectionOptions, change: ServerChange) -> int:
+def show_server_plan(options: ConnectionOptions, change: ServerChange, is_spare: bool = False) -> int:
     """Print the effect of a change."""
 
     async def command(servers: GroupServers) -> int:
-        found = plan_servers(await servers.admin.members(), change)
+        found = plan_servers(await servers.admin.members(), change, is_spare)
         if options.as_json:
             render.write_json(found)
         else:
@@ -236,14 +244,15 @@ def show_server_plan(options: ConnectionOptions, change: ServerChange) -> int:
 @plan_member.command("add")
 @group_argument
 @click.argument("server", type=ServerParameter(), metavar="N=ENDPOINT")
+@click.option("--spare", is_flag=True, help="The server will be started with --spare.")
 @pass_connection_options
-def plan_add(options: ConnectionOptions, group: int, server: tuple[int, str]) -> int:
+def plan_add(options: ConnectionOptions, group: int, server: tuple[int, str], spare: bool) -> int:
     """Show the effect of another server; it need not run yet.
 
     \b
     twisted-kv plan member add 100 4=tcp:10.0.0.4:7101
     """
-    return show_server_plan(options, ServerChange(group, server))
+    return show_server_plan(options, ServerChange(group, server), spare)
 
 
 @plan_member.command("remove")

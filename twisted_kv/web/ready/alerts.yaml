@@ -12,13 +12,13 @@ groups:
           description: A group serves as long as a majority of its members is up.
 
       - alert: TwistedKvNoLeader
-        expr: max by (job, kind, gid) (twisted_kv_has_leader) == 0
+        expr: max by (job, kind, gid) (twisted_kv_has_leader * twisted_kv_voter) == 0
         for: 15s
         labels: {severity: critical}
         annotations:
           summary: "{{ $labels.kind }} {{ $labels.gid }} has no leader"
           description: >-
-            No member knows a leader, so no request is answered. Most likely a majority of the members is down, or they
+            No voter knows a leader, so no request is answered. Most likely a majority of the members is down, or they
             cannot reach each other; /readyz?verbose of each one shows its checks.
 
       - alert: TwistedKvGroupGone
@@ -30,6 +30,16 @@ groups:
         annotations:
           summary: "No member of {{ $labels.kind }} {{ $labels.gid }} can be scraped"
           description: All of its servers are down, or were removed within the last hour.
+
+      - alert: TwistedKvGroupOnOneServer
+        expr: max by (job, gid) (twisted_kv_alone) == 1
+        for: 1m
+        labels: {severity: critical}
+        annotations:
+          summary: "Group {{ $labels.gid }} lives on one server"
+          description: >-
+            New writes are on one disk only, and the group stops if this server fails. Start the other one, or replace
+            it. See "A group of two" in docs/procedures.md.
 
       - alert: TwistedKvMemberAlone
         expr: twisted_kv_has_leader == 0
@@ -97,14 +107,14 @@ groups:
             loss of another member may stop the group.
 
       - alert: TwistedKvCopyInsteadOfVoter
-        expr: twisted_kv_voter == 0 and on (instance, kind, gid) twisted_kv_formed == 1
+        expr: twisted_kv_voter == 0 and on (instance, kind, gid) twisted_kv_formed == 1 unless twisted_kv_spare == 1
         for: 5m
         labels: {severity: warning}
         annotations:
           summary: "{{ $labels.kind }} {{ $labels.gid }} node {{ $labels.node }} does not vote"
           description: >-
-            Its directory was lost, and it has not copied the data, or cannot vote again by itself. The group can lose one
-            member fewer than before. See "A lost disk" in docs/recovery.md.
+            It has not caught up after it was added, was away from its group of two, or lost its directory. The group
+            survives fewer failures than it should. See "What you see" in docs/recovery.md.
 
       - alert: TwistedKvMigrationStuck
         expr: >-

@@ -1,0 +1,88 @@
+"""What ``status`` says about groups of two and spares, from the answers of their servers."""
+
+from __future__ import annotations
+
+from typing import Any
+
+import pytest
+from test_collector import FakeServers, controller
+
+from twisted_kv.cluster_status.redundancy import survived_lines
+from twisted_kv.cluster_status.warnings import warning_lines
+
+SPARE = {"role": "learner", "voter": False, "spare": True}
+
+
+def learner(node: int, kind: str, behind: int | None = 0) -> dict[str, Any]:
+    return {"node": node, "endpoint": f"s{node}", "answers": True, "behind": behind, kind: True}
+
+
+def status(listed: int, servers: dict[int, dict[str, Any]], controllers: int = 3, **common: Any) -> Any:
+    """Return the report of a group with so many addresses; node 1 leads unless its fields say otherwise."""
+    endpoints = [f"s{node}" for node in range(1, listed + 1)]
+    answers = {f"c{node}": controller(node, g7=endpoints) for node in range(1, controllers + 1)}
+    for node, fields in servers.items():
+        role = "leader" if node == 1 else "follower"
+        answers[f"s{node}"] = {"node": node, "role": role, "leader": 1, "voter": True, **common, **fields}
+    return FakeServers(**answers).status("c1")
+
+
+def lines(report: Any) -> list[str]:
+    return [*survived_lines(report), *warning_lines(report, [])]
+
+
+def test_two_servers_survive_a_failure_as_a_pair_with_controllers() -> None:
+    both: dict[int, Any] = {1: {}, 2: {}}
+    assert lines(status(2, both, voters=2, replicas=2)) == ["group 7: survives 1 further failure"]
+    assert lines(status(2, both, voters=2)) == ["group 7: survives no further failure"]
+    assert lines(status(2, both, 1, voters=2, replicas=2))[0] == "group 7: survives no further failure"
+
+
+def test_a_lone_server_serves() -> None:
+    lone = {"voters": 1, "alone": True, "learners": [learner(2, "returns", None), learner(3, "spare")]}
+    assert lines(status(3, {1: lone, 3: SPARE}, voters=1, replicas=2)) == [
+        "group 7: survives no further failure, 1 with spares",
+        "unreachable: s2",
+        "node 2 of group 7 votes when it has caught up: it does not answer",
+        "WARNING: group 7 lives on one server: until a second one votes, new writes are on one disk only",
+    ]
+
+
+def test_a_former_leader_does_not_count() -> None:
+    """It is cut off from the other server, but not from the administrator."""
+    lone = {"role": "leader", "leader": 2, "term": 3, "voters": 1, "alone": True, "learners": [learner(1, "returns")]}
+    report = status(2, {1: {"term": 2, "voters": 2}, 2: lone}, replicas=2)
+    assert (report["alone"], report["survives"][0]["now"], "unserved" in report) == ([7], 0, False)
+
+
+@pytest.mark.parametrize(
+    ("fields", "advice"),
+    [
+        ({"leader": 0, "voters": 2}, "one answers as a voter; its log says why it does not go on alone"),
+        ({"voter": False, "voters": 1}, "none answers as a voter; start the one that went on alone"),
+    ],
+)
+def test_one_of_two_that_cannot_serve(fields: dict[str, Any], advice: str) -> None:
+    unreachable, outage = lines(status(2, {2: fields}, replicas=2))
+    assert unreachable == "unreachable: s1" and advice in outage
+
+
+def test_spares_are_no_problem_and_no_voters() -> None:
+    leader = {"learners": [learner(4, "spare"), learner(5, "spare")]}
+    servers = {1: leader, 2: {}, 3: {}, 4: SPARE, 5: SPARE}
+    assert lines(status(5, servers, voters=3)) == ["group 7: survives 1 further failure, 3 with spares"]
+    del servers[3]
+    assert lines(status(5, servers, voters=3)) == [
+        "group 7: survives no further failure, 2 with spares",
+        "unreachable: s3",
+    ]
+
+
+def test_the_leader_that_a_spare_remembers_does_not_count() -> None:
+    report = status(4, {2: {"leader": 0}, 3: {"leader": 0}, 4: SPARE}, voters=3)
+    assert lines(report) == ["unreachable: s1", "group 7 cannot serve: it has no leader"]
+
+
+def test_a_spare_needs_an_address() -> None:
+    report = status(2, {1: {"learners": [learner(3, "spare")]}, 2: {}}, voters=2, replicas=2)
+    assert report["missing_addresses"] == {7: 3}
