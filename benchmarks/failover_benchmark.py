@@ -1,7 +1,7 @@
 """Kills leaders under load, and measures the time without answers; compares twisted-kv with etcd.
 
-The systems alternate. A few clients put all the time. In each period, the present leader gets a signal, and is started
-again one second later.
+The systems alternate. A few clients put all the time. In each period, the present leader, or a follower, gets a
+signal, and is started again one second later.
 """
 
 from __future__ import annotations
@@ -25,7 +25,7 @@ from benchmarks.machine import Machine, describe_machine
 from benchmarks.outages import Outage, Summary, outage_of
 from benchmarks.peers.etcd import Etcd
 from benchmarks.peers.measured_system import Missing, Replicated
-from benchmarks.peers.ours import Ours, OursWithPaxos
+from benchmarks.peers.ours import Ours, OursWithPaxos, Pair, PairWithPaxos
 from benchmarks.report import Table
 from benchmarks.sample_statistics import percentile
 
@@ -35,7 +35,9 @@ QUIET_TIME_SECONDS: Final = 3.0
 """Time before the first signal of a turn."""
 KEYS: Final = 10_000
 SIGNALS: Final = {"KILL": signal.SIGKILL, "TERM": signal.SIGTERM}
-PEERS: Final[dict[str, type[Replicated]]] = {peer.name: peer for peer in (Ours, OursWithPaxos, Etcd)}
+PEERS: Final[dict[str, type[Replicated]]] = {
+    peer.name: peer for peer in (Ours, OursWithPaxos, Etcd, Pair, PairWithPaxos)
+}
 
 
 @dataclass(frozen=True)
@@ -46,6 +48,7 @@ class Plan:
         rounds: turns of each system, with ``times`` signals each.
         period_seconds: time between two signals.
         clients: closed loops of puts during the whole turn.
+        role: of the server that gets the signal: "leader" or "follower".
     """
 
     rounds: int
@@ -54,6 +57,7 @@ class Plan:
     period_seconds: float
     clients: int
     value_bytes: int
+    role: str = "leader"
 
     @property
     def load_seconds(self) -> float:
@@ -159,12 +163,12 @@ class Run:
         for _ in range(plan.times):
             time.sleep(max(0.0, due - time.monotonic()))
             due += plan.period_seconds
-            leader = peer.leader()
-            children.signal(leader, plan.signum)
+            server = peer.leader() if plan.role == "leader" else peer.follower()
+            children.signal(server, plan.signum)
             signals.append(time.time())
-            children.wait(leader, TIMEOUT_SECONDS)
+            children.wait(server, TIMEOUT_SECONDS)
             time.sleep(DOWN_SECONDS)
-            children.start(leader, peer.commands(directory)[leader])
+            children.start(server, peer.commands(directory)[server])
         return signals
 
     def _outcome(self, peer: Replicated, task: Task) -> Outcome:
@@ -205,16 +209,17 @@ def description(plan: Plan, machine: Machine, record: Record) -> str:
     """Return lines that describe the run."""
     name = next(name for name, signum in SIGNALS.items() if signum == plan.signum)
     about = (
-        f"SIG{name} to the leader every {plan.period_seconds:g} s, {plan.rounds} × {plan.times} times, under puts of "
-        f"{plan.clients} clients, {plan.value_bytes} bytes; it is started again {DOWN_SECONDS:g} s later"
+        f"SIG{name} to the {plan.role} every {plan.period_seconds:g} s, {plan.rounds} × {plan.times} times, under puts "
+        f"of {plan.clients} clients, {plan.value_bytes} bytes; it is started again {DOWN_SECONDS:g} s later"
     )
     versions = [f"{system}: {version}" for system, version in record.versions.items()]
     return "\n".join([*machine.lines(), about, *versions]) + "\n"
 
 
 @click.command(context_settings={"help_option_names": ["-h", "--help"], "show_default": True})
-@click.option("--peers", default=",".join(PEERS), callback=list_of(PEERS), help="Systems, in the order of a round.")
-@click.option("--signal", "signal_name", default="KILL", type=click.Choice([*SIGNALS]), help="Signal for the leader.")
+@click.option("--peers", default="ours,paxos,etcd", callback=list_of(PEERS), help=f"Of {', '.join(PEERS)}.")
+@click.option("--signal", "signal_name", default="KILL", type=click.Choice([*SIGNALS]), help="Signal for the server.")
+@click.option("--role", default="leader", type=click.Choice(["leader", "follower"]), help="Which server gets it.")
 @click.option("--rounds", default=3, type=click.IntRange(1), help="Turns of each system.")
 @click.option("--times", default=10, type=click.IntRange(1), help="Signals in a turn.")
 @click.option("--period", default=5.0, type=click.FloatRange(2 * DOWN_SECONDS), help="Seconds between two signals.")
@@ -224,6 +229,7 @@ def description(plan: Plan, machine: Machine, record: Record) -> str:
 def command(
     peers: list[str],
     signal_name: str,
+    role: str,
     rounds: int,
     times: int,
     period: float,
@@ -240,7 +246,7 @@ def command(
     shutil.rmtree(servers, ignore_errors=True)
     for directory in (servers, logs):
         directory.mkdir(parents=True, exist_ok=True)
-    plan = Plan(rounds, times, SIGNALS[signal_name], period, clients, value)
+    plan = Plan(rounds, times, SIGNALS[signal_name], period, clients, value, role)
     chosen = [PEERS[name]() for name in peers]
     record, children, status = Record(), Children(logs), 0
     machine = describe_machine(servers)

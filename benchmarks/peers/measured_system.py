@@ -86,6 +86,11 @@ class Replicated(Peer):
             Failed: there is none.
         """
 
+    def follower(self) -> str:
+        """Return the process name of a server that does not lead. Raises Failed."""
+        leader = self.leader()
+        return next(name for name in self.commands(Path()) if name != leader)
+
     def start(self, children: Children, directory: Path) -> None:
         directory.mkdir(exist_ok=True)
         for name, command in self.commands(directory).items():

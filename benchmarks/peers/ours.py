@@ -2,12 +2,13 @@
 
 from __future__ import annotations
 
+import time
 from pathlib import Path
 from typing import ClassVar, Final
 
-from benchmarks.child_processes import Children
-from benchmarks.load_task_and_outcome import Task
-from benchmarks.our_cluster import Cluster, version
+from benchmarks.child_processes import Children, Failed
+from benchmarks.load_task_and_outcome import TIMEOUT_SECONDS, Task
+from benchmarks.our_cluster import REPLICAS, Cluster, version
 from benchmarks.peers.measured_system import Replicated, python
 
 GID: Final = 100
@@ -20,9 +21,10 @@ class Ours(Replicated):
     title: ClassVar[str] = "twisted-kv"
     guarantee: ClassVar[str] = "3 replicas, fsynced by a majority"
     consensus: ClassVar[str] = "raft"
+    replicas: ClassVar[int] = REPLICAS
 
     def __init__(self) -> None:
-        self._cluster = Cluster([GID], consensus=self.consensus)
+        self._cluster = Cluster([GID], replicas=self.replicas, consensus=self.consensus)
 
     def prepare(self, directory: Path) -> str:
         return version()
@@ -32,6 +34,10 @@ class Ours(Replicated):
 
     def leader(self) -> str:
         return self._cluster.leader(GID)
+
+    def follower(self) -> str:
+        leader = self.leader()
+        return next(name for name in self.members() if name != leader)
 
     def initialize(self, children: Children) -> None:
         self._cluster.join([GID])
@@ -56,4 +62,29 @@ class OursWithPaxos(Ours):
 
     name: ClassVar[str] = "paxos"
     title: ClassVar[str] = "twisted-kv with Paxos"
+    consensus: ClassVar[str] = "paxos"
+
+
+class Pair(Ours):
+    """A group of two."""
+
+    name: ClassVar[str] = "pair"
+    title: ClassVar[str] = "group of two"
+    guarantee: ClassVar[str] = "2 replicas, fsynced by both"
+    replicas: ClassVar[int] = 2
+
+    def leader(self) -> str:
+        """Return the process name of the leader, as soon as the other server votes: until then it must not fail."""
+        deadline = time.monotonic() + TIMEOUT_SECONDS
+        while "alone" in self._cluster.status():
+            if time.monotonic() > deadline:
+                raise Failed("the group still lives on one server")
+        return super().leader()
+
+
+class PairWithPaxos(Pair):
+    """The same with Paxos."""
+
+    name: ClassVar[str] = "pair-paxos"
+    title: ClassVar[str] = "group of two with Paxos"
     consensus: ClassVar[str] = "paxos"

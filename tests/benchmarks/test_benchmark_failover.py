@@ -5,6 +5,7 @@ from __future__ import annotations
 import io
 import json
 import signal
+from dataclasses import replace
 from pathlib import Path
 from types import SimpleNamespace
 from typing import Any, ClassVar
@@ -120,6 +121,12 @@ def test_the_present_leader_is_killed_and_restarted(world: FakeRun, tmp_path: Pa
         (name, number) for number in range(2) for name in "aabb"
     ]
     assert sum("joined" in line for line in world.events) == 2, "once each"
+
+
+def test_a_follower_is_killed_on_request(world: FakeRun, tmp_path: Path) -> None:
+    plan = replace(PLAN, rounds=1, role="follower")
+    Run(plan, [FakePair("a")], tmp_path, world, Record(), lambda _: None).run()  # type: ignore[arg-type]
+    assert [line.split()[1] for line in world.events if line.endswith(" 9")] == ["a2", "a1"]
 
 
 def test_gaps_are_those_of_the_period(world: FakeRun, tmp_path: Path) -> None:
