@@ -64,9 +64,9 @@ class TlsCluster(LocalCluster):
 
 
 class TlsHarness(ProcessHarness):
-    """One controller, a group of three, and three users: alice (administrator), web (certificate), bob (password)."""
+    """One controller, one group, and three users: alice (administrator), web (certificate), bob (password)."""
 
-    def __init__(self, path):
+    def __init__(self, path, members=3):
         from twisted.internet import reactor
 
         self.reactor = reactor
@@ -78,7 +78,7 @@ class TlsHarness(ProcessHarness):
             authority.issue(Identity(LABEL, kind, name), HOSTS)
         self.cluster = TlsCluster(reactor, path, self.folder)
         self.cluster.start_controllers(1)
-        self.cluster.start_group(GID, 3)
+        self.cluster.start_group(GID, members)
         self._marks = {}
 
     async def start(self):
