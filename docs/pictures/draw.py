@@ -269,7 +269,38 @@ def lease() -> Picture:
     return it
 
 
-PICTURES: tuple[Callable[[], Picture], ...] = (cluster, configurations, write, move, takeover, lease)
+def pair() -> Picture:
+    """A group of two loses a server, which comes back."""
+    it = Picture(
+        720, 320, "A group of two: one server fails, the controllers let the other go on alone, both vote again"
+    )
+    for top, name in ((24, "controllers"), (128, "server 2"), (222, "server 1")):
+        it.words(22, top + 28, name, "strong", "start")
+    it.box(200, 24, 250, 46, "three", "server 2 may go on alone", "the first one that asks")
+    it.box(110, 128, 120, 46, "one", "follows")
+    it.box(236, 128, 108, 46, "shut", "hears nothing")
+    it.box(350, 128, 228, 46, "two", "leads alone", "writes are on one disk")
+    it.box(584, 128, 114, 46, "one", "leads")
+    it.box(110, 222, 120, 46, "one", "leads")
+    it.box(236, 222, 222, 46, "shut", "down or cut off", "answers nothing")
+    it.box(464, 222, 114, 46, "plain", "catches up")
+    it.box(584, 222, 114, 46, "one", "follows")
+    it.arrow([(318, 128), (318, 76)])
+    it.words(310, 104, "may I?", "small", "end")
+    it.arrow([(346, 70), (346, 122)])
+    it.words(354, 104, "yes", "small", "start")
+    for x, start, end in ((122, 222, 180), (476, 174, 216), (596, 174, 216)):
+        it.arrow([(x, start), (x, end)])
+        it.words(x + 8, 202, "what it lacks" if x == 476 else "every write", "small", "start")
+    it.arrow([(110, 290), (698, 290)])
+    it.words(290, 308, "the pause", "strong")
+    it.words(696, 308, "time", "small", "end")
+    for x in (233, 347):
+        it.thread(x, 268, x, 290)
+    return it
+
+
+PICTURES: tuple[Callable[[], Picture], ...] = (cluster, configurations, write, move, takeover, lease, pair)
 
 
 def drawn() -> dict[Path, str]:

@@ -89,6 +89,8 @@ def test_every_procedure_works(tmp_path: Path) -> None:
     for title in (
         "Replace a server",
         "Change the number of servers",
+        "A group of two",
+        "Add a spare",
         "Change all addresses",
         "Grow from a single process",
     ):
@@ -161,6 +163,20 @@ def test_a_group_grows_and_shrinks(tmp_path: Path) -> None:
         *_, larger, _, smaller = run_blocks(script.split("\0"), directory)
     assert rows_of_members(larger, 5) == ["1", "2", "3", "4", "5"]
     assert rows_of_members(smaller, 3) == ["1", "2", "3"]
+
+
+@pytest.mark.long
+@pytest.mark.process
+@pytest.mark.skipif(not shutil.which("bash"), reason="the page is for bash")
+def test_a_group_of_two_is_restarted_and_gets_a_spare(tmp_path: Path) -> None:
+    blocks = [block for block, _ in shell_blocks(WALK)[1:5]]
+    pair, spare = sections(PLANNED)["A group of two"], sections(PLANNED)["Add a spare"]
+    lose = "stop group-100-1\ntwisted-kv --timeout 60 put a 1\ntwisted-kv status\n"
+    script = with_free_ports("\0".join([*blocks, *pair, *spare, lose]))
+    with working_directory(tmp_path) as directory:
+        *_, added, status = run_blocks(script.split("\0"), directory)
+    assert "with spares" in added and "\tspare" in added
+    assert "WARNING: group 100 lives on one server" in status and "cannot serve" not in status
 
 
 LOSE_DISKS = """
