@@ -1,4 +1,4 @@
-"""The model checker changes the voters once, and finds a core that mixes the two epochs."""
+"""The model checker changes the voters, and finds nodes that break the rules of epochs and of groups of two."""
 
 from __future__ import annotations
 
@@ -28,7 +28,7 @@ def test_a_node_leads_after_the_change(core: str) -> None:
     model = ClusterModel(CORE_ADAPTERS[core], {"elections": 2, "additions": 1})
 
     def is_led(state: bytes) -> bool:
-        begun = [node.disk.epoch_start is not None for node in model.nodes(state)]
+        begun = [node.disk.membership is not None for node in model.nodes(state)]
         return any(view.is_leader and later for view, later in zip(model.views(state), begun, strict=True))
 
     search = explore(model, clock=time.process_time, goal=is_led)
@@ -43,16 +43,33 @@ def test_a_node_that_accepts_messages_of_the_other_epoch_is_found(monkeypatch: p
             kind, *rest = event
             if kind in ("step", "late") and hasattr(rest[0], "sender"):
                 message = rest[0].message if isinstance(rest[0], Later) else rest[0]
-                event = kind, message if self._disk.epoch_start is None else Later(message)
+                event = kind, Later(message, self._record(self._disk).members.epoch)
             super()._apply_event(event)
 
     monkeypatch.setattr(model_module, "EpochRunner", Mixing)
     search = exhaust(ClusterModel(RaftAdapter(), {"elections": 2, "additions": 1}), clock=time.process_time)
     assert search.path is not None and search.path.text.startswith("committed never lost: ")
-    assert any("in the new epoch" in step for step in search.path.descriptions)
+    assert any("in epoch" in step for step in search.path.descriptions)
+
+
+@pytest.mark.parametrize("core", CORE_ADAPTERS)
+def test_every_order_of_events_when_both_servers_of_two_leave(core: str) -> None:
+    budgets = {"elections": 1, "proposals": 1, "departures": 2}
+    search = exhaust(ClusterModel(CORE_ADAPTERS[core], budgets), clock=time.process_time)
+    assert search.exhausted and search.path is None
+
+
+@pytest.mark.parametrize("core", CORE_ADAPTERS)
+def test_a_decision_that_is_given_twice_is_found(core: str, monkeypatch: pytest.MonkeyPatch) -> None:
+    class Twice(EpochRunner):
+        def shared_events(self, node, nodes):  # type: ignore[no-untyped-def]
+            return super().shared_events(node, [node])
+
+    monkeypatch.setattr(model_module, "EpochRunner", Twice)
+    search = exhaust(ClusterModel(CORE_ADAPTERS[core], {"elections": 2, "departures": 2}), clock=time.process_time)
+    assert search.path is not None and sum("end its epoch alone" in step for step in search.path.descriptions) == 2
 
 
 def test_limits_that_cannot_be_combined_are_refused() -> None:
-    for budgets in ({"additions": 2}, {"additions": 1, "removals": 1}, {"removals": 1, "compactions": 1}):
-        with pytest.raises(ValueError, match="there can be one change of the voters"):
-            ClusterModel(RaftAdapter(), budgets)
+    with pytest.raises(ValueError, match="compactions: there can be none while the voters change"):
+        ClusterModel(RaftAdapter(), {"removals": 1, "compactions": 1})

@@ -6,11 +6,12 @@ import time
 from collections.abc import Mapping
 from random import Random
 
+import msgspec
 import pytest
 
-from twisted_kv.consensus.types import Position
 from twisted_kv.simulation.model_checker.core_adapters import CORE_ADAPTERS, RaftAdapter
 from twisted_kv.simulation.model_checker.engine import exhaust, explore, walk
+from twisted_kv.simulation.model_checker.epochs import CHANGES
 from twisted_kv.simulation.model_checker.model import ClusterModel
 from twisted_kv.simulation.model_checker.reactions import EVENT_KINDS
 from twisted_kv.simulation.model_checker.run import PLANS
@@ -28,19 +29,16 @@ def random_state(model: ClusterModel, seed: int, depth: int) -> bytes:
     return state
 
 
-def all_events(amount: int, change: str = "") -> dict[str, int]:
-    """Return this budget for every event that can be combined with the others, or with this change of the voters."""
-    excluded = {"additions", "removals"} | ({"compactions"} if change else set())
-    budgets = {kind: amount for kind in EVENT_KINDS if kind not in excluded}
-    return budgets | ({change: 1} if change else {})
+def all_events(amount: int) -> dict[str, int]:
+    """Return this budget for every event that leaves the voters as they are."""
+    return {kind: amount for kind in EVENT_KINDS if kind not in CHANGES}
 
 
 @pytest.mark.long
-@pytest.mark.parametrize("change", ["", "additions", "removals"])
 @pytest.mark.parametrize("seed", range(12))
-def test_equal_states_have_equal_successors(seed: int, change: str) -> None:
+def test_equal_states_have_equal_successors(seed: int) -> None:
     """After an exchange of names, the same steps are possible, and lead to equivalent states."""
-    model = ClusterModel(RaftAdapter(), all_events(1, change) | {"elections": 2, "proposals": 2})
+    model = ClusterModel(RaftAdapter(), all_events(1) | {"elections": 2, "proposals": 2})
     for depth in (2, 6, 12, 25):
         state = random_state(model, seed, depth)
         following = {model.canonical(after) for _, after in model.steps(state)}
@@ -162,13 +160,13 @@ def test_a_node_can_follow_each_start_of_an_epoch() -> None:
 
     def last_is_behind(state: bytes) -> bool:
         found[:] = [state]
-        return [node.disk.epoch_start is None for node in model.nodes(state)] == [False, False, True]
+        return [node.disk.membership is None for node in model.nodes(state)] == [False, False, True]
 
     assert explore(model, clock=time.process_time, goal=last_is_behind).path is not None
     first, *others = model._layout.unpack(found[0])
     node = model._nodes.by_number[first]
-    start = node.disk.epoch_start
-    later = Position(start.index, start.term + 1)
-    changed = model._nodes[node._replace(disk=node.disk._replace(epoch_start=later))]
+    index, ballot = start = node.disk.membership.start
+    later = msgspec.structs.replace(node.disk.membership, start=(index, ballot + 1))
+    changed = model._nodes[node._replace(disk=node.disk._replace(membership=later))]
     steps = [step for step, _ in model.steps(model._layout.pack(changed, *others))]
-    assert {step.event[1] for step in steps if step.event[0] == "follow"} == {start, later}
+    assert {step.event[1].start for step in steps if step.event[0] == "follow"} == {start, later.start}

@@ -1,18 +1,23 @@
-"""A change of the voters in the model: its nodes begin another epoch, as in replica/epochs.
+"""Changes of the voters in the model: its nodes begin other epochs, by the rules of replica/epochs and replica/pair.
 
-The change is a command. A node that has applied it continues with another core, which has the new voters; what follows
-the command in its log is deleted. Any other node may learn of the new epoch at any time once one node has begun it. A
-message belongs to the epoch of its sender, and is ignored in the other one. A removed node does nothing more: whatever
-it could tell the others, they may learn here without it.
+A change is a command. A node that has applied it continues with another core, which has the new voters; what follows
+the command in its log is deleted. Any other node may learn of a later epoch at any time once one node has begun it. A
+message belongs to the epoch of its sender, and is ignored in the others.
+
+A voter of two may leave its epoch at any time, and goes on alone unless the other one has done so. That stands for the
+controllers: a winner whose answer is lost is one that takes no further step.
 """
 
 from __future__ import annotations
 
-from collections.abc import Mapping, Sequence
+from collections.abc import Iterator, Mapping, Sequence
 from typing import Any, Final, NamedTuple
 
-from twisted_kv.consensus.types import Entry, NotLeader, Position, Ready, Restored
+from twisted_kv.consensus.types import Entry, LearnerSeen, NotLeader, Position, Ready, Restored
 from twisted_kv.interfaces import IConsensus
+from twisted_kv.replica.epoch_end import EpochEnd, end_alone
+from twisted_kv.replica.epochs import ALL_ENTRIES
+from twisted_kv.replica.recovery import until_epoch_ends
 from twisted_kv.simulation.model_checker.history import ConsensusHistory, DurableEntries, find_lost_entry
 from twisted_kv.simulation.model_checker.node import (
     CoreView,
@@ -22,50 +27,21 @@ from twisted_kv.simulation.model_checker.node import (
     ImpossibleEvent,
     Node,
     OwnEvents,
-    Reaction,
 )
+from twisted_kv.state_machine.commands import GROUP_COMMANDS, SetMembers
+from twisted_kv.state_machine.members import Members, Membership, formed_members
 
-CHANGE: Final = b"change the voters"
-FOLLOW_SAMPLE: Final = ("follow", Position())
+CHANGES: Final = ("additions", "removals", "departures")
+"""The events that end an epoch."""
 CHANGED_NODE: Final = 3
-"""It is added or removed."""
-
-
-class Epochs(NamedTuple):
-    """The voters before and after the change."""
-
-    first: frozenset[int]
-    second: frozenset[int]
-
-    def find_lost_entry(self, past: ConsensusHistory, disks: Sequence[DurableEntries]) -> str:
-        """Return a violation if a committed entry is on fewer disks than a majority of its epoch, else ""."""
-        end = next((entry.index for entry in past.committed if CHANGE in entry.commands), len(past.committed))
-        for voters, committed in ((self.first, past.committed[:end]), (self.second, past.committed[end:])):
-            kept = [disks[node - 1] for node in sorted(voters)]
-            if lost := find_lost_entry(past._replace(committed=committed), kept):
-                return lost
-        return ""
-
-
-def epochs_of(budgets: Mapping[str, int], node_ids: frozenset[int]) -> Epochs | None:
-    """Return the voters for these limits; None: they never change.
-
-    Raises:
-        ValueError: the limits cannot be combined.
-    """
-    changes = [kind for kind in ("additions", "removals") if budgets.get(kind)]
-    if not changes:
-        return None
-    if len(changes) > 1 or budgets[changes[0]] > 1 or budgets.get("compactions"):
-        raise ValueError(f"{changes[0]}: there can be one change of the voters, and no compactions then")
-    fewer = node_ids - {CHANGED_NODE}
-    return Epochs(fewer, node_ids) if changes == ["additions"] else Epochs(node_ids, fewer)
+"""It loses its vote by a removal. Without removals it is a learner at first."""
 
 
 class Later(NamedTuple):
-    """A message of the second epoch."""
+    """A message of another epoch than the first one."""
 
     message: Any
+    epoch: int
 
     @property
     def sender(self) -> int:
@@ -79,75 +55,136 @@ class Later(NamedTuple):
 
 
 class EpochRunner(EventRunner):
-    """Computes the results of events while the voters change once."""
+    """Computes the results of events while the voters change.
 
-    def __init__(self, core: ICoreAdapter, epochs: Epochs) -> None:
-        super().__init__(core, epochs.first)
-        self._epochs = epochs
+    Raises:
+        ValueError: the limits cannot be combined.
+    """
+
+    def __init__(self, core: ICoreAdapter, node_ids: frozenset[int], budgets: Mapping[str, int]) -> None:
+        if budgets.get("compactions"):
+            raise ValueError("compactions: there can be none while the voters change")
+        super().__init__(core, node_ids)
+        members = formed_members({node: str(node) for node in node_ids}, {})
+        self._first = Membership(members if budgets.get("removals") else members.without_vote_of(CHANGED_NODE))
+        self._has_majorities = not (budgets.get("departures") or budgets.get("wipes"))
 
     def own_events(self) -> OwnEvents:
-        kind = "additions" if CHANGED_NODE in self._epochs.second else "removals"
-        return (kind, ("change",)), (None, ("follow",))
+        additions = [("additions", ("add", node)) for node in sorted(self._voters)]
+        return (*additions, ("removals", ("remove",)), ("learners", ("copy",)), ("departures", ("leave",)))
+
+    def shared_events(self, node: Node, nodes: Sequence[Node]) -> Iterator[tuple[str | None, tuple[Any, ...]]]:
+        own = self._record(node.disk).members
+        # Paxos nodes can have the entry that began an epoch with different ballots.
+        for record in dict.fromkeys([self._record(other.disk).entered_from(None) for other in nodes]):
+            if record.members.epoch > own.epoch:
+                yield None, ("follow", record)
+                if own == self._first.members and node.node == CHANGED_NODE not in record.members.incarnations:
+                    yield "wipes", ("wipe", record)
+        if node.disk.has_left and all(other.disk.won_epoch <= own.epoch for other in nodes):
+            yield None, ("go on",)
+
+    def find_lost_entry(self, past: ConsensusHistory, disks: Sequence[DurableEntries]) -> str:
+        """Return a violation if a committed entry is on fewer disks than a majority of its epoch, else ""."""
+        members, rest = self._first.members, past.committed if self._has_majorities else ()
+        while rest:
+            committed, following = until_epoch_ends(rest, members, Position())
+            kept = [disks[node - 1] for node in members.incarnations]
+            if lost := find_lost_entry(past._replace(committed=tuple(committed)), kept):
+                return lost
+            members, rest = following, rest[len(committed) :]
+        return ""
 
     def start(self, node: int, disk: Disk) -> Node:
         started = super().start(node, disk)
-        if disk.epoch_start is None:
-            for entry in disk.entries:
-                if entry.index <= started.applied and CHANGE in entry.commands:
-                    return self.start(node, _next_epoch(disk, Position(entry.index, entry.term)))
-        return started
+        following = self._next_record(disk, [entry for entry in disk.entries if entry.index <= started.applied])
+        if following is None or disk.has_left:
+            return started
+        kept = tuple([entry for entry in disk.entries if entry.index <= following.start[0]])
+        return self.start(node, self._entered(disk, following, Restored(disk.hard_state, disk.boundary, kept)))
 
     def view_of(self, node: Node) -> CoreView:
-        """Return the visible state of a node. In the first epoch, nothing counts as committed after the change."""
+        """Return the visible state of a node. Nothing counts as committed after the end of its epoch."""
         view = super().view_of(node)
-        if node.disk.epoch_start is not None:
-            return view
-        ends = [entry.index for entry in view.entries if CHANGE in entry.commands]
-        return view._replace(commit=min([view.commit, *ends[:1]]))
+        following = self._next_record(node.disk, view.entries)
+        commit = view.commit if following is None else min(view.commit, following.start[0])
+        return view._replace(commit=commit, is_leader=view.is_leader and not node.disk.has_left)
+
+    def _record(self, disk: Disk) -> Membership:
+        return disk.membership or self._first
+
+    def _next_record(self, disk: Disk, entries: Sequence[Entry]) -> Membership | None:
+        """Return the record of the next epoch if these entries end that of a disk."""
+        own = self._record(disk)
+        kept, members = until_epoch_ends(entries, own.members, Position(*own.start))
+        return None if members == own.members else Membership(members, (kept[-1].index, kept[-1].term))
 
     def _make_core(self, node: int, disk: Disk, applied: int) -> IConsensus:
-        start = disk.epoch_start
-        voters = self._epochs.first if start is None else self._epochs.second
-        restored = Restored(disk.hard_state, disk.boundary, disk.entries, start or Position())
+        record = self._record(disk)
+        voters, starts = frozenset(record.members.incarnations), (record.start, record.previous_start)
+        restored = Restored(disk.hard_state, disk.boundary, disk.entries, *[Position(*each) for each in starts])
         return self._adapter.make_core(node if node in voters else -node, voters, restored, applied)
 
     def _apply_event(self, event: tuple[Any, ...]) -> None:
-        is_later = self._disk.epoch_start is not None
-        if is_later and self._node not in self._epochs.second:
+        (kind, *rest), members = event, self._record(self._disk).members
+        if kind in ("follow", "wipe", "leave", "go on"):
+            if self._saving is not None:
+                raise ImpossibleEvent
+            self._change_epoch(kind, *rest)
+        elif self._disk.has_left:
             raise ImpossibleEvent
-        kind, *rest = event
-        if kind == "change":
-            # Who leads the next epoch must have the entry that begins it, so a leader does not remove itself.
-            if is_later or self._node not in self._epochs.second:
-                raise ImpossibleEvent
-            try:
-                self._core.propose(CHANGE)
-            except NotLeader:
-                raise ImpossibleEvent from None
-        elif kind == "follow":
-            if is_later or self._saving is not None:
-                raise ImpossibleEvent
-            self._begin_epoch(rest[0])
+        elif kind in ("add", "remove"):
+            self._propose_change(members, *rest)
+        elif kind == "copy":
+            for learner in members.learners:
+                self._core.step(LearnerSeen(-learner.node))
         elif kind in ("step", "late") and hasattr(rest[0], "sender"):
-            if isinstance(rest[0], Later) != is_later:
+            message, epoch = rest[0] if isinstance(rest[0], Later) else (rest[0], self._first.members.epoch)
+            if epoch != members.epoch:
                 raise ImpossibleEvent
-            super()._apply_event((kind, rest[0].message if is_later else rest[0]))
+            super()._apply_event((kind, message))
         else:
             super()._apply_event(event)
 
-    def _crash(self, durable: bool) -> Reaction:
-        if self._disk.epoch_start is not None and self._node not in self._epochs.second:
+    def _propose_change(self, members: Members, added: int = 0) -> None:
+        # Who leads the next epoch must have the entry that begins it, so a leader does not remove itself.
+        if added in members.incarnations or not (added or self._node != CHANGED_NODE in members.incarnations):
             raise ImpossibleEvent
-        return super()._crash(durable)
+        following = members.with_voter(added) if added else members.without_vote_of(CHANGED_NODE)
+        try:
+            self._core.propose(GROUP_COMMANDS.encode(SetMembers(following)))
+        except NotLeader:
+            raise ImpossibleEvent from None
+
+    def _change_epoch(self, kind: str, record: Membership | None = None) -> None:
+        if record is not None:
+            if kind == "wipe":
+                self._disk, self._applied = Disk(membership=record), 0
+                self._begin_epoch(record, Restored())
+            else:
+                self._begin_epoch(record, self._core.restored(record.start[0]))
+        elif (end := self._own_end()) is None or self._disk.has_left != (kind == "go on"):
+            raise ImpossibleEvent
+        elif kind == "go on":
+            self._disk = self._disk._replace(won_epoch=end.following.members.epoch)
+            self._begin_epoch(end.following, end.restored)
+        else:
+            # All that it does from now on follows from its disk.
+            restored = self._core.restored(ALL_ENTRIES)
+            self._disk = self._disk._replace(hard_state=restored.hard_state, entries=restored.entries, has_left=True)
+            self._core, self._reads = self._make_core(self._node, self._disk, self._applied), ()
+
+    def _own_end(self) -> EpochEnd | None:
+        record = self._record(self._disk)
+        own, members = record.members.find(self._node), record.members
+        if own is None or own not in members.voters or len(members.voters) != 2:
+            return None
+        restored, is_paxos = self._core.restored(ALL_ENTRIES), self._adapter.name == "paxos"
+        return end_alone(own, members, Position(*record.start), restored, is_paxos)
 
     def _apply(self, entries: Sequence[Entry]) -> None:
-        self._ended: Position | None = None
-        if self._disk.epoch_start is None:
-            for place, entry in enumerate(entries, 1):
-                if CHANGE in entry.commands:
-                    entries, self._ended = entries[:place], Position(entry.index, entry.term)
-                    break
-        super()._apply(entries)
+        self._ended = None if self._disk.has_left else self._next_record(self._disk, entries)
+        super()._apply([entry for entry in entries if self._ended is None or entry.index <= self._ended.start[0]])
 
     def _finish_save(self, ready: Ready) -> None:
         super()._finish_save(ready)
@@ -155,24 +192,25 @@ class EpochRunner(EventRunner):
             if self._adapter.pass_time(self._core, "heartbeat"):  # tells the others that the change is committed
                 last = self._core.ready()
                 self._send(() if last is None else last.early)
-            self._begin_epoch(self._ended)
+            restored = self._core.restored(self._ended.start[0])
+            if restored.entries != self._disk.entries[: len(restored.entries)]:
+                self._report(f"as written: {self._node} continues with other entries than it has on its disk")
+            self._begin_epoch(self._ended, restored)
 
-    def _begin_epoch(self, start: Position) -> None:
-        restored = self._core.restored(start.index)
-        self._disk = _next_epoch(self._disk._replace(hard_state=restored.hard_state), start)
-        if restored.entries != self._disk.entries:
-            self._report(f"as written: {self._node} continues with other entries than it has on its disk")
+    def _begin_epoch(self, record: Membership, restored: Restored) -> None:
+        self._disk = self._entered(self._disk, record, restored)
         self._core = self._make_core(self._node, self._disk, self._applied)
         self._reads, self._fetch = (), None
+
+    def _entered(self, disk: Disk, record: Membership, restored: Restored) -> Disk:
+        """Return the disk of a node that has begun a later epoch."""
+        membership = record.entered_from(self._record(disk))
+        return disk._replace(
+            hard_state=restored.hard_state, entries=restored.entries, membership=membership, has_left=False
+        )
 
     def _send(self, messages: tuple[Any, ...]) -> None:
         before = len(self._messages)
         super()._send(messages)
-        if self._disk.epoch_start is not None:
-            self._messages[before:] = [Later(message) for message in self._messages[before:]]
-
-
-def _next_epoch(disk: Disk, start: Position) -> Disk:
-    """Return the disk of a node that has begun the second epoch."""
-    entries = tuple([entry for entry in disk.entries if entry.index <= start.index])
-    return disk._replace(entries=entries, epoch_start=start)
+        if (record := self._disk.membership) is not None:
+            self._messages[before:] = [Later(message, record.members.epoch) for message in self._messages[before:]]

@@ -11,7 +11,7 @@ from twisted_kv.simulation.model_checker.epochs import Later
 def message_text(message: Any) -> str:
     """Return a message in one line: ``Kind sender→to (fields)``."""
     if isinstance(message, Later):
-        return f"{message_text(message.message)} in the new epoch"
+        return f"{message_text(message.message)} in epoch {message.epoch}"
     fields = [name for name in message.__struct_fields__ if name not in ("sender", "to")]
     text = ", ".join([f"{name} {_value_text(getattr(message, name))}" for name in fields])
     return f"{type(message).__name__} {message.sender}→{message.to} ({text})"
@@ -21,7 +21,8 @@ def _value_text(value: Any) -> str:
     if isinstance(value, tuple):
         return "[" + " ".join([_value_text(item) for item in value]) + "]"
     if isinstance(value, Entry):
-        return f"{value.index}/{value.term}" + "".join([f":{command.decode()}" for command in value.commands])
+        commands = [command.decode() if command.isdigit() else "change" for command in value.commands]
+        return ":".join([f"{value.index}/{value.term}", *commands])
     return str(value)
 
 
@@ -43,8 +44,12 @@ def event_text(event: tuple[Any, ...]) -> str:
         return f"gets command {rest[0].decode()}"
     if kind == "read":
         return f"gets read {rest[0]}"
-    if kind == "follow":
-        return f"learns that an epoch began at {rest[0].index}/{rest[0].term}"
+    if kind in ("follow", "wipe"):
+        index, term = rest[0].start
+        lost = "has an empty disk, and " if kind == "wipe" else ""
+        return f"{lost}learns that epoch {rest[0].members.epoch} began at {index}/{term}"
+    if kind == "add":
+        return f"gets the command that lets {rest[0]} vote"
     if kind == "crash":
         return "saves, crashes before it sends, and restarts" if rest[0] else "crashes and restarts"
     if kind == "rows":
@@ -52,5 +57,8 @@ def event_text(event: tuple[Any, ...]) -> str:
     return {
         "saved": "finishes its save",
         "compact": "writes a checkpoint and truncates its log",
-        "change": "gets the command that changes the voters",
+        "remove": "gets the command that takes the vote of a node",
+        "copy": "begins to send entries to the learners",
+        "leave": "leaves its epoch",
+        "go on": "is allowed to end its epoch alone",
     }[kind]

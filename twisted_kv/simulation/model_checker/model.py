@@ -20,10 +20,8 @@ from collections.abc import Iterator, Mapping, Sequence
 from struct import Struct
 from typing import Any, NamedTuple
 
-import msgspec
-
 from twisted_kv.consensus.types import Position
-from twisted_kv.simulation.model_checker.epochs import CHANGED_NODE, EpochRunner, epochs_of
+from twisted_kv.simulation.model_checker.epochs import CHANGES, EpochRunner
 from twisted_kv.simulation.model_checker.format import event_text, message_text
 from twisted_kv.simulation.model_checker.history import (
     ConsensusHistory,
@@ -70,16 +68,15 @@ class ClusterModel(NodeReactions):
             if amount < 0:
                 raise ValueError(f"{kind}: {amount} is negative")
         node_ids = frozenset(range(1, nodes + 1))
-        self._epochs = epochs_of(budgets, node_ids)
-        super().__init__(core, node_ids, None if self._epochs is None else EpochRunner(core, self._epochs))
+        self._epochs = EpochRunner(core, node_ids, budgets) if any(map(budgets.get, CHANGES)) else None
+        super().__init__(core, node_ids, self._epochs)
         self._budget = tuple(budgets.get(kind, 0) for kind in EVENT_KINDS)
         self._disks = disks or {}
         self._budget_total = sum(self._budget)
         self._node_count = nodes
         self._layout = Struct(f"={nodes + 4}I")
         self._message_sets, self._histories, self._remaining_budgets = ValueNumbers(), ValueNumbers(), ValueNumbers()
-        changed = frozenset[int]() if self._epochs is None else frozenset({CHANGED_NODE - 1})
-        self._renamings = Renamings(nodes, core.node_fields, self._normalize, changed)
+        self._renamings = Renamings(nodes, core.node_fields, self._normalize)
         # Results computed before, by the numbers of their arguments.
         self._budget_after: dict[tuple[int, int], int] = {}
         self._history_after: dict[tuple[int, int, int, int], tuple[int, int]] = {}
@@ -151,12 +148,13 @@ class ClusterModel(NodeReactions):
                 yield kind, ("read", begun), begun
             elif event == ("rows",):
                 yield kind, ("rows", self._snapshot_for(nodes, number)), 0
-            elif event == ("follow",):
-                # Paxos nodes can have the same entry with different ballots.
-                starts = {self._nodes.by_number[other].disk.epoch_start for other in nodes} - {None}
-                yield from [(kind, ("follow", start), 0) for start in sorted(starts, key=msgspec.structs.astuple)]
             else:
                 yield kind, event, 0
+        if self._epochs is not None:
+            values = self._nodes.by_number
+            for name, event in self._epochs.shared_events(values[number], [values[each] for each in nodes]):
+                if name is None or budget[BUDGET_POSITION[name]]:
+                    yield None if name is None else BUDGET_POSITION[name], event, 0
 
     def next_state(self, state: bytes, step: Step) -> bytes | None:
         """Return the state after this step, or None if it is impossible. Slow, because it tries all steps."""
@@ -164,7 +162,7 @@ class ClusterModel(NodeReactions):
 
     def canonical(self, state: bytes) -> bytes:
         """Return the smallest of the states that differ from this one only in names of nodes and commands."""
-        if not self._adapter.is_symmetric:
+        if not self._adapter.is_symmetric or self._epochs is not None:  # commands name the voters
             return state
         *nodes, past, sent, left, wrong = self._layout.unpack(state)
         if wrong != self._no_violation:

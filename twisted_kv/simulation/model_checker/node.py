@@ -8,7 +8,7 @@ Figure 2), the disk never loses terms, votes or committed entries, and applied e
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+from collections.abc import Iterable, Sequence
 from traceback import extract_tb
 from typing import Any, ClassVar, Final, NamedTuple, Protocol
 
@@ -28,6 +28,7 @@ from twisted_kv.consensus.types import (
 )
 from twisted_kv.interfaces import IConsensus
 from twisted_kv.simulation.model_checker.freeze import Normalizers, freeze, thaw
+from twisted_kv.state_machine.members import Membership
 
 OwnEvents = tuple[tuple[str | None, tuple[Any, ...]], ...]
 """Events, and what each costs; None: nothing."""
@@ -104,13 +105,17 @@ class Disk(NamedTuple):
     """What survives a crash: the log store, and a snapshot at its boundary.
 
     Attributes:
-        epoch_start: the entry that has changed the voters (epochs.py).
+        membership: the record of its epoch; None: of the first one (epochs.py).
+        has_left: whether it has left that epoch.
+        won_epoch: the last one that it has begun alone.
     """
 
     hard_state: HardState = HardState()
     boundary: Position = Position()
     entries: tuple[Entry, ...] = ()
-    epoch_start: Position | None = None
+    membership: Membership | None = None
+    has_left: bool = False
+    won_epoch: int = 0
 
     @property
     def last(self) -> int:
@@ -216,6 +221,10 @@ class EventRunner:
 
     def own_events(self) -> OwnEvents:
         """Return additional events of a node without the network, as in reactions.py."""
+        return ()
+
+    def shared_events(self, node: Node, nodes: Sequence[Node]) -> Iterable[tuple[str | None, tuple[Any, ...]]]:
+        """Return further events of a node, which depend on the state of all."""
         return ()
 
     def view_of(self, node: Node) -> CoreView:

@@ -9,7 +9,6 @@ from collections.abc import Mapping
 from typing import Any, Final, NamedTuple
 
 from twisted_kv.consensus.types import PeerUnreachable, TransferLeadership
-from twisted_kv.simulation.model_checker.epochs import FOLLOW_SAMPLE
 from twisted_kv.simulation.model_checker.node import (
     CoreView,
     EventRunner,
@@ -32,7 +31,10 @@ EVENT_KINDS: Final[Mapping[str, str]] = {
     "silences": "leaders that step down without answers",
     "unreachables": "reports that a peer cannot be reached",
     "additions": "changes of the voters: a learner begins to vote",
-    "removals": "changes of the voters: one of them is removed",
+    "removals": "changes of the voters: one of them loses its vote",
+    "departures": "voters of two that leave their epoch, to go on alone",
+    "learners": "leaders that begin to send entries to the learners",
+    "wipes": "voters that come back as learners with an empty disk",
 }
 """The events with a budget. Each occurrence costs 1."""
 
@@ -106,12 +108,7 @@ class NodeReactions:
                 *[("transfers", ("step", TransferLeadership(other))) for other in others],
                 *[("unreachables", ("step", PeerUnreachable(other))) for other in others],
             ]
-            samples = {
-                ("propose",): ("propose", b"1"),
-                ("read",): ("read", 1),
-                ("rows",): ("rows", None),
-                ("follow",): FOLLOW_SAMPLE,
-            }
+            samples = {("propose",): ("propose", b"1"), ("read",): ("read", 1), ("rows",): ("rows", None)}
             found = self._possible_own_events[number] = tuple(
                 [
                     (None if kind is None else BUDGET_POSITION[kind], event)

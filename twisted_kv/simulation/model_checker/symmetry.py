@@ -76,18 +76,10 @@ class Renamings:
     Args:
         size: number of nodes.
         node_fields, normalize: as for ``Renaming``.
-        fixed: places of nodes that differ from the others, and keep their names.
     """
 
-    def __init__(
-        self,
-        size: int,
-        node_fields: frozenset[str],
-        normalize: Callable[[Any], Any],
-        fixed: frozenset[int] = frozenset(),
-    ) -> None:
+    def __init__(self, size: int, node_fields: frozenset[str], normalize: Callable[[Any], Any]) -> None:
         self._size = size
-        self._fixed = fixed
         self._normalize = normalize
         self._fields = node_fields
         self._chosen: dict[tuple[tuple[int, ...], int], tuple[Renaming, ...]] = {}
@@ -99,9 +91,7 @@ class Renamings:
         chosen = self._chosen.get(key)
         if chosen is None:
             orders = list(permutations(range(1, commands + 1)))
-            renamings = [
-                self._renaming(places, order) for places, order in product(_ascending(shapes, self._fixed), orders)
-            ]
+            renamings = [self._renaming(places, order) for places, order in product(_ascending(shapes), orders)]
             chosen = self._chosen[key] = tuple(renamings)
         return chosen
 
@@ -117,11 +107,9 @@ class Renamings:
         return made
 
 
-def _ascending(shapes: Sequence[int], fixed: frozenset[int]) -> Iterable[tuple[int, ...]]:
-    """Yield each permutation that sorts the shapes, except for those at fixed places."""
-    free = [place for place in range(len(shapes)) if place not in fixed]
-    ascending = dict(zip(free, sorted([shapes[place] for place in free]), strict=True))
-    for order in permutations(free):
-        new_places = dict(zip(free, order, strict=True))
-        if all(ascending[to] == shapes[place] for place, to in new_places.items()):
-            yield tuple([new_places.get(place, place) for place in range(len(shapes))])
+def _ascending(shapes: Sequence[int]) -> Iterable[tuple[int, ...]]:
+    """Yield each permutation that sorts the shapes."""
+    ascending = sorted(shapes)
+    for places in permutations(range(len(shapes))):
+        if all(ascending[to] == shape for to, shape in zip(places, shapes, strict=True)):
+            yield places
