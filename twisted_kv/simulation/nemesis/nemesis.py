@@ -75,6 +75,41 @@ class Nemesis(Crashes, CrashPoints, NetworkFaults, ProcessFaults):
 
         self._handlers["give walk"] = isolate
 
+    def split_at_change(self) -> None:
+        """When the next change of the voters is committed, let only one other member of that group, which does not know
+        of that, reach the controllers."""
+
+        def split(member: str) -> None:
+            gid, replica = self._gid_of(member), self._cluster.replica(member)
+            group = self._cluster.groups[gid]
+            voters = [name for name in group if self._cluster.node_of(name) in replica.members.incarnations]
+            if gid > 0 and (others := [name for name in voters if name != member]):
+                apart = one_of(self._random, others)
+                self._start_network_fault()
+                self._cluster.hub.partition(
+                    [apart, *self._cluster.groups[0]], [name for name in group if name != apart]
+                )
+            if gid <= 0 or self._random.random() < 0.7:  # a server is added in two changes
+                self.split_at_change()
+
+        self._handlers["before change"] = split
+
+    def reunite_at_leave(self) -> None:
+        """When the next server of two has left its epoch, let it reach the other one again, but get no answers of the
+        controllers. Half of these servers restart."""
+
+        def reunite(member: str) -> None:
+            self._start_network_fault()
+            for name in self._cluster.groups[self._gid_of(member)]:
+                self._restart(name)
+                for controller in self._cluster.groups[0]:
+                    self._cluster.hub.cut(controller, name)
+            if self._random.random() < 0.5:
+                self._world.clock.callLater(0.05, self._kill_at_point, member, "after leave")
+                self._world.clock.callLater(0.1, self._restart, member)
+
+        self._handlers["after leave"] = reunite
+
     def reach_crash_point(self, moment: str, member: str) -> None:
         """Handle a member at a crash point."""
         if moment == "before lead":
