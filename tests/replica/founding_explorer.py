@@ -56,7 +56,9 @@ class Server:
         self.name, self.log, self.questions, self.saving, self.admission = name, log, {}, None, None
         log.setdefault("incarnation", name)
         log.update(kind="group", gid="7", node=str(node), consensus="raft")
-        parts = SimpleNamespace(kind="group", gid=7, node=node, consensus="raft", joins=False, log_fields={})
+        parts = SimpleNamespace(
+            kind="group", gid=7, node=node, consensus="raft", joins=False, is_spare=False, log_fields={}
+        )
         parts.peers, parts.directory = {each: str(each) for each in NODES}, SimpleNamespace(log=log)
         parts.random, parts.clock, parts.log_disk, parts.network = Random(name), self, self, self
         self.record = MemberRecord(parts)

@@ -22,6 +22,7 @@ class FakeLeader:
     """A fake leader that records commands."""
 
     is_leader = True
+    applied = 5
     members = Members()
     standing = SoftState(Role.LEADER, 1, 1)
 

@@ -111,14 +111,24 @@ def test_changed_controllers_are_logged():
 
 def test_changed_voters_are_reported_to_the_controllers():
     """When they ask for them. So they can refuse a group that was recovered from an older directory."""
-    answer = ConfigurationAnswer("C", configuration(), "me", lacks_voters=True)
+    answer = ConfigurationAnswer("C", configuration(), "me", lacks_voters=True, recoveries=2)
     env = Env([NextConfiguration(1)], **{CTL_NEXT: answer, CTL_CLAIM: Done("me")})
     env.replica.members = formed_members({1: "a", 2: "b", 3: "c"}, {2: "e2"}).without(1)
     env.reconciler.poke()
     query, report = [body for _, _, body in env.client.requests]
     assert CONFIGURATION_QUERIES.decode(query).epoch == 1
-    assert CONTROLLER_COMMANDS.decode(report) == Claim(7, 1, "me", "C", GroupVoters(1, ((2, "e2"), (3, ""))))
+    voters = GroupVoters(1, ((2, "e2"), (3, "")), recoveries=2)
+    assert CONTROLLER_COMMANDS.decode(report) == Claim(7, 1, "me", "C", voters, (1, 5))
     assert env.logged() == [Configure("C", configuration(), True)]
+
+
+def test_a_deposed_leader_reports_no_voters():
+    """Recovered controllers would conclude that its epoch has not ended."""
+    answer = ConfigurationAnswer("C", configuration(), "me", lacks_voters=True, recoveries=1)
+    env = Env([NextConfiguration(1)], **{CTL_NEXT: answer})
+    env.replica.read = lambda query: setattr(env.replica, "is_leader", False) or succeed(())
+    env.reconciler.poke()
+    assert [verb for _, verb, _ in env.client.requests] == [CTL_NEXT]
 
 
 def test_known_controllers_are_not_logged():

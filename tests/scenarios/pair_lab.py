@@ -1,6 +1,6 @@
 """The cluster of the courses' suites for the view service and for primary/backup: a group of two, and an idle server.
 
-The controller is the view service, an epoch is a view, its leader the primary and its other voter the backup. The idle
+The controllers are the view service, an epoch is a view, its leader the primary and its other voter the backup. The idle
 server is a spare.
 """
 
@@ -32,20 +32,24 @@ class View(NamedTuple):
 class PairLab(KvLab):
     """Servers 1 and 2 found the group; a third one is a spare."""
 
-    def __init__(self, path: Path, servers: int, consensus: str, log_bytes_max: int = -1) -> None:
+    def __init__(
+        self, path: Path, servers: int, consensus: str, log_bytes_max: int = -1, replace_seconds: float = DEAD_SECONDS
+    ) -> None:
+        self._replace_seconds = replace_seconds
         super().__init__(path, servers, log_bytes_max, consensus=consensus)
         self.cluster = self._cluster
-        self.controller = self.cluster.groups[CONTROLLERS][0]
-        host = self._world.host("operator")
-        call_leader = LeaderPool(host.clock, self.random_for("operator"), self.cluster.hub.at(host))
-        self.members = MemberAdmin(GID, self.endpoints(GID), call_leader, host.clock, TIMEOUT_SECONDS, print)
+        self.controllers = self.cluster.groups[CONTROLLERS]
+        self.members = self.member_admin(GID)
 
     def _new_cluster(self, world: World, place: str, gids: Iterable[int]) -> Cluster:
-        spares = {GID: len(self.nodes) - 2}
-        options = ClusterOptions(
-            1, {GID: 2}, 1, self.settings.log_bytes_max, consensus=self._cores(gids), spares=spares
-        )
-        return Cluster(world, self.settings.path, options._replace(replace_seconds=DEAD_SECONDS))
+        options = ClusterOptions(3, {GID: 2}, 1, self.settings.log_bytes_max, consensus=self._cores(gids))
+        options = options._replace(spares={GID: len(self.nodes) - 2}, replace_seconds=self._replace_seconds)
+        return Cluster(world, self.settings.path, options)
+
+    def member_admin(self, gid: int) -> MemberAdmin:
+        host = self._world.host("operator")
+        call_leader = LeaderPool(host.clock, self.random_for("operator"), self.cluster.hub.at(host))
+        return MemberAdmin(gid, self.endpoints(gid), call_leader, host.clock, TIMEOUT_SECONDS, print)
 
     def view(self) -> View | None:
         """Return the view of the newest leader that has committed in its epoch; None if there is none."""
@@ -54,7 +58,9 @@ class PairLab(KvLab):
             return None
         member = self.cluster._running[self.server(leader)].member
         is_complete = member.replica.applied > member.record.start.index
-        return View(leader, *(member.record.members.incarnations.keys() - {leader})) if is_complete else None
+        return (
+            View(leader, min(member.record.members.incarnations.keys() - {leader}, default=0)) if is_complete else None
+        )
 
     def epoch(self, node: int) -> int:
         return self.cluster.replica(self.server(node)).members.epoch

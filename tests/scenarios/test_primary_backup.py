@@ -13,6 +13,7 @@ from twisted.internet.defer import CancelledError, ensureDeferred
 
 from twisted_kv.simulation.world import one_of
 from twisted_kv.state_machine.commands import READS, Read
+from twisted_kv.state_machine.members import CONTROLLERS
 from twisted_kv.transport.protocol import ANSWERS, CTL_END_EPOCH, KV_READ, NotLeading
 
 RETURN_SECONDS = 3.0
@@ -41,7 +42,7 @@ async def test_basic_fail(lab):
     await put_and_get(lab, clerk, d="4")
 
     def requests():
-        return lab.traffic.served[lab.endpoints(0)[0]]
+        return sum(lab.traffic.served[endpoint] for endpoint in lab.endpoints(CONTROLLERS))
 
     before, begun = requests(), lab.clock.seconds()
     for number in range(100):
@@ -191,7 +192,7 @@ async def read_at_old_primary(lab, seconds, meanwhile):
     """Server 1 reaches only clients. A read arrives there after some seconds, in which its clock has stood still."""
     old = lab.server(1)
     await put_and_get(lab, lab.clerk(), a="1")
-    lab.partition([old], [lab.controller, *map(lab.server, lab.nodes[1:])])
+    lab.partition([old], [*lab.controllers, *map(lab.server, lab.nodes[1:])])
     lab.cluster.pause(old, frozen=True)
     network = lab.cluster.hub.at(lab._world.host("late client"))
     answer = network.call(lab.endpoints(GID)[0], KV_READ, READS.encode(Read(("a",))), TIMEOUT_SECONDS)

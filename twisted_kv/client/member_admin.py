@@ -85,7 +85,7 @@ class MemberAdmin:
         if members.find(node) not in members.spares:
             return await self._promote(node, endpoint)
         await self._prepare_vote(node, endpoint)
-        return members
+        return await self._wait_for("check", node)
 
     async def set_replicas(self, replicas: int) -> MembersReport:
         """Set how many voters the group is meant to have. With 2, either of two voters may go on alone."""
@@ -141,8 +141,8 @@ class MemberAdmin:
                 self._endpoints = tuple(dict.fromkeys((*self._endpoints, *await self._find_endpoints())))
 
     async def _prepare_vote(self, node: int, endpoint: str) -> None:
-        await self._wait_for("check", node)
         if self._before_vote is not None:
+            await self._wait_for("check", node)
             await self._before_vote(node, endpoint)
 
     async def _promote(self, node: int, endpoint: str) -> MembersReport:

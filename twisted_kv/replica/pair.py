@@ -9,11 +9,13 @@ A voter that has not heard the other one for an election timeout
 
 from __future__ import annotations
 
+from collections.abc import Callable
 from typing import Any, ClassVar, Final
 
 from twisted.internet.defer import CancelledError, Deferred, ensureDeferred, succeed
 from twisted.internet.task import deferLater
 from twisted.logger import Logger
+from twisted.python.failure import Failure
 
 from twisted_kv.consensus.types import NOBODY
 from twisted_kv.constants import TICK_SECONDS
@@ -33,11 +35,18 @@ TIMEOUTS_WITHOUT_LEADER: Final = 3
 
 
 class Pair:
-    """The part of one running member in the view changes of its group."""
+    """The part of one running member in the view changes of its group.
+
+    Args:
+        on_failed: called after an unexpected error; the server must stop.
+    """
 
     log: ClassVar[Logger] = Logger()
 
-    def __init__(self, parts: MemberParts, record: MemberRecord, epochs: Epochs) -> None:
+    def __init__(
+        self, parts: MemberParts, record: MemberRecord, epochs: Epochs, on_failed: Callable[[Failure], None]
+    ) -> None:
+        self._on_failed = on_failed
         self._parts = parts
         self._record = record
         self._epochs = epochs
@@ -52,7 +61,7 @@ class Pair:
         if self._is_voter_of_pair and not self._is_watching and not self._stopped:
             self._is_watching = True
             self._watching = ensureDeferred(self._watch())
-            self._watching.addErrback(lambda failure: failure.trap(CancelledError))
+            self._watching.addErrback(lambda failure: failure.trap(CancelledError)).addErrback(self._on_failed)
 
     def stop(self) -> None:
         """Stop watching."""
@@ -63,7 +72,7 @@ class Pair:
     def _is_voter_of_pair(self) -> bool:
         record = self._record
         is_pair = record.members.replicas == PAIR and len(record.members.voters) == PAIR
-        return record.has_left or (is_pair and record.core_id > 0)
+        return self._parts.ask_controllers is not None and (record.has_left or (is_pair and record.core_id > 0))
 
     async def _watch(self) -> None:
         parts, heard, ticks = self._parts, None, 0
@@ -73,9 +82,8 @@ class Pair:
             ticks -= 1
             if heard != self._epochs.heard:
                 heard, self._problem = self._epochs.heard, ""
-                ticks = parts.election_ticks * (
-                    TIMEOUTS_WITHOUT_LEADER if self._replica.standing.leader == NOBODY else 1
-                )
+                has_leader = self._replica.standing.leader != NOBODY
+                ticks = parts.election_ticks * (1 if has_leader else TIMEOUTS_WITHOUT_LEADER)
             if (ticks <= 0 or self._record.has_left) and self._is_voter_of_pair and not await self._go_on_alone():
                 await deferLater(parts.clock, RETRY_SECONDS)
         self._is_watching = False
@@ -94,7 +102,7 @@ class Pair:
         end = self._epochs.own_end()
         if end is None:
             return Refused("Unavailable", "it has not caught up since it votes, or it is being removed")
-        assert self._parts.ask_controllers is not None, "controllers are never a pair"
+        assert self._parts.ask_controllers is not None
         request = END_EPOCHS.encode(EndEpoch(self._parts.gid, end.following, end.last, is_query))
         try:
             return await self._parts.ask_controllers(CTL_END_EPOCH, request, ASK_SECONDS)

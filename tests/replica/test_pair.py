@@ -1,0 +1,222 @@
+"""The rules by which a server of two goes on alone, and spares, in a simulated cluster. tests/scenarios has the usual
+failures."""
+
+import sys
+from pathlib import Path
+
+import pytest
+
+sys.path.insert(0, str(Path(__file__).parents[1] / "scenarios"))
+
+from kv_lab import GID
+from lab_cluster import TIMEOUT_SECONDS
+from pair_lab import PairLab, View, pair_test
+
+from twisted_kv.errors import BadRequest
+from twisted_kv.state_machine.members import CONTROLLERS
+from twisted_kv.transport.protocol import CTL_END_EPOCH
+
+
+@pytest.fixture(params=["raft", "paxos"])
+def consensus(request):
+    return request.param
+
+
+def record(lab, node):
+    return lab.cluster._running[lab.server(node)].member.record
+
+
+def when(lab, point, node, action):
+    """Do something once, when a server reaches a crash point."""
+
+    def on_crash_point(*reached):
+        if reached == (point, lab.server(node)):
+            lab.cluster.on_crash_point = lambda *_: None
+            action()
+
+    lab.cluster.on_crash_point = on_crash_point
+
+
+async def add_learner(lab, is_spare=False):
+    name = lab.cluster.add_server(GID, is_spare)
+    lab.members.ask_also(lab.cluster.peer_endpoint(name))
+    return lab.cluster.node_of(name), lab.cluster.peer_endpoint(name)
+
+
+@pair_test()
+async def test_without_the_controllers_nothing_changes_and_both_go_on_when_they_meet(lab):
+    lab.partition([lab.server(1)], [lab.server(2)], lab.controllers)
+    await lab.sleep(5.0)
+    assert lab.view() is None and not record(lab, 1).has_left and not record(lab, 2).has_left
+    lab.partition([lab.server(1), lab.server(2)], lab.controllers)
+    await lab.until(lab.view, 2.0)
+    assert lab.epoch(1) == 0
+
+
+@pair_test()
+async def test_a_server_that_has_left_waits_for_the_controllers_also_after_a_restart(lab):
+    await lab.recorded(lab.clerk(), "put", "a", "1")
+    when(lab, "after leave", 2, lambda: lab.partition([lab.server(1), lab.server(2)], lab.controllers))
+    await lab.stop(GID, 1)
+    await lab.until(lambda: record(lab, 2).has_left, 1.0)
+    await lab.stop(GID, 2)
+    await lab.start_servers()
+    await lab.sleep(10.0)
+    assert lab.view() is None and lab.status(2)["leader"] == 0
+    lab.heal()
+    await lab.expect_both(10.0)
+    assert await lab.recorded(lab.clerk(), "get", "a") == "1"
+
+
+@pair_test()
+async def test_a_restart_of_both_needs_no_decision_and_one_of_them_is_enough(lab):
+    await lab.stop_servers()
+    await lab.start_servers()
+    await lab.expect_both()
+    assert CTL_END_EPOCH not in lab.traffic.attempts
+    for node in lab.nodes:
+        await lab.recorded(lab.clerk(), "put", "a", str(node))
+        await lab.stop_servers()
+        await lab.start(GID, node)
+        await lab.expect(node, seconds=2.0)
+        assert await lab.recorded(lab.clerk(), "get", "a") == str(node)
+        await lab.start(GID, 3 - node)
+        await lab.expect_both()
+
+
+@pair_test()
+async def test_only_with_the_setting(lab):
+    await lab.members.set_replicas(3)
+    await lab.sleep(0.2)
+    await lab.stop(GID, 1)
+    await lab.sleep(5.0)
+    assert lab.view() is None and CTL_END_EPOCH not in lab.traffic.attempts
+    await lab.start(GID, 1)
+    assert (await lab.members.set_replicas(2)).replicas == 2
+    primary, backup = await lab.expect_both()
+    await lab.sleep(0.2)
+    await lab.stop(GID, primary)
+    await lab.expect(backup)
+    with pytest.raises(BadRequest, match="at least one replica"):
+        await lab.members.set_replicas(0)
+
+
+@pair_test()
+async def test_an_older_copy_does_not_go_on_alone(lab):
+    lab.cluster.copy_directory(lab.server(2))
+    await lab.start(GID, 2)
+    await lab.recorded(lab.clerk(), "put", "a", "1")
+    await lab.sleep(15.0)
+    await lab.stop(GID, 1)
+    lab.cluster.restore_copy(lab.server(2))
+    await lab.start(GID, 2)
+    await lab.sleep(5.0)
+    assert lab.view() is None and not record(lab, 2).has_left
+
+
+@pair_test()
+async def test_a_change_that_only_the_leader_has_applied_is_carried_out(lab):
+    """Else the backup would go on alone, beside the leader and the new voter."""
+    node, endpoint = await add_learner(lab)
+    await lab.members.add_learner(node, endpoint)
+    await lab.sleep(1.0)
+    others = [lab.server(1), lab.server(3)]
+    when(lab, "before commit", 1, lambda: lab.partition([lab.server(2), *lab.controllers], others))
+    await lab.members.add(node, endpoint)
+    await lab.until(lambda: lab.epoch(2) == 1, 2.0)
+    assert record(lab, 2).members.incarnations.keys() == {1, 2, 3} and record(lab, 2).membership.ended_by
+    await lab.recorded(lab.clerk(), "put", "a", "1")
+    lab.heal()
+    await lab.until(lambda: lab.status(2)["applied"] == lab.status(1)["applied"], 3.0)
+
+
+@pair_test()
+async def test_after_a_recovery_of_the_controllers_the_leader_reports_first(lab):
+    await lab.stop(GID, 1)
+    assert lab.cluster.lose_majority(CONTROLLERS, lab.rng)
+    await lab.sleep(10.0)
+    assert lab.view() is None and not record(lab, 2).has_left
+    await lab.start(GID, 1)
+    primary, backup = await lab.expect_both()
+    await lab.sleep(3.0)
+    await lab.stop(GID, primary)
+    await lab.expect(backup)
+
+
+def test_the_controllers_are_never_a_pair(tmp_path):
+    lab = PairLab(tmp_path, 2, "raft")
+
+    async def scenario(lab):
+        with pytest.raises(BadRequest, match="always need a majority"):
+            await lab.member_admin(CONTROLLERS).set_replicas(2)
+
+    lab.run(scenario)
+
+
+# ── spares ─────────────────────────────────────────────────────────────────────────────────────────
+
+
+async def with_three_voters(lab):
+    """Servers 1, 2 and 4 vote."""
+    await lab.members.add(*await add_learner(lab))
+    await lab.members.set_replicas(3)
+    await lab.admin.readdress(GID, lab.endpoints(GID), timeout=TIMEOUT_SECONDS)
+    await lab.lead(GID, 1)
+
+
+def roles(lab, node):
+    members = record(lab, node).members
+    return [*members.incarnations], [spare.node for spare in members.spares]
+
+
+@pair_test(3)
+async def test_a_spare_takes_the_place_of_a_voter_of_three_which_becomes_the_spare(lab):
+    await with_three_voters(lab)
+    await lab.recorded(lab.clerk(), "put", "a", "1")
+    for lost, voters in ((1, [2, 3, 4]), (2, [1, 3, 4])):
+        await lab.stop(GID, lost)
+        await lab.until(lambda: roles(lab, 4) == (voters, [lost]), 5.0)  # noqa: B023
+        await lab.start(GID, lost)
+        await lab.until(lambda: not lab.cluster.unfinished_work(), 5.0)
+    assert await lab.recorded(lab.clerk(), "get", "a") == "1"
+
+
+@pytest.mark.parametrize(("replace_seconds", "waits"), [(10.0, 9.0), (-1, 30.0)])
+def test_a_spare_waits_for_the_time_that_is_set(tmp_path, replace_seconds, waits):
+    lab = PairLab(tmp_path, 3, "raft", replace_seconds=replace_seconds)
+
+    async def scenario(lab):
+        primary, backup = await lab.expect_both(10.0)
+        for _ in range(2):  # a server that was back in between is silent anew
+            await lab.stop(GID, backup)
+            await lab.sleep(waits)
+            assert lab.view() == View(primary)
+            await lab.start(GID, backup)
+            await lab.expect(primary, backup, 3.0)
+        await lab.stop(GID, backup)
+        await lab.sleep(waits + 4.0)
+        assert lab.view() == View(primary, 3 if replace_seconds > 0 else 0)
+
+    lab.run_checked(scenario)
+
+
+@pair_test(3)
+async def test_a_spare_that_does_not_answer_gets_no_place(lab):
+    await lab.stop(GID, 3)
+    await lab.stop(GID, 2)
+    await lab.sleep(10.0)
+    assert roles(lab, 1) == ([1], [3])
+    await lab.start(GID, 3)
+    await lab.expect(1, 3, 3.0)
+
+
+@pair_test(3)
+async def test_the_successor_of_a_spare_is_one_and_a_spare_can_replace_a_voter_at_once(lab):
+    for node in (2, 3):
+        lab.cluster.expect_removal(lab.server(node))
+    await lab.members.replace(3, *await add_learner(lab), is_dead=False)
+    assert roles(lab, 1) == ([1, 2], [4])
+    await lab.members.add(*await add_learner(lab, is_spare=True))
+    assert roles(lab, 1) == ([1, 2], [4, 5])
+    await lab.members.replace(2, 5, lab.cluster.peer_endpoint(lab.server(5)), is_dead=False)
+    assert roles(lab, 1) == ([1, 5], [4])
