@@ -1,7 +1,7 @@
 """The cluster of the courses' suites for the view service and for primary/backup: a group of two, and an idle server.
 
-The controllers are the view service, an epoch is a view, its leader the primary and its other voter the backup. The idle
-server is a spare.
+The controllers are the view service, an epoch is a view, its leader the primary and its other voter the backup. The
+idle server is a spare.
 """
 
 from __future__ import annotations

@@ -48,8 +48,8 @@ SHARD_READ_POINTS: Final = ("give walk", "give round", "give rest")
 """Reading rows of a moving shard for its new group: of the initial copy, of changes since then, or of the frozen
 rest."""
 
-EPOCH_POINTS: Final = ("before change", "before epoch", "after epoch", "before leave", "after leave")
-"""A change of the members is committed, and not applied yet; saving the beginning of an epoch, or having left one."""
+EPOCH_POINTS: Final = ("before promotion", "before epoch", "after epoch", "before leave", "after leave")
+"""Another voter is committed, and not applied yet; saving the beginning of an epoch, or having left one."""
 CRASH_POINTS: Final[tuple[str, ...]] = (
     *(f"{when} {what}" for what in _STEPS for when in ("before", "after")),
     *(f"save {what}" for what in MIGRATION_STEPS.values()),
@@ -108,7 +108,7 @@ class CrashPoints(Faults):
         self._kill_at(("after install", "before reset"))
 
     def kill_at_epoch(self) -> None:
-        """Kill the next member that applies a change of the members, or begins or leaves an epoch."""
+        """Kill the next member that applies the promotion of a learner, or begins or leaves an epoch."""
         self._kill_at(EPOCH_POINTS)
 
     def kill_at_install_begin(self) -> None:

@@ -75,24 +75,23 @@ class Nemesis(Crashes, CrashPoints, NetworkFaults, ProcessFaults):
 
         self._handlers["give walk"] = isolate
 
-    def split_at_change(self) -> None:
-        """When the next change of the voters is committed, let only one other member of that group, which does not know
+    def split_at_promotion(self) -> None:
+        """When the next leader of two voters has committed a third one, let only the other voter, which does not know
         of that, reach the controllers."""
 
         def split(member: str) -> None:
             gid, replica = self._gid_of(member), self._cluster.replica(member)
-            group = self._cluster.groups[gid]
-            voters = [name for name in group if self._cluster.node_of(name) in replica.members.incarnations]
-            if gid > 0 and (others := [name for name in voters if name != member]):
-                apart = one_of(self._random, others)
+            group, voters = self._cluster.groups[gid], replica.members.incarnations
+            apart = [name for name in group if name != member and self._cluster.node_of(name) in voters]
+            if gid in self._cluster.self_changing and len(apart) == 1 and replica.is_leader:
                 self._start_network_fault()
                 self._cluster.hub.partition(
-                    [apart, *self._cluster.groups[0]], [name for name in group if name != apart]
+                    [*apart, *self._cluster.groups[0]], [each for each in group if each != apart[0]]
                 )
-            if gid <= 0 or self._random.random() < 0.7:  # a server is added in two changes
-                self.split_at_change()
+            else:
+                self.split_at_promotion()
 
-        self._handlers["before change"] = split
+        self._handlers["before promotion"] = split
 
     def reunite_at_leave(self) -> None:
         """When the next server of two has left its epoch, let it reach the other one again, but get no answers of the
