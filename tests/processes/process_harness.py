@@ -313,10 +313,10 @@ def joining_server(harness, consensus, gid, node):
     return Child(name, f"tcp:127.0.0.1:{port}", arguments)
 
 
-def successor(harness, child, node):
+def successor(harness, child, node, prefix=""):
     """Return a new server that can take the place of another one."""
     [port] = free_ports(1)
-    name = f"{child.name.rpartition('-')[0]}-{node}"
+    name = f"{prefix}{child.name.rpartition('-')[0]}-{node}"
     left_out = {"--peer": None, "--controller": None, "--node": str(node), "--data": str(child_data(harness, name))}
     left_out["--listen"] = f"tcp:{port}:interface=127.0.0.1"
     service, *options = child.arguments

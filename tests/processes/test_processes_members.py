@@ -119,6 +119,35 @@ async def test_a_lost_directory_needs_no_command(tmp_path, consensus):
         await stop_writers(harness, writers, running)
 
 
+@pytest.mark.parametrize("consensus", ["raft", "paxos"])
+@process_test
+async def test_servers_at_new_addresses_keep_their_numbers(tmp_path, consensus):
+    """Under load. The first of each group is lost; the others still run, and each of them may lead."""
+    async with ProcessHarness(tmp_path, controllers=3, consensus=consensus) as harness:
+        await harness.join(100)
+        writers, running = await start_writers(harness)
+        cluster = harness.cluster
+        for group, servers, nodes in (
+            ("100", cluster.groups[100], (1, 2, 3)),
+            ("controller", cluster.controllers, (1,)),
+        ):
+            await harness.kill(servers[0])
+            for node in nodes:
+                old = servers[node - 1]
+                new = successor(harness, old, node, "new-")
+                await run_command(harness, "plan", "member", "replace", group, str(node), new.endpoint)
+                cluster.spawn(new)
+                members = (await run_command(harness, "member", "replace", group, str(node), new.endpoint))["members"]
+                assert members[node - 1] == {"node": node, "endpoint": new.endpoint, "voter": True}
+                if node > 1:
+                    await harness.wait_for_end(old)
+                servers[node - 1] = new
+                await harness.wait_for_writes(writers, 20)
+        listed = (await harness.admin.query(-1, timeout=TIMEOUT_SECONDS)).groups[100]
+        assert listed == tuple(cluster.endpoints(100))
+        await stop_writers(harness, writers, running)
+
+
 @process_test
 async def test_a_server_that_leads_a_group_of_its_own_replaces_nobody(tmp_path):
     """It was started with --peer in place of --join, and answers as the leader of a group with the same gid."""

@@ -47,6 +47,24 @@ def test_a_lost_server_is_replaced(changing):
     assert 4 in group.members
 
 
+def test_a_server_at_another_address_takes_the_number_of_the_leader(changing):
+    group = changing.group
+    node = group.leader()
+    old, elsewhere = group.members[node], group.network.handlers[f"e{node}"]
+    group.start(node, path=group.path / "new", joins=True)
+    group.network.handlers |= {"new": group.members[node].handlers, f"e{node}": elsewhere}
+    group.members[0] = old
+    members = changing.change(changing.admin.replace_by_learner(node, "new"))
+    assert [(learner.node, learner.endpoint) for learner in members.learners] == [(node, "new")]
+    assert node in changing.change(changing.admin.add(node, "new")).incarnations
+    group.advance(2)
+    assert "a newer directory has its place" in group.failures.pop().value.text
+    del group.members[0]
+    group.put(2)
+    group.advance(1)
+    assert len(group.digests()) == 1
+
+
 def test_a_lost_connection_is_that_of_the_present_server_at_an_endpoint(changing):
     """A new server may have the endpoint of a removed one. Its followers need not wait for the whole timeout."""
     group = changing.group

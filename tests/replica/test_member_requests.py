@@ -160,6 +160,18 @@ def test_a_server_of_another_kind_is_named(changing, answer, text):
     assert text in changing.change(changing.admin.add(4, "other")).text
 
 
+def test_a_server_that_begins_to_listen_between_two_questions_is_added(changing):
+    group = changing.group
+    group.start(4, joins=True)
+    handlers, refusals = group.network.handlers["e4"], [NotSent("e4 cannot be reached")]
+
+    def greet(body):
+        return fail(refusals.pop()) if refusals else handlers[PEER_HELLO](body)
+
+    group.network.handlers["e4"] = {**handlers, PEER_HELLO: greet}
+    assert 4 in changing.change(changing.admin.add(4, "e4")).incarnations
+
+
 def test_the_progress_of_each_server_is_reported(changing):
     """A learner that copies the data says how much it has."""
     group, admin = changing.group, changing.admin

@@ -43,11 +43,20 @@ def test_only_a_new_server_replaces_another_one() -> None:
     voting.check_replacement(2, 4)
     voting.without(2).check_replacement(2, 4)
     FORMED.check_replacement(2, 5)
-    for members, old, new in ((FORMED, 1, 2), (FORMED, 2, 2), (voting, 4, 4), (voting.without(2), 1, 4)):
+    for members, old, new in ((FORMED, 1, 2), (voting.without(2), 1, 4)):
         with pytest.raises(ValueError, match=f"node {new} is a member already: .*begin at {members.last_node + 1} now"):
             members.check_replacement(old, new)
     with pytest.raises(ValueError, match="there is no node 7 to replace"):
         FORMED.check_replacement(7, 8)
+
+
+def test_a_successor_with_the_same_number_votes_only_on_a_command() -> None:
+    """Clients must have its address before it can lead."""
+    FORMED.check_replacement(2, 2)
+    after = FORMED.with_successor(GroupMember(2, "new", "elsewhere"))
+    assert (after.epoch, [*after.incarnations], after.learners) == (1, [1], (GroupMember(2, "new", "elsewhere"),))
+    with pytest.raises(ValueError, match="is the address of another member"):
+        FORMED.with_successor(GroupMember(2, "new", FORMED.endpoints[1]))
 
 
 def test_members_are_stored_as_json() -> None:

@@ -50,7 +50,8 @@ def endpoints_after(
     """
     inner = {each.endpoint: each.node for each in (*members.places, *members.spares)}
     found = {endpoint: nodes.get(endpoint, inner.get(endpoint, 0)) for endpoint in listed}
-    kept = [endpoint for endpoint in listed if not removed or found[endpoint] != removed]
+    is_listed = added is not None and (added[1] in listed if added[0] == removed else added[0] in found.values())
+    kept = [each for each in listed if not removed or found[each] != removed or (removed, each) == added]
     unclear: list[str] = []
     if removed and len(kept) == len(listed):
         # The removed server does not answer: its endpoint is the one that belongs to no other server.
@@ -60,6 +61,6 @@ def endpoints_after(
             unclear = []
         elif not missing:
             kept, unclear = [endpoint for endpoint in listed if found[endpoint]], []
-    if added is not None and added[0] in inner.values() and added[0] not in found.values():
+    if added is not None and members.find(added[0]) is not None and not is_listed:
         kept.append(added[1])
     return ChangedEndpoints(tuple(kept), tuple(unclear))

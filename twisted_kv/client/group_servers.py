@@ -83,7 +83,12 @@ class GroupServers:
         Raises:
             KVError: that is impossible.
         """
-        if change.added is not None:
+        if change.added is not None and change.keeps_number:
+            await self.admin.check_replacement(change.removed, change.removed)
+            await self.admin.replace_by_learner(*change.added)
+            if self._gid:
+                await self._readdress(change)
+        elif change.added is not None:
             is_spare = False
             if change.removed:
                 members = await self.admin.check_replacement(change.removed, change.added[0])
@@ -97,7 +102,9 @@ class GroupServers:
             self.admin.ask_also(change.added[1])
         if change.added is None:
             members = await self.admin.remove(change.removed)
-        elif not change.removed:
+        elif not change.removed or change.keeps_number:
+            if change.keeps_number:
+                await self.begin(change)
             members = await self.admin.add(*change.added)
         else:
             members = await self.admin.check_replacement(change.removed, change.added[0])

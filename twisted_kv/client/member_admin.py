@@ -125,10 +125,18 @@ class MemberAdmin:
 
     async def add_learner(self, node: int, endpoint: str, is_spare: bool = False) -> MembersReport:
         """Add a server that does not vote yet. It may have been started just now, and not listen yet."""
+        return await self._wait_for_server("add", node, endpoint, is_spare=is_spare)
+
+    async def replace_by_learner(self, node: int, endpoint: str) -> MembersReport:
+        """Give the number of a server to a new one at another address, which does not vote yet."""
+        await self._prepare_removal(node)
+        return await self._until_led(await self._wait_for_server("replace", node, endpoint))
+
+    async def _wait_for_server(self, action: str, node: int, endpoint: str, **fields: Any) -> MembersReport:
         deadline = self._clock.seconds() + self._seconds
         while True:
             try:
-                return await self._change("add", node, endpoint, is_spare=is_spare)
+                return await self._change(action, node, endpoint, **fields)
             except Unavailable:
                 if self._clock.seconds() >= deadline:
                     raise
@@ -168,11 +176,14 @@ class MemberAdmin:
 
     async def remove(self, node: int) -> MembersReport:
         """Remove a server."""
+        await self._prepare_removal(node)
+        return await self._until_led(await self._change("remove", node))
+
+    async def _prepare_removal(self, node: int) -> None:
         if self._before_removal is not None and (members := await self.members()).num:
             staying = [voter.endpoint for voter in members.voters if voter.node != node and voter.endpoint]
             if staying:  # else the request is refused
                 await self._before_removal(staying)
-        return await self._until_led(await self._change("remove", node))
 
     async def lead(self, node: int) -> MembersReport:
         """Let a server lead, and wait for that, but no longer than the timeout."""

@@ -28,11 +28,12 @@ def plan_servers(report: MembersReport, change: ServerChange, is_spare: bool = F
     failed = {each.node for each in report.progress if each.is_copy or not each.answers}
     failed -= {change.added[0]} if change.added and report.find(change.added[0]) in report.learners else set()
     after = _members_after(report, change, is_spare)
+    replaced = {change.removed} if change.keeps_number and after.num != report.num else set()
     return {
         "group": change.gid or "controller",
         "changes": after.num != report.num,
         "before": _tolerance(report, failed),
-        "after": _tolerance(after, failed),
+        "after": _tolerance(after, failed - replaced),
     }
 
 
@@ -49,12 +50,14 @@ def _members_after(members: Members, change: ServerChange, is_spare: bool) -> Me
                 if replaced is not None and replaced.endpoint == endpoint:
                     members = members.without(change.removed)
                 members = members.with_learner(GroupMember(node, "", endpoint, is_spare=is_spare))
+            elif present.endpoint != endpoint and change.keeps_number:
+                members = members.with_successor(GroupMember(node, "", endpoint))
             elif present.endpoint != endpoint:
                 raise ValueError(f"node {node} is at {present.endpoint}")
             if node not in members.incarnations and (takes_place or members.find(node) not in members.spares):
                 members = members.with_voter(node)
         was_removed = members.find(change.removed) is None and change.removed <= members.last_node
-        return members if was_removed else members.without(change.removed)
+        return members if was_removed or change.keeps_number else members.without(change.removed)
     except ValueError as error:
         raise BadRequest(str(error)) from None
 

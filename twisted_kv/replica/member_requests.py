@@ -97,7 +97,7 @@ class MemberRequests(Handlers):
                 self._transfer(replica, members, request.node)
             if request.action in ("show", "lead", "lost"):
                 return await self._report(replica, members)
-            if request.action == "add":
+            if request.action in ("add", "replace"):
                 following = await self._with_learner(members, request)
             elif request.action == "set":
                 following = self._with_replicas(members, request.replicas)
@@ -106,17 +106,16 @@ class MemberRequests(Handlers):
                 if request.action == "check" and not isinstance(following, Refused):
                     following = members
             else:
-                if not await self._wait_for_answers(replica):
-                    return NotLeading(self._node, replica.standing.leader)
-                following = self._without(replica, members, request.node)
-                if request.node == self._node and not isinstance(following, Refused):
-                    # Who leads the next epoch must have the entry that begins it.
-                    await replica.transfer_leadership()
-                    return NotLeading(self._node, replica.standing.leader)
+                was_removed = members.find(request.node) is None and request.node <= members.last_node
+                following = members if was_removed else members.without(request.node)
         except ValueError as error:
             return Refused("BadRequest", str(error))
         if isinstance(following, Refused):
             return following
+        if len(following.voters) < len(members.voters) and (
+            turned := await self._check_removal(replica, request.node, following)
+        ):
+            return turned
         if following is not members:
             answer = await self._submit(GROUP_COMMANDS.encode(SetMembers(following)), unchanged)
             if answer == Done(False):
@@ -163,13 +162,18 @@ class MemberRequests(Handlers):
             return members
         hello = await self._greetings.answer_of(request.endpoint)
         if isinstance(hello, str):
-            return await self._refuse_silent(request.endpoint, hello)
+            return await self._refuse_silent(request.endpoint)
         if hello.node != request.node:
             return Refused("BadRequest", f"{request.endpoint} is node {hello.node}, not {request.node}")
         if hello.phase != "waiting":
             return Refused("BadRequest", f"{request.endpoint} belongs to a group already: it needs an empty directory")
         is_spare = hello.is_spare or request.is_spare
-        return members.with_learner(GroupMember(request.node, hello.incarnation, request.endpoint, is_spare=is_spare))
+        learner = GroupMember(request.node, hello.incarnation, request.endpoint, is_spare=is_spare)
+        return (
+            members.with_successor(learner)
+            if request.action == "replace" and present
+            else members.with_learner(learner)
+        )
 
     def _with_replicas(self, members: Members, replicas: int) -> Members:
         if self._parts.kind == "controller":
@@ -178,7 +182,7 @@ class MemberRequests(Handlers):
             raise ValueError("a group has at least one replica")
         return members.with_replicas(replicas)
 
-    async def _refuse_silent(self, endpoint: str, problem: str) -> Refused:
+    async def _refuse_silent(self, endpoint: str) -> Refused:
         """Return why a server does not greet. With certificates, only servers of the same group may ask for that."""
         try:
             answer = await self._parts.network.call(endpoint, WHO, WHO_REQUEST.encode(Who()), CALL_SECONDS)
@@ -187,13 +191,14 @@ class MemberRequests(Handlers):
             return Refused("BadRequest", f"{endpoint} refuses this server: {error}")
         except (NotSent, LostAnswer, Malformed) as error:
             return Refused("Unavailable", f"{endpoint} does not answer: start the new server with --join ({error})")
+        problem = await self._greetings.answer_of(endpoint)
+        if not isinstance(problem, str):
+            return Refused("Unavailable", f"{endpoint} has only just begun to listen")
         if (server.gid, server.node) == (self._parts.gid, self._node):
             return Refused("BadRequest", f"{endpoint} is the server that leads this group")
         if server.gid != self._parts.gid:
             problem = f"{endpoint} is node {server.node} of {group_name(server.gid)}"
-        # A server may have begun to listen between the two questions.
-        error_name = "BadRequest" if problem.startswith(f"{endpoint} ") else "Unavailable"
-        return Refused(error_name, f"{problem}: it cannot join {group_name(self._parts.gid)}")
+        return Refused("BadRequest", f"{problem}: it cannot join {group_name(self._parts.gid)}")
 
     async def _with_voter(self, replica: Replica, members: Members, node: NodeID) -> Members | Refused:
         if node in members.incarnations:
@@ -205,16 +210,16 @@ class MemberRequests(Handlers):
             return Refused("Unavailable", f"node {node}{f': {progress.text}' if has_answered else ' does not answer'}")
         return self._seen(replica).refuse_promotion(following) or following
 
-    async def _wait_for_answers(self, replica: Replica) -> bool:
-        """Wait until it is known which voters answer. Return whether this replica still leads."""
+    async def _check_removal(self, replica: Replica, node: NodeID, following: Members) -> Refused | NotLeading | None:
+        """Return why this leader does not take the vote of a server, once it is known which voters answer."""
         clock = self._parts.clock
         deadline = clock.seconds() + ANSWERS_SECONDS_MAX
         while clock.seconds() < deadline and not self._seen(replica).are_voters_known:
             await deferLater(clock, TICK_SECONDS)
-        return replica.is_leader
-
-    def _without(self, replica: Replica, members: Members, node: NodeID) -> Members | Refused:
-        if members.find(node) is None and node <= members.last_node:
-            return members
-        following = members.without(node)
-        return self._seen(replica).refuse_removal(node, following) or following
+        if replica.is_leader:
+            refused = self._seen(replica).refuse_removal(node, following)
+            if refused or node != self._node:
+                return refused
+            # Who leads the next epoch must have the entry that begins it.
+            await replica.transfer_leadership()
+        return NotLeading(self._node, replica.standing.leader)

@@ -39,7 +39,7 @@ class GroupMember(msgspec.Struct, frozen=True):
     """A server of a group.
 
     Attributes:
-        node: its number; another server never gets it, but one that has lost its directory keeps it.
+        node: its number; another directory can take its place, but after a removal none gets it.
         incarnation: random id of its directory.
         endpoint: at which the others reach it; Twisted client endpoint string.
         returns: whether it gets the vote without a command, since it has the place of a voter.
@@ -195,6 +195,13 @@ class Members(msgspec.Struct, frozen=True):
         """Return the members after a server has lost its directory. A voter is a learner until it votes again."""
         return self._with_learners({node: {"incarnation": incarnation}})
 
+    def with_successor(self, learner: GroupMember) -> Members:
+        """Return the members after a learner at another address has got the number of a server. Raises ValueError."""
+        if learner.endpoint in self.endpoints.values():
+            raise ValueError(f"{learner.endpoint} {ADDRESS_IN_USE}")
+        fields = {"incarnation": learner.incarnation, "endpoint": learner.endpoint, "returns": False}
+        return self._with_learners({learner.node: fields})
+
     def without_vote_of(self, node: int) -> Members:
         """Return the members after a voter has become a learner, which votes again when it has caught up."""
         return self._with_learners({node: {}})
@@ -230,7 +237,7 @@ class Members(msgspec.Struct, frozen=True):
         """Raise ValueError if ``new`` cannot take the place of ``old``. An interrupted replacement can go on."""
         if self.find(old) is None and self.find(new) is None:
             raise ValueError(f"there is no node {old} to replace; if it was removed, use member add")
-        if old == new or (self.find(old) is not None and new in self.incarnations and new != self.promoted):
+        if old != new and self.find(old) is not None and new in self.incarnations and new != self.promoted:
             raise ValueError(
                 f"node {new} is a member already: start a new server with --join, whose numbers begin at "
                 f"{self.last_node + 1} now"
@@ -321,6 +328,11 @@ class ServerChange(NamedTuple):
     gid: int
     added: tuple[int, str] | None = None
     removed: int = 0
+
+    @property
+    def keeps_number(self) -> bool:
+        """Whether the new server has the number of the removed one."""
+        return self.added is not None and self.added[0] == self.removed
 
 
 def formed_members(

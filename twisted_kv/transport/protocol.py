@@ -215,7 +215,8 @@ class ChangeMember(msgspec.Struct, frozen=True, array_like=True):
     """Request of an administrator to change the members of a group. Answer: Done(MembersReport as JSON).
 
     Attributes:
-        action: "add" a server as a learner; "check" whether it has caught up; "promote" it to a voter; "remove" a
+        action: "add" a server as a learner; "replace" the server of its number by such a learner;
+            "check" whether it has caught up; "promote" it to a voter; "remove" a
             server; "lead": let it lead; "set" the number of replicas; "show", and "lost" of earlier programs: change
             nothing.
         endpoint: of the server to add.
@@ -224,7 +225,7 @@ class ChangeMember(msgspec.Struct, frozen=True, array_like=True):
     """
 
     gid: int
-    action: Literal["add", "check", "promote", "remove", "lead", "set", "lost", "show"]
+    action: Literal["add", "replace", "check", "promote", "remove", "lead", "set", "lost", "show"]
     node: int = 0
     endpoint: str = ""
     cluster: str = ""

@@ -25,6 +25,7 @@ from twisted_kv.transport.endpoints import check_endpoint
 
 SERVERS = cli.add_section("Servers")
 _GID: Final = re.compile(r"0{0,99}[1-9][0-9]{0,18}")
+_NUMBERED: Final = re.compile(r"[^:]*=")
 
 
 class GroupParameter(click.ParamType):  # type: ignore[type-arg]  # of a later click than the oldest allowed
@@ -41,7 +42,7 @@ class GroupParameter(click.ParamType):  # type: ignore[type-arg]  # of a later c
 
 
 class ServerParameter(click.ParamType):  # type: ignore[type-arg]
-    """``N=ENDPOINT``."""
+    """``N=ENDPOINT``. After the argument ``node``, the number can be left out if it is that one."""
 
     name = "server"
 
@@ -49,7 +50,8 @@ class ServerParameter(click.ParamType):  # type: ignore[type-arg]
         if isinstance(value, tuple):
             return value
         try:
-            node, endpoint = split_numbered(value)
+            replaced = None if ctx is None or _NUMBERED.match(value) else ctx.params.get("node")
+            node, endpoint = split_numbered(value) if replaced is None else (replaced, value)
             check_endpoint(endpoint)
             return node, endpoint
         except ValueError as error:
@@ -176,12 +178,16 @@ def remove_member(options: ConnectionOptions, group: int, node: int) -> int:
 @member.command("replace")
 @group_argument
 @click.argument("node", type=click.IntRange(1), metavar="N")
-@click.argument("server", type=ServerParameter(), metavar="NEW=ENDPOINT")
+@click.argument("server", type=ServerParameter(), metavar="[NEW=]ENDPOINT")
 @pass_connection_options
 def replace_member(options: ConnectionOptions, group: int, node: int, server: tuple[int, str]) -> int:
-    """Add the server NEW as `add` does, then remove N, which may be dead.
+    """Replace server N, which may be dead, by one that was started with --join and an empty directory.
+
+    A new server with the number N takes its place at once, and votes when it has the data. One with the number NEW is
+    added as by `add`, and N votes until then.
 
     \b
+    twisted-kv member replace 100 2 tcp:10.0.0.4:7101
     twisted-kv member replace 100 2 4=tcp:10.0.0.4:7101
     """
 
@@ -271,7 +277,7 @@ def plan_remove(options: ConnectionOptions, group: int, node: int) -> int:
 @plan_member.command("replace")
 @group_argument
 @click.argument("node", type=click.IntRange(1), metavar="N")
-@click.argument("server", type=ServerParameter(), metavar="NEW=ENDPOINT")
+@click.argument("server", type=ServerParameter(), metavar="[NEW=]ENDPOINT")
 @pass_connection_options
 def plan_replace(options: ConnectionOptions, group: int, node: int, server: tuple[int, str]) -> int:
     """Show the effect of replacing server N by NEW; it need not run yet.
