@@ -121,8 +121,11 @@ class EpochRunner(EventRunner):
 
     def _make_core(self, node: int, disk: Disk, applied: int) -> IConsensus:
         record = self._record(disk)
-        voters, starts = frozenset(record.members.incarnations), (record.start, record.previous_start)
-        restored = Restored(disk.hard_state, disk.boundary, disk.entries, *[Position(*each) for each in starts])
+        voters, starts = (
+            frozenset(record.members.incarnations),
+            (Position(*record.start), Position(*record.previous_start)),
+        )
+        restored = Restored(disk.hard_state, disk.boundary, disk.entries, *starts)
         return self._adapter.make_core(node if node in voters else -node, voters, restored, applied)
 
     def _apply_event(self, event: tuple[Any, ...]) -> None:
