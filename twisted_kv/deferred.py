@@ -104,7 +104,7 @@ def _make_parts(
     controllers: Endpoints | None, reactor: Any, credentials: Credentials | None, timeout: float
 ) -> tuple[Sequence[str], Any, Random, PBNetwork]:
     """Check the arguments of a client; return those of its base class."""
-    reactor, endpoints = reactor or _installed_reactor(), _find_controllers(controllers)
+    reactor, endpoints = reactor or _installed_reactor(), find_controllers(controllers)
     security = load_security(credentials)
     check = check_endpoint if security is None else check_secured
     try:
@@ -151,7 +151,7 @@ def _warn_unless_started(reactor: Any, network: PBNetwork) -> None:
     reactor.callWhenRunning(atexit.unregister, warn)
 
 
-def _find_controllers(controllers: Endpoints | None) -> Sequence[str]:
+def find_controllers(controllers: Endpoints | None) -> Sequence[str]:
     """Return the endpoints of the controllers: as given, or from the environment, or a kv-node of this machine."""
     if controllers is None:
         controllers = os.environ.get(CONTROLLERS_VARIABLE) or NODE_ENDPOINT

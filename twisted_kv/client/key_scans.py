@@ -12,6 +12,7 @@ from operator import itemgetter
 from typing import Any, Final, Literal, TypeVar
 
 import msgspec
+from msgspec.structs import replace
 
 from twisted_kv.constants import KIB, WIRE_PART_BYTES
 from twisted_kv.errors import BadRequest, WrongType
@@ -36,6 +37,7 @@ class PageRequest(msgspec.Struct, frozen=True):
     Attributes:
         prefix: all of its keys begin with it.
         is_continued: whether an earlier page was full, so that this one will probably be long, too.
+        shard: read only the keys of this shard; None: of all.
     """
 
     bounds: KeyRange
@@ -44,6 +46,11 @@ class PageRequest(msgspec.Struct, frozen=True):
     what: What
     prefix: str = ""
     is_continued: bool = False
+    shard: int | None = None
+
+    def shards(self, count: int) -> Collection[int]:
+        """Return the shards to read, of a cluster with ``count`` shards."""
+        return shards_of_prefix(self.prefix, count) if self.shard is None else [self.shard]
 
 
 class KeyScan:
@@ -90,7 +97,7 @@ class KeyScan:
         else:
             is_continued = request.is_continued or page.count > 0
             keys_max = self._page_keys(LONG_PAGES * PAGE_KEYS if is_continued else PAGE_KEYS)
-            self.request = PageRequest(page.rest, request.reverse, keys_max, request.what, request.prefix, is_continued)
+            self.request = replace(request, bounds=page.rest, keys_max=keys_max, is_continued=is_continued)
         return page.keys if request.what == "keys" else zip(page.keys, page.values, strict=True)
 
     def _page_keys(self, keys_max: int) -> int:

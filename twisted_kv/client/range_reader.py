@@ -9,7 +9,7 @@ from twisted.internet.defer import DeferredList, ensureDeferred
 from twisted.internet.interfaces import IReactorTime
 
 from twisted_kv.client.follower_pages import FollowerPages
-from twisted_kv.client.key_scans import LONG_PAGES, PAGE_BYTES, PageRequest, merge_pages, shards_of_prefix
+from twisted_kv.client.key_scans import LONG_PAGES, PAGE_BYTES, PageRequest, merge_pages
 from twisted_kv.client.leader_client import LeaderClient
 from twisted_kv.client.range_batcher import RangeBatcher
 from twisted_kv.errors import NoSuchShard, Unavailable, by_name
@@ -107,7 +107,7 @@ class RangeReader:
 
     async def page(self, request: PageRequest, deadline: float) -> RangePage:
         """Read the next page of a scan."""
-        wanted = shards_of_prefix(request.prefix, await self._routes.count_shards(deadline))
+        wanted = request.shards(await self._routes.count_shards(deadline))
 
         async def ask(leader: LeaderClient, asked: Sequence[int], until: float) -> Covered[RangePage] | None:
             share = min(request.keys_max, request.keys_max * len(asked) // len(wanted) + SPARE_KEYS)
@@ -122,7 +122,7 @@ class RangeReader:
 
     async def count(self, request: PageRequest, deadline: float) -> int:
         """Count the keys of a range."""
-        wanted = shards_of_prefix(request.prefix, await self._routes.count_shards(deadline))
+        wanted = request.shards(await self._routes.count_shards(deadline))
 
         async def ask(leader: LeaderClient, asked: Sequence[int], until: float) -> Covered[int] | None:
             query, count = self._query(request, asked, request.keys_max, counted=True), 0
