@@ -45,6 +45,8 @@ LAYERS = {
     "shared_names": TOP,
     "asyncio": TOP,
     "blocking": TOP,
+    "mapreduce": TOP,
+    "dask": TOP,
     "": TOP,
 }
 WITHIN_A_LAYER = {
@@ -82,6 +84,13 @@ WITHIN_A_LAYER = {
     ("asyncio", "shared_names"),
     ("blocking", "shared_names"),
     ("shared_names", "credentials"),
+    # Jobs are programs with a blocking Clerk.
+    ("mapreduce", "blocking"),
+    ("mapreduce", "credentials"),
+    ("mapreduce", "deferred"),
+    ("dask", "mapreduce"),
+    ("dask", "credentials"),
+    ("cli", "mapreduce"),
 }
 MESSAGES = "twisted_kv.transport.protocol"
 """All that replicas and clients import of storage and transport; the rest is given to them by interface."""
@@ -102,6 +111,9 @@ ENTRY_POINTS = (
     "twisted_kv.cli.all_commands",
     "twisted_kv.asyncio",
     "twisted_kv.blocking",
+    "twisted_kv.dask",
+    "twisted_kv.mapreduce.examples.word_count",
+    "twisted_kv.mapreduce.examples.inverted_index",
     "twisted_kv.server.controller",
     "twisted_kv.server.group",
     "twisted_kv.server.node",

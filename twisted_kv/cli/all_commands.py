@@ -5,6 +5,7 @@ from __future__ import annotations
 # Imported in the order of the sections in the help.
 from twisted_kv.cli.commands import data as data  # isort: skip
 from twisted_kv.cli.commands import coordination as coordination  # isort: skip
+from twisted_kv.cli.commands import jobs as jobs  # isort: skip
 from twisted_kv.cli.commands import groups as groups  # isort: skip
 from twisted_kv.cli.commands import members as members  # isort: skip
 from twisted_kv.cli.commands import security as security  # isort: skip

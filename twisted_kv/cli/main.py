@@ -17,6 +17,7 @@ from twisted_kv.errors import KVError
 COMMANDS: Final = {
     "data": ("get", "put", "append", "puthash", "delete", "incr", "scan", "txn", "load", "dump", "backup", "restore"),
     "coordination": ("watch", "lock", "once", "elect"),
+    "jobs": ("mapreduce",),
     "groups": ("join", "leave", "move", "query", "readdress", "plan"),
     "members": ("member", "recover"),
     "security": ("certs", "user", "audit"),

@@ -1,0 +1,32 @@
+"""A store and a Dask cluster for the tests of jobs."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterator
+from functools import partial
+
+import pytest
+from dask_processes import SECONDS, DaskProcesses
+
+from twisted_kv.blocking import Clerk
+from twisted_kv.mapreduce import Replaced, run
+from twisted_kv.testing import RealStore
+
+
+@pytest.fixture
+def clerk(kv_store: RealStore) -> Iterator[Clerk]:
+    with Clerk(kv_store.endpoint, timeout=SECONDS) as clerk:
+        yield clerk
+
+
+@pytest.fixture(scope="module")
+def two_workers(tmp_path_factory: pytest.TempPathFactory) -> Iterator[DaskProcesses]:
+    """For tests that kill none of them."""
+    with DaskProcesses(tmp_path_factory.mktemp("dask"), 2) as processes:
+        yield processes
+
+
+@pytest.fixture
+def run_job(kv_store: RealStore) -> Callable[..., Replaced]:
+    """``run`` from text/ into out/."""
+    return partial(run, kv_store.endpoint, source="text/", into="out/", timeout=SECONDS)

@@ -1,0 +1,37 @@
+"""``twisted_kv.dask.read``."""
+
+from __future__ import annotations
+
+import subprocess
+import sys
+
+import pytest
+from dask_processes import SECONDS
+
+from twisted_kv import WrongType
+from twisted_kv.dask import read
+
+
+@pytest.mark.process
+def test_workers_read_all_keys_of_the_prefix(kv_store, clerk, two_workers):
+    stored = {f"a/{n}": str(n) if n % 2 else bytes([n]) for n in range(20)}
+    clerk.put_many(stored | {"b/1": ""})
+    with two_workers.client():
+        bag = read(kv_store.endpoint, "a/", timeout=SECONDS)
+        assert bag.npartitions > 1
+        assert sorted(bag.compute()) == sorted(stored.items())
+        clerk.put("a/1", "later")
+        assert ("a/1", "later") in bag.compute()
+        assert read(None, "c/", timeout=SECONDS).compute() == []
+
+
+def test_a_prefix_is_text(kv_store):
+    with pytest.raises(WrongType):
+        read(kv_store.endpoint, b"a/", timeout=SECONDS)
+
+
+@pytest.mark.parametrize("module", ["twisted_kv.dask", "twisted_kv.mapreduce"])
+def test_without_dask(module):
+    program = f"import sys; sys.modules['distributed'] = None; import {module}"
+    ended = subprocess.run([sys.executable, "-c", program], capture_output=True, text=True, check=False)
+    assert ended.stderr.endswith("MapReduce needs Dask: pip install 'twisted-kv[mapreduce]'\n")

@@ -1,0 +1,173 @@
+"""The lock of a prefix, and the replacement of its keys: also with lost answers, late writes and Ctrl-C."""
+
+from __future__ import annotations
+
+import threading
+from concurrent.futures import Future, ThreadPoolExecutor
+from contextlib import ExitStack, suppress
+
+import pytest
+from dask_processes import SECONDS
+
+from twisted_kv import BadRequest, LeaseLost, OutcomeUnknown, Overloaded, Unavailable
+from twisted_kv.adapters.blocking_client import Futures
+from twisted_kv.mapreduce.output import Output, check_prefixes, open_output
+
+OLD = {"out/kept": "old", "out/stale": "old"}
+NEW = {"out/kept": "new"} | {f"out/{n}": "new" for n in range(300)}
+STATE = "mapreduce/out/{state}"
+
+
+def opened(clerk, into="out/"):
+    return open_output(clerk, into, 128, ttl=SECONDS)
+
+
+def replace(clerk, results, on_progress=max, into="out/"):
+    with opened(clerk, into) as output:
+        output.add(results.items())
+        return output.replace(on_progress)
+
+
+def end_lock(clerk):
+    """Do what the servers do when the driver has been silent for too long."""
+    clerk.delete_many([*clerk.keys("mapreduce/out/{lock")])
+
+
+@pytest.mark.parametrize(
+    ("source", "into", "cause"),
+    [
+        ("a/", "a/", "overlap"),
+        ("a/", "a/b/", "overlap"),
+        ("a/b/", "a/", "overlap"),
+        ("", "a/", "overlap"),
+        ("a/", "", "overlap"),
+        ("a/", "mapreduce/b/", "locks"),
+        ("a/", "count", "would also delete keys such as 'counts'"),
+        (b"a/", "b/", "not bytes"),
+    ],
+)
+def test_prefixes_that_are_refused(source, into, cause):
+    with pytest.raises(BadRequest, match=cause):
+        check_prefixes(source, into)
+
+
+def test_the_prefix_is_replaced_and_nothing_else(clerk):
+    clerk.put_many(OLD | {"out": "other", "out0": "other"})
+    results = NEW | {"out/": "", "out/\0": b"", "out/1e3": "007"}
+    assert replace(clerk, results) == (len(results), 1)
+    assert dict(clerk.items()) == results | {"out": "other", "out0": "other", STATE: "complete"}
+
+
+def test_more_results_in_one_shard_than_a_transaction_takes(clerk):
+    results = {f"{{a}}/{n}": "" for n in range(300)} | {f"{{a}}/large{n}": "x" * 2_000_000 for n in range(9)}
+    replace(clerk, results, into="{a}/")
+    assert dict(clerk.items("{a}/")) == results
+
+
+def test_an_error_before_the_writes_leaves_nothing(clerk):
+    clerk.put_many(OLD)
+    with suppress(KeyboardInterrupt), opened(clerk) as output:
+        output.add(NEW.items())
+        raise KeyboardInterrupt
+    assert dict(clerk.items()) == OLD
+
+
+@pytest.mark.parametrize("other", ["out/{a}/", "out/", "out/{a}/b/"])
+def test_a_second_job_is_refused(clerk, other):
+    with opened(clerk, "out/{a}/") as first:
+        with pytest.raises(Unavailable, match=r"another job writes into 'out/\{a\}/'"):
+            replace(clerk, {}, into=other)
+        replace(clerk, {}, into="out/{b}/")
+        first.replace(max)
+    replace(clerk, {}, into=other)
+
+
+def test_one_of_several_jobs_that_begin_together_runs(clerk):
+    barrier = threading.Barrier(4, timeout=SECONDS)
+
+    def has_got_the_lock(_):
+        with suppress(Unavailable), opened(clerk):
+            barrier.wait()
+            return True
+        barrier.wait()
+        return False
+
+    with ThreadPoolExecutor(4) as threads:
+        assert sum(threads.map(has_got_the_lock, range(4))) == 1
+
+
+def test_a_driver_that_has_lost_its_lock_writes_nothing(clerk):
+    with opened(clerk) as stalled:
+        stalled.add(OLD.items())
+        end_lock(clerk)
+        replace(clerk, NEW)
+        with pytest.raises(LeaseLost):
+            stalled.replace(max)
+    assert dict(clerk.items()) == NEW | {STATE: "complete"}
+
+
+def test_a_driver_that_stalls_during_its_writes_does_not_change_the_results_of_the_next(clerk):
+    with opened(clerk) as stalled, ExitStack() as stack:
+
+        def stall(done, total):
+            if not following:
+                end_lock(clerk)
+                following.append(stack.enter_context(opened(clerk)))
+                following[0].add(OLD.items())
+                following[0].replace(max)
+
+        following: list[Output] = []
+        stalled.add(NEW.items())
+        with pytest.raises(OutcomeUnknown, match=r"'out/' may be replaced in part: .* run the job again"):
+            stalled.replace(stall)
+        assert dict(clerk.items("out/")) == OLD
+
+
+@pytest.mark.parametrize("error", [OutcomeUnknown("x"), Unavailable("x"), Overloaded()], ids=repr)
+def test_batches_are_repeated_and_a_late_one_has_no_effect(clerk, monkeypatch, error):
+    delayed = []
+
+    def transact(self, when, then):
+        if len(delayed) == 3:
+            return original(self, when, then)
+        delayed.append((when, then))
+        failed = Future()
+        failed.set_exception(error)
+        return failed
+
+    original = Futures.transact
+    with opened(clerk) as output:
+        monkeypatch.setattr(Futures, "transact", transact)
+        output.add(NEW.items())
+        output.replace(max)
+    assert dict(clerk.items("out/")) == NEW
+    replace(clerk, OLD)
+    assert [clerk.transact(*late).succeeded for late in delayed] == [False] * 3
+
+
+def interrupting(times):
+    left = [*range(times)]
+
+    def on_progress(done, total):
+        if left:
+            left.pop()
+            raise KeyboardInterrupt
+
+    return on_progress
+
+
+def test_ctrl_c_during_the_writes_lets_them_finish(clerk, capsys):
+    clerk.put_many(OLD)
+    with pytest.raises(KeyboardInterrupt):
+        replace(clerk, NEW, interrupting(1))
+    assert dict(clerk.items()) == NEW | {STATE: "complete"}
+    assert "interrupt again" in capsys.readouterr().err
+
+
+def test_incomplete_results_are_marked_until_the_next_job(clerk):
+    with pytest.raises(KeyboardInterrupt):
+        replace(clerk, NEW, interrupting(2))
+    assert 0 < clerk.count("out/") < len(NEW)
+    assert dict(clerk.items("mapreduce/")) == {STATE: "writing"}
+    replace(clerk, OLD)
+    assert dict(clerk.items()) == OLD | {STATE: "complete"}

@@ -1,0 +1,106 @@
+"""Help section "Jobs": MapReduce over the stored keys."""
+
+from __future__ import annotations
+
+import logging
+import runpy
+import signal
+import sys
+import traceback
+import warnings
+from pathlib import Path
+from typing import Any, Final
+
+import click
+
+from twisted_kv.cli import render
+from twisted_kv.cli.command_groups import cli
+from twisted_kv.cli.command_runner import CommandRefused, Status
+from twisted_kv.cli.options import ConnectionOptions, PathParameter, pass_connection_options
+
+JOBS = cli.add_section("Jobs")
+EXAMPLES: Final = {"word-count": "word_count.py", "inverted-index": "inverted_index.py"}
+EXAMPLES_DIRECTORY: Final = Path(__file__).parents[2] / "mapreduce" / "examples"
+
+
+@JOBS.command("mapreduce")
+@click.argument("job", type=PathParameter(dir_okay=False))
+@click.option("--source", required=True, metavar="PREFIX", help="Read the keys that begin with it.")
+@click.option("--into", required=True, metavar="PREFIX", help="Replace all keys that begin with it by the results.")
+@click.option("--scheduler", metavar="ADDRESS", help="Use this Dask cluster instead of workers on this machine.")
+@click.option("--workers", type=click.IntRange(1), metavar="N", help="Workers on this machine (default: one per core).")
+@pass_connection_options
+def mapreduce_command(
+    options: ConnectionOptions, job: str, source: str, into: str, scheduler: str | None, workers: int | None
+) -> int:
+    """Run a MapReduce job on Dask.
+
+    JOB is a Python file with two functions: map(key, value) yields pairs of a key and a value, and reduce(key, values)
+    returns the value to store. Or it is one of the examples word-count and inverted-index.
+
+    \b
+    twisted-kv mapreduce word-count --source text/ --into count/
+    twisted-kv mapreduce job.py --source orders/ --into sales/ --scheduler tcp://10.0.0.5:8786
+    """
+    if scheduler is not None and workers is not None:
+        raise click.UsageError("--scheduler and --workers exclude each other")
+    try:
+        from twisted_kv.mapreduce import run
+    except ImportError as error:
+        raise CommandRefused(str(error)) from None
+    functions = load_job(job)
+    # Errors are one line. Dask would also log them, with tracebacks.
+    logging.getLogger("distributed").setLevel(logging.CRITICAL + 1)
+    warnings.filterwarnings("ignore", module="distributed")
+    signums: list[int] = []
+
+    def interrupt(signum: int, _: object) -> None:
+        signums.append(signum)
+        raise KeyboardInterrupt
+
+    for signum in (signal.SIGTERM, signal.SIGHUP):
+        if signal.getsignal(signum) is not signal.SIG_IGN:
+            signal.signal(signum, interrupt)
+    try:
+        replaced = run(
+            options.endpoints,
+            *functions,
+            source=source,
+            into=into,
+            scheduler=scheduler,
+            workers=workers,
+            credentials=options.credentials,
+            timeout=options.timeout_seconds,
+        )
+    except KeyboardInterrupt:
+        return 128 + signums[0] if signums else Status.INTERRUPTED
+    if options.as_json:
+        render.write_json(replaced._asdict())
+    else:
+        render.write_line(f"{replaced.written} keys written, {replaced.deleted} deleted")
+    return Status.DONE
+
+
+def load_job(job: str) -> tuple[Any, Any]:
+    """Run the file of a job, and return its functions ``map`` and ``reduce``. It can import the modules beside it.
+
+    Raises:
+        CommandRefused: there is no such file, it fails, or it lacks a function.
+    """
+    path = EXAMPLES_DIRECTORY / EXAMPLES[job] if job in EXAMPLES else Path(job)
+    if not path.exists():
+        raise CommandRefused(f"{job}: no such file; the examples are {' and '.join(EXAMPLES)}")
+    sys.path.insert(0, str(path.resolve().parent))
+    try:
+        names = runpy.run_path(str(path))
+    except SyntaxError as error:
+        line = f", line {error.lineno}" if error.lineno else ""
+        raise CommandRefused(f"{error.filename or path}{line}: {type(error).__name__}: {error.msg}") from None
+    except (Exception, SystemExit) as error:
+        lines = [frame.lineno for frame in traceback.extract_tb(error.__traceback__) if frame.filename == str(path)]
+        line = f", line {lines[-1]}" if lines else ""
+        raise CommandRefused(f"{path}{line}: {type(error).__name__}: {error}") from None
+    for name, arguments in (("map", "key, value"), ("reduce", "key, values")):
+        if not callable(names.get(name)):
+            raise CommandRefused(f"{job} has no function {name}({arguments})")
+    return names["map"], names["reduce"]

@@ -1,0 +1,1 @@
+"""Jobs that ``twisted-kv mapreduce`` knows by name."""

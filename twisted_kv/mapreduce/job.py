@@ -1,0 +1,153 @@
+"""The driver of a job: gives Dask the tasks that measure, map and reduce, and passes the results to the output."""
+
+from __future__ import annotations
+
+import sqlite3
+import sys
+from collections.abc import Iterator, Sequence
+from contextlib import AbstractContextManager, contextmanager
+from operator import itemgetter
+from typing import Any, Final
+
+from dask.bag import Bag
+from dask.delayed import delayed
+from dask.system import CPU_COUNT
+from distributed import Client, Future, KilledWorker, as_completed, futures_of
+from rich.console import Console
+from rich.progress import BarColumn, MofNCompleteColumn, Progress, TextColumn, TimeElapsedColumn
+
+from twisted_kv.constants import CALL_TIMEOUT_SECONDS, KEY_BYTES_MAX, VALUE_BYTES_CEILING
+from twisted_kv.credentials import Credentials
+from twisted_kv.errors import BadRequest, KVError
+from twisted_kv.mapreduce import partitions
+from twisted_kv.mapreduce.functions import Functions, JobFailed, Map, Reduce, describe
+from twisted_kv.mapreduce.local_workers import local_client
+from twisted_kv.mapreduce.output import Replaced, check_prefixes, open_output
+from twisted_kv.transport.endpoints import Endpoints
+
+TASKS_PER_THREAD: Final = 4
+RESULT_BYTES_MAX: Final = VALUE_BYTES_CEILING - 3 * KEY_BYTES_MAX
+"""A result must fit into a transaction, with its key and that of the lock."""
+
+
+def run(
+    controllers: Endpoints | None,
+    map: Map,
+    reduce: Reduce,
+    *,
+    source: str,
+    into: str,
+    scheduler: str | None = None,
+    workers: int | None = None,
+    credentials: Credentials | None = None,
+    timeout: float = CALL_TIMEOUT_SECONDS,
+    progress: bool = True,
+) -> Replaced:
+    """Run a job over the keys that begin with ``source``, and replace those that begin with ``into`` by its results.
+
+    Args:
+        controllers, credentials, timeout: as for a Clerk. Workers need the same endpoints and files.
+        map: is called with each key and its value, and yields pairs of an intermediate key, which is text, and a value.
+        reduce: is called with each intermediate key and the list of its values. Its result is stored under ``into`` +
+            that key: text and bytes as they are, None not at all, anything else as JSON.
+        scheduler: address of a Dask scheduler; None: start workers on this machine.
+        workers: number of these; None: one for each core.
+        progress: whether to show progress bars, if standard error is a terminal.
+
+    Raises:
+        JobFailed: a function failed, or Dask could not run it.
+        BadRequest: an argument is invalid, or no key begins with ``source``.
+        Unavailable: another job writes into this prefix, or the store does not answer.
+        OutcomeUnknown: ``into`` may be replaced in part. After all other errors it is as it was.
+    """
+    try:
+        check_prefixes(source, into)
+        _check_workers(scheduler, workers)
+        store = partitions.Store(controllers, credentials, timeout)
+        with store.connect() as clerk, _progress_bars(progress) as bars:
+            configuration = clerk.configuration()
+            shards = len(configuration.shards)
+            functions = Functions(map, reduce, into, min(configuration.value_bytes_max, RESULT_BYTES_MAX))
+            if not any(clerk.keys(source, limit=1)):
+                raise BadRequest(f"no key that this client may read begins with {source!r}")
+            with open_output(clerk, into, shards, store.outage_seconds) as output:
+                with _dask_errors(), _connect(scheduler, workers) as client:
+                    for results in _compute(client, store, source, shards, functions, bars):
+                        output.add(results)
+                bar = bars.add_task("write", total=None)
+                return output.replace(lambda done, total: bars.update(bar, completed=done, total=total))
+    except sqlite3.Error as error:
+        raise JobFailed(f"the results cannot be kept in a temporary file (see TMPDIR): {error}") from None
+    except KVError as error:
+        raise error.with_traceback(None) from None  # the text says all that concerns the user
+
+
+def _compute(
+    client: Client, store: partitions.Store, source: str, shards: int, functions: Functions, bars: Progress
+) -> Iterator[Sequence[Any]]:
+    """Yield the results of each reduce task."""
+    measuring = _start(client, partitions.measure(store, source, shards))
+    found = [partition for task in _finished(measuring, "measure", bars) for partition in task.result()]
+    runs = partitions.combine(found, TASKS_PER_THREAD * max(1, sum(client.nthreads().values())))
+    shared = delayed(functions)
+    mapped = client.persist(partitions.read(store, runs).map_partitions(_map, shared, len(runs)))
+    reducing = _start(client, mapped.groupby(itemgetter(0), shuffle="tasks").map_partitions(_reduce, shared))
+    mapping = as_completed(futures_of(mapped), loop=client.loop)
+    del mapped  # Dask keeps the result of a task as long as its future exists
+    for _ in _finished(mapping, "map", bars):
+        pass
+    for task in _finished(reducing, "reduce", bars):
+        yield task.result()
+
+
+def _map(items: Any, functions: Functions, tasks: int) -> Any:
+    return functions.map(items, tasks)
+
+
+def _reduce(buckets: Any, functions: Functions) -> Any:
+    return functions.reduce(buckets)
+
+
+def _start(client: Client, bag: Bag) -> as_completed:
+    return as_completed(futures_of(client.persist(bag)), loop=client.loop)
+
+
+def _finished(tasks: as_completed, title: str, bars: Progress) -> Iterator[Future[Any]]:
+    """Yield each task when it has finished; raise the error of the first that fails."""
+    for task in bars.track(tasks, total=tasks.count(), description=title):
+        if task.status in ("error", "cancelled"):
+            task.result()
+        yield task
+
+
+def _check_workers(scheduler: str | None, workers: Any) -> None:
+    if workers is not None and scheduler is not None:
+        raise BadRequest("give a scheduler or a number of workers, not both: a scheduler has its own workers")
+    if workers is not None and (not isinstance(workers, int) or workers < 1):
+        raise BadRequest(f"the number of workers is a whole number from 1 on, not {workers!r}")
+
+
+def _connect(scheduler: str | None, workers: int | None) -> AbstractContextManager[Client]:
+    return local_client(workers or CPU_COUNT) if scheduler is None else Client(scheduler, set_as_default=False)
+
+
+@contextmanager
+def _dask_errors() -> Iterator[None]:
+    """Raise JobFailed in place of the errors of Dask."""
+    try:
+        yield
+    except (KVError, sqlite3.Error):
+        raise
+    except KilledWorker as error:
+        raise JobFailed(
+            f"{error.allowed_failures + 1} workers died during the same task: a function may crash its process, "
+            "or need more memory than a worker has"
+        ) from None
+    except Exception as error:
+        raise JobFailed(f"Dask failed: {describe(error)}") from None
+
+
+def _progress_bars(is_wanted: bool) -> Progress:
+    columns = (TextColumn("{task.description}"), BarColumn(), MofNCompleteColumn(), TimeElapsedColumn())
+    is_shown = is_wanted and sys.stderr is not None and sys.stderr.isatty()
+    return Progress(*columns, console=Console(stderr=True, quiet=not is_shown), disable=not is_shown)

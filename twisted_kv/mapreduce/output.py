@@ -1,0 +1,234 @@
+"""Locks the prefix of a job's results, collects them in a temporary file, and replaces the keys with that prefix.
+
+Only the driver writes, and only when it has all results. The lock has a key in each shard, and each batch of writes is
+a transaction on the condition that this key is still the driver's. So a batch can be repeated, and has no effect after
+its job has ended or has lost the lock.
+"""
+
+from __future__ import annotations
+
+import sqlite3
+import sys
+import uuid
+from collections import deque
+from collections.abc import Callable, Iterable, Iterator, Sequence
+from concurrent.futures import Future
+from contextlib import closing, contextmanager
+from itertools import count
+from typing import Final, NamedTuple
+
+from twisted_kv.blocking import Clerk, Lease
+from twisted_kv.client.transactions import Delete, Is, Put, Transacted
+from twisted_kv.constants import KIB
+from twisted_kv.errors import BadRequest, KVError, LeaseLost, NotAuthorized, OutcomeUnknown, Unavailable
+from twisted_kv.state_machine.configuration import shard_of
+from twisted_kv.state_machine.rows import Value
+from twisted_kv.state_machine.transactions import STEPS_MAX
+
+JOBS_PREFIX: Final = "mapreduce/"
+BATCH_BYTES_MAX: Final = 256 * KIB
+"""A single value may be larger."""
+BATCHES_IN_FLIGHT_MAX: Final = 16
+REPEAT_SECONDS: Final = 0.1
+
+
+class Replaced(NamedTuple):
+    """The result of a job.
+
+    Attributes:
+        written: number of keys that ``into`` has now.
+        deleted: number of its former keys that were not written again.
+    """
+
+    written: int
+    deleted: int
+
+
+class Batch(NamedTuple):
+    """Writes to the keys of one shard."""
+
+    shard: int
+    steps: Sequence[Put | Delete]
+
+
+def check_prefixes(source: str, into: str) -> None:
+    """Raise BadRequest if a job with these prefixes would read or delete keys that are not meant."""
+    for name, prefix in (("source", source), ("into", into)):
+        if not isinstance(prefix, str):
+            raise BadRequest(f"{name} is a prefix of keys, which are text, not {type(prefix).__name__}")
+        if _overlap(prefix, JOBS_PREFIX):
+            raise BadRequest(f"{name} {prefix!r} overlaps {JOBS_PREFIX!r}, where jobs keep their locks")
+    if _overlap(source, into):
+        raise BadRequest(f"source {source!r} and into {into!r} overlap: neither may begin with the other")
+    if into[-1].isalnum():
+        raise BadRequest(f"into {into!r} would also delete keys such as {into + 's'!r}: end it with a separator like /")
+
+
+@contextmanager
+def open_output(clerk: Clerk, into: str, shards: int, ttl: float) -> Iterator[Output]:
+    """Hold the lock of a prefix. ``ttl``: seconds after which it ends if this process has died.
+
+    Raises:
+        Unavailable: another job writes into this prefix, or into one that overlaps it.
+        NotAuthorized: the user lacks a right.
+    """
+    # SQLite keeps a database without a name in a file that it has deleted already, so nothing can be left behind.
+    with clerk.lease(ttl) as lease, closing(sqlite3.connect("")) as results:
+        output = Output(clerk, into, shards, lease, results)
+        output.lock()
+        yield output
+
+
+class Output:
+    """The keys with the prefix ``into``, and the results that will replace them."""
+
+    def __init__(self, clerk: Clerk, into: str, shards: int, lease: Lease, results: sqlite3.Connection) -> None:
+        self._clerk = clerk
+        self._into = into
+        self._shards = shards
+        self._lease = lease
+        self._job = uuid.uuid4().hex
+        # A brace would decide the shard of all these keys.
+        self._prefix = JOBS_PREFIX + into.replace("{", "%7B")
+        self._locks = _key_in_each_shard(self._prefix, shards)
+        self._results = results
+        results.execute("CREATE TABLE results (shard INTEGER, key TEXT, value BLOB, PRIMARY KEY (shard, key))")
+
+    def lock(self) -> None:
+        """Check the rights of the user, and take the lock."""
+        for prefix in (self._into, self._prefix):
+            try:
+                # The conditions never hold.
+                self._clerk.transact([Is(prefix, exists=True), Is(prefix, exists=False)], [Delete(prefix)])
+            except NotAuthorized as error:
+                raise NotAuthorized(f"a job needs the rights to read and write {prefix!r}: {error.text}") from None
+        # Of jobs that begin together, the first key decides which one continues.
+        for keys in (self._locks[:1], self._locks[1:]):
+            taking = [
+                self._clerk.futures.transact([Is(key, exists=False)], [Put(key, self._job, lease=self._lease)])
+                for key in keys
+            ]
+            if not all(each.result().succeeded for each in taking):
+                raise _busy(self._prefix)
+        for key in self._clerk.keys(JOBS_PREFIX):
+            prefix, _, tag = key.partition("{")
+            if tag.startswith("lock") and prefix != self._prefix and _overlap(prefix, self._prefix):
+                raise _busy(prefix)
+
+    def add(self, results: Iterable[tuple[str, Value]]) -> None:
+        """Add keys and values to the results."""
+        self._insert("INSERT", results)
+
+    def replace(self, on_progress: Callable[[int, int], object]) -> Replaced:
+        """Write the results, and delete all other keys. After the first write, one Ctrl-C takes effect at the end.
+
+        Args:
+            on_progress: gets the number of keys that are done, and that of all.
+        Raises:
+            LeaseLost: the lock was lost before the first write.
+            OutcomeUnknown: some keys may be replaced and others not.
+        """
+        written = self._count()
+        self._insert("INSERT OR IGNORE", ((key, None) for key in self._clerk.keys(self._into)))
+        total = self._count()
+        self._write([self._state("writing")])
+        done = 0
+
+        def on_written(keys: int) -> None:
+            nonlocal done
+            done += keys
+            on_progress(done, total)
+
+        def finish() -> None:
+            self._write(self._batches(skipped=done), on_written)
+            self._write([self._state("complete")])
+
+        try:
+            try:
+                finish()
+            except KeyboardInterrupt:
+                sys.stderr.write(f"finishing the writes to {self._into!r}; interrupt again to leave it incomplete\n")
+                finish()
+                raise
+        except (KVError, sqlite3.Error) as error:
+            raise OutcomeUnknown(f"{self._into!r} may be replaced in part: {error}; run the job again") from None
+        return Replaced(written, total - written)
+
+    def _insert(self, verb: str, items: Iterable[tuple[str, Value | None]]) -> None:
+        rows = ((shard_of(key, self._shards), key, value) for key, value in items)
+        self._results.executemany(f"{verb} INTO results VALUES (?, ?, ?)", rows)
+
+    def _count(self) -> int:
+        return int(self._results.execute("SELECT count(*) FROM results").fetchone()[0])
+
+    def _state(self, state: str) -> Batch:
+        key = self._prefix + "{state}"
+        return Batch(shard_of(key, self._shards), [Put(key, state)])
+
+    def _batches(self, skipped: int) -> Iterator[Batch]:
+        """Yield all writes but the first ``skipped`` ones."""
+        steps: list[Put | Delete] = []
+        current = size = 0
+        rows = self._results.execute("SELECT * FROM results ORDER BY shard, key LIMIT -1 OFFSET ?", (skipped,))
+        for shard, key, value in rows:
+            more = len(key) + len(value or "")
+            if steps and (shard != current or len(steps) == STEPS_MAX or size + more > BATCH_BYTES_MAX):
+                yield Batch(current, steps)
+                steps, size = [], 0
+            steps.append(Delete(key) if value is None else Put(key, value))
+            current, size = shard, size + more
+        if steps:
+            yield Batch(current, steps)
+
+    def _write(self, batches: Iterable[Batch], on_written: Callable[[int], object] = int) -> None:
+        """Write batches, several at a time. ``on_written`` gets the length of each, in their order."""
+        in_flight: deque[tuple[Batch, Future[Transacted]]] = deque()
+        for batch in batches:
+            in_flight.append((batch, self._send(batch)))
+            if len(in_flight) == BATCHES_IN_FLIGHT_MAX:
+                on_written(self._wait(*in_flight.popleft()))
+        while in_flight:
+            on_written(self._wait(*in_flight.popleft()))
+
+    def _send(self, batch: Batch) -> Future[Transacted]:
+        if self._lease.is_lost:
+            raise self._lost()
+        return self._clerk.futures.transact([Is(self._locks[batch.shard], value=self._job)], batch.steps)
+
+    def _wait(self, batch: Batch, sent: Future[Transacted]) -> int:
+        """Repeat a batch until it is written, or the lock is lost; return its length."""
+        while isinstance(error := sent.exception(), KVError) and (error.retryable or not error.definite):
+            self._lease.lost.wait(REPEAT_SECONDS)
+            sent = self._send(batch)
+        if not sent.result().succeeded:
+            raise self._lost()
+        return len(batch.steps)
+
+    def _lost(self) -> LeaseLost:
+        return LeaseLost(
+            f"the job has lost its lock: the store or this program did not answer for {self._lease.ttl:g} s, "
+            f"or the keys {self._prefix + '{lock…}'!r} were deleted"
+        )
+
+
+def _overlap(prefix: str, other: str) -> bool:
+    return prefix.startswith(other) or other.startswith(prefix)
+
+
+def _busy(prefix: str) -> Unavailable:
+    into = prefix.removeprefix(JOBS_PREFIX).replace("%7B", "{")
+    return Unavailable(f"another job writes into {into!r}, or was killed a moment ago: wait, then try again")
+
+
+def _key_in_each_shard(prefix: str, shards: int) -> list[str]:
+    """Return the keys of a lock, by shard.
+
+    >>> [shard_of(key, 3) for key in _key_in_each_shard("mapreduce/count/", 3)]
+    [0, 1, 2]
+    """
+    found: dict[int, str] = {}
+    numbers = count()
+    while len(found) < shards:
+        key = f"{prefix}{{lock{next(numbers)}}}"
+        found.setdefault(shard_of(key, shards), key)
+    return [found[shard] for shard in range(shards)]

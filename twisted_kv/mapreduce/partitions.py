@@ -1,0 +1,133 @@
+"""Divides the keys with a prefix into ranges of one shard each, and reads these on Dask's workers.
+
+Servers do not know the size of a range, so workers read the data twice: first to measure it.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterable, Iterator, Sequence
+from functools import cached_property
+from itertools import chain
+from typing import Any, Final
+
+import msgspec
+from dask.bag import Bag, from_sequence
+from dask.delayed import delayed
+from msgspec.structs import replace
+
+from twisted_kv.blocking import Clerk
+from twisted_kv.client.key_scans import KeyScan, shards_of_prefix
+from twisted_kv.constants import MIB
+from twisted_kv.credentials import Credentials
+from twisted_kv.deferred import find_controllers
+from twisted_kv.state_machine.operations import size_of
+from twisted_kv.state_machine.rows import Value
+from twisted_kv.transport.endpoints import Endpoints
+
+PARTITION_BYTES_MAX: Final = 16 * MIB
+ITEM_BYTES: Final = 100
+"""Counted for each key besides its text and value: the memory of Python's objects."""
+MEASURING_TASKS: Final = 32
+OUTAGE_TIMEOUTS: Final = 3
+"""A job survives if a group does not answer for so many timeouts of a call."""
+
+
+class Store:
+    """The arguments of a Clerk. As a node of Dask's graph, it gives all tasks of a worker the same connections."""
+
+    def __init__(self, controllers: Endpoints | None, credentials: Credentials | None, timeout: float) -> None:
+        # Workers have another environment.
+        self._controllers = find_controllers(controllers)
+        self._credentials = credentials
+        self._timeout = timeout
+
+    def __reduce__(self) -> tuple[Any, ...]:
+        return Store, (self._controllers, self._credentials, self._timeout)
+
+    @property
+    def outage_seconds(self) -> float:
+        """For how long a group may not answer during a job."""
+        return OUTAGE_TIMEOUTS * self._timeout
+
+    def connect(self) -> Clerk:
+        """Return a new Clerk."""
+        return Clerk(self._controllers, credentials=self._credentials, timeout=self._timeout)
+
+    @cached_property
+    def _clerk(self) -> Clerk:
+        return self.connect()  # is closed when Dask drops this object
+
+    def items(self, partition: Partition) -> Iterator[tuple[str, Value]]:
+        """Yield the keys and values of a partition, in key order."""
+        scan = KeyScan("items", partition.prefix, partition.start, partition.end, reverse=False, limit=None)
+        while scan.request is not None:
+            request = replace(scan.request, shard=partition.shard)
+            yield from scan.take(self._clerk._read_page(request, timeout=self.outage_seconds))
+
+
+class Partition(msgspec.Struct, frozen=True):
+    """The keys of a shard that begin with a prefix, from ``start`` on and before ``end``; None: without this bound.
+
+    Attributes:
+        size: in bytes, when it was measured.
+    """
+
+    shard: int
+    prefix: str
+    start: str | None = None
+    end: str | None = None
+    size: int = 0
+
+
+def measure(store: Store, prefix: str, shards: int) -> Bag:
+    """Return a bag of the partitions that contain all keys with a prefix; ``shards``: of the cluster.
+
+    Raises:
+        WrongType: the prefix is not text.
+    """
+    KeyScan("items", prefix, None, None, reverse=False, limit=None)
+    whole = [Partition(shard, prefix) for shard in shards_of_prefix(prefix, shards)]
+    tasks: Bag = from_sequence(whole, npartitions=MEASURING_TASKS).map(_divide, delayed(store)).flatten()
+    return tasks
+
+
+def read(store: Store, runs: Sequence[Sequence[Partition]]) -> Bag:
+    """Return a bag of keys and values, in which one task reads each run of partitions."""
+    tasks: Bag = from_sequence(runs, partition_size=1).map_partitions(_read, delayed(store))
+    return tasks
+
+
+def combine(partitions: Iterable[Partition], tasks: int) -> list[list[Partition]]:
+    """Combine small partitions into about ``tasks`` runs; more if a run would exceed the size of a partition.
+
+    >>> [[each.size for each in run] for run in combine([Partition(0, "", size=size) for size in (1, 2, 6, 3)], 3)]
+    [[1, 2], [6], [3]]
+    """
+    partitions = list(partitions)
+    bytes_max = min(PARTITION_BYTES_MAX, sum(partition.size for partition in partitions) / tasks)
+    runs: list[list[Partition]] = []
+    size = 0
+    for partition in partitions:
+        size += partition.size
+        if not runs or size > bytes_max:
+            runs.append([])
+            size = partition.size
+        runs[-1].append(partition)
+    return runs
+
+
+def _divide(whole: Partition, store: Store) -> list[Partition]:
+    """Return the partitions of a shard, without gaps between them; none if it has no key with the prefix."""
+    found: list[Partition] = []
+    start, size = None, 0
+    for key, value in store.items(whole):
+        more = size_of(key) + size_of(value) + ITEM_BYTES
+        if size and size + more > PARTITION_BYTES_MAX:
+            found.append(replace(whole, start=start, end=key, size=size))
+            start, size = key, 0
+        size += more
+    return [*found, replace(whole, start=start, size=size)] if size else []
+
+
+def _read(runs: Iterable[Sequence[Partition]], store: Store) -> list[tuple[str, Value]]:
+    return [item for partition in chain.from_iterable(runs) for item in store.items(partition)]
