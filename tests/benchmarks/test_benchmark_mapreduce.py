@@ -1,0 +1,31 @@
+"""All programs run, and have the same result; the figures are not checked."""
+
+from __future__ import annotations
+
+import json
+from pathlib import Path
+
+import pytest
+from click.testing import CliRunner
+
+from benchmarks.mapreduce_benchmark import TEXT_CHARACTERS, Sample, command, generate_texts, table
+
+
+def test_the_texts_are_the_same_in_every_run() -> None:
+    first, second = generate_texts(2)
+    assert first != second and [first] == [*generate_texts(1)]
+    assert len(first) == pytest.approx(TEXT_CHARACTERS, rel=0.1)
+
+
+def test_the_table_has_medians() -> None:
+    samples = [Sample("a", 1, 20, 0), Sample("b", 7, 7, 7), Sample("a", 2, 10, 0), Sample("a", 9, 90, 3)]
+    assert table(samples).lines == [("a", "2.0", "20.0", "0.0"), ("b", "7.0", "7.0", "7.0")]
+
+
+@pytest.mark.long
+@pytest.mark.process
+def test_every_program_runs(tmp_path: Path) -> None:
+    words = ["--rounds", "1", "--texts", "3", "--out", str(tmp_path)]
+    result = CliRunner().invoke(command, words, standalone_mode=False)
+    assert result.return_value == 0, result.output
+    assert len(json.loads((tmp_path / "mapreduce.json").read_text())["samples"]) == 5
