@@ -277,6 +277,7 @@ def test_the_writes_after_the_last_entry_may_be_missing(harness: CheckedGroups):
     assert harness.found == []
 
 
+@pytest.mark.pure
 def test_a_recovered_group_that_serves_an_old_copy_is_detected(harness: CheckedGroups, monkeypatch: Any):
     last = len(harness.logs[1])
     harness.assign(2, 1)
