@@ -147,15 +147,24 @@ def test_requests_that_a_former_leader_holds_end_when_another_server_leads(clust
 
 def test_the_timeout_of_an_attempt_grows_without_answers_up_to_the_deadline(cluster: FakeCluster, client: LeaderClient):
     """So a slow server does not get more and more retries."""
-    for _ in range(5):
-        attempt(cluster, client, fake.silent, seconds_max=6.0)
-    assert cluster.network.timeouts == pytest.approx([1.0, 2.0, 4.0, 6.0, 6.0], rel=0.01)
+    for fault in [fake.silent, fake.not_leading, fake.not_leading] * 5:
+        attempt(cluster, client, fault, seconds_max=6.0)
+    assert attempted_endpoints(cluster)[::3] == ["g1a"] * 5
+    assert cluster.network.timeouts[::3] == pytest.approx([1.0, 2.0, 4.0, 6.0, 6.0], rel=0.01)
     while not client.leader_known:
         attempt(cluster, client)
     attempt(cluster, client)
     assert cluster.network.timeouts[-1] == pytest.approx(1.0, rel=0.01)
     cluster.result(client.attempt(KV_READ, READS.encode(Read(("k" * 4 * MIB,))), 10.0))
     assert cluster.network.timeouts[-1] == pytest.approx(5.0, rel=0.01)
+
+
+def test_a_server_without_an_answer_does_not_lengthen_the_timeout_of_others(cluster: FakeCluster, client: LeaderClient):
+    """Otherwise each server behind a partition would delay the search for the leader twice as long as the last."""
+    for _ in range(6):
+        attempt(cluster, client, fake.silent)
+    assert attempted_endpoints(cluster) == ["g1a", "g1b", "g1c"] * 2
+    assert cluster.network.timeouts == pytest.approx([1.0] * 3 + [2.0] * 3, rel=0.01)
 
 
 def test_a_lost_connection_does_not_lengthen_the_timeout(cluster: FakeCluster, client: LeaderClient):

@@ -119,8 +119,7 @@ def test_partition(tmp_path: Path) -> None:
 
     Fails if two of five servers are a quorum, or if a leader answers reads without a quorum.
     """
-    # With some seeds the get takes 12 s: a Clerk doubles its timeout with each server that is cut off.
-    lab = KvLab(tmp_path, 5, consensus=PAXOS, seed=2)
+    lab = KvLab(tmp_path, 5, consensus=PAXOS)
 
     async def scenario(lab: KvLab) -> None:
         first, second, third, fourth, fifth = map(lab.server, lab.nodes)

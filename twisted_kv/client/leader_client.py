@@ -100,7 +100,8 @@ class LeaderClient:
         self._tried: set[int] = set()
         self._unreachable: set[int] = set()
         self._failed_rounds = 0
-        self._timeouts = 0
+        # Index → attempts that timed out. Counted per server: one that is cut off does not make the others slow.
+        self._timeouts: dict[int, int] = {}
         self._busy_answers = 0
         self.latency = 0.0
         self._retry_at = 0.0
@@ -155,7 +156,7 @@ class LeaderClient:
         else:
             # A retry before the answer can have arrived would slow down a slow server even more.
             seconds = max(ATTEMPT_SECONDS, LATENCIES_PER_ATTEMPT * self.latency)
-            seconds *= 2 ** min(self._timeouts, TIMEOUT_DOUBLINGS_MAX)
+            seconds *= 2 ** min(self._timeouts.get(index, 0), TIMEOUT_DOUBLINGS_MAX)
             seconds += HELD_SECONDS.get(verb, 0.0)
         timeout = max(0.0, min(seconds + len(body) / BYTES_PER_SECOND_MIN, seconds_max))
         request: Deferred[Any] = self._network.call(self._endpoints[index], verb, body, timeout)
@@ -257,7 +258,7 @@ class LeaderClient:
         elif kind is NoAnswer or kind is NotReached:
             is_timeout = kind is NoAnswer and self._clock.seconds() >= sent_at + 0.99 * timeout
             if is_timeout and not was_short and index == self._current:
-                self._timeouts += 1
+                self._timeouts[index] = self._timeouts.get(index, 0) + 1
             self._try_next(index)
             if UNKNOWN_NAME in answer.text and verb.startswith("ctl_"):
                 return self._check_controllers(answer)
@@ -334,7 +335,8 @@ class LeaderClient:
         self._current = index
         self.leader_known = True
         self._tried.clear()
-        self._failed_rounds = self._timeouts = self._busy_answers = 0
+        self._timeouts.clear()
+        self._failed_rounds = self._busy_answers = 0
         if index != self._leader_index:
             self._leader_index = index
             self._end_held(index)
