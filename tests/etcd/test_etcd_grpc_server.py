@@ -184,11 +184,11 @@ def test_a_connection_without_a_user_holds_little(closed: EtcdTestServer) -> Non
 
 @pytest.mark.parametrize("header", ["token", "authorization"])
 def test_a_user_acts_with_a_token(closed: EtcdTestServer, header: str) -> None:
-    stranger = GrpcClient(closed)
-    assert stranger.ask("Put", key=b"job/1") == (3, "etcdserver: user name is empty")
-    assert stranger.begin("Watch").send().status == (3, "etcdserver: user name is empty")
+    anonymous = GrpcClient(closed)
+    assert anonymous.ask("Put", key=b"job/1") == (3, "etcdserver: user name is empty")
+    assert anonymous.begin("Watch").send().status == (3, "etcdserver: user name is empty")
     assert GrpcClient(closed, **{header: "x"}).ask("Put", key=b"job/1") == (16, "etcdserver: invalid auth token")
-    ann = GrpcClient(closed, **{header: stranger.ask("Authenticate", name="ann", password="right")["token"]})
+    ann = GrpcClient(closed, **{header: anonymous.ask("Authenticate", name="ann", password="right")["token"]})
     assert ann.ask("Put", key=b"job/1", value=LARGE) == {"revision": 2}
     for method, fields in (("Put", {"key": b"other"}), ("Compact", {"revision": 2}), ("Hash", {}), ("UserList", {})):
         assert ann.ask(method, **fields) == (7, "etcdserver: permission denied"), method

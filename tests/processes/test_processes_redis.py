@@ -1,8 +1,9 @@
-"""A Django site with its cache and sessions at ``--redis``, on real processes."""
+"""A Django site with its cache and sessions at ``--redis``, and slow requests, on real processes."""
 
 from __future__ import annotations
 
 import json
+import signal
 import socket
 import subprocess
 import sys
@@ -14,6 +15,8 @@ from process_harness import TIMEOUT_SECONDS, ProcessHarness, process_test
 from twisted.internet.defer import ensureDeferred, gatherResults
 
 from twisted_kv.cli.local_cluster import free_ports
+from twisted_kv.state_machine.configuration import shard_of
+from twisted_kv.web.slow_requests import SLOW_SECONDS
 
 SITE = Path(__file__).resolve().parents[1] / "redis" / "django_site.py"
 VISITORS = ("ann", "bob", "eve")
@@ -77,3 +80,39 @@ async def test_a_django_site_keeps_running_while_a_leader_is_killed(tmp_path):
         assert [(page["own"], page["before"]) for page in seen] == expected
     counts = sorted([page["all"] for seen in pages.values() for page in seen])
     assert counts == [*range(1, len(counts) + 1)]
+
+
+@pytest.mark.long
+@process_test
+async def test_slow_writes_of_clients_of_redis_and_etcd_are_listed(tmp_path):
+    """By the leader that has waited for its followers, as those of every client."""
+    async with ProcessHarness(tmp_path) as harness:
+        servers, ports = harness.cluster.groups[100], {}
+        await harness.kill(*servers)
+        for child in servers:
+            ports[child] = dict(zip(("--web", "--redis", "--etcd"), free_ports(3), strict=True))
+            for option, port in ports[child].items():
+                child.arguments += [option, f"tcp:{port}:interface=127.0.0.1"]
+        harness.restart(*servers)
+        await harness.join(100)
+        await harness.clerk.put("ready", "", timeout=TIMEOUT_SECONDS)
+        shards = len((await harness.clerk.configuration(timeout=TIMEOUT_SECONDS)).shards)
+
+        async def is_listed(option, request, key):
+            leader = await harness.leader()
+            followers = [child for child in servers if child is not leader]
+            with socket.create_connection(("127.0.0.1", ports[leader][option]), TIMEOUT_SECONDS) as connection:
+                for child in followers:
+                    child.kill(signal.SIGSTOP)
+                connection.sendall(request)
+                await harness.sleep(2 * SLOW_SECONDS)
+                for child in followers:
+                    child.kill(signal.SIGCONT)
+                await harness.in_thread(connection.recv, 1000)
+            slow = (await harness.ask(leader, "loads"))["slow"]
+            return ("write", [shard_of(key, shards)]) in [(each["kind"], each["shards"]) for each in slow]
+
+        body = b'{"key": "YQ==", "value": "Yg=="}'
+        put = b"POST /v3/kv/put HTTP/1.1\r\nHost: 127.0.0.1\r\nContent-Length: %d\r\n\r\n%b" % (len(body), body)
+        await harness.wait_until(is_listed, "--redis", b"SET a b\r\n", "redis:a")
+        await harness.wait_until(is_listed, "--etcd", put, "{etcd:default}a")

@@ -18,6 +18,7 @@ from twisted_kv.state_machine.configuration import (
     empty_configuration,
     next_configuration,
     shard_of,
+    shards_of,
 )
 
 ONE = GroupEntry(1, 1, ("tcp:a:1",))
@@ -131,6 +132,12 @@ def test_a_shard_is_in_range_and_follows_the_tag(key: str, shards: int) -> None:
 def test_tags(key: str, tag: str) -> None:
     """The tag is the text between the first { and the next }, unless it is empty."""
     assert shard_of(key, 4096) == zlib.crc32(tag.encode()) % 4096
+
+
+@given(st.text("{}ab", max_size=4), st.lists(st.text("{}ab", max_size=3), max_size=4))
+def test_the_shards_of_several_keys_are_those_of_each(prefix: str, ends: list[str]) -> None:
+    keys = [prefix + end for end in ends]
+    assert shards_of(keys, 4096) == [shard_of(key, 4096) for key in keys]
 
 
 def test_the_shard_of_a_key_is_the_same_in_every_process() -> None:

@@ -56,8 +56,7 @@ class Store:
     async def get_all(self, keys: Sequence[str]) -> list[Reply]:
         """Return the replies to a GET of each key of a database, as ``execute`` but faster."""
         now, count = self._now(), await self._count_shards()
-        shards = [shard_of(keys[0], count)] * len(keys) if keys[0][0] == "{" else shards_of(keys, count)
-        values = await self._values.read(keys, shards)
+        values = await self._values.read(keys, shards_of(keys, count))
         if values is None:
             return await self.execute([Job(string_commands.get, (key,), (key,)) for key in keys])
         return values_of(values, now)

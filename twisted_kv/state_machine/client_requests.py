@@ -153,8 +153,7 @@ class ClientRequests:
         self.reads += len(query.keys)
         outcomes: list[Outcome] = []
         denied = 0
-        for key in query.keys:
-            shard = shard_of(key, shards)
+        for key, shard in zip(query.keys, shards_of(query.keys, shards), strict=True):
             copy = serving.get(shard)
             if copy is None:
                 outcomes.append(self._wrong_group(shard))

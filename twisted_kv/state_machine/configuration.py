@@ -8,7 +8,7 @@ source of information, even if it was down for long or if all groups left in bet
 from __future__ import annotations
 
 import zlib
-from collections.abc import Iterable, Mapping, Sequence
+from collections.abc import Mapping, Sequence
 from functools import cached_property
 from types import MappingProxyType
 
@@ -166,10 +166,13 @@ def shard_of(key: str, shards: int) -> int:
     return zlib.crc32(key.encode()) % shards
 
 
-def shards_of(keys: Iterable[str], shards: int) -> list[int]:
+def shards_of(keys: Sequence[str], shards: int) -> list[int]:
     """Return the shard of each key, faster than one by one.
 
     >>> shards_of(["{user:7}:name", "a"], 128) == [shard_of("{user:7}:name", 128), shard_of("a", 128)]
     True
     """
+    head = keys[0][: keys[0].find("}") + 1] if len(keys) > 1 else ""
+    if head and has_whole_tag(head) and min(keys).startswith(head) and max(keys).startswith(head):
+        return [shard_of(head, shards)] * len(keys)
     return [shard_of(key, shards) if "{" in key else zlib.crc32(key.encode()) % shards for key in keys]

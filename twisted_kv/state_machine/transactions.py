@@ -17,7 +17,7 @@ import msgspec
 from twisted_kv.codec import Codec, Malformed
 from twisted_kv.constants import COMMAND_BYTES_MAX, VALUE_BYTES_CEILING
 from twisted_kv.state_machine.commands import Operation, Refused
-from twisted_kv.state_machine.configuration import has_whole_tag, shard_of
+from twisted_kv.state_machine.configuration import has_whole_tag, shards_of
 from twisted_kv.state_machine.feature_level import FEATURE_LEVEL
 from twisted_kv.state_machine.key_ranges import common_prefix
 from twisted_kv.state_machine.leases import CHANGE_LEASE, LEASE_MAX, TTL_MS_MAX, check_lease_change
@@ -290,9 +290,10 @@ def _check_end(part: Condition | Step) -> Refused | None:
 def _check_shard(key: str, transaction: Transaction, shards: int) -> Refused | None:
     if not shards:
         return None
-    shard = shard_of(key, shards)
-    for part in transaction.parts():
-        if shard_of(part.key, shards) != shard:
+    parts = [*transaction.parts()]
+    shard, *others = shards_of([key, *[part.key for part in parts]], shards)
+    for part, other in zip(parts, others, strict=True):
+        if other != shard:
             return Refused("BadRequest", f"{key!r} and {part.key!r} are in different shards: {TAGS_ADVICE}")
         if part.end is not None and shards > 1 and not has_whole_tag(common_prefix(part.key, part.end)):
             return Refused("BadRequest", f"{part.key!r} to {part.end!r} are in different shards: {TAGS_ADVICE}")
