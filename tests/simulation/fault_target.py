@@ -1,5 +1,7 @@
 """A cluster of hosts without servers that records the faults of a nemesis."""
 
+from types import SimpleNamespace
+
 from twisted_kv.consensus.raft.messages import (
     MESSAGES,
     Append,
@@ -16,6 +18,7 @@ from twisted_kv.simulation.checkers.raft_kind import RAFT
 from twisted_kv.simulation.disk import NORMAL_SECONDS, SimulatedDisk
 from twisted_kv.simulation.links import RELIABLE
 from twisted_kv.simulation.network import Hub
+from twisted_kv.state_machine.members import formed_members
 from twisted_kv.transport.protocol import STEP, Step
 
 
@@ -29,6 +32,7 @@ class FakeCluster:
         self.hosts, self._disks = {}, {}
         self.faults = []
         self.lost_disks = []
+        self.self_changing, self.is_steady = set(), True
         self.on_crash_point = None
         self.replayed_commands = self
         for members in self.groups.values():
@@ -56,6 +60,15 @@ class FakeCluster:
     def terminate(self, name):
         self.kill(name)
         self.world.clock.callLater(0.2, lambda: name in self.hosts or self.restart(name))
+
+    def node_of(self, name):
+        return int(name[1:])
+
+    def replica(self, name):
+        return SimpleNamespace(is_leader=name[1] == "1", members=formed_members({1: "a", 2: "b"}, {}))
+
+    def survives_loss(self, gid):
+        return self.is_steady
 
     def without_disk(self, gid):
         return [name for name in self.groups[gid] if name in self.lost_disks]

@@ -278,6 +278,7 @@ class LeaderlessCluster:
         self.hub = Hub(world)
         self.groups = {100: ["a", "b", "c"]}
         self.alive = ["a", "b", "c"]
+        self.self_changing = set()
         self.leading = set()
         self.stopping = set()
         self._disks = {name: [SimulatedDisk(world.host(name), Random(1))] * 2 for name in self.alive}

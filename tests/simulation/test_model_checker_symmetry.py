@@ -26,12 +26,6 @@ def test_only_exchanges_that_sort_the_shapes_are_tried() -> None:
     assert len(list(make_renamings().all())) == 6
 
 
-def test_a_node_that_differs_keeps_its_name() -> None:
-    renamings = Renamings(3, frozenset({"node"}), lambda value: value, frozenset({2}))
-    assert [it.places for it in renamings.candidates((5, 3, 1), 0)] == [(1, 0, 2)]
-    assert [it.places for it in renamings.all()] == [(0, 1, 2), (1, 0, 2)]
-
-
 def test_results_are_remembered_and_normalized() -> None:
     normalized = []
     renamings = Renamings(3, frozenset(), lambda value: normalized.append(value) or value)

@@ -20,6 +20,18 @@ def test_only_a_minority_is_ever_wiped():
     assert len([name for name in cluster.faults if name in cluster.groups[100]]) == 1
 
 
+@pytest.mark.parametrize(("fault", "is_steady", "is_hit"), [("wipe", 1, 1), ("wipe", 0, 0), ("flip_bit", 1, 0)])
+def test_a_group_that_changes_its_voters_loses_a_disk_only_if_it_survives_that(fault, is_steady, is_hit):
+    world = World(1)
+    cluster = FakeCluster(world)
+    cluster.groups, cluster.self_changing, cluster.is_steady = {100: ["a1", "a2"]}, {100}, is_steady
+    nemesis = Nemesis(world, cluster, Plan("x", {fault: 1.0}))
+    for _ in range(20):
+        getattr(nemesis, fault)()
+        world.run_for(3)
+    assert any(name in cluster.groups[100] for name in cluster.faults) == is_hit
+
+
 @pytest.mark.parametrize("fault", ["wipe", "flip_bit"])
 def test_wipes_and_flipped_bits_together_affect_only_a_minority(fault):
     """A member with a flipped bit may have to be wiped."""

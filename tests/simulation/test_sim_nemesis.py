@@ -39,6 +39,16 @@ def test_each_fault_has_an_effect_and_ends_by_itself(fault):
     if fault == "fill_disk_at_install":
         assert cluster.is_healthy()
         nemesis.reach_crash_point("begin install", "a2")
+    if fault == "split_at_promotion":
+        cluster.self_changing.add(100)
+        for name in ("b1", "a2", "a1"):
+            assert cluster.is_healthy()
+            nemesis.reach_crash_point("before promotion", name)
+        assert [cluster.hub.is_cut(*link) for link in (("a1", "a2"), ("a1", "c1"), ("a2", "c1"))] == [True, True, False]
+    if fault == "reunite_at_leave":
+        assert cluster.is_healthy()
+        nemesis.reach_crash_point("after leave", "a1")
+        assert cluster.hub.is_cut("c1", "a1") and not cluster.hub.is_cut("a1", "c1")
     if fault == "crash_while_saving":
         assert any(disk.trap_before or disk.trap_after for name in cluster.alive for disk in cluster.disks(name))
         for name in cluster.alive:
