@@ -84,7 +84,7 @@ class Crashes(Faults):
 
     def flip_bit(self) -> None:
         """Flip a bit in a file of a member. It may lose its disk by that, so this counts as a wipe."""
-        self._destroy_disk(self._cluster.flip_bit)
+        self._destroy_disk(self._cluster.flip_bit, is_certain=False)
 
     def outdated_directory(self) -> None:
         """Copy the directory of a member, and restore the copy as soon as no acknowledged write can be lost."""
@@ -109,13 +109,13 @@ class Crashes(Faults):
         self._cluster.fail_power_at_start(name)
         self._cluster.wipe(name)
 
-    def _destroy_disk(self, inject: Callable[[str], None]) -> None:
+    def _destroy_disk(self, inject: Callable[[str], None], is_certain: bool = True) -> None:
         gid = self._choose_gid()
         members = self._cluster.groups[gid]
         wiped = self._cluster.without_disk(gid)
         if gid in self._cluster.self_changing:
             # A flipped bit may be found only after its server has gone on alone.
-            has_enough = inject != self._cluster.flip_bit and self._cluster.survives_loss(gid)
+            has_enough = is_certain and self._cluster.survives_loss(gid)
         else:
             has_enough = len(wiped) < (len(members) - 1) // 2
         if has_enough:
