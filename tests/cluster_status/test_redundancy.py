@@ -10,7 +10,7 @@ from test_collector import FakeServers, controller
 from twisted_kv.cluster_status.redundancy import survived_lines
 from twisted_kv.cluster_status.warnings import warning_lines
 
-SPARE = {"role": "learner", "voter": False, "spare": True}
+SPARE = {"role": "copy", "voter": False, "spare": True}
 
 
 def learner(node: int, kind: str, behind: int | None = 0) -> dict[str, Any]:

@@ -83,16 +83,16 @@ def test_two_voters_survive_a_failure_only_as_a_pair() -> None:
 @pytest.mark.parametrize(
     ("change", "is_spare", "afterwards"),
     [
-        (ServerChange(7, (4, "e4")), True, "voters 1, 2; survives the failure of 1; with spares 3, 4: of 3"),
-        (ServerChange(7, (4, "e4"), 3), False, "voters 1, 2; survives the failure of 1; with spares 4: of 2"),
+        (ServerChange(7, (4, "e4")), True, "voters 1, 2; survives the failure of 1; 3 with spares (node 3, node 4)"),
+        (ServerChange(7, (4, "e4"), 3), False, "voters 1, 2; survives the failure of 1; 2 with spares (node 4)"),
         (ServerChange(7, (3, "e3"), 2), False, "voters 1, 3; survives the failure of 1"),
         (ServerChange(7, None, 3), False, "voters 1, 2; survives the failure of 1"),
-        (ServerChange(7, None, 2), False, "voters 1; survives no failure; with spares 3: of 0"),
+        (ServerChange(7, None, 2), False, "voters 1; survives no failure; 0 with spares (node 3)"),
     ],
 )
 def test_spares(change: ServerChange, is_spare: bool, afterwards: str) -> None:
     assert server_plan_lines(plan_servers(WITH_SPARE, change, is_spare)) == [
-        "group 7 now: voters 1, 2; survives the failure of 1; with spares 3: of 2",
+        "group 7 now: voters 1, 2; survives the failure of 1; 2 with spares (node 3)",
         f"afterwards: {afterwards}",
     ]
 

@@ -185,7 +185,7 @@ async def test_the_lone_server_is_lost_for_good(tmp_path, consensus):
         shutil.rmtree(child_data(harness, lone.name))
 
         harness.restart(other)
-        await wait_for_status(harness, other, role="learner")
+        await wait_for_status(harness, other, role="copy")
         [outage] = (await run_command(harness, "status"))["unserved"]
         assert (outage["group"], outage["voters"], outage["pair"]) == (100, 0, True)
         await harness.kill(other)

@@ -144,7 +144,7 @@ def test_the_state_of_a_large_cluster_is_small() -> None:
 
 def test_a_group_of_two_with_a_spare() -> None:
     """The server that is away has one line, and the spare is no trouble."""
-    spare = member(100, 3, role="learner", voter=False, spare=True)
+    spare = member(100, 3, role="copy", voter=False, spare=True)
     now = report({100: [member(100, 1, replicas=2), member(100, 2), spare]}, [100])
     now["survives"] = [{"group": 100, "now": 1, "with_spares": 2}]
     now["spares"] = [{"group": 100, "node": 3, "answers": True, "behind": 0, "spare": True}]

@@ -162,5 +162,5 @@ def test_a_lone_server_and_spares(tmp_path: Path) -> None:
     learners = [{"spare": True, "behind": behind} for behind in (0, 1001, None)] + [{"returns": True, "behind": 0}]
     leader = values(group_view(tmp_path, Replica(), alone=True, learners=learners))
     assert [leader[name, *GROUP] for name in ("alone", "spare", "spares_ready")] == [1, 0, 1]
-    spare = values(group_view(tmp_path, Replica(), role="learner", spare=True))
+    spare = values(group_view(tmp_path, Replica(), role="copy", spare=True))
     assert [spare.get((name, *GROUP)) for name in ("alone", "spare", "spares_ready")] == [0, 1, None]

@@ -102,5 +102,6 @@ def _tolerance_text(group: Mapping[str, Any]) -> str:
     if group["survives_now"] < group["survives"]:
         text += f", but some do not vote now: of {group['survives_now']} more"
     if "spares" in group:
-        text += f"; with spares {', '.join(map(str, group['spares']))}: of {group['survives_with_spares']}"
+        spares = ", ".join(f"node {node}" for node in group["spares"])
+        text += f"; {group['survives_with_spares']} with spares ({spares})"
     return text
