@@ -159,11 +159,13 @@ class Run:
         assert load.stdout is not None
         if load.stdout.readline().strip() != b"begin":
             raise Failed(f"the load did not begin: {children.tail(f'{peer.name}-load')}")
-        due = time.monotonic() + QUIET_TIME_SECONDS
+        due, ends = time.monotonic() + QUIET_TIME_SECONDS, time.monotonic() + plan.load_seconds
         for _ in range(plan.times):
             time.sleep(max(0.0, due - time.monotonic()))
             due += plan.period_seconds
             server = peer.leader() if plan.role == "leader" else peer.follower()
+            if time.monotonic() > ends - DOWN_SECONDS:  # a signal after the load would count as no outage
+                raise Failed("the servers need longer than a period to come back: use a longer --period")
             children.signal(server, plan.signum)
             signals.append(time.time())
             children.wait(server, TIMEOUT_SECONDS)

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import json
 import subprocess
+import time
 from collections.abc import Sequence
 from pathlib import Path
 from typing import Any, Final
@@ -102,12 +103,16 @@ class Cluster:
         return json.loads(self.run_command("status"))
 
     def leader(self, gid: int) -> str:
-        """Return the process name of a group's leader.
+        """Return the process name of a group's leader. Waits while it lives on one server, which must not fail.
 
         Raises:
             Failed: there is none.
         """
-        for member in self.status()["groups"][str(gid)]:
+        deadline = time.monotonic() + TIMEOUT_SECONDS
+        while gid in (report := self.status()).get("alone", ()):
+            if time.monotonic() > deadline:
+                raise Failed(f"group {gid} still lives on one server")
+        for member in report["groups"][str(gid)]:
             if member["role"] == "leader":
                 return _process(f"group-{gid}", member["node"])
         raise Failed(f"no member of group {gid} leads")

@@ -2,12 +2,11 @@
 
 from __future__ import annotations
 
-import time
 from pathlib import Path
 from typing import ClassVar, Final
 
-from benchmarks.child_processes import Children, Failed
-from benchmarks.load_task_and_outcome import TIMEOUT_SECONDS, Task
+from benchmarks.child_processes import Children
+from benchmarks.load_task_and_outcome import Task
 from benchmarks.our_cluster import REPLICAS, Cluster, version
 from benchmarks.peers.measured_system import Replicated, python
 
@@ -72,14 +71,6 @@ class Pair(Ours):
     title: ClassVar[str] = "group of two"
     guarantee: ClassVar[str] = "2 replicas, fsynced by both"
     replicas: ClassVar[int] = 2
-
-    def leader(self) -> str:
-        """Return the process name of the leader, as soon as the other server votes: until then it must not fail."""
-        deadline = time.monotonic() + TIMEOUT_SECONDS
-        while "alone" in self._cluster.status():
-            if time.monotonic() > deadline:
-                raise Failed("the group still lives on one server")
-        return super().leader()
 
 
 class PairWithPaxos(Pair):

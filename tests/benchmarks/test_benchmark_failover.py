@@ -129,6 +129,18 @@ def test_a_follower_is_killed_on_request(world: FakeRun, tmp_path: Path) -> None
     assert [line.split()[1] for line in world.events if line.endswith(" 9")] == ["a2", "a1"]
 
 
+def test_no_signal_is_sent_after_the_load(world: FakeRun, tmp_path: Path) -> None:
+    """It would be reported as an outage of 0 ms."""
+
+    class Slow(FakePair):
+        def leader(self) -> str:
+            world.sleep(PLAN.period_seconds)
+            return super().leader()
+
+    record = run(world, tmp_path, Slow("a"))
+    assert record.outages == [] and "longer --period" in record.reasons["a"]
+
+
 def test_gaps_are_those_of_the_period(world: FakeRun, tmp_path: Path) -> None:
     begins = 1000 + QUIET_TIME_SECONDS
     world.gaps = [[begins, begins + 0.4], [begins + 5.0, begins + 5.7]]
