@@ -382,6 +382,7 @@ def test_a_group_of_two_with_a_spare_loses_a_server(console: Any, tmp_path: Path
         cluster.kill("100-2")
         page.wait_for_selector('#troubles:has-text("group 100 lives on one server")')
         assert page.locator("#g100 tbody tr").count() == 3
+        page.close()  # else it logs the end of its server
     finally:
         cluster.end()
 

@@ -31,13 +31,16 @@ from twisted_kv.state_machine.controller_commands import (
     ADMIN_COMMANDS,
     CLAIMS,
     CONFIGURATION_QUERIES,
+    END_EPOCHS,
     AdminCommand,
     Claim,
+    EndEpoch,
     Leave,
     QueryConfiguration,
     RemoveUser,
     SetUser,
 )
+from twisted_kv.state_machine.members import Members, Membership
 from twisted_kv.state_machine.move_commands import DROPS, PULLS, Drop, PullRows
 from twisted_kv.state_machine.operations import OPERATION_NAMES
 from twisted_kv.state_machine.rows import BEGINNING
@@ -92,7 +95,7 @@ EXPECTED = {
     " adm_cut adm_rows adm_revisions adm_digests adm_events adm_members who get entry transact"
     f" query items watch join leave move readdress status loads {WRITING}",
     Role.GROUP: "kv_write kv_read kv_open kv_close kv_scan kv_watch kv_controllers"
-    " ctl_query ctl_next ctl_claim shard_pull shard_drop"
+    " ctl_query ctl_next ctl_claim ctl_end_epoch shard_pull shard_drop"
     " who who_waits status loads",
     Role.CONTROLLER: "ctl_query ctl_enroll ctl_change adm_members who status loads",
 }
@@ -216,6 +219,7 @@ MESSAGES = [
     (protocol.SHARD_DROP, lambda gid, node: DROPS.encode(Drop(0, 1, 300, gid)), False),
     (protocol.WHO_WAITS, lambda gid, node: protocol.WAITS.encode(protocol.Waits(gid, node, "e")), True),
     (protocol.CTL_CLAIM, lambda gid, node: CLAIMS.encode(Claim(gid, 1, "id")), False),
+    (protocol.CTL_END_EPOCH, lambda gid, node: END_EPOCHS.encode(EndEpoch(gid, Membership(Members()), (1, 1))), False),
     (protocol.CTL_NEXT, lambda gid, node: CONFIGURATION_QUERIES.encode(QueryConfiguration(1, gid)), False),
 ]
 

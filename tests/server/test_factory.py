@@ -97,6 +97,7 @@ def test_handlers_of_each_kind(tmp_path: Path) -> None:
             protocol.CTL_CHANGE,
             protocol.CTL_QUERY,
             protocol.CTL_CLAIM,
+            protocol.CTL_END_EPOCH,
             protocol.CTL_USERS,
             protocol.CTL_AUDIT,
         }
