@@ -50,3 +50,10 @@ def test_forged_greetings_do_not_stop_a_member(make_group):
             group.members[1].handlers[PEER_HELLO](HELLO.encode(hello))
         group.advance(2)
     assert group.failures == [] and group.members[1].record.members == members
+
+
+def test_every_greeting_of_a_spare_says_that_it_is_one(make_group):
+    """Also the one that it gives while it loads its directory: else ``member add`` would let it vote."""
+    member = make_group(size=1).members[1]
+    object.__setattr__(member.parts, "is_spare", True)
+    assert member.greetings.own().is_spare

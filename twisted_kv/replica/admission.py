@@ -88,7 +88,7 @@ class Admission:
             return self._greetings.own()
         if (hello.node,) == self._founds_with[:1]:
             self._founder = hello.incarnation
-        return self._greetings.own(founds_with=self._founds_with, is_spare=self._parts.is_spare)
+        return self._greetings.own(founds_with=self._founds_with)
 
     def stop(self) -> None:
         """Stop asking."""

@@ -49,7 +49,7 @@ class Greetings:
         parts, record = self._parts, self._record
         sender = (parts.kind, parts.gid, parts.node, record.incarnation, parts.consensus)
         return msgspec.structs.replace(
-            Hello(*sender, record.phase), endpoint=record.listed.get(parts.node, ""), **fields
+            Hello(*sender, record.phase), endpoint=record.listed.get(parts.node, ""), is_spare=parts.is_spare, **fields
         )
 
     def read(self, body: bytes) -> Hello | None:
