@@ -229,9 +229,9 @@ class AskingGroup:
         newest = Configuration(num=3, members=(GroupEntry(100, 1, ("tcp:a:1",)),))
         replica.held = replica.answer = ConfigurationAnswer("C", newest, "mine")
 
-    def ask(self, num, identity="mine"):
+    def ask(self, num, identity="mine", cluster="C"):
         """Its leader asks for the configuration after ``num``."""
-        query = QueryConfiguration(num + 1, 100, identity=identity)
+        query = QueryConfiguration(num + 1, 100, cluster=cluster, identity=identity)
         self.handlers["peer_ctl_next"](CONFIGURATION_QUERIES.encode(query))
 
     def change(self, change, **fields):
@@ -250,6 +250,15 @@ def test_controllers_that_have_lost_configurations_make_no_other_one(replica, ap
     group.clock.advance(REPORT_SECONDS)
     text = "group 100 has configuration 7, which the controllers have lost: recover these from newer directories"
     assert (group.change(Move(3, 100)) == Rejected(1, "BadRequest", text)) is is_refused
+
+
+@pytest.mark.parametrize(("cluster", "is_refused"), [("C", True), ("another", False)])
+def test_controllers_that_have_also_lost_the_claim_believe_a_group_of_their_cluster(replica, cluster, is_refused):
+    group = AskingGroup(replica)
+    replica.held = replica.answer = ConfigurationAnswer("C", replica.answer.configuration, "")
+    group.ask(7, cluster=cluster)
+    group.clock.advance(REPORT_SECONDS)
+    assert isinstance(group.change(Move(3, 100)), Rejected) is is_refused
 
 
 def test_a_recovered_group_gets_no_claim_while_the_former_one_runs(replica):

@@ -83,10 +83,11 @@ USERS = Users(4, (User("bob"),))
 def test_newer_users_are_logged_before_the_configuration():
     answer = ConfigurationAnswer("C", configuration(), "me", USERS)
     env = Env([NextConfiguration(1, 3)], **{CTL_NEXT: answer})
+    env.cluster = "C"
     env.reconciler.poke()
     assert env.logged() == [AdoptUsers("C", USERS), Configure("C", configuration(), True)]
     assert CONFIGURATION_QUERIES.decode(env.client.requests[0][2]) == QueryConfiguration(
-        1, 7, 3, controllers=0, identity="me"
+        1, 7, 3, "C", controllers=0, identity="me"
     )
 
 

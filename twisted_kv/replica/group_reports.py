@@ -42,7 +42,9 @@ class GroupReports:
 
     def add(self, query: QueryConfiguration, answer: ConfigurationAnswer) -> None:
         """Record the request of a group's leader, unless another group has the claim of its gid."""
-        if query.identity and query.identity == answer.claimed_by:
+        # Controllers that have lost configurations may have lost the claim, too.
+        is_accepted = query.identity == answer.claimed_by if answer.claimed_by else query.cluster == answer.cluster
+        if query.identity and is_accepted:
             self._asked[query.identity] = self._seconds()
             before = self.applied.get(query.gid, 0)
             self.applied[query.gid] = before if query.num == NO_CONFIGURATION else query.num - 1

@@ -157,7 +157,7 @@ class GroupTasks:
         """Wait for configuration ``num``, or for a newer table than version ``users``, which is appended to the log."""
         known = self._machine.controllers.num
         group = (self._identity, self._replica.members.epoch)
-        query = QueryConfiguration(num, self._gid, users, "", known, *group)
+        query = QueryConfiguration(num, self._gid, users, self._machine.cluster, known, *group)
         patience = CONFIGURATION_HELD_SECONDS + ASK_SECONDS
         answer = _expect_configuration(
             await self._ask(self._controllers, CTL_NEXT, CONFIGURATION_QUERIES.encode(query), patience)
