@@ -34,7 +34,7 @@ from threading import Lock
 from typing import Any, Final
 
 import mutant_table
-from mutant_list import AREAS, HERE, Mutant, all_mutants, apply, copy_tree
+from mutant_list import AREAS, HERE, Mutant, all_mutants, apply, copy_tree, patched_files
 
 CAUGHT: Final = "caught"
 DIRECTED: Final = "directed test"
@@ -107,6 +107,9 @@ class Hunt:
             survived: number of earlier runs without a violation.
         """
         tree = self._copy(mutant.name)
+        for file in patched_files(mutant):
+            if any(tree.glob(file.removesuffix("py") + "*.so")):
+                return Verdict(mutant.name, mutant.digest, BROKEN, by=f"{file} is compiled: use a pure build")
         error = apply(mutant, tree)
         if error:
             return Verdict(mutant.name, mutant.digest, BROKEN, by=f"the patch does not apply: {error}")

@@ -231,6 +231,14 @@ def test_runs_of_a_mutant_use_its_core(tmp_path: Path) -> None:
     assert {"cores/paxos", "wipes/paxos", "calm/paxos"} <= plans["paxos-learners-count"]
 
 
+def test_a_patch_of_a_compiled_module_cannot_run(tmp_path: Path) -> None:
+    """Python would load the compiled module, which does not have the bug."""
+    all_hunts = hunt.Hunt(tmp_path, 0, [], None)
+    (tmp_path / "unpatched/twisted_kv/client/leader_client.abi3.so").touch()
+    verdict = all_hunts.hunt(next(each for each in MUTANTS if each.name == "client-lost-answer-means-not-sent"))
+    assert verdict.verdict == hunt.BROKEN and "leader_client.py is compiled" in verdict.by
+
+
 def test_an_unknown_mutant_is_refused() -> None:
     with pytest.raises(SystemExit, match="no mutant election-nowhere"):
         hunt.main(["election-nowhere"])
