@@ -13,7 +13,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from twisted_kv.mapreduce import JobFailed
-from twisted_kv.mapreduce.functions import Functions
+from twisted_kv.mapreduce.functions import Functions, decode_results
 
 
 def results_of(map, reduce, *tasks):
@@ -23,7 +23,7 @@ def results_of(map, reduce, *tasks):
     for items in tasks or [[("text/a", "x")]]:
         for bucket in functions.map(items, 2):
             buckets[bucket[0]].append(bucket)
-    results = functions.reduce(buckets.items())
+    results = [*decode_results(functions.reduce(buckets.items()))]
     assert len(results) == len(dict(results))
     return dict(results)
 

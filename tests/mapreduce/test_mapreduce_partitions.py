@@ -2,13 +2,15 @@
 
 from __future__ import annotations
 
+import os
 import pickle
 
+import psutil
 import pytest
 
 from twisted_kv.constants import CONTROLLERS_VARIABLE
 from twisted_kv.mapreduce import partitions
-from twisted_kv.mapreduce.partitions import ITEM_BYTES, Partition, Store, combine, measure
+from twisted_kv.mapreduce.partitions import ITEM_BYTES, Partition, Store, combine, measure, read
 from twisted_kv.state_machine.configuration import shard_of
 
 
@@ -38,6 +40,21 @@ def test_keys_that_are_added_later_are_in_one_partition(clerk, store):
     clerk.put_many({f"{{a}}/{n}x": "" for n in range(5000)})
     assert len(found) == 3
     assert [key for partition in found for key, _ in store.items(partition)] == [*clerk.keys("{a}/")]
+
+
+@pytest.mark.long
+@pytest.mark.process
+def test_the_tasks_of_a_worker_share_their_connections(kv_store, two_workers):
+    port = int(kv_store.endpoint.rpartition(":")[2])
+    runs = [[Partition(shard, "")] for shard in range(20)]
+
+    def sockets(items):
+        assert [*items] == []
+        return [(os.getpid(), each.laddr.port) for each in psutil.Process().net_connections() if port in each.raddr]
+
+    with two_workers.client():
+        used = set(read(Store(None, None, 120), runs, sockets).compute())
+    assert 0 < len(used) <= 4
 
 
 def test_no_run_is_larger_than_a_partition():

@@ -15,6 +15,7 @@ from inspect import isfunction
 from typing import Any, Final
 
 from distributed.protocol.serialize import deserialize_bytes, serialize_bytes
+from msgspec import msgpack
 
 from twisted_kv.errors import KVError
 from twisted_kv.state_machine.operations import check_key, check_write
@@ -79,19 +80,22 @@ class Functions:
             buckets[zlib.crc32(key.encode()) % (BUCKETS_PER_TASK * tasks)][key] = group
         return [(number, _serialize(bucket, "a value of the map function")) for number, bucket in buckets.items()]
 
-    def reduce(self, buckets: Iterable[tuple[int, Iterable[Bucket]]]) -> list[tuple[str, Value]]:
-        """Call the reduce function with each intermediate key of these buckets; return the keys and values to store."""
+    def reduce(self, buckets: Iterable[tuple[int, Iterable[Bucket]]]) -> list[bytes]:
+        """Call the reduce function with each intermediate key of these buckets; ``decode_results`` reads the result.
+
+        Dask would take longer to send a list of all keys and values than to compute it.
+        """
         function = _deserialize(self._reduce, "the reduce function")
-        results: list[tuple[str, Value]] = []
-        for _, parts in buckets:
-            for key, values in _merge(parts):
-                try:
-                    result = function(key, values)
-                    if result is not None:
-                        results.append((self._into + key, self._to_value(result)))
-                except (Exception, SystemExit) as error:
-                    raise _failed("reduce", key, error, function) from None
-        return results
+        return [msgpack.encode([*self._reduce_bucket(function, parts)]) for _, parts in buckets]
+
+    def _reduce_bucket(self, function: Reduce, parts: Iterable[Bucket]) -> Iterator[tuple[str, Value]]:
+        for key, values in _merge(parts):
+            try:
+                result = function(key, values)
+                if result is not None:
+                    yield self._into + key, self._to_value(result)
+            except (Exception, SystemExit) as error:
+                raise _failed("reduce", key, error, function) from None
 
     def _check_key(self, key: Any) -> None:
         refused = check_key(self._into + key if isinstance(key, str) else key)
@@ -106,8 +110,14 @@ class Functions:
         refused = check_write("p", self._into, value, self._value_bytes_max)
         if refused is not None:
             raise _Invalid(f"its result cannot be stored: {refused.text}")
-        # Without the class of the user, which the driver may not have.
+        # Subclasses, such as enumerations, cannot be encoded.
         return str.__str__(value) if isinstance(value, str) else bytes(memoryview(value))
+
+
+def decode_results(encoded: Iterable[bytes]) -> Iterator[tuple[str, Value]]:
+    """Yield the keys and values to store, from the result of a reduce task."""
+    for bucket in encoded:
+        yield from msgpack.decode(bucket)
 
 
 class _Invalid(Exception):

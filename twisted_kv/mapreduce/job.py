@@ -4,13 +4,13 @@ from __future__ import annotations
 
 import sqlite3
 import sys
-from collections.abc import Iterator, Sequence
+from collections.abc import Iterator
 from contextlib import AbstractContextManager, contextmanager
+from functools import partial
 from operator import itemgetter
 from typing import Any, Final
 
 from dask.bag import Bag
-from dask.delayed import delayed
 from dask.system import CPU_COUNT
 from distributed import Client, Future, KilledWorker, as_completed, futures_of
 from rich.console import Console
@@ -20,9 +20,10 @@ from twisted_kv.constants import CALL_TIMEOUT_SECONDS, KEY_BYTES_MAX, VALUE_BYTE
 from twisted_kv.credentials import Credentials
 from twisted_kv.errors import BadRequest, KVError
 from twisted_kv.mapreduce import partitions
-from twisted_kv.mapreduce.functions import Functions, JobFailed, Map, Reduce, describe
+from twisted_kv.mapreduce.functions import Functions, JobFailed, Map, Reduce, decode_results, describe
 from twisted_kv.mapreduce.local_workers import local_client
 from twisted_kv.mapreduce.output import Replaced, check_prefixes, open_output
+from twisted_kv.state_machine.rows import Value
 from twisted_kv.transport.endpoints import Endpoints
 
 TASKS_PER_THREAD: Final = 4
@@ -72,8 +73,7 @@ def run(
                 raise BadRequest(f"no key that this client may read begins with {source!r}")
             with open_output(clerk, into, shards, store.outage_seconds) as output:
                 with _dask_errors(), _connect(scheduler, workers) as client:
-                    for results in _compute(client, store, source, shards, functions, bars):
-                        output.add(results)
+                    output.add(_compute(client, store, source, shards, functions, bars))
                 bar = bars.add_task("write", total=None)
                 return output.replace(lambda done, total: bars.update(bar, completed=done, total=total))
     except sqlite3.Error as error:
@@ -84,28 +84,19 @@ def run(
 
 def _compute(
     client: Client, store: partitions.Store, source: str, shards: int, functions: Functions, bars: Progress
-) -> Iterator[Sequence[Any]]:
-    """Yield the results of each reduce task."""
+) -> Iterator[tuple[str, Value]]:
+    """Yield the keys and values to store."""
     measuring = _start(client, partitions.measure(store, source, shards))
     found = [partition for task in _finished(measuring, "measure", bars) for partition in task.result()]
     runs = partitions.combine(found, TASKS_PER_THREAD * max(1, sum(client.nthreads().values())))
-    shared = delayed(functions)
-    mapped = client.persist(partitions.read(store, runs).map_partitions(_map, shared, len(runs)))
-    reducing = _start(client, mapped.groupby(itemgetter(0), shuffle="tasks").map_partitions(_reduce, shared))
+    mapped = client.persist(partitions.read(store, runs, partial(functions.map, tasks=len(runs))))
+    reducing = _start(client, mapped.groupby(itemgetter(0), shuffle="tasks").map_partitions(functions.reduce))
     mapping = as_completed(futures_of(mapped), loop=client.loop)
     del mapped  # Dask keeps the result of a task as long as its future exists
     for _ in _finished(mapping, "map", bars):
         pass
     for task in _finished(reducing, "reduce", bars):
-        yield task.result()
-
-
-def _map(items: Any, functions: Functions, tasks: int) -> Any:
-    return functions.map(items, tasks)
-
-
-def _reduce(buckets: Any, functions: Functions) -> Any:
-    return functions.reduce(buckets)
+        yield from decode_results(task.result())
 
 
 def _start(client: Client, bag: Bag) -> as_completed:

@@ -5,7 +5,7 @@ Servers do not know the size of a range, so workers read the data twice: first t
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Iterator, Sequence
+from collections.abc import Callable, Iterable, Iterator, Sequence
 from functools import cached_property
 from itertools import chain
 from typing import Any, Final
@@ -23,6 +23,8 @@ from twisted_kv.deferred import find_controllers
 from twisted_kv.state_machine.operations import size_of
 from twisted_kv.state_machine.rows import Value
 from twisted_kv.transport.endpoints import Endpoints
+
+Consume = Callable[[Iterable[tuple[str, Value]]], list[Any]]
 
 PARTITION_BYTES_MAX: Final = 16 * MIB
 ITEM_BYTES: Final = 100
@@ -91,19 +93,18 @@ def measure(store: Store, prefix: str, shards: int) -> Bag:
     return tasks
 
 
-def read(store: Store, runs: Sequence[Sequence[Partition]]) -> Bag:
-    """Return a bag of keys and values, in which one task reads each run of partitions."""
-    tasks: Bag = from_sequence(runs, partition_size=1).map_partitions(_read, delayed(store))
+def read(store: Store, runs: Sequence[Sequence[Partition]], consume: Consume = list) -> Bag:
+    """Return a bag with one task for each run of partitions, which passes their keys and values to ``consume``."""
+    tasks: Bag = from_sequence(runs, partition_size=1).map_partitions(_read, delayed(store), consume)
     return tasks
 
 
-def combine(partitions: Iterable[Partition], tasks: int) -> list[list[Partition]]:
+def combine(partitions: Sequence[Partition], tasks: int) -> list[list[Partition]]:
     """Combine small partitions into about ``tasks`` runs; more if a run would exceed the size of a partition.
 
     >>> [[each.size for each in run] for run in combine([Partition(0, "", size=size) for size in (1, 2, 6, 3)], 3)]
     [[1, 2], [6], [3]]
     """
-    partitions = list(partitions)
     bytes_max = min(PARTITION_BYTES_MAX, sum(partition.size for partition in partitions) / tasks)
     runs: list[list[Partition]] = []
     size = 0
@@ -129,5 +130,5 @@ def _divide(whole: Partition, store: Store) -> list[Partition]:
     return [*found, replace(whole, start=start, size=size)] if size else []
 
 
-def _read(runs: Iterable[Sequence[Partition]], store: Store) -> list[tuple[str, Value]]:
-    return [item for partition in chain.from_iterable(runs) for item in store.items(partition)]
+def _read(runs: Iterable[Sequence[Partition]], store: Store, consume: Consume) -> list[Any]:
+    return consume(item for partition in chain.from_iterable(runs) for item in store.items(partition))
