@@ -39,11 +39,11 @@ def count_with_dask(files: list[Path], workers: int) -> dict[str, int]:
     from dask.bag import from_sequence
 
     from twisted_kv.mapreduce.job import TASKS_PER_THREAD
-    from twisted_kv.mapreduce.local_workers import local_client
+    from twisted_kv.mapreduce.workers import dask_client
 
     pairs = from_sequence(files, npartitions=TASKS_PER_THREAD * workers).map_partitions(pairs_of)
     counts = pairs.foldby(itemgetter(0), lambda total, pair: total + pair[1], 0, add, 0)
-    with local_client(workers) as client:
+    with dask_client(None, workers) as client:
         return dict(client.compute(counts).result())
 
 

@@ -86,6 +86,16 @@ def test_a_job_with_a_module_beside_it_shows_its_progress(kv_store: RealStore) -
 
 
 @pytest.mark.long
+def test_a_wrong_scheduler_is_one_line(kv_store: RealStore) -> None:
+    with Clerk(timeout=120) as clerk:
+        clerk.put("text/1", "")
+    command = [*COMMAND[:-1], "word-count", "--scheduler=http://127.0.0.1:1"]
+    ended = subprocess.run(command, capture_output=True, text=True, check=False)
+    [line] = ended.stderr.splitlines()
+    assert ended.returncode == 1 and "unknown address scheme 'http'" in line
+
+
+@pytest.mark.long
 @pytest.mark.process
 def test_the_output_of_a_job(kv_store: RealStore) -> None:
     Path("job.py").write_text(JOB.replace("len(texts)", "int(texts[0])"))

@@ -5,13 +5,12 @@ from __future__ import annotations
 import sqlite3
 import sys
 from collections.abc import Iterator
-from contextlib import AbstractContextManager, contextmanager
+from contextlib import contextmanager
 from functools import partial
 from operator import itemgetter
 from typing import Any, Final
 
 from dask.bag import Bag
-from dask.system import CPU_COUNT
 from distributed import Client, Future, KilledWorker, as_completed, futures_of
 from rich.console import Console
 from rich.progress import BarColumn, MofNCompleteColumn, Progress, TextColumn, TimeElapsedColumn
@@ -21,8 +20,8 @@ from twisted_kv.credentials import Credentials
 from twisted_kv.errors import BadRequest, KVError
 from twisted_kv.mapreduce import partitions
 from twisted_kv.mapreduce.functions import Functions, JobFailed, Map, Reduce, decode_results, describe
-from twisted_kv.mapreduce.local_workers import local_client
 from twisted_kv.mapreduce.output import Replaced, check_prefixes, open_output
+from twisted_kv.mapreduce.workers import dask_client
 from twisted_kv.state_machine.rows import Value
 from twisted_kv.transport.endpoints import Endpoints
 
@@ -72,7 +71,7 @@ def run(
             if not any(clerk.keys(source, limit=1)):
                 raise BadRequest(f"no key that this client may read begins with {source!r}")
             with open_output(clerk, into, shards, store.outage_seconds) as output:
-                with _dask_errors(), _connect(scheduler, workers) as client:
+                with _dask_errors(), dask_client(scheduler, workers) as client:
                     output.add(_compute(client, store, source, shards, functions, bars))
                 bar = bars.add_task("write", total=None)
                 return output.replace(lambda done, total: bars.update(bar, completed=done, total=total))
@@ -116,10 +115,6 @@ def _check_workers(scheduler: str | None, workers: Any) -> None:
         raise BadRequest("give a scheduler or a number of workers, not both: a scheduler has its own workers")
     if workers is not None and (not isinstance(workers, int) or workers < 1):
         raise BadRequest(f"the number of workers is a whole number from 1 on, not {workers!r}")
-
-
-def _connect(scheduler: str | None, workers: int | None) -> AbstractContextManager[Client]:
-    return local_client(workers or CPU_COUNT) if scheduler is None else Client(scheduler, set_as_default=False)
 
 
 @contextmanager

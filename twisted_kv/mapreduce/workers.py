@@ -1,7 +1,8 @@
-"""Runs a Dask cluster on this machine, in a child process that ends it when the driver closes a pipe or dies.
+"""Connects the driver to a Dask cluster: that of the user, or one that is started on this machine.
 
-In the driver itself, each worker would import the main script again, and Ctrl-C would reach all workers. The cluster
-listens on loopback, and accepts only TLS with a certificate made for it: Dask runs the code of every client.
+A child process runs the latter, until the driver closes a pipe or dies. If the driver started the workers itself, each
+would import its main script again, and get Ctrl-C. The cluster listens on loopback, and accepts only TLS with a
+certificate made for it: Dask runs the code of every client.
 """
 
 from __future__ import annotations
@@ -13,10 +14,11 @@ import subprocess
 import sys
 import tempfile
 from collections.abc import Iterator
-from contextlib import contextmanager, suppress
-from typing import Final
+from contextlib import ExitStack, contextmanager, suppress
+from typing import Any, Final
 
 import dask.config
+from dask.system import CPU_COUNT
 from distributed import Client, LocalCluster, Security
 
 from twisted_kv.mapreduce.functions import JobFailed, describe
@@ -31,9 +33,30 @@ CLIENT_SECURITY: Final = ("tls_ca_file", "tls_client_cert", "tls_client_key")
 """Attributes of a temporary ``Security``; they contain the PEM text itself."""
 
 
+class ClosingClient(Client):
+    """A client that closes itself if it cannot connect. Dask's own would delay the end of the program for a minute."""
+
+    def start(self, **options: Any) -> None:
+        try:
+            super().start(**options)
+        except BaseException:
+            self.close()
+            raise
+
+
 @contextmanager
-def local_client(workers: int) -> Iterator[Client]:
-    """Start so many worker processes, and yield their client. All processes have ended after the block."""
+def dask_client(scheduler: str | None, workers: int | None) -> Iterator[Client]:
+    """Yield a client of the scheduler; without one, of so many workers on this machine, by default one per core."""
+    with ExitStack() as stack:
+        security = None
+        if scheduler is None:
+            scheduler, security = stack.enter_context(_local_cluster(workers or CPU_COUNT))
+        yield stack.enter_context(ClosingClient(scheduler, security=security, set_as_default=False))
+
+
+@contextmanager
+def _local_cluster(workers: int) -> Iterator[tuple[str, Security]]:
+    """Start a cluster, and yield its address and certificate. All processes have ended after the block."""
     answers, child_end = os.pipe()
     with open(answers) as answer:
         try:
@@ -50,9 +73,7 @@ def local_client(workers: int) -> Iterator[Client]:
             started = json.loads(answer.readline() or '{"error": "their process has ended"}')
             if "error" in started:
                 raise JobFailed(f"the workers could not be started: {started['error']}")
-            security = Security(require_encryption=True, **started["security"])
-            with Client(started["address"], security=security, set_as_default=False) as client:
-                yield client
+            yield started["address"], Security(require_encryption=True, **started["security"])
         finally:
             child.communicate()
 

@@ -14,7 +14,7 @@ import pytest
 from dask_processes import SECONDS
 
 from twisted_kv.mapreduce import JobFailed
-from twisted_kv.mapreduce.local_workers import local_client
+from twisted_kv.mapreduce.workers import dask_client
 
 pytestmark = [pytest.mark.process, pytest.mark.long]
 
@@ -46,7 +46,7 @@ def is_greeted(address):
 
 def test_the_cluster_listens_on_loopback_and_needs_its_certificate():
     before = {*psutil.Process().children(recursive=True)}
-    with local_client(2) as client:
+    with dask_client(None, 2) as client:
         processes = {*psutil.Process().children(recursive=True)} - before
         sockets = [each for process in processes for each in process.net_connections()]
         assert {each.laddr.ip for each in sockets} == {"127.0.0.1"}
@@ -58,7 +58,7 @@ def test_the_cluster_listens_on_loopback_and_needs_its_certificate():
 
 def test_workers_that_cannot_start(monkeypatch):
     monkeypatch.setenv("DASK_DISTRIBUTED__SCHEDULER__PRELOAD", "['no_such_module']")
-    with pytest.raises(JobFailed, match=r"could not be started: .*no_such_module"), local_client(1):
+    with pytest.raises(JobFailed, match=r"could not be started: .*no_such_module"), dask_client(None, 1):
         pass
 
 
