@@ -5,6 +5,7 @@ from __future__ import annotations
 import subprocess
 import sys
 
+import dask.config
 import pytest
 from dask_processes import SECONDS
 
@@ -12,11 +13,14 @@ from twisted_kv import WrongType
 from twisted_kv.dask import read
 
 
-@pytest.mark.process
-def test_workers_read_all_keys_of_the_prefix(kv_store, clerk, two_workers):
+@pytest.mark.parametrize(
+    "scheduler", ["synchronous", pytest.param("distributed", marks=[pytest.mark.long, pytest.mark.process])]
+)
+def test_all_keys_of_the_prefix_are_read(kv_store, clerk, request, scheduler):
     stored = {f"a/{n}": str(n) if n % 2 else bytes([n]) for n in range(20)}
     clerk.put_many(stored | {"b/1": ""})
-    with two_workers.client():
+    is_distributed = scheduler == "distributed"
+    with request.getfixturevalue("two_workers").client() if is_distributed else dask.config.set(scheduler=scheduler):
         bag = read(kv_store.endpoint, "a/", timeout=SECONDS)
         assert bag.npartitions > 1
         assert sorted(bag.compute()) == sorted(stored.items())

@@ -8,12 +8,12 @@ import signal
 import subprocess
 import sys
 import traceback
-from concurrent.futures import ThreadPoolExecutor
 from functools import partial
 from pathlib import Path
 
 import pytest
 from dask_processes import SECONDS, Call, DaskProcesses, observed
+from distributed import get_worker
 from sequential_jobs import counted, indexed, python_texts
 
 from twisted_kv import BadRequest, NotAuthorized, Unavailable, blocking
@@ -82,7 +82,22 @@ def test_a_function_that_always_kills_its_worker(clerk, run_job):
 
 @pytest.mark.long
 @pytest.mark.process
-def test_the_scheduler_dies(clerk, run_job, tmp_path, monkeypatch):
+def test_workers_that_keep_all_intermediate_results_on_disk(clerk, run_job, monkeypatch):
+    monkeypatch.setenv("DASK_DISTRIBUTED__WORKER__MEMORY__TARGET", "0.000000001")
+    texts = python_texts(3)
+    clerk.put_many(texts)
+
+    def map(key, text):
+        assert get_worker().data.disk
+        return word_count.map(key, text)
+
+    run_job(map, word_count.reduce, workers=1)
+    assert dict(clerk.items("out/")) == counted(texts)
+
+
+@pytest.mark.long
+@pytest.mark.process
+def test_the_scheduler_dies(clerk, run_job, tmp_path):
     clerk.put_many(BEFORE)
     with (
         DaskProcesses(tmp_path, 1) as dask,
@@ -105,7 +120,6 @@ async def test_results_are_exact_while_workers_die_and_shards_move(tmp_path, mon
         with (
             blocking.Clerk(controllers, timeout=SECONDS) as clerk,
             blocking.ControllerClerk(controllers, timeout=SECONDS) as admin,
-            ThreadPoolExecutor(1) as thread,
         ):
             clerk.put_many(texts | {"out/no word": "old"})
             maps, reduces, batches = itertools.count(), itertools.count(), itertools.count()
@@ -124,7 +138,7 @@ async def test_results_are_exact_while_workers_die_and_shards_move(tmp_path, mon
 
             def send(output, batch, original=Output._send):
                 if next(batches) == 20:
-                    thread.submit(admin.join, {100: groups[100]}).result()
+                    admin.join({100: groups[100]})
                 return original(output, batch)
 
             monkeypatch.setattr(Output, "_send", send)

@@ -92,6 +92,7 @@ class Output:
         self._prefix = JOBS_PREFIX + into.replace("{", "%7B")
         self._locks = _key_in_each_shard(self._prefix, shards)
         self._results = results
+        # A key without a value is to be deleted.
         results.execute("CREATE TABLE results (shard INTEGER, key TEXT, value BLOB, PRIMARY KEY (shard, key))")
 
     def lock(self) -> None:
@@ -129,7 +130,8 @@ class Output:
             OutcomeUnknown: some keys may be replaced and others not.
         """
         written = self._count()
-        self._insert("INSERT OR IGNORE", ((key, None) for key in self._clerk.keys(self._into)))
+        former = self._clerk.keys(self._into, timeout=self._lease.ttl)
+        self._insert("INSERT OR IGNORE", ((key, None) for key in former))
         total = self._count()
         self._write([self._state("writing")])
         done = 0
