@@ -60,6 +60,7 @@ def test_a_function_that_fails_changes_nothing(clerk, run_job, two_workers, step
     assert printed.count('  File "') == 2, "the call and the raise"
 
 
+@pytest.mark.long
 @pytest.mark.process
 def test_a_second_job_is_refused_while_one_runs(clerk, run_job, two_workers):
     def start_another(_: Call) -> None:

@@ -116,11 +116,13 @@ def test_wc(clerk, run_job, two_workers, texts):
     assert dict(clerk.items("out/")) == counted(texts)
 
 
+@pytest.mark.long
 def test_indexer(clerk, run_job, two_workers, texts):
     run_job(inverted_index.map, inverted_index.reduce, scheduler=two_workers.address)
     assert dict(clerk.items("out/")) == indexed(texts)
 
 
+@pytest.mark.long
 def test_map_parallelism(run_job, two_workers, texts):
     meet, seen = meeting(2)
     with observed(word_count.map, meet) as map:
@@ -128,6 +130,7 @@ def test_map_parallelism(run_job, two_workers, texts):
     assert len(seen) == 2
 
 
+@pytest.mark.long
 def test_reduce_parallelism(run_job, two_workers, texts):
     meet, seen = meeting(2)
     with observed(word_count.reduce, meet, ending="e") as reduce:
@@ -135,6 +138,7 @@ def test_reduce_parallelism(run_job, two_workers, texts):
     assert len(seen) == 2
 
 
+@pytest.mark.long
 def test_job_count(run_job, two_workers, texts):
     """While one map waits, the other worker does not repeat it."""
     calls: list[Call] = []
@@ -152,6 +156,7 @@ def test_job_count(run_job, two_workers, texts):
     assert sorted(call.key for call in calls) == sorted(texts)
 
 
+@pytest.mark.long
 def test_early_exit(clerk, run_job, two_workers, texts):
     """No result is written before the last reduce, and all are when the driver returns."""
     written: list[int] = []
