@@ -26,10 +26,8 @@ def test_a_group_that_changes_its_voters_loses_a_disk_only_if_it_survives_that(f
     cluster = FakeCluster(world)
     cluster.groups, cluster.self_changing, cluster.is_steady = {100: ["a1", "a2"]}, {100}, is_steady
     nemesis = Nemesis(world, cluster, Plan("x", {fault: 1.0}))
-    for _ in range(20):
-        getattr(nemesis, fault)()
-        world.run_for(3)
-    assert any(name in cluster.groups[100] for name in cluster.faults) == is_hit
+    getattr(nemesis, fault)()
+    assert len(cluster.without_disk(100)) == is_hit
 
 
 @pytest.mark.parametrize("fault", ["wipe", "flip_bit"])
