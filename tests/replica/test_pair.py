@@ -220,3 +220,15 @@ async def test_the_successor_of_a_spare_is_one_and_a_spare_can_replace_a_voter_a
     assert roles(lab, 1) == ([1, 2], [4, 5])
     await lab.members.replace(2, 5, lab.cluster.peer_endpoint(lab.server(5)), is_dead=False)
     assert roles(lab, 1) == ([1, 5], [4])
+
+
+@pair_test(3)
+async def test_spares_make_up_for_voters_that_the_setting_asks_for(lab):
+    lab.cluster.expect_removal(lab.server(2))
+    await lab.members.remove(2)
+    await lab.expect(1, 3, 3.0)
+    await lab.members.add(*await add_learner(lab, is_spare=True))
+    await lab.sleep(3.0)
+    assert roles(lab, 1) == ([1, 3], [4])
+    await lab.members.set_replicas(3)
+    await lab.until(lambda: roles(lab, 1) == ([1, 3, 4], []), 3.0)

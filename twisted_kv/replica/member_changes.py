@@ -185,12 +185,14 @@ class MemberChanges:
             if progress.refuse_removal(node, following) is None:
                 return following
         spare = next((each.node for each in members.spares if progress.is_near(each.node)), None)
+        if spare is None:
+            return None
         for member in members.places:
-            if spare is not None and member.node in silent and self._is_overdue(member.node):
+            if member.node in silent and self._is_overdue(member.node):
                 following = members.with_spare_for(member.node, spare)
                 if progress.refuse_removal(member.node, following) is None:
                     return following
-        return None
+        return members.with_missing_voter(spare)
 
     def _is_overdue(self, node: NodeID) -> bool:
         now = self._parts.clock.seconds()

@@ -74,7 +74,7 @@ class Members(msgspec.Struct, frozen=True):
         former_identities: those before; each recovery adds one.
         former_epochs: for each of these the last epoch that the recovered directory knew.
         promoted: the server that the last change has made a voter; 0: the last change was another one.
-        replicas: how many voters the group is meant to have; 0: not set. Only PAIR has an effect.
+        replicas: how many voters the group is meant to have; 0: not set. Spares make up for missing ones.
     """
 
     num: int = 0
@@ -216,6 +216,11 @@ class Members(msgspec.Struct, frozen=True):
         """
         waits, returns = {"returns": False, "is_spare": True}, {"returns": True, "is_spare": False}
         return self._with_learners({node: waits, spare: returns})
+
+    def with_missing_voter(self, spare: int) -> Members | None:
+        """Return the members after a spare has got a place that nobody has or will get; None if there is none."""
+        is_missing = len(self.places) < self.replicas and {*self.learners} <= {*self.places, *self.spares}
+        return self._with_learners({spare: {"returns": True, "is_spare": False}}) if is_missing else None
 
     def with_replicas(self, replicas: int) -> Members:
         """Return the members with this setting; the same ones if they have it."""

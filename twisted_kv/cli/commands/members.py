@@ -212,7 +212,7 @@ def let_lead(options: ConnectionOptions, group: int, node: int) -> int:
 @click.option("--replicas", type=click.IntRange(1, 999), required=True, help="Voters that the group is meant to have.")
 @pass_connection_options
 def set_replicas(options: ConnectionOptions, group: int, replicas: int) -> int:
-    """Set how many voters a group is meant to have; no server is added or removed.
+    """Set how many voters a group is meant to have; spares make up for missing ones.
 
     With 2, either of two voters goes on alone when the other one is lost. With any other number, two voters need each
     other.
