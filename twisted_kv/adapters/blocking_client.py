@@ -11,11 +11,11 @@ import time
 from collections.abc import Callable, Iterator
 from concurrent.futures import Future
 from contextlib import suppress
-from functools import partial
+from functools import partial, wraps
 from operator import methodcaller
 from queue import SimpleQueue
 from types import TracebackType
-from typing import Any, Concatenate, Generic, ParamSpec, Self, TypeVar, Unpack
+from typing import Any, Concatenate, Generic, ParamSpec, Self, TypeVar, Unpack, cast
 
 from twisted.internet.defer import CancelledError, Deferred, ensureDeferred, maybeDeferred, succeed
 from twisted.python.failure import Failure
@@ -38,6 +38,7 @@ from twisted_kv.transport.endpoints import Endpoints
 
 P = ParamSpec("P")
 T = TypeVar("T")
+F = TypeVar("F", bound=Callable[..., Any])
 L = TypeVar("L", bound=Lock)
 
 
@@ -232,6 +233,16 @@ def as_blocking(
     return copy_signature(call, method)
 
 
+def with_listed_keys(method: F) -> F:
+    """Return a method that reads an iterator of keys in the thread of its caller, where that may call the store."""
+
+    @wraps(method)
+    def call(self: Any, /, keys: Any, **kwargs: Any) -> Any:
+        return method(self, [*keys] if isinstance(keys, Iterator) else keys, **kwargs)
+
+    return cast(F, call)
+
+
 def as_iterator(
     method: Callable[Concatenate[C_co, P], KeyIterator[T]],
 ) -> Callable[Concatenate[Clerk, P], Iterator[T]]:
@@ -282,9 +293,9 @@ class Futures:
     increment = as_future(twisted_kv.Clerk.increment)
     update = as_future(twisted_kv.Clerk.update)
     transact = as_future(twisted_kv.Clerk.transact)
-    get_many = as_future(twisted_kv.Clerk.get_many)
+    get_many = with_listed_keys(as_future(twisted_kv.Clerk.get_many))
     put_many = as_future(twisted_kv.Clerk.put_many)
-    delete_many = as_future(twisted_kv.Clerk.delete_many)
+    delete_many = with_listed_keys(as_future(twisted_kv.Clerk.delete_many))
     exists = as_future(twisted_kv.Clerk.exists)
     touch = as_future(twisted_kv.Clerk.touch)
     items = as_list_future(twisted_kv.Clerk.items)
@@ -322,9 +333,9 @@ class Clerk(BlockingClient[twisted_kv.Clerk]):
     increment = as_blocking(twisted_kv.Clerk.increment)
     _replace = as_blocking(twisted_kv.Clerk._replace)
     transact = as_blocking(twisted_kv.Clerk.transact)
-    get_many = as_blocking(twisted_kv.Clerk.get_many)
+    get_many = with_listed_keys(as_blocking(twisted_kv.Clerk.get_many))
     put_many = as_blocking(twisted_kv.Clerk.put_many)
-    delete_many = as_blocking(twisted_kv.Clerk.delete_many)
+    delete_many = with_listed_keys(as_blocking(twisted_kv.Clerk.delete_many))
     exists = as_blocking(twisted_kv.Clerk.exists)
     touch = as_blocking(twisted_kv.Clerk.touch)
     items = as_iterator(twisted_kv.Clerk.items)
