@@ -225,6 +225,21 @@ def test_a_full_disk_ends_the_maintenance_of_the_file(env, monkeypatch):
     assert env.failures == []
 
 
+def test_the_entries_that_a_snapshot_replaces_are_deleted(env, monkeypatch):
+    """Without a later checkpoint: the group may be idle."""
+    trimmed = []
+
+    async def install(source, endpoint):
+        return 9, 2
+
+    monkeypatch.setattr(env.checkpoints._installer, "install", install)
+    monkeypatch.setattr(env.checkpoints._log_store, "trim", lambda *call: trimmed.append(call[:2]) or len(trimmed) == 2)
+    env.checkpoints.install_snapshot("source", "endpoint")
+    for _ in range(5):
+        one_turn(env.clock)
+    assert trimmed == [(9, 2)] * 2 and not env.checkpoints.busy
+
+
 def test_a_full_disk_does_not_wait_for_a_snapshot_that_waits_for_the_maintenance(env, monkeypatch):
     """The installation would wait for the save, and the save for disk space."""
     begun = []

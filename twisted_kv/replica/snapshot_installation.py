@@ -119,12 +119,12 @@ class SnapshotInstaller:
         """The replica stops: a cancelled installation ends without a report."""
         self._stopped = True
 
-    async def install(self, source: SnapshotSource, endpoint: str) -> None:
-        """Fetch and install the snapshot of a peer, and report the result to the core."""
+    async def install(self, source: SnapshotSource, endpoint: str) -> tuple[int, int] | None:
+        """Fetch and install the snapshot of a peer, and report the result to the core. Return its index and term."""
         self._installing = True
         try:
             try:
-                await self._fetch_and_replace(source, endpoint)
+                return await self._fetch_and_replace(source, endpoint)
             except SaveRefused as refused:
                 await self._wait_for_room(source, refused)
         except (SnapshotUnusable, NotSent, LostAnswer, Malformed, CancelledError) as error:
@@ -143,6 +143,7 @@ class SnapshotInstaller:
         finally:
             self._installing = self._transaction_open = self._cancelled = False
             self.fetched_bytes = 0
+        return None
 
     async def _wait_for_room(self, source: SnapshotSource, refused: SaveRefused) -> None:
         """The disk is full: keep the old state and ask again later, unless the data are replaced already."""
@@ -159,7 +160,7 @@ class SnapshotInstaller:
         await deferLater(self._clock, DISK_FULL_PAUSE_SECONDS)
         self._replica.step(SnapshotFailed())
 
-    async def _fetch_and_replace(self, source: SnapshotSource, endpoint: str) -> None:
+    async def _fetch_and_replace(self, source: SnapshotSource, endpoint: str) -> tuple[int, int]:
         run = self._data_disk.run
         checkpoint = await run(partial(self._data_store.checkpoint, True))
         received: deque[Batch] = deque()
@@ -200,6 +201,7 @@ class SnapshotInstaller:
         )
         self._replica.resume(answer.index)
         self._replica.step(SnapshotInstalled(answer.index, answer.term))
+        return answer.index, answer.term
 
     async def _receive(self, checkpoint: ICheckpoint, endpoint: str, received: deque[Batch]) -> RowsAnswer:
         """Receive the peer's snapshot; each chunk is decoded and written while the peer sends the next one."""
