@@ -123,9 +123,9 @@ def test_every_kind_of_call_in_a_script(node: str) -> None:
 @pytest.mark.pure
 def test_the_keys_of_a_scan_can_be_passed_to_calls_on_many_keys(node: str) -> None:
     with Clerk([node]) as clerk:
-        clerk.put_many({"many/a": "1", "many/b": "2"})
-        assert clerk.futures.get_many(clerk.keys("many/")).result() == {"many/a": "1", "many/b": "2"}
-        assert clerk.delete_many(keys=clerk.keys("many/")) == 2
+        clerk.put_many({"scanned/a": "1", "scanned/b": "2"})
+        assert clerk.futures.get_many(clerk.keys("scanned/")).result() == {"scanned/a": "1", "scanned/b": "2"}
+        assert clerk.delete_many(keys=clerk.keys("scanned/")) == 2
 
 
 def test_the_function_of_an_update_runs_in_the_thread_of_the_caller(node: str) -> None:

@@ -22,7 +22,7 @@ def verbs_in(module):
 
 def test_the_table_of_callers_has_every_verb_once():
     table = DOC.partition("| who calls | verbs |")[2].partition("\n\n")[0]
-    assert sorted(re.findall(r"`([a-z]+(?:_[a-z]+)?)`(?!:)", table)) == sorted(verbs_in(protocol))
+    assert sorted(re.findall(r"`([a-z]+(?:_[a-z]+)*)`(?!:)", table)) == sorted(verbs_in(protocol))
 
 
 def test_the_table_of_large_bodies_has_every_verb():

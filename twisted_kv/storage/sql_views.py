@@ -36,6 +36,7 @@ _COMMANDS: Final = {
     "E": "enroll",
     "A": "administer",
     "C": "claim",
+    "V": "end epoch",
 }
 
 
