@@ -295,7 +295,7 @@ async def run_command(harness, *arguments, error=None):
     command = [sys.executable, "-m", "twisted_kv.cli", *common, *arguments, "--json"]
     result = await harness.in_thread(lambda: subprocess.run(command, capture_output=True, text=True, check=False))
     if error is not None:
-        assert (result.returncode, result.stdout) == (1, "") and error in result.stderr
+        assert (result.returncode, result.stdout) == (1, "") and error in result.stderr, result
         return None
     assert result.returncode == 0, result.stderr
     return json.loads(result.stdout)

@@ -158,7 +158,7 @@ class ControllerHandlers(Handlers):
             return None
         if not reports.are_complete(known.groups.keys()):
             return not_yet
-        gid, applied = max(reports.applied.items(), key=lambda report: report[1], default=(0, 0))
+        gid, applied = max(sorted(reports.applied.items()), key=lambda report: report[1], default=(0, 0))
         if applied <= known.num:
             return None
         # This controller may not have applied its whole log yet.
