@@ -164,6 +164,20 @@ def test_ctrl_c_during_the_writes_lets_them_finish(clerk, capsys):
     assert "interrupt again" in capsys.readouterr().err
 
 
+def test_ctrl_c_right_after_the_state_was_written_lets_the_writes_finish(clerk, monkeypatch):
+    wait, interrupt = Output._wait, interrupting(1)
+
+    def wait_and_interrupt(*arguments):
+        count = wait(*arguments)
+        interrupt(0, 0)
+        return count
+
+    monkeypatch.setattr(Output, "_wait", wait_and_interrupt)
+    with pytest.raises(KeyboardInterrupt):
+        replace(clerk, NEW)
+    assert dict(clerk.items()) == NEW | {STATE: "complete"}
+
+
 def test_incomplete_results_are_marked_until_the_next_job(clerk):
     with pytest.raises(KeyboardInterrupt):
         replace(clerk, NEW, interrupting(2))

@@ -133,8 +133,7 @@ class Output:
         former = self._clerk.keys(self._into, timeout=self._lease.ttl)
         self._insert("INSERT OR IGNORE", ((key, None) for key in former))
         total = self._count()
-        self._write([self._state("writing")])
-        done = 0
+        done, has_begun = 0, False
 
         def on_written(keys: int) -> None:
             nonlocal done
@@ -142,6 +141,9 @@ class Output:
             on_progress(done, total)
 
         def finish() -> None:
+            nonlocal has_begun
+            self._write([self._state("writing")])
+            has_begun = True
             self._write(self._batches(skipped=done), on_written)
             self._write([self._state("complete")])
 
@@ -153,6 +155,8 @@ class Output:
                 finish()
                 raise
         except (KVError, sqlite3.Error) as error:
+            if not has_begun:
+                raise
             raise OutcomeUnknown(f"{self._into!r} may be replaced in part: {error}; run the job again") from None
         return Replaced(written, total - written)
 
