@@ -11,10 +11,11 @@ sys.path.insert(0, str(Path(__file__).parents[1] / "scenarios"))
 from kv_lab import GID
 from lab_cluster import TIMEOUT_SECONDS
 from pair_lab import PairLab, View, pair_test
+from recovery_steps import recover_alone
 
 from twisted_kv.errors import BadRequest
 from twisted_kv.state_machine.members import CONTROLLERS
-from twisted_kv.transport.protocol import CTL_END_EPOCH
+from twisted_kv.transport.protocol import ADM_CUT, ANSWERS, CTL_END_EPOCH, CUT_REQUEST, Busy, CutRequest
 
 
 @pytest.fixture(params=["raft", "paxos"])
@@ -232,3 +233,34 @@ async def test_spares_make_up_for_voters_that_the_setting_asks_for(lab):
     assert roles(lab, 1) == ([1, 3], [4])
     await lab.members.set_replicas(3)
     await lab.until(lambda: roles(lab, 1) == ([1, 3, 4], []), 3.0)
+
+
+@pair_test()
+async def test_a_server_that_restarts_alone_knows_the_controllers_that_have_replaced_the_listed_ones(lab):
+    admin, listed = lab.member_admin(CONTROLLERS), lab.endpoints(CONTROLLERS)
+    for old in lab.controllers:
+        new = lab.cluster.add_server(CONTROLLERS)
+        lab.cluster.expect_removal(old)
+        await admin.replace(lab.cluster.node_of(old), lab.cluster.node_of(new), lab.cluster.peer_endpoint(new), False)
+        await lab.sleep(3.0)
+        lab.cluster.forget(old)
+    await lab.stop_servers()
+    lab.cluster._factory._controllers = lambda: listed
+    await lab.start(GID, 2)
+    await lab.expect(2, seconds=5.0)
+
+
+@pair_test()
+async def test_a_server_that_was_recovered_by_mistake_answers_neither_clients_nor_backups(lab):
+    await lab.stop(GID, 1)
+    await lab.recorded(lab.clerk(), "put", "a", "only at 2")
+    lab.cluster.checker.excluded.add(lab.server(1))
+    lab.cluster.checker.storage.on_restored = lambda *_: None  # it does not see what the recovery saves
+    recover_alone(lab.cluster, lab.server(1))
+    await lab.until(lambda: lab.status(1)["role"] == "leader", 5.0)
+    await lab.sleep(3.0)
+    network = lab.cluster.hub.at(lab._world.host("backup"))
+    answer = await network.call(lab.endpoints(GID)[0], ADM_CUT, CUT_REQUEST.encode(CutRequest(GID)), 5.0)
+    assert isinstance(ANSWERS.decode(answer), Busy)
+    for _ in range(5):
+        assert await lab.recorded(lab.clerk(), "get", "a") == "only at 2"

@@ -91,7 +91,7 @@ class Member:
         self._backups = BackupHandlers(
             parts.node,
             parts.gid,
-            lambda: self.replica,
+            self._answering,
             lambda: None if self._running is None else self._running.checkpoints,
             Snapshots(parts.gid, data, disk, clock, BACKUP_SECONDS_MAX),
             parts.stats,
@@ -105,7 +105,7 @@ class Member:
             WHO: self._identify,
             **self._requests.handlers,
             **(self._backups.handlers if parts.kind == "group" else {}),
-            **make_handlers(lambda: None if self._running is None else self._running.answering, self.long_polls),
+            **make_handlers(self._answering, self.long_polls),
         }
 
     @property
@@ -286,6 +286,9 @@ class Member:
             tuple([(voter.node, voter.endpoint) for voter in members.voters]),
         )
         return succeed(IAM.encode(iam))
+
+    def _answering(self) -> Replica | None:
+        return None if self._running is None else self._running.answering
 
     def _cluster(self) -> str:
         return str(self.parts.machine.status().get("cluster", ""))

@@ -21,7 +21,8 @@ from twisted_kv.consensus.types import (
     SoftState,
 )
 from twisted_kv.constants import MIB
-from twisted_kv.errors import StartRefused
+from twisted_kv.errors import Overloaded, StartRefused
+from twisted_kv.interfaces import SaveRefused
 from twisted_kv.replica.checkpoints import Checkpoints
 from twisted_kv.replica.epochs import Epochs
 from twisted_kv.replica.expiry_clock import Clocked, ExpiryClock
@@ -82,6 +83,7 @@ class RunningMember:
         self._parts = parts = server.parts
         self._record = record = server.record
         self._group = cast(GroupMachine, parts.machine) if parts.kind == "group" else None
+        self._controllers_num = 0 if self._group is None else self._group.controllers.num
         self._watched: set[tuple[NodeID, str]] = set()
         self._led_since: float | None = None
         self._stopped = False
@@ -149,11 +151,16 @@ class RunningMember:
 
     @property
     def answering(self) -> Replica | None:
-        """The replica, unless it leads a group that has just started, perhaps after it was recovered without these
-        servers. Then it answers clients only when the controllers have said who has the claim, or are silent."""
+        """The replica, unless it leads a group that may not serve; then clients go on to the other servers.
+
+        That is a recovered group without the claim, or one that has just started, perhaps after it was recovered
+        without these servers: it answers when the controllers have said who has the claim, or are silent.
+        """
         group, replica = self._group, self.replica
         if group is None or group.has_confirmed_claim or not replica.is_leader or self._led_since is None:
             return replica
+        if group.lacks_claim:
+            return None
         return None if self._parts.clock.seconds() - self._led_since < CLAIM_SECONDS else replica
 
     def status(self) -> dict[str, Any]:
@@ -201,6 +208,11 @@ class RunningMember:
         self.checkpoints.on_applied(entries)
         self._reconciler.poke()
         self._server.long_polls.check()
+        if self._group is not None and self._group.controllers.num != self._controllers_num:
+            # After a restart the log is applied only when there is a leader, for which a pair needs the controllers.
+            self._controllers_num = self._group.controllers.num
+            written = ensureDeferred(self.checkpoints.write_up_to(self.replica.applied))
+            written.addErrback(lambda failure: failure.trap(SaveRefused, Overloaded, CancelledError))
 
     def on_soft_state(self, standing: SoftState) -> None:
         if self._led_since is None and standing.leader != NOBODY:
