@@ -59,7 +59,7 @@ def test_a_former_leader_does_not_count() -> None:
     ("fields", "advice"),
     [
         ({"leader": 0, "voters": 2}, "one answers as a voter; its log says why it does not go on alone"),
-        ({"voter": False, "voters": 1}, "none answers as a voter; start the one that went on alone"),
+        ({"voter": False, "voters": 1}, "none answers as a voter; start the last one that voted"),
     ],
 )
 def test_one_of_two_that_cannot_serve(fields: dict[str, Any], advice: str) -> None:

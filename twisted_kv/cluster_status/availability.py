@@ -171,4 +171,4 @@ def outage_text(outage: Mapping[str, Any]) -> str:
         return text
     if voters:
         return f"{text}; its log says why it does not go on alone"
-    return f"{text}; start the one that went on alone, with its directory: it has the newest writes"
+    return f"{text}; start the last one that voted, with its directory: it has the newest writes"
