@@ -5,7 +5,7 @@ from __future__ import annotations
 from typing import Any
 
 import pytest
-from hypothesis import given
+from hypothesis import assume, example, given
 from hypothesis import strategies as st
 from twisted.internet.defer import AlreadyCalledError, Deferred, fail, succeed
 from twisted.python.failure import Failure
@@ -77,9 +77,12 @@ def behaviour(kind: type[Deferred[Any]], steps: list[str], fired_after: int, out
 
 
 @given(st.lists(st.sampled_from(STEPS), max_size=6), st.integers(0, 6), st.sampled_from(["result", "errback"]))
+@example(["pause", "fired", "add", "value"], 3, "result")
 def test_callbacks_see_what_they_would_see_with_another_deferred(
     steps: list[str], fired_after: int, outcome: str
 ) -> None:
+    # Twisted's own Deferred loops for ever if a callback pauses it and a later one resumes a coroutine.
+    assume("pause" not in steps or "await" not in steps[steps.index("pause") :])
     expected = behaviour(Deferred, steps, fired_after, outcome)
     assert behaviour(FastDeferred, steps, fired_after, outcome) == expected
 

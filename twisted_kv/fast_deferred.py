@@ -42,7 +42,14 @@ class FastDeferred(Deferred[Any]):
             self.result = result
         self._runningCallbacks = False
         if callbacks:
+            # If a callback has paused it, Twisted would run the next ones all the same, but would not begin with them.
+            callbacks.insert(0, ((self._pause_again, (self.paused,), {}), None))
+            self.paused = 0
             self._runCallbacks()
+
+    def _pause_again(self, result: Any, paused: int) -> Any:
+        self.paused = paused
+        return result
 
 
 def _second(_: Any, result: Any) -> Any:
