@@ -24,7 +24,8 @@ COMPILED = {
     ),
     "twisted_kv/state_machine": (
         "change_log client_requests content_hash key_order key_table operations parted_dict range_reads records "
-        "session_eviction sessions shard shard_group shard_moves shard_table"
+        "session_eviction sessions shard shard_group shard_moves shard_table transaction_checks "
+        "transaction_execution"
     ),
     "twisted_kv/transport": "banana broker connection dispatcher early_write fast_codec jelly",
     "twisted_kv/replica": "group_handlers handlers load_shedding peer_messages pending ready_loop stats",
@@ -32,6 +33,7 @@ COMPILED = {
         "batcher clerk group_client leader_client load_shedding pending_calls read_batcher server_search sessions "
         "write_batcher"
     ),
+    "twisted_kv/redis": "commands connection dispatch replies shard_queue shard_reads store view",
 }
 """Folder → modules. Others define message types, whose annotations msgspec reads, or are used rarely."""
 TYPE_CHECKER = ["--follow-imports=silent", "--ignore-missing-imports", "--no-warn-unused-ignores"]

@@ -6,8 +6,9 @@ from twisted_kv.errors import BadRequest, ValueTooLarge
 from twisted_kv.redis.stored_keys import Item
 from twisted_kv.redis.view import CHANGES_MAX, HANDLED_BYTES_MAX, KEYS_MAX, View
 from twisted_kv.state_machine.key_table import KeyTable
+from twisted_kv.state_machine.transaction_checks import check_parts
 from twisted_kv.state_machine.transaction_execution import execute_transaction
-from twisted_kv.state_machine.transactions import TRANSACTION_RESULTS, TRANSACTIONS, check_parts
+from twisted_kv.state_machine.transactions import TRANSACTION_RESULTS, TRANSACTIONS
 
 
 @pytest.mark.parametrize(("count", "changed"), [(1, 0), (128, 127), (129, 0), (129, 128), (KEYS_MAX, 300)])

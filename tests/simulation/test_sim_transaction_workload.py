@@ -6,7 +6,8 @@ from typing import Any
 
 from twisted_kv.simulation.runner.transaction_workload import TransactionClient
 from twisted_kv.simulation.world import World
-from twisted_kv.state_machine.transactions import TRANSACTIONS, Step, check_transaction
+from twisted_kv.state_machine.transaction_checks import check_transaction
+from twisted_kv.state_machine.transactions import TRANSACTIONS, Step
 
 
 def test_random_transactions_are_valid_and_all_their_keys_expire() -> None:

@@ -7,8 +7,9 @@ from hypothesis import strategies as st
 
 from twisted_kv.state_machine.creation_order import RANGES_MAX
 from twisted_kv.state_machine.key_table import KEY_SPACE, KeyTable
+from twisted_kv.state_machine.transaction_checks import check_parts
 from twisted_kv.state_machine.transaction_execution import execute_transaction
-from twisted_kv.state_machine.transactions import TRANSACTION_RESULTS, ByAge, Step, Transaction, check_parts
+from twisted_kv.state_machine.transactions import TRANSACTION_RESULTS, ByAge, Step, Transaction
 
 KEYS = st.sampled_from(["a", "b1", "b2", "b3", "c"])
 

@@ -12,7 +12,8 @@ from twisted_kv.state_machine import expiry, transaction_execution
 from twisted_kv.state_machine.commands import AdvanceClock, Done, Entry, Operation, Read, Refused
 from twisted_kv.state_machine.leases import LEASE_CHANGES, LEASE_MAX, LeaseChange, check_lease_change
 from twisted_kv.state_machine.shard import Shard
-from twisted_kv.state_machine.transactions import TRANSACTION_RESULTS, TRANSACTIONS, Step, Transaction, check_request
+from twisted_kv.state_machine.transaction_checks import check_request
+from twisted_kv.state_machine.transactions import TRANSACTION_RESULTS, TRANSACTIONS, Step, Transaction
 
 LIMIT = 100
 OTHER = f"{{{K0}}}2"

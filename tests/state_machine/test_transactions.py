@@ -6,11 +6,12 @@ from typing import Any
 
 import pytest
 
-from twisted_kv.state_machine import transaction_execution, transactions
+from twisted_kv.state_machine import transaction_checks, transaction_execution
 from twisted_kv.state_machine.commands import Done, Entry, Operation, Refused
 from twisted_kv.state_machine.configuration import shard_of
 from twisted_kv.state_machine.key_table import KeyTable
 from twisted_kv.state_machine.operations import LEVELS, fnv1a
+from twisted_kv.state_machine.transaction_checks import check_request, check_transaction
 from twisted_kv.state_machine.transaction_execution import execute_transaction
 from twisted_kv.state_machine.transactions import (
     DEPTH_MAX,
@@ -21,8 +22,6 @@ from twisted_kv.state_machine.transactions import (
     Step,
     Transaction,
     TransactionResult,
-    check_request,
-    check_transaction,
     keys_read,
     keys_written,
 )
@@ -224,7 +223,7 @@ def test_what_a_transaction_reads_and_writes() -> None:
 
 def test_every_replica_must_know_the_operations_in_a_transaction(monkeypatch: pytest.MonkeyPatch) -> None:
     """One that does not would stop at the command."""
-    monkeypatch.setattr(transactions, "FEATURE_LEVEL", 1)
+    monkeypatch.setattr(transaction_checks, "FEATURE_LEVEL", 1)
     monkeypatch.setitem(LEVELS, "i", 1)
     refused = check_request(Operation("i", "k", "1", 1, 1, 1), LIMIT, 1, 0)
     assert refused is not None and refused.error == "Unavailable"

@@ -14,6 +14,7 @@ from twisted_kv.constants import VALUE_BYTES_CEILING
 from twisted_kv.errors import BadRequest, KVError, ValueTooLarge, WrongType, by_name
 from twisted_kv.state_machine.commands import Entry
 from twisted_kv.state_machine.rows import Value
+from twisted_kv.state_machine.transaction_checks import check_part
 from twisted_kv.state_machine.transactions import (
     STEPS_MAX,
     TRANSACTION_RESULTS,
@@ -21,7 +22,6 @@ from twisted_kv.state_machine.transactions import (
     Condition,
     Step,
     Transaction,
-    check_part,
 )
 
 

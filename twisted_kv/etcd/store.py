@@ -18,14 +18,8 @@ from twisted_kv.etcd.space import Space
 from twisted_kv.state_machine.commands import FROM_NOW_ON, ChangesPage, KeyRange, Position
 from twisted_kv.state_machine.configuration import shard_of
 from twisted_kv.state_machine.leases import LeaseChange
-from twisted_kv.state_machine.transactions import (
-    READ_STEP,
-    TRANSACTIONS,
-    Step,
-    Transaction,
-    TransactionResult,
-    check_parts,
-)
+from twisted_kv.state_machine.transaction_checks import check_parts
+from twisted_kv.state_machine.transactions import READ_STEP, TRANSACTIONS, Step, Transaction, TransactionResult
 from twisted_kv.state_machine.users import ANONYMOUS, Users
 
 READ_BYTES_MAX: Final = 32 * KIB

@@ -25,10 +25,10 @@ from twisted_kv.redis.state import Client, Listener
 from twisted_kv.transport.early_write import writer
 from twisted_kv.transport.rate_limited_log import RateLimitedLogger
 
-CONNECTIONS_MAX: Final = 800
+CONNECTIONS_MAX = 800
 AHEAD_BYTES: Final = 1 * MIB
 """With so many bytes of requests that wait for the store, no more are read."""
-WAITING_BYTES_MAX: Final = 256 * MIB
+WAITING_BYTES_MAX = 256 * MIB
 """Of the requests of all connections that are not executed yet."""
 UNAUTHENTICATED_BYTES_MAX: Final = 2 * AHEAD_BYTES
 WRITE_BYTES: Final = 1 * MIB

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import secrets
+from collections.abc import AsyncIterator
 from typing import Final
 
 from twisted_kv.errors import NotAuthorized
@@ -11,8 +12,9 @@ from twisted_kv.redis.patterns import Pattern
 from twisted_kv.redis.replies import OK, SYNTAX, RedisError, Reply
 from twisted_kv.redis.shard_queue import Job
 from twisted_kv.redis.state import Client
+from twisted_kv.redis.store import Store
 from twisted_kv.redis.stored_keys import PREFIXES, key_of
-from twisted_kv.redis.view import View
+from twisted_kv.redis.view import KEYS_MAX, View
 from twisted_kv.state_machine.users import missing_right_text
 
 CURSORS_MAX: Final = 10_000
@@ -27,7 +29,7 @@ async def keys(client: Client, text: bytes) -> Reply:
     """KEYS pattern"""
     pattern, found = Pattern(text), []
     with client.using_store() as store:
-        async for page in store.read_pages(client.prefix + pattern.prefix.decode("latin-1")):
+        async for page in _read_pages(store, client.prefix + pattern.prefix.decode("latin-1")):
             found += _matching(client, page, pattern)
     return found
 
@@ -66,7 +68,7 @@ async def dbsize(client: Client) -> Reply:
 async def randomkey(client: Client) -> Reply:
     """RANDOMKEY: one of the first page."""
     with client.using_store() as store:
-        async for page in store.read_pages(client.prefix):
+        async for page in _read_pages(store, client.prefix):
             if page:
                 return key_of(secrets.choice(page), client.prefix)
     return None
@@ -90,11 +92,19 @@ async def _flush(client: Client, prefixes: list[str], words: tuple[bytes, ...]) 
         raise NotAuthorized(missing_right_text(client.caller, "read all keys that would be deleted"))
     with client.using_store() as store:
         for prefix in prefixes:
-            async for page in store.read_pages(prefix):
+            async for page in _read_pages(store, prefix):
                 for reply in await store.execute([Job(View.delete, (key,), (key,)) for key in page]):
                     if reply is not None:
                         raise reply
     return OK
+
+
+async def _read_pages(store: Store, prefix: str) -> AsyncIterator[list[str]]:
+    """Yield all keys with a prefix, at most KEYS_MAX at a time."""
+    start: str | None = ""
+    while start is not None:
+        keys, start = await store.read_page(prefix, start, KEYS_MAX)
+        yield keys
 
 
 def _matching(client: Client, stored: list[str], pattern: Pattern) -> list[bytes]:

@@ -16,7 +16,7 @@ Reply = Any
 OK: Final = "OK"
 NO_ARRAY: Final = object()
 """RESP2 distinguishes a missing array from a missing string."""
-REPLY_BYTES_MAX: Final = 128 * MIB
+REPLY_BYTES_MAX = 128 * MIB
 
 SYNTAX: Final = "ERR syntax error"
 CROSS_SHARD: Final = "CROSSSLOT Keys in request don't hash to the same slot"

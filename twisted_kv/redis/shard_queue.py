@@ -11,7 +11,6 @@ from collections import deque
 from collections.abc import Callable, Sequence
 from typing import Any, Final
 
-import msgspec
 from twisted.internet.defer import Deferred, DeferredList, ensureDeferred
 from twisted.internet.interfaces import IReactorTime
 from twisted.internet.task import deferLater
@@ -35,15 +34,18 @@ PAUSE_SECONDS_MAX: Final = 0.2
 _AFTER_FAILURE: Final = "an earlier command on this shard has failed"
 
 
-class Job(msgspec.Struct, gc=False):
+class Job:
     """A command that is executed atomically: ``run(view, *arguments)`` returns its reply, or raises a RedisError.
 
     It can run several times, so it may change nothing but the view. ``keys`` are all that it can use.
     """
 
-    run: Callable[..., Reply]
-    arguments: Sequence[Any]
-    keys: Sequence[str] = ()
+    __slots__ = ("arguments", "keys", "run")
+
+    def __init__(self, run: Callable[..., Reply], arguments: Sequence[Any], keys: Sequence[str] = ()) -> None:
+        self.run = run
+        self.arguments = arguments
+        self.keys = keys
 
     def reply(self, view: View) -> Reply:
         """Run it."""

@@ -6,7 +6,7 @@ commands on several shards are refused.
 
 from __future__ import annotations
 
-from collections.abc import AsyncIterator, Callable, Sequence
+from collections.abc import Callable, Sequence
 from functools import partial
 from itertools import chain
 from typing import Any
@@ -98,13 +98,6 @@ class Store:
         page = await self._clerk._read_page(request)
         keys = [key for key, value in zip(page.keys, page.values, strict=True) if from_stored(value, now) is not None]
         return keys, None if page.rest is None else page.rest[0]
-
-    async def read_pages(self, prefix: str) -> AsyncIterator[list[str]]:
-        """Yield all keys with a prefix, at most KEYS_MAX at a time."""
-        start: str | None = ""
-        while start is not None:
-            keys, start = await self.read_page(prefix, start, KEYS_MAX)
-            yield keys
 
     async def _count_shards(self) -> int:
         shards = await self._clerk.count_shards(self._clock.seconds() + CALL_TIMEOUT_SECONDS)

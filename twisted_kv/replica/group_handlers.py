@@ -49,7 +49,8 @@ from twisted_kv.state_machine.move_commands import (
     PullRows,
 )
 from twisted_kv.state_machine.operations import check_key
-from twisted_kv.state_machine.transactions import OLD_SERVERS, check_request, check_transaction
+from twisted_kv.state_machine.transaction_checks import check_request, check_transaction
+from twisted_kv.state_machine.transactions import OLD_SERVERS
 from twisted_kv.state_machine.write_requests import decode_write
 from twisted_kv.transport.protocol import (
     KV_CLOSE,

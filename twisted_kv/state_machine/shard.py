@@ -233,9 +233,10 @@ class Shard:
             history.stop()
 
     def _change_keys(self, changed: Mapping[str, Value | None], ends: Mapping[str, End]) -> None:
-        if changed:
+        if self._change_log is not None or self._hash_job is not None:
             for key, record in changed.items():
                 self._record_change(key, self.keys.get(key), None if record is None else value_in(record))
+        if changed:
             self.keys.store_all(changed, ends)
 
     def _record_change(self, key: str, old: Value | None, new: Value | None) -> None:
