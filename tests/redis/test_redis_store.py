@@ -26,3 +26,12 @@ def test_atomic_commands_are_not_divided(server: SimulatedRedis) -> None:
 
 def test_the_error_of_a_part_is_that_of_the_command(server: SimulatedRedis) -> None:
     assert server.connect().ask(["MGET", *range(20), "k" * 5000]).startswith("-ERR the key has 5006 bytes")
+
+
+@pytest.mark.parametrize("database", [0, 1])
+def test_a_refused_set_of_a_pipeline_leaves_the_others(server: SimulatedRedis, database: int) -> None:
+    client = server.connect(database)
+    assert client.ask_all(["SET", "a", 1], ["SET", "b", 2], ["SET", "a", 3]) == ["OK"] * 3
+    first, refused, last = client.ask_all(["SET", "b", 4], ["SET", "k" * 5000, 5], ["SET", "c", 6])
+    assert (first, refused[:16], last) == ("OK", "-ERR the key has", "OK")
+    assert client.ask(["MGET", "a", "b", "c"]) == [b"3", b"4", b"6"]

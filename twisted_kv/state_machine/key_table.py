@@ -205,7 +205,8 @@ class KeyTable:
         for key, record in changed.items():
             self.store(key, record)
         for key, end in ends.items():
-            self.expiries.set(key, end.ttl_ms, end.lease)
+            if end is not NO_END or self.expiries.entries:
+                self.expiries.set(key, end.ttl_ms, end.lease)
 
     def start_history(self) -> int:
         """Record the changes from now on; return the first recorded revision.

@@ -152,7 +152,7 @@ class _Execution:
             self.changed[step.key] = None if new is None else next_record(record, new, self._revision)
             if rules.ends_ttl and not step.keeps_end:
                 self.ends[step.key] = End(step.ttl_ms, step.lease) if step.ttl_ms or step.lease else NO_END
-        if isinstance(outcome.value, str | bytes):
+        if isinstance(outcome.value, (str, bytes)):
             self._count_result(size_of(outcome.value))
         return outcome.value
 
