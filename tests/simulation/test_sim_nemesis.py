@@ -49,6 +49,9 @@ def test_each_fault_has_an_effect_and_ends_by_itself(fault):
         assert cluster.is_healthy()
         nemesis.reach_crash_point("after leave", "a1")
         assert cluster.hub.is_cut("c1", "a1") and not cluster.hub.is_cut("a1", "c1")
+    if fault == "isolate_at_leave":
+        nemesis.reach_crash_point("after leave", "a1")
+        assert cluster.hub.is_cut("a1", "c1")
     if fault == "crash_while_saving":
         assert any(disk.trap_before or disk.trap_after for name in cluster.alive for disk in cluster.disks(name))
         for name in cluster.alive:

@@ -109,6 +109,21 @@ class Nemesis(Crashes, CrashPoints, NetworkFaults, ProcessFaults):
 
         self._handlers["after leave"] = reunite
 
+    def isolate_at_leave(self) -> float:
+        """Cut the links within a group. The first server that leaves its epoch does not reach the controllers for a
+        while, so that the other one asks before it."""
+        seconds, groups = self._plan.lasting_seconds[1], self._cluster.groups
+
+        def isolate(member: str) -> None:
+            for controller in groups[0]:
+                self._cluster.hub.cut(member, controller)
+                self._world.clock.callLater(seconds / 5, self._restore_link, self._network_fault, member, controller)
+
+        self._start_network_fault(seconds)
+        self._cluster.hub.partition(*[[name] for name in groups[max(groups)]])
+        self._handlers["after leave"] = isolate
+        return seconds
+
     def reach_crash_point(self, moment: str, member: str) -> None:
         """Handle a member at a crash point."""
         if moment == "before lead":

@@ -371,7 +371,7 @@ PLANS: Final[Mapping[str, Plan]] = {
             | {"isolate_leader": 3.0, "minority": 2.0, "one_way": 2.0, "cut_off_controllers": 1.0, "halves": 3.0}
             | {"pause": 1.0, "pause_leader": 2.0, "withhold": 1.0, "storm": 1.0, "slow_disk": 1.0}
             | {"stalled_disk": 0.5, "full_disk": 0.5, "power_cut": 1.0}
-            | {"kill_at_epoch": 2.0, "split_at_promotion": 5.0, "reunite_at_leave": 4.0},
+            | {"kill_at_epoch": 2.0, "split_at_promotion": 5.0, "reunite_at_leave": 4.0, "isolate_at_leave": 3.0},
             (0.2, 1.0),
             shape=ShapeHints(groups=(1,), reads=0.4, coordination=0.0, replacements=True, self_changing=1.0),
             consensus=MIXED,
