@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import ast
 import os
 import shutil
 import subprocess
@@ -100,6 +101,19 @@ def test_an_editable_install(clone: Path, bare_python: Path) -> None:
 def test_a_checkout(clone: Path, bare_python: Path) -> None:
     help_text = twistd_help(bare_python, clone)
     assert all(service in help_text for service in SERVICES)
+
+
+def test_compiled_functions_name_each_kind_of_error_differently() -> None:
+    """In a coroutine, mypyc gives a name the type of its first error, and raises a TypeError for any other."""
+    statements = ast.parse((ROOT / "setup.py").read_text()).body
+    [table] = [each.value for each in statements if ast.unparse(each).startswith("COMPILED =")]
+    files = [f"{folder}/{name}.py" for folder, names in ast.literal_eval(table).items() for name in names.split()]
+    for file in files:
+        for function in ast.walk(ast.parse((ROOT / file).read_text())):
+            if isinstance(function, ast.FunctionDef | ast.AsyncFunctionDef):
+                handlers = [each for each in ast.walk(function) if isinstance(each, ast.ExceptHandler) and each.name]
+                kinds = {(each.name, ast.unparse(each.type)) for each in handlers}
+                assert len(dict(kinds)) == len(kinds), f"{file}: {function.name}"
 
 
 def test_the_plugin_imports_nothing_from_the_package() -> None:

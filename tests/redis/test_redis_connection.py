@@ -61,6 +61,7 @@ def test_connections_are_limited(server: SimulatedRedis, monkeypatch: pytest.Mon
     assert (first.transport.connected, second.transport.connected) == (True, False)
 
 
+@pytest.mark.pure
 def test_a_bug_ends_only_its_connection(
     server: SimulatedRedis, client: Connection, monkeypatch: pytest.MonkeyPatch, logged_errors: list[Any]
 ) -> None:

@@ -55,6 +55,7 @@ def test_only_one_client_gets_a_lock(servers: list[SimulatedRedis]) -> None:
         assert [client.replies() for client in clients].count(["OK"]) == 1
 
 
+@pytest.mark.pure
 def test_a_busy_listener_lets_others_change_a_key(servers: list[SimulatedRedis]) -> None:
     cluster = servers[0].cluster
     busy, other = servers[0].connect(1), servers[1].connect(1)
@@ -68,6 +69,7 @@ def test_a_busy_listener_lets_others_change_a_key(servers: list[SimulatedRedis])
     assert next_began - ended >= 2 * (ended - began) > 0
 
 
+@pytest.mark.pure
 def test_keys_that_are_read_one_by_one_are_of_one_moment(servers: list[SimulatedRedis]) -> None:
     reader, writer = [server.connect(1) for server in servers]
     writer.ask("MSET a 1 b 1")

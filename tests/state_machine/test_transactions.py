@@ -105,6 +105,7 @@ def test_a_refusal_does_not_depend_on_the_version_of_python(table: KeyTable) -> 
         assert isinstance(outcome, Refused) and outcome.text.startswith(f"'é\\U{ord(character):08x}': ")
 
 
+@pytest.mark.pure
 def test_the_size_of_the_results_is_limited(table: KeyTable, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(transaction_execution, "VALUE_BYTES_CEILING", 20)
     table.change("large", "x" * 6)
@@ -113,6 +114,7 @@ def test_the_size_of_the_results_is_limited(table: KeyTable, monkeypatch: pytest
     assert isinstance(two.outcome, Refused) and two.outcome.error == "ValueTooLarge"
 
 
+@pytest.mark.pure
 def test_the_names_of_keys_count_for_the_size_of_the_results(table: KeyTable, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(transaction_execution, "VALUE_BYTES_CEILING", 50)
     table.change("x" * 50, "")
@@ -221,6 +223,7 @@ def test_what_a_transaction_reads_and_writes() -> None:
     assert [*keys_read(Operation("p", "k", "", 1, 1, 1))] == []
 
 
+@pytest.mark.pure
 def test_every_replica_must_know_the_operations_in_a_transaction(monkeypatch: pytest.MonkeyPatch) -> None:
     """One that does not would stop at the command."""
     monkeypatch.setattr(transaction_checks, "FEATURE_LEVEL", 1)

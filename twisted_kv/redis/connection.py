@@ -119,8 +119,8 @@ class RedisConnection(Protocol):
     async def _serve(self) -> None:
         try:
             await self._execute_all()
-        except ProtocolError as error:
-            self._write(encode(RedisError(f"ERR Protocol error: {error}"), 2))
+        except ProtocolError as malformed:
+            self._write(encode(RedisError(f"ERR Protocol error: {malformed}"), 2))
             self.client.is_leaving = True
         except Exception as error:
             if not isinstance(error, KVError):

@@ -34,7 +34,7 @@ class Limits(NamedTuple):
     bytes_max: int
 
 
-LIMITS: Final = Limits(200_000, 2 * VALUE_BYTES_CEILING)
+LIMITS = Limits(200_000, 2 * VALUE_BYTES_CEILING)
 UNAUTHENTICATED_LIMITS: Final = Limits(10, 16 * KIB)
 
 

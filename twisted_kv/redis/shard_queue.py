@@ -140,9 +140,9 @@ class ShardQueue:
         """Execute jobs and store their replies; return False if later ones must not be executed."""
         try:
             results = await self._execute([job for job, _, _ in batch])
-        except (BadRequest, NotAuthorized) as error:
+        except (BadRequest, NotAuthorized) as refusal:
             if len(batch) == 1:
-                results = [translated(error)]
+                results = [translated(refusal)]
             else:
                 # Find the job that is refused, by halving.
                 middle = len(batch) // 2

@@ -6,8 +6,8 @@ keys still have the revisions that were read (optimistic concurrency control).
 
 from __future__ import annotations
 
-from collections.abc import Mapping
-from typing import Final
+from collections.abc import Mapping, Sequence
+from typing import Any, Final
 
 from twisted_kv.constants import MIB
 from twisted_kv.errors import BadRequest, ValueTooLarge
@@ -96,11 +96,11 @@ class View:
             transaction = Transaction(tuple(conditions[first : first + STEPS_MAX]), (inner,))
         return transaction
 
-    def has_succeeded(self, succeeded: bool, results: tuple[object, ...]) -> bool:
+    def has_succeeded(self, succeeded: bool, results: Sequence[Any]) -> bool:
         """Return whether all conditions of the transaction have held, given the fields of its result."""
         for _ in range(STEPS_MAX, len(self._used), STEPS_MAX):
             if succeeded:
-                succeeded, results, _ = results[0]  # type: ignore[misc]  # a TransactionResult, as a list
+                succeeded, results, _ = results[0]  # a TransactionResult, as a list
         return succeeded
 
     def _step(self, key: str, item: Item | None) -> Step:

@@ -349,8 +349,8 @@ class LimitedBroker(pb.Broker):
                 self._write_or_queue(data)
             else:
                 self._send(prefix + b"message", request, target, name, int(answered), to_jelly(args), to_jelly(kw))
-        except banana.BananaError as error:
-            return fail(WrongType(str(error))) if answered else None
+        except banana.BananaError as malformed:
+            return fail(WrongType(str(malformed))) if answered else None
         except (NotSent, KVError) as error:
             return fail(error) if answered else None
         if not answered:
