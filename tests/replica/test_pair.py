@@ -264,3 +264,20 @@ async def test_a_server_that_was_recovered_by_mistake_answers_neither_clients_no
     assert isinstance(ANSWERS.decode(answer), Busy)
     for _ in range(5):
         assert await lab.recorded(lab.clerk(), "get", "a") == "only at 2"
+
+
+@pair_test()
+async def test_a_server_is_alone_until_the_other_one_could_go_on_without_it(lab):
+    """A Paxos server accepts entries of the new epoch before it has the one that began it."""
+    await lab.stop(GID, 2)
+    await lab.expect(1)
+
+    def miss_the_start():
+        lab.cluster.hub.cut(lab.server(1), lab.server(2))
+        lab.clock.callLater(0.15, lab.heal)
+
+    when(lab, "before promotion", 1, miss_the_start)
+    await lab.start(GID, 2)
+    await lab.until(lambda: lab.view() == (1, 2) and not lab.status(1).get("alone"), 5.0)
+    await lab.stop(GID, 1)
+    await lab.expect(2, seconds=3.0)

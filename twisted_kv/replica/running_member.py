@@ -176,8 +176,9 @@ class RunningMember:
         members = self._record.members
         if members.replicas:
             facts["replicas"] = members.replicas
-        # The first commit of an epoch shows that a second voter has entered it.
-        is_alone = len(members.voters) == 1 or (members.promoted and core.commit <= self._record.start.index)
+        # A commit in this epoch is not enough: a Paxos server accepts entries before it has the earlier ones.
+        has_backup = any(peer.voter and peer.matched > self._record.start.index for peer in core.peers)
+        is_alone = len(members.voters) == 1 or (members.promoted and not has_backup)
         if members.replicas == PAIR and self.replica.is_leader and is_alone:
             facts["alone"] = True
         if members.find(self._parts.node) in members.spares:
