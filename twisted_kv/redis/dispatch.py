@@ -10,7 +10,7 @@ from collections.abc import Callable, Mapping
 from functools import partial
 from inspect import iscoroutine
 from itertools import islice
-from typing import Any, Final
+from typing import Final
 
 from twisted_kv.redis import connection_commands as connection
 from twisted_kv.redis import database_commands as database
@@ -25,7 +25,6 @@ TOGETHER_MAX: Final = 256
 """Keys of the commands that a client has in progress; it limits the memory for replies."""
 
 _GET: Final = (b"GET", b"get")
-_SET: Final = (b"SET", b"set")
 _WITHOUT_LOGIN: Final = (b"auth", b"hello", b"quit", b"reset")
 _IN_MULTI: Final = (b"exec", b"discard", b"multi", b"watch", b"quit", b"reset")
 _OF_HTTP: Final = (b"post", b"host:")
@@ -42,33 +41,20 @@ async def execute_next(client: Client, requests: deque[Request]) -> list[Reply]:
         if client.login is None or client.multi is not None or requests[0][0].lower() not in COMMANDS:
             return await _execute_one(client, requests.popleft())
         keys = _take_gets(client, requests)
-        pairs = [] if keys else _take_sets(client, requests)
-        jobs = [] if keys or pairs else _take_jobs(client, requests)
+        jobs = [] if keys else _take_jobs(client, requests)
         with client.using_store() as store:
-            return await (store.get_all(keys) if keys else store.set_all(pairs) if pairs else store.execute(jobs))
+            return await (store.get_all(keys) if keys else store.execute(jobs))
     except Exception as error:
         return [translated(error)] * (count - len(requests))
 
 
 def _take_gets(client: Client, requests: deque[Request]) -> list[str]:
     """Remove the next requests and return their keys, if they are all GET."""
-    prefix = client.prefix
-    return [prefix + requests.popleft()[1].decode("latin-1") for _ in range(_count_alike(requests, _GET, 2))]
-
-
-def _take_sets(client: Client, requests: deque[Request]) -> list[Any]:
-    """Remove the next requests and return key, value, key…, if they are all SET without options in one shard."""
-    prefix, pairs = client.prefix, []
-    for _ in range(_count_alike(requests, _SET, 3) if client.database else 0):
-        words = requests.popleft()
-        pairs += [prefix + words[1].decode("latin-1"), words[2]]
-    return pairs
-
-
-def _count_alike(requests: deque[Request], names: tuple[bytes, bytes], length: int) -> int:
-    """Return how many requests can be executed together; 0 unless all of them have this name and length."""
-    count = min(len(requests), TOGETHER_MAX)
-    return count if all(words[0] in names and len(words) == length for words in islice(requests, count)) else 0
+    prefix, count = client.prefix, min(len(requests), TOGETHER_MAX)
+    for words in islice(requests, count):
+        if words[0] not in _GET or len(words) != 2:
+            return []
+    return [prefix + requests.popleft()[1].decode("latin-1") for _ in range(count)]
 
 
 def _take_jobs(client: Client, requests: deque[Request]) -> list[Job]:

@@ -61,16 +61,6 @@ class Store:
             return await self.execute([Job(string_commands.get, (key,), (key,)) for key in keys])
         return values_of(values, now)
 
-    async def set_all(self, pairs: list[Any]) -> list[Reply]:
-        """Return the replies to a SET of each key and value of a shard, as ``execute`` but faster."""
-        keys = pairs[::2]
-        [reply] = await self.execute([Job(string_commands.mset, pairs, keys)])
-        if not isinstance(reply, RedisError):
-            return [reply] * len(keys)
-        # Nothing was written, and the error may be that of one command.
-        each = zip(keys, pairs[1::2], strict=True)
-        return await self.execute([Job(string_commands.set_, (key, value), (key,)) for key, value in each])
-
     async def execute(self, jobs: Sequence[Job]) -> list[Reply]:
         """Return the replies to some jobs, as in ``Replies``. Those on the same shard are executed in their order."""
         if not jobs:
