@@ -154,6 +154,7 @@ def test_others_can_neither_use_nor_see_a_lease() -> None:
         assert execute(shard, change(action, sequence, 1), "user:eve") == "NotAuthorized"
 
 
+@pytest.mark.pure
 def test_the_number_of_keys_is_limited(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(transaction_execution, "KEYS_PER_LEASE_MAX", 1)
     shard = opened()

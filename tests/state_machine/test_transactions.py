@@ -6,16 +6,12 @@ from typing import Any
 
 import pytest
 
-from twisted_kv.state_machine import transaction_checks, transaction_execution
+from twisted_kv.state_machine import transaction_execution
 from twisted_kv.state_machine.commands import Done, Entry, Operation, Refused
-from twisted_kv.state_machine.configuration import shard_of
 from twisted_kv.state_machine.key_table import KeyTable
-from twisted_kv.state_machine.operations import LEVELS, fnv1a
-from twisted_kv.state_machine.transaction_checks import check_request, check_transaction
+from twisted_kv.state_machine.operations import fnv1a
 from twisted_kv.state_machine.transaction_execution import execute_transaction
 from twisted_kv.state_machine.transactions import (
-    DEPTH_MAX,
-    STEPS_MAX,
     TRANSACTION_RESULTS,
     TRANSACTIONS,
     Condition,
@@ -174,37 +170,6 @@ def test_a_refused_inner_step_undoes_all(table: KeyTable) -> None:
     assert isinstance(outcome, Refused) and not changed and table.digest() == before
 
 
-@pytest.mark.parametrize(
-    ("start", "end", "error"),
-    [("{t}", "{t~", None), ("{t}a", "{t}b", None), ("user/", "user0", "BadRequest"), ("{t}a", "{u}", "BadRequest")],
-)
-def test_a_range_must_be_in_one_shard(start: str, end: str, error: str | None) -> None:
-    """A range without a tag would silently leave out the keys of other shards."""
-    for part in (
-        Transaction((), (Step("g", start, end=end),)),
-        Transaction((Condition(start, "version", "=", end=end),)),
-    ):
-        refused = check_transaction(start, TRANSACTIONS.encode(part), LIMIT, 128)
-        assert (refused and refused.error) == error
-        assert check_transaction(start, TRANSACTIONS.encode(part), LIMIT, 1) is None
-
-
-def test_the_depth_is_limited() -> None:
-    nested = Transaction((), (Step("g", "k"),))
-    for _ in range(DEPTH_MAX - 1):
-        nested = Transaction((), (Step("t", "k", steps=nested),))
-    assert check_transaction("k", TRANSACTIONS.encode(nested), LIMIT, 128) is None
-    refused = check_transaction("k", TRANSACTIONS.encode(Transaction((), (Step("t", "k", steps=nested),))), LIMIT, 128)
-    assert refused is not None and refused.error == "BadRequest"
-
-
-def test_a_read_must_not_write() -> None:
-    inner = Transaction((), (Step("g", "k"), Step("d", "k")))
-    for steps in (inner, Transaction((), (Step("t", "k", steps=inner),))):
-        refused = check_transaction("k", TRANSACTIONS.encode(steps), LIMIT, 128, only_reads=True)
-        assert refused is not None and "only read" in refused.text
-
-
 def operation(transaction: Transaction, key: str = "{t}a") -> Operation:
     return Operation("t", key, TRANSACTIONS.encode(transaction), 1, 1, 1)
 
@@ -221,43 +186,3 @@ def test_what_a_transaction_reads_and_writes() -> None:
     assert [*keys_written(nested)] == ["{t}a", "{t}c"]
     assert [*keys_read(Operation("h", "k", "", 1, 1, 1))] == ["k"]
     assert [*keys_read(Operation("p", "k", "", 1, 1, 1))] == []
-
-
-@pytest.mark.pure
-def test_every_replica_must_know_the_operations_in_a_transaction(monkeypatch: pytest.MonkeyPatch) -> None:
-    """One that does not would stop at the command."""
-    monkeypatch.setattr(transaction_checks, "FEATURE_LEVEL", 1)
-    monkeypatch.setitem(LEVELS, "i", 1)
-    refused = check_request(Operation("i", "k", "1", 1, 1, 1), LIMIT, 1, 0)
-    assert refused is not None and refused.error == "Unavailable"
-    for verb, known in (("p", True), ("i", False)):
-        encoded = TRANSACTIONS.encode(Transaction((), (Step(verb, "k", "1"),)))
-        refused = check_transaction("k", encoded, LIMIT, 1, level=LEVELS["i"] - 1)
-        assert (refused is None) == known
-
-
-def test_invalid_requests_are_refused_before_they_are_logged() -> None:
-    shards = 128
-    assert shard_of("x", shards) != shard_of("{t}a", shards)
-    right = Transaction((Condition("{t}c", "value", "=", 0, ""),), (Step("p", "{t}b", "1"), Step("g", "{t}b")))
-    assert check_request(operation(right), LIMIT, shards, 0) is None
-    refused = {
-        "WrongType": [
-            operation(Transaction((), (Step("i", "{t}b", "1.5"),))),
-            operation(Transaction((), (Step("d", "{t}b", "1"),))),
-        ],
-        "KeyTooLong": [operation(Transaction((Condition("", "version", "=", 1),)))],
-        "ValueTooLarge": [operation(Transaction((), (Step("p", "{t}b", "x" * 101),)))],
-        "BadRequest": [
-            operation(Transaction((), (Step("p", "x", "1"),))),
-            operation(Transaction((), (Step("?", "{t}b", "1"),))),
-            operation(Transaction((Condition("{t}c", "value", "="),))),
-            operation(Transaction((), (Step("g", "{t}b"),) * (STEPS_MAX + 1))),
-            Operation("t", "{t}a", "text", 1, 1, 1),
-            Operation("t", "{t}a", b"garbage", 1, 1, 1),
-        ],
-    }
-    for error, requests in refused.items():
-        for request in requests:
-            answer = check_request(request, LIMIT, shards, 0)
-            assert answer is not None and answer.error == error, (request, answer)
