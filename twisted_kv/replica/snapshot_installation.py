@@ -235,6 +235,10 @@ class SnapshotInstaller:
         except Exception:
             await written  # if a write failed too, report that
             raise
+        except GeneratorExit:
+            # Python frees a simulated server that was killed. To cancel the request would resume this coroutine.
+            request = succeed(b"")
+            raise
         finally:
             request.addErrback(lambda _: None)
             request.cancel()
