@@ -305,7 +305,7 @@ def test_secrets_come_from_the_operating_system(module: str) -> None:
 def test_layers_of_the_simulation() -> None:
     """Checkers do not import faults, and neither of them the runner. The model checker imports none of the others."""
     kit = {"cluster", "cluster_state", "replaceable_members", "member_factory", "recorded_client", "address_updates"}
-    kit |= {"authenticated_clients"}
+    kit |= {"authenticated_clients", "stray_servers"}
     order = ["simulator", "checkers", "nemesis", "core_fuzz", "cluster", "runner"]
     allowed = {"model_checker": {"model_checker"}} | {part: set(order[: i + 1]) for i, part in enumerate(order)}
     allowed["core_fuzz"].add("model_checker")

@@ -14,6 +14,8 @@ from twisted_kv.constants import CONFIGURATION_HELD_SECONDS, MIB
 from twisted_kv.errors import NotAuthorized, OutcomeUnknown, Overloaded, Unavailable
 from twisted_kv.interfaces import CallNotAuthorized
 from twisted_kv.state_machine.commands import READS, Done, Read, WrongGroup
+from twisted_kv.state_machine.configuration import Configuration
+from twisted_kv.state_machine.controller_commands import ConfigurationAnswer
 from twisted_kv.transport.protocol import (
     CTL_NEXT,
     KV_READ,
@@ -344,6 +346,17 @@ def test_a_server_of_another_cluster_is_skipped(cluster: FakeCluster, client: Le
     for _ in range(3):
         attempt(cluster, client, foreign)
     assert client.foreign_cluster == "theirs"
+
+
+def test_a_configuration_of_another_cluster_is_skipped_unless_all_servers_have_it(cluster: FakeCluster):
+    client = LeaderClient(cluster.groups[1].endpoints, cluster.clock, Zero(), cluster.network, cluster=lambda: "ours")
+    theirs = ConfigurationAnswer("theirs", Configuration(), "", controllers=("elsewhere",))
+    answers = [attempt(cluster, client, fake.answering(theirs)) for _ in range(3)]
+    assert answers == [
+        *[NotReached(f"{each} belongs to cluster theirs, not to ours") for each in ("g1a", "g1b")],
+        theirs,
+    ]
+    assert "elsewhere" not in client.endpoints
 
 
 def test_a_server_of_another_group_is_skipped(cluster: FakeCluster, client: LeaderClient):

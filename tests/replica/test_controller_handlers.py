@@ -9,7 +9,7 @@ from twisted_kv.consensus.types import NOBODY, NotLeader, Role, SoftState
 from twisted_kv.constants import CONFIGURATION_HELD_SECONDS
 from twisted_kv.interfaces import LostAnswer, NotSent
 from twisted_kv.replica.controller_handlers import ControllerHandlers
-from twisted_kv.replica.group_reports import REPORT_SECONDS
+from twisted_kv.replica.group_reports import LOST_SECONDS, REPORT_SECONDS
 from twisted_kv.replica.long_poll import LongPolls
 from twisted_kv.replica.stats import Stats
 from twisted_kv.state_machine.configuration import Configuration, GroupEntry
@@ -273,5 +273,5 @@ def test_a_recovered_group_gets_no_claim_while_the_former_one_runs(replica):
     group.clock.advance(1)
     group.ask(3)
     assert "has not lost its majority" in give_claim_of("mine").text
-    group.clock.advance(REPORT_SECONDS)
+    group.clock.advance(LOST_SECONDS)
     assert give_claim_of("gone") == replica.answer

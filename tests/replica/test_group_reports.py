@@ -2,7 +2,7 @@ from __future__ import annotations
 
 from twisted.internet.task import Clock
 
-from twisted_kv.replica.group_reports import NO_CONFIGURATION, REPORT_SECONDS, GroupReports
+from twisted_kv.replica.group_reports import LOST_SECONDS, NO_CONFIGURATION, REPORT_SECONDS, GroupReports
 from twisted_kv.state_machine.configuration import Configuration
 from twisted_kv.state_machine.controller_commands import ConfigurationAnswer, QueryConfiguration
 
@@ -33,8 +33,20 @@ def test_a_group_runs_if_it_asks_again() -> None:
     asked(reports, 100, 5)
     assert reports.is_running("x") is None
     clock.advance(REPORT_SECONDS)
+    assert reports.is_running("x") is None, "its request may have been lost with the former leader"
+    clock.advance(LOST_SECONDS - REPORT_SECONDS)
     assert reports.is_running("x") is False
     assert reports.is_running("x") is None, "this is another question"
     clock.advance(1)
     asked(reports, 100, 5)
     assert reports.is_running("x") is True
+
+
+def test_the_time_in_which_another_controller_led_does_not_count() -> None:
+    clock = Clock()
+    reports = GroupReports(clock.seconds)
+    reports.lead(1)
+    assert reports.is_running("x") is None
+    clock.advance(LOST_SECONDS)
+    reports.lead(3)
+    assert reports.is_running("x") is None

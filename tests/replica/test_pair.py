@@ -103,6 +103,26 @@ async def test_only_with_the_setting(lab):
 
 
 @pair_test()
+async def test_an_old_kv_node_at_the_address_of_a_controller_does_not_keep_a_server_from_going_on(lab):
+    """The backup reaches only that one at first, and is refused."""
+    cluster = lab.cluster
+    await lab.recorded(lab.clerk(), "put", "a", "1")
+    cluster.start_foreign("old", CONTROLLERS, "")
+    cluster.lose("ctl-3")
+    old = cluster.strays.running["old"]
+    cluster.hub.listen(cluster.listening("ctl-3")[-1], old.host, old.member.handlers)
+    await lab.sleep(10.0)
+    assert {lab.server(1), lab.server(2)} <= {*cluster.alive}
+    primary, backup = lab.view()
+    lab.partition([lab.server(backup)], ["ctl-1", "ctl-2"])
+    await lab.stop(GID, primary)
+    await lab.sleep(10.0)
+    cluster.hub.heal()
+    await lab.expect(backup)
+    cluster.strays.stop("old")
+
+
+@pair_test()
 async def test_an_older_copy_does_not_go_on_alone(lab):
     lab.cluster.copy_directory(lab.server(2))
     await lab.start(GID, 2)

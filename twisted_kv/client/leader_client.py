@@ -73,6 +73,8 @@ class LeaderClient:
         random: spreads first contacts and pauses.
         on_failed_round: called when none of the servers has executed a request.
         gid: of the group to which the servers belong; 0: unknown, or the controllers.
+        cluster: returns the id of the caller's cluster, or "". A configuration of another one counts as no answer,
+            unless all servers belong to that one.
 
     Attributes:
         leader_known: whether the current server executed the latest request.
@@ -88,6 +90,7 @@ class LeaderClient:
         network: INetwork,
         on_failed_round: Callable[[], None] = lambda: None,
         gid: int = 0,
+        cluster: Callable[[], str] = str,
     ) -> None:
         assert endpoints, "no endpoints"
         self._endpoints = tuple(endpoints)
@@ -113,6 +116,7 @@ class LeaderClient:
         self._closed = False
         self._foreign_clusters: dict[int, str] = {}
         self._gid = gid
+        self._cluster = cluster
         # Index → what the server is in place of one of the group.
         self._wrong_servers: dict[int, str] = {}
         self.leader_known = False
@@ -310,10 +314,12 @@ class LeaderClient:
         except Malformed as error:
             return NoAnswer(f"{endpoint} sent an invalid answer: {error}")
         if isinstance(answer, ConfigurationAnswer):
+            if self._cluster() not in ("", answer.cluster):
+                skipped = self._skip_foreign(index, answer.cluster, self._cluster())
+                return answer if self.foreign_cluster else skipped
             self.add_endpoints(answer.controllers)
         if isinstance(answer, WrongCluster):
-            self._foreign_clusters[index] = answer.cluster
-            return NotReached(f"{endpoint} belongs to cluster {answer.cluster}, not to {answer.asked}")
+            return self._skip_foreign(index, answer.cluster, answer.asked)
         self._foreign_clusters.pop(index, None)
         if isinstance(answer, WrongServer):
             found, asked = [f"a server of group {gid}" if gid else "a controller" for gid in (answer.gid, answer.asked)]
@@ -325,6 +331,10 @@ class LeaderClient:
         if self._gid and refers_to(answer, self._gid):
             return NotReached(f"{endpoint} is no server of group {self._gid}")
         return answer
+
+    def _skip_foreign(self, index: int, cluster: str, asked: str) -> NotReached:
+        self._foreign_clusters[index] = cluster
+        return NotReached(f"{self._endpoints[index]} belongs to cluster {cluster}, not to {asked}")
 
     def add_endpoints(self, endpoints: Sequence[str]) -> None:
         """Remember servers that were added. The given ones are kept: they may be proxies."""

@@ -5,7 +5,7 @@ Only for queries and for commands that can be repeated: it does not report wheth
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 from random import Random
 from typing import Any, Final
 
@@ -20,12 +20,19 @@ CLIENTS_MAX: Final = 256
 
 
 class LeaderPool:
-    """Cache of leader clients; the least recently used one is evicted when it is full."""
+    """Cache of leader clients; the least recently used one is evicted when it is full.
 
-    def __init__(self, clock: IReactorTime, random: Random, network: INetwork) -> None:
+    Args:
+        cluster: as for ``LeaderClient``.
+    """
+
+    def __init__(
+        self, clock: IReactorTime, random: Random, network: INetwork, cluster: Callable[[], str] = str
+    ) -> None:
         self._clock = clock
         self._random = random
         self._network = network
+        self._cluster = cluster
         self._clients: dict[tuple[str, ...], LeaderClient] = {}
 
     def __call__(self, endpoints: Sequence[str], verb: str, body: bytes, timeout: float) -> Deferred[Any]:
@@ -40,7 +47,7 @@ class LeaderPool:
             raise Unavailable("no server is known for this request")
         client = self._clients.pop(endpoints, None)
         if client is None:
-            client = LeaderClient(endpoints, self._clock, self._random, self._network)
+            client = LeaderClient(endpoints, self._clock, self._random, self._network, cluster=self._cluster)
             self._evict_idle()
         self._clients[endpoints] = client
         answer, _ = await client.call(verb, body, self._clock.seconds() + timeout, is_write=False)

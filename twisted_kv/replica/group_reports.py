@@ -15,6 +15,8 @@ NO_CONFIGURATION: Final = 1 << 53
 """A configuration number that is never reached: a group that moves shards asks for users only."""
 REPORT_SECONDS: Final = CONFIGURATION_HELD_SECONDS + 1.0
 """A group that reaches the controllers asks at least so often."""
+LOST_SECONDS: Final = 2 * REPORT_SECONDS
+"""A group that is silent for so long has lost its majority. One request may have been lost with a controller."""
 
 
 class GroupReports:
@@ -39,6 +41,7 @@ class GroupReports:
         if term != self._term:
             self._term, self._begun = term, self._seconds()
             self.applied.clear()
+            self._awaited.clear()
 
     def add(self, query: QueryConfiguration, answer: ConfigurationAnswer) -> None:
         """Record the request of a group's leader, unless another group has the claim of its gid."""
@@ -57,7 +60,7 @@ class GroupReports:
         """Return whether the group of this identity has a leader, and so a majority; None: ask again a little later."""
         since = self._awaited.setdefault(identity, self._seconds())
         runs = self._asked.get(identity, -1.0) > since
-        if not runs and self._seconds() < since + REPORT_SECONDS:
+        if not runs and self._seconds() < since + LOST_SECONDS:
             return None
         del self._awaited[identity]
         return runs

@@ -220,7 +220,8 @@ def assemble_group(
     def wrong_cluster(refusal: StartRefused) -> None:
         failed(Failure(refusal))
 
-    leaders, controllers = LeaderPool(reactor, random, network), KnownControllers(machine, settings.controllers)
+    leaders = LeaderPool(reactor, random, network, lambda: machine.cluster)
+    controllers = KnownControllers(machine, settings.controllers)
 
     def tasks(replica: Replica, identity: str) -> ITasks:
         return GroupTasks(

@@ -8,7 +8,8 @@ committed.
 from __future__ import annotations
 
 import os
-from collections.abc import Callable, Sequence
+import shutil
+from collections.abc import Callable, Mapping, Sequence
 from functools import partial
 from random import Random
 from typing import Final
@@ -48,6 +49,7 @@ from twisted_kv.simulation.member_factory import (
 from twisted_kv.simulation.nemesis.replayed_commands import ReplayedCommands
 from twisted_kv.simulation.network import Hub
 from twisted_kv.simulation.replaceable_members import ReplaceableMembers
+from twisted_kv.simulation.stray_servers import StrayServers
 from twisted_kv.simulation.tcp_network import TcpHub
 from twisted_kv.simulation.world import Host, World
 from twisted_kv.state_machine.members import PAIR
@@ -73,6 +75,7 @@ class Cluster(ReplaceableMembers):
     Attributes:
         coverage: counts rare events.
         replayed_commands: replays old commands.
+        strays: servers that were started by mistake.
     """
 
     def __init__(self, world: World, path: str, options: ClusterOptions = DEFAULT_OPTIONS) -> None:
@@ -96,6 +99,7 @@ class Cluster(ReplaceableMembers):
             self.replayed_commands,
             partial(self.endpoints, CONTROLLERS),
         )
+        self.strays = StrayServers(world, self.hub, options, self.checker.report_stopped)
         self._copies = DirectoryCopies()
         self._start_count = 0
         self._path = path
@@ -298,6 +302,33 @@ class Cluster(ReplaceableMembers):
             )
             ensureDeferred(readdressing).addErrback(lambda failure: self.checker.report_stopped(failure.getTraceback()))
 
+    def move_group(self, gid: int) -> None:
+        """Restart all members of a group at other addresses. Clients reach the controllers at the former ones."""
+        for name in self.groups[gid]:
+            self.lose(name)
+            self._by_name[name] = self._by_name[name]._replace(has_moved=True, joins=False)
+        self._specs[gid] = [self._by_name[name] for name in self.groups[gid]]
+        if gid != CONTROLLERS:
+            self.change_addresses(gid)
+        for name in self.groups[gid]:
+            self.bring_back(name)
+
+    def copy_for_stray(self, name: str) -> str:
+        """Copy the directory of a member, as a snapshot of its machine does. Returns the path of the copy."""
+        return str(shutil.copytree(self._by_name[name].path, f"{self._by_name[name].path}~stray"))
+
+    def start_stray(self, name: str, path: str) -> None:
+        """Start a stray server with the options and addresses of a member that is off, on another directory."""
+        spec, controllers = self._by_name[name]._replace(path=path), self.endpoints(CONTROLLERS)
+        self.strays.start(spec, self.kind_of(name), self._peers(spec), controllers, self.listening(name))
+
+    def start_foreign(self, name: str, gid: int, controller: str) -> str:
+        """Start the only server of a group of another cluster, or its controller. Returns its endpoint."""
+        spec = MemberSpec(name, gid, 1, os.path.join(self._path, name))
+        core = CORE_KINDS[self._options.consensus.get(gid, RAFT.name)]
+        self.strays.start(spec, core, {1: spec.endpoint}, [controller], [spec.endpoint])
+        return spec.endpoint
+
     def _replay_command(self, gid: int, verb: str, command: bytes) -> None:
         """Send an old command to the leader of a group, on the clock of that host (nemesis/replayed_commands.py)."""
         name = self.leader(gid)
@@ -374,14 +405,18 @@ class Cluster(ReplaceableMembers):
         spec = self._by_name[name]
         self._start_count += 1
         self.world.trace.record_notable(name, "boots")
-        founders = [other for other in self._by_name.values() if other.key == spec.key and not other.joins]
-        peers = {} if spec.joins else {other.node: other.endpoint for other in founders}
         self._running[name] = boot = self._factory.create(
-            spec, f"{name}/{self._start_count}", peers, partial(self._on_stopped, name)
+            spec, f"{name}/{self._start_count}", self._peers(spec), partial(self._on_stopped, name)
         )
-        for endpoint in self._listening(spec):
+        for endpoint in self.listening(name):
             self.hub.listen(endpoint, boot.host, boot.member.handlers)
         boot.host.clock.callLater(0, self._start, name, boot)
+
+    def _peers(self, spec: MemberSpec) -> Mapping[int, str]:
+        """Return the members that the options of a server list."""
+        founders = [other for other in self._by_name.values() if other.key == spec.key and not other.joins]
+        listed = self._specs[spec.key] if spec.has_moved else [] if spec.joins else founders
+        return {other.node: other.endpoint for other in listed}
 
     def _kill(self, name: str, torn: bool) -> None:
         boot, spec = self._running.pop(name), self._by_name[name]
@@ -408,11 +443,9 @@ class Cluster(ReplaceableMembers):
             self.world.reach("flipped bit refused")
         self.wipe(name)
 
-    def _listening(self, spec: MemberSpec) -> Sequence[str]:
-        return (spec.endpoint, spec.client_endpoint(self._address_changes.get(spec.key, 0)))
-
-    def _unlisten(self, spec: MemberSpec) -> None:
-        for endpoint in self._listening(spec):
+    def unlisten(self, name: str) -> None:
+        """Close the endpoints of a member."""
+        for endpoint in self.listening(name):
             if self.hub.is_listening(endpoint):
                 self.hub.stop_listening(endpoint)
 
@@ -443,7 +476,7 @@ class Cluster(ReplaceableMembers):
         if boot.member.replica is not None:
             await boot.member.replica.transfer_leadership()
         if self._running.get(name) is boot:
-            self._unlisten(self._by_name[name])
+            self.unlisten(name)
         await boot.member.stop()
         await self.hub.close_host(boot.host)
         self._finish_stop(name, boot)

@@ -15,7 +15,7 @@ from twisted_kv.simulation.disk import SimulatedDisk
 from twisted_kv.simulation.member_factory import MemberSpec, RunningMember
 from twisted_kv.simulation.world import World
 from twisted_kv.state_machine.configuration import Configuration
-from twisted_kv.state_machine.controller_commands import QueryConfiguration
+from twisted_kv.state_machine.controller_commands import ConfigurationAnswer, QueryConfiguration
 
 CONTROLLERS: Final = 0
 """The key of the controllers, where groups are listed by gid."""
@@ -56,6 +56,15 @@ class ClusterState:
     def dead(self) -> Sequence[str]:
         """Members that do not run, except lost ones."""
         return [name for name in self._by_name if name not in self._running and name not in self._lost]
+
+    def running(self, name: str) -> RunningMember:
+        """Return the parts of a running member."""
+        return self._running[name]
+
+    def listening(self, name: str) -> Sequence[str]:
+        """Return the endpoints of a member: for the others of its group, and for clients."""
+        spec = self._by_name[name]
+        return (spec.endpoint, spec.client_endpoint(self._address_changes.get(spec.key, 0)))
 
     def is_paused(self, name: str) -> bool:
         return self._running[name].host.clock.is_paused
@@ -142,6 +151,13 @@ class ClusterState:
         machines = [self.machine(name) for name in self.groups[CONTROLLERS] if name in alive]
         known: list[Configuration] = [machine.query(QueryConfiguration(-1)).configuration for machine in machines]
         return max(known, key=lambda configuration: configuration.num)
+
+    def report_of(self, gid: int) -> ConfigurationAnswer:
+        """Return what the most advanced running controller knows of a group; nothing if none runs."""
+        machines = [self.machine(name) for name in self.groups[CONTROLLERS] if name in self._running]
+        answers: list[ConfigurationAnswer] = [machine.query(QueryConfiguration(-1, gid)) for machine in machines]
+        nothing = ConfigurationAnswer("", Configuration(), "")
+        return max(answers, key=lambda answer: (answer.configuration.num, answer.committed), default=nothing)
 
     # ── waiting ────────────────────────────────────────────────────────────────────────────────────
 

@@ -8,7 +8,7 @@ from __future__ import annotations
 
 import zlib
 from collections.abc import Mapping, Sequence
-from contextlib import ExitStack
+from contextlib import ExitStack, closing
 from itertools import combinations
 from random import Random
 from typing import NamedTuple
@@ -61,7 +61,7 @@ def recover_group(
                 check_survivors(found)
             except StartRefused:
                 continue  # such as the directory of a server that was removed
-            recovery = recover(found, f"{random.getrandbits(128):032x}", f"{random.getrandbits(128):032x}")
+            recovery = recover(found, _new_id(random), _new_id(random))
             chosen, entries = recovery.survivor, recovery.entries
             restored = directories[chosen.path].log.restore()
             save_recovery(directories[chosen.path].log, recovery)
@@ -74,6 +74,18 @@ def recover_group(
             ]
             return Recovered(chosen.path, restored, chosen.position, saved, min(lost, default=0))
     return None
+
+
+def recover_alone(path: str, random: Random) -> None:
+    """Recover a group from one directory, whatever it lacks. Raises StartRefused."""
+    with closing(open_directory(path, ballast_bytes=0, create=False)) as directory:
+        survivors = [read_survivor(path, directory.log, directory.data)]
+        check_survivors(survivors)
+        save_recovery(directory.log, recover(survivors, _new_id(random), _new_id(random)))
+
+
+def _new_id(random: Random) -> str:
+    return f"{random.getrandbits(128):032x}"
 
 
 def entry_checksum(entry: Entry) -> int:

@@ -114,6 +114,7 @@ class MemberSpec(NamedTuple):
         wire: whether it uses the production transport.
         joins: it waits to be added to its group.
         is_spare: as a spare.
+        has_moved: all members of its group have got other addresses, and list these.
     """
 
     name: str
@@ -123,6 +124,7 @@ class MemberSpec(NamedTuple):
     wire: bool = False
     joins: bool = False
     is_spare: bool = False
+    has_moved: bool = False
 
     @property
     def gid(self) -> int:
@@ -131,7 +133,7 @@ class MemberSpec(NamedTuple):
     @property
     def endpoint(self) -> str:
         """Endpoint for the other members of its group."""
-        return f"tcp:{self.name}:{PEER_PORT}" if self.wire else f"peer:{self.name}"
+        return f"tcp:{self.name}:{PEER_PORT}" if self.wire else f"peer:{self.name}{'~' * self.has_moved}"
 
     def client_endpoint(self, address_changes: int) -> str:
         """Return the endpoint for clients and other groups, after this number of address changes."""
@@ -239,7 +241,8 @@ class MemberFactory:
             handlers = ControllerHandlers(spec.node, replica, peers, forwards, long_polls, clock.seconds).handlers
             return forwards.wrap_handlers(handlers)
 
-        leaders, controllers = LeaderPool(clock, random, network), KnownControllers(machine, self._controllers())
+        leaders = LeaderPool(clock, random, network, lambda: machine.cluster)
+        controllers = KnownControllers(machine, self._controllers())
 
         def make_tasks(replica: Replica, identity: str) -> ITasks:
             if not gid:

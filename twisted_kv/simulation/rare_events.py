@@ -124,6 +124,16 @@ RARE_EVENTS: Final[Mapping[str, str]] = {
     "altered command refused": "A replayed command with altered content was logged and refused.",
     "group readdressed": "A group got other endpoints.",
     "another group of the gid": "A group learned that another one has claimed its gid.",
+    # ── mistakes of operators ──────────────────────────────────────────────────────────────────────
+    "founder wiped": "A server lost its directory while its group formed.",
+    "server of another group at an address": "A server of another group listened at the addresses of a member.",
+    "server of another cluster at an address": "An old kv-node listened at the addresses of a member.",
+    "older copies do not lead": "A majority was started on older copies of its directories, and elected no leader.",
+    "needless recovery refused": "A server was recovered while the majority of its group ran, and was refused.",
+    "second recovery got nothing": "A group was recovered from two directories, and the second one got no claim.",
+    "new server listens late": "A server was replaced by one that did not listen yet.",
+    "number of a server used again": "A server was replaced by one with its number, at another address.",
+    "all addresses changed after a replacement": "A group with a replaced server was restarted at other addresses.",
 }
 
 LIKELY_PLANS: Final[Mapping[str, str]] = {
@@ -154,6 +164,15 @@ LIKELY_PLANS: Final[Mapping[str, str]] = {
     "server goes on alone": "pairs",
     "both servers left an epoch": "pairs",
     "spare took a place": "pairs",
+    "founder wiped": "short",
+    "server of another group at an address": "short",
+    "server of another cluster at an address": "short",
+    "older copies do not lead": "short",
+    "needless recovery refused": "short",
+    "second recovery got nothing": "short",
+    "new server listens late": "short",
+    "number of a server used again": "short",
+    "all addresses changed after a replacement": "short",
 }
 """Event that few plans reach → the one that reaches it most often."""
 

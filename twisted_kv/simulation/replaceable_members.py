@@ -33,11 +33,16 @@ class ReplaceableMembers(ClusterState):
     def kill(self, name: str, torn: bool = False) -> None:
         """End a process at this instant."""
 
-    def add_server(self, gid: int, is_spare: bool = False) -> str:
-        """Start another server, which waits to be added to a group. Returns its name."""
+    def add_server(self, gid: int, is_spare: bool = False, node: int = 0) -> str:
+        """Start another server, which waits to be added to a group. Returns its name.
+
+        Args:
+            node: the number of a former server; 0: a new one.
+        """
         used = [spec for spec in self._by_name.values() if spec.key == gid]
-        node = max(spec.node for spec in used) + 1
-        name = f"{used[0].name.rpartition('-')[0]}-{node}"
+        following = max(spec.node for spec in used) + 1
+        name = f"{used[0].name.rpartition('-')[0]}-{node or following}{'b' * bool(node)}"
+        node = node or following
         path = os.path.join(self._path, name)
         spec = used[0]._replace(name=name, node=node, path=path, joins=True, is_spare=is_spare)
         self._specs[gid].append(spec)
@@ -50,6 +55,11 @@ class ReplaceableMembers(ClusterState):
         self._lost.add(name)
         if name in self._running:
             self.kill(name)
+
+    def bring_back(self, name: str) -> None:
+        """Start a member that was lost."""
+        self._lost.discard(name)
+        self.restart(name)
 
     def expect_removal(self, name: str) -> None:
         """A member is about to be removed from its group: it may stop by itself from now on."""

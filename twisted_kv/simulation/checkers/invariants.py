@@ -118,6 +118,10 @@ class InvariantChecker:
         self._durable[name] = DurableState()
         self.storage.on_directory_replaced(name)
 
+    def last_saved(self, name: str) -> int:
+        """Return the index of the last entry that a replica has saved."""
+        return self._durable.get(name, DurableState()).last
+
     def committed_entries(self, gid: int) -> Mapping[int, int]:
         """Return index → checksum of the commands of all entries that a replica of this group has committed."""
         return {index: checksum for (group, index), (_, checksum) in self._committed.items() if group == gid}

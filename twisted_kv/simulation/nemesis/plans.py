@@ -29,6 +29,11 @@ STORM: Final = Conditions(
 MIXED: Final = "mixed"
 """Controllers and groups use different consensus cores, drawn for each."""
 
+KEEPING_DISKS: Final = ("other group", "other cluster", "older copies")
+LOSING_DISKS: Final = ("needless recovery", "two recoveries", "late server", "same number", "new addresses")
+"""With these mistakes the operator loses disks, so the faults in DISK_LOSSES are left out: a majority must be left."""
+DISK_LOSSES: Final = ("wipe", "outdated_directory", "flip_bit", "repeated_power_cut")
+
 SMALL_CHUNKS: Final = (100, 100, 250, 250, 1000, ROWS_CHUNK_BYTES)
 WITHHOLDING: Final = Conditions(duplicate=0.6)
 
@@ -60,6 +65,7 @@ class ShapeHints(msgspec.Struct, frozen=True):
         recoveries: groups and controllers lose a majority of their servers for good, and an operator recovers them.
         old_directories: they are recovered from directories that may be old. So acknowledged writes can be lost, and no
             clients are used that would report this.
+        mistakes: an operator makes one of these (runner/mistake_workload), and a founder may lose its directory.
         is_short: few clients call for a short time, so that thousands of runs are possible.
         self_changing: probability that the last group is one of two servers, or has a spare.
     """
@@ -86,6 +92,7 @@ class ShapeHints(msgspec.Struct, frozen=True):
     replacements: bool = False
     recoveries: bool = False
     old_directories: bool = False
+    mistakes: tuple[str, ...] = ()
     is_short: bool = False
     self_changing: float = 0.2
 
@@ -408,8 +415,9 @@ PLANS: Final[Mapping[str, Plan]] = {
             | _DISKS
             | _NETWORK
             | _REPLAYS
-            # Operators replace servers that have lost their disk, so no other server may lose its own meanwhile.
-            | {"power_cut": 1.0, "power_failure": 0.2, "suspend": 1.0, "kill_at_epoch": 3.0},
+            | _POWER
+            | _WIPES
+            | {"suspend": 1.0, "kill_at_epoch": 3.0},
             _OFTEN,
             (0.1, 1.0),
             churn_seconds=(0.2, 2.0),
@@ -417,7 +425,7 @@ PLANS: Final[Mapping[str, Plan]] = {
                 groups=(1, 2),
                 members=(3,),
                 coordination=1.0,
-                replacements=True,
+                mistakes=KEEPING_DISKS + LOSING_DISKS,
                 is_short=True,
             ),
             consensus=MIXED,

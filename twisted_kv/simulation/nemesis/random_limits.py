@@ -25,7 +25,7 @@ from twisted_kv.constants import (
     WIRE_PART_BYTES,
 )
 from twisted_kv.interfaces import INetwork
-from twisted_kv.replica import watch_polls
+from twisted_kv.replica import controller_handlers, group_tasks, watch_polls
 from twisted_kv.replica.consistency_check import NEVER
 from twisted_kv.simulation.world import between, one_of
 from twisted_kv.state_machine import history, key_table, sessions, shard
@@ -55,6 +55,7 @@ class Knobs(msgspec.Struct, frozen=True):
             in parts.
         history_bytes: size of the changes that a group keeps of a shard.
         history_seconds: they are kept for this time after the last watch.
+        report_seconds: a group reports its last committed entry so often; None: as in production.
     """
 
     settings: CoreSettings = CoreSettings()
@@ -68,6 +69,7 @@ class Knobs(msgspec.Struct, frozen=True):
     merged_rows: int = run_table.MERGED_ROWS
     history_bytes: int = history.HISTORY_BYTES_MAX
     history_seconds: float = watch_polls.HISTORY_KEPT_SECONDS
+    report_seconds: float | None = None
 
     def draw_clock_speed(self, random: Random) -> float:
         """Draw the speed of one member's clock."""
@@ -90,6 +92,11 @@ class Knobs(msgspec.Struct, frozen=True):
             stack.enter_context(patch.object(watch_polls, "HISTORY_KEPT_SECONDS", self.history_seconds))
             stack.enter_context(patch.object(watch_polls, "WATCH_HELD_SECONDS", WATCH_HELD_SECONDS))
             stack.enter_context(patch.dict(HELD_SECONDS, {KV_WATCH: WATCH_HELD_SECONDS}))
+            if self.report_seconds is not None:
+                stack.enter_context(patch.object(group_tasks, "REPORT_SECONDS", 0.0))
+                stack.enter_context(
+                    patch.object(controller_handlers, "CONFIGURATION_HELD_SECONDS", self.report_seconds)
+                )
             if self.merged_rows != run_table.MERGED_ROWS:
                 stack.enter_context(patch.object(run_table, "MERGED_ROWS", self.merged_rows))
                 stack.enter_context(patch.object(run_table, "MERGED_BYTES", 50 * self.merged_rows))

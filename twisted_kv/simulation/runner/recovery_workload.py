@@ -7,16 +7,13 @@ from typing import Final
 
 from twisted.internet.task import deferLater
 
-from twisted_kv.errors import Unavailable
 from twisted_kv.simulation.checkers.independent_rules import shard_of_key
 from twisted_kv.simulation.checkers.migrations import LostWrites
 from twisted_kv.simulation.cluster import CONTROLLERS, Cluster
 from twisted_kv.simulation.history import History
-from twisted_kv.simulation.runner.member_workload import CALL_SECONDS, Operator
+from twisted_kv.simulation.runner.member_workload import Operator
 from twisted_kv.simulation.world import World, between, chance, one_of, shuffled
 
-PAUSE_SECONDS: Final = (0.5, 4.0)
-"""Time between two losses."""
 OFF_SECONDS: Final = ((0.0, 0.1), (0.5, 5.0))
 """How long a server is off before the others are lost, whose directory is used."""
 CHECK_SECONDS: Final = 0.2
@@ -28,15 +25,14 @@ class GroupRecoverer(Operator):
     A lost server may come back; it must stop by itself.
     """
 
+    pause_seconds = (0.5, 4.0)
+
     def __init__(self, world: World, cluster: Cluster, history: History, from_old_directories: bool) -> None:
         super().__init__(world, cluster)
         self._history = history
         self._from_old_directories = from_old_directories
 
-    async def _act(self) -> None:
-        await deferLater(self._clock, between(self._random, *PAUSE_SECONDS))
-        if self._stopping:
-            return
+    async def _change(self) -> None:
         cluster = self._cluster
         # Controllers cannot continue without their last configurations: the groups have applied them.
         lowest = 1 if self._from_old_directories else CONTROLLERS
@@ -56,9 +52,8 @@ class GroupRecoverer(Operator):
         if found.lost_writes is not None:
             self._record_loss(found.lost_writes)
         self._world.trace.record_notable("operator", "recovers a group", gid=gid, by=survivor)
-        if gid != CONTROLLERS:
-            await self._repeat(lambda: self._give_claim(gid))
         lost = [name for name in before if name != survivor]
+        await self._complete(gid, lost)
         if chance(self._random, 0.5):
             await self._return_in_vain(one_of(self._random, lost))
         for _ in lost:
@@ -88,17 +83,10 @@ class GroupRecoverer(Operator):
         await self._repeat(lambda: admin.add(cluster.node_of(name), cluster.peer_endpoint(name)))
         await self._repeat(lambda: self._readdress(gid))
 
-    async def _give_claim(self, gid: int) -> None:
-        """Do what ``twisted-kv readdress`` does for a recovered group."""
-        endpoints = self._cluster.endpoints(gid)
-        [server] = (await self._clerk.probe(endpoints, timeout=CALL_SECONDS)).values()
-        if server is None or not server.identity:
-            raise Unavailable("the recovered server has not started yet")
-        for former, epoch in zip(server.former_identities, server.former_epochs, strict=True):
-            claim = {"disclaimed": former, "claimant": server.identity}
-            # None: newer servers are lost as well.
-            known_epoch = None if self._from_old_directories else epoch
-            await self._clerk.readdress(gid, endpoints, **claim, known_epoch=known_epoch, timeout=CALL_SECONDS)
+    async def _complete(self, gid: int, lost: Sequence[str]) -> None:
+        """Let a recovered group serve."""
+        if gid != CONTROLLERS:
+            await self._repeat(lambda: self._give_claim(gid, self._cluster.endpoints(gid), self._from_old_directories))
 
     async def _return_in_vain(self, name: str) -> None:
         """Start a lost server, and wait until it has stopped by itself."""

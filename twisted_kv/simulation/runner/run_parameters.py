@@ -49,6 +49,8 @@ class Shape(msgspec.Struct, frozen=True):
         large_value_clients: clients with large values.
         short_lived_key_clients: clients with short-lived keys.
         replacements, recoveries, old_directories: as in ``ShapeHints``.
+        mistake: one of ``ShapeHints.mistakes``, or "".
+        wipes_founder: a server loses its directory while its group forms.
         is_short: as in ``ShapeHints``. Only some of the clients with leases, watches and locks are used, and the idle
             cluster is checked in some runs only.
         one_process, rivals, knobs, spares: as for ``ClusterOptions``.
@@ -84,6 +86,8 @@ class Shape(msgspec.Struct, frozen=True):
     replacements: bool = False
     recoveries: bool = False
     old_directories: bool = False
+    mistake: str = ""
+    wipes_founder: bool = False
     is_short: bool = False
     spares: Mapping[int, int] = {}
 
@@ -129,6 +133,8 @@ def draw_shape(random: Random, plan: Plan) -> Shape:
         # With lost deletions, the linearizability check would take too long.
         simple = {"full_mix": False, "conditional": 0.0, "coordination": False}
         shape = msgspec.structs.replace(shape, single_writer_clients=0, **simple)
+    if hints.mistakes:
+        shape = _with_mistake(random, shape, one_of(random, hints.mistakes))
     if shape.wire:
         shape = _with_parts(random, shape)
     # A recovery needs another group.
@@ -142,6 +148,17 @@ def draw_shape(random: Random, plan: Plan) -> Shape:
 def draw_consensus(random: Random, wanted: str, gids: Iterable[int]) -> Mapping[int, str]:
     """Return the consensus core of the controllers and of each group."""
     return {gid: one_of(random, tuple(CORE_KINDS)) if wanted == MIXED else wanted for gid in gids}
+
+
+def _with_mistake(random: Random, shape: Shape, mistake: str) -> Shape:
+    return msgspec.structs.replace(
+        shape,
+        groups={100: 3, 101: 3} if mistake == "other group" else shape.groups,
+        knobs=msgspec.structs.replace(shape.knobs, report_seconds=0.2 if mistake == "older copies" else None),
+        ending=one_of(random, ENDINGS[:2]),
+        mistake=mistake,
+        wipes_founder=random.random() < 0.25,
+    )
 
 
 def _with_parts(random: Random, shape: Shape) -> Shape:

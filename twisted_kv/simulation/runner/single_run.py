@@ -16,6 +16,7 @@ from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import contextmanager
 from typing import Final
 
+import msgspec
 from twisted.logger import LogEvent, LogLevel, formatEvent, globalLogPublisher
 
 from twisted_kv.simulation.checkers.availability import CHECK_SECONDS, AvailabilityChecker
@@ -40,10 +41,11 @@ from twisted_kv.simulation.disk import InjectedDiskFull, InjectedError
 from twisted_kv.simulation.history import History
 from twisted_kv.simulation.linearizability import Verdict, findings
 from twisted_kv.simulation.nemesis.nemesis import Nemesis
-from twisted_kv.simulation.nemesis.plans import Plan
+from twisted_kv.simulation.nemesis.plans import DISK_LOSSES, LOSING_DISKS, Plan
 from twisted_kv.simulation.runner.clients import SHARDS, SHORT_RUN_SHARE, RunClients, checker_of
 from twisted_kv.simulation.runner.hostile_clients import HostileClient
 from twisted_kv.simulation.runner.member_workload import Operator, ServerReplacer
+from twisted_kv.simulation.runner.mistake_workload import MISTAKES, wipe_founder
 from twisted_kv.simulation.runner.recovery import RECOVERY_SECONDS, SETTLE_SECONDS, Recovery, RecoveryTimeout
 from twisted_kv.simulation.runner.recovery_workload import GroupRecoverer
 from twisted_kv.simulation.runner.reports import CHECKER, RUN, Report, shorten_events
@@ -72,7 +74,7 @@ def run_seed(seed: int, plan: Plan, sink: Callable[[Event], None] | None = None)
     with tempfile.TemporaryDirectory(prefix="twisted-kv-", dir=_memory_directory()) as path:
         shape = draw_shape(world.random_for("shape"), plan)
         run = Run(world, plan, shape, path)
-        with shape.knobs.patched(), _observing_logs(run):
+        with shape.knobs.patched(), _observing_logs(run), _collecting_afterwards():
             try:
                 run.execute()
             except RecoveryTimeout as stuck:
@@ -81,9 +83,7 @@ def run_seed(seed: int, plan: Plan, sink: Callable[[Event], None] | None = None)
                 run.recorded_violations.append(Violation(RUN_COMPLETED, traceback.format_exc()))
             finally:
                 run.close()
-            # What Python deletes after the end can write to the log, in an order that depends on earlier runs.
             digest = world.trace.digest()
-            gc.collect()
     violations = tuple(dict.fromkeys(run.violations()))
     return Report(
         seed,
@@ -124,6 +124,9 @@ class Run:
                 shape.spares,
             ),
         )
+        if shape.mistake in LOSING_DISKS:
+            faults = {name: weight for name, weight in plan.faults.items() if name not in DISK_LOSSES}
+            plan = msgspec.structs.replace(plan, faults=faults)
         self._nemesis = Nemesis(world, self._cluster, plan)
         self._cluster.checker.on_elected = self._nemesis.on_elected
         self._cluster.checker.now = world.clock.seconds
@@ -133,6 +136,10 @@ class Run:
         self._operators: list[Operator] = [ServerReplacer(world, self._cluster)] if shape.replacements else []
         if shape.recoveries:
             self._operators.append(GroupRecoverer(world, self._cluster, self._history, shape.old_directories))
+        if shape.mistake:
+            self._operators.append(MISTAKES[shape.mistake](world, self._cluster, self._history))
+        if shape.wipes_founder:
+            wipe_founder(world, self._cluster)
         self._late_events: list[Event] = []
         self._hostile_clients = list(self._make_hostile_clients())
         watch = self._cluster.checker
@@ -185,6 +192,7 @@ class Run:
         """Close all files."""
         for name in self._cluster.alive:
             self._cluster.kill(name)
+        self._cluster.strays.stop(*self._cluster.strays.running)
 
     def violations(self) -> Iterator[Violation]:
         """Yield all violations."""
@@ -295,8 +303,11 @@ class Run:
         self.world.trace.record_notable(RUN, "faults end", by=self._shape.ending)
         self._nemesis.calm()
         if self._shape.is_short:
-            self._finish_calls()
+            for actor in (*self._operators, *self._clients.all):
+                actor.stop()
         self._recovery.wait_for_calls(self._operators)
+        if self._shape.is_short:
+            self._finish_calls()
         if self._shape.ending == "a majority heals":
             clients = self._clients.hosts if self._shape.apart_from_clients else []
             healed = self._recovery.isolate_minorities(clients)
@@ -345,6 +356,17 @@ def _observing_logs(run: Run) -> Iterator[None]:
         yield
     finally:
         globalLogPublisher.removeObserver(run.on_log_event)  # type: ignore[arg-type]
+
+
+@contextmanager
+def _collecting_afterwards() -> Iterator[None]:
+    """Collect garbage only at the end: that runs code of killed servers, at a time that depends on earlier runs."""
+    gc.disable()
+    try:
+        yield
+    finally:
+        gc.enable()
+        gc.collect()
 
 
 def _memory_directory() -> str | None:
