@@ -41,11 +41,10 @@ class Facts(dict):
 
 
 class Question(NamedTuple):
-    """A greeting on its way; ``founder``: whom the sender had answered last when it asked."""
+    """A greeting on its way."""
 
     body: bytes
     done: Deferred
-    founder: str
     answer: bytes | None = None
 
 
@@ -78,7 +77,7 @@ class Server:
         return self.saving[1]
 
     def call(self, endpoint, verb, body, timeout):
-        self.questions[int(endpoint)] = question = Question(body, Deferred(), self.admission._founder)
+        self.questions[int(endpoint)] = question = Question(body, Deferred())
         return question.done
 
     @property
@@ -93,7 +92,7 @@ class Server:
     def repeat_useless_questions(self):
         """Only a founder uses an answer without a record, and a question that is asked anew has at least its effect."""
         for to, question in [*self.questions.items()] if self.is_asking and self.name[0] != "1" else ():
-            is_old = question.answer is None and question.founder != self.admission._founder
+            is_old = question.answer is None and to not in self.admission._asked_since_founder
             if is_old or (question.answer is not None and HELLO.decode(question.answer).membership is None):
                 self.questions.pop(to).done.errback(NotSent("lost"))
 
@@ -101,8 +100,8 @@ class Server:
         stored = self.log.get("voters"), self.saving and self.saving[0].args[0]["voters"]
         if not self.is_asking:
             return self.name, stored
-        founder = self.admission._founder
-        questions = sorted([(to, each.founder == founder, each.answer) for to, each in self.questions.items()])
+        founder, counted = self.admission._founder, self.admission._asked_since_founder
+        questions = sorted([(to, to in counted, each.answer) for to, each in self.questions.items()])
         return self.name, founder, tuple(sorted(self.admission._waiting.items())), tuple(questions)
 
 
@@ -111,17 +110,19 @@ class World:
 
     Attributes:
         served: the groups of which a majority had saved the record at some time.
+        late: receiver → the greeting that a founder had sent before it lost its directory.
     """
 
     def __init__(self, faults, has_twin, events):
         self.servers = {node: Server(node, Facts(), f"{node}a") for node in NODES}
         if has_twin:
             self.servers[TWIN] = Server(1, Facts(), "1x")
-        self.faults, self.served = faults, frozenset()
+        self.faults, self.served, self.late = faults, frozenset(), {}
         for event in events:
             self.execute(*event)
 
     def events(self):
+        yield from [("late", 1, to) for to in self.late]
         for place, server in self.servers.items():
             if server.saving:
                 yield "save", place, 0
@@ -134,6 +135,8 @@ class World:
         if what == "arrive":
             question = server.questions[to]
             server.questions[to] = question._replace(answer=self.servers[to].answer(question.body))
+        elif what == "late":
+            self.servers[to].answer(self.late.pop(to))
         elif what == "answer":
             question = server.questions.pop(to)
             question.done.callback(question.answer)
@@ -144,13 +147,20 @@ class World:
             voters = [tuple(record.members.incarnations.values()) for record in records if record is not None]
             self.served |= {group for group in voters if voters.count(group) > 1}
         else:
+            if (what, place) == ("wipe", 1):
+                self.late = {to: each.body for to, each in server.questions.items() if each.answer is None}
             log, name = (server.log, server.name) if what == "crash" else (Facts(), f"{place}b")
             self.servers[place], self.faults = Server(int(server.name[0]), log, name), ()
         for each in self.servers.values():
             each.repeat_useless_questions()
 
     def state(self):
-        return tuple([server.state() for server in self.servers.values()]), self.faults, self.served
+        return (
+            tuple([server.state() for server in self.servers.values()]),
+            self.faults,
+            self.served,
+            tuple(sorted(self.late)),
+        )
 
     @property
     def has_one_group(self):

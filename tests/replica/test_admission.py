@@ -1,6 +1,7 @@
 """A directory waits until a record names it: one of a new group, or one from the leader of an existing group."""
 
 import shutil
+from functools import partial
 
 import pytest
 from changing_group import ChangingGroup
@@ -106,9 +107,14 @@ def test_a_founder_that_is_wiped_founds_no_second_group(make_group):
     assert all(member.status()["voter"] for member in group.members.values())
 
 
-def test_the_late_answer_of_a_wiped_founder_is_dropped(group):
+@pytest.mark.parametrize("has_late_greeting", [False, True])
+def test_the_late_answer_of_a_wiped_founder_is_dropped(group, has_late_greeting):
     """The server has told the next founder that it waits, and is a voter of that one."""
     group.start(2)
+    greet = partial(
+        group.network.handlers["e2"][PEER_HELLO], HELLO.encode(Hello("group", GID, 1, "wiped", "raft", "waiting"))
+    )
+    greet()
     late = Deferred()
     group.network.handlers["e1"] = {PEER_HELLO: lambda body: late}
     group.advance(0.2)
@@ -118,6 +124,8 @@ def test_the_late_answer_of_a_wiped_founder_is_dropped(group):
     group.network.deaf |= {2, 3}
     group.advance(0.5)
     former = Membership(formed_members({1: "wiped", **directories}, {}, "former"))
+    if has_late_greeting:
+        greet()
     late.callback(HELLO.encode(Hello("group", GID, 1, "wiped", "raft", "member", former)))
     group.network.deaf.clear()
     group.advance(0.5)
@@ -191,5 +199,6 @@ def test_one_group_serves_in_every_order_of_events(faults, has_twin):
 @pytest.mark.pure
 @pytest.mark.long
 def test_the_explorer_finds_a_late_answer_that_is_not_dropped(monkeypatch):
-    monkeypatch.setattr(Admission, "_founder", property(lambda _: "", lambda _, founder: None), raising=False)
+    all_peers = property(lambda _: {1, 2, 3}, lambda _, nodes: None)
+    monkeypatch.setattr(Admission, "_asked_since_founder", all_peers, raising=False)
     assert ("wipe", 1, 0) in explore(("wipe",))[1]

@@ -42,6 +42,7 @@ class Admission:
         self._founds_with = tuple(sorted(record.listed)) if record.membership is None else ()
         self._waiting: dict[NodeID, str] = {}
         self._founder = ""
+        self._asked_since_founder: set[NodeID] = set()
         self._problems: dict[NodeID, str] = {}
         self._begun_at = parts.clock.seconds()
         self._report_seconds = WAITING_SECONDS
@@ -86,8 +87,9 @@ class Admission:
             self._accept(hello.membership)
         if self._has_ended:
             return self._greetings.own()
-        if (hello.node,) == self._founds_with[:1]:
+        if (hello.node,) == self._founds_with[:1] and hello.incarnation != self._founder:
             self._founder = hello.incarnation
+            self._asked_since_founder.clear()
         return self._greetings.own(founds_with=self._founds_with)
 
     def stop(self) -> None:
@@ -99,10 +101,11 @@ class Admission:
     async def _keep_asking(self, node: NodeID, endpoint: str) -> None:
         await deferLater(self._parts.clock, 0)
         while not self._has_ended:
-            founder = self._founder
+            self._asked_since_founder.add(node)
             answer = await self._greetings.answer_of(endpoint)
             # Otherwise this server has told another founder meanwhile that it waits, and may be a voter of that one.
-            if founder == self._founder:
+            # Equal founders before and after would not show that: the greeting of a lost one can arrive late.
+            if node in self._asked_since_founder:
                 self._on_answer(node, endpoint, answer)
             if not self._has_ended:
                 has_group = isinstance(answer, Hello) and answer.membership is not None
