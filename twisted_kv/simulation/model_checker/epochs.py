@@ -57,6 +57,9 @@ class Later(NamedTuple):
 class EpochRunner(EventRunner):
     """Computes the results of events while the voters change.
 
+    Attributes:
+        first: the record of the first epoch.
+
     Raises:
         ValueError: the limits cannot be combined.
     """
@@ -66,7 +69,8 @@ class EpochRunner(EventRunner):
             raise ValueError("compactions: there can be none while the voters change")
         super().__init__(core, node_ids)
         members = formed_members({node: str(node) for node in node_ids}, {})
-        self._first = Membership(members if budgets.get("removals") else members.without_vote_of(CHANGED_NODE))
+        is_learner = any(map(budgets.get, CHANGES)) and not budgets.get("removals")
+        self.first = Membership(members.without_vote_of(CHANGED_NODE) if is_learner else members)
         self._has_majorities = not (budgets.get("departures") or budgets.get("wipes"))
 
     def own_events(self) -> OwnEvents:
@@ -79,14 +83,14 @@ class EpochRunner(EventRunner):
         for record in dict.fromkeys([self._record(other.disk).entered_from(None) for other in nodes]):
             if record.members.epoch > own.epoch:
                 yield None, ("follow", record)
-                if own == self._first.members and node.node == CHANGED_NODE not in record.members.incarnations:
+                if own == self.first.members and node.node == CHANGED_NODE not in record.members.incarnations:
                     yield "wipes", ("wipe", record)
         if node.disk.has_left and all(other.disk.won_epoch <= own.epoch for other in nodes):
             yield None, ("go on",)
 
     def find_lost_entry(self, past: ConsensusHistory, disks: Sequence[DurableEntries]) -> str:
         """Return a violation if a committed entry is on fewer disks than a majority of its epoch, else ""."""
-        members, rest = self._first.members, past.committed if self._has_majorities else ()
+        members, rest = self.first.members, past.committed if self._has_majorities else ()
         while rest:
             committed, following = until_epoch_ends(rest, members, Position())
             kept = [disks[node - 1] for node in members.incarnations]
@@ -111,7 +115,7 @@ class EpochRunner(EventRunner):
         return view._replace(commit=commit, is_leader=view.is_leader and not node.disk.has_left)
 
     def _record(self, disk: Disk) -> Membership:
-        return disk.membership or self._first
+        return disk.membership or self.first
 
     def _next_record(self, disk: Disk, entries: Sequence[Entry]) -> Membership | None:
         """Return the record of the next epoch if these entries end that of a disk."""
@@ -142,7 +146,7 @@ class EpochRunner(EventRunner):
             for learner in members.learners:
                 self._core.step(LearnerSeen(-learner.node))
         elif kind in ("step", "late") and hasattr(rest[0], "sender"):
-            message, epoch = rest[0] if isinstance(rest[0], Later) else (rest[0], self._first.members.epoch)
+            message, epoch = rest[0] if isinstance(rest[0], Later) else (rest[0], self.first.members.epoch)
             if epoch != members.epoch:
                 raise ImpossibleEvent
             super()._apply_event((kind, message))

@@ -33,6 +33,7 @@ from twisted_kv.simulation.model_checker.history import (
 )
 from twisted_kv.simulation.model_checker.node import CoreView, Disk, ICoreAdapter, Node
 from twisted_kv.simulation.model_checker.reactions import BUDGET_POSITION, EVENT_KINDS, NodeReactions, Outcome
+from twisted_kv.simulation.model_checker.recovery import RecoveryChecker
 from twisted_kv.simulation.model_checker.symmetry import Renaming, Renamings, ValueNumbers
 
 _READS, _PROPOSALS, _STALLS = BUDGET_POSITION["reads"], BUDGET_POSITION["proposals"], BUDGET_POSITION["stalls"]
@@ -70,6 +71,7 @@ class ClusterModel(NodeReactions):
         node_ids = frozenset(range(1, nodes + 1))
         self._epochs = EpochRunner(core, node_ids, budgets) if any(map(budgets.get, CHANGES)) else None
         super().__init__(core, node_ids, self._epochs)
+        self._recoveries = RecoveryChecker(core, node_ids, budgets) if budgets.get("recoveries") else None
         self._budget = tuple(budgets.get(kind, 0) for kind in EVENT_KINDS)
         self._disks = disks or {}
         self._budget_total = sum(self._budget)
@@ -217,7 +219,10 @@ class ClusterModel(NodeReactions):
                 if text := self._compare_logs(nodes[other], number):
                     return f"{text} (nodes {other + 1} and {place + 1})"
         find_lost = find_lost_entry if self._epochs is None else self._epochs.find_lost_entry
-        return find_lost(self._histories.by_number[past], entries_kept)
+        history = self._histories.by_number[past]
+        if (text := find_lost(history, entries_kept)) or self._recoveries is None:
+            return text
+        return self._recoveries.find_violation(history.committed, tuple([node.disk for node in self.nodes(state)]))
 
     def _check_node(self, place: int, number: int, past: int) -> tuple[str, DurableEntries]:
         """Return the violation of a single node, or "", and the committed entries on its disk."""
@@ -264,7 +269,8 @@ class ClusterModel(NodeReactions):
     @property
     def counts(self) -> str:
         """The number of values computed so far, in one line."""
-        return f"{len(self._nodes):,} node states, {len(self._messages):,} messages, {len(self._reactions):,} reactions"
+        text = f"{len(self._nodes):,} node states, {len(self._messages):,} messages, {len(self._reactions):,} reactions"
+        return text if self._recoveries is None else f"{text}, {self._recoveries.count:,} recoveries"
 
     # ── computing the next state ───────────────────────────────────────────────────────────────────
 
