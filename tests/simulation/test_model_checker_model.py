@@ -30,8 +30,8 @@ def random_state(model: ClusterModel, seed: int, depth: int) -> bytes:
 
 
 def all_events(amount: int) -> dict[str, int]:
-    """Return this budget for every event that leaves the voters as they are."""
-    return {kind: amount for kind in EVENT_KINDS if kind not in CHANGES}
+    """Return this budget for every event that leaves the voters as they are, and can be combined with the others."""
+    return {kind: amount for kind in EVENT_KINDS if kind not in (*CHANGES, "interruptions", "recoveries")}
 
 
 @pytest.mark.long
@@ -65,6 +65,7 @@ class RecordingCluster(ClusterModel):
     [
         ("raft", {"elections": 1, "crashes": 1}),
         ("raft", {"elections": 1, "stalls": 1}),
+        ("raft", {"elections": 1, "interruptions": 1}),
         ("paxos", {"elections": 1, "compactions": 1}),
     ],
 )
@@ -170,3 +171,31 @@ def test_a_node_can_follow_each_start_of_an_epoch() -> None:
     changed = model._nodes[node._replace(disk=node.disk._replace(membership=later))]
     steps = [step for step, _ in model.steps(model._layout.pack(changed, *others))]
     assert {step.event[1].start for step in steps if step.event[0] == "follow"} == {start, later.start}
+
+
+@pytest.mark.parametrize(("kind", "is_reached"), [("crashes", False), ("interruptions", True)])
+def test_only_an_interruption_loses_an_entry_that_the_leader_has_sent(kind: str, is_reached: bool) -> None:
+    model = ClusterModel(RaftAdapter(), {"elections": 1, kind: 1})
+
+    def is_lost(state: bytes) -> bool:
+        nodes, leaders = model.nodes(state), model.history(state).leaders
+        has_lost = any(nodes[node - 1].saving is None and not nodes[node - 1].disk.entries for _, node in leaders)
+        return has_lost and any(node.disk.entries for node in nodes)
+
+    assert (explore(model, clock=time.process_time, goal=is_lost).path is not None) == is_reached
+
+
+@pytest.mark.long
+def test_an_interruption_reaches_the_disks_of_a_crash_in_a_stall() -> None:
+    reached = []
+    for budgets in ({"interruptions": 1}, {"crashes": 1, "stalls": 1}):
+        model = RecordingCluster({"elections": 1, **budgets})
+        assert exhaust(model, clock=time.process_time).exhausted
+        logs = [sorted(repr((it.disk.hard_state.term, it.disk.entries)) for it in nodes) for nodes, _ in model.judged]
+        reached.append({*map(tuple, logs)})
+    assert reached[0] == reached[1]
+
+
+def test_interruptions_with_stalls_are_refused() -> None:
+    with pytest.raises(ValueError, match="with stalls, use crashes"):
+        ClusterModel(RaftAdapter(), {"interruptions": 1, "stalls": 1})

@@ -16,6 +16,12 @@ from twisted_kv.simulation.model_checker.node import Disk
 
 pytestmark = pytest.mark.pure
 
+FORMER_LEADER = {
+    "raft": {1: Disk(HardState(1, 1), entries=(Entry(1, 1), Entry(2, 1))), 2: Disk(HardState(1, 1))},
+    "paxos": {1: Disk(HardState(1001), entries=(Entry(1, 1001, (b"9",)),)), 2: Disk(HardState(1001))},
+}
+"""Node 1 has led, and has entries that the next leader may replace."""
+
 
 def find_violation(core: str, disks: dict[int, Disk] | None = None) -> str:
     model = ClusterModel(CORE_ADAPTERS[core], {"elections": 1, "proposals": 1, "recoveries": 1}, disks=disks)
@@ -31,19 +37,22 @@ def test_every_recovery_after_one_election(core: str, event: str) -> None:
     assert search.exhausted and search.path is None and model.counts.endswith(" recoveries")
 
 
+@pytest.mark.long
+@pytest.mark.parametrize("core", CORE_ADAPTERS)
+def test_every_recovery_with_the_entries_of_a_former_leader(core: str) -> None:
+    assert find_violation(core, FORMER_LEADER[core]) == ""
+
+
 def test_raft_logs_ranked_by_their_length(monkeypatch: pytest.MonkeyPatch) -> None:
     """Raft §5.4.1."""
     monkeypatch.setattr(recovery, "_rank", lambda survivor: (survivor.last.index, 0))
-    longer = Disk(HardState(1, 1), entries=(Entry(1, 1), Entry(2, 1)))
-    disks = {1: longer, 2: Disk(HardState(1, 1)), 3: Disk(HardState(1, 1))}
-    assert find_violation("raft", disks).startswith("recovery keeps committed entries: ")
+    assert find_violation("raft", FORMER_LEADER["raft"]).startswith("recovery keeps committed entries: ")
 
 
 def test_paxos_slots_taken_from_one_directory(monkeypatch: pytest.MonkeyPatch) -> None:
     """Paxos Made Simple §2.2: its value may have been replaced in a higher ballot."""
     monkeypatch.setattr(recovery, "_with_slots_for", lambda chosen, survivors: [chosen])
-    disks = {1: Disk(HardState(1001), entries=(Entry(1, 1001, (b"9",)),)), 2: Disk(HardState(1001))}
-    assert find_violation("paxos", disks).startswith("recovery keeps committed entries: ")
+    assert find_violation("paxos", FORMER_LEADER["paxos"]).startswith("recovery keeps committed entries: ")
 
 
 def test_a_majority_that_is_not_refused(monkeypatch: pytest.MonkeyPatch) -> None:

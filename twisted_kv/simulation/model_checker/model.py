@@ -37,6 +37,7 @@ from twisted_kv.simulation.model_checker.recovery import RecoveryChecker
 from twisted_kv.simulation.model_checker.symmetry import Renaming, Renamings, ValueNumbers
 
 _READS, _PROPOSALS, _STALLS = BUDGET_POSITION["reads"], BUDGET_POSITION["proposals"], BUDGET_POSITION["stalls"]
+_INTERRUPTIONS = BUDGET_POSITION["interruptions"]
 
 
 class Step(NamedTuple):
@@ -57,7 +58,7 @@ class ClusterModel(NodeReactions):
         disks: initial content of the disks; empty by default. None of it counts as committed.
 
     Raises:
-        ValueError: a budget for an unknown event, or a negative one.
+        ValueError: a budget for an unknown event, a negative one, or budgets that cannot be combined.
     """
 
     def __init__(
@@ -68,6 +69,8 @@ class ClusterModel(NodeReactions):
                 raise ValueError(f"there is no event {kind!r}; the events are {', '.join(EVENT_KINDS)}")
             if amount < 0:
                 raise ValueError(f"{kind}: {amount} is negative")
+        if budgets.get("interruptions") and budgets.get("stalls"):
+            raise ValueError("interruptions: with stalls, use crashes")
         node_ids = frozenset(range(1, nodes + 1))
         self._epochs = EpochRunner(core, node_ids, budgets) if any(map(budgets.get, CHANGES)) else None
         super().__init__(core, node_ids, self._epochs)
@@ -105,16 +108,22 @@ class ClusterModel(NodeReactions):
         if wrong != self._no_violation:
             return
         budget = self._remaining_budgets.by_number[left]
-        ways = (False, True) if budget[_STALLS] else (False,)
+        ways = (False, True) if budget[_STALLS] or budget[_INTERRUPTIONS] else (False,)
+        for place, number in enumerate(nodes) if budget[_INTERRUPTIONS] else ():
+            if self._nodes.by_number[number].saving is not None:
+                # A node sends nothing while it saves, so a later crash in this save has the effect of one right now.
+                own = self._own_steps(nodes, place, past, sent, left, ways)
+                yield from [(step, after) for step, after in own if step.event[0] in ("crash", "saved")]
+                return
         inboxes = self._inboxes_of(sent)
         for place, number in enumerate(nodes):
             without_effect = self._without_effect[number]
             for message in inboxes[place] - without_effect:
-                outcomes = self._deliver(number, message, budget[_STALLS] > 0)
+                outcomes = self._deliver(number, message, True in ways)
                 if not outcomes:
                     without_effect.add(message)
                 for event, held, outcome in outcomes:
-                    cost = self._spend(left, _STALLS) if held else left
+                    cost = self._spend(left, _STALLS) if held and budget[_STALLS] else left
                     yield Step(place + 1, event, held), self._state_after(nodes, place, past, sent, cost, outcome, 0)
             yield from self._own_steps(nodes, place, past, sent, left, ways)
 
@@ -129,7 +138,7 @@ class ClusterModel(NodeReactions):
                 outcome = self._react(number, self._events[event], held)
                 if outcome is not None and outcome != reached:
                     reached = outcome
-                    cost = self._spend(paid, _STALLS) if held else paid
+                    cost = self._spend(paid, _STALLS) if held and budget[_STALLS] else paid
                     yield (
                         Step(place + 1, event, held),
                         self._state_after(nodes, place, past, sent, cost, outcome, begun),

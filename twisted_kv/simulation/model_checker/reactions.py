@@ -26,6 +26,7 @@ EVENT_KINDS: Final[Mapping[str, str]] = {
     "heartbeats": "rounds of heartbeats that a leader sends by its clock",
     "crashes": "crashes, each with a restart",
     "stalls": "saves that take time, so that other events happen meanwhile",
+    "interruptions": "crashes that can also happen during any save",
     "compactions": "checkpoints that truncate a log",
     "transfers": "requests to transfer leadership",
     "silences": "leaders that step down without answers",
@@ -63,6 +64,8 @@ _OWN_EVENTS: Final[OwnEvents] = (
     ("reads", ("read",)),
     ("crashes", ("crash", False)),
     ("crashes", ("crash", True)),
+    ("interruptions", ("crash", False)),
+    ("interruptions", ("crash", True)),
     ("compactions", ("compact",)),
 )
 """Events of a node without the network, and what they cost. Some arguments are added later."""

@@ -26,10 +26,15 @@ PLANS: Final[Mapping[str, Mapping[str, int]]] = {
     "elections": {"elections": 3},
     "additions": {"elections": 2, "additions": 1},
     "removals": {"elections": 1, "removals": 1},
-    "wipes": {"elections": 1, "removals": 1, "wipes": 1, "crashes": 1},
+    "wipes": {"elections": 1, "removals": 1, "wipes": 1, "interruptions": 1},
+    "returns": {"elections": 1, "learners": 1, "additions": 1, "interruptions": 1, "recoveries": 1},
     "pairs": {"elections": 2, "proposals": 1, "departures": 2, "crashes": 1},
     "pair-reads": {"elections": 2, "proposals": 1, "departures": 1, "reads": 1},
     "spares": {"elections": 2, "departures": 1, "additions": 1},
+    "recoveries": {"elections": 1, "proposals": 1, "interruptions": 1, "recoveries": 1},
+    "snapshot-recoveries": {"elections": 1, "compactions": 1, "interruptions": 1, "recoveries": 1},
+    "removal-recoveries": {"elections": 1, "removals": 1, "interruptions": 1, "recoveries": 1},
+    "pair-recoveries": {"elections": 1, "proposals": 1, "departures": 1, "interruptions": 1, "recoveries": 1},
 }
 """Plan → event → its greatest number."""
 
