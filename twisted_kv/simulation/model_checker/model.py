@@ -33,9 +33,11 @@ from twisted_kv.simulation.model_checker.history import (
 )
 from twisted_kv.simulation.model_checker.node import CoreView, Disk, ICoreAdapter, Node
 from twisted_kv.simulation.model_checker.reactions import BUDGET_POSITION, EVENT_KINDS, NodeReactions, Outcome
+from twisted_kv.simulation.model_checker.recovery import RecoveryChecker
 from twisted_kv.simulation.model_checker.symmetry import Renaming, Renamings, ValueNumbers
 
 _READS, _PROPOSALS, _STALLS = BUDGET_POSITION["reads"], BUDGET_POSITION["proposals"], BUDGET_POSITION["stalls"]
+_INTERRUPTIONS = BUDGET_POSITION["interruptions"]
 
 
 class Step(NamedTuple):
@@ -56,7 +58,7 @@ class ClusterModel(NodeReactions):
         disks: initial content of the disks; empty by default. None of it counts as committed.
 
     Raises:
-        ValueError: a budget for an unknown event, or a negative one.
+        ValueError: a budget for an unknown event, a negative one, or budgets that cannot be combined.
     """
 
     def __init__(
@@ -67,9 +69,12 @@ class ClusterModel(NodeReactions):
                 raise ValueError(f"there is no event {kind!r}; the events are {', '.join(EVENT_KINDS)}")
             if amount < 0:
                 raise ValueError(f"{kind}: {amount} is negative")
+        if budgets.get("interruptions") and budgets.get("stalls"):
+            raise ValueError("interruptions: with stalls, use crashes")
         node_ids = frozenset(range(1, nodes + 1))
         self._epochs = EpochRunner(core, node_ids, budgets) if any(map(budgets.get, CHANGES)) else None
         super().__init__(core, node_ids, self._epochs)
+        self._recoveries = RecoveryChecker(core, node_ids, budgets) if budgets.get("recoveries") else None
         self._budget = tuple(budgets.get(kind, 0) for kind in EVENT_KINDS)
         self._disks = disks or {}
         self._budget_total = sum(self._budget)
@@ -103,16 +108,22 @@ class ClusterModel(NodeReactions):
         if wrong != self._no_violation:
             return
         budget = self._remaining_budgets.by_number[left]
-        ways = (False, True) if budget[_STALLS] else (False,)
+        ways = (False, True) if budget[_STALLS] or budget[_INTERRUPTIONS] else (False,)
+        for place, number in enumerate(nodes) if budget[_INTERRUPTIONS] else ():
+            if self._nodes.by_number[number].saving is not None:
+                # A node sends nothing while it saves, so a later crash in this save has the effect of one right now.
+                own = self._own_steps(nodes, place, past, sent, left, ways)
+                yield from [(step, after) for step, after in own if step.event[0] in ("crash", "saved")]
+                return
         inboxes = self._inboxes_of(sent)
         for place, number in enumerate(nodes):
             without_effect = self._without_effect[number]
             for message in inboxes[place] - without_effect:
-                outcomes = self._deliver(number, message, budget[_STALLS] > 0)
+                outcomes = self._deliver(number, message, True in ways)
                 if not outcomes:
                     without_effect.add(message)
                 for event, held, outcome in outcomes:
-                    cost = self._spend(left, _STALLS) if held else left
+                    cost = self._spend(left, _STALLS) if held and budget[_STALLS] else left
                     yield Step(place + 1, event, held), self._state_after(nodes, place, past, sent, cost, outcome, 0)
             yield from self._own_steps(nodes, place, past, sent, left, ways)
 
@@ -127,7 +138,7 @@ class ClusterModel(NodeReactions):
                 outcome = self._react(number, self._events[event], held)
                 if outcome is not None and outcome != reached:
                     reached = outcome
-                    cost = self._spend(paid, _STALLS) if held else paid
+                    cost = self._spend(paid, _STALLS) if held and budget[_STALLS] else paid
                     yield (
                         Step(place + 1, event, held),
                         self._state_after(nodes, place, past, sent, cost, outcome, begun),
@@ -217,7 +228,10 @@ class ClusterModel(NodeReactions):
                 if text := self._compare_logs(nodes[other], number):
                     return f"{text} (nodes {other + 1} and {place + 1})"
         find_lost = find_lost_entry if self._epochs is None else self._epochs.find_lost_entry
-        return find_lost(self._histories.by_number[past], entries_kept)
+        history = self._histories.by_number[past]
+        if (text := find_lost(history, entries_kept)) or self._recoveries is None:
+            return text
+        return self._recoveries.find_violation(history.committed, tuple([node.disk for node in self.nodes(state)]))
 
     def _check_node(self, place: int, number: int, past: int) -> tuple[str, DurableEntries]:
         """Return the violation of a single node, or "", and the committed entries on its disk."""
@@ -264,7 +278,8 @@ class ClusterModel(NodeReactions):
     @property
     def counts(self) -> str:
         """The number of values computed so far, in one line."""
-        return f"{len(self._nodes):,} node states, {len(self._messages):,} messages, {len(self._reactions):,} reactions"
+        text = f"{len(self._nodes):,} node states, {len(self._messages):,} messages, {len(self._reactions):,} reactions"
+        return text if self._recoveries is None else f"{text}, {self._recoveries.count:,} recoveries"
 
     # ── computing the next state ───────────────────────────────────────────────────────────────────
 

@@ -26,6 +26,7 @@ EVENT_KINDS: Final[Mapping[str, str]] = {
     "heartbeats": "rounds of heartbeats that a leader sends by its clock",
     "crashes": "crashes, each with a restart",
     "stalls": "saves that take time, so that other events happen meanwhile",
+    "interruptions": "crashes that can also happen during any save",
     "compactions": "checkpoints that truncate a log",
     "transfers": "requests to transfer leadership",
     "silences": "leaders that step down without answers",
@@ -35,6 +36,7 @@ EVENT_KINDS: Final[Mapping[str, str]] = {
     "departures": "voters of two that leave their epoch, to go on alone",
     "learners": "leaders that begin to send entries to the learners",
     "wipes": "voters that come back as learners with an empty disk",
+    "recoveries": "recoveries from any of the disks; each state is checked as if one followed",
 }
 """The events with a budget. Each occurrence costs 1."""
 
@@ -62,6 +64,8 @@ _OWN_EVENTS: Final[OwnEvents] = (
     ("reads", ("read",)),
     ("crashes", ("crash", False)),
     ("crashes", ("crash", True)),
+    ("interruptions", ("crash", False)),
+    ("interruptions", ("crash", True)),
     ("compactions", ("compact",)),
 )
 """Events of a node without the network, and what they cost. Some arguments are added later."""
