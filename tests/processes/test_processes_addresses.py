@@ -50,6 +50,9 @@ async def test_an_old_node_at_the_address_of_a_controller(tmp_path):
         await harness.status(node)
         await with_new_clients(harness, lambda clerk, key: clerk.put(key, key, timeout=TIMEOUT_SECONDS))
         assert [*(await run_command(harness, "status"))["foreign"]] == [off.endpoint]
+        for number in range(4):  # each asks a random controller first
+            assert (await run_command(harness, "backup", str(tmp_path / f"backup-{number}")))["keys"] == CLIENTS
+            assert (await run_command(harness, "hash"))["keys"] == CLIENTS
         await harness.kill(node)
         harness.cluster.controllers.remove(node)
         found = await with_new_clients(harness, lambda clerk, key: clerk.get(key, timeout=TIMEOUT_SECONDS))

@@ -21,7 +21,7 @@ REPORTED = ConfigurationAnswer("cluster", empty_configuration(), "ours", committ
 
 def read(answer: Any, restored: Restored = LOG) -> Position:
     def ask(verb: str, body: bytes, timeout: float) -> Any:
-        assert (verb, CONFIGURATION_QUERIES.decode(body)) == (CTL_QUERY, QueryConfiguration(-1, 7))
+        assert (verb, CONFIGURATION_QUERIES.decode(body)) == (CTL_QUERY, QueryConfiguration(-1, 7, identity="ours"))
         return fail(answer) if isinstance(answer, Exception) else succeed(answer)
 
     parts: Any = SimpleNamespace(gid=7, ask_controllers=ask, log_fields={"gid": 7})

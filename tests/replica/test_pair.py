@@ -118,7 +118,7 @@ async def test_an_old_kv_node_at_the_address_of_a_controller_does_not_keep_a_ser
     await lab.stop(GID, primary)
     await lab.sleep(10.0)
     cluster.hub.heal()
-    await lab.expect(backup)
+    await lab.expect(backup, seconds=10.0)
     cluster.strays.stop("old")
 
 

@@ -5,6 +5,7 @@ from test_sim_cluster import ClusterSetup
 
 from twisted_kv.consensus.types import Entry, HardState, Position, Restored
 from twisted_kv.replica.committed_report import REPORT_SECONDS
+from twisted_kv.replica.running_member import CLAIM_SECONDS
 from twisted_kv.simulation.directory_copies import DirectoryCopies
 
 
@@ -57,7 +58,8 @@ def test_a_copy_may_be_restored_if_all_others_have_the_lost_entries(tmp_path, no
 
 @pytest.mark.parametrize("consensus", ["raft", "paxos"])
 @pytest.mark.parametrize("restored", [2, 3])
-def test_outdated_directories_of_a_majority_are_noticed(tmp_path, consensus, restored):
+@pytest.mark.parametrize("has_left", [False, True])
+def test_outdated_directories_of_a_majority_are_noticed(tmp_path, consensus, restored, has_left):
     """The server that has all entries leads again. If none has them, the group does not serve, and says why."""
     harness = ClusterSetup(tmp_path, groups={100: 3}, controllers=1, consensus={100: consensus})
     world, cluster = harness.world, harness.cluster
@@ -70,6 +72,9 @@ def test_outdated_directories_of_a_majority_are_noticed(tmp_path, consensus, res
     for number in range(5):
         harness.wait(harness.clerk.put("k", str(number)))
     world.run_for(REPORT_SECONDS + 3)
+    admin = cluster.controller_clerk("administrator")
+    if has_left:  # it keeps its data for the next group
+        harness.wait(admin.leave([100]))
     for name in names[:restored]:
         cluster.restore_copy(name)
     for name in names[restored:]:
@@ -77,6 +82,8 @@ def test_outdated_directories_of_a_majority_are_noticed(tmp_path, consensus, res
     for name in names:
         cluster.restart(name)
     if restored < len(names):
+        if has_left:
+            harness.wait(admin.join({100: cluster.endpoints(100)}))
         assert harness.wait(harness.clerk.get("k")) == "4"
     else:
         world.run_for(15)
@@ -85,3 +92,28 @@ def test_outdated_directories_of_a_majority_are_noticed(tmp_path, consensus, res
         assert min(status["missing"] for status in statuses) >= 5
     for name in cluster.alive:
         cluster.kill(name)
+
+
+@pytest.mark.parametrize("consensus", ["raft", "paxos"])
+@pytest.mark.parametrize("late_seconds", [5, 30])
+def test_outdated_directories_are_noticed_when_the_controllers_start_later(tmp_path, consensus, late_seconds):
+    harness = ClusterSetup(tmp_path, groups={100: 3}, controllers=1, consensus={100: consensus})
+    world, cluster = harness.world, harness.cluster
+    names = cluster.groups[100]
+    paths = {name: cluster.copy_for_stray(name) for name in names}
+    for number in range(9):
+        harness.wait(harness.clerk.put("k", str(number)))
+    world.run_for(REPORT_SECONDS + 3)
+    for name in cluster.alive:
+        cluster.lose(name)
+    for name in names:
+        cluster.start_stray(name, paths[name])
+    read = []
+    harness.clerk.get("k", "lost", timeout=20).addBoth(read.append)
+    world.run_for(late_seconds)
+    cluster.bring_back("ctl-1")
+    world.run_for(20)
+    assert (read == ["lost"]) == (late_seconds > CLAIM_SECONDS)
+    assert [server.member.replica.is_leader for server in cluster.strays.running.values()] == [False]
+    cluster.strays.stop(*names)
+    cluster.kill("ctl-1")

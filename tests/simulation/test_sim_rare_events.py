@@ -8,7 +8,7 @@ import pytest
 from twisted_kv.simulation import rare_events
 from twisted_kv.simulation.disk import InjectedError
 from twisted_kv.simulation.nemesis.plans import PLANS
-from twisted_kv.simulation.rare_events import LIKELY_PLANS, PAXOS_EVENTS, RAFT_EVENTS, RARE_EVENTS
+from twisted_kv.simulation.rare_events import LIKELY_PLANS, MISTAKE_EVENTS, PAXOS_EVENTS, RAFT_EVENTS, RARE_EVENTS
 from twisted_kv.simulation.runner import many_runs
 from twisted_kv.simulation.runner.single_run import run_seed
 
@@ -27,7 +27,7 @@ def reached_names():
 
 
 def test_exactly_the_listed_events_are_counted():
-    assert set(reached_names()) == set(RARE_EVENTS)
+    assert set(reached_names()) == {*RARE_EVENTS, *MISTAKE_EVENTS}
 
 
 def test_each_kind_of_core_has_enough_events_and_each_has_a_description():

@@ -27,6 +27,7 @@ from twisted_kv.cli.backup_sources import FoundCopy, is_complete, parse_copy, se
 from twisted_kv.cli.command_runner import CommandRefused, Status, wait_for_all
 from twisted_kv.cli.import_export import leased_text
 from twisted_kv.cli.options import ConnectionOptions, PathParameter, pass_connection_options, with_network
+from twisted_kv.client.cluster_vote import find_cluster
 from twisted_kv.client.leader_pool import LeaderPool
 from twisted_kv.cluster_status.number_ranges import format_ranges
 from twisted_kv.codec import Malformed
@@ -173,7 +174,8 @@ class Backup:
 
     async def _query_configuration(self) -> ConfigurationAnswer:
         """Return the newest configuration, confirmed by a quorum."""
-        query = CONFIGURATION_QUERIES.encode(QueryConfiguration(-1))
+        cluster = self._cluster or await find_cluster(self._network, self._controllers)
+        query = CONFIGURATION_QUERIES.encode(QueryConfiguration(-1, cluster=cluster))
         answer = await self._call_leader(self._controllers, CTL_QUERY, query, self._seconds)
         assert isinstance(answer, ConfigurationAnswer), answer
         return answer

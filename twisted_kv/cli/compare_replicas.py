@@ -18,6 +18,7 @@ from twisted_kv.cli import render
 from twisted_kv.cli.backup import groups_with_data
 from twisted_kv.cli.command_runner import Status, wait_for_all
 from twisted_kv.cli.options import ConnectionOptions, pass_connection_options, with_network
+from twisted_kv.client.cluster_vote import find_cluster
 from twisted_kv.client.leader_pool import LeaderPool
 from twisted_kv.cluster_status.number_ranges import format_ranges
 from twisted_kv.codec import Malformed
@@ -58,7 +59,8 @@ class Comparison:
 
         The last two are None unless each shard was found in exactly one group.
         """
-        query = CONFIGURATION_QUERIES.encode(QueryConfiguration(-1))
+        cluster = await find_cluster(self._network, self._controllers)
+        query = CONFIGURATION_QUERIES.encode(QueryConfiguration(-1, cluster=cluster))
         answer = await self._call_leader(self._controllers, CTL_QUERY, query, self._seconds)
         assert isinstance(answer, ConfigurationAnswer), answer
         self._cluster = answer.cluster

@@ -1,7 +1,8 @@
 """What the controllers know of the entries that a group has committed.
 
 The leader of a group reports its last committed entry. A server reads the report when it starts, since its directory
-may have been set back to an older copy: without that entry it does not lead (consensus/types.Restored).
+may have been set back to an older copy: without that entry it does not lead (consensus/types.Restored). If the
+controllers answer only later, the leader compares the report then (replica/group_tasks).
 """
 
 from __future__ import annotations
@@ -26,6 +27,11 @@ log: Final = Logger()
 READ_SECONDS: Final = 2.0
 """Long enough for an election of the controllers: all machines may have started at once."""
 REPORT_SECONDS: Final = 10.0
+ENTRIES_LOST: Final = (
+    "this server was elected with the entries up to {first}, but the group had committed entry {reported}: servers "
+    "were started with older copies of their directories. Stop the group, and start it with the present ones; if there "
+    "are none, use twisted-kv recover --again"
+)
 
 AskControllers = Callable[[str, bytes, float], Deferred[Any]]
 """(verb, body, timeout) → answer of the leading controller."""
@@ -36,12 +42,12 @@ async def read_report(parts: MemberParts, identity: str, restored: Restored) -> 
     not answer, or know none."""
     if parts.ask_controllers is None or not restored.hard_state.term:  # nothing can be missing in a new directory
         return Position()
-    query = CONFIGURATION_QUERIES.encode(QueryConfiguration(-1, parts.gid))
+    query = CONFIGURATION_QUERIES.encode(QueryConfiguration(-1, parts.gid, identity=identity))
     try:
         answer = await parts.ask_controllers(CTL_QUERY, query, READ_SECONDS)
     except KVError:
         return Position()
-    if not isinstance(answer, ConfigurationAnswer) or answer.claimed_by != identity:
+    if not isinstance(answer, ConfigurationAnswer) or answer.claimed_by not in ("", identity):
         return Position()
     term, committed = answer.committed
     last = restored.entries[-1].index if restored.entries else restored.boundary.index

@@ -1,9 +1,9 @@
 """Computes how a group of one voter continues the log of a group that has lost its majority.
 
-With Raft, the log with the highest last term, then index, contains each committed entry that any of the directories
-has (Raft §5.4.1). With Paxos, each slot may have been decided by a server that is left and others that are lost. So the
-directories are combined like the promises of phase 1: the accepted value with the highest ballot is the only one that
-can have been decided (Lamport, Paxos Made Simple §2.2).
+With Raft, the log with the highest last term, then index, contains each entry that any of the directories knows to be
+committed (Raft §5.4.1). With Paxos, each slot may have been decided by a server that is left and others that are lost.
+So the directories are combined like the promises of phase 1: the accepted value with the highest ballot is the only one
+that can have been decided (Lamport, Paxos Made Simple §2.2).
 """
 
 from __future__ import annotations

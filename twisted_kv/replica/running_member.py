@@ -39,8 +39,9 @@ from twisted_kv.state_machine.members import PAIR, Members
 from twisted_kv.state_machine.shard_group import GroupMachine
 from twisted_kv.transport.protocol import Hello
 
-CLAIM_SECONDS: Final = 1.0
-"""A group that has just started waits so long for an answer of the controllers."""
+CLAIM_SECONDS: Final = 10.0
+"""A group that has just started waits so long for an answer of the controllers: after a power failure, their
+machines may start later."""
 DISK_SPARE_BYTES: Final = 16 * MIB
 """With less free space, reserving some would soon stop the saves."""
 

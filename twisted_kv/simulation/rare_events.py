@@ -124,7 +124,9 @@ RARE_EVENTS: Final[Mapping[str, str]] = {
     "altered command refused": "A replayed command with altered content was logged and refused.",
     "group readdressed": "A group got other endpoints.",
     "another group of the gid": "A group learned that another one has claimed its gid.",
-    # ── mistakes of operators ──────────────────────────────────────────────────────────────────────
+}
+
+MISTAKE_EVENTS: Final[Mapping[str, str]] = {
     "founder wiped": "A server lost its directory while its group formed.",
     "server of another group at an address": "A server of another group listened at the addresses of a member.",
     "server of another cluster at an address": "An old kv-node listened at the addresses of a member.",
@@ -135,6 +137,7 @@ RARE_EVENTS: Final[Mapping[str, str]] = {
     "number of a server used again": "A server was replaced by one with its number, at another address.",
     "all addresses changed after a replacement": "A group with a replaced server was restarted at other addresses.",
 }
+"""Counted too, but demanded by a test for each (tests/simulation/test_sim_mistake_workload.py)."""
 
 LIKELY_PLANS: Final[Mapping[str, str]] = {
     "leader with a hung disk": "clocks",
@@ -164,15 +167,6 @@ LIKELY_PLANS: Final[Mapping[str, str]] = {
     "server goes on alone": "pairs",
     "both servers left an epoch": "pairs",
     "spare took a place": "pairs",
-    "founder wiped": "short",
-    "server of another group at an address": "short",
-    "server of another cluster at an address": "short",
-    "older copies do not lead": "short",
-    "needless recovery refused": "short",
-    "second recovery got nothing": "short",
-    "new server listens late": "short",
-    "number of a server used again": "short",
-    "all addresses changed after a replacement": "short",
 }
 """Event that few plans reach → the one that reaches it most often."""
 

@@ -131,7 +131,7 @@ class ControllerMachine:
             claimed_by,
             users,
             lacks_voters=has_claim and (voters.recoveries, voters.epoch) < (recoveries, query.epoch),
-            committed=self._claims.committed(claimed_by),
+            committed=self._claims.committed(claimed_by or query.identity),  # it may have left
             recoveries=recoveries,
         )
 

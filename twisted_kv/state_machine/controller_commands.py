@@ -186,7 +186,7 @@ class ConfigurationAnswer(msgspec.Struct, frozen=True, array_like=True, tag="qa"
         controllers: endpoints of all controllers; empty if they were never changed.
         controllers_num: number of their changes so far.
         lacks_voters: whether the group that asks has the claim, and should report its voters with a Claim.
-        committed: (term, index) of the last entry that the group with the claim has reported as committed.
+        committed: (term, index) of the last entry reported by the group with the claim, else by the one that asks.
         recoveries: of the controllers so far.
     """
 

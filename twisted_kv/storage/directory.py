@@ -81,7 +81,7 @@ class ReplicaDirectory:
             if bound.get(name, value) != value:
                 raise StartRefused(
                     f"{self.path} belongs to {name} {bound[name]}, not {value}: correct the option, or name the "
-                    "right directory"
+                    "right directory; an empty one if this server has never been a member"
                 )
 
     def bind(self, identity: Mapping[str, str]) -> None:
