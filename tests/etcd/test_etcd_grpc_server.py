@@ -213,7 +213,7 @@ def test_streams_end_so_that_clients_try_another_server(server: EtcdTestServer, 
     server.clerk_of("").close()
     renewals.send({"ID": 1}, {"ID": 2})
     assert watch.status == renewals.status == (14, "etcdserver: server stopped")
-    assert client.ask("Range", key=b"a") == (14, "etcdserver: no leader")
+    assert client.begin("Watch").send({"create_request": {"key": b"a"}}).status == watch.status, "so it tries again"
 
 
 @pytest.mark.parametrize(

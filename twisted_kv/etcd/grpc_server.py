@@ -35,8 +35,8 @@ from twisted_kv.etcd.errors import (
     CANCELLED,
     EXHAUSTED,
     INTERNAL,
-    NO_LEADER,
     OK,
+    STOPPED,
     TOO_LARGE,
     TOO_MANY_REQUESTS,
     UNIMPLEMENTED,
@@ -350,7 +350,7 @@ class GrpcCall:
             raise unsupported(name[:100].decode("latin-1"))
         self._method = METHODS[name]
         if gateway is None:
-            raise EtcdError(*NO_LEADER)
+            raise EtcdError(*STOPPED)  # after "no leader", clients would end their watches
         token = (headers.get(b"token") or headers.get(b"authorization", b"")).decode("latin-1")
         try:
             caller, self._is_known = connection.listener.caller_of(token, connection.transport), True
