@@ -15,7 +15,7 @@ def test_random_transactions_are_valid_and_all_their_keys_expire() -> None:
     make_clerk: Any = lambda: clerk  # noqa: E731
     client = TransactionClient(make_clerk, "{a}/", world.clock, world.random_for("ranger"), 5.0)
     drawn = [client._draw_transaction(0.2) for _ in range(200)]
-    assert {transaction.depth for transaction in drawn} == {1, 2}
+    assert {any(step.steps for step in each.then + each.otherwise) for each in drawn} == {False, True}
     for transaction in drawn:
         assert check_transaction("{a}/", TRANSACTIONS.encode(transaction), 100, 10) is None
         puts = [part for part in transaction.parts() if isinstance(part, Step) and part.verb == "p"]

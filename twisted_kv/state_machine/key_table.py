@@ -17,7 +17,7 @@ from twisted_kv.state_machine.history import HISTORY_SPACE, ChangedKey, History,
 from twisted_kv.state_machine.key_order import KeyOrder
 from twisted_kv.state_machine.leases import LEASE_SPACE, End
 from twisted_kv.state_machine.operations import size_of, total_size
-from twisted_kv.state_machine.parted_dict import PartedDict, UnchangedRows, part_of
+from twisted_kv.state_machine.parted_dict import PartedDict, UnchangedRows
 from twisted_kv.state_machine.records import (
     FIRST_REVISION,
     entry_of,
@@ -152,24 +152,12 @@ class KeyTable:
 
         ``keeps_ttl``: whether the key still expires, if it did before.
         """
-        if self.history.is_kept:
-            record = None if value is None else next_record(self.record(key), value, self.revision + 1)
+        record = None if value is None else next_record(self.records.get(key), value, self.revision + 1)
+        if self.history.is_kept or self.expiries.entries:
             self.store_all({key: record}, {} if keeps_ttl else {key: NO_END})
-            return
-        if not keeps_ttl and self.expiries.entries:
-            self.expiries.set(key, 0)
-        revision = self.revision = self.revision + 1
-        parts = self.records.parts
-        records = parts[0] if len(parts) == 1 else parts[part_of(key)]
-        old = records.get(key)
-        if type(old) is type(value) is str and old.isascii() and value.isascii():
-            # What next_record and store do, without a call: most puts take this path.
-            _, created, rest = old.split(" ", 2)
-            version, _, before = rest.partition("\n")
-            records[key] = self._changed_records[key] = f"{revision} {created} {int(version) + 1}\n{value}"
-            self.bytes += len(value) - len(before)
-        else:
-            self.store(key, None if value is None else next_record(old, value, revision))
+        else:  # the rest of it has nothing to do
+            self.revision += 1
+            self.store(key, record)
 
     def store(self, key: str, record: Value | None) -> None:
         """Store a record, or delete a key (None). ``revision`` must be that of the record already."""

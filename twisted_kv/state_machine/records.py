@@ -25,6 +25,9 @@ def next_record(old: Value | None, value: Value, revision: int) -> Value:
     """Return the record after a change; ``old`` is the record before it, None if there is no such key."""
     if old is None:
         return make_record(value, revision, revision, 1)
+    if isinstance(old, str) and isinstance(value, str):  # most puts: only the version is converted
+        numbers = old[: old.find("\n")].split(" ")
+        return f"{revision} {numbers[1]} {int(numbers[2]) + 1}\n{value}"
     _, created, version = numbers_of(old)
     return make_record(value, revision, created, version + 1)
 
@@ -42,7 +45,7 @@ def value_in(record: Value) -> Value:
 
 def line_length(record: Value) -> int:
     """Return the length of the line before the value, with its end; in bytes and in characters."""
-    return (record.index("\n") if isinstance(record, str) else record.index(b"\n")) + 1
+    return (record.find("\n") if isinstance(record, str) else record.index(b"\n")) + 1
 
 
 def numbers_of(record: Value) -> tuple[int, int, int]:

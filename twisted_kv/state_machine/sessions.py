@@ -134,9 +134,7 @@ class Sessions:
         session = self._sessions.get(number)
         if session is None:
             return Expired()
-        self._record_use(number, session)
-        if floor > session.floor:
-            self._raise_floor(number, session, floor)
+        self._use_for_write(number, session, floor)
         if sequence < session.floor:
             return Expired()
         results = session.results
@@ -145,35 +143,24 @@ class Sessions:
             if first != digest:
                 return Refused("BadRequest", f"sequence {sequence} of session {number} was another request")
             return outcome
-        full = len(results) >= self._results_max or session.result_bytes >= self._result_bytes_max
-        if full and sequence > session.floor:  # the lowest one is accepted, else the floor could not move
+        # The lowest one is accepted, else the floor could not move.
+        if self._is_full(session) and sequence > session.floor:
             return Refused("Overloaded", f"session {number} has {len(results)} answers waiting")
         return None
 
     def record_put(self, operation: Operation) -> bool:
-        """Record a put as executed if it is certainly new, and can be recorded without any side effect.
+        """Record a put of a caller without a name if it is certainly new, without computing its digest.
 
-        This is the short form of ``recall`` and ``record`` for nearly all writes. Returns False if nothing was
-        recorded: then those two decide.
+        Returns False if nothing was recorded: then ``recall`` decides.
         """
         number, sequence, floor = operation.session, operation.sequence, operation.floor
         session = self._sessions.get(number)
-        if session is None or session.owner or session.result_bytes or self._listener or self._evictor:
+        if session is None or session.owner or self._is_full(session):
             return False
-        if RESULT_INLINE_BYTES < 0:  # in some simulated runs: every result has a row, which must be written
+        if sequence < floor or sequence < session.floor or sequence in session.results:
             return False
-        results, before = session.results, session.floor
-        if sequence < before or sequence < floor or sequence in results or len(results) >= self._results_max:
-            return False
-        self._uses = session.used = self._uses + 1
-        self._dirty.add(number)
-        if floor > before:
-            if floor == before + 1:
-                session.floor = floor
-                results.pop(before, None)
-            else:
-                self._raise_floor(number, session, floor)
-        results[sequence] = operation
+        self._use_for_write(number, session, floor)
+        self._store_result(number, session, sequence, operation, 0)
         return True
 
     def has_room_for(self, number: int, result_bytes: int) -> bool:
@@ -190,11 +177,14 @@ class Sessions:
         assert type(outcome) is Done or type(outcome) is Refused, outcome
         session = self._sessions[number]
         assert sequence >= session.floor and sequence not in session.results
-        session.results[sequence] = digest, outcome
         self._mark(number)
-        size = 0
-        if type(outcome) is not Done or outcome.value is not None:  # nearly all are Done(None)
-            size = _size(outcome)
+        self._store_result(number, session, sequence, (digest, outcome), _size(outcome))
+
+    def _store_result(
+        self, number: int, session: _Session, sequence: int, result: Result | Operation, size: int
+    ) -> None:
+        session.results[sequence] = result
+        if size:
             self._add_bytes(session, size)
         if size > RESULT_INLINE_BYTES:
             self._mark_result(number, sequence)
@@ -284,6 +274,14 @@ class Sessions:
         self._mark(number)
         if self._evictor is not None:
             self._evictor.record_use(number, session.owner, session.used)
+
+    def _is_full(self, session: _Session) -> bool:
+        return len(session.results) >= self._results_max or session.result_bytes >= self._result_bytes_max
+
+    def _use_for_write(self, number: int, session: _Session, floor: int) -> None:
+        self._record_use(number, session)
+        if floor > session.floor:
+            self._raise_floor(number, session, floor)
 
     def _raise_floor(self, number: int, session: _Session, floor: int) -> None:
         """Delete the results below the floor; the fast path is for results without size and without separate rows."""

@@ -61,20 +61,39 @@ def check_transaction(
         transaction = TRANSACTIONS.decode(encoded)
     except Malformed as error:
         return Refused("BadRequest", f"not a transaction: {error}")
-    if only_reads and any(isinstance(part, Step) and part.verb not in READ_VERBS for part in transaction.parts()):
+    parts: list[Condition | Step] = []
+    too_deep = _flatten(transaction, parts, 1)
+    if only_reads and any(isinstance(part, Step) and part.verb not in READ_VERBS for part in parts):
         return Refused("BadRequest", "this call can only read")
-    if level < FEATURE_LEVEL and any(
-        isinstance(part, Step) and LEVELS.get(part.verb, 0) > level for part in transaction.parts()
-    ):
+    if level < FEATURE_LEVEL and any(isinstance(part, Step) and LEVELS.get(part.verb, 0) > level for part in parts):
         return Refused("Unavailable", OLD_SERVERS)
-    return check_parts(transaction, value_bytes_max) or _check_shard(key, transaction, shards)
+    return too_deep or _check_all(parts, value_bytes_max) or _check_shard(key, parts, shards)
 
 
 def check_parts(transaction: Transaction, value_bytes_max: int) -> Refused | None:
     """Return why a condition or a step is invalid, or None."""
-    if transaction.depth > DEPTH_MAX:
+    parts: list[Condition | Step] = []
+    return _flatten(transaction, parts, 1) or _check_all(parts, value_bytes_max)
+
+
+def _flatten(transaction: Transaction, parts: list[Condition | Step], depth: int) -> Refused | None:
+    """Add ``transaction.parts()`` to a list; return a refusal if it has too many levels."""
+    if depth > DEPTH_MAX:
         return Refused("BadRequest", f"at most {DEPTH_MAX} transactions can stand within each other")
-    return next(filter(None, (check_part(part, value_bytes_max) for part in transaction.parts())), None)
+    parts += transaction.when
+    for step in transaction.then + transaction.otherwise:
+        if step.steps is None:
+            parts.append(step)
+        elif too_deep := _flatten(step.steps, parts, depth + 1):
+            return too_deep
+    return None
+
+
+def _check_all(parts: list[Condition | Step], value_bytes_max: int) -> Refused | None:
+    for part in parts:
+        if refused := check_part(part, value_bytes_max):
+            return refused
+    return None
 
 
 def check_part(part: Condition | Step, value_bytes_max: int) -> Refused | None:
@@ -107,7 +126,7 @@ def _check_step(step: Step, value_bytes_max: int) -> Refused | None:
             return Refused("BadRequest", "only keys of a range that is read can be ordered by their age")
     if step.verb in READ_VERBS:
         return check_key(step.key)
-    return check_write(step.verb, step.key, step.argument, value_bytes_max)
+    return check_write(step.verb, step.key, step.data if step.text is None else step.text, value_bytes_max)
 
 
 def _check_end(part: Condition | Step) -> Refused | None:
@@ -118,10 +137,9 @@ def _check_end(part: Condition | Step) -> Refused | None:
     return check_key(part.end)
 
 
-def _check_shard(key: str, transaction: Transaction, shards: int) -> Refused | None:
+def _check_shard(key: str, parts: list[Condition | Step], shards: int) -> Refused | None:
     if not shards:
         return None
-    parts = [*transaction.parts()]
     shard, *others = shards_of([key, *[part.key for part in parts]], shards)
     for part, other in zip(parts, others, strict=True):
         if other != shard:

@@ -142,7 +142,7 @@ class _Execution:
         record = self._record(step.key)
         old = None if record is None else value_in(record)
         rules = OPERATIONS[step.verb]
-        new, outcome = rules.execute(old, step.argument, self._value_bytes_max)
+        new, outcome = rules.execute(old, step.data if step.text is None else step.text, self._value_bytes_max)
         if not isinstance(outcome, Done):
             assert isinstance(outcome, Refused)
             raise _StepRefused(outcome.error, f"{quote(step.key)}: {outcome.text}")

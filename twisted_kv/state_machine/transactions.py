@@ -72,7 +72,7 @@ class ByAge(msgspec.Struct, frozen=True, array_like=True):
     created_below: int = 0
 
 
-class Step(msgspec.Struct, frozen=True, array_like=True):
+class Step(msgspec.Struct, frozen=True, array_like=True, omit_defaults=True, gc=False):
     """Reads or changes a key.
 
     Attributes:
@@ -131,12 +131,6 @@ class Transaction(msgspec.Struct, frozen=True, array_like=True):
                 yield from step.steps.parts()
             else:
                 yield step
-
-    @property
-    def depth(self) -> int:
-        """How many transactions stand within each other."""
-        steps = (*self.then, *self.otherwise)
-        return 1 + max([step.steps.depth for step in steps if step.steps is not None], default=0)
 
 
 class TransactionResult(msgspec.Struct, frozen=True, array_like=True):
