@@ -70,3 +70,14 @@ def test_a_bug_ends_only_its_connection(
         assert client.ask_all("PING", "DBSIZE", "PING") == ["PONG"]
     assert logged_errors.pop()["event"] == "redis_broke" and not client.transport.connected
     assert server.connect().ask("DBSIZE") == 0
+
+
+def test_a_server_that_stops_sends_no_errors_for_waiting_commands(server: SimulatedRedis, client: Connection) -> None:
+    """Clients repeat a command after a lost connection, but not after an error."""
+    sent_at_once = []
+    client.protocol._write = sent_at_once.append
+    client.transport.abortConnection = lambda: None  # a reactor closes it in its next turn
+    client.send("INCR key")
+    server.close()
+    server.cluster.pass_time(1)
+    assert not client.protocol._is_serving and not sent_at_once

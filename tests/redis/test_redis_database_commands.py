@@ -45,3 +45,10 @@ def test_a_flush_deletes_only_keys_of_redis(server: SimulatedRedis) -> None:
     assert second.ask("DBSIZE") == len(KEYS) and second.ask("RANDOMKEY") in KEYS
     assert first.ask("FLUSHALL ASYNC") == "OK"
     assert cluster.run(clerk.count()) == 1
+
+
+def test_a_flush_deletes_keys_that_have_just_expired(server: SimulatedRedis) -> None:
+    client = server.connect(1)
+    client.ask("SET key value EX 100")
+    server.now += 101_000
+    assert client.ask_all("FLUSHDB", "DBSIZE") == ["OK", 0]

@@ -74,5 +74,14 @@ def test_large_transactions(client: Connection) -> None:
     assert client.ask_all("MULTI", mset, *[f"EXPIRE {key} 9" for key in keys], "EXEC")[-1] == ["OK", *[1] * len(keys)]
     increments = [f"INCR {key}" for key in keys]
     assert client.ask_all("MULTI", *increments[:KEYS_MAX], "EXEC")[-1] == [2] * KEYS_MAX
-    assert client.ask_all("MULTI", *increments, "EXEC")[-1] == "-ERR a transaction can read 896 keys and change 16384"
+    refusal = "-ERR a transaction can read 896 keys and change 16384; this one reads 1792 and changes 1792"
+    assert client.ask_all("MULTI", *increments, "EXEC")[-1] == refusal
     assert client.ask(["WATCH", *keys]) == "-ERR a connection can watch 896 keys"
+
+
+def test_a_transaction_that_only_deletes_is_divided(client: Connection) -> None:
+    """So django-redis deletes the keys of a pattern."""
+    keys = range(2 * KEYS_MAX)
+    assert client.ask(["MSET", *[word for key in keys[1:] for word in (key, 1)]]) == "OK"
+    assert client.ask_all("MULTI", *[f"DEL {key}" for key in keys], "EXEC")[-1] == [0, *[1] * len(keys[1:])]
+    assert client.ask("DBSIZE") == 0

@@ -113,6 +113,7 @@ class RedisConnection(Protocol):
         """Close the connection at once, and execute nothing more."""
         self.client.is_leaving = True
         self._connections.remove(self)
+        self._write = self.transport.write  # which drops the errors of commands that are ended next
         self.transport.abortConnection()
         self._count_size()
 

@@ -92,18 +92,18 @@ async def _flush(client: Client, prefixes: list[str], words: tuple[bytes, ...]) 
         raise NotAuthorized(missing_right_text(client.caller, "read all keys that would be deleted"))
     with client.using_store() as store:
         for prefix in prefixes:
-            async for page in _read_pages(store, prefix):
+            async for page in _read_pages(store, prefix, with_expired=True):
                 for reply in await store.execute([Job(View.delete, (key,), (key,)) for key in page]):
                     if reply is not None:
                         raise reply
     return OK
 
 
-async def _read_pages(store: Store, prefix: str) -> AsyncIterator[list[str]]:
+async def _read_pages(store: Store, prefix: str, with_expired: bool = False) -> AsyncIterator[list[str]]:
     """Yield all keys with a prefix, at most KEYS_MAX at a time."""
     start: str | None = ""
     while start is not None:
-        keys, start = await store.read_page(prefix, start, KEYS_MAX)
+        keys, start = await store.read_page(prefix, start, KEYS_MAX, with_expired)
         yield keys
 
 

@@ -20,11 +20,13 @@ from twisted_kv.redis.replies import OK, RedisError, Reply, shown, translated
 from twisted_kv.redis.requests import LIMITS, Request
 from twisted_kv.redis.shard_queue import Job
 from twisted_kv.redis.state import Client, Multi
+from twisted_kv.redis.string_commands import put_all
 
 TOGETHER_MAX: Final = 256
 """Keys of the commands that a client has in progress; it limits the memory for replies."""
 
 _GET: Final = (b"GET", b"get")
+_SET: Final = (b"SET", b"set")
 _WITHOUT_LOGIN: Final = (b"auth", b"hello", b"quit", b"reset")
 _IN_MULTI: Final = (b"exec", b"discard", b"multi", b"watch", b"quit", b"reset")
 _OF_HTTP: Final = (b"post", b"host:")
@@ -40,11 +42,20 @@ async def execute_next(client: Client, requests: deque[Request]) -> list[Reply]:
     try:
         if client.login is None or client.multi is not None or requests[0][0].lower() not in COMMANDS:
             return await _execute_one(client, requests.popleft())
-        keys = _take_gets(client, requests)
-        jobs = [] if keys else _take_jobs(client, requests)
         with client.using_store() as store:
-            return await (store.get_all(keys) if keys else store.execute(jobs))
+            if keys := _take_gets(client, requests):
+                return await store.get_all(keys)
+            if (sets := _merge_sets(client, requests)) is not None:
+                (reply,) = await store.execute([sets])
+                # After a refusal nothing was written, and it may concern only one of them.
+                if type(reply) is not RedisError or str(reply).startswith("TRYAGAIN"):
+                    for _ in sets.keys:
+                        requests.popleft()
+                    return [reply] * len(sets.keys)
+            return await store.execute(_take_jobs(client, requests))
     except Exception as error:
+        if len(requests) == count:
+            _take_jobs(client, requests)
         return [translated(error)] * (count - len(requests))
 
 
@@ -55,6 +66,19 @@ def _take_gets(client: Client, requests: deque[Request]) -> list[str]:
         if words[0] not in _GET or len(words) != 2:
             return []
     return [prefix + requests.popleft()[1].decode("latin-1") for _ in range(count)]
+
+
+def _merge_sets(client: Client, requests: deque[Request]) -> Job | None:
+    """Return one job for the next requests, if they are several SET without options in a database of one shard."""
+    if len(requests) < 2 or not client.database:
+        return None
+    prefix, keys, values = client.prefix, [], []
+    for words in islice(requests, TOGETHER_MAX):
+        if words[0] not in _SET or len(words) != 3:
+            return None
+        keys.append(prefix + words[1].decode("latin-1"))
+        values.append(words[2])
+    return Job(put_all, (keys, values), keys)
 
 
 def _take_jobs(client: Client, requests: deque[Request]) -> list[Job]:

@@ -90,9 +90,11 @@ class Store:
         """Return the number of keys with a prefix, including those that have just expired."""
         return await self._clerk.count(prefix)
 
-    async def read_page(self, prefix: str, start: str | None, count: int) -> tuple[list[str], str | None]:
+    async def read_page(
+        self, prefix: str, start: str | None, count: int, with_expired: bool = False
+    ) -> tuple[list[str], str | None]:
         """Return up to ``count`` keys with a prefix, and the ``start`` of the next page; None: this is the last."""
-        request, now = KeyScan("items", prefix, start, None, False, count).request, self._now()
+        request, now = KeyScan("items", prefix, start, None, False, count).request, 0 if with_expired else self._now()
         if request is None:
             return [], None
         page = await self._clerk._read_page(request)

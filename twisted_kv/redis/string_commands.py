@@ -86,7 +86,12 @@ def mset(view: View, *pairs: Any) -> Reply:
     """MSET key value…"""
     if len(pairs) % 2:
         raise wrong_arity("mset")
-    for key, value in zip(pairs[::2], pairs[1::2], strict=True):
+    return put_all(view, pairs[::2], pairs[1::2])
+
+
+def put_all(view: View, keys: Sequence[str], values: Sequence[bytes]) -> Reply:
+    """Store a value for each key."""
+    for key, value in zip(keys, values, strict=True):
         view.put(key, value)
     return OK
 

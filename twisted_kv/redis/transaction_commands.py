@@ -8,6 +8,7 @@ from __future__ import annotations
 
 from collections.abc import Mapping, Sequence
 
+from twisted_kv.redis.key_commands import delete
 from twisted_kv.redis.replies import NO_ARRAY, OK, RedisError, Reply
 from twisted_kv.redis.shard_queue import Job
 from twisted_kv.redis.state import Client, Multi
@@ -40,6 +41,10 @@ async def exec_(client: Client) -> Reply:
         raise RedisError("EXECABORT Transaction discarded because of previous errors.")
     keys = {*watched, *[key for job in queued.jobs for key in job.keys]}
     with client.using_store() as store:
+        # Divided, as one DEL of these keys is: django-redis deletes all keys of a pattern so.
+        if len(keys) > KEYS_MAX and not watched and all(job.run is delete for job in queued.jobs):
+            replies = await store.execute(queued.jobs)
+            return next((reply for reply in replies if isinstance(reply, Exception)), replies)
         (reply,) = await store.execute([Job(_run_all, (watched, queued.jobs), [*keys])])
     return reply
 

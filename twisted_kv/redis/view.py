@@ -81,7 +81,10 @@ class View:
     def check_size(self) -> None:
         """Raise BadRequest if too many keys were used or changed for one transaction."""
         if len(self._used) > KEYS_MAX or len(self.changes) > CHANGES_MAX:
-            raise BadRequest(f"a transaction can read {KEYS_MAX} keys and change {CHANGES_MAX}")
+            raise BadRequest(
+                f"a transaction can read {KEYS_MAX} keys and change {CHANGES_MAX}; this one reads {len(self._used)} "
+                f"and changes {len(self.changes)}"
+            )
 
     def transaction(self) -> Transaction:
         """Return the transaction that writes the changes; ``has_succeeded`` checks its result."""
