@@ -28,7 +28,7 @@ COMPILED = {
         "transaction_execution"
     ),
     "twisted_kv/transport": "banana broker connection dispatcher early_write fast_codec jelly",
-    "twisted_kv/replica": "group_handlers handlers load_shedding peer_messages pending ready_loop stats",
+    "twisted_kv/replica": "group_handlers handlers load_shedding log_writer peer_messages pending ready_loop stats",
     "twisted_kv/client": (
         "batcher clerk group_client leader_client load_shedding pending_calls read_batcher server_search sessions "
         "write_batcher"

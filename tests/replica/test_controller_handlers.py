@@ -71,7 +71,8 @@ QUERY = CONFIGURATION_QUERIES.encode(QueryConfiguration(-1))
 
 def test_a_follower_forwards_requests_to_the_leader(controller, replica):
     """A client may have the address of one controller only. A forwarded request is not forwarded again."""
-    replica.error, replica.leader_answer = NotLeader(2), ConfigurationAnswer("C", Configuration(), "")
+    replica.error = NotLeader(2)
+    replica.held = replica.leader_answer = ConfigurationAnswer("C", Configuration(), "")
     assert decoded(controller["ctl_query"](QUERY)) == replica.leader_answer
     assert replica.leader_calls == [("e2", "peer_ctl_query", QUERY)]
     assert decoded(controller["peer_ctl_query"](QUERY)) == NotLeading(1, 2)
@@ -83,6 +84,13 @@ def test_answers_when_the_leader_does_not_answer(controller, replica, error, ans
     """Scenario 20: the outcome of a change that may have reached the leader is unknown."""
     replica.error, replica.leader_answer = NotLeader(2), error
     assert decoded(controller["ctl_query"](QUERY)) == answer
+
+
+@pytest.mark.parametrize("foreign", [ConfigurationAnswer("other", Configuration(), ""), WrongCluster(1, "other", "C")])
+def test_the_answer_of_another_cluster_at_the_address_of_the_leader_is_not_passed_on(controller, replica, foreign):
+    replica.held = ConfigurationAnswer("C", Configuration(), "")
+    replica.error, replica.leader_answer = NotLeader(2), foreign
+    assert decoded(controller["ctl_query"](QUERY)) == NotLeading(1, 2)
 
 
 def test_nothing_is_forwarded_to_a_leader_that_was_removed(controller, replica):

@@ -190,13 +190,13 @@ def lose_saved_entries(monkeypatch):
 
 
 def answer_before_saving(monkeypatch):
-    save = Replica._save
+    process = Replica._process
 
     def early(self, ready):
         self._messenger.send(ready.messages)
-        save(self, ready)
+        process(self, ready)
 
-    monkeypatch.setattr(Replica, "_save", early)
+    monkeypatch.setattr(Replica, "_process", early)
     return run(monkeypatch, "calm", seconds=1.0)
 
 

@@ -7,6 +7,7 @@ with the same body, so that it is executed only once.
 from __future__ import annotations
 
 from collections.abc import Callable, Mapping
+from contextlib import suppress
 from typing import Any, Final
 
 import msgspec
@@ -55,6 +56,7 @@ from twisted_kv.transport.protocol import (
     NotLeading,
     Rejected,
     Unsettled,
+    WrongCluster,
 )
 
 LEADER_SECONDS: Final = 2.0
@@ -123,7 +125,15 @@ class ControllerHandlers(Handlers):
         if not isinstance(turned, NotLeading) or turned.leader == self._node or turned.leader not in self._peers:
             return answer
         asked = self._network.call(self._peers[turned.leader], FORWARDED + verb, body, LEADER_SECONDS)
-        return asked.addErrback(self._on_forward_failed, answer, turned)
+        return asked.addCallbacks(self._on_forwarded, self._on_forward_failed, (answer,), errbackArgs=(answer, turned))
+
+    def _on_forwarded(self, forwarded: bytes, answer: bytes) -> bytes:
+        """Return the leader's answer, unless a controller of another cluster has its address now."""
+        with suppress(Malformed):
+            found = ANSWERS.decode(forwarded)
+            if isinstance(found, ConfigurationAnswer | WrongCluster) and self._own_cluster() not in ("", found.cluster):
+                return answer
+        return forwarded
 
     def _on_forward_failed(self, failure: Failure, answer: bytes, turned: NotLeading) -> bytes:
         if failure.check(NotSent):

@@ -16,8 +16,8 @@ from twisted.logger import Logger
 from twisted_kv.consensus.types import NodeID, Position, Restored
 from twisted_kv.errors import StartRefused
 from twisted_kv.interfaces import SaveRefused
+from twisted_kv.replica.log_writer import SAVE_RETRY_SECONDS
 from twisted_kv.replica.member_parts import MemberParts
-from twisted_kv.replica.ready_loop import SAVE_RETRY_SECONDS
 from twisted_kv.state_machine.members import REMOVED_FACT, Members, Membership, read_membership
 from twisted_kv.transport.protocol import Phase
 

@@ -7,7 +7,7 @@ transaction, one append per peer and one answer per batch, however many commands
 from __future__ import annotations
 
 from collections.abc import Mapping
-from functools import partial
+from enum import Enum
 from typing import Any, ClassVar
 
 from twisted.internet.defer import Deferred, succeed
@@ -31,19 +31,26 @@ from twisted_kv.consensus.types import (
     Status,
     TransferLeadership,
 )
-from twisted_kv.constants import APPLY_BYTES_MAX, ELECTION_TICKS, HEARTBEAT_TICKS, TICK_SECONDS
+from twisted_kv.constants import APPLY_BYTES_MAX, HEARTBEAT_TICKS, TICK_SECONDS
 from twisted_kv.errors import StartRefused
-from twisted_kv.interfaces import IConsensus, IDisk, ILogStore, IStateMachine, SaveRefused
+from twisted_kv.interfaces import IConsensus, IDisk, ILogStore, IStateMachine
+from twisted_kv.replica.log_writer import LogWriter
 from twisted_kv.replica.loop_interfaces import IMessenger, IReplicaListener
 from twisted_kv.replica.pending import PendingCommands, PendingReads
 from twisted_kv.replica.stats import Stats
 from twisted_kv.state_machine.commands import Done, SetMembers
 from twisted_kv.state_machine.members import Members
 
-STALL_SECONDS = ELECTION_TICKS * TICK_SECONDS
-SAVE_RETRY_SECONDS = 0.5
 TRANSFER_SECONDS_MAX = 2.0
 LAST_ENTRY_SECONDS = 0.4
+
+
+class Phase(Enum):
+    """What a replica does with its core."""
+
+    RUNNING = "running"
+    BETWEEN_EPOCHS = "the core has ended, because the voters were changed, and the next one does not run yet"
+    STOPPED = "stopped for good"
 
 
 class Replica:
@@ -79,8 +86,6 @@ class Replica:
         self._stats = counts = counts or Stats()
         self._core = core
         self._machine = machine
-        self._log_store = log_store
-        self._disk = disk
         self._messenger = messenger
         self._clock = clock
         self._listener = listener
@@ -90,16 +95,23 @@ class Replica:
         self._applied = applied
         self._next_run: IDelayedCall | None = None
         self._next_tick: IDelayedCall | None = None
-        self._save_retry: IDelayedCall | None = None
-        self._epoch_ended = False
-        self._in_loop = False
-        self._processing = False
+        self._phase = Phase.RUNNING
+        # The one that is being saved or applied, and who waits for the end of that.
+        self._ready: Ready | None = None
+        self._waiting_until_idle: list[Deferred[None]] = []
+        # In any phase, a snapshot can replace the state machine.
         self._paused = False
-        self._waiting_for_pause: list[Deferred[None]] = []
-        self._save_started: float | None = None
-        self._stalled = False
-        self._disk_full = False
-        self._stopped = False
+        self._writer: LogWriter = LogWriter(
+            log_store,
+            disk,
+            clock,
+            counts,
+            self._log_fields,
+            listener.free_disk_space,
+            self._on_saved,
+            self._on_disk_event,
+            self._fail,
+        )
 
     # ── requests ───────────────────────────────────────────────────────────────────────────────────
 
@@ -130,22 +142,31 @@ class Replica:
 
     @property
     def has_epoch_ended(self) -> bool:
-        """Whether its core has ended, because the voters were changed, and the next one does not run yet."""
-        return self._epoch_ended
+        """Whether it waits for the core of the next epoch."""
+        return self._phase is Phase.BETWEEN_EPOCHS
+
+    @property
+    def is_stopped(self) -> bool:
+        """Whether it has stopped for good."""
+        return self._phase is Phase.STOPPED
 
     @property
     def _is_passive(self) -> bool:
-        return self._stalled or self._epoch_ended or self._stopped
+        return self._phase is not Phase.RUNNING or self._writer.problem is not None
+
+    @property
+    def _takes_ready(self) -> bool:
+        return self._phase is Phase.RUNNING and self._ready is None and not self._paused
 
     @property
     def disk_full(self) -> bool:
         """Whether the replica is passive because its disk is full."""
-        return self._disk_full
+        return isinstance(self._writer.problem, DiskFull)
 
     @property
     def stalled(self) -> bool:
         """Whether the replica is passive because a save hangs or the disk is full."""
-        return self._stalled
+        return self._writer.problem is not None
 
     @property
     def is_replaced(self) -> bool:
@@ -173,12 +194,18 @@ class Replica:
 
     def stop(self) -> None:
         """Stop for good: fail all waiting calls and accept no new ones."""
-        if self._stopped:
-            return
-        self._stopped = True
-        for call in (self._next_run, self._next_tick, self._save_retry):
+        self._phase = Phase.STOPPED
+        self._writer.abandon()
+        for call in (self._next_run, self._next_tick):
             if call is not None and call.active():
                 call.cancel()
+        self._fail_waiting()
+
+    def _enter(self, phase: Phase) -> None:
+        if not self.is_stopped:
+            self._phase = phase
+
+    def _fail_waiting(self) -> None:
         self._commands.abandon(NOBODY)
         self._reads.fail_all()
 
@@ -244,7 +271,7 @@ class Replica:
         Raises:
             Malformed: they cannot be decoded; nothing was done.
         """
-        if self._stopped or self._stalled:
+        if self.is_stopped or self.stalled:
             return
         for message in self._messenger.decode(body):
             self.step(message)
@@ -256,8 +283,7 @@ class Replica:
 
     def wake(self) -> None:
         """Run the loop in the next reactor turn, once."""
-        is_held = self._processing or self._paused or self._epoch_ended
-        if self._next_run is None and not (self._in_loop or is_held or self._stopped):
+        if self._next_run is None and self._takes_ready:
             self._next_run = self._clock.callLater(0, self._run_loop)
 
     def transfer_leadership(self) -> Deferred[None]:
@@ -309,7 +335,7 @@ class Replica:
         campaigns = self._standing.role is Role.LEADER
         self._core, self._messenger = core, messenger
         self._on_soft_state(SoftState(Role.FOLLOWER, self._standing.term, NOBODY))
-        self._epoch_ended = False
+        self._enter(Phase.RUNNING)
         if campaigns:
             # The others have no leader either, and would wait for their timeouts.
             core.campaign_soon()
@@ -326,8 +352,8 @@ class Replica:
     def _wait_until_idle(self) -> Deferred[None]:
         """Return a Deferred that fires when no ``Ready`` is being processed, and before the next one is."""
         idle: Deferred[None] = Deferred()
-        if self._processing:
-            self._waiting_for_pause.append(idle)
+        if self._ready is not None:
+            self._waiting_until_idle.append(idle)
         else:
             idle.callback(None)
         return idle
@@ -339,11 +365,9 @@ class Replica:
         self.wake()
 
     def _run_loop(self) -> None:
-        self._next_run = None
-        self._in_loop = True
         enough = False
         try:
-            while not (enough or self._processing or self._paused or self._epoch_ended or self._stopped):
+            while self._takes_ready and not enough:
                 ready = self._core.ready()
                 if ready is None:
                     break
@@ -352,12 +376,12 @@ class Replica:
         except Exception:
             self._fail(Failure())
         finally:
-            self._in_loop = False
+            self._next_run = None  # only now, so that nothing wakes the loop while it runs
         if enough:
             self.wake()
 
     def _process(self, ready: Ready) -> None:
-        self._processing = True
+        self._ready = ready
         if ready.lost_index:
             self._listener.on_directory_outdated(ready.lost_index)
             return
@@ -365,54 +389,20 @@ class Replica:
             self._on_soft_state(ready.standing)
         self._messenger.send(ready.early)
         if ready.must_save:
-            self._save(ready)
+            self._writer.save(ready)
         else:
-            self._on_saved(None, ready)
+            self._on_saved(ready)
 
-    def _save(self, ready: Ready) -> None:
-        if self._save_started is None:
-            self._save_started = self._clock.seconds()
-        saving = self._disk.run(partial(self._log_store.save, ready))
-        saving.addCallbacks(self._on_saved, self._on_save_refused, (ready,), errbackArgs=(ready,))
-        saving.addErrback(self._fail)
-
-    def _on_save_refused(self, failure: Failure, ready: Ready) -> None:
-        """The disk is full and nothing was saved. Neither lead nor vote until a later attempt succeeds."""
-        failure.trap(SaveRefused)
-        if self._stopped:
-            return
-        self._disk_full = True
-        if not self._stalled:
-            self.log.error(
-                "The disk is full: this replica neither leads nor votes until there is room",
-                event="disk_full",
-                **self._log_fields,
-            )
-            self._stall(DiskFull())
-        self._listener.free_disk_space().addCallback(self._retry_save, ready).addErrback(self._fail)
-
-    def _retry_save(self, _: None, ready: Ready) -> None:
-        if not self._stopped:
-            self._save_retry = self._clock.callLater(SAVE_RETRY_SECONDS, self._save, ready)
-
-    def _on_saved(self, _: None, ready: Ready) -> None:
+    def _on_saved(self, ready: Ready) -> None:
         """The ``Ready`` is on disk: do what depends on that, in this order."""
-        if self._stopped:
+        if self.is_stopped:
             return
-        if self._save_started is not None:
-            self._stats.saves.observe(self._clock.seconds() - self._save_started)
-            self._save_started = None
-            self._disk_full = False
-        if self._stalled:
-            self._stalled = False
-            self.log.info("Saves finish again", event="saves_resumed", **self._log_fields)
-            self._core.step(SaveResumed())
         self._messenger.send(ready.messages)
         if ready.committed:
             self._apply(ready.committed)
-            if self._epoch_ended:
+            if self.has_epoch_ended:
                 self._core.advance(ready)
-                self._processing = False
+                self._ready = None
                 self._end_epoch()
                 return
         for confirmed in ready.reads:
@@ -422,14 +412,16 @@ class Replica:
                 self._stats.reads += 1
                 done.callback(self._machine.query(query))
         self._core.advance(ready)
-        self._processing = False
+        self._ready = None
         if ready.fetch is not None:
             self._listener.on_fetch_requested(ready.fetch)
-        holders, self._waiting_for_pause = self._waiting_for_pause, []
-        for idle in holders:
+        self._report_idle()
+        self.wake()
+
+    def _report_idle(self) -> None:
+        waiting, self._waiting_until_idle = self._waiting_until_idle, []
+        for idle in waiting:
             idle.callback(None)
-        if not self._in_loop:
-            self.wake()
 
     def _apply(self, entries: tuple[Entry, ...]) -> None:
         """Apply entries, then answer: after an exception none of them has been answered.
@@ -447,7 +439,7 @@ class Replica:
                 if type(reply) is SetMembers:
                     replies[place] = self._change_members(reply.members, entry)
             settled.append((entry.index, entry.term, replies))
-            if self._epoch_ended:
+            if self._phase is not Phase.RUNNING:
                 break
         for index, term, replies in settled:
             self._commands.settle(index, term, replies)
@@ -458,7 +450,7 @@ class Replica:
         epoch = self.members.epoch
         has_effect = self._listener.change_members(proposed, Position(entry.index, entry.term))
         if has_effect and proposed.epoch > epoch:
-            self._epoch_ended = True
+            self._enter(Phase.BETWEEN_EPOCHS)
         return Done(has_effect)
 
     async def tell_last_index(self, index: int) -> None:
@@ -469,7 +461,7 @@ class Replica:
         """
         deadline = self._clock.seconds() + LAST_ENTRY_SECONDS
         has_all = False
-        while self._applied >= index and self._core.status().role is Role.LEADER and not self._stopped:
+        while self._applied >= index and self._core.status().role is Role.LEADER and not self.is_stopped:
             # Heartbeats contain the commit index, as far as the receiver has acknowledged the entries.
             for _ in range(HEARTBEAT_TICKS):
                 self._core.tick()
@@ -485,12 +477,9 @@ class Replica:
 
     def _end_epoch(self) -> None:
         """Apply nothing more with this core."""
-        self._epoch_ended = True
-        self._commands.abandon(NOBODY)
-        self._reads.fail_all()
-        idle, self._waiting_for_pause = self._waiting_for_pause, []
-        for waiting in idle:
-            waiting.callback(None)
+        self._enter(Phase.BETWEEN_EPOCHS)
+        self._fail_waiting()
+        self._report_idle()
 
     # ── role, clock and errors ─────────────────────────────────────────────────────────────────────
 
@@ -514,28 +503,20 @@ class Replica:
 
     def _tick(self) -> None:
         self._next_tick = self._clock.callLater(TICK_SECONDS, self._tick)
-        since = self._save_started
-        if since is not None and not self._stalled and self._clock.seconds() - since > STALL_SECONDS:
-            self.log.error(
-                "A save has not finished for {seconds:.1f} s",
-                event="save_stalled",
-                **self._log_fields,
-                seconds=self._clock.seconds() - since,
-            )
-            self._stall(SaveStalled())
+        self._writer.check()
         self._core.tick()
         self._machine.free_memory()
         self.wake()
 
-    def _stall(self, event: DiskFull | SaveStalled) -> None:
-        self._stalled = True
+    def _on_disk_event(self, event: DiskFull | SaveStalled | SaveResumed) -> None:
+        """Neither lead nor vote until the save has finished."""
         self._core.step(event)
-        self._commands.abandon(NOBODY)
-        self._reads.fail_all()
+        if self.stalled:
+            self._fail_waiting()
 
     def _fail(self, failure: Failure) -> None:
         """Stop and answer nothing more: after a failed fsync, or any unexpected error, the state cannot be trusted."""
-        if self._stopped:
+        if self.is_stopped:
             return
         if not failure.check(StartRefused):  # its text alone says what to do
             self.log.failure("This replica stops", failure, event="replica_stopped", **self._log_fields)

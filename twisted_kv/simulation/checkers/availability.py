@@ -86,7 +86,7 @@ class AvailabilityChecker:
 
     def _is_working(self, name: str) -> bool:
         replica = self._cluster.replica(name)
-        if name in self._wiped or replica is None or replica._stopped:
+        if name in self._wiped or replica is None or replica.is_stopped:
             return False
         log, _ = self._cluster.disks(name)
         return log.seconds == NORMAL_SECONDS and not (log.stalled or log.full or log.fails_before or log.fails_after)

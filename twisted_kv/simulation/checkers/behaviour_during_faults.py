@@ -25,7 +25,8 @@ from twisted_kv.consensus.types import Ready, Role
 from twisted_kv.constants import ELECTION_TICKS
 from twisted_kv.interfaces import Handler, IDisk, INetwork, LostAnswer, SaveRefused
 from twisted_kv.replica.controller_handlers import FORWARDED
-from twisted_kv.replica.ready_loop import STALL_SECONDS, Replica
+from twisted_kv.replica.log_writer import STALL_SECONDS
+from twisted_kv.replica.ready_loop import Replica
 from twisted_kv.simulation.checkers.checkers import (
     LEADER_HAS_DISK,
     LEADER_HAS_MAJORITY,
@@ -158,7 +159,7 @@ def waiting_calls(replica: Replica) -> int:
 
 def check_stopped(replica: Replica | None, report: ReportViolation, name: str) -> None:
     """Check that no call waits at a replica that had stopped before its process ended."""
-    if replica is not None and replica._stopped and waiting_calls(replica):
+    if replica is not None and replica.is_stopped and waiting_calls(replica):
         report(NO_STUCK_CALLS, f"{waiting_calls(replica)} calls wait at {name}, which has stopped")
 
 

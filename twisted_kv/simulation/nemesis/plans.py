@@ -422,9 +422,9 @@ PLANS: Final[Mapping[str, Plan]] = {
             (0.1, 1.0),
             churn_seconds=(0.2, 2.0),
             shape=ShapeHints(
-                groups=(1, 2),
+                groups=(1, 1, 2),
                 members=(3,),
-                coordination=1.0,
+                coordination=0.5,
                 mistakes=KEEPING_DISKS + LOSING_DISKS,
                 is_short=True,
             ),

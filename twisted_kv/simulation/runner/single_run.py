@@ -276,6 +276,8 @@ class Run:
         self._nemesis.start()
         for hostile in self._hostile_clients:
             hostile.start()
+        if self._shape.mistake:  # it can stop all writes until the faults end
+            self.world.run_until(lambda: self._writes_since() >= WRITES_DURING_MIN, EXTRA_SECONDS_MAX)
         for operator in self._operators:
             operator.start()
         for actor in self._users.actors if self._users is not None else ():
