@@ -47,7 +47,7 @@ class FakeReplica:
         self._reads = PendingReads()
         for _ in range(reads):
             self._reads.add(self._reads.next_token(), None)
-        self._stopped = stopped
+        self.is_stopped = stopped
         self.has_epoch_ended = False
 
 
