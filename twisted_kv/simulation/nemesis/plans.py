@@ -418,8 +418,8 @@ PLANS: Final[Mapping[str, Plan]] = {
             | _POWER
             | _WIPES
             | {"suspend": 1.0, "kill_at_epoch": 3.0},
-            _OFTEN,
-            (0.1, 1.0),
+            (0.2, 0.7),
+            (0.1, 0.5),
             churn_seconds=(0.2, 2.0),
             shape=ShapeHints(
                 groups=(1, 1, 2),
