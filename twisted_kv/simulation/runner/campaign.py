@@ -9,6 +9,7 @@ from __future__ import annotations
 
 import hashlib
 from collections.abc import Callable, Generator, Iterator, Sequence
+from contextlib import closing
 from itertools import islice
 from pathlib import Path
 from typing import Final
@@ -117,21 +118,21 @@ class Campaign:
         Raises:
             CampaignError: the results cannot be written.
         """
-        remaining = iter(seeds)
-        while part := list(islice(remaining, RUNS_PER_RECORD)):
-            if not wanted():
-                return
-            tally, finished, began = Tally(), list[int](), self._seconds()
-            try:
-                for report in run_seeds(part, self._plan, jobs, wanted):
-                    tally.count(report)
-                    finished.append(report.seed)
-                    yield report
-            finally:
-                if finished:
-                    self._write(
-                        Record(self._program, self._plan, list(seed_ranges(finished)), self._seconds() - began, tally)
-                    )
+        # One pool of processes for all records: to start one takes as long as several short runs.
+        with closing(run_seeds(seeds, self._plan, jobs, wanted)) as reports:
+            while True:
+                tally, finished, began = Tally(), list[int](), self._seconds()
+                try:
+                    for report in islice(reports, RUNS_PER_RECORD):
+                        tally.count(report)
+                        finished.append(report.seed)
+                        yield report
+                finally:
+                    if finished:
+                        seconds = self._seconds() - began
+                        self._write(Record(self._program, self._plan, list(seed_ranges(finished)), seconds, tally))
+                if len(finished) < RUNS_PER_RECORD:
+                    return
 
     def _write(self, record: Record) -> None:
         self._remove_partial_line()
