@@ -424,6 +424,7 @@ PLANS: Final[Mapping[str, Plan]] = {
             shape=ShapeHints(
                 groups=(1, 1, 2),
                 members=(3,),
+                log_bytes_max=(2_000, 10_000, 1 << 20),
                 coordination=0.5,
                 mistakes=KEEPING_DISKS + LOSING_DISKS,
                 is_short=True,

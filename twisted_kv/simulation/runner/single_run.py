@@ -269,7 +269,7 @@ class Run:
     def _run_with_faults(self) -> None:
         for client in self._clients.callers:
             client.start()
-        self.world.run_for(WARMUP_SECONDS)
+        self.world.run_for(0.0 if self._shape.is_short else WARMUP_SECONDS)
         self.world.run_until(lambda: self._history.writes_count >= WRITES_BEFORE_MIN, EXTRA_SECONDS_MAX)
         self._writes_before = self._history.writes_count
         self.world.trace.record_notable(RUN, "faults begin")
