@@ -33,9 +33,7 @@ COMPILED = {
         "batcher clerk group_client leader_client load_shedding pending_calls read_batcher server_search sessions "
         "write_batcher"
     ),
-    "twisted_kv/redis": (
-        "commands connection dispatch replies requests shard_queue shard_reads store string_commands view"
-    ),
+    "twisted_kv/redis": "commands connection dispatch replies requests shard_queue shard_reads store view",
 }
 """Folder → modules. Others define message types, whose annotations msgspec reads, or are used rarely."""
 TYPE_CHECKER = ["--follow-imports=silent", "--ignore-missing-imports", "--no-warn-unused-ignores"]

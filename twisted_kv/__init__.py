@@ -6,11 +6,13 @@ This module has the clients for Twisted programs, whose calls return Deferreds. 
 
 from __future__ import annotations
 
+import sys
+import warnings
 from importlib import import_module
 from importlib.util import find_spec
 from typing import TYPE_CHECKING, Any, Final
 
-from twisted_kv._version import __version__
+from twisted_kv._version import __version__, is_compiled
 
 if TYPE_CHECKING:
     from twisted_kv import shared_names
@@ -26,6 +28,10 @@ if TYPE_CHECKING:
     __all__ = ["Clerk", "ControllerClerk", "Job", "JobQueue", "KeyWatch", "Lease", "LiveDict", "Lock", "Once"]
     __all__ += ["__version__"]
     __all__ += shared_names.__all__
+
+if sys.version_info >= (3, 12) and is_compiled():
+    # mypyc's coroutines use this form. As an error, the warning would take the place of every cancellation.
+    warnings.filterwarnings("ignore", r"the \(type, exc, tb\) signature of throw", DeprecationWarning, "twisted")
 
 _MODULES: Final = {
     "Clerk": "deferred",
