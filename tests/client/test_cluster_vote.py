@@ -6,6 +6,7 @@ from typing import Any
 
 import pytest
 from twisted.internet.defer import CancelledError, Deferred, ensureDeferred, fail, succeed
+from twisted.logger import capturedLogs
 
 from twisted_kv.client.cluster_vote import find_cluster
 from twisted_kv.interfaces import LostAnswer, NotSent
@@ -85,3 +86,13 @@ def test_the_first_release_answers_with_a_configuration() -> None:
     results: list[Any] = []
     ensureDeferred(find_cluster(network, ["a", "b"])).addBoth(results.append)
     assert results == ["ours"]
+
+
+@pytest.mark.parametrize(
+    ("clusters", "counts"),
+    [(("old", REFUSED, SILENT), [1]), (("old", "ours"), [1]), (("old", "ours", "ours"), []), ((REFUSED, SILENT), [])],
+)
+def test_a_minority_is_trusted_with_a_warning(clusters: tuple[str, ...], counts: list[int]) -> None:
+    with capturedLogs() as events:
+        vote(*clusters)
+    assert [event["count"] for event in events if event["event"] == "cluster_unconfirmed"] == counts

@@ -28,6 +28,7 @@ def test_every_problem_has_a_message() -> None:
             {"group": 7, "node": 6, "answers": True, "behind": 1001, "spare": True},
         ],
         "alone": [7],
+        "cut_off": [7],
         "survives": [{"group": 7, "now": 0, "with_spares": 1}],
         "unreachable": ["tcp:d:1"],
     }
@@ -51,6 +52,8 @@ def test_every_problem_has_a_message() -> None:
         "node 5 is being added to the controllers: it does not answer",
         "node 6, a spare of group 7, is not ready: 1001 entries behind",
         "WARNING: group 7 lives on one server: until a second one votes, new writes are on one disk only",
+        "WARNING: group 7 reaches no controller, so it follows no changes and notices no older copies: see its "
+        "--controller",
     ]
     assert set(found) == {*OPTIONAL_FIELDS, "unreachable"}
     assert warning_lines({"unreachable": []}, []) == []

@@ -5,6 +5,7 @@ from test_recovery import confirm, recover_from
 from twisted.python.failure import Failure
 
 from twisted_kv.errors import StartRefused
+from twisted_kv.testing import SimulatedCluster
 from twisted_kv.transport.protocol import HELLO, PEER_HELLO, Hello
 
 
@@ -41,3 +42,19 @@ def test_a_recovered_group_does_not_name_its_members_before_it_has_its_claim(mak
     assert (answer().phase, answer().membership) == ("member", None)
     confirm(group)
     assert answer().membership == group.members[3].record.membership
+
+
+def test_the_status_of_a_leader_says_that_it_reaches_no_controller():
+    with SimulatedCluster(groups=1, controllers=1) as cluster:
+        inner = cluster._cluster
+
+        def cut_off_after(seconds):
+            cluster.pass_time(seconds)
+            return [name for name in inner.groups[100] if inner.running(name).member.status().get("cut_off")]
+
+        assert cut_off_after(30) == []
+        cluster.kill("ctl-1")
+        assert cut_off_after(5) == []
+        assert cut_off_after(10) == [inner.leader(100)]
+        cluster.restart("ctl-1")
+        assert cut_off_after(5) == []

@@ -16,7 +16,7 @@ from typing import Any, TypeVar
 
 import click
 from twisted.internet.defer import CancelledError, Deferred, DeferredList, ensureDeferred
-from twisted.logger import ILogObserver, LogEvent, globalLogBeginner
+from twisted.logger import ILogObserver, LogEvent, formatEvent, globalLogBeginner
 from zope.interface import implementer
 
 from twisted_kv.cli import exit_at_once
@@ -61,7 +61,7 @@ def run(command: Command, endless: bool = False) -> int:
     reactor: Any = installed
     # Before the first callLater, as in the servers: timeouts must not follow steps of the wall clock.
     reactor.seconds = time.monotonic
-    globalLogBeginner.beginLoggingTo([_discard_event], redirectStandardIO=False, discardBuffer=True)
+    globalLogBeginner.beginLoggingTo([_show_event], redirectStandardIO=False, discardBuffer=True)
     ended: list[int] = []
 
     def begin() -> None:
@@ -160,8 +160,10 @@ def interrupted_status(signum: int, endless: bool, result: Any = None) -> int:
 
 
 @implementer(ILogObserver)
-def _discard_event(event: LogEvent) -> None:
-    """Discard what Twisted logs: it does not help the user of a command."""
+def _show_event(event: LogEvent) -> None:
+    """Show the one event that helps the user of a command."""
+    if event.get("event") == "cluster_unconfirmed":
+        write_error(f"warning: {formatEvent(event)}")
 
 
 async def wait_for_all(deferreds: Sequence[Deferred[Any]]) -> list[Any]:

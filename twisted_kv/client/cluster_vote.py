@@ -1,7 +1,8 @@
 """Finds the cluster of the given controllers, before a client trusts the first answer.
 
 Another store can listen at the address of a controller, such as an old ``kv-node`` that was started again. It would
-acknowledge writes that no other client can read. So the majority of the given controllers decides.
+acknowledge writes that no other client can read. So the majority of the given controllers decides. A minority is
+trusted with a warning if the others are silent, as they are after a replacement or a recovery.
 """
 
 from __future__ import annotations
@@ -11,12 +12,14 @@ from collections.abc import Sequence
 from typing import Any, Final
 
 from twisted.internet.defer import Deferred
+from twisted.logger import Logger
 
 from twisted_kv.codec import Malformed
 from twisted_kv.interfaces import INetwork
 from twisted_kv.state_machine.controller_commands import CONFIGURATION_QUERIES, ConfigurationAnswer, QueryConfiguration
 from twisted_kv.transport.protocol import ANSWERS, CTL_QUERY, WrongCluster
 
+log: Final = Logger()
 SECONDS_MAX: Final = 1.0
 NO_CLUSTER: Final = "?"
 """No cluster has this id, so each controller answers with its own, also without a leader."""
@@ -50,7 +53,16 @@ async def find_cluster(network: INetwork, endpoints: Sequence[str]) -> str:
         for request in asked:
             request.cancel()
     in_order = [cluster for _, cluster in sorted(clusters.items()) if cluster]
-    return max(in_order, key=Counter(in_order).__getitem__, default="")
+    found = max(in_order, key=Counter(in_order).__getitem__, default="")
+    if 0 < 2 * in_order.count(found) <= len(endpoints):
+        log.warn(
+            "Only {count} of {given} given controllers answered for cluster {cluster}: check that it is yours",
+            event="cluster_unconfirmed",
+            count=in_order.count(found),
+            given=len(endpoints),
+            cluster=found,
+        )
+    return found
 
 
 def _cluster_in(result: Any) -> str:

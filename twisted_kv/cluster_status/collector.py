@@ -58,6 +58,7 @@ async def cluster_status(
     - "ahead": gid → number of the configuration that the group has and no controller knows
     - "joining", "spares": learners, as their leaders report them
     - "alone": gids of the groups of two that live on one server
+    - "cut_off": gids of the groups whose leaders reach no controller, although these have a leader
     - "survives": how many more failures each group survives (redundancy)
 
     While shards are moving, this takes a second longer, to measure rates.
@@ -147,6 +148,7 @@ class StatusCollector:
         findings = {
             **find_learners({"controller": members, **by_group}, unreachable),
             "alone": [name for name in needed if leader_of(needed[name]).get("alone")],
+            "cut_off": [gid for gid in shown if is_confirmed and leader_of(shown[gid]).get("cut_off")],
             "survives": find_survived(needed, unserved),
         }
         return {

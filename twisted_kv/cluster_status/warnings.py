@@ -26,10 +26,12 @@ OPTIONAL_FIELDS: Final = (
         "joining",
         "spares",
         "alone",
+        "cut_off",
         "survives",
     ),
 )
 """Fields of a report that are present only if they are not empty."""
+CUT_OFF: Final = "reaches no controller, so it follows no changes and notices no older copies: see its --controller"
 UNCONFIRMED: Final = "the newest configuration is unknown until the controllers have a leader"
 
 
@@ -56,6 +58,7 @@ def warning_lines(found: Mapping[str, Any], silent: Container[int]) -> list[str]
         *map(learner_text, found.get("joining", ())),
         *(learner_text(spare) for spare in found.get("spares", ()) if not is_ready_spare(spare)),
         *(f"WARNING: {alone_text(gid)}" for gid in found.get("alone", ())),
+        *(f"WARNING: group {gid} {CUT_OFF}" for gid in found.get("cut_off", ())),
     ]
 
 

@@ -210,6 +210,7 @@ class GroupTasks:
             advice = "correct --controller, or start the controllers with their own directories, then this server"
             self._on_failed(StartRefused(f"{wrong}: {advice}"))
             raise NotReady
+        self._stats.controllers_answered_at = self._clock.seconds()
 
     async def _is_newest(self, num: int) -> bool:
         """Return whether there is no later configuration."""

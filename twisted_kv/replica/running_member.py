@@ -87,6 +87,7 @@ class RunningMember:
         self._controllers_num = 0 if self._group is None else self._group.controllers.num
         self._watched: set[tuple[NodeID, str]] = set()
         self._led_since: float | None = None
+        self._role_since = 0.0
         self._stopped = False
         self._epochs = epochs = Epochs(parts, record, self, restored, applied, reported)
         self.replica = replica = epochs.replica
@@ -174,6 +175,13 @@ class RunningMember:
             facts["missing"] = reported - core.last
         if self.replica.disk_full:
             facts["disk_full"] = True
+        silent_since = max(self._role_since, self._parts.stats.controllers_answered_at)
+        if (
+            self._group is not None
+            and self.replica.is_leader
+            and self._parts.clock.seconds() - silent_since > CLAIM_SECONDS
+        ):
+            facts["cut_off"] = True
         members = self._record.members
         if members.replicas:
             facts["replicas"] = members.replicas
@@ -217,8 +225,9 @@ class RunningMember:
             written.addErrback(lambda failure: failure.trap(SaveRefused, Overloaded, CancelledError))
 
     def on_soft_state(self, standing: SoftState) -> None:
+        self._role_since = self._parts.clock.seconds()
         if self._led_since is None and standing.leader != NOBODY:
-            self._led_since = self._parts.clock.seconds()
+            self._led_since = self._role_since
         self._reconciler.poke()
         if self._parts.consistency_check is not None:
             self._parts.consistency_check.on_role_change()

@@ -248,7 +248,16 @@ class MemberFactory:
             if not gid:
                 return ControllerTasks(replica, random, self._options.shards)
             return GroupTasks(
-                gid, identity, replica, controllers, leaders, clock, machine, asked_at, lambda it: failed(Failure(it))
+                gid,
+                identity,
+                replica,
+                controllers,
+                leaders,
+                clock,
+                machine,
+                asked_at,
+                lambda it: failed(Failure(it)),
+                stats,
             )
 
         def make_core(node: NodeID, voters: frozenset[NodeID], restored: Restored, applied: int) -> IConsensus:
