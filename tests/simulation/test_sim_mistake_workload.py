@@ -7,7 +7,6 @@ import pytest
 
 from twisted_kv.consensus.types import Position
 from twisted_kv.replica import group_reports, member
-from twisted_kv.simulation import member_factory
 from twisted_kv.simulation.nemesis.plans import PLANS
 from twisted_kv.simulation.runner.mistake_workload import MISTAKES
 from twisted_kv.simulation.runner.single_run import run_seed
@@ -51,10 +50,6 @@ async def nothing(*_):
     return Position()
 
 
-def pool_of_any_cluster(*arguments, pool=member_factory.LeaderPool):
-    return pool(*arguments[:3])
-
-
 @pytest.mark.slow
 @pytest.mark.parametrize(
     ("mistake", "rule", "text"),
@@ -62,7 +57,6 @@ def pool_of_any_cluster(*arguments, pool=member_factory.LeaderPool):
         ("older copies", (member, "read_report", nothing), "with an older copy"),
         ("needless recovery", (member, "check_recovery", nothing), "although the other controllers do"),
         ("needless recovery", (group_reports.GroupReports, "is_running", lambda *_: False), "whose majority runs"),
-        ("other cluster", (member_factory, "LeaderPool", pool_of_any_cluster), "belongs to cluster"),
     ],
 )
 def test_a_missing_rule_is_found(mistake: str, rule, text: str, monkeypatch) -> None:

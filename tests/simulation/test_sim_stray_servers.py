@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from twisted_kv.simulation.cluster import CONTROLLERS
 from twisted_kv.testing import SimulatedCluster
 
 
@@ -17,3 +18,16 @@ def test_a_stray_server_runs_on_a_copy_until_it_is_stopped() -> None:
         assert inner.strays.running["g100-3"].member.replica.applied > saved == inner.checker.last_saved("g100-3")
         inner.strays.stop("g100-3")
         assert not inner.strays.running and not any(map(inner.hub.is_listening, inner.listening("g100-3")))
+
+
+def test_a_group_that_reaches_only_an_old_node_at_the_address_of_a_controller_waits_for_its_own() -> None:
+    with SimulatedCluster(seed=5, groups=1, shards=4) as cluster:
+        inner, clerk = cluster._cluster, cluster.clerk()
+        cluster.run(clerk.put("key", "value"))
+        inner.start_foreign("old", CONTROLLERS, "")
+        cluster.kill(*inner.groups[CONTROLLERS])
+        old = inner.strays.running["old"]
+        inner.hub.listen(inner.listening("ctl-3")[-1], old.host, old.member.handlers)
+        cluster.pass_time(10)
+        assert cluster.run(clerk.get("key")) == "value" and inner.checker.violations == []
+        inner.strays.stop("old")

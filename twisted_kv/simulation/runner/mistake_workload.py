@@ -217,18 +217,18 @@ class OlderCopies(_Mistaken):
 
     async def _check_copies(self, gid: int) -> None:
         servers, begun = self._cluster.strays.running, self._clock.seconds()
-
-        def replicas() -> list[object]:
-            return [server.member.replica for server in servers.values()]
-
-        # A server whose question the controllers do not answer in time goes on unchecked.
-        await self._until(lambda: all(replicas()) or self._clock.seconds() > begun + READ_SECONDS / 2)
-        if all(replicas()):
-            await deferLater(self._clock, ELECTION_SECONDS)
-            self._world.reach("older copies do not lead")
-            for name, server in servers.items():
-                if server.member.status()["role"] == "leader":
-                    self.violations.append(f"{name} leads group {gid} with an older copy of its directory")
+        reported = self._cluster.report_of(gid).committed[1]
+        while (seconds := self._clock.seconds() - begun) < ELECTION_SECONDS:
+            replicas = {name: replica for name, server in servers.items() if (replica := server.member.replica)}
+            if leaders := [name for name, replica in replicas.items() if replica.is_leader]:
+                self.violations.append(f"{leaders[0]} leads group {gid} with an older copy of its directory")
+                return
+            # A copy may lead if the controllers do not answer it, or if a late message brings the reported entry.
+            is_unchecked = seconds > READ_SECONDS / 2 and len(replicas) < len(servers)
+            if is_unchecked or any(replica.status().last >= reported for replica in replicas.values()):
+                return
+            await deferLater(self._clock, CHECK_SECONDS)
+        self._world.reach("older copies do not lead")
 
 
 class LateServer(_Mistaken, ServerReplacer):
