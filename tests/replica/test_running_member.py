@@ -1,10 +1,11 @@
 """What a running member tells the parts around it, and other servers."""
 
+import pytest
 from member_group import GID
 from test_recovery import confirm, recover_from
 from twisted.python.failure import Failure
 
-from twisted_kv.errors import StartRefused
+from twisted_kv.errors import StartRefused, Unavailable
 from twisted_kv.testing import SimulatedCluster
 from twisted_kv.transport.protocol import HELLO, PEER_HELLO, Hello
 
@@ -58,3 +59,23 @@ def test_the_status_of_a_leader_says_that_it_reaches_no_controller():
         assert cut_off_after(10) == [inner.leader(100)]
         cluster.restart("ctl-1")
         assert cut_off_after(5) == []
+
+
+def test_without_the_controllers_a_group_survives_restarts_one_by_one_but_not_of_all_at_once():
+    with SimulatedCluster(groups=1, controllers=1) as cluster:
+        inner, clerk = cluster._cluster, cluster.clerk()
+        cluster.run(clerk.put("key", "value"))
+        cluster.kill("ctl-1")
+        for name in inner.groups[100] * 2:
+            cluster.kill(name)
+            cluster.pass_time(2)
+            cluster.restart(name)
+            cluster.pass_time(15)
+            assert cluster.run(clerk.get("key")) == "value"
+        cluster.kill(*inner.groups[100])
+        cluster.restart(*inner.groups[100])
+        with pytest.raises(Unavailable):
+            cluster.run(clerk.get("key", timeout=30))
+        assert inner.running(inner.leader(100)).member.status()["unchecked"]
+        cluster.restart("ctl-1")
+        assert cluster.run(clerk.get("key")) == "value"

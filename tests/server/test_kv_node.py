@@ -21,8 +21,9 @@ from twisted_kv.server.node import (
     single_members,
 )
 from twisted_kv.server.settings import Settings
+from twisted_kv.state_machine.commands import Done
 from twisted_kv.state_machine.configuration import Configuration, GroupEntry
-from twisted_kv.transport.protocol import ANSWERS, CHANGE_MEMBERS, ChangeMember
+from twisted_kv.transport.protocol import ANSWERS, CHANGE_MEMBERS, ChangeMember, WrongCluster
 
 HERE = "tcp:127.0.0.1:7000"
 
@@ -138,10 +139,18 @@ def test_settings_of_the_two_replicas_of_a_node() -> None:
 
 def test_its_members_are_shown_and_not_changed() -> None:
     """Each request goes to the replica that it is for, since both are behind one endpoint."""
-    handle = single_members(lambda body: succeed(b"controller"), lambda body: succeed(b"group"))
+    controller, group = ANSWERS.encode(Done("controller")), ANSWERS.encode(Done("group"))
+    handle = single_members(lambda body: succeed(controller), lambda body: succeed(group))
     answers = []
     for request in (ChangeMember(0, "show"), ChangeMember(1, "show"), ChangeMember(1, "add", 2, "tcp:b:1")):
         handle(CHANGE_MEMBERS.encode(request)).addCallback(answers.append)
     handle(b"nonsense").addCallback(answers.append)
-    assert (answers[0], answers[1], answers[3]) == (b"controller", b"group", b"group")
+    assert (answers[0], answers[1], answers[3]) == (controller, group, group)
     assert ANSWERS.decode(answers[2]).text == SINGLE
+
+
+def test_a_change_for_another_cluster_gets_the_answer_after_which_clients_go_on() -> None:
+    foreign, answers = ANSWERS.encode(WrongCluster(1, "ours", "theirs")), []
+    handle = single_members(lambda body: succeed(b""), lambda body: succeed(foreign))
+    handle(CHANGE_MEMBERS.encode(ChangeMember(1, "lead", 2, "", "theirs"))).addCallback(answers.append)
+    assert answers == [foreign]

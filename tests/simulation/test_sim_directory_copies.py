@@ -4,8 +4,8 @@ import pytest
 from test_sim_cluster import ClusterSetup
 
 from twisted_kv.consensus.types import Entry, HardState, Position, Restored
+from twisted_kv.errors import Unavailable
 from twisted_kv.replica.committed_report import REPORT_SECONDS
-from twisted_kv.replica.running_member import CLAIM_SECONDS
 from twisted_kv.simulation.directory_copies import DirectoryCopies
 
 
@@ -113,7 +113,7 @@ def test_outdated_directories_are_noticed_when_the_controllers_start_later(tmp_p
     world.run_for(late_seconds)
     cluster.bring_back("ctl-1")
     world.run_for(20)
-    assert (read == ["lost"]) == (late_seconds > CLAIM_SECONDS)
+    assert read[0].check(Unavailable)
     assert [server.member.replica.is_leader for server in cluster.strays.running.values()] == [False]
     cluster.strays.stop(*names)
     cluster.kill("ctl-1")

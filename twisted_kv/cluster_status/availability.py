@@ -19,9 +19,9 @@ Outage = dict[str, Any]
 ``leader``: whether one of them knows a leader; ``other_group_joined``, only if True: these servers are not the group
 that joined with this gid, as after the loss of their disks; ``recovering``, only if True: the group was recovered, and
 does not know the newest configuration yet; ``unconfigured``, only if True: they have received no configuration since
-the group has joined; ``unlisted``: number of its leader, if that is no server of the configuration; ``missing``: number
-of committed entries that no server which answers has; ``needed``: the majority of its voters, if that is less than the
-majority of ``servers``; ``pair``, only if True: it is a group of two."""
+the group has joined, or has started; ``unlisted``: number of its leader, if that is no server of the configuration;
+``missing``: number of committed entries that no server which answers has; ``needed``: the majority of its voters, if
+that is less than the majority of ``servers``; ``pair``, only if True: it is a group of two."""
 
 
 def find_outages(controllers: int, members: Members, listed: Mapping[int, int], groups: Groups) -> list[Outage]:
@@ -95,7 +95,8 @@ def _find_outage(name: Any, servers: int, members: Members) -> Outage | None:
         return outage | {"other_group_joined": True}
     if any(member.get("recovering") for member in members):
         return outage | {"recovering": True}
-    if members and all(member.get("configuration") == 0 for member in members):
+    is_new = members and all(member.get("configuration") == 0 for member in members)
+    if is_new or leader_of(members).get("unchecked"):
         return outage | {"unconfigured": True}
     leaders = {member.get("leader", 0) for member in members if member.get("voter", True)} - {0}
     answered = {member.get("node") for member in members}

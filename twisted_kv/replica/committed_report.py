@@ -29,8 +29,8 @@ READ_SECONDS: Final = 2.0
 REPORT_SECONDS: Final = 10.0
 ENTRIES_LOST: Final = (
     "this server was elected with the entries up to {first}, but the group had committed entry {reported}: servers "
-    "were started with older copies of their directories. Stop the group, and start it with the present ones; if there "
-    "are none, use twisted-kv recover --again"
+    "were started with older copies of their directories. Stop the group, and keep these: they may have acknowledged "
+    "writes since. See docs/recovery.md"
 )
 
 AskControllers = Callable[[str, bytes, float], Deferred[Any]]

@@ -50,7 +50,7 @@ from twisted_kv.server.unjoined_groups import UnjoinedGroups
 from twisted_kv.server.web_setup import WebSetup
 from twisted_kv.state_machine.commands import Refused
 from twisted_kv.storage.disk_executor import disk_for_long_work
-from twisted_kv.transport.protocol import ADM_MEMBERS, ANSWERS, CHANGE_MEMBERS
+from twisted_kv.transport.protocol import ADM_MEMBERS, ANSWERS, CHANGE_MEMBERS, ChangeMember, WrongCluster, WrongServer
 
 GID: Final = 1
 SINGLE: Final = (
@@ -143,9 +143,13 @@ def single_members(of_controller: Handler, of_group: Handler) -> Handler:
             request = CHANGE_MEMBERS.decode(body)
         except Malformed:
             return of_group(body)
-        if request.action == "show":
-            return (of_group if request.gid else of_controller)(body)
-        return succeed(ANSWERS.encode(Refused("BadRequest", SINGLE)))
+        show = CHANGE_MEMBERS.encode(ChangeMember(request.gid, "show", 0, "", request.cluster, request.identity))
+        shown = (of_group if request.gid else of_controller)(show)
+        return shown if request.action == "show" else shown.addCallback(refuse)
+
+    def refuse(shown: bytes) -> bytes:
+        is_for_others = isinstance(ANSWERS.decode(shown), WrongCluster | WrongServer)
+        return shown if is_for_others else ANSWERS.encode(Refused("BadRequest", SINGLE))
 
     return handle
 
