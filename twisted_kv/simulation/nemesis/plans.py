@@ -425,6 +425,7 @@ PLANS: Final[Mapping[str, Plan]] = {
                 groups=(1, 1, 2),
                 members=(3,),
                 log_bytes_max=(2_000, 10_000, 1 << 20),
+                chunk_bytes=(250, ROWS_CHUNK_BYTES),
                 coordination=0.5,
                 mistakes=KEEPING_DISKS + LOSING_DISKS,
                 is_short=True,

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Callable, Iterator, Sequence
 from functools import partial
-from itertools import count
+from itertools import chain, count
 from math import inf
 from typing import Any, Final
 
@@ -96,8 +96,7 @@ class RunClients:
         self.hosts: list[str] = []
         self.callers: Sequence[Actor] = [
             *self._make_clients(),
-            *self._make_scanning_clients(),
-            *self._choose(self._make_coordinating_clients()),
+            *self._choose(chain(self._make_scanning_clients(), self._make_coordinating_clients())),
         ]
         self.watchers = [client for client in self.callers if isinstance(client, WatchingClient)]
         self.administrators = list(self._make_administrators())

@@ -51,8 +51,8 @@ class Shape(msgspec.Struct, frozen=True):
         replacements, recoveries, old_directories: as in ``ShapeHints``.
         mistake: one of ``ShapeHints.mistakes``, or "".
         wipes_founder: a server loses its directory while its group forms.
-        is_short: as in ``ShapeHints``. Only some of the clients with leases, watches and locks are used, and the idle
-            cluster is checked in some runs only.
+        is_short: as in ``ShapeHints``. Only some of the clients with scans, leases, watches and locks are used, and the
+            idle cluster is checked in some runs only.
         one_process, rivals, knobs, spares: as for ``ClusterOptions``.
         apart_from_clients: isolated members cannot be reached by clients either.
     """
