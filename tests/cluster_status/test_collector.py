@@ -215,8 +215,9 @@ def test_controllers_that_have_lost_configurations_are_reported() -> None:
 def test_a_group_that_reaches_no_controller_is_reported_while_these_have_a_leader() -> None:
     group = {"node": 1, "role": "leader", "configuration": 5, "cut_off": True}
     assert FakeServers(c1=controller(1, 5, g100=["a"]), a=group).status("c1")["cut_off"] == [100]
-    *_, outage = FakeServers(c1=controller(1, 5, g100=["a"]), a=group | {"unchecked": True}).status("c1")["unserved"]
-    assert outage["unconfigured"]
+    waiting = {"node": 1, "role": "forming", "voter": False, "leader": 0, "configuration": 5, "unchecked": True}
+    *_, outage = FakeServers(c1=controller(1, 5, g100=["a"]), a=waiting).status("c1")["unserved"]
+    assert outage["unchecked"]
     leaderless = controller(1, 5, g100=["a"]) | {"role": "candidate", "leader": 0}
     assert "cut_off" not in FakeServers(c1=leaderless, a=group).status("c1")
 

@@ -13,20 +13,23 @@ from twisted_kv.errors import Unavailable
 from twisted_kv.replica.committed_report import find_committed, read_report
 from twisted_kv.state_machine.configuration import empty_configuration
 from twisted_kv.state_machine.controller_commands import CONFIGURATION_QUERIES, ConfigurationAnswer, QueryConfiguration
-from twisted_kv.transport.protocol import CTL_QUERY, NotLeading
+from twisted_kv.state_machine.members import Members, Membership
+from twisted_kv.transport.protocol import CTL_QUERY, Hello, NotLeading
 
 LOG = Restored(HardState(3, 1), Position(), (Entry(1, 2), Entry(2, 3)))
 REPORTED = ConfigurationAnswer("cluster", empty_configuration(), "ours", committed=(3, 9))
 
 
-def read(answer: Any, restored: Restored = LOG) -> Position:
+def read(answer: Any, restored: Restored = LOG, peers: Any = ()) -> Position | None:
     def ask(verb: str, body: bytes, timeout: float) -> Any:
         assert (verb, CONFIGURATION_QUERIES.decode(body)) == (CTL_QUERY, QueryConfiguration(-1, 7, identity="ours"))
         return fail(answer) if isinstance(answer, Exception) else succeed(answer)
 
-    parts: Any = SimpleNamespace(gid=7, ask_controllers=ask, log_fields={"gid": 7})
-    found: list[Position] = []
-    ensureDeferred(read_report(parts, "ours", restored)).addCallback(found.append)
+    parts: Any = SimpleNamespace(gid=7, ask_controllers=ask, log_fields={"gid": 7}, peers={})
+    record: Any = SimpleNamespace(members=Members(identity="ours"), listed={})
+    greetings: Any = SimpleNamespace(ask_all=lambda endpoints: succeed(peers))
+    found: list[Position | None] = []
+    ensureDeferred(read_report(parts, record, greetings, restored)).addCallback(found.append)
     return found[0]
 
 
@@ -36,11 +39,20 @@ def read(answer: Any, restored: Restored = LOG) -> Position:
         (REPORTED, Position(9, 3)),
         (ConfigurationAnswer("cluster", empty_configuration(), "another", committed=(3, 9)), Position()),
         (NotLeading(1, 0), Position()),
-        (Unavailable("no controller answers"), Position()),
+        (Unavailable("no controller answers"), None),
     ],
 )
 def test_the_report_of_this_group_counts(answer: Any, found: Position) -> None:
     assert read(answer) == found
+
+
+def test_without_the_controllers_only_running_members_of_this_group_count() -> None:
+    def hello(identity: str, reported: tuple[int, int] | None) -> Hello:
+        return Hello("group", 7, 2, "x", "raft", "member", Membership(Members(identity=identity)), reported=reported)
+
+    silent, others = Unavailable("no controller answers"), [None, hello("ours", None), hello("another", (20, 4))]
+    assert read(silent, peers=others) is None
+    assert read(silent, peers=[*others, hello("ours", (0, 0)), hello("ours", (9, 3))]) == Position(9, 3)
 
 
 def test_a_new_directory_lacks_nothing() -> None:

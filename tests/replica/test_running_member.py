@@ -76,6 +76,6 @@ def test_without_the_controllers_a_group_survives_restarts_one_by_one_but_not_of
         cluster.restart(*inner.groups[100])
         with pytest.raises(Unavailable):
             cluster.run(clerk.get("key", timeout=30))
-        assert inner.running(inner.leader(100)).member.status()["unchecked"]
+        assert all(inner.running(name).member.status()["unchecked"] for name in inner.groups[100])
         cluster.restart("ctl-1")
         assert cluster.run(clerk.get("key")) == "value"

@@ -114,6 +114,7 @@ def test_outdated_directories_are_noticed_when_the_controllers_start_later(tmp_p
     cluster.bring_back("ctl-1")
     world.run_for(20)
     assert read[0].check(Unavailable)
-    assert [server.member.replica.is_leader for server in cluster.strays.running.values()] == [False]
+    statuses = [server.member.status() for server in cluster.strays.running.values()]
+    assert [(status["leader"], status["missing"] >= 9) for status in statuses] == [(0, True)] * 3
     cluster.strays.stop(*names)
     cluster.kill("ctl-1")

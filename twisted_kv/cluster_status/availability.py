@@ -19,9 +19,10 @@ Outage = dict[str, Any]
 ``leader``: whether one of them knows a leader; ``other_group_joined``, only if True: these servers are not the group
 that joined with this gid, as after the loss of their disks; ``recovering``, only if True: the group was recovered, and
 does not know the newest configuration yet; ``unconfigured``, only if True: they have received no configuration since
-the group has joined, or has started; ``unlisted``: number of its leader, if that is no server of the configuration;
-``missing``: number of committed entries that no server which answers has; ``needed``: the majority of its voters, if
-that is less than the majority of ``servers``; ``pair``, only if True: it is a group of two."""
+the group has joined; ``unchecked``, only if True: they have started, and wait for the controllers; ``unlisted``: number
+of its leader, if that is no server of the configuration; ``missing``: number of committed entries that no server which
+answers has; ``needed``: the majority of its voters, if that is less than the majority of ``servers``; ``pair``, only if
+True: it is a group of two."""
 
 
 def find_outages(controllers: int, members: Members, listed: Mapping[int, int], groups: Groups) -> list[Outage]:
@@ -91,12 +92,13 @@ def _find_outage(name: Any, servers: int, members: Members) -> Outage | None:
         outage["pair"] = True
     if voters and not known and (missing := min([member.get("missing", 0) for member in members])):
         return outage | {"missing": missing}
+    if not voters and any(member.get("unchecked") for member in members):
+        return outage | {"unchecked": True}
     if others:
         return outage | {"other_group_joined": True}
     if any(member.get("recovering") for member in members):
         return outage | {"recovering": True}
-    is_new = members and all(member.get("configuration") == 0 for member in members)
-    if is_new or leader_of(members).get("unchecked"):
+    if members and all(member.get("configuration") == 0 for member in members):
         return outage | {"unconfigured": True}
     leaders = {member.get("leader", 0) for member in members if member.get("voter", True)} - {0}
     answered = {member.get("node") for member in members}
@@ -151,6 +153,8 @@ def outage_text(outage: Mapping[str, Any]) -> str:
             f"{title} cannot serve: its servers have joined with other directories; recovered ones need readdress. If "
             "they were started with empty ones, put those back that they had"
         )
+    if outage.get("unchecked"):
+        return f"{title} cannot serve: it has started, but reaches no controller: see its option --controller"
     if "missing" in outage:
         return (
             f"{title} cannot serve: the last {outage['missing']} entries that it had committed are on no server that "

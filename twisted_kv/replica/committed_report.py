@@ -1,8 +1,8 @@
 """What the controllers know of the entries that a group has committed.
 
 The leader of a group reports its last committed entry. A server reads the report when it starts, since its directory
-may have been set back to an older copy: without that entry it does not lead (consensus/types.Restored). If the
-controllers answer only later, the leader compares the report then (replica/group_tasks).
+may have been set back to an older copy: without that entry it does not lead (consensus/types.Restored).
+While the controllers are away, it takes the report from a member that runs. If none runs, it waits.
 """
 
 from __future__ import annotations
@@ -21,35 +21,43 @@ from twisted_kv.state_machine.controller_commands import CONFIGURATION_QUERIES, 
 from twisted_kv.transport.protocol import CTL_QUERY
 
 if TYPE_CHECKING:
+    from twisted_kv.replica.greetings import Greetings
     from twisted_kv.replica.member_parts import MemberParts
+    from twisted_kv.replica.member_record import MemberRecord
 
 log: Final = Logger()
 READ_SECONDS: Final = 2.0
 """Long enough for an election of the controllers: all machines may have started at once."""
 REPORT_SECONDS: Final = 10.0
-ENTRIES_LOST: Final = (
-    "this server was elected with the entries up to {first}, but the group had committed entry {reported}: servers "
-    "were started with older copies of their directories. Stop the group, and keep these: they may have acknowledged "
-    "writes since. See docs/recovery.md"
-)
 
 AskControllers = Callable[[str, bytes, float], Deferred[Any]]
 """(verb, body, timeout) → answer of the leading controller."""
 
 
-async def read_report(parts: MemberParts, identity: str, restored: Restored) -> Position:
-    """Return the last entry that a group has reported, and warn if a directory lacks it. Position(): the controllers do
-    not answer, or know none."""
+async def read_report(
+    parts: MemberParts, record: MemberRecord, greetings: Greetings, restored: Restored
+) -> Position | None:
+    """Return the last entry that a group has reported, and warn if a directory lacks it.
+
+    Position(): it has reported none. None: neither the controllers nor a running member have answered.
+    """
     if parts.ask_controllers is None or not restored.hard_state.term:  # nothing can be missing in a new directory
         return Position()
+    identity = record.members.identity
     query = CONFIGURATION_QUERIES.encode(QueryConfiguration(-1, parts.gid, identity=identity))
     try:
         answer = await parts.ask_controllers(CTL_QUERY, query, READ_SECONDS)
     except KVError:
-        return Position()
-    if not isinstance(answer, ConfigurationAnswer) or answer.claimed_by not in ("", identity):
-        return Position()
-    term, committed = answer.committed
+        hellos = await greetings.ask_all(sorted({*parts.peers.values(), *record.listed.values()}))
+        own = [each for each in hellos if each and each.membership and each.membership.members.identity == identity]
+        reports = [each.reported for each in own if each.reported is not None]
+        if not reports:
+            return None
+        committed, term = max(reports)
+    else:
+        if not isinstance(answer, ConfigurationAnswer) or answer.claimed_by not in ("", identity):
+            return Position()
+        term, committed = answer.committed
     last = restored.entries[-1].index if restored.entries else restored.boundary.index
     if last < committed:
         log.warn(

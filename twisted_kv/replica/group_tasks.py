@@ -16,7 +16,7 @@ from twisted_kv.constants import CONFIGURATION_HELD_SECONDS, COPY_CHUNK_BYTES
 from twisted_kv.errors import StartRefused
 from twisted_kv.interfaces import LeaderCall
 from twisted_kv.replica.claim_check import ClaimCheck
-from twisted_kv.replica.committed_report import ENTRIES_LOST, REPORT_SECONDS, find_committed
+from twisted_kv.replica.committed_report import REPORT_SECONDS, find_committed
 from twisted_kv.replica.group_reports import NO_CONFIGURATION
 from twisted_kv.replica.old_owners import ASK_SECONDS, OldOwners
 from twisted_kv.replica.ready_loop import Replica
@@ -62,8 +62,8 @@ class GroupTasks:
         ask: sends a request to the leader among some endpoints.
         asked_at: gid of a group that gets shards of this one → when it last asked for one. The request handlers update
             it.
-        on_failed: called if the server must stop, because the controllers belong to another cluster, the group was
-            recovered without it, or it lacks committed entries.
+        on_failed: called if the server must stop, because the controllers belong to another cluster, or the group was
+            recovered without it.
         counts: receives the statistics.
     """
 
@@ -102,8 +102,6 @@ class GroupTasks:
         self._waiting: set[tuple[int, int]] = set()
         self._next_check = 0.0
         self._next_report = 0.0
-        # Term and index of the first entry that this server has seen committed since it leads.
-        self._elected_at = (0, 0)
         self._announcements: Deferred[Any] = succeed(None)
 
     @property
@@ -121,13 +119,15 @@ class GroupTasks:
     async def _with_claim(self, function: Callable[[Any], Awaitable[None]], task: Any) -> None:
         """Execute a task. A recovered group executes none before it has the claim of its gid."""
         if self._machine.lacks_claim:
-            await self._confirm()
+            await self._replica.read(Read(()))
+            await self._claim.confirm()
         await function(task)
 
     async def next_configuration(self, task: NextConfiguration) -> None:
         """Fetch the next configuration, check that its group of this gid is this one, and append it to the log."""
         if not self._machine.has_confirmed_claim:
-            await self._confirm()
+            await self._replica.read(Read(()))
+            await self._claim.confirm()
         answer = await self._fetch_configuration(task.num, task.users)
         if answer.configuration.num != task.num:
             raise NotReady
@@ -149,26 +149,9 @@ class GroupTasks:
 
         This group applies no configuration meanwhile, so only this shows that it was recovered without its servers.
         """
-        await self._confirm()
-        await self._fetch_configuration(NO_CONFIGURATION, task.users)
-
-    async def _confirm(self) -> None:
-        """Let the controllers confirm that this group may serve."""
-        committed = await find_committed(self._replica)
-        if committed[0] != self._elected_at[0]:
-            self._elected_at = committed
+        await self._replica.read(Read(()))
         await self._claim.confirm()
-
-    async def _check_entries(self, answer: ConfigurationAnswer) -> None:
-        """Stop this server if it was elected without entries that the group had reported.
-
-        That is possible with older copies of the directories, if the controllers did not answer at their start.
-        """
-        (term, first), reported = self._elected_at, answer.committed[1]
-        if not self._machine.has_confirmed_claim and answer.claimed_by == self._identity and reported > first:
-            if term and (await find_committed(self._replica))[0] == term:  # else a later leader has reported
-                self._on_failed(StartRefused(ENTRIES_LOST.format(first=first, reported=reported)))
-            raise NotReady
+        await self._fetch_configuration(NO_CONFIGURATION, task.users)
 
     async def _fetch_configuration(self, num: int, users: int) -> ConfigurationAnswer:
         """Wait for configuration ``num``, or for a newer table than version ``users``, which is appended to the log."""
@@ -320,7 +303,6 @@ class GroupTasks:
         query = CONFIGURATION_QUERIES.encode(QueryConfiguration(num, self._gid))
         answer = _expect_configuration(await self._ask(self._controllers, CTL_QUERY, query, ASK_SECONDS))
         self._check_cluster(answer)
-        await self._check_entries(answer)
         return answer
 
     async def _configuration(self, num: int, gid: int) -> ConfigurationAnswer:

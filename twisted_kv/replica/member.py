@@ -18,7 +18,7 @@ from twisted.python.failure import Failure
 
 from twisted_kv.codec import Malformed
 from twisted_kv.consensus.types import NodeID, Role
-from twisted_kv.constants import ROWS_CHUNK_BYTES
+from twisted_kv.constants import ROWS_CHUNK_BYTES, TICK_SECONDS
 from twisted_kv.errors import BadRequest, StartRefused
 from twisted_kv.interfaces import Handler, IStateMachine
 from twisted_kv.replica.admission import Admission
@@ -84,6 +84,7 @@ class Member:
         self._on_stopped = failed
         self._phase: IPhase | None = None
         self._running: RunningMember | None = None
+        self._is_unchecked = False
         self._stopped = False
         self._stopping: Deferred[None] | None = None
         data, disk, clock = parts.directory.data, parts.read_disk, parts.clock
@@ -157,6 +158,8 @@ class Member:
         facts |= {"role": "forming", "term": 0, "leader": 0, "applied": 0}
         if self._running is not None:
             facts |= self._running.status()
+        elif self._is_unchecked:
+            facts["unchecked"] = True
         if learners := self._requests.learners():
             facts["learners"] = learners
         facts |= parts.machine.status()
@@ -185,8 +188,17 @@ class Member:
             await check_recovery(parts, record, self.greetings)
         else:
             cast(GroupMachine, parts.machine).expect_identity(record.members.recoveries.identity)
-        reported = await read_report(parts, record.members.identity, restored)
-        if not self._stopped:
+        while (reported := await read_report(parts, record, self.greetings, restored)) is None and not self._stopped:
+            if not self._is_unchecked:
+                self._is_unchecked = True
+                self.log.warn(
+                    "This server waits for the controllers: no member of its group runs, and its directory may be an "
+                    "older copy",
+                    event="controllers_missing",
+                    **parts.log_fields,
+                )
+            await deferLater(parts.clock, TICK_SECONDS)
+        if reported is not None and not self._stopped:
             self._phase = self._running = RunningMember(self, restored, applied, reported)
             self._running.start()
 

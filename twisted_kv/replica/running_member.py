@@ -39,8 +39,10 @@ from twisted_kv.state_machine.members import PAIR, Members
 from twisted_kv.state_machine.shard_group import GroupMachine
 from twisted_kv.transport.protocol import Hello
 
-CLAIM_SECONDS: Final = 10.0
-"""The controllers count as away if a leader has not heard them for so long."""
+CLAIM_SECONDS: Final = 1.0
+"""A group that has just started waits so long for an answer of the controllers."""
+CUT_OFF_SECONDS: Final = 10.0
+"""The status of a leader says so if the controllers have not answered it for so long."""
 DISK_SPARE_BYTES: Final = 16 * MIB
 """With less free space, reserving some would soon stop the saves."""
 
@@ -85,7 +87,7 @@ class RunningMember:
         self._group = cast(GroupMachine, parts.machine) if parts.kind == "group" else None
         self._controllers_num = 0 if self._group is None else self._group.controllers.num
         self._watched: set[tuple[NodeID, str]] = set()
-        self._checked_at: float | None = None
+        self._led_since: float | None = None
         self._role_since = 0.0
         self._stopped = False
         self._epochs = epochs = Epochs(parts, record, self, restored, applied, reported)
@@ -148,22 +150,23 @@ class RunningMember:
         # A server of the former group would stop for good, although it may have to take the place of this one.
         is_withheld = not self._may_act() and self._record.members.find(hello.node) is None
         membership = None if is_withheld else self._record.membership
-        return self._server.greetings.own(membership=membership, fetched_bytes=self.checkpoints.fetched_bytes)
+        reported, fetched = self._epochs.reported, self.checkpoints.fetched_bytes
+        own = self._server.greetings.own
+        return own(membership=membership, fetched_bytes=fetched, reported=(reported.index, reported.term))
 
     @property
     def answering(self) -> Replica | None:
         """The replica, unless it leads a group that may not serve; then clients go on to the other servers.
 
-        That is a recovered group without the claim, or one that has just started, perhaps on older copies, or after
-        it was recovered without these servers: it answers when the controllers have confirmed it. While they are away,
-        only a server answers that they have checked at its start, or that has followed another leader since.
+        That is a recovered group without the claim, or one that has just started, perhaps after it was recovered
+        without these servers: it answers when the controllers have said who has the claim, or are silent.
         """
         group, replica = self._group, self.replica
-        if group is None or group.has_confirmed_claim or not replica.is_leader:
+        if group is None or group.has_confirmed_claim or not replica.is_leader or self._led_since is None:
             return replica
-        if group.lacks_claim or self._checked_at is None:
+        if group.lacks_claim:
             return None
-        return None if self._parts.clock.seconds() - self._checked_at < CLAIM_SECONDS else replica
+        return None if self._parts.clock.seconds() - self._led_since < CLAIM_SECONDS else replica
 
     def status(self) -> dict[str, Any]:
         """Return the fields of ``twisted-kv status`` that only a running member has."""
@@ -175,13 +178,9 @@ class RunningMember:
             facts["missing"] = reported - core.last
         if self.replica.disk_full:
             facts["disk_full"] = True
-        silent_since = max(self._role_since, self._parts.stats.controllers_answered_at)
-        if (
-            self._group is not None
-            and self.replica.is_leader
-            and self._parts.clock.seconds() - silent_since > CLAIM_SECONDS
-        ):
-            facts |= {"cut_off": True} | ({} if self.answering else {"unchecked": True})
+        silent_seconds = self._parts.clock.seconds() - max(self._role_since, self._parts.stats.controllers_answered_at)
+        if self._group is not None and self.replica.is_leader and silent_seconds > CUT_OFF_SECONDS:
+            facts["cut_off"] = True
         members = self._record.members
         if members.replicas:
             facts["replicas"] = members.replicas
@@ -226,9 +225,8 @@ class RunningMember:
 
     def on_soft_state(self, standing: SoftState) -> None:
         self._role_since = self._parts.clock.seconds()
-        is_checked = self._epochs.reported.index > 0 or standing.leader != self._parts.node
-        if self._checked_at is None and standing.leader != NOBODY and is_checked:
-            self._checked_at = self._role_since
+        if self._led_since is None and standing.leader != NOBODY:
+            self._led_since = self._role_since
         self._reconciler.poke()
         if self._parts.consistency_check is not None:
             self._parts.consistency_check.on_role_change()

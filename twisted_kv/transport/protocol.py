@@ -177,6 +177,7 @@ class Hello(msgspec.Struct, frozen=True, array_like=True):
         endpoint: by its options; "" if they do not contain it.
         fetched_bytes: received so far, while it replaces its data by that of another server.
         is_spare: whether it was started to become a spare.
+        reported: (index, term) that it was given at its start (replica/committed_report); None: it does not run yet.
     """
 
     kind: Literal["controller", "group"]
@@ -190,6 +191,7 @@ class Hello(msgspec.Struct, frozen=True, array_like=True):
     endpoint: str = ""
     fetched_bytes: int = 0
     is_spare: bool = False
+    reported: tuple[int, int] | None = None
 
 
 class Step(msgspec.Struct, frozen=True, array_like=True):

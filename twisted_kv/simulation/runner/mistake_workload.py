@@ -17,7 +17,6 @@ from twisted.internet.task import deferLater
 from twisted_kv.client.controller_clerk import ControllerClerk
 from twisted_kv.errors import BadRequest, StartRefused
 from twisted_kv.interfaces import Handler
-from twisted_kv.replica.committed_report import READ_SECONDS
 from twisted_kv.simulation.cluster import CONTROLLERS, Cluster
 from twisted_kv.simulation.history import History
 from twisted_kv.simulation.lost_majority import recover_alone
@@ -218,14 +217,13 @@ class OlderCopies(_Mistaken):
     async def _check_copies(self, gid: int) -> None:
         servers, begun = self._cluster.strays.running, self._clock.seconds()
         reported = self._cluster.report_of(gid).committed[1]
-        while (seconds := self._clock.seconds() - begun) < ELECTION_SECONDS:
+        while self._clock.seconds() - begun < ELECTION_SECONDS:
             replicas = {name: replica for name, server in servers.items() if (replica := server.member.replica)}
             if leaders := [name for name, replica in replicas.items() if replica.is_leader]:
                 self.violations.append(f"{leaders[0]} leads group {gid} with an older copy of its directory")
                 return
-            # A copy may lead if the controllers do not answer it, or if a late message brings the reported entry.
-            is_unchecked = seconds > READ_SECONDS / 2 and len(replicas) < len(servers)
-            if is_unchecked or any(replica.status().last >= reported for replica in replicas.values()):
+            # A copy may lead if a late message brings it the reported entry.
+            if any(replica.status().last >= reported for replica in replicas.values()):
                 return
             await deferLater(self._clock, CHECK_SECONDS)
         self._world.reach("older copies do not lead")
