@@ -176,9 +176,9 @@ def readdress(options: ConnectionOptions, group: str, unchecked: bool, newer_ser
                 write_error(f"warning: no answer from {', '.join(missing)}: correct the address, or start the server")
                 if not ask_for("readdress", "to change the addresses all the same"):
                     raise CommandRefused("nothing was changed")
+        if claims[0].get("claimant") and sys.stderr.isatty():
+            write_error(f"the controllers check for some seconds that the former servers of group {gid} are silent")
         for claim in claims:
-            if claim.get("claimant") and not options.as_json:
-                write_error(f"the controllers check for some seconds that a former group {gid} is silent")
             after = await admin.readdress(gid, endpoints, **claim, timeout=options.timeout_seconds)
         if silent:  # only after the change was made
             write_error(f"warning: no answer from {', '.join(silent)}; group {gid} is readdressed anyway")
