@@ -343,3 +343,12 @@ def test_a_group_that_joined_without_all_addresses_is_reported() -> None:
     servers.statuses["a"] = member | {"leader": 3}
     [_, outage] = servers.status("c1")["unserved"]
     assert outage["unlisted"] == 3
+
+
+def test_older_copies_are_named_also_beside_an_empty_directory() -> None:
+    copy = {"role": "follower", "leader": 0, "configuration": 5, "missing": 13}
+    empty = {"node": 3, "role": "forming", "leader": 0, "voter": False, "configuration": 0}
+    servers = FakeServers(
+        c1=controller(1, 5, g100=["a", "b", "c"]), a=copy | {"node": 1}, b=copy | {"node": 2}, c=empty
+    )
+    assert servers.status("c1")["unserved"][-1]["missing"] == 13

@@ -90,7 +90,8 @@ def _find_outage(name: Any, servers: int, members: Members) -> Outage | None:
         outage["needed"] = needed
     if any(member.get("replicas") == PAIR for member in members):
         outage["pair"] = True
-    if voters and not known and (missing := min([member.get("missing", 0) for member in members])):
+    lacking = [member.get("missing", 0) for member in members if member.get("role") != "forming"]
+    if voters and not known and (missing := min(lacking, default=0)):
         return outage | {"missing": missing}
     if not voters and any(member.get("unchecked") for member in members):
         return outage | {"unchecked": True}
