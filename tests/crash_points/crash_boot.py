@@ -27,8 +27,11 @@ from twisted_kv.replica.member import Member
 from twisted_kv.server import factory
 from twisted_kv.server.settings import Settings
 from twisted_kv.state_machine.config_controller import ControllerMachine
+from twisted_kv.state_machine.configuration import Configuration
+from twisted_kv.state_machine.controller_commands import ConfigurationAnswer
 from twisted_kv.state_machine.shard_group import GroupMachine
 from twisted_kv.storage.directory import open_directory
+from twisted_kv.transport.protocol import ANSWERS, CTL_QUERY
 
 GID: Final = 7
 TIMEOUT_SECONDS: Final = 6.0
@@ -122,7 +125,7 @@ def _assemble(path: str, member_config: MemberConfig, clock: Clock, failures: li
         member_config.kind, Path(path), "", 1, member_config.peers, ("c1",), member_config.gid, log_bytes_max=-1
     )
     assemble = factory.assemble_group if member_config.kind == "group" else factory.assemble_controller
-    network: Any = EmptyNetwork()
+    network: Any = _WithController()
     with (
         patch.object(factory, "GroupMachine", lambda *args: _IdleMachine(GroupMachine(*args))),
         patch.object(factory, "ControllerMachine", lambda *args: _IdleMachine(ControllerMachine(*args))),
@@ -206,6 +209,15 @@ class EmptyNetwork:
 
     def close(self) -> Deferred[None]:
         return succeed(None)
+
+
+class _WithController(EmptyNetwork):
+    """A restarted group waits for a controller. This one has no report."""
+
+    def call(self, endpoint: str, verb: str, body: bytes, timeout: float) -> Deferred[bytes]:
+        if verb == CTL_QUERY:
+            return succeed(ANSWERS.encode(ConfigurationAnswer("", Configuration(), "")))
+        return super().call(endpoint, verb, body, timeout)
 
 
 def _first_line(failure: Failure) -> str:
