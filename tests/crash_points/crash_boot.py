@@ -216,7 +216,7 @@ class _WithController(EmptyNetwork):
 
     def call(self, endpoint: str, verb: str, body: bytes, timeout: float) -> Deferred[bytes]:
         if verb == CTL_QUERY:
-            return succeed(ANSWERS.encode(ConfigurationAnswer("", Configuration(), "")))
+            return succeed(ANSWERS.encode(ConfigurationAnswer("C", Configuration(), "")))
         return super().call(endpoint, verb, body, timeout)
 
 
