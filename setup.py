@@ -30,8 +30,8 @@ COMPILED = {
     "twisted_kv/transport": "banana broker connection dispatcher early_write fast_codec jelly",
     "twisted_kv/replica": "group_handlers handlers load_shedding log_writer peer_messages pending ready_loop stats",
     "twisted_kv/client": (
-        "batcher clerk group_client leader_client load_shedding pending_calls read_batcher server_search sessions "
-        "write_batcher"
+        "batcher clerk failed_attempts group_client leader_client load_shedding pending_calls read_batcher "
+        "server_search sessions write_batcher"
     ),
     "twisted_kv/redis": "commands connection dispatch replies requests shard_queue shard_reads store view",
 }

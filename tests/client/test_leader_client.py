@@ -9,7 +9,8 @@ import pytest
 from fake_cluster import FakeCluster
 from twisted.internet.defer import CancelledError, ensureDeferred, fail
 
-from twisted_kv.client.leader_client import LeaderClient, NoAnswer, NotReached
+from twisted_kv.client.failed_attempts import NoAnswer, NotReached
+from twisted_kv.client.leader_client import LeaderClient
 from twisted_kv.constants import CONFIGURATION_HELD_SECONDS, MIB
 from twisted_kv.errors import NotAuthorized, OutcomeUnknown, Overloaded, Unavailable
 from twisted_kv.interfaces import CallNotAuthorized
@@ -348,15 +349,22 @@ def test_a_server_of_another_cluster_is_skipped(cluster: FakeCluster, client: Le
     assert client.foreign_cluster == "theirs"
 
 
-def test_a_configuration_of_another_cluster_is_skipped_unless_all_servers_have_it(cluster: FakeCluster):
+def test_a_configuration_of_another_cluster_is_skipped(cluster: FakeCluster):
+    """Controllers of the first release answer whatever cluster a request names."""
     client = LeaderClient(cluster.groups[1].endpoints, cluster.clock, Zero(), cluster.network, cluster=lambda: "ours")
     theirs = ConfigurationAnswer("theirs", Configuration(), "", controllers=("elsewhere",))
     answers = [attempt(cluster, client, fake.answering(theirs)) for _ in range(3)]
-    assert answers == [
-        *[NotReached(f"{each} belongs to cluster theirs, not to ours") for each in ("g1a", "g1b")],
-        theirs,
-    ]
+    assert answers == [NotReached(f"{each} belongs to cluster theirs, not to ours") for each in client.endpoints]
+    assert client.foreign_cluster == "theirs"
     assert "elsewhere" not in client.endpoints
+
+
+def test_a_server_that_is_gone_belongs_to_no_other_cluster(cluster: FakeCluster, client: LeaderClient):
+    for _ in client.endpoints:
+        attempt(cluster, client, fake.answering(WrongCluster(1, "theirs", "ours")))
+    assert client.foreign_cluster == "theirs"
+    attempt(cluster, client, fake.unreachable)
+    assert client.foreign_cluster == ""
 
 
 def test_a_server_of_another_group_is_skipped(cluster: FakeCluster, client: LeaderClient):

@@ -26,7 +26,7 @@ from twisted_kv.consensus.raft.node import RaftNode
 from twisted_kv.replica.controller_handlers import ControllerHandlers
 from twisted_kv.replica.group_handlers import GroupHandlers
 from twisted_kv.replica.member import Member
-from twisted_kv.replica.member_parts import MemberParts
+from twisted_kv.replica.member_parts import MemberParts, Tasks
 from twisted_kv.replica.pending import LeadershipLost
 from twisted_kv.state_machine.commands import GROUP_COMMANDS
 from twisted_kv.state_machine.config_controller import ControllerMachine
@@ -53,7 +53,7 @@ async def _never_done(task: Any) -> None:
     await Deferred()
 
 
-class NoTasks:
+class NoTasks(Tasks):
     """The tasks of a leader begin, but do nothing: the workloads submit these commands themselves."""
 
     work: Mapping[type, Callable[[Any], Any]] = defaultdict(lambda: _never_done)
@@ -106,7 +106,7 @@ class MemberDriver:
                 machine=self.machine,
                 log_bytes_max=log_bytes_max,
             )
-            self.member = Member(parts, self._handlers(kind, peers), lambda replica, identity: NoTasks(), self._failed)
+            self.member = Member(parts, self._handlers(kind, peers), lambda replica: NoTasks(), self._failed)
         except BaseException:
             directory.close()
             raise
@@ -138,8 +138,6 @@ class MemberDriver:
 
     def wait_for_leadership(self) -> None:
         self.wait_until(lambda: self.member.replica is not None and self.member.replica.is_leader)
-        if isinstance(self.machine, GroupMachine):
-            self.machine.confirm_claim()  # there are no controllers to ask
 
     def request(self, verb: str, *commands: Any, codec: Codec[Any] = GROUP_COMMANDS) -> list[Any]:
         """Send commands to a handler, all in one turn. They are repeated with the same ids until settled.

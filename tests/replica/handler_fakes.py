@@ -58,7 +58,6 @@ class Machine:
     level = 1
     servers_num = 0
     controllers = Controllers(2, ("c4", "c5"))
-    lacks_claim = False
 
     def wrong_group_outcomes(self, command):
         if all(operation.key.startswith("elsewhere") for operation in command.operations):

@@ -2,7 +2,6 @@
 
 from pathlib import Path
 from random import Random
-from types import MappingProxyType
 
 from replica_fakes import InlineDisk
 from twisted.internet.defer import fail, succeed
@@ -14,8 +13,9 @@ from twisted_kv.consensus.raft import messages as raft
 from twisted_kv.consensus.raft.node import RaftNode
 from twisted_kv.errors import StartRefused
 from twisted_kv.interfaces import NotSent
+from twisted_kv.replica.claim_check import ClaimCheck
 from twisted_kv.replica.member import Member
-from twisted_kv.replica.member_parts import MemberParts
+from twisted_kv.replica.member_parts import ClaimState, MemberParts, Tasks
 from twisted_kv.state_machine.commands import GROUP_COMMANDS, Configure, Done, Open, Operation, Write
 from twisted_kv.state_machine.configuration import GroupEntry as Listed
 from twisted_kv.state_machine.configuration import empty_configuration, next_configuration, shard_of
@@ -83,8 +83,15 @@ class MemoryNetwork:
         return self.handlers[endpoint][verb](body)
 
 
-class NoTasks:
-    work = MappingProxyType({})
+class NoTasks(Tasks):
+    """Nobody asks controllers, so a recovered group has its claim only by a configuration."""
+
+    def __init__(self, replica, machine):
+        self._check = ClaimCheck(GID, replica.members, machine, None, None, None)
+
+    @property
+    def claim(self):
+        return ClaimState.MISSING if self._check.state is ClaimState.MISSING else ClaimState.CONFIRMED
 
 
 class RecordingCheck:
@@ -167,7 +174,9 @@ class Group:
             joins=joins,
         )
         try:
-            member = Member(parts, lambda replica, waits: {}, lambda replica, identity: NoTasks(), self.failures.append)
+            member = Member(
+                parts, lambda replica, waits: {}, lambda replica: NoTasks(replica, machine), self.failures.append
+            )
         except StartRefused:
             parts.directory.close()
             raise

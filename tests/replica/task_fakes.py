@@ -1,5 +1,7 @@
 """A group's background tasks, run with a fake leader, a fake client and a fake state."""
 
+from functools import partial
+
 import msgspec
 from twisted.internet.defer import Deferred, fail, succeed
 from twisted.internet.task import Clock
@@ -23,7 +25,7 @@ class FakeLeader:
 
     is_leader = True
     applied = 5
-    members = Members()
+    members = Members(identity="me")
     standing = SoftState(Role.LEADER, 1, 1)
 
     def __init__(self):
@@ -61,19 +63,11 @@ class FakeMachine:
     def __init__(self, env):
         self._env = env
         self.needs_claim = False
-        self.has_confirmed_claim = True
-        self.gone_shards = set()
+        self.claimed_identity = ""
         self.recoveries = Recoveries()
         self.controllers = Controllers()
         self.applied = AppliedConfiguration()
         self.queries = []
-
-    @property
-    def lacks_claim(self):
-        return self.needs_claim and not self.has_confirmed_claim
-
-    def confirm_claim(self):
-        self.has_confirmed_claim = True
 
     def has_shards_of(self, member):
         return False
@@ -99,7 +93,7 @@ class Env:
         self.client = FakeClient(**answers)
         self.tasks = list(tasks)
         self.cluster = ""
-        self.other_clusters = []
+        self.refusals = []
         self.asked_at = {}
         self.counts = Stats()
         self.machine = FakeMachine(self)
@@ -108,10 +102,15 @@ class Env:
     def use(self, replica):
         """Run the tasks at this replica."""
         self.replica = replica
-        others = (self.machine, self.asked_at, self.other_clusters.append, self.counts)
-        group = GroupTasks(7, "me", self.replica, ["c"], self.client, self.clock, *others)
+        others = (self.machine, self.asked_at, self.refusals.append, self.counts)
+        self.group = group = GroupTasks(7, replica, partial(self.client, ["c"]), self.client, self.clock, *others)
+        group._claim._is_confirmed = True
         group._next_report = float("inf")  # a FakeLeader has no committed entry to report
         self.reconciler = Reconciler(self.replica, lambda: self.tasks, group.work, self.clock)
+
+    def restart(self):
+        """Forget that the controllers have confirmed the claim."""
+        self.group._claim._is_confirmed = False
 
     def logged(self):
         return [GROUP_COMMANDS.decode(command) for command in self.replica.submitted]

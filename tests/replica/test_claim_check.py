@@ -2,16 +2,17 @@
 
 import msgspec
 import pytest
-from task_fakes import LAST, PULL, Env, configuration
+from task_fakes import LAST, PULL, Env, FakeLeader, configuration
 from twisted.internet.defer import Deferred
 
+from twisted_kv.replica.member_parts import ClaimState
 from twisted_kv.replica.reconciler import PAUSE_SECONDS
 from twisted_kv.state_machine.commands import Configure, Done
 from twisted_kv.state_machine.configuration import Configuration, GroupEntry, ShardOwner
 from twisted_kv.state_machine.controller_commands import CONFIGURATION_QUERIES, ConfigurationAnswer
 from twisted_kv.state_machine.group_state import AppliedConfiguration
 from twisted_kv.state_machine.leader_tasks import AskDrop, DropTaken, FollowUsers, NextConfiguration
-from twisted_kv.state_machine.members import Recoveries
+from twisted_kv.state_machine.members import Members, Recoveries
 from twisted_kv.transport.protocol import CTL_CLAIM, CTL_NEXT, CTL_QUERY, SHARD_DROP, SHARD_PULL
 
 
@@ -30,7 +31,7 @@ def test_a_group_without_its_claim_stops_if_it_had_it():
     env.machine.applied = AppliedConfiguration("C", True, configuration(2))
     env.reconciler.poke()
     assert env.logged() == []
-    assert "was recovered without this server" in str(env.other_clusters[0])
+    assert "was recovered without this server" in str(env.refusals[0])
 
 
 def test_a_recovered_group_waits_for_the_claim():
@@ -40,7 +41,7 @@ def test_a_recovered_group_waits_for_the_claim():
     env.machine.applied = AppliedConfiguration("C", True, configuration(2))
     env.machine.recoveries = Recoveries(identity="me", former_identities=("oldest", "before"))
     env.reconciler.poke()
-    assert env.logged() == env.other_clusters == []
+    assert env.logged() == env.refusals == []
     env.client.answers[CTL_NEXT] = msgspec.structs.replace(answer, claimed_by="me")
     env.clock.advance(PAUSE_SECONDS)
     env.reconciler.poke()
@@ -65,10 +66,10 @@ def test_whether_a_group_was_recovered_is_decided_after_the_log_is_applied():
     env.machine.applied = AppliedConfiguration("C", True, configuration(2))
     env.replica.all_applied = Deferred()
     env.reconciler.poke()
-    assert env.logged() == env.other_clusters == []
+    assert env.logged() == env.refusals == []
     env.machine.recoveries = Recoveries(identity="me", former_identities=("before",))
     env.replica.all_applied.callback(())
-    assert env.logged() == env.other_clusters == []
+    assert env.logged() == env.refusals == []
 
 
 def claims_of(claimed_by):
@@ -81,13 +82,13 @@ def test_a_recovered_group_asks_others_for_nothing_without_the_claim(task):
     """It may lack writes, and the servers that have them may come back."""
     env = Env([task], **claims_of("before"), **{SHARD_PULL: LAST, SHARD_DROP: Done(True)})
     env.machine.recoveries, env.machine.needs_claim = Recoveries(identity="me", former_identities=("before",)), True
-    env.machine.has_confirmed_claim = False
+    env.restart()
     env.reconciler.poke()
     assert env.logged() == [] and {verb for _, verb, _ in env.client.requests} == {CTL_QUERY}
     env.client.answers |= claims_of("me")
     env.clock.advance(PAUSE_SECONDS)
     env.reconciler.poke()
-    assert not env.machine.lacks_claim
+    assert env.group.claim is ClaimState.CONFIRMED
     assert len(env.logged()) == (not isinstance(task, DropTaken))
 
 
@@ -97,7 +98,7 @@ def test_a_group_that_waits_for_a_shard_learns_that_it_was_recovered(claimed_by,
     env = Env([FollowUsers(0)], **claims_of(claimed_by), **{CTL_NEXT: ConfigurationAnswer("C", configuration(2), "")})
     env.machine.applied = AppliedConfiguration("C", True, configuration(2))
     env.reconciler.poke()
-    assert len(env.other_clusters) == stops
+    assert len(env.refusals) == stops
 
 
 def test_the_claim_of_each_membership_counts():
@@ -110,23 +111,56 @@ def test_the_claim_of_each_membership_counts():
 
     env = Env([PULL], **{CTL_QUERY: answer, SHARD_PULL: LAST})
     env.machine.recoveries, env.machine.needs_claim = Recoveries(identity="me", former_identities=("before",)), True
-    env.machine.has_confirmed_claim = False
+    env.restart()
     env.reconciler.poke()
-    assert env.machine.lacks_claim and env.logged() == []
+    assert env.group.claim is ClaimState.MISSING and env.logged() == []
 
 
 def test_a_new_leader_asks_for_the_claim_first():
     """The next configuration may come much later, and this group may have been recovered without its servers."""
     env = Env([NextConfiguration(3)], **claims_of("recovered"), **{CTL_NEXT: Deferred()})
-    env.machine.applied, env.machine.has_confirmed_claim = AppliedConfiguration("C", True, configuration(2)), False
+    env.machine.applied = AppliedConfiguration("C", True, configuration(2))
+    env.restart()
     env.reconciler.poke()
-    assert len(env.other_clusters) == 1
+    assert len(env.refusals) == 1
 
 
 def test_a_recovered_group_waits_if_another_recovered_one_has_the_claim():
     """An administrator can still give it to this one."""
     env = Env([NextConfiguration(3)], **claims_of("recovered"))
     env.machine.applied, env.machine.needs_claim = AppliedConfiguration("C", True, configuration(2)), True
-    env.machine.has_confirmed_claim = False
+    env.machine.recoveries = Recoveries(identity="me")
+    env.restart()
     env.reconciler.poke()
-    assert env.logged() == env.other_clusters == [] and env.machine.lacks_claim
+    assert env.logged() == env.refusals == [] and env.group.claim is ClaimState.MISSING
+
+
+def test_the_record_shows_a_recovery_before_the_log_is_applied():
+    env, leader = Env([]), FakeLeader()
+    env.restart()
+    assert env.group.claim is ClaimState.ASSUMED
+    leader.members = Members(identity="me", former_identities=("before",))
+    env.use(leader)
+    env.restart()
+    assert env.group.claim is ClaimState.MISSING
+    env.machine.claimed_identity = "me"
+    assert env.group.claim is ClaimState.ASSUMED
+
+
+@pytest.mark.parametrize(
+    ("mine", "is_recovered", "is_confirmed", "shown"),
+    [
+        (True, False, False, {}),
+        (False, False, True, {"other_group_joined": True}),
+        (True, True, False, {"other_group_joined": True}),
+        (True, True, True, {"recovering": True}),
+    ],
+)
+def test_status_says_why_a_group_serves_nothing(mine, is_recovered, is_confirmed, shown):
+    """As after the loss of all disks, or after a recovery."""
+    env = Env([])
+    env.machine.applied, env.machine.needs_claim = AppliedConfiguration("C", mine, configuration(2)), is_recovered
+    env.machine.recoveries = Recoveries(identity="me" * is_recovered)
+    if not is_confirmed:
+        env.restart()
+    assert env.group.status(0.0) == shown

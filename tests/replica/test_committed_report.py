@@ -7,29 +7,37 @@ from typing import Any
 
 import pytest
 from twisted.internet.defer import ensureDeferred, fail, succeed
+from twisted.internet.task import Clock
 
 from twisted_kv.consensus.types import Entry, HardState, Position, Restored
 from twisted_kv.errors import Unavailable
-from twisted_kv.replica.committed_report import find_committed, read_report
+from twisted_kv.replica.committed_report import ReportCheck, find_committed
 from twisted_kv.state_machine.configuration import empty_configuration
 from twisted_kv.state_machine.controller_commands import CONFIGURATION_QUERIES, ConfigurationAnswer, QueryConfiguration
 from twisted_kv.state_machine.members import Members, Membership
 from twisted_kv.transport.protocol import CTL_QUERY, Hello, NotLeading
 
 LOG = Restored(HardState(3, 1), Position(), (Entry(1, 2), Entry(2, 3)))
+QUERY = QueryConfiguration(-1, 7, cluster="cluster", identity="ours")
 REPORTED = ConfigurationAnswer("cluster", empty_configuration(), "ours", committed=(3, 9))
 
 
 def read(answer: Any, restored: Restored = LOG, peers: Any = ()) -> Position | None:
     def ask(verb: str, body: bytes, timeout: float) -> Any:
-        assert (verb, CONFIGURATION_QUERIES.decode(body)) == (CTL_QUERY, QueryConfiguration(-1, 7, identity="ours"))
+        assert (verb, CONFIGURATION_QUERIES.decode(body)) == (CTL_QUERY, QUERY)
         return fail(answer) if isinstance(answer, Exception) else succeed(answer)
 
-    parts: Any = SimpleNamespace(gid=7, ask_controllers=ask, log_fields={"gid": 7}, peers={})
+    parts: Any = SimpleNamespace(
+        gid=7, ask_controllers=ask, log_fields={"gid": 7}, peers={}, cluster="cluster", clock=Clock()
+    )
     record: Any = SimpleNamespace(members=Members(identity="ours"), listed={})
     greetings: Any = SimpleNamespace(ask_all=lambda endpoints: succeed(peers))
     found: list[Position | None] = []
-    ensureDeferred(read_report(parts, record, greetings, restored)).addCallback(found.append)
+    check = ReportCheck(parts, record, greetings, restored)
+    ensureDeferred(check.run()).addCallback(found.append)
+    assert check.status() == ({} if found else {"unchecked": True})
+    check.stop()
+    parts.clock.advance(1.0)
     return found[0]
 
 
@@ -38,7 +46,7 @@ def read(answer: Any, restored: Restored = LOG, peers: Any = ()) -> Position | N
     [
         (REPORTED, Position(9, 3)),
         (ConfigurationAnswer("cluster", empty_configuration(), "another", committed=(3, 9)), Position()),
-        (NotLeading(1, 0), Position()),
+        (NotLeading(1, 0), None),
         (Unavailable("no controller answers"), None),
     ],
 )

@@ -24,6 +24,7 @@ from twisted_kv.state_machine.controller_commands import (
     Claim,
     ConfigurationAnswer,
     Configured,
+    EndEpoch,
     Leave,
     Move,
     OpenAdminSession,
@@ -32,7 +33,7 @@ from twisted_kv.state_machine.controller_commands import (
     QueryUsers,
     Readdress,
 )
-from twisted_kv.state_machine.members import GroupMember, Members
+from twisted_kv.state_machine.members import GroupMember, Members, Membership
 from twisted_kv.state_machine.users import User, Users
 from twisted_kv.transport.protocol import Busy, NotLeading, Rejected, Unsettled, WrongCluster
 
@@ -219,6 +220,10 @@ def test_a_long_poll_ends_when_the_controllers_change(replica):
         ("ctl_enroll", CONTROLLER_COMMANDS, OpenAdminSession(bytes(16), "theirs")),
         ("ctl_change", CONTROLLER_COMMANDS, AdminCommand(1, 1, 1, Leave((1,)), cluster="theirs")),
         ("ctl_claim", CONTROLLER_COMMANDS, Claim(1, 1, "me", "theirs")),
+        ("ctl_next", CONFIGURATION_QUERIES, QueryConfiguration(9, 1, cluster="theirs")),
+        ("ctl_end_epoch", CONTROLLER_COMMANDS, EndEpoch(1, Membership(Members()), (1, 1), cluster="theirs")),
+        ("ctl_users", USER_QUERIES, QueryUsers("theirs")),
+        ("ctl_audit", AUDIT_QUERIES, QueryAudit(-1, 1, "theirs")),
     ],
 )
 def test_requests_for_another_cluster_are_refused(controller, replica, verb, codec, value):

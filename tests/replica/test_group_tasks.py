@@ -60,21 +60,11 @@ def test_a_configuration_that_contradicts_an_earlier_one_is_shown():
     env = Env([NextConfiguration(1)], **{CTL_NEXT: ConfigurationAnswer("C", configuration(), "me")})
     env.replica.submit = lambda command: succeed(Refused("BadRequest", "this configuration contradicts"))
     env.reconciler.poke()
-    assert env.machine.is_contradicted
+    assert env.group.status(0.0) == {"contradicted": True}
     env.replica.submit = lambda command: succeed(Done(True))
     env.clock.advance(PAUSE_SECONDS)
     env.reconciler.poke()
-    assert not env.machine.is_contradicted
-
-
-@pytest.mark.parametrize("has_confirmed_claim", [True, False])
-def test_hazard_46_controllers_of_another_cluster_stop_the_server(has_confirmed_claim):
-    answer = ConfigurationAnswer("D", configuration(), "me")
-    env = Env([NextConfiguration(1)], **{CTL_NEXT: answer, CTL_QUERY: answer})
-    env.cluster, env.machine.has_confirmed_claim = "C", has_confirmed_claim
-    env.reconciler.poke()
-    assert env.logged() == []
-    assert "cluster C" in str(env.other_clusters[0])
+    assert env.group.status(0.0) == {}
 
 
 USERS = Users(4, (User("bob"),))
@@ -138,14 +128,6 @@ def test_known_controllers_are_not_logged():
     env.machine.controllers = Controllers(2, ("c4", "c5"))
     env.reconciler.poke()
     assert env.logged() == [Configure("C", configuration(), True)]
-
-
-def test_users_of_another_cluster_are_not_adopted():
-    answer = ConfigurationAnswer("D", configuration(), "me", USERS)
-    env = Env([FollowUsers(3)], **{CTL_NEXT: answer, CTL_QUERY: answer})
-    env.cluster = "C"
-    env.reconciler.poke()
-    assert env.logged() == [] and env.other_clusters
 
 
 def test_a_received_chunk_is_logged():

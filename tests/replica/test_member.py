@@ -258,7 +258,7 @@ def test_a_member_that_stops_while_it_asks_the_controllers_runs_nothing(make_gro
     group, reported = make_group(), Deferred()
     group.advance(1)
     group.stop(1)
-    monkeypatch.setattr("twisted_kv.replica.member.read_report", lambda *_: reported)
+    monkeypatch.setattr("twisted_kv.replica.member.ReportCheck.run", lambda *_: reported)
     group.start(1)
     member = group.members[1]
     assert IAM.decode(member.handlers[WHO](b"").result) == Iam(GID, 1, ""), "readdress would use a part of its record"

@@ -11,7 +11,7 @@ sys.path.insert(0, str(Path(__file__).parents[1] / "scenarios"))
 from kv_lab import GID
 from lab_cluster import TIMEOUT_SECONDS
 from pair_lab import PairLab, View, pair_test
-from recovery_steps import recover_alone
+from recovery_steps import recover_and_start
 
 from twisted_kv.errors import BadRequest
 from twisted_kv.state_machine.members import CONTROLLERS
@@ -276,7 +276,7 @@ async def test_a_server_that_was_recovered_by_mistake_answers_neither_clients_no
     await lab.recorded(lab.clerk(), "put", "a", "only at 2")
     lab.cluster.checker.excluded.add(lab.server(1))
     lab.cluster.checker.storage.on_restored = lambda *_: None  # it does not see what the recovery saves
-    recover_alone(lab.cluster, lab.server(1))
+    recover_and_start(lab.cluster, lab.server(1))
     await lab.until(lambda: lab.status(1)["role"] == "leader", 5.0)
     await lab.sleep(3.0)
     network = lab.cluster.hub.at(lab._world.host("backup"))

@@ -63,7 +63,7 @@ def test_a_shard_that_was_found_again_is_not_given_up():
     for state in ("gone", "wait", "gone"):
         env.client.answers[SHARD_PULL] = PullAnswer(state)
         env.clock.pump([0.5] * round(1.5 * LOST_SHARD_SECONDS))
-        assert env.machine.gone_shards == ({3} if state == "gone" else set())
+        assert env.group.status(env.clock.seconds()).get("gone") == ([3] if state == "gone" else None)
     assert env.logged() == []
 
 

@@ -7,22 +7,16 @@ from typing import Any
 from twisted_kv.cli.check_joining_servers import verify_readdress
 from twisted_kv.client.leader_pool import LeaderPool
 from twisted_kv.client.member_admin import MemberAdmin
-from twisted_kv.replica.recovery import check_survivors, read_survivor, recover, save_recovery
+from twisted_kv.simulation.lost_majority import recover_alone
 from twisted_kv.state_machine.configuration import shard_of
-from twisted_kv.storage.directory import open_directory
 from twisted_kv.testing import SimulatedCluster
 
 
-def recover_alone(inner: Any, name: str, *lost: str) -> None:
+def recover_and_start(inner: Any, name: str, *lost: str) -> None:
     """Do what ``twisted-kv recover`` does with the directory of one stopped server, and start it."""
-    directory = open_directory(inner._by_name[name].path, ballast_bytes=0, create=False)
-    survivors = [read_survivor(name, directory.log, directory.data)]
-    check_survivors(survivors)
     # A group can be recovered several times.
     random = inner.world.random_for(f"{name} is recovered at {inner.world.clock.seconds()}")
-    new_ids = [f"{random.getrandbits(128):032x}" for _ in ("incarnation", "identity")]
-    save_recovery(directory.log, recover(survivors, *new_ids))
-    directory.close()
+    recover_alone(inner._by_name[name].path, random)
     for each in lost:
         inner.expect_removal(each)
         inner.forget(each)
@@ -31,7 +25,7 @@ def recover_alone(inner: Any, name: str, *lost: str) -> None:
 
 def recover_group(cluster: SimulatedCluster, admin: Any, gid: int, name: str, *lost: str) -> None:
     """Recover a group from the directory of one server, and give it the gid."""
-    recover_alone(cluster._cluster, name, *lost)
+    recover_and_start(cluster._cluster, name, *lost)
     cluster.pass_time(5)
     cluster.run(readdress(cluster, admin, gid, name))
 

@@ -14,6 +14,7 @@ import os
 import socket
 import time
 from collections.abc import Callable, Mapping, Sequence
+from functools import partial
 from random import Random
 from typing import Any, NamedTuple
 
@@ -29,14 +30,15 @@ from twisted_kv.client.controller_clerk import ControllerClerk
 from twisted_kv.client.leader_pool import LeaderPool
 from twisted_kv.consensus.types import NodeID, Restored
 from twisted_kv.interfaces import Handler, IConsensus, INetwork, LostAnswer
+from twisted_kv.replica.consistency_check import ConsistencyCheck
 from twisted_kv.replica.controller_handlers import ControllerHandlers
 from twisted_kv.replica.controller_tasks import ControllerTasks
-from twisted_kv.replica.group_handlers import GroupHandlers
-from twisted_kv.replica.group_tasks import GroupTasks
+from twisted_kv.replica.group_assembly import GroupAssembly
 from twisted_kv.replica.long_poll import LongPolls
 from twisted_kv.replica.member import Member
-from twisted_kv.replica.member_parts import ITasks, MemberParts
+from twisted_kv.replica.member_parts import MemberParts, Tasks
 from twisted_kv.replica.ready_loop import Replica
+from twisted_kv.replica.stats import Stats
 from twisted_kv.server.factory import CORES, fresh_random
 from twisted_kv.server.server import ListeningServer, ServerParts
 from twisted_kv.simulation.checkers.event_coverage import Coverage
@@ -268,28 +270,17 @@ class SocketServer:
         network = ObservedNetwork(LossyNetwork(pb_network, reactor, random, conditions), observed, lambda: 0)
         machine: Any = GroupMachine(address.gid) if address.gid else ControllerMachine()
         kind = CORES[settings.consensus]
-        requested_at: dict[tuple[int, int], float] = {}
+        own, pool = (address.gid, address.node, peers), partial(LeaderPool, reactor, random, network)
+        check = ConsistencyCheck(*own, machine, network, reactor, random, 0.0, Stats())
+        group = GroupAssembly(*own, controllers, machine, network, reactor, pool, Stats(), check, self._failed)
 
         def make_handlers(replica: Callable[[], Replica | None], waits: LongPolls) -> Mapping[str, Handler]:
             if address.gid:
-                return GroupHandlers(address.node, address.gid, replica, machine, reactor, requested_at).handlers
+                return group.make_handlers(replica, waits)
             return ControllerHandlers(address.node, replica, peers, network, waits, time.time).handlers
 
-        def make_tasks(replica: Replica, identity: str) -> ITasks:
-            if not address.gid:
-                return ControllerTasks(replica, random, SHARDS)
-            leaders = LeaderPool(reactor, random, network)
-            return GroupTasks(
-                address.gid,
-                identity,
-                replica,
-                controllers,
-                leaders,
-                reactor,
-                machine,
-                requested_at,
-                self._wrong_cluster,
-            )
+        def make_tasks(replica: Replica) -> Tasks:
+            return group.make_tasks(replica) if address.gid else ControllerTasks(replica, random, SHARDS)
 
         def make_core(node: NodeID, voters: frozenset[NodeID], restored: Restored, applied: int) -> IConsensus:
             core = kind.make(node, voters, restored, random, applied=applied)
@@ -325,9 +316,6 @@ class SocketServer:
         closed = self._reactor.kill()
         self._directory.close()
         await closed
-
-    def _wrong_cluster(self, refusal: Exception) -> None:
-        self._failed(Failure(refusal))
 
     def _failed(self, failure: Failure) -> None:
         """Report the failure as a violation: no scenario contains a reason for a server to stop by itself."""

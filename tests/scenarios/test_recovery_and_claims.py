@@ -8,7 +8,7 @@ from __future__ import annotations
 from typing import Any
 
 import pytest
-from recovery_steps import a_key_of, member_admin, readdress, recover_alone, recover_group
+from recovery_steps import a_key_of, member_admin, readdress, recover_and_start, recover_group
 
 from twisted_kv.cli.check_joining_servers import verify_group
 from twisted_kv.errors import BadRequest, KVError
@@ -48,7 +48,7 @@ def test_a_refused_recovery_changes_nothing(is_stopped_first: bool) -> None:
         cluster.pass_time(5)
         cluster.kill(*own)
         cluster.restart(*cluster.groups[101])
-        recover_alone(inner, "g100-3")
+        recover_and_start(inner, "g100-3")
         cluster.pass_time(20)
         with pytest.raises(BadRequest, match="Stop the recovered server and start these"):
             cluster.run(readdress(cluster, admin, 100, "g100-3"))
@@ -73,7 +73,7 @@ def test_a_recovered_group_that_joined_again_gets_its_former_claim(leaves_again:
         cluster.run(clerk.put(key, "value"))
         cluster.kill("g100-1", "g100-2", "g100-3")
         cluster.run(admin.leave([100]))
-        recover_alone(inner, "g100-3", "g100-1", "g100-2")
+        recover_and_start(inner, "g100-3", "g100-1", "g100-2")
         cluster.pass_time(5)
 
         async def join() -> None:
@@ -105,7 +105,7 @@ def test_lost_servers_that_return_stop(is_moving: bool) -> None:
             cluster.run(admin.move(shards.index(101), 100))
         cluster.pass_time(5)
         cluster.kill("g100-1", "g100-2", "g100-3")
-        recover_alone(inner, "g100-3", "g100-1", "g100-2")
+        recover_and_start(inner, "g100-3", "g100-1", "g100-2")
         cluster.restart(*cluster.groups[101])
         cluster.pass_time(5)
         cluster.run(readdress(cluster, admin, 100, "g100-3"))
@@ -208,7 +208,7 @@ def test_lost_controllers_that_return_first_stop() -> None:
     with SimulatedCluster(seed=5, groups=1, shards=4) as cluster:
         inner: Any = cluster._cluster
         cluster.kill("ctl-1", "ctl-2", "ctl-3")
-        recover_alone(inner, "ctl-3", "ctl-1", "ctl-2")
+        recover_and_start(inner, "ctl-3", "ctl-1", "ctl-2")
         cluster.pass_time(5)
         cluster.kill("ctl-3")
         for name in ("ctl-1", "ctl-2"):
@@ -231,7 +231,7 @@ def test_a_controller_that_was_recovered_by_mistake_stops_nobody(consensus: str)
         shards = cluster.run(admin.query()).shards
         cluster.run(admin.leave([100]))
         inner.expect_removal(first)
-        recover_alone(inner, first)
+        recover_and_start(inner, first)
         cluster.pass_time(20)
         assert first not in inner.alive and {*others} <= {*inner.alive}
         after = cluster.run(admin.join({100: inner.endpoints(100)}))

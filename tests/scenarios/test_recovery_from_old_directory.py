@@ -8,7 +8,7 @@ from __future__ import annotations
 
 from typing import Any
 
-from recovery_steps import a_key_of, readdress, recover_alone, recover_group
+from recovery_steps import a_key_of, readdress, recover_and_start, recover_group
 
 from twisted_kv.state_machine.configuration import shard_of
 from twisted_kv.testing import SimulatedCluster
@@ -47,7 +47,7 @@ def test_a_recovered_group_that_has_left_hands_over_nothing_without_its_claim() 
         cluster.run(clerk.put(key, "value"))
         cluster.kill("g100-1", "g100-2", "g100-3")
         cluster.run(admin.leave([100]))
-        recover_alone(inner, "g100-3", "g100-1", "g100-2")
+        recover_and_start(inner, "g100-3", "g100-1", "g100-2")
         cluster.pass_time(30)
         assert len(inner.machine("g101-1").serving) == 2
         cluster.run(readdress(cluster, admin, 100, "g100-3"))

@@ -8,7 +8,7 @@ from __future__ import annotations
 from typing import Any
 
 import pytest
-from recovery_steps import a_key_of, member_admin, readdress, recover_alone, recover_group
+from recovery_steps import a_key_of, member_admin, readdress, recover_and_start, recover_group
 
 from twisted_kv.cli.check_joining_servers import verify_readdress
 from twisted_kv.errors import Conflict
@@ -111,7 +111,7 @@ def test_sessions_and_revisions_after_a_recovery_from_a_better_directory() -> No
         cluster.run(one.append("key", "x"))
         read = cluster.run(one.entry("key"))
         cluster.kill("g100-3")
-        recover_alone(inner, "g100-1", "g100-2", "g100-3")
+        recover_and_start(inner, "g100-1", "g100-2", "g100-3")
         cluster.pass_time(5)
         checked = cluster.run(verify_readdress(admin, cluster.clock, 100, ["sim:g100-1"], 5.0, True))
         for claim in checked.claims:

@@ -720,20 +720,6 @@ def test_a_frozen_copy_is_found_while_a_newer_one_arrives():
     assert groups[1].ask(0, 1, bytes_max=1 << 20).last
 
 
-def test_status_says_that_another_group_has_joined():
-    """As after the loss of all disks, or after a recovery: the group serves nothing."""
-    history, groups = serving_both()
-    assert "other_group_joined" not in groups[1].machine.status()
-    recovered(groups[1])
-    assert groups[1].machine.status()["other_group_joined"]
-    groups[1].configure(history.assign(1, 1))
-    assert "other_group_joined" not in groups[1].machine.status()
-    empty = Group(1)
-    for configuration in history.configurations[1:]:
-        empty.configure(configuration, mine=False)
-    assert empty.machine.status()["other_group_joined"]
-
-
 def test_a_recovered_group_uses_no_number_again():
     """Lost servers may have given the next session to a client, and the next revision to another change."""
     history, groups = serving_both()

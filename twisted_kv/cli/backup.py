@@ -27,15 +27,15 @@ from twisted_kv.cli.backup_sources import FoundCopy, is_complete, parse_copy, se
 from twisted_kv.cli.command_runner import CommandRefused, Status, wait_for_all
 from twisted_kv.cli.import_export import leased_text
 from twisted_kv.cli.options import ConnectionOptions, PathParameter, pass_connection_options, with_network
-from twisted_kv.client.cluster_vote import find_cluster
+from twisted_kv.client.cluster_vote import query_newest
 from twisted_kv.client.leader_pool import LeaderPool
 from twisted_kv.cluster_status.number_ranges import format_ranges
 from twisted_kv.codec import Malformed
 from twisted_kv.constants import ROWS_CHUNK_BYTES
 from twisted_kv.errors import NotAuthorized, Unavailable
 from twisted_kv.interfaces import CallNotAuthorized, INetwork, LostAnswer, NotSent
-from twisted_kv.state_machine.configuration import Configuration, GroupEntry
-from twisted_kv.state_machine.controller_commands import CONFIGURATION_QUERIES, ConfigurationAnswer, QueryConfiguration
+from twisted_kv.state_machine.configuration import Configuration, GroupEntry, is_other_cluster
+from twisted_kv.state_machine.controller_commands import ConfigurationAnswer
 from twisted_kv.state_machine.expiry import EXPIRY_SPACE
 from twisted_kv.state_machine.key_value_hash import format_hash
 from twisted_kv.state_machine.rows import MACHINE_SHARD, RowKey
@@ -43,7 +43,6 @@ from twisted_kv.transport.protocol import (
     ADM_CUT,
     ADM_ROWS,
     ANSWERS,
-    CTL_QUERY,
     CUT_REQUEST,
     ROWS_REQUEST,
     Busy,
@@ -174,11 +173,7 @@ class Backup:
 
     async def _query_configuration(self) -> ConfigurationAnswer:
         """Return the newest configuration, confirmed by a quorum."""
-        cluster = self._cluster or await find_cluster(self._network, self._controllers)
-        query = CONFIGURATION_QUERIES.encode(QueryConfiguration(-1, cluster=cluster))
-        answer = await self._call_leader(self._controllers, CTL_QUERY, query, self._seconds)
-        assert isinstance(answer, ConfigurationAnswer), answer
-        return answer
+        return await query_newest(self._network, self._call_leader, self._controllers, self._seconds, self._cluster)
 
     async def _read_groups(self, missing: Collection[int], answer: ConfigurationAnswer, again: bool) -> list[str]:
         """Read each group that may have one of these shards; return what went wrong."""
@@ -293,8 +288,8 @@ class Backup:
         return part
 
     def _check_cluster(self, gid: int, state: Any) -> None:
-        cluster = msgspec.json.decode(state).get("cluster")
-        if cluster not in ("", self._cluster):
+        cluster = msgspec.json.decode(state).get("cluster", "")
+        if is_other_cluster(self._cluster, cluster):
             raise CommandRefused(f"group {gid} belongs to cluster {cluster}, the controllers to {self._cluster}")
 
     async def _take_snapshot(self, member: GroupEntry) -> tuple[str, Cut]:

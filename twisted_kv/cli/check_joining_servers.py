@@ -11,7 +11,7 @@ from twisted.internet.task import deferLater
 from twisted_kv.cli.command_runner import CommandRefused
 from twisted_kv.client.controller_clerk import Owner
 from twisted_kv.cluster_status.query import QUERY_SECONDS, RETRY_SECONDS
-from twisted_kv.state_machine.configuration import NO_GROUP
+from twisted_kv.state_machine.configuration import NO_GROUP, is_other_cluster
 from twisted_kv.transport.protocol import Iam
 
 CONFIGURED_SECONDS: Final = 5.0
@@ -222,7 +222,7 @@ async def is_foreign_group(admin: IServerProbe, owner: Owner) -> bool:
         return False
     known = await admin.probe(owner.endpoints, timeout=QUERY_SECONDS)
     claimants = [server for server in known.values() if server is not None and server.identity == owner.identity]
-    return any(server.cluster not in ("", owner.cluster) for server in claimants)
+    return any(is_other_cluster(owner.cluster, server.cluster) for server in claimants)
 
 
 async def find_recovered(admin: IServerProbe, endpoints: Sequence[str]) -> Iam | None:
@@ -265,7 +265,7 @@ def _check_membership(gid: int, known: Mapping[str, Iam | None], cluster: str) -
         if server is not None and server.gid != gid:
             actual = f"a server of group {server.gid}" if server.gid != NO_GROUP else "a controller"
             raise CommandRefused(f"{endpoint} is {actual}, not a server of group {gid}; nothing was changed")
-        if server is not None and cluster and server.cluster not in ("", cluster):
+        if server is not None and is_other_cluster(cluster, server.cluster):
             raise CommandRefused(
                 f"{endpoint} belongs to cluster {server.cluster}, these controllers to {cluster}; nothing was changed"
             )

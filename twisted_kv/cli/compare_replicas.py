@@ -18,16 +18,15 @@ from twisted_kv.cli import render
 from twisted_kv.cli.backup import groups_with_data
 from twisted_kv.cli.command_runner import Status, wait_for_all
 from twisted_kv.cli.options import ConnectionOptions, pass_connection_options, with_network
-from twisted_kv.client.cluster_vote import find_cluster
+from twisted_kv.client.cluster_vote import query_newest
 from twisted_kv.client.leader_pool import LeaderPool
 from twisted_kv.cluster_status.number_ranges import format_ranges
 from twisted_kv.codec import Malformed
 from twisted_kv.errors import NotAuthorized
 from twisted_kv.interfaces import CallNotAuthorized, INetwork, LostAnswer, NotSent
 from twisted_kv.state_machine.configuration import Configuration, GroupEntry
-from twisted_kv.state_machine.controller_commands import CONFIGURATION_QUERIES, ConfigurationAnswer, QueryConfiguration
 from twisted_kv.state_machine.key_value_hash import MASK, format_hash
-from twisted_kv.transport.protocol import ADM_DIGESTS, ANSWERS, CTL_QUERY, DIGESTS_REQUEST, Digests, DigestsRequest
+from twisted_kv.transport.protocol import ADM_DIGESTS, ANSWERS, DIGESTS_REQUEST, Digests, DigestsRequest
 
 ENTRIES_AHEAD_MIN: Final = 8
 ENTRIES_AHEAD_MAX: Final = 1 << 14
@@ -59,10 +58,7 @@ class Comparison:
 
         The last two are None unless each shard was found in exactly one group.
         """
-        cluster = await find_cluster(self._network, self._controllers)
-        query = CONFIGURATION_QUERIES.encode(QueryConfiguration(-1, cluster=cluster))
-        answer = await self._call_leader(self._controllers, CTL_QUERY, query, self._seconds)
-        assert isinstance(answer, ConfigurationAnswer), answer
+        answer = await query_newest(self._network, self._call_leader, self._controllers, self._seconds)
         self._cluster = answer.cluster
         members = groups_with_data(answer.configuration, include_sources=False)
         reports = await wait_for_all([ensureDeferred(self._compare_group(member)) for member in members])

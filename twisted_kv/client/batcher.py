@@ -19,13 +19,8 @@ from twisted.internet.interfaces import IDelayedCall, IReactorTime
 from twisted.logger import Logger
 from twisted.python.failure import Failure
 
-from twisted_kv.client.leader_client import (
-    MAYBE_EXECUTED,
-    LeaderClient,
-    busy_retry_after,
-    failure_text,
-    outcome_unknown,
-)
+from twisted_kv.client.failed_attempts import MAYBE_EXECUTED, busy_retry_after, failure_text, outcome_unknown
+from twisted_kv.client.leader_client import LeaderClient
 from twisted_kv.client.pending_calls import Call
 from twisted_kv.client.sessions import Session
 from twisted_kv.constants import KIB

@@ -18,9 +18,10 @@ from twisted.logger import Logger
 from twisted.python.failure import Failure
 
 from twisted_kv.client.coordination_calls import CoordinationCalls
+from twisted_kv.client.failed_attempts import closed_error, failure_text, outcome_unknown
 from twisted_kv.client.follower_pages import FollowerPages
 from twisted_kv.client.group_client import GroupClient
-from twisted_kv.client.leader_client import LeaderClient, closed_error, failure_text, outcome_unknown
+from twisted_kv.client.leader_client import LeaderClient
 from twisted_kv.client.leases import RELEASE_SECONDS
 from twisted_kv.client.occurrence import Occurrence
 from twisted_kv.client.pending_calls import (
@@ -41,13 +42,13 @@ from twisted_kv.constants import VALUE_BYTES_CEILING, VALUE_BYTES_DEFAULT
 from twisted_kv.errors import by_name
 from twisted_kv.interfaces import INetwork, Random
 from twisted_kv.state_machine.commands import Refused, WrongGroup
-from twisted_kv.state_machine.configuration import Configuration, shard_of
-from twisted_kv.state_machine.controller_commands import CONFIGURATION_QUERIES, ConfigurationAnswer, QueryConfiguration
+from twisted_kv.state_machine.configuration import Configuration, is_other_cluster, shard_of
+from twisted_kv.state_machine.controller_commands import ConfigurationAnswer
 from twisted_kv.state_machine.leases import CHANGE_LEASE
 from twisted_kv.state_machine.operations import check_key, check_write
 from twisted_kv.state_machine.transactions import TRANSACT
 from twisted_kv.subclassable import mypyc_attr
-from twisted_kv.transport.protocol import CTL_QUERY, Rejected
+from twisted_kv.transport.protocol import Rejected
 
 RETRY_SECONDS: Final = 0.1
 REFRESH_SECONDS_MIN: Final = 1.0
@@ -88,7 +89,7 @@ class Clerk(CoordinationCalls):
         self._random = random
         self._network = network
         self._search = ServerSearch(
-            controllers, clock, random, network, self._servers, self._query_for_newest, self._apply_configuration
+            controllers, clock, random, network, self._servers, lambda: self.cluster, self._apply_configuration
         )
         self._controllers = self._search.controllers
         self._calls = Calls(clock)
@@ -347,7 +348,7 @@ class Clerk(CoordinationCalls):
     @property
     def _is_replaced(self) -> bool:
         """Whether all controllers belong to another cluster now."""
-        return bool(self.cluster) and self._controllers.foreign_cluster not in ("", self.cluster)
+        return is_other_cluster(self.cluster, self._controllers.foreign_cluster)
 
     @property
     def _is_outdated(self) -> bool:
@@ -401,10 +402,7 @@ class Clerk(CoordinationCalls):
     async def _ask_for_newest(self, seconds_max: float) -> Any:
         if not self.cluster:
             self.cluster = await self._controllers.find_cluster()
-        return await self._controllers.attempt(CTL_QUERY, self._query_for_newest(), seconds_max)
-
-    def _query_for_newest(self) -> bytes:
-        return CONFIGURATION_QUERIES.encode(QueryConfiguration(-1, cluster=self.cluster))
+        return await self._search.ask_for_newest(seconds_max)
 
     def _change_cluster(self) -> None:
         """Switch to the cluster that replaced this one at all controllers, as after a restore.

@@ -15,9 +15,9 @@ from twisted.internet.defer import Deferred
 from twisted.logger import Logger
 
 from twisted_kv.codec import Malformed
-from twisted_kv.interfaces import INetwork
+from twisted_kv.interfaces import INetwork, LeaderCall
 from twisted_kv.state_machine.controller_commands import CONFIGURATION_QUERIES, ConfigurationAnswer, QueryConfiguration
-from twisted_kv.transport.protocol import ANSWERS, CTL_QUERY, WrongCluster
+from twisted_kv.transport.protocol import ANSWERS, CTL_QUERY, cluster_of
 
 log: Final = Logger()
 SECONDS_MAX: Final = 1.0
@@ -65,10 +65,18 @@ async def find_cluster(network: INetwork, endpoints: Sequence[str]) -> str:
     return found
 
 
+async def query_newest(
+    network: INetwork, call_leader: LeaderCall, endpoints: Sequence[str], seconds: float, cluster: str = ""
+) -> ConfigurationAnswer:
+    """Return the newest configuration of a cluster, by default of the one of most controllers. Raises a KVError."""
+    query = QueryConfiguration(-1, cluster=cluster or await find_cluster(network, endpoints))
+    answer = await call_leader(endpoints, CTL_QUERY, CONFIGURATION_QUERIES.encode(query), seconds)
+    assert isinstance(answer, ConfigurationAnswer), answer
+    return answer
+
+
 def _cluster_in(result: Any) -> str:
-    """Return the cluster in an answer, "" if it names none."""
     try:
-        answer = ANSWERS.decode(result) if isinstance(result, bytes) else None
+        return cluster_of(ANSWERS.decode(result))
     except Malformed:
         return ""
-    return answer.cluster if isinstance(answer, WrongCluster | ConfigurationAnswer) else ""

@@ -9,15 +9,28 @@ from __future__ import annotations
 from collections.abc import Callable, Collection, Iterable, Mapping, Sequence
 from typing import Any, NamedTuple
 
+import msgspec
 from twisted.internet.defer import Deferred, ensureDeferred, gatherResults, succeed
 from twisted.internet.interfaces import IReactorTime
 from twisted.python.failure import Failure
 
-from twisted_kv.client.leader_client import LeaderClient, closed_error, outcome_unknown
+from twisted_kv.client.admin_arguments import (
+    Groups,
+    checked_endpoints,
+    checked_integer,
+    checked_prefixes,
+    checked_string,
+    checked_strings,
+    join_command,
+    leave_command,
+    move_command,
+)
+from twisted_kv.client.failed_attempts import closed_error, outcome_unknown
+from twisted_kv.client.leader_client import LeaderClient
 from twisted_kv.client.pending_calls import check_timeout, deadline_after, draw_nonce
-from twisted_kv.codec import Malformed
+from twisted_kv.codec import Codec, Malformed
 from twisted_kv.constants import CALL_TIMEOUT_SECONDS
-from twisted_kv.errors import BadRequest, NotAuthorized, WrongType, by_name
+from twisted_kv.errors import NotAuthorized, by_name
 from twisted_kv.interfaces import CallNotAuthorized, INetwork, Random
 from twisted_kv.state_machine.commands import Done, Expired, Refused
 from twisted_kv.state_machine.configuration import Configuration
@@ -30,9 +43,6 @@ from twisted_kv.state_machine.controller_commands import (
     Change,
     ConfigurationAnswer,
     Configured,
-    Join,
-    Leave,
-    Move,
     OpenAdminSession,
     QueryAudit,
     QueryConfiguration,
@@ -41,7 +51,7 @@ from twisted_kv.state_machine.controller_commands import (
     RemoveUser,
     SetUser,
 )
-from twisted_kv.state_machine.users import User, Users, Verifier, prefixes
+from twisted_kv.state_machine.users import User, Users, Verifier
 from twisted_kv.transport.protocol import (
     ADMINISTER,
     CTL_AUDIT,
@@ -56,9 +66,6 @@ from twisted_kv.transport.protocol import (
     Iam,
     Who,
 )
-
-Groups = Mapping[int, Sequence[str]]
-"""gid → Twisted client endpoint strings of its servers."""
 
 
 class Owner(NamedTuple):
@@ -121,7 +128,7 @@ class ControllerClerk:
         self._clock = clock
         self._random = random
         self._network = network
-        self._controllers = LeaderClient(controllers, clock, random, network)
+        self._controllers = LeaderClient(controllers, clock, random, network, cluster=lambda: self._cluster)
         self._cluster = ""
         self._session = AdminSession(draw_nonce(self._random))
         self._probes: dict[Deferred[Any], None] = {}
@@ -191,7 +198,7 @@ class ControllerClerk:
         """
 
         def change() -> Change:
-            return Readdress(_integer("gid", gid), _endpoints(endpoints, self._check_endpoint))
+            return Readdress(checked_integer("gid", gid), checked_endpoints(endpoints, self._check_endpoint))
 
         return self._change(change, timeout, NewClaim(disclaimed, claimant, known_epoch))
 
@@ -230,18 +237,20 @@ class ControllerClerk:
         """
 
         def change() -> Change:
-            user = User(_string("a name", name), admin, _prefixes(reads), _prefixes(writes), verifier)
+            user = User(
+                checked_string("a name", name), admin, checked_prefixes(reads), checked_prefixes(writes), verifier
+            )
             return SetUser(user, keep_secret)
 
         return self._change(change, timeout)
 
     def remove_user(self, name: str, *, timeout: float | None = None) -> Deferred[Configuration]:
         """Remove the user of this ``name``, if there is one; creates no configuration."""
-        return self._change(lambda: RemoveUser(_string("a name", name)), timeout)
+        return self._change(lambda: RemoveUser(checked_string("a name", name)), timeout)
 
     def users(self, *, timeout: float | None = None) -> Deferred[Users]:
         """Fires with all users, without their verifiers."""
-        return ensureDeferred(self._request(CTL_USERS, USER_QUERIES.encode(QueryUsers()), timeout))
+        return ensureDeferred(self._users(timeout))
 
     def audit(self, first: int = -100, count: int = 100, *, timeout: float | None = None) -> Deferred[Audited]:
         """Read the audit log: the requests of administrators. Fires with an Audited.
@@ -326,7 +335,7 @@ class ControllerClerk:
 
     async def _query(self, num: int, timeout: float | None) -> Configuration:
         deadline = deadline_after(self._clock, timeout, self.timeout)
-        return (await self._fetch_configuration(_integer("configuration number", num), deadline)).configuration
+        return (await self._fetch_configuration(checked_integer("configuration number", num), deadline)).configuration
 
     async def _fetch_configuration(self, num: int, deadline: float, gid: int = 0) -> ConfigurationAnswer:
         await self._find_cluster()
@@ -345,7 +354,7 @@ class ControllerClerk:
 
     async def _owner(self, gid: int, claimed_by: Collection[str], timeout: float | None) -> Owner:
         deadline = deadline_after(self._clock, timeout, self.timeout)
-        newest = await self._fetch_configuration(-1, deadline, _integer("gid", gid))
+        newest = await self._fetch_configuration(-1, deadline, checked_integer("gid", gid))
         configuration = newest.configuration
         found: list[Owner] = []
         for member in configuration.members + configuration.former[::-1]:
@@ -356,13 +365,17 @@ class ControllerClerk:
                     return found[-1]
         return found[0] if found else Owner(newest.cluster)
 
+    async def _users(self, timeout: float | None) -> Users:
+        users: Users = await self._read(CTL_USERS, USER_QUERIES, QueryUsers(), timeout)
+        return users
+
     async def _audit(self, first: int, count: int, timeout: float | None) -> Audited:
-        query = QueryAudit(_integer("number", first), _integer("count", count))
-        audited: Audited = await self._request(CTL_AUDIT, AUDIT_QUERIES.encode(query), timeout)
+        query = QueryAudit(checked_integer("number", first), checked_integer("count", count))
+        audited: Audited = await self._read(CTL_AUDIT, AUDIT_QUERIES, query, timeout)
         return audited
 
     async def _probe(self, endpoints: Iterable[str], timeout: float) -> dict[str, Iam | None]:
-        servers = tuple(dict.fromkeys(_strings(endpoints, "the servers")))
+        servers = tuple(dict.fromkeys(checked_strings(endpoints, "the servers")))
         invalid = check_timeout(timeout)
         if invalid is not None:
             raise invalid
@@ -374,8 +387,11 @@ class ControllerClerk:
             raise NotAuthorized(refusals[0])
         return dict(zip(servers, answers, strict=True))
 
-    async def _request(self, verb: str, body: bytes, timeout: float | None) -> Any:
-        answer, _ = await self._call(verb, body, deadline_after(self._clock, timeout, self.timeout), is_write=False)
+    async def _read(self, verb: str, codec: Codec[Any], query: QueryUsers | QueryAudit, timeout: float | None) -> Any:
+        deadline = deadline_after(self._clock, timeout, self.timeout)
+        await self._find_cluster()
+        body = codec.encode(msgspec.structs.replace(query, cluster=self._cluster))
+        answer, _ = await self._call(verb, body, deadline, is_write=False)
         return answer
 
     async def _call(self, verb: str, body: bytes, deadline: float, is_write: bool) -> tuple[Any, bool]:
@@ -418,65 +434,3 @@ class AdminSession:
     def end(self, sequence: int) -> None:
         """Remove a change whose result is no longer needed."""
         self._in_flight.discard(sequence)
-
-
-def join_command(groups: Groups, identities: Mapping[int, str], check_endpoint: Callable[[str], object] = str) -> Join:
-    """Return the command of a join. Raises BadRequest or WrongType if the arguments are invalid."""
-    listed = sorted((_integer("gid", gid), _endpoints(servers, check_endpoint)) for gid, servers in _items(groups))
-    return Join(tuple(listed), tuple(sorted(identities.items())))
-
-
-def leave_command(gids: Iterable[int]) -> Leave:
-    """Return the command of a leave, as ``join_command``."""
-    return Leave(_integers(gids))
-
-
-def move_command(shard: int, gid: int) -> Move:
-    """Return the command of a move, as ``join_command``."""
-    return Move(_integer("shard", shard), _integer("gid", gid))
-
-
-def _endpoints(endpoints: Any, check_endpoint: Callable[[str], object]) -> tuple[str, ...]:
-    texts = _strings(endpoints)
-    try:
-        for text in texts:
-            check_endpoint(text)
-    except ValueError as error:
-        raise BadRequest(str(error)) from None
-    return texts
-
-
-def _items(groups: Any) -> Iterable[tuple[Any, Any]]:
-    if not isinstance(groups, Mapping):
-        raise WrongType(f"groups must be a mapping of gid to endpoints, not {type(groups).__name__}")
-    return groups.items()
-
-
-def _integers(gids: Any) -> tuple[int, ...]:
-    if isinstance(gids, str | bytes) or not isinstance(gids, Iterable):
-        raise WrongType(f"gids must be a sequence of whole numbers, not {type(gids).__name__}")
-    return tuple(_integer("gid", gid) for gid in gids)
-
-
-def _integer(what: str, number: Any) -> int:
-    if not isinstance(number, int) or isinstance(number, bool):
-        raise WrongType(f"a {what} is a whole number, not {type(number).__name__}")
-    if not -(2**63) <= number < 2**63:
-        raise BadRequest(f"the {what} {number} is out of any range")
-    return number
-
-
-def _strings(given: Any, plural: str = "the servers of a group", singular: str = "an endpoint") -> tuple[str, ...]:
-    if isinstance(given, str | bytes) or not isinstance(given, Iterable):
-        raise WrongType(f"{plural} must be a sequence of strings, not {type(given).__name__}")
-    return tuple(_string(singular, text) for text in given)
-
-
-def _prefixes(given: Any) -> tuple[str, ...]:
-    return tuple(prefixes(_strings(given, "prefixes", "a prefix")))
-
-
-def _string(what: str, text: Any) -> str:
-    if not isinstance(text, str):
-        raise WrongType(f"{what} must be a string, not {type(text).__name__}")
-    return text

@@ -14,18 +14,28 @@ from __future__ import annotations
 from collections.abc import Callable, Coroutine, Sequence
 from typing import Any, Final
 
-import msgspec
 from twisted.internet.defer import CancelledError, Deferred, ensureDeferred, succeed
 from twisted.internet.interfaces import IReactorTime
 from twisted.python.failure import Failure
 
 from twisted_kv.client.cluster_vote import find_cluster
+from twisted_kv.client.failed_attempts import (
+    MAYBE_EXECUTED,
+    RETRYABLE,
+    NoAnswer,
+    NotReached,
+    closed_error,
+    deadline_error,
+    failure_text,
+    outcome_unknown,
+)
 from twisted_kv.client.server_kinds import find_groups
 from twisted_kv.codec import Malformed
 from twisted_kv.consensus.types import NOBODY
 from twisted_kv.constants import MIB, UNKNOWN_NAME
-from twisted_kv.errors import Closed, KVError, OutcomeUnknown, Overloaded, Unavailable, by_name
+from twisted_kv.errors import KVError, by_name
 from twisted_kv.interfaces import CallNotAuthorized, INetwork, LostAnswer, NotSent, Random
+from twisted_kv.state_machine.configuration import is_other_cluster
 from twisted_kv.state_machine.controller_commands import ConfigurationAnswer
 from twisted_kv.state_machine.outcomes import WrongGroup
 from twisted_kv.transport.protocol import (
@@ -38,6 +48,7 @@ from twisted_kv.transport.protocol import (
     Unsettled,
     WrongCluster,
     WrongServer,
+    cluster_of,
 )
 
 ATTEMPT_SECONDS: Final = 1.0
@@ -53,18 +64,6 @@ BUSY_DOUBLINGS_MAX: Final = 2
 NO_INDEX: Final = -1
 
 
-class NotReached(msgspec.Struct, frozen=True):
-    """The attempt certainly reached no server, or one that did nothing."""
-
-    text: str
-
-
-class NoAnswer(msgspec.Struct, frozen=True):
-    """The attempt may have been executed; no answer arrived."""
-
-    text: str
-
-
 class LeaderClient:
     """Client of the leader of one group of servers.
 
@@ -73,13 +72,12 @@ class LeaderClient:
         random: spreads first contacts and pauses.
         on_failed_round: called when none of the servers has executed a request.
         gid: of the group to which the servers belong; 0: unknown, or the controllers.
-        cluster: returns the id of the caller's cluster, or "". A configuration of another one counts as no answer,
-            unless all servers belong to that one.
+        cluster: returns the id of the caller's cluster, or "". An answer of another one counts as none.
 
     Attributes:
         leader_known: whether the current server executed the latest request.
         latency: recent maximum of the response times in seconds, which decays with each answer.
-        foreign_cluster: id of another cluster if every server belongs to that one, by its latest answer; else "".
+        foreign_cluster: id of another cluster if every server belongs to that one, by its latest attempt; else "".
     """
 
     def __init__(
@@ -200,10 +198,10 @@ class LeaderClient:
                     if maybe_executed and is_write
                     else by_name(answer.error, answer.text)
                 )
-            if kind not in _RETRYABLE:
+            if kind not in RETRYABLE:
                 return answer, maybe_executed
             maybe_executed = maybe_executed or kind in MAYBE_EXECUTED
-            if self._closed or self._clock.seconds() + self.retry_delay() >= deadline:
+            if self._closed or self.foreign_cluster or self._clock.seconds() + self.retry_delay() >= deadline:
                 raise self.last_error(answer, maybe_executed and is_write)
             await self.sleep(self.retry_delay())
 
@@ -298,6 +296,7 @@ class LeaderClient:
     def _decode(self, result: bytes | Failure, index: int) -> Any:
         """Decode the answer. Anything unexpected counts as no answer: the request may have been executed."""
         endpoint = self._endpoints[index]
+        self._foreign_clusters.pop(index, None)
         if isinstance(result, Failure):
             if result.check(CancelledError):
                 return self._closed_result(result)
@@ -313,14 +312,14 @@ class LeaderClient:
             answer = ANSWERS.decode(result)
         except Malformed as error:
             return NoAnswer(f"{endpoint} sent an invalid answer: {error}")
+        if named := cluster_of(answer):
+            # Controllers of the first release do not compare the cluster of a request.
+            own = answer.asked if isinstance(answer, WrongCluster) else self._cluster()
+            if is_other_cluster(own, named):
+                self._foreign_clusters[index] = named
+                return NotReached(f"{endpoint} belongs to cluster {named}, not to {own}")
         if isinstance(answer, ConfigurationAnswer):
-            if self._cluster() not in ("", answer.cluster):
-                skipped = self._skip_foreign(index, answer.cluster, self._cluster())
-                return answer if self.foreign_cluster else skipped
             self.add_endpoints(answer.controllers)
-        if isinstance(answer, WrongCluster):
-            return self._skip_foreign(index, answer.cluster, answer.asked)
-        self._foreign_clusters.pop(index, None)
         if isinstance(answer, WrongServer):
             found, asked = [f"a server of group {gid}" if gid else "a controller" for gid in (answer.gid, answer.asked)]
             self._wrong_servers[index] = f"{endpoint} is {found}, not {asked}"
@@ -331,10 +330,6 @@ class LeaderClient:
         if self._gid and refers_to(answer, self._gid):
             return NotReached(f"{endpoint} is no server of group {self._gid}")
         return answer
-
-    def _skip_foreign(self, index: int, cluster: str, asked: str) -> NotReached:
-        self._foreign_clusters[index] = cluster
-        return NotReached(f"{self._endpoints[index]} belongs to cluster {cluster}, not to {asked}")
 
     def add_endpoints(self, endpoints: Sequence[str]) -> None:
         """Remember servers that were added. The given ones are kept: they may be proxies."""
@@ -409,51 +404,3 @@ def refers_to(answer: Any, gid: int) -> bool:
     """
     outcomes = answer.outcomes if type(answer) is Outcomes else (answer,)
     return bool(outcomes) and all(type(each) is WrongGroup and each.gid == gid for each in outcomes)
-
-
-MAYBE_EXECUTED: Final = (Unsettled, NoAnswer)
-"""Answers after which the attempt may have been executed, or may be later."""
-
-_RETRYABLE: Final = (NotLeading, Unsettled, Busy, NotReached, NoAnswer)
-
-
-def failure_text(answer: Any) -> str:
-    """Return the reason of a failed attempt, for people."""
-    match answer:
-        case NotReached(text) | NoAnswer(text):
-            return text
-        case NotLeading(node):
-            return f"node {node} does not lead"
-        case Unsettled(node):
-            return f"node {node} lost leadership"
-        case Busy(node, _, leads):
-            return f"node {node} was busy" if leads else f"node {node} was not ready: it starts, or waits for its peers"
-        case Rejected(node, _, text):
-            return f"node {node} rejected it: {text}"
-    return f"an unexpected {type(answer).__name__}"
-
-
-def busy_retry_after(answer: Any) -> float | None:
-    """Return the seconds after which a busy leader expects to have room; None for any other answer."""
-    return answer.retry_after if isinstance(answer, Busy) and answer.leads else None
-
-
-def deadline_error(answer: Any, maybe_executed: bool) -> KVError:
-    """Return the error of a request whose last attempt had this answer."""
-    reason = failure_text(answer)
-    if maybe_executed:
-        return outcome_unknown(reason)
-    retry_after = busy_retry_after(answer)
-    if retry_after is not None:
-        return Overloaded(f"the server has too many requests: {reason}", retry_after)
-    return Unavailable(f"no server executed the request: {reason}")
-
-
-def closed_error() -> Closed:
-    """Return the error of a call that a closed Clerk did not make."""
-    return Closed("this Clerk is closed")
-
-
-def outcome_unknown(reason: str) -> OutcomeUnknown:
-    """Return an OutcomeUnknown that says what to do."""
-    return OutcomeUnknown(f"the request took effect once or not at all ({reason}): read, then decide")

@@ -24,15 +24,22 @@ class LeaderPool:
 
     Args:
         cluster: as for ``LeaderClient``.
+        on_other_cluster: called with the id of another cluster if all servers of a request belong to that one.
     """
 
     def __init__(
-        self, clock: IReactorTime, random: Random, network: INetwork, cluster: Callable[[], str] = str
+        self,
+        clock: IReactorTime,
+        random: Random,
+        network: INetwork,
+        cluster: Callable[[], str] = str,
+        on_other_cluster: Callable[[str], object] = str,
     ) -> None:
         self._clock = clock
         self._random = random
         self._network = network
         self._cluster = cluster
+        self._on_other_cluster = on_other_cluster
         self._clients: dict[tuple[str, ...], LeaderClient] = {}
 
     def __call__(self, endpoints: Sequence[str], verb: str, body: bytes, timeout: float) -> Deferred[Any]:
@@ -50,7 +57,12 @@ class LeaderPool:
             client = LeaderClient(endpoints, self._clock, self._random, self._network, cluster=self._cluster)
             self._evict_idle()
         self._clients[endpoints] = client
-        answer, _ = await client.call(verb, body, self._clock.seconds() + timeout, is_write=False)
+        try:
+            answer, _ = await client.call(verb, body, self._clock.seconds() + timeout, is_write=False)
+        except Unavailable:
+            if client.foreign_cluster:
+                self._on_other_cluster(client.foreign_cluster)
+            raise
         return answer
 
     def _evict_idle(self) -> None:

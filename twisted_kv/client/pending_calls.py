@@ -12,7 +12,7 @@ from typing import TYPE_CHECKING, Any, Final, cast
 from twisted.internet.defer import Deferred
 from twisted.internet.interfaces import IReactorTime
 
-from twisted_kv.client.leader_client import closed_error, outcome_unknown
+from twisted_kv.client.failed_attempts import closed_error, outcome_unknown
 from twisted_kv.client.load_shedding import RETRY_SECONDS_MAX
 from twisted_kv.deadlines import Deadlines
 from twisted_kv.errors import BadRequest, KVError, Overloaded, Unavailable, WrongType

@@ -9,14 +9,14 @@ from __future__ import annotations
 
 from collections.abc import Callable, Iterable
 from math import inf
-from typing import Final
+from typing import Any, Final
 
 from twisted.internet.defer import CancelledError, Deferred, ensureDeferred
 from twisted.internet.interfaces import IReactorTime
 
 from twisted_kv.client.leader_client import ATTEMPT_SECONDS, LeaderClient
 from twisted_kv.interfaces import INetwork, Random
-from twisted_kv.state_machine.controller_commands import ConfigurationAnswer
+from twisted_kv.state_machine.controller_commands import CONFIGURATION_QUERIES, ConfigurationAnswer, QueryConfiguration
 from twisted_kv.transport.protocol import (
     ANSWERS,
     CTL_QUERY,
@@ -37,7 +37,8 @@ class ServerSearch:
     Args:
         endpoints: of controllers, at least one.
         servers: returns the endpoints of all servers of groups that the Clerk knows.
-        query: returns the request for the newest configuration, and ``apply`` takes the answer.
+        cluster: returns the id of the Clerk's cluster; "" until it is known.
+        apply: takes the newest configuration.
 
     Attributes:
         controllers: client of their leader.
@@ -51,16 +52,18 @@ class ServerSearch:
         random: Random,
         network: INetwork,
         servers: Callable[[], Iterable[str]],
-        query: Callable[[], bytes],
+        cluster: Callable[[], str],
         apply: Callable[[ConfigurationAnswer], None],
     ) -> None:
-        self.controllers = LeaderClient(tuple(endpoints), clock, random, network, self._look_for_controllers)
+        self.controllers = LeaderClient(
+            tuple(endpoints), clock, random, network, self._look_for_controllers, cluster=cluster
+        )
         self.queried_at = -inf
         self._clock = clock
         self._random = random
         self._network = network
         self._servers = servers
-        self._query = query
+        self._cluster = cluster
         self._apply = apply
         self._looking: Deferred[None] | None = None
         self._closed = False
@@ -84,9 +87,14 @@ class ServerSearch:
         before = self._clock.seconds() - QUERY_SECONDS_MAX
         self.queried_at = min(self.queried_at, before + self._random.random())
 
+    def ask_for_newest(self, seconds_max: float) -> Deferred[Any]:
+        """Request the newest configuration once, as ``LeaderClient.attempt``."""
+        body = CONFIGURATION_QUERIES.encode(QueryConfiguration(-1, cluster=self._cluster()))
+        return self.controllers.attempt(CTL_QUERY, body, seconds_max)
+
     async def _query_once(self) -> None:
         for _ in self.controllers.endpoints:
-            answer = await self.controllers.attempt(CTL_QUERY, self._query(), inf)
+            answer = await self.ask_for_newest(inf)
             if isinstance(answer, ConfigurationAnswer):
                 self._apply(answer)
             if isinstance(answer, ConfigurationAnswer | Rejected) or self._closed:

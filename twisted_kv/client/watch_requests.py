@@ -17,7 +17,7 @@ from twisted.internet.defer import CancelledError, Deferred, ensureDeferred
 from twisted.internet.interfaces import IDelayedCall, IReactorTime
 from twisted.python.failure import Failure
 
-from twisted_kv.client.leader_client import closed_error
+from twisted_kv.client.failed_attempts import closed_error
 from twisted_kv.client.range_reader import Routes
 from twisted_kv.client.shard_changes import next_changes
 from twisted_kv.constants import WATCH_HELD_SECONDS

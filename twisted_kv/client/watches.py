@@ -17,8 +17,9 @@ from twisted.internet.defer import Deferred, FirstError, TimeoutError, ensureDef
 from twisted.internet.interfaces import IReactorTime
 from twisted.python.failure import Failure
 
+from twisted_kv.client.failed_attempts import closed_error
 from twisted_kv.client.key_scans import KeyScan, PageRequest, shards_of_prefix
-from twisted_kv.client.leader_client import LeaderClient, closed_error
+from twisted_kv.client.leader_client import LeaderClient
 from twisted_kv.client.present_keys import PresentKeys
 from twisted_kv.client.range_reader import Routes
 from twisted_kv.client.shard_changes import next_changes

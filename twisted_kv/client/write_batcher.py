@@ -8,7 +8,8 @@ from typing import Any, Final
 from twisted.internet.interfaces import IReactorTime
 
 from twisted_kv.client.batcher import Batcher, Request, Router, count_answers
-from twisted_kv.client.leader_client import LeaderClient, busy_retry_after, failure_text, outcome_unknown
+from twisted_kv.client.failed_attempts import busy_retry_after, failure_text, outcome_unknown
+from twisted_kv.client.leader_client import LeaderClient
 from twisted_kv.client.pending_calls import Call, unsettled
 from twisted_kv.client.sessions import Session
 from twisted_kv.errors import by_name

@@ -10,6 +10,7 @@ from twisted.internet.defer import CancelledError, Deferred, DeferredList
 from twisted_kv.cluster_status.fields import node_of
 from twisted_kv.errors import NotAuthorized
 from twisted_kv.interfaces import CallNotAuthorized
+from twisted_kv.state_machine.configuration import is_other_cluster
 from twisted_kv.transport.protocol import ADM_EVENTS, EVENTS, EVENTS_REQUEST, EventsRequest
 
 QUERY_SECONDS: Final = 2.0
@@ -118,7 +119,7 @@ def find_foreign_controllers(answers: Mapping[str, Any]) -> dict[str, str]:
 
     # Of two with as many answers, it is the one with more controllers: often the other one is a kv-node.
     own = clusters[max(clusters, key=size)] if known else ""
-    return {at: cluster for at, cluster in clusters.items() if cluster not in ("", own)}
+    return {at: cluster for at, cluster in clusters.items() if is_other_cluster(own, cluster)}
 
 
 def _controller_peers(answers: Mapping[str, Any]) -> dict[int, str]:

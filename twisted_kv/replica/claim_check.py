@@ -13,12 +13,13 @@ from typing import ClassVar, Protocol
 from twisted.logger import Logger
 
 from twisted_kv.errors import StartRefused
+from twisted_kv.replica.member_parts import ClaimState
 from twisted_kv.replica.member_record import EXCLUDED_MESSAGE
 from twisted_kv.replica.reconciler import NotReady
 from twisted_kv.state_machine.configuration import NO_GROUP, GroupEntry
 from twisted_kv.state_machine.controller_commands import ConfigurationAnswer
 from twisted_kv.state_machine.group_state import AppliedConfiguration
-from twisted_kv.state_machine.members import Recoveries
+from twisted_kv.state_machine.members import Members, Recoveries
 
 
 class IClaimant(Protocol):
@@ -30,15 +31,16 @@ class IClaimant(Protocol):
     def recoveries(self) -> Recoveries: ...
     @property
     def needs_claim(self) -> bool: ...
+    @property
+    def claimed_identity(self) -> str: ...
     def has_shards_of(self, member: GroupEntry) -> bool: ...
-    def confirm_claim(self) -> None: ...
 
 
 class ClaimCheck:
     """Compares the claims that the controllers have with the identity of this group.
 
     Args:
-        identity: of this group.
+        members: of this group, by the record of this server. It knows of a recovery before the log is applied.
         fetch: returns the configuration with this number, -1: the newest one, and who has the claim in it.
         claim: claims the gid for this group, as this member of a cluster; returns the identity of the one that has it.
         on_failed: called if the server must stop, because the group was recovered without it.
@@ -49,19 +51,37 @@ class ClaimCheck:
     def __init__(
         self,
         gid: int,
-        identity: str,
+        members: Members,
         machine: IClaimant,
         fetch: Callable[[int], Awaitable[ConfigurationAnswer]],
         claim: Callable[[GroupEntry, str], Awaitable[str]],
         on_failed: Callable[[StartRefused], None],
     ) -> None:
         self._gid = gid
-        self._identity = identity
+        self._identity = members.identity
+        self._recovered_identity = members.recoveries.identity
         self._machine = machine
         self._fetch = fetch
         self._claim = claim
         self._on_failed = on_failed
         self._has_reported = False
+        self._is_confirmed = False
+
+    @property
+    def state(self) -> ClaimState:
+        """What this server knows of the claim."""
+        if self._is_confirmed:
+            return ClaimState.CONFIRMED
+        identity = self._recovered_identity or self._machine.recoveries.identity
+        return ClaimState.ASSUMED if identity == self._machine.claimed_identity else ClaimState.MISSING
+
+    def status(self) -> dict[str, bool]:
+        """Return why the group serves nothing, for ``twisted-kv status``."""
+        applied, needs_claim = self._machine.applied, self._machine.needs_claim
+        if needs_claim and self.state is not ClaimState.MISSING:
+            return {"recovering": True}
+        is_joined = self._gid in applied.configuration.groups
+        return {"other_group_joined": True} if is_joined and (needs_claim or not applied.mine) else {}
 
     async def is_mine(self, answer: ConfigurationAnswer) -> bool:
         """Return whether the group of this gid in a configuration is this one. If nobody has the claim, this group
@@ -96,7 +116,7 @@ class ClaimCheck:
             answer = await self._fetch(joined)
             if answer.configuration.num == joined:  # else the controllers have lost it
                 self._compare(member, answer.claimed_by)
-        self._machine.confirm_claim()
+        self._is_confirmed = True
 
     def _compare(self, member: GroupEntry, claimed_by: str) -> None:
         is_mine = claimed_by in ("", self._identity)

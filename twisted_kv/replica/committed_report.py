@@ -8,17 +8,20 @@ While the controllers are away, it takes the report from a member that runs. If 
 from __future__ import annotations
 
 from collections.abc import Callable
+from contextlib import suppress
 from typing import TYPE_CHECKING, Any, Final
 
 from twisted.internet.defer import Deferred
+from twisted.internet.task import deferLater
 from twisted.logger import Logger
 
 from twisted_kv.consensus.types import Position, Restored
+from twisted_kv.constants import TICK_SECONDS
 from twisted_kv.errors import KVError
 from twisted_kv.replica.ready_loop import Replica
 from twisted_kv.state_machine.commands import Read
 from twisted_kv.state_machine.controller_commands import CONFIGURATION_QUERIES, ConfigurationAnswer, QueryConfiguration
-from twisted_kv.transport.protocol import CTL_QUERY
+from twisted_kv.transport.protocol import CTL_QUERY, Hello
 
 if TYPE_CHECKING:
     from twisted_kv.replica.greetings import Greetings
@@ -34,41 +37,74 @@ AskControllers = Callable[[str, bytes, float], Deferred[Any]]
 """(verb, body, timeout) → answer of the leading controller."""
 
 
-async def read_report(
-    parts: MemberParts, record: MemberRecord, greetings: Greetings, restored: Restored
-) -> Position | None:
-    """Return the last entry that a group has reported, and warn if a directory lacks it.
+class ReportCheck:
+    """The phase of a member before it runs: it reads what its group has reported, and waits until somebody answers.
 
-    Position(): it has reported none. None: neither the controllers nor a running member have answered.
+    Args:
+        restored: the log of its directory.
     """
-    if parts.ask_controllers is None or not restored.hard_state.term:  # nothing can be missing in a new directory
-        return Position()
-    identity = record.members.identity
-    query = CONFIGURATION_QUERIES.encode(QueryConfiguration(-1, parts.gid, identity=identity))
-    try:
-        answer = await parts.ask_controllers(CTL_QUERY, query, READ_SECONDS)
-    except KVError:
-        hellos = await greetings.ask_all(sorted({*parts.peers.values(), *record.listed.values()}))
+
+    def __init__(self, parts: MemberParts, record: MemberRecord, greetings: Greetings, restored: Restored) -> None:
+        self._parts = parts
+        self._record = record
+        self._greetings = greetings
+        self._restored = restored
+        self._attempts = 0
+        self._stopped = False
+
+    async def run(self) -> Position | None:
+        """Return the last entry that the group has reported; Position() if there is none, None after ``stop``."""
+        parts, restored = self._parts, self._restored
+        if parts.ask_controllers is None or not restored.hard_state.term:  # nothing can be missing in a new directory
+            return Position()
+        while (reported := await self._read(parts.ask_controllers)) is None and not self._stopped:
+            if not self._attempts:
+                log.warn(
+                    "This server waits for the controllers: no member of its group runs, and its directory may be an "
+                    "older copy",
+                    event="controllers_missing",
+                    **parts.log_fields,
+                )
+            self._attempts += 1
+            await deferLater(parts.clock, TICK_SECONDS)
+        if reported is None or self._stopped:
+            return None
+        last = restored.entries[-1].index if restored.entries else restored.boundary.index
+        if last < reported.index:
+            log.warn(
+                "The log ends at entry {last}, but the group had committed entry {committed}: this server does not "
+                "lead until it has copied that",
+                event="entries_missing",
+                **parts.log_fields,
+                last=last,
+                committed=reported.index,
+            )
+        return reported
+
+    def answer(self, hello: Hello) -> Hello:
+        """Return the answer to a greeting."""
+        return self._greetings.own()
+
+    def status(self) -> dict[str, Any]:
+        """Return the fields of ``twisted-kv status``."""
+        return {"unchecked": True} if self._attempts else {}
+
+    def stop(self) -> None:
+        """Stop asking."""
+        self._stopped = True
+
+    async def _read(self, ask_controllers: AskControllers) -> Position | None:
+        parts, identity = self._parts, self._record.members.identity
+        query = QueryConfiguration(-1, parts.gid, cluster=parts.cluster, identity=identity)
+        with suppress(KVError):
+            answer = await ask_controllers(CTL_QUERY, CONFIGURATION_QUERIES.encode(query), READ_SECONDS)
+            if isinstance(answer, ConfigurationAnswer):
+                term, index = answer.committed
+                return Position(index, term) if answer.claimed_by in ("", identity) else Position()
+        hellos = await self._greetings.ask_all(sorted({*parts.peers.values(), *self._record.listed.values()}))
         own = [each for each in hellos if each and each.membership and each.membership.members.identity == identity]
         reports = [each.reported for each in own if each.reported is not None]
-        if not reports:
-            return None
-        committed, term = max(reports)
-    else:
-        if not isinstance(answer, ConfigurationAnswer) or answer.claimed_by not in ("", identity):
-            return Position()
-        term, committed = answer.committed
-    last = restored.entries[-1].index if restored.entries else restored.boundary.index
-    if last < committed:
-        log.warn(
-            "The log ends at entry {last}, but the group had committed entry {committed}: this server does not lead "
-            "until it has copied that",
-            event="entries_missing",
-            **parts.log_fields,
-            last=last,
-            committed=committed,
-        )
-    return Position(committed, term)
+        return Position(*max(reports)) if reports else None
 
 
 async def find_committed(replica: Replica) -> tuple[int, int]:

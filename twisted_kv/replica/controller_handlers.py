@@ -8,6 +8,7 @@ from __future__ import annotations
 
 from collections.abc import Callable, Mapping
 from contextlib import suppress
+from functools import partial
 from typing import Any, Final
 
 import msgspec
@@ -19,13 +20,13 @@ from twisted_kv.consensus.types import NOBODY
 from twisted_kv.constants import CONFIGURATION_HELD_SECONDS
 from twisted_kv.interfaces import Handler, INetwork, LostAnswer, NotSent
 from twisted_kv.replica.group_reports import GroupReports
-from twisted_kv.replica.handlers import NOT_READY_SECONDS, AnswerFunction, Handlers, IRequestReplica, unchanged
+from twisted_kv.replica.handlers import NOT_READY_SECONDS, Handlers, IRequestReplica, unchanged
 from twisted_kv.replica.long_poll import LongPolls
 from twisted_kv.replica.ready_loop import Replica
 from twisted_kv.replica.stats import Stats
 from twisted_kv.state_machine.commands import Refused
 from twisted_kv.state_machine.config_changes import lost_configurations_text
-from twisted_kv.state_machine.configuration import Configuration
+from twisted_kv.state_machine.configuration import Configuration, is_other_cluster
 from twisted_kv.state_machine.controller_commands import (
     ADMIN_COMMANDS,
     AUDIT_QUERIES,
@@ -36,11 +37,16 @@ from twisted_kv.state_machine.controller_commands import (
     OPEN_ADMIN_SESSIONS,
     USER_QUERIES,
     AdminCommand,
+    Claim,
     ConfigurationAnswer,
+    EndEpoch,
     Join,
     Leave,
     Move,
+    OpenAdminSession,
+    QueryAudit,
     QueryConfiguration,
+    QueryUsers,
 )
 from twisted_kv.transport.protocol import (
     ANSWERS,
@@ -56,7 +62,7 @@ from twisted_kv.transport.protocol import (
     NotLeading,
     Rejected,
     Unsettled,
-    WrongCluster,
+    cluster_of,
 )
 
 LEADER_SECONDS: Final = 2.0
@@ -67,6 +73,9 @@ MAJORITY_RUNS: Final = (
 )
 FORWARDED: Final = "peer_"
 """Prefix of verbs for forwarded requests, which are not forwarded again."""
+
+RequestFunction = Callable[[Any], "Deferred[Any]"]
+"""Decoded request → answer."""
 
 
 class ControllerHandlers(Handlers):
@@ -98,19 +107,24 @@ class ControllerHandlers(Handlers):
     @property
     def handlers(self) -> Mapping[str, Handler]:
         """Verb → request handler, for clients and, with the prefix FORWARDED, for other controllers."""
-        answers: dict[str, AnswerFunction] = {
-            CTL_ENROLL: self.enroll,
-            CTL_CHANGE: self.change,
-            CTL_CLAIM: self.claim,
-            CTL_END_EPOCH: self.end_epoch,
-            CTL_QUERY: self.query,
-            CTL_USERS: self.users,
-            CTL_AUDIT: self.audit,
+        requests: dict[str, tuple[Codec[Any], RequestFunction]] = {
+            CTL_ENROLL: (OPEN_ADMIN_SESSIONS, self.enroll),
+            CTL_CHANGE: (ADMIN_COMMANDS, self.change),
+            CTL_CLAIM: (CLAIMS, self.claim),
+            CTL_END_EPOCH: (END_EPOCHS, self.end_epoch),
+            CTL_QUERY: (CONFIGURATION_QUERIES, self.query),
+            CTL_NEXT: (CONFIGURATION_QUERIES, self._query_with_users),
+            CTL_USERS: (USER_QUERIES, self.read),
+            CTL_AUDIT: (AUDIT_QUERIES, self.read),
         }
-        own = {verb: self._handler(verb, answering) for verb, answering in answers.items()}
+        own = {verb: self._handler(verb, partial(self._if_own_cluster, *how)) for verb, how in requests.items()}
         passed_on = {verb: self._forwarding(verb, handler) for verb, handler in own.items()}
-        own[CTL_NEXT] = self._handler(CTL_NEXT, self._query_with_users)
-        return passed_on | {FORWARDED + verb: handler for verb, handler in own.items()} | {CTL_NEXT: self.next}
+        passed_on[CTL_NEXT] = partial(self._when_changed, passed_on[CTL_NEXT])
+        return passed_on | {FORWARDED + verb: handler for verb, handler in own.items()}
+
+    def _if_own_cluster(self, codec: Codec[Any], answering: RequestFunction, body: bytes) -> Deferred[Any]:
+        request = codec.decode(body)
+        return self._wrong_cluster(request.cluster) or answering(request)
 
     def _forwarding(self, verb: str, handler: Handler) -> Handler:
         def answer(body: bytes) -> Deferred[bytes]:
@@ -130,8 +144,7 @@ class ControllerHandlers(Handlers):
     def _on_forwarded(self, forwarded: bytes, answer: bytes) -> bytes:
         """Return the leader's answer, unless a controller of another cluster has its address now."""
         with suppress(Malformed):
-            found = ANSWERS.decode(forwarded)
-            if isinstance(found, ConfigurationAnswer | WrongCluster) and self._own_cluster() not in ("", found.cluster):
+            if is_other_cluster(self._own_cluster(), cluster_of(ANSWERS.decode(forwarded))):
                 return answer
         return forwarded
 
@@ -141,14 +154,13 @@ class ControllerHandlers(Handlers):
         failure.trap(LostAnswer)
         return ANSWERS.encode(Unsettled(self._node, turned.leader))
 
-    def enroll(self, body: bytes) -> Deferred[Any]:
+    def enroll(self, command: OpenAdminSession) -> Deferred[Any]:
         """Handle CTL_ENROLL."""
-        return self._command(body, OPEN_ADMIN_SESSIONS, lambda outcome: self._outcomes((outcome,)))
+        return self._submit(CONTROLLER_COMMANDS.encode(command), lambda outcome: self._outcomes((outcome,)))
 
-    def change(self, body: bytes) -> Deferred[Any]:
+    def change(self, command: AdminCommand) -> Deferred[Any]:
         """Handle CTL_CHANGE; the leader adds the time of the request."""
-        command = msgspec.structs.replace(ADMIN_COMMANDS.decode(body), at=self._wall())
-        return self._wrong_cluster(command.cluster) or ensureDeferred(self._change(command))
+        return ensureDeferred(self._change(msgspec.structs.replace(command, at=self._wall())))
 
     async def _change(self, command: AdminCommand) -> Any:
         replica = self._replica()
@@ -177,34 +189,25 @@ class ControllerHandlers(Handlers):
             return None
         return Rejected(self._node, "BadRequest", lost_configurations_text(gid, applied))
 
-    def claim(self, body: bytes) -> Deferred[Any]:
+    def claim(self, command: Claim) -> Deferred[Any]:
         """Handle CTL_CLAIM."""
-        return self._command(body, CLAIMS, unchanged)
+        return self._submit(CONTROLLER_COMMANDS.encode(command), unchanged)
 
-    def end_epoch(self, body: bytes) -> Deferred[Any]:
+    def end_epoch(self, request: EndEpoch) -> Deferred[Any]:
         """Handle CTL_END_EPOCH."""
-        request = END_EPOCHS.decode(body)
-        return self._read(request, unchanged) if request.is_query else self._submit(body, unchanged)
+        return self.read(request) if request.is_query else self._submit(CONTROLLER_COMMANDS.encode(request), unchanged)
 
-    def query(self, body: bytes) -> Deferred[Any]:
+    def query(self, query: QueryConfiguration) -> Deferred[Any]:
         """Handle CTL_QUERY: linearizable, so that it reflects every change completed before."""
-        query = CONFIGURATION_QUERIES.decode(body)
         if query.users is not None:
             return self._reject("users are no part of a configuration")
-        return self._wrong_cluster(query.cluster) or self._read(query, self._with_controllers)
+        return self._read(query, self._with_controllers)
 
-    def users(self, body: bytes) -> Deferred[Any]:
-        """Handle CTL_USERS; the answer contains no secrets."""
-        return self._query(body, USER_QUERIES, unchanged)
+    def read(self, query: QueryUsers | QueryAudit | EndEpoch) -> Deferred[Any]:
+        """Handle CTL_USERS, whose answer contains no secrets, and CTL_AUDIT."""
+        return self._read(query, unchanged)
 
-    def audit(self, body: bytes) -> Deferred[Any]:
-        """Handle CTL_AUDIT."""
-        return self._query(body, AUDIT_QUERIES, unchanged)
-
-    def _query(self, body: bytes, codec: Codec[Any], make_answer: Callable[[Any], Any]) -> Deferred[Any]:
-        return self._read(codec.decode(body), make_answer)
-
-    def next(self, body: bytes) -> Deferred[bytes]:
+    def _when_changed(self, ask: Handler, body: bytes) -> Deferred[bytes]:
         """Handle CTL_NEXT: as CTL_QUERY, but the answer waits for that configuration, newer users or other controllers.
 
         It also comes if the controllers lack the voters of the group.
@@ -212,11 +215,10 @@ class ControllerHandlers(Handlers):
         It waits at most CONFIGURATION_HELD_SECONDS, and not at all on a controller that knows no leader: another one
         may have the answer.
         """
-        sealed = self._handler(CTL_NEXT, self._query_with_users)
         try:
             query = CONFIGURATION_QUERIES.decode(body)
         except Malformed:
-            return sealed(body)
+            return ask(body)
 
         def come() -> bool:
             replica = self._replica()
@@ -225,16 +227,14 @@ class ControllerHandlers(Handlers):
             newest: ConfigurationAnswer = replica.query(msgspec.structs.replace(query, num=-1))
             has_changed = query.controllers is not None and replica.members.told_num > query.controllers
             is_newer = newest.configuration.num >= query.num or newest.users is not None
-            return is_newer or has_changed or newest.lacks_voters
+            return is_newer or has_changed or newest.lacks_voters or is_other_cluster(newest.cluster, query.cluster)
 
-        ask = self._forwarding(CTL_NEXT, sealed)
         nobody = self._handler(CTL_NEXT, lambda _: self._answer(NotLeading(self._node, NOBODY)))
         waited = self._long_polls.wait_until(come, CONFIGURATION_HELD_SECONDS)
         return waited.addCallback(lambda goes_on: ask(body) if goes_on else nobody(body))
 
-    def _query_with_users(self, body: bytes) -> Deferred[Any]:
+    def _query_with_users(self, query: QueryConfiguration) -> Deferred[Any]:
         """Answer with a configuration and the table of users; only servers may ask for both."""
-        query = CONFIGURATION_QUERIES.decode(body)
         return self._read(query, lambda answer: self._answer_group(query, answer))
 
     def _answer_group(self, query: QueryConfiguration, answer: ConfigurationAnswer | Refused) -> Any:
@@ -255,10 +255,6 @@ class ControllerHandlers(Handlers):
         # A server that was recovered may not know its own endpoint.
         endpoints = tuple([voter.endpoint for voter in members.voters if voter.endpoint and members.num])
         return msgspec.structs.replace(answer, controllers=endpoints, controllers_num=members.told_num)
-
-    def _command(self, body: bytes, codec: Codec[Any], make_answer: Callable[[Any], Any]) -> Deferred[Any]:
-        command = codec.decode(body)
-        return self._wrong_cluster(command.cluster) or self._submit(body, make_answer)
 
     def _own_cluster(self) -> str:
         replica = self._replica()

@@ -7,12 +7,13 @@ from random import Random
 from typing import Any
 
 from twisted_kv.constants import SHARDS_DEFAULT, VALUE_BYTES_DEFAULT
+from twisted_kv.replica.member_parts import Tasks
 from twisted_kv.replica.ready_loop import Replica
 from twisted_kv.state_machine.controller_commands import CONTROLLER_COMMANDS, CreateCluster
 from twisted_kv.state_machine.leader_tasks import InitCluster
 
 
-class ControllerTasks:
+class ControllerTasks(Tasks):
     """The only task of a controller: create the cluster."""
 
     def __init__(

@@ -91,9 +91,6 @@ class IGroupMachine(Protocol):
 
     def wrong_group_outcomes(self, command: Write) -> tuple[WrongGroup, ...] | None: ...
 
-    @property
-    def lacks_claim(self) -> bool: ...
-
     def is_frozen(self, shard: int, num: int) -> bool: ...
 
     def sort_some(self, shards: Iterable[int]) -> bool: ...
@@ -271,11 +268,8 @@ class GroupHandlers(Handlers):
             replica = self._replica()
             if replica is None:
                 return Busy(self._node, NOT_READY_SECONDS)
-            lacks_claim = self._machine.lacks_claim
-            if not replica.is_leader and (lacks_claim or not self._machine.is_frozen(query.shard, query.num)):
+            if not replica.is_leader and not self._machine.is_frozen(query.shard, query.num):
                 return NotLeading(self._node, replica.standing.leader)
-            if lacks_claim:
-                return PullAnswer("wait")
             answer: PullAnswer | Refused = replica.query(query)
             if isinstance(answer, Refused):
                 return answer

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Awaitable, Callable, Mapping, Sequence
+from collections.abc import Awaitable, Callable, Mapping
 from functools import partial
 from typing import Any, ClassVar
 
@@ -16,8 +16,9 @@ from twisted_kv.constants import CONFIGURATION_HELD_SECONDS, COPY_CHUNK_BYTES
 from twisted_kv.errors import StartRefused
 from twisted_kv.interfaces import LeaderCall
 from twisted_kv.replica.claim_check import ClaimCheck
-from twisted_kv.replica.committed_report import REPORT_SECONDS, find_committed
+from twisted_kv.replica.committed_report import REPORT_SECONDS, AskControllers, find_committed
 from twisted_kv.replica.group_reports import NO_CONFIGURATION
+from twisted_kv.replica.member_parts import ClaimState, Tasks
 from twisted_kv.replica.old_owners import ASK_SECONDS, OldOwners
 from twisted_kv.replica.ready_loop import Replica
 from twisted_kv.replica.reconciler import NotReady, task_key
@@ -51,19 +52,19 @@ NEW_OWNER_TIMEOUT_SECONDS = 10.0
 WAITING_SECONDS = 3.0
 """While shards of other groups are copied, the old owners of the waiting ones get a request so often: after
 NEW_OWNER_TIMEOUT_SECONDS without one they would freeze them."""
+CUT_OFF_SECONDS = 10.0
+"""The status of a leader says so if the controllers have not answered it for so long."""
 
 
-class GroupTasks:
+class GroupTasks(Tasks):
     """The tasks of a group: apply configurations, copy shards from other groups, and have the old copies deleted.
 
     Args:
-        identity: of this group; with it the group claims its gid.
-        controllers: endpoints of the controllers; can change.
+        ask_controllers: sends a request to the leading controller.
         ask: sends a request to the leader among some endpoints.
         asked_at: gid of a group that gets shards of this one → when it last asked for one. The request handlers update
             it.
-        on_failed: called if the server must stop, because the controllers belong to another cluster, or the group was
-            recovered without it.
+        on_failed: called if the server must stop, because the group was recovered without it.
         counts: receives the statistics.
     """
 
@@ -72,9 +73,8 @@ class GroupTasks:
     def __init__(
         self,
         gid: int,
-        identity: str,
         replica: Replica,
-        controllers: Sequence[str],
+        ask_controllers: AskControllers,
         ask: LeaderCall,
         clock: IReactorTime,
         machine: GroupMachine,
@@ -86,22 +86,25 @@ class GroupTasks:
         # (shard, configuration number) → when the first chunk after its freeze was requested.
         self._frozen_at: dict[tuple[int, int], float] = {}
         self._gid = gid
-        self._identity = identity
+        self._identity = replica.members.identity
         self._replica = replica
-        self._controllers = controllers
+        self._ask_controllers = ask_controllers
         self._ask = ask
         self._clock = clock
         self._machine = machine
         self._asked_at = asked_at
-        self._on_failed = on_failed
         self._old_owners = OldOwners(ask, clock, self._configuration)
         self._recovered_shards = RecoveredShards(gid, replica, machine, ask, clock, self._configuration)
-        self._claim = ClaimCheck(gid, identity, machine, self._own_configuration, self._get_claim, on_failed)
+        self._claim = ClaimCheck(
+            gid, replica.members, machine, partial(self._configuration, gid=gid), self._get_claim, on_failed
+        )
         # (gid, joined) of the old owner of each shard that is being copied, and of those that waited at the last check.
         self._copying: list[tuple[int, int]] = []
         self._waiting: set[tuple[int, int]] = set()
         self._next_check = 0.0
         self._next_report = 0.0
+        self._controllers_answered_at = 0.0
+        self._is_contradicted = False
         self._announcements: Deferred[Any] = succeed(None)
 
     @property
@@ -116,16 +119,28 @@ class GroupTasks:
         }
         return {kind: partial(self._with_claim, function) for kind, function in functions.items()}
 
+    @property
+    def claim(self) -> ClaimState:
+        return self._claim.state
+
+    def status(self, role_since: float) -> dict[str, Any]:
+        found: dict[str, Any] = self._claim.status()
+        if self._replica.is_leader:
+            silent_seconds = self._clock.seconds() - max(role_since, self._controllers_answered_at)
+            found["cut_off"] = silent_seconds > CUT_OFF_SECONDS
+            found |= {"gone": self._recovered_shards.gone, "contradicted": self._is_contradicted}
+        return {name: value for name, value in found.items() if value}
+
     async def _with_claim(self, function: Callable[[Any], Awaitable[None]], task: Any) -> None:
         """Execute a task. A recovered group executes none before it has the claim of its gid."""
-        if self._machine.lacks_claim:
+        if self.claim is ClaimState.MISSING:
             await self._replica.read(Read(()))
             await self._claim.confirm()
         await function(task)
 
     async def next_configuration(self, task: NextConfiguration) -> None:
         """Fetch the next configuration, check that its group of this gid is this one, and append it to the log."""
-        if not self._machine.has_confirmed_claim:
+        if self.claim is not ClaimState.CONFIRMED:
             await self._replica.read(Read(()))
             await self._claim.confirm()
         answer = await self._fetch_configuration(task.num, task.users)
@@ -137,7 +152,7 @@ class GroupTasks:
         is_outdated = mine and self._machine.needs_claim and not await self._is_newest(task.num)
         configure = Configure(answer.cluster, answer.configuration, mine, is_outdated)
         reply = await self._replica.submit(GROUP_COMMANDS.encode(configure))
-        self._machine.is_contradicted = isinstance(reply, Refused)
+        self._is_contradicted = isinstance(reply, Refused)
         if not isinstance(reply, Done):
             self.log.error(
                 "Configuration {num} was refused: {reply}", event="configuration_refused", num=task.num, reply=reply
@@ -158,11 +173,7 @@ class GroupTasks:
         known = self._machine.controllers.num
         group = (self._identity, self._replica.members.epoch)
         query = QueryConfiguration(num, self._gid, users, self._machine.cluster, known, *group)
-        patience = CONFIGURATION_HELD_SECONDS + ASK_SECONDS
-        answer = _expect_configuration(
-            await self._ask(self._controllers, CTL_NEXT, CONFIGURATION_QUERIES.encode(query), patience)
-        )
-        self._check_cluster(answer)
+        answer = await self._query(CTL_NEXT, query, CONFIGURATION_HELD_SECONDS + ASK_SECONDS)
         if answer.users is not None:
             await self._replica.submit(GROUP_COMMANDS.encode(AdoptUsers(answer.cluster, answer.users)))
         if answer.controllers_num > known:
@@ -184,16 +195,7 @@ class GroupTasks:
         if member is not None and committed[1] and (answer.lacks_voters or committed > answer.committed):
             voters = voters_of(members, answer.recoveries) if answer.lacks_voters else None
             report = Claim(self._gid, member.joined, self._identity, answer.cluster, voters, committed)
-            await self._ask(self._controllers, CTL_CLAIM, CONTROLLER_COMMANDS.encode(report), ASK_SECONDS)
-
-    def _check_cluster(self, answer: ConfigurationAnswer) -> None:
-        bound = self._machine.cluster
-        if bound and answer.cluster != bound:
-            wrong = f"this group belongs to cluster {bound}, the controllers to {answer.cluster}"
-            advice = "correct --controller, or start the controllers with their own directories, then this server"
-            self._on_failed(StartRefused(f"{wrong}: {advice}"))
-            raise NotReady
-        self._stats.controllers_answered_at = self._clock.seconds()
+            await self._ask_controllers(CTL_CLAIM, CONTROLLER_COMMANDS.encode(report), ASK_SECONDS)
 
     async def _is_newest(self, num: int) -> bool:
         """Return whether there is no later configuration."""
@@ -202,7 +204,7 @@ class GroupTasks:
     async def _get_claim(self, member: GroupEntry, cluster: str) -> str:
         """Claim the gid; return the identity of the group that has the claim."""
         claim = CONTROLLER_COMMANDS.encode(Claim(self._gid, member.joined, self._identity, cluster))
-        granted = await self._ask(self._controllers, CTL_CLAIM, claim, ASK_SECONDS)
+        granted = await self._ask_controllers(CTL_CLAIM, claim, ASK_SECONDS)
         if not isinstance(granted, Done):
             raise NotReady
         return str(granted.value)
@@ -298,16 +300,15 @@ class GroupTasks:
             self._stats.shards_received += 1
             self._stats.move_pauses.observe(self._clock.seconds() - self._frozen_at.pop(copy, self._clock.seconds()))
 
-    async def _own_configuration(self, num: int) -> ConfigurationAnswer:
-        # Without a cluster, controllers of another one answer, too, and this group can stop.
-        query = CONFIGURATION_QUERIES.encode(QueryConfiguration(num, self._gid))
-        answer = _expect_configuration(await self._ask(self._controllers, CTL_QUERY, query, ASK_SECONDS))
-        self._check_cluster(answer)
-        return answer
-
     async def _configuration(self, num: int, gid: int) -> ConfigurationAnswer:
-        query = CONFIGURATION_QUERIES.encode(QueryConfiguration(num, gid, cluster=self._machine.cluster))
-        return _expect_configuration(await self._ask(self._controllers, CTL_QUERY, query, ASK_SECONDS))
+        return await self._query(CTL_QUERY, QueryConfiguration(num, gid, cluster=self._machine.cluster), ASK_SECONDS)
+
+    async def _query(self, verb: str, query: QueryConfiguration, seconds: float) -> ConfigurationAnswer:
+        answer = await self._ask_controllers(verb, CONFIGURATION_QUERIES.encode(query), seconds)
+        if not isinstance(answer, ConfigurationAnswer):
+            raise NotReady
+        self._controllers_answered_at = self._clock.seconds()
+        return answer
 
     async def freeze_abandoned(self, task: HandOver) -> None:
         """Freeze all shards for a new owner that has asked for none of them for long.
@@ -334,9 +335,3 @@ class GroupTasks:
             if not (isinstance(answer, Done) and answer.value is True):
                 raise NotReady
         await self._replica.submit(GROUP_COMMANDS.encode(Dropped(task.shard, task.source.num)))
-
-
-def _expect_configuration(answer: Any) -> ConfigurationAnswer:
-    if not isinstance(answer, ConfigurationAnswer):
-        raise NotReady
-    return answer

@@ -20,6 +20,7 @@ from twisted_kv.replica.load_shedding import LoadLimiter
 from twisted_kv.replica.pending import LeadershipLost, Overwritten, ReadAbandoned
 from twisted_kv.replica.stats import Stats
 from twisted_kv.state_machine.commands import Done, Entry, Outcome, WrongGroup
+from twisted_kv.state_machine.configuration import is_other_cluster
 from twisted_kv.state_machine.members import Members
 from twisted_kv.state_machine.transactions import OLD_SERVERS
 from twisted_kv.subclassable import mypyc_attr
@@ -146,9 +147,8 @@ class Handlers:
 
     def _wrong_cluster(self, asked: str) -> Deferred[Any] | None:
         """Return the answer to a request for another cluster; None if it is for this one."""
-        if not asked or asked == (own := self._cluster()) or not own:
-            return None
-        return self._answer(WrongCluster(self._node, own, asked))
+        own = asked and self._cluster()
+        return self._answer(WrongCluster(self._node, own, asked)) if is_other_cluster(own, asked) else None
 
     def _wrong_server(self, gid: int, asked: int) -> Deferred[Any] | None:
         """Return the answer to a request for another group than this one, ``gid``; None if it is for this one."""

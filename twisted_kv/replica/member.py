@@ -1,15 +1,15 @@
 """One replica of a controller or a group, from its start to its stop.
 
-After it has loaded its state it goes through up to three phases, by its record of the members: it waits until it is a
-member (admission), runs (running_member), and lets the others know when it was removed (removal). Core, state machine,
-disk, network and clock are passed in (``MemberParts``), so the simulator runs this class too.
+After it has loaded its state it goes through up to four phases: it waits until it is a member (admission), reads how
+far its group was (committed_report), runs (running_member), and lets the others know when it was removed (removal).
+Core, state machine, disk, network and clock are passed in (``MemberParts``), so the simulator runs this class too.
 """
 
 from __future__ import annotations
 
 from collections.abc import Callable, Mapping
 from functools import partial
-from typing import Any, ClassVar, Protocol, cast
+from typing import Any, ClassVar, Protocol
 
 from twisted.internet.defer import Deferred, ensureDeferred, fail, succeed
 from twisted.internet.task import deferLater
@@ -17,17 +17,17 @@ from twisted.logger import Logger
 from twisted.python.failure import Failure
 
 from twisted_kv.codec import Malformed
-from twisted_kv.consensus.types import NodeID, Role
-from twisted_kv.constants import ROWS_CHUNK_BYTES, TICK_SECONDS
+from twisted_kv.consensus.types import NodeID
+from twisted_kv.constants import ROWS_CHUNK_BYTES
 from twisted_kv.errors import BadRequest, StartRefused
 from twisted_kv.interfaces import Handler, IStateMachine
 from twisted_kv.replica.admission import Admission
 from twisted_kv.replica.backup_handlers import BACKUP_SECONDS_MAX, BackupHandlers
-from twisted_kv.replica.committed_report import read_report
+from twisted_kv.replica.committed_report import ReportCheck
 from twisted_kv.replica.greetings import Greetings
 from twisted_kv.replica.long_poll import LongPolls
 from twisted_kv.replica.lost_servers import check_recovery
-from twisted_kv.replica.member_parts import ITasks, MemberParts
+from twisted_kv.replica.member_parts import MemberParts, Tasks
 from twisted_kv.replica.member_record import MemberRecord
 from twisted_kv.replica.member_requests import MemberRequests
 from twisted_kv.replica.ready_loop import Replica
@@ -37,7 +37,6 @@ from twisted_kv.replica.snapshots import Snapshots
 from twisted_kv.replica.stats import Stats
 from twisted_kv.state_machine.members import Members
 from twisted_kv.state_machine.rows import take_batches
-from twisted_kv.state_machine.shard_group import GroupMachine
 from twisted_kv.transport.protocol import HELLO, IAM, PEER_HELLO, PEER_ROWS, PEER_STEP, WHO, Hello, Iam
 
 
@@ -57,7 +56,7 @@ class Member:
     Args:
         make_handlers: makes the request handlers of the state machine (replica/handlers), from a function that returns
             the running replica and from the held requests.
-        make_tasks: makes what executes background tasks, from the running replica and the identity of the group.
+        make_tasks: makes what executes background tasks, from the running replica.
         failed: called when the member has stopped after an error; the process should end.
 
     Attributes:
@@ -73,7 +72,7 @@ class Member:
         self,
         parts: MemberParts,
         make_handlers: Callable[[Callable[[], Replica | None], LongPolls], Mapping[str, Handler]],
-        make_tasks: Callable[[Replica, str], ITasks],
+        make_tasks: Callable[[Replica], Tasks],
         failed: Callable[[Failure], None],
     ) -> None:
         self.parts = parts
@@ -84,7 +83,6 @@ class Member:
         self._on_stopped = failed
         self._phase: IPhase | None = None
         self._running: RunningMember | None = None
-        self._is_unchecked = False
         self._stopped = False
         self._stopping: Deferred[None] | None = None
         data, disk, clock = parts.directory.data, parts.read_disk, parts.clock
@@ -96,9 +94,9 @@ class Member:
             lambda: None if self._running is None else self._running.checkpoints,
             Snapshots(parts.gid, data, disk, clock, BACKUP_SECONDS_MAX),
             parts.stats,
-            self._cluster,
+            lambda: parts.cluster,
         )
-        self._requests = MemberRequests(parts, self.record, self.greetings, lambda: self.replica, self._cluster)
+        self._requests = MemberRequests(parts, self.record, self.greetings, lambda: self.replica)
         self.handlers: Mapping[str, Handler] = {
             PEER_HELLO: self._greet,
             PEER_STEP: self._receive,
@@ -158,15 +156,11 @@ class Member:
         facts |= {"role": "forming", "term": 0, "leader": 0, "applied": 0}
         if self._running is not None:
             facts |= self._running.status()
-        elif self._is_unchecked:
-            facts["unchecked"] = True
+        elif isinstance(self._phase, ReportCheck):
+            facts |= self._phase.status()
         if learners := self._requests.learners():
             facts["learners"] = learners
-        facts |= parts.machine.status()
-        if facts["role"] != Role.LEADER.value:
-            for name in ("gone", "contradicted"):  # this is what it was told when it led
-                facts.pop(name, None)
-        return facts
+        return facts | dict(parts.machine.status())
 
     # ── phases ─────────────────────────────────────────────────────────────────────────────────────
 
@@ -186,18 +180,8 @@ class Member:
             return
         if parts.kind == "controller":  # a group needs the claim of its gid first
             await check_recovery(parts, record, self.greetings)
-        else:
-            cast(GroupMachine, parts.machine).expect_identity(record.members.recoveries.identity)
-        while (reported := await read_report(parts, record, self.greetings, restored)) is None and not self._stopped:
-            if not self._is_unchecked:
-                self._is_unchecked = True
-                self.log.warn(
-                    "This server waits for the controllers: no member of its group runs, and its directory may be an "
-                    "older copy",
-                    event="controllers_missing",
-                    **parts.log_fields,
-                )
-            await deferLater(parts.clock, TICK_SECONDS)
+        self._phase = check = ReportCheck(parts, record, self.greetings, restored)
+        reported = await check.run()
         if reported is not None and not self._stopped:
             self._phase = self._running = RunningMember(self, restored, applied, reported)
             self._running.start()
@@ -285,25 +269,22 @@ class Member:
         return succeed(b"")
 
     def _identify(self, _: bytes) -> Deferred[bytes]:
-        parts, facts = self.parts, self.parts.machine.status()
+        parts = self.parts
         members = Members() if self.replica is None else self.replica.members
         iam = Iam(
             parts.gid,
             parts.node,
             members.identity,
-            str(facts.get("cluster", "")),
+            parts.cluster,
             members.former_identities,
             members.former_epochs,
-            int(facts.get("configuration", 0)),
+            int(parts.machine.status().get("configuration", 0)),
             tuple([(voter.node, voter.endpoint) for voter in members.voters]),
         )
         return succeed(IAM.encode(iam))
 
     def _answering(self) -> Replica | None:
         return None if self._running is None else self._running.answering
-
-    def _cluster(self) -> str:
-        return str(self.parts.machine.status().get("cluster", ""))
 
     def _term(self) -> int:
         """Return the current term; 0 for Paxos, where a chosen value stays chosen in every ballot."""

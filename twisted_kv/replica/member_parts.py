@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Callable, Mapping
 from dataclasses import dataclass, field
+from enum import Enum, auto
 from random import Random
 from typing import Any, Literal, Protocol
 
@@ -44,12 +45,36 @@ class IDirectory(Protocol):
         """Close the files and release the lock."""
 
 
-class ITasks(Protocol):
-    """Executes the background tasks of a state machine (replica/reconciler)."""
+class ClaimState(Enum):
+    """What a server knows of the claim of its group's gid (replica/claim_check).
+
+    Attributes:
+        CONFIRMED: no other group has it. Always so for the controllers, which need none.
+        ASSUMED: the controllers have not told that to this server since its start.
+        MISSING: the group was recovered and may lack writes, so it does nothing for clients and other groups.
+    """
+
+    CONFIRMED = auto()
+    ASSUMED = auto()
+    MISSING = auto()
+
+
+class Tasks:
+    """Executes the background tasks of a state machine (replica/reconciler). This base class has none."""
 
     @property
     def work(self) -> Mapping[type, Callable[[Any], Any]]:
         """Type of a task → coroutine function."""
+        return {}
+
+    @property
+    def claim(self) -> ClaimState:
+        """What the tasks have learned of the claim."""
+        return ClaimState.CONFIRMED
+
+    def status(self, role_since: float) -> dict[str, Any]:
+        """Return their findings for ``twisted-kv status``; the replica has had its role since this time."""
+        return {}
 
 
 class IConsistencyCheck(Protocol):
@@ -117,6 +142,11 @@ class MemberParts:
     election_ticks: int = ELECTION_TICKS
     is_spare: bool = False
     replace_seconds: float = REPLACE_SECONDS_DEFAULT
+
+    @property
+    def cluster(self) -> str:
+        """The id of the cluster, as far as the state is loaded and applied; "" before."""
+        return str(self.machine.status().get("cluster", ""))
 
     @property
     def log_fields(self) -> Mapping[str, Any]:

@@ -45,7 +45,6 @@ class MemberRequests(Handlers):
 
     Args:
         replica: returns the running replica; None until this directory is a member.
-        cluster: as in Handlers.
     """
 
     def __init__(
@@ -54,9 +53,8 @@ class MemberRequests(Handlers):
         record: MemberRecord,
         greetings: Greetings,
         replica: Callable[[], Replica | None],
-        cluster: Callable[[], str],
     ) -> None:
-        super().__init__(parts.node, replica, parts.stats, cluster)
+        super().__init__(parts.node, replica, parts.stats, lambda: parts.cluster)
         self._parts = parts
         self._record = record
         self._greetings = greetings

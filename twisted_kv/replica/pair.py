@@ -24,15 +24,14 @@ from twisted_kv.replica.epochs import Epochs
 from twisted_kv.replica.member_parts import MemberParts
 from twisted_kv.replica.member_record import MemberRecord
 from twisted_kv.state_machine.commands import Done, Refused
-from twisted_kv.state_machine.controller_commands import CONFIGURATION_QUERIES, END_EPOCHS, EndEpoch, QueryConfiguration
+from twisted_kv.state_machine.controller_commands import END_EPOCHS, EndEpoch
 from twisted_kv.state_machine.members import PAIR, parse_membership
-from twisted_kv.transport.protocol import CTL_END_EPOCH, CTL_QUERY
+from twisted_kv.transport.protocol import CTL_END_EPOCH
 
 ASK_SECONDS: Final = 2.0
 RETRY_SECONDS: Final = 0.5
 TIMEOUTS_WITHOUT_LEADER: Final = 3
 """Before an election, a server that is well can be silent for two election timeouts."""
-_QUERY: Final = CONFIGURATION_QUERIES.encode(QueryConfiguration(0))
 
 
 class Pair:
@@ -104,11 +103,8 @@ class Pair:
         if end is None:
             return Refused("Unavailable", "it has not caught up since it votes, or it is being removed")
         assert self._parts.ask_controllers is not None
-        request = END_EPOCHS.encode(EndEpoch(self._parts.gid, end.following, end.last, is_query))
+        request = END_EPOCHS.encode(EndEpoch(self._parts.gid, end.following, end.last, is_query, self._parts.cluster))
         try:
-            if self._problem:
-                # The refusal may have come from a controller of another cluster, which only a configuration shows.
-                await self._parts.ask_controllers(CTL_QUERY, _QUERY, ASK_SECONDS)
             return await self._parts.ask_controllers(CTL_END_EPOCH, request, ASK_SECONDS)
         except KVError:
             return Refused("Unavailable", "the controllers do not answer")

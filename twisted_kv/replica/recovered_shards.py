@@ -68,10 +68,15 @@ class RecoveredShards:
         self._gone_since: dict[tuple[int, int], float] = {}
         self._given_up: set[tuple[int, int]] = set()
 
+    @property
+    def gone(self) -> list[int]:
+        """The shards that this group should receive, and their old owners no longer have."""
+        pulls = [task for task in self._machine.tasks() if isinstance(task, Pull)]
+        return sorted({task.shard for task in pulls if (task.shard, task.num) in self._gone_since})
+
     def on_found(self, task: Pull) -> None:
         """The old owner of a shard has it, or will have it."""
         self._gone_since.pop((task.shard, task.num), None)
-        self._machine.gone_shards.discard(task.shard)
 
     def on_gone(self, task: Pull) -> PullAnswer:
         """Return a chunk of an older copy of this group, in place of one that only the lost servers had taken over.
@@ -84,7 +89,6 @@ class RecoveredShards:
         copy, now = (task.shard, task.num), self._clock.seconds()
         if copy not in self._gone_since:
             self._gone_since[copy] = now
-            self._machine.gone_shards.add(task.shard)
             self.log.error(
                 "Shard {shard} is gone from group {gid}", event="shard_gone", shard=task.shard, gid=task.source.gid
             )

@@ -30,7 +30,7 @@ from twisted_kv.replica.greetings import Greetings
 from twisted_kv.replica.level_raiser import LevelRaiser
 from twisted_kv.replica.long_poll import LongPolls
 from twisted_kv.replica.member_changes import MemberChanges
-from twisted_kv.replica.member_parts import ITasks, MemberParts
+from twisted_kv.replica.member_parts import ClaimState, MemberParts, Tasks
 from twisted_kv.replica.member_record import OUTDATED, MemberRecord, outdated_message
 from twisted_kv.replica.pair import Pair
 from twisted_kv.replica.ready_loop import Replica
@@ -41,8 +41,6 @@ from twisted_kv.transport.protocol import Hello
 
 CLAIM_SECONDS: Final = 1.0
 """A group that has just started waits so long for an answer of the controllers."""
-CUT_OFF_SECONDS: Final = 10.0
-"""The status of a leader says so if the controllers have not answered it for so long."""
 DISK_SPARE_BYTES: Final = 16 * MIB
 """With less free space, reserving some would soon stop the saves."""
 
@@ -54,7 +52,7 @@ class IServer(Protocol):
     record: MemberRecord
     greetings: Greetings
     long_polls: LongPolls
-    make_tasks: Callable[[Replica, str], ITasks]
+    make_tasks: Callable[[Replica], Tasks]
 
     def close_snapshots(self) -> None:
         """Close the snapshots that others read."""
@@ -110,8 +108,8 @@ class RunningMember:
             replica.identity,
             int(parts.random.random() * parts.log_bytes_max),
         )
-        work = server.make_tasks(replica, replica.identity).work
-        self._reconciler = Reconciler(replica, parts.machine.tasks, work, parts.clock)
+        self._tasks = server.make_tasks(replica)
+        self._reconciler = Reconciler(replica, parts.machine.tasks, self._tasks.work, parts.clock)
         self._changes = MemberChanges(parts, record, server.greetings, epochs, self._may_act, self._stop_for_good)
         self._pair = Pair(parts, record, epochs, server.on_failed)
         self._background: list[IBackground] = [self._reconciler, self._changes, self._pair]
@@ -156,17 +154,15 @@ class RunningMember:
 
     @property
     def answering(self) -> Replica | None:
-        """The replica, unless it leads a group that may not serve; then clients go on to the other servers.
+        """The replica, unless its group may not serve; then clients go on to the other servers.
 
         That is a recovered group without the claim, or one that has just started, perhaps after it was recovered
-        without these servers: it answers when the controllers have said who has the claim, or are silent.
+        without these servers: its leader answers when the controllers have said who has the claim, or are silent.
         """
-        group, replica = self._group, self.replica
-        if group is None or group.has_confirmed_claim or not replica.is_leader or self._led_since is None:
-            return replica
-        if group.lacks_claim:
-            return None
-        return None if self._parts.clock.seconds() - self._led_since < CLAIM_SECONDS else replica
+        claim, replica = self._tasks.claim, self.replica
+        if claim is ClaimState.ASSUMED and replica.is_leader and self._led_since is not None:
+            return None if self._parts.clock.seconds() - self._led_since < CLAIM_SECONDS else replica
+        return None if claim is ClaimState.MISSING else replica
 
     def status(self) -> dict[str, Any]:
         """Return the fields of ``twisted-kv status`` that only a running member has."""
@@ -178,9 +174,6 @@ class RunningMember:
             facts["missing"] = reported - core.last
         if self.replica.disk_full:
             facts["disk_full"] = True
-        silent_seconds = self._parts.clock.seconds() - max(self._role_since, self._parts.stats.controllers_answered_at)
-        if self._group is not None and self.replica.is_leader and silent_seconds > CUT_OFF_SECONDS:
-            facts["cut_off"] = True
         members = self._record.members
         if members.replicas:
             facts["replicas"] = members.replicas
@@ -191,10 +184,15 @@ class RunningMember:
             facts["alone"] = True
         if members.find(self._parts.node) in members.spares:
             facts["spare"] = True
-        return {**facts, "voters": len(members.voters), **self.checkpoints.status()}
+        return {
+            **facts,
+            "voters": len(members.voters),
+            **self.checkpoints.status(),
+            **self._tasks.status(self._role_since),
+        }
 
     def _may_act(self) -> bool:
-        return self._group is None or not self._group.lacks_claim
+        return self._tasks.claim is not ClaimState.MISSING
 
     def _watch_peers(self) -> None:
         """Tell the core when the connection to a peer breaks."""

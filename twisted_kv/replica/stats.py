@@ -90,13 +90,11 @@ class Stats:
         shards_received: shards received completely.
         comparisons: result → number of comparisons of the group's members.
         move_pauses: seconds for which a moving shard was unavailable, as its new owner measured them.
-        controllers_answered_at: when this leader of a group last got a configuration, by its clock.
     """
 
     def __init__(self) -> None:
         self.proposed = self.overwritten = self.abandoned = 0
         self.applied = self.reads = 0
-        self.controllers_answered_at = 0.0
         self.leader_changes = self.elections = 0
         self.saves = Histogram(FSYNC_SECONDS)
         self.applies = Histogram(TURN_SECONDS)

@@ -32,17 +32,12 @@ from twisted_kv.replica.committed_report import AskControllers
 from twisted_kv.replica.consistency_check import ConsistencyCheck
 from twisted_kv.replica.controller_handlers import ControllerHandlers
 from twisted_kv.replica.controller_tasks import ControllerTasks
-from twisted_kv.replica.follower_reads import FollowerReads
-from twisted_kv.replica.group_handlers import GroupHandlers
-from twisted_kv.replica.group_tasks import GroupTasks
-from twisted_kv.replica.hash_handlers import HashHandlers
-from twisted_kv.replica.known_controllers import KnownControllers
+from twisted_kv.replica.group_assembly import GroupAssembly
 from twisted_kv.replica.long_poll import LongPolls
 from twisted_kv.replica.member import Member
-from twisted_kv.replica.member_parts import IConsistencyCheck, ITasks, MemberParts
+from twisted_kv.replica.member_parts import IConsistencyCheck, MemberParts, Tasks
 from twisted_kv.replica.ready_loop import Replica
 from twisted_kv.replica.stats import Stats
-from twisted_kv.replica.watch_handlers import WatchHandlers
 from twisted_kv.server.auth_stats import RefusalCounters
 from twisted_kv.server.ineffective_options import warn_about_ineffective_options
 from twisted_kv.server.settings import Settings
@@ -179,7 +174,7 @@ def assemble_controller(
         warn_about_ineffective_options(settings, machine, long_polls)
         return ControllerHandlers(settings.node, replica, peers, network, long_polls, time.time, stats).handlers
 
-    def tasks(replica: Replica, identity: str) -> ITasks:
+    def tasks(replica: Replica) -> Tasks:
         return ControllerTasks(replica, random, shards, value_bytes_max)
 
     return _member(
@@ -206,28 +201,10 @@ def assemble_group(
     random, stats, peers = fresh_random(), Stats(), dict(settings.peers)
     on_event = event_logger({"kind": "group", "gid": settings.gid, "node": settings.node}, reactor, refusal_counters)
     machine = GroupMachine(settings.gid, on_event)
-    asked_at: dict[int, float] = {}
     gid, node, seconds = settings.gid, settings.node, settings.compare_seconds
     check = ConsistencyCheck(gid, node, peers, machine, network, reactor, random, seconds, stats)
-
-    def handlers(replica: Callable[[], Replica | None], long_polls: LongPolls) -> Mapping[str, Handler]:
-        follower_reads = FollowerReads(node, gid, replica, peers, network, reactor, stats)
-        own = GroupHandlers(node, gid, replica, machine, reactor, asked_at, stats, follower_reads).handlers
-        hashes = HashHandlers(node, gid, replica, machine, reactor, long_polls, stats)
-        watches = WatchHandlers(node, replica, machine, reactor, long_polls, stats)
-        return {**own, **follower_reads.handlers, **hashes.handlers, **check.handlers(hashes), **watches.handlers}
-
-    def wrong_cluster(refusal: StartRefused) -> None:
-        failed(Failure(refusal))
-
-    leaders = LeaderPool(reactor, random, network, lambda: machine.cluster)
-    controllers = KnownControllers(machine, settings.controllers)
-
-    def tasks(replica: Replica, identity: str) -> ITasks:
-        return GroupTasks(
-            gid, identity, replica, controllers, leaders, reactor, machine, asked_at, wrong_cluster, stats
-        )
-
+    pool = partial(LeaderPool, reactor, random, network)
+    group = GroupAssembly(gid, node, peers, settings.controllers, machine, network, reactor, pool, stats, check, failed)
     return _member(
         settings,
         "group",
@@ -237,12 +214,12 @@ def assemble_group(
         network,
         random,
         stats,
-        handlers,
-        tasks,
+        group.make_handlers,
+        group.make_tasks,
         failed,
         directory,
         check,
-        partial(leaders, controllers),
+        group.ask_controllers,
     )
 
 
@@ -266,7 +243,7 @@ def _member(
     random: Random,
     stats: Stats,
     handlers: Callable[[Callable[[], Replica | None], LongPolls], Mapping[str, Handler]],
-    tasks: Callable[[Replica, str], ITasks],
+    tasks: Callable[[Replica], Tasks],
     failed: Failed,
     directory: ReplicaDirectory | None,
     check: IConsistencyCheck | None = None,

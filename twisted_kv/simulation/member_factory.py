@@ -20,17 +20,12 @@ from twisted_kv.interfaces import Handler, ICheckpoint, IConsensus, IMaintenance
 from twisted_kv.replica.consistency_check import ConsistencyCheck
 from twisted_kv.replica.controller_handlers import ControllerHandlers
 from twisted_kv.replica.controller_tasks import ControllerTasks
-from twisted_kv.replica.follower_reads import FollowerReads
-from twisted_kv.replica.group_handlers import GroupHandlers
-from twisted_kv.replica.group_tasks import GroupTasks
-from twisted_kv.replica.hash_handlers import HashHandlers
-from twisted_kv.replica.known_controllers import KnownControllers
+from twisted_kv.replica.group_assembly import GroupAssembly
 from twisted_kv.replica.long_poll import LongPolls
 from twisted_kv.replica.member import Member
-from twisted_kv.replica.member_parts import ITasks, Kind, MemberParts
+from twisted_kv.replica.member_parts import Kind, MemberParts, Tasks
 from twisted_kv.replica.ready_loop import Replica
 from twisted_kv.replica.stats import Stats
-from twisted_kv.replica.watch_handlers import WatchHandlers
 from twisted_kv.simulation.checkers.behaviour_during_faults import ForwardingChecker, SaveCheckedDisk
 from twisted_kv.simulation.checkers.core_kinds import CoreKind
 from twisted_kv.simulation.checkers.event_coverage import Coverage
@@ -221,7 +216,6 @@ class MemberFactory:
         directory = SimulatedDirectory(opened, observed)
         machine: Any = GroupMachine(gid) if gid else ControllerMachine()
         log_disk, data_disk = self._make_disk(host, process_name, "log"), self._make_disk(host, process_name, "data")
-        asked_at: dict[int, float] = {}
         check_random, stats = self._world.random_for(f"{process_name}/comparing"), Stats()
         seconds = self._options.knobs.compare_seconds
         check = ConsistencyCheck(gid, spec.node, peers, machine, network, clock, check_random, seconds, stats)
@@ -229,36 +223,18 @@ class MemberFactory:
         def failed(failure: Failure) -> None:
             stopped(host, failure)
 
+        controllers, pool = self._controllers(), partial(LeaderPool, clock, random, network)
+        group = GroupAssembly(gid, spec.node, peers, controllers, machine, network, clock, pool, stats, check, failed)
+
         def make_handlers(replica: Callable[[], Replica | None], long_polls: LongPolls) -> Mapping[str, Handler]:
             if gid:
-                reads = FollowerReads(spec.node, gid, replica, peers, network, clock)
-                groups = GroupHandlers(spec.node, gid, replica, machine, clock, asked_at, follower_reads=reads)
-                own = {**groups.handlers, **reads.handlers}
-                hash_handlers = HashHandlers(spec.node, gid, replica, machine, clock, long_polls)
-                watches = WatchHandlers(spec.node, replica, machine, clock, long_polls).handlers
-                return {**own, **hash_handlers.handlers, **check.handlers(hash_handlers), **watches}
+                return group.make_handlers(replica, long_polls)
             forwards = ForwardingChecker(network, report, self._on_forward_lost, spec.name, self._on_forward)
             handlers = ControllerHandlers(spec.node, replica, peers, forwards, long_polls, clock.seconds).handlers
             return forwards.wrap_handlers(handlers)
 
-        leaders = LeaderPool(clock, random, network, lambda: machine.cluster)
-        controllers = KnownControllers(machine, self._controllers())
-
-        def make_tasks(replica: Replica, identity: str) -> ITasks:
-            if not gid:
-                return ControllerTasks(replica, random, self._options.shards)
-            return GroupTasks(
-                gid,
-                identity,
-                replica,
-                controllers,
-                leaders,
-                clock,
-                machine,
-                asked_at,
-                lambda it: failed(Failure(it)),
-                stats,
-            )
+        def make_tasks(replica: Replica) -> Tasks:
+            return group.make_tasks(replica) if gid else ControllerTasks(replica, random, self._options.shards)
 
         def make_core(node: NodeID, voters: frozenset[NodeID], restored: Restored, applied: int) -> IConsensus:
             if spec.name in self._torn:
@@ -299,7 +275,7 @@ class MemberFactory:
             consistency_check=check if gid else None,
             raises_level=True,
             joins=spec.joins,
-            ask_controllers=partial(leaders, controllers) if gid else None,
+            ask_controllers=group.ask_controllers if gid else None,
             election_ticks=self._options.knobs.settings.election_ticks,
             is_spare=spec.is_spare,
             replace_seconds=self._options.replace_seconds,

@@ -20,6 +20,15 @@ NO_GROUP = 0
 """The gid of a shard without an owner."""
 
 
+def is_other_cluster(own: str, named: str) -> bool:
+    """Return whether two ids are those of different clusters; "" stands for an id that is not known yet.
+
+    >>> is_other_cluster("a", "b"), is_other_cluster("a", ""), is_other_cluster("", "b")
+    (True, False, False)
+    """
+    return own != named and own != "" and named != ""
+
+
 class GroupEntry(msgspec.Struct, frozen=True, array_like=True):
     """A group in a configuration.
 

@@ -149,6 +149,7 @@ class EndEpoch(msgspec.Struct, frozen=True, array_like=True, tag="V"):
     following: Membership
     last: tuple[int, int]
     is_query: bool = False
+    cluster: str = ""
 
 
 ControllerCommand = CreateCluster | OpenAdminSession | AdminCommand | Claim | EndEpoch | RaiseLevel | SetMembers
@@ -204,6 +205,8 @@ class ConfigurationAnswer(msgspec.Struct, frozen=True, array_like=True, tag="qa"
 class QueryUsers(msgspec.Struct, frozen=True, array_like=True, tag="qu"):
     """Read the table of users. Result: Users without secrets."""
 
+    cluster: str = ""
+
 
 class QueryAudit(msgspec.Struct, frozen=True, array_like=True, tag="qr"):
     """Read the audit log. Result: Audited.
@@ -215,6 +218,7 @@ class QueryAudit(msgspec.Struct, frozen=True, array_like=True, tag="qr"):
 
     first: int
     count: Annotated[int, msgspec.Meta(ge=1, le=1000)]
+    cluster: str = ""
 
 
 class Audited(msgspec.Struct, frozen=True, array_like=True, tag="ar"):

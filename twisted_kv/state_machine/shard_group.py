@@ -42,7 +42,7 @@ from twisted_kv.state_machine.group_state import AppliedConfiguration, Controlle
 from twisted_kv.state_machine.key_table import KEY_SPACE
 from twisted_kv.state_machine.leader_tasks import Task
 from twisted_kv.state_machine.members import RECOVERIES_SPACE, Recoveries
-from twisted_kv.state_machine.migration import Leaving, Pulling
+from twisted_kv.state_machine.migration import Leaving
 from twisted_kv.state_machine.move_commands import Drop, Dropped, Freeze, Install, PullAnswer, PullRows
 from twisted_kv.state_machine.old_commands import OLD_MARK, OldGroupCommands
 from twisted_kv.state_machine.parted_dict import UnchangedRows
@@ -73,12 +73,6 @@ class GroupMachine:
 
     Attributes:
         content_hashes: hashes of all keys, to compare replicas.
-        has_confirmed_claim: whether the controllers have told this server that no other group has the claim of its gid
-            (replica/claim_check). No part of the state.
-        gone_shards: those that this group should receive, and their old owners no longer have, as they have told this
-            server. No part of the state.
-        is_contradicted: whether this group refuses the next configuration of the controllers, because it contradicts
-            the applied one. No part of the state.
     """
 
     _loaded: LoadedRows
@@ -92,10 +86,6 @@ class GroupMachine:
         self._client_requests = ClientRequests(gid, self._shard_table, self._group_state, on_event)
         self._moves = ShardMoves(gid, self._shard_table, self._group_state, on_event)
         self.content_hashes = ContentHashes(self._shard_table)
-        self.has_confirmed_claim = False
-        self.gone_shards: set[int] = set()
-        self.is_contradicted = False
-        self._expected_identity = ""
         self._commands: Mapping[type, Callable[[Any], Any]] = {
             Write: self._client_requests.write,
             Open: self._client_requests.open,
@@ -207,25 +197,12 @@ class GroupMachine:
     def status(self) -> Mapping[str, Any]:
         """Describe the group in plain values (state_machine/status)."""
         owed = {name: owed.source.gid for name, owed in self._group_state.pending_drops.items()}
-        state = self._group_state
-        is_joined = self._gid in self.configuration.groups
-        is_other = is_joined and (self.lacks_claim if state.needs_claim else not state.applied.mine)
-        is_recovering = state.needs_claim and not self.lacks_claim
-        awaited = {copy.shard for copy in self._shard_table if isinstance(copy.state, Pulling)}
-        gone = sorted(self.gone_shards & awaited)
-        return (
-            group_status(self._shard_table, owed)
-            | ({"other_group_joined": True} if is_other else {})
-            | ({"recovering": True} if is_recovering else {})
-            | ({"gone": gone} if gone else {})
-            | ({"contradicted": True} if self.is_contradicted else {})
-            | {
-                "configuration": self._group_state.applied.configuration.num,
-                "users": self.users.version,
-                "cluster": self._group_state.applied.cluster,
-                "level": self.level,
-            }
-        )
+        return group_status(self._shard_table, owed) | {
+            "configuration": self.configuration.num,
+            "users": self.users.version,
+            "cluster": self.cluster,
+            "level": self.level,
+        }
 
     # ── for the replica and its server ─────────────────────────────────────────────────────────────
 
@@ -240,18 +217,9 @@ class GroupMachine:
         return self._group_state.needs_claim
 
     @property
-    def lacks_claim(self) -> bool:
-        """Whether this server must do nothing for other groups, because its group was recovered and may lack writes."""
-        identity = self._expected_identity or self.recoveries.identity
-        return identity != self._group_state.claimed_identity and not self.has_confirmed_claim
-
-    def expect_identity(self, identity: str) -> None:
-        """The log, which is applied later, ends with the recovery of a group of this identity; "": it does not."""
-        self._expected_identity = identity
-
-    def confirm_claim(self) -> None:
-        """The controllers have told this server that no other group has the claim."""
-        self.has_confirmed_claim = True
+    def claimed_identity(self) -> str:
+        """The identity with which the group got the claim of its gid after its last recovery; "" before."""
+        return self._group_state.claimed_identity
 
     @property
     def applied(self) -> AppliedConfiguration:

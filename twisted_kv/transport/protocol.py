@@ -128,6 +128,11 @@ class WrongServer(msgspec.Struct, frozen=True, array_like=True, tag="ws"):
     asked: int
 
 
+def cluster_of(answer: Any) -> str:
+    """Return the cluster of the server that gave an answer; "" if the answer names none."""
+    return answer.cluster if isinstance(answer, WrongCluster | ConfigurationAnswer) else ""
+
+
 RefusalAnswer = NotLeading | Unsettled | Busy | Rejected | WrongCluster | WrongServer
 
 

@@ -19,7 +19,7 @@ from twisted_kv.cli.options import (
     with_clerk_and_network,
     with_configuration,
 )
-from twisted_kv.client.controller_clerk import join_command, leave_command, move_command
+from twisted_kv.client.admin_arguments import join_command, leave_command, move_command
 from twisted_kv.cluster_status import change_plan, collector
 from twisted_kv.state_machine.controller_commands import ConfigurationChange
 

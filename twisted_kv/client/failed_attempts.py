@@ -1,0 +1,70 @@
+"""The results of attempts that no server executed, and the errors that a caller gets after the last one."""
+
+from __future__ import annotations
+
+from typing import Any, Final
+
+import msgspec
+
+from twisted_kv.errors import Closed, KVError, OutcomeUnknown, Overloaded, Unavailable
+from twisted_kv.transport.protocol import Busy, NotLeading, Rejected, Unsettled
+
+
+class NotReached(msgspec.Struct, frozen=True):
+    """The attempt certainly reached no server, or one that did nothing."""
+
+    text: str
+
+
+class NoAnswer(msgspec.Struct, frozen=True):
+    """The attempt may have been executed; no answer arrived."""
+
+    text: str
+
+
+MAYBE_EXECUTED: Final = (Unsettled, NoAnswer)
+"""Answers after which the attempt may have been executed, or may be later."""
+
+RETRYABLE: Final = (NotLeading, Unsettled, Busy, NotReached, NoAnswer)
+
+
+def failure_text(answer: Any) -> str:
+    """Return the reason of a failed attempt, for people."""
+    match answer:
+        case NotReached(text) | NoAnswer(text):
+            return text
+        case NotLeading(node):
+            return f"node {node} does not lead"
+        case Unsettled(node):
+            return f"node {node} lost leadership"
+        case Busy(node, _, leads):
+            return f"node {node} was busy" if leads else f"node {node} was not ready: it starts, or waits for its peers"
+        case Rejected(node, _, text):
+            return f"node {node} rejected it: {text}"
+    return f"an unexpected {type(answer).__name__}"
+
+
+def busy_retry_after(answer: Any) -> float | None:
+    """Return the seconds after which a busy leader expects to have room; None for any other answer."""
+    return answer.retry_after if isinstance(answer, Busy) and answer.leads else None
+
+
+def deadline_error(answer: Any, maybe_executed: bool) -> KVError:
+    """Return the error of a request whose last attempt had this answer."""
+    reason = failure_text(answer)
+    if maybe_executed:
+        return outcome_unknown(reason)
+    retry_after = busy_retry_after(answer)
+    if retry_after is not None:
+        return Overloaded(f"the server has too many requests: {reason}", retry_after)
+    return Unavailable(f"no server executed the request: {reason}")
+
+
+def closed_error() -> Closed:
+    """Return the error of a call that a closed Clerk did not make."""
+    return Closed("this Clerk is closed")
+
+
+def outcome_unknown(reason: str) -> OutcomeUnknown:
+    """Return an OutcomeUnknown that says what to do."""
+    return OutcomeUnknown(f"the request took effect once or not at all ({reason}): read, then decide")
