@@ -10,7 +10,8 @@ from twisted_kv.simulation.model_checker import model as model_module
 from twisted_kv.simulation.model_checker.core_adapters import CORE_ADAPTERS, RaftAdapter
 from twisted_kv.simulation.model_checker.engine import exhaust, explore
 from twisted_kv.simulation.model_checker.epochs import EpochRunner, Later
-from twisted_kv.simulation.model_checker.model import ClusterModel
+from twisted_kv.simulation.model_checker.model import ClusterModel, Step
+from twisted_kv.simulation.model_checker.run import PLANS
 
 pytestmark = pytest.mark.pure
 
@@ -35,10 +36,43 @@ def test_a_node_leads_after_the_change(core: str) -> None:
     assert search.path is not None and search.path.text == ""
 
 
+@pytest.mark.parametrize("core", CORE_ADAPTERS)
+def test_a_wiped_node_votes_again_in_the_plan_of_replacements(core: str) -> None:
+    """So it covers both changes of the voters, and the election after each."""
+    model = ClusterModel(CORE_ADAPTERS[core], PLANS["replacements"])
+    state = model.initial()
+    for event in ("campaign", "remove", "wipe", "campaign", "copy", "add", "campaign"):
+        state = settled(model, next(after for step, after in unheld_steps(model, state) if step.event[0] == event))
+    records = [node.disk.membership.members for node in model.nodes(state)]
+    assert [(len(members.voters), members.epoch) for members in records] == [(3, 2)] * 3
+    assert model.views(state)[0].is_leader and len({view.commit for view in model.views(state)}) == 1
+
+
+def unheld_steps(model: ClusterModel, state: bytes) -> list[tuple[Step, bytes]]:
+    return [(step, after) for step, after in model.steps(state) if not step.held]
+
+
+def settled(model: ClusterModel, state: bytes) -> bytes:
+    """Return the state after all messages have arrived; node 3 gets none of the first epoch."""
+    seen = {state}
+    while True:
+        steps = [(step, after) for step, after in unheld_steps(model, state) if after not in seen]
+        is_off = model.nodes(state)[2].disk.membership is None
+        found = [
+            after for step, after in steps if step.event[0] in ("step", "follow") and (step.node, is_off) != (3, True)
+        ]
+        if not found:
+            return state
+        seen.add(state := found[0])
+
+
 def test_a_node_that_accepts_messages_of_the_other_epoch_is_found(monkeypatch: pytest.MonkeyPatch) -> None:
     """Their majorities are others."""
 
     class Mixing(EpochRunner):
+        def is_obsolete(self, message, receiver):  # type: ignore[no-untyped-def]
+            return False
+
         def _apply_event(self, event):  # type: ignore[no-untyped-def]
             kind, *rest = event
             if kind in ("step", "late") and hasattr(rest[0], "sender"):

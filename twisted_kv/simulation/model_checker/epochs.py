@@ -35,6 +35,8 @@ CHANGES: Final = ("additions", "removals", "departures")
 """The events that end an epoch."""
 CHANGED_NODE: Final = 3
 """It loses its vote by a removal. Without removals it is a learner at first."""
+CAMPAIGNING_NODE: Final = 1
+"""It stands for the leader, which campaigns at once in the next epoch. This takes far fewer states than elections."""
 
 
 class Later(NamedTuple):
@@ -75,7 +77,15 @@ class EpochRunner(EventRunner):
 
     def own_events(self) -> OwnEvents:
         additions = [("additions", ("add", node)) for node in sorted(self._voters)]
-        return (*additions, ("removals", ("remove",)), ("learners", ("copy",)), ("departures", ("leave",)))
+        others = {"removals": "remove", "learners": "copy", "departures": "leave", "campaigns": "campaign"}
+        return (*additions, *[(kind, (event,)) for kind, event in others.items()])
+
+    def is_obsolete(self, message: Any, receiver: Node) -> bool:
+        """Return whether a message is of an epoch that its receiver has ended, so that it can never have an effect."""
+        return self._epoch_of(message) < self._record(receiver.disk).members.epoch
+
+    def _epoch_of(self, message: Any) -> int:
+        return message.epoch if isinstance(message, Later) else self.first.members.epoch
 
     def shared_events(self, node: Node, nodes: Sequence[Node]) -> Iterator[tuple[str | None, tuple[Any, ...]]]:
         own = self._record(node.disk).members
@@ -142,14 +152,17 @@ class EpochRunner(EventRunner):
             raise ImpossibleEvent
         elif kind in ("add", "remove"):
             self._propose_change(members, *rest)
+        elif kind == "campaign":
+            if self._node != CAMPAIGNING_NODE or self._disk.hard_state.term > self._record(self._disk).start[1]:
+                raise ImpossibleEvent
+            super()._apply_event(("elapse", "timeout"))
         elif kind == "copy":
             for learner in members.learners:
                 self._core.step(LearnerSeen(-learner.node))
         elif kind in ("step", "late") and hasattr(rest[0], "sender"):
-            message, epoch = rest[0] if isinstance(rest[0], Later) else (rest[0], self.first.members.epoch)
-            if epoch != members.epoch:
+            if self._epoch_of(rest[0]) != members.epoch:
                 raise ImpossibleEvent
-            super()._apply_event((kind, message))
+            super()._apply_event((kind, rest[0].message if isinstance(rest[0], Later) else rest[0]))
         else:
             super()._apply_event(event)
 

@@ -59,6 +59,7 @@ def event_text(event: tuple[Any, ...]) -> str:
         "compact": "writes a checkpoint and truncates its log",
         "remove": "gets the command that takes the vote of a node",
         "copy": "begins to send entries to the learners",
+        "campaign": "campaigns at the beginning of its epoch",
         "leave": "leaves its epoch",
         "go on": "is allowed to end its epoch alone",
     }[kind]

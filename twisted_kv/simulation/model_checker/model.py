@@ -331,8 +331,16 @@ class ClusterModel(NodeReactions):
                     if answer not in known and answer not in new:
                         new.add(answer)
                         waiting.append(answer)
-            found = self._sent_after[key] = self._message_sets[known | new] if new else sent
+            kept = known | new
+            if self._epochs is not None:
+                kept = frozenset([message for message in kept if not self._is_obsolete(message, nodes)])
+            found = self._sent_after[key] = self._message_sets[kept]
         return found
+
+    def _is_obsolete(self, number: int, nodes: tuple[int, ...]) -> bool:
+        assert self._epochs is not None
+        message = self._messages.by_number[number]
+        return self._epochs.is_obsolete(message, self._nodes.by_number[nodes[abs(message.to) - 1]])
 
     def _update_history(self, past: int, place: int, outcome: Outcome, begun: int) -> tuple[int, int]:
         """Return the history after an outcome, and the violation that it reveals."""

@@ -21,6 +21,7 @@ from twisted_kv.simulation.model_checker.symmetry import ValueNumbers
 
 EVENT_KINDS: Final[Mapping[str, str]] = {
     "elections": "election timeouts of nodes that are no leader",
+    "campaigns": "elections that node 1 starts when an epoch begins, at most one in each",
     "proposals": "commands proposed at a leader",
     "reads": "reads sent to a leader",
     "heartbeats": "rounds of heartbeats that a leader sends by its clock",
@@ -70,7 +71,7 @@ _OWN_EVENTS: Final[OwnEvents] = (
 )
 """Events of a node without the network, and what they cost. Some arguments are added later."""
 
-_REPEATED = frozenset({"heartbeats", "elections"})
+_REPEATED = frozenset({"heartbeats", "elections", "campaigns"})
 """These events cost nothing if they change nothing, because their messages are always sent already."""
 
 

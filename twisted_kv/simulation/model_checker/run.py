@@ -27,6 +27,7 @@ PLANS: Final[Mapping[str, Mapping[str, int]]] = {
     "additions": {"elections": 2, "additions": 1},
     "removals": {"elections": 1, "removals": 1},
     "wipes": {"elections": 1, "removals": 1, "wipes": 1, "interruptions": 1},
+    "replacements": {"campaigns": 3, "removals": 1, "wipes": 1, "learners": 2, "additions": 1, "interruptions": 1},
     "returns": {"elections": 1, "learners": 1, "additions": 1, "interruptions": 1, "recoveries": 1},
     "pairs": {"elections": 2, "proposals": 1, "departures": 2, "crashes": 1},
     "pair-reads": {"elections": 2, "proposals": 1, "departures": 1, "reads": 1},
