@@ -26,6 +26,17 @@ def test_the_consistency_check_follows_its_member(make_group):
     assert "stop" not in group.checks[leader].calls
 
 
+def test_a_running_member_names_the_last_entry_that_it_has_applied(make_group):
+    """A server that starts while the controllers are away checks its directory by it."""
+    group = make_group()
+    group.initialize(1)
+    group.advance(1)
+    follower = group.members[next(node for node in group.members if node != group.leader())]
+    hello = HELLO.encode(Hello("group", GID, 2, "x", "raft", "member"))
+    reported = HELLO.decode(follower.handlers[PEER_HELLO](hello).result).reported
+    assert reported == (follower.replica.applied, follower.replica.standing.term) > (1, 1)
+
+
 def test_a_recovered_group_does_not_name_its_members_before_it_has_its_claim(make_group):
     """The servers of the former group would stop for good. But no group may take its servers for new ones."""
     group = make_group()

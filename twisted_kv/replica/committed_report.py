@@ -2,7 +2,7 @@
 
 The leader of a group reports its last committed entry. A server reads the report when it starts, since its directory
 may have been set back to an older copy: without that entry it does not lead (consensus/types.Restored).
-While the controllers are away, it takes the report from a member that runs. If none runs, it waits.
+While the controllers are away, it asks the members that run. If none runs, it waits.
 """
 
 from __future__ import annotations

@@ -87,6 +87,7 @@ class RunningMember:
         self._watched: set[tuple[NodeID, str]] = set()
         self._led_since: float | None = None
         self._role_since = 0.0
+        self._committed = (reported.index, reported.term)
         self._stopped = False
         self._epochs = epochs = Epochs(parts, record, self, restored, applied, reported)
         self.replica = replica = epochs.replica
@@ -148,9 +149,8 @@ class RunningMember:
         # A server of the former group would stop for good, although it may have to take the place of this one.
         is_withheld = not self._may_act() and self._record.members.find(hello.node) is None
         membership = None if is_withheld else self._record.membership
-        reported, fetched = self._epochs.reported, self.checkpoints.fetched_bytes
-        own = self._server.greetings.own
-        return own(membership=membership, fetched_bytes=fetched, reported=(reported.index, reported.term))
+        fetched = self.checkpoints.fetched_bytes
+        return self._server.greetings.own(membership=membership, fetched_bytes=fetched, reported=self._committed)
 
     @property
     def answering(self) -> Replica | None:
@@ -212,6 +212,7 @@ class RunningMember:
     # ── notifications of the replica (ready_loop) ──────────────────────────────────────────────────
 
     def on_applied(self, entries: tuple[Entry, ...]) -> None:
+        self._committed = max(self._committed, (entries[-1].index, entries[-1].term))
         self.checkpoints.on_applied(entries)
         self._reconciler.poke()
         self._server.long_polls.check()

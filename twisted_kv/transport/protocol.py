@@ -182,7 +182,8 @@ class Hello(msgspec.Struct, frozen=True, array_like=True):
         endpoint: by its options; "" if they do not contain it.
         fetched_bytes: received so far, while it replaces its data by that of another server.
         is_spare: whether it was started to become a spare.
-        reported: (index, term) that it was given at its start (replica/committed_report); None: it does not run yet.
+        reported: (index, term) of the last committed entry that it knows (replica/committed_report); None: it does not
+            run yet.
     """
 
     kind: Literal["controller", "group"]
