@@ -41,7 +41,7 @@ def test_a_wiped_node_votes_again_in_the_plan_of_replacements(core: str) -> None
     """So it covers both changes of the voters, and the election after each."""
     model = ClusterModel(CORE_ADAPTERS[core], PLANS["replacements"])
     state = model.initial()
-    for event in ("campaign", "remove", "wipe", "campaign", "copy", "add", "campaign"):
+    for event in ("campaign", "wipe", "remove", "campaign", "copy", "add", "campaign"):
         state = settled(model, next(after for step, after in unheld_steps(model, state) if step.event[0] == event))
     records = [node.disk.membership.members for node in model.nodes(state)]
     assert [(len(members.voters), members.epoch) for members in records] == [(3, 2)] * 3
@@ -53,14 +53,11 @@ def unheld_steps(model: ClusterModel, state: bytes) -> list[tuple[Step, bytes]]:
 
 
 def settled(model: ClusterModel, state: bytes) -> bytes:
-    """Return the state after all messages have arrived; node 3 gets none of the first epoch."""
+    """Return the state after all messages have arrived."""
     seen = {state}
     while True:
-        steps = [(step, after) for step, after in unheld_steps(model, state) if after not in seen]
-        is_off = model.nodes(state)[2].disk.membership is None
-        found = [
-            after for step, after in steps if step.event[0] in ("step", "follow") and (step.node, is_off) != (3, True)
-        ]
+        arrivals = [after for step, after in unheld_steps(model, state) if step.event[0] in ("step", "follow")]
+        found = [after for after in arrivals if after not in seen]
         if not found:
             return state
         seen.add(state := found[0])

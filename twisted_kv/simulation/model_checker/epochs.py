@@ -35,6 +35,8 @@ CHANGES: Final = ("additions", "removals", "departures")
 """The events that end an epoch."""
 CHANGED_NODE: Final = 3
 """It loses its vote by a removal. Without removals it is a learner at first."""
+WIPED: Final = Disk(has_left=True)
+"""The empty disk of that node, which does nothing until it learns of a later epoch."""
 CAMPAIGNING_NODE: Final = 1
 """It stands for the leader, which campaigns at once in the next epoch. This takes far fewer states than elections."""
 
@@ -73,16 +75,17 @@ class EpochRunner(EventRunner):
         members = formed_members({node: str(node) for node in node_ids}, {})
         is_learner = any(map(budgets.get, CHANGES)) and not budgets.get("removals")
         self.first = Membership(members.without_vote_of(CHANGED_NODE) if is_learner else members)
-        self._has_majorities = not (budgets.get("departures") or budgets.get("wipes"))
+        self._has_wipes = bool(budgets.get("wipes"))
+        self._has_majorities = not (budgets.get("departures") or self._has_wipes)
 
     def own_events(self) -> OwnEvents:
         additions = [("additions", ("add", node)) for node in sorted(self._voters)]
-        others = {"removals": "remove", "learners": "copy", "departures": "leave", "campaigns": "campaign"}
+        others = {"wipes": "wipe", "learners": "copy", "departures": "leave", "campaigns": "campaign"}
         return (*additions, *[(kind, (event,)) for kind, event in others.items()])
 
     def is_obsolete(self, message: Any, receiver: Node) -> bool:
         """Return whether a message is of an epoch that its receiver has ended, so that it can never have an effect."""
-        return self._epoch_of(message) < self._record(receiver.disk).members.epoch
+        return self._epoch_of(message) < self._record(receiver.disk).members.epoch + (receiver.disk == WIPED)
 
     def _epoch_of(self, message: Any) -> int:
         return message.epoch if isinstance(message, Later) else self.first.members.epoch
@@ -93,8 +96,8 @@ class EpochRunner(EventRunner):
         for record in dict.fromkeys([self._record(other.disk).entered_from(None) for other in nodes]):
             if record.members.epoch > own.epoch:
                 yield None, ("follow", record)
-                if own == self.first.members and node.node == CHANGED_NODE not in record.members.incarnations:
-                    yield "wipes", ("wipe", record)
+        if not self._has_wipes or nodes[CHANGED_NODE - 1].disk == WIPED:
+            yield "removals", ("remove",)
         if node.disk.has_left and all(other.disk.won_epoch <= own.epoch for other in nodes):
             yield None, ("go on",)
 
@@ -178,11 +181,14 @@ class EpochRunner(EventRunner):
 
     def _change_epoch(self, kind: str, record: Membership | None = None) -> None:
         if record is not None:
-            if kind == "wipe":
-                self._disk, self._applied = Disk(membership=record), 0
-                self._begin_epoch(record, Restored())
-            else:
-                self._begin_epoch(record, self._core.restored(record.start[0]))
+            if self._disk == WIPED:
+                self._disk = Disk(membership=record)
+            self._begin_epoch(record, self._core.restored(record.start[0]))
+        elif kind == "wipe":
+            if self._node != CHANGED_NODE or self._disk.membership is not None:
+                raise ImpossibleEvent
+            self._disk, self._applied, self._reads = WIPED, 0, ()
+            self._core = self._make_core(self._node, WIPED, 0)
         elif (end := self._own_end()) is None or self._disk.has_left != (kind == "go on"):
             raise ImpossibleEvent
         elif kind == "go on":

@@ -44,10 +44,9 @@ def event_text(event: tuple[Any, ...]) -> str:
         return f"gets command {rest[0].decode()}"
     if kind == "read":
         return f"gets read {rest[0]}"
-    if kind in ("follow", "wipe"):
+    if kind == "follow":
         index, term = rest[0].start
-        lost = "has an empty disk, and " if kind == "wipe" else ""
-        return f"{lost}learns that epoch {rest[0].members.epoch} began at {index}/{term}"
+        return f"learns that epoch {rest[0].members.epoch} began at {index}/{term}"
     if kind == "add":
         return f"gets the command that lets {rest[0]} vote"
     if kind == "crash":
@@ -60,6 +59,7 @@ def event_text(event: tuple[Any, ...]) -> str:
         "remove": "gets the command that takes the vote of a node",
         "copy": "begins to send entries to the learners",
         "campaign": "campaigns at the beginning of its epoch",
+        "wipe": "loses its disk",
         "leave": "leaves its epoch",
         "go on": "is allowed to end its epoch alone",
     }[kind]

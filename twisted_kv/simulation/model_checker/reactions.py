@@ -36,7 +36,7 @@ EVENT_KINDS: Final[Mapping[str, str]] = {
     "removals": "changes of the voters: one of them loses its vote",
     "departures": "voters of two that leave their epoch, to go on alone",
     "learners": "leaders that begin to send entries to the learners",
-    "wipes": "voters that come back as learners with an empty disk",
+    "wipes": "voters that lose their disk, and then their vote",
     "recoveries": "recoveries from any of the disks; each state is checked as if one followed",
 }
 """The events with a budget. Each occurrence costs 1."""
