@@ -263,6 +263,14 @@ def test_a_majority_counts_if_the_group_was_recovered_without_it():
     assert recover(directories, "new", "identity").facts["excluded"] == ""
 
 
+def test_a_second_recovery_of_the_same_directory_names_the_next_step():
+    facts = Membership(FOUNDED.recovered(FOUNDED.voters[0], "recovered"), (2, 1), (2, 1)).facts
+    directories = [survivor(1, [(1, 1), (2, 1)], facts=facts)]
+    with pytest.raises(StartRefused, match=r"d1 was recovered already: start its server; .* readdress"):
+        check_survivors(directories)
+    check_survivors(directories, again=True)
+
+
 def test_the_directory_of_a_removed_server_is_refused():
     """It may be the newest one by its log, but the others have gone on without it."""
     facts = Membership(FOUNDED.without(1), (2, 1), (2, 1)).facts

@@ -157,6 +157,11 @@ def check_survivors(survivors: Sequence[Survivor], again: bool = False) -> None:
     voters = members.incarnations
     found = {each.node for each in survivors if voters.get(each.node) == each.facts["incarnation"]}
     if is_quorum(found, frozenset(voters)) and not again:
+        if members.former_identities and len(voters) == 1:
+            raise StartRefused(
+                f"{_most_advanced(survivors).path} was recovered already: start its server; a group then needs "
+                "twisted-kv readdress. If this is an older copy, add --again"
+            )
         named = f"node {min(found)} is" if len(found) == 1 else f"nodes {', '.join(map(str, sorted(found)))} are"
         raise StartRefused(
             f"{named} a majority of the voters: if these directories are as the servers have left them, start the "
