@@ -23,8 +23,8 @@ COMPILED = {
         "acceptor ballots dispatch election learner node progress promise proposer roles slots state"
     ),
     "twisted_kv/state_machine": (
-        "change_log client_requests content_hash key_order key_table operations parted_dict range_reads records "
-        "session_eviction sessions shard shard_group shard_moves shard_table transaction_checks "
+        "change_log client_requests content_hash key_order key_shards key_table operations parted_dict range_reads "
+        "records session_eviction sessions shard shard_group shard_moves shard_table transaction_checks "
         "transaction_execution"
     ),
     "twisted_kv/transport": "banana broker connection dispatcher early_write fast_codec jelly",

@@ -6,11 +6,11 @@ checked before the MessagePack is decoded.
 
 from __future__ import annotations
 
-import zlib
 from collections.abc import Callable
 from typing import Any, Final, Generic, TypeVar
 
 import msgspec
+from zlib_ng.zlib_ng import crc32
 
 FORMAT_VERSION: Final = 1
 _HEADER_BYTES: Final = 5
@@ -53,7 +53,7 @@ class Codec(Generic[T]):
             packed = _encode(value)
         except UnicodeEncodeError as error:
             raise Malformed(f"a string is not valid Unicode: {error.reason}") from None
-        return b"%c%b%b" % (FORMAT_VERSION, zlib.crc32(packed).to_bytes(4, "big"), packed)
+        return b"%c%b%b" % (FORMAT_VERSION, crc32(packed).to_bytes(4, "big"), packed)
 
     def decode(self, data: Any) -> T:
         """Return the value of encoded bytes.
@@ -70,7 +70,7 @@ class Codec(Generic[T]):
         if data[0] != FORMAT_VERSION:
             raise Malformed(f"format version {data[0]}, this is {FORMAT_VERSION}")
         packed = memoryview(data)[_HEADER_BYTES:]
-        if zlib.crc32(packed) != int.from_bytes(data[1:_HEADER_BYTES], "big"):
+        if crc32(packed) != int.from_bytes(data[1:_HEADER_BYTES], "big"):
             raise Malformed("the checksum does not match")
         try:
             if self._validate is not None:

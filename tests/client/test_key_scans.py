@@ -22,7 +22,7 @@ from twisted_kv.client.key_scans import (
 )
 from twisted_kv.errors import BadRequest, WrongType
 from twisted_kv.state_machine.commands import RangePage, ReadRange
-from twisted_kv.state_machine.configuration import shard_of
+from twisted_kv.state_machine.key_shards import shard_of
 from twisted_kv.state_machine.migration import Serving
 from twisted_kv.state_machine.range_reads import read_range
 from twisted_kv.state_machine.shard_table import ShardTable

@@ -5,7 +5,7 @@ from __future__ import annotations
 import re
 from pathlib import Path
 
-from twisted_kv.state_machine.configuration import shard_of
+from twisted_kv.state_machine.key_shards import shard_of
 
 PAGE = (Path(__file__).resolve().parents[2] / "docs" / "concepts.md").read_text()
 

@@ -49,7 +49,7 @@ class Redis(Target):
     def feed(self, given: list[Any]) -> Verdict:
         data, step = given
         whole = requests, refused = _parse(data, None, len(data) or 1)
-        for module, size in ((None, step), (HIREDIS, step), (HIREDIS, len(data) or 1)):
+        for module, size in ((None, 1), (None, step), (HIREDIS, step), (HIREDIS, len(data) or 1)):
             other = _parse(data, module, size if len(data) < 3000 else max(size, 777))
             if repr(other) != repr(whole):
                 raise Finding(f"whole: {whole!r}; in pieces of {size} with {module}: {other!r}")

@@ -8,6 +8,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 from resp_client import pack
 
+from twisted_kv._version import is_compiled
 from twisted_kv.redis import requests
 from twisted_kv.redis.requests import LINE_BYTES_MAX, ProtocolError, RequestParser
 
@@ -39,6 +40,9 @@ def test_requests_arrive_in_any_pieces(sent: list[list[bytes]], step: int) -> No
     [
         (b"*2000000000\r\n", "invalid multibulk length"),
         (b"*x\r\n", "invalid multibulk length"),
+        (b"*01\r\n$1\r\na\r\n", "invalid multibulk length"),
+        (b"*1\r\n$01\r\na\r\n", "invalid bulk length"),
+        (b"*1\r\n$\r\n\r\n", "invalid bulk length"),
         (b"*1\r\n:1\r\n", "expected '$', got ':'"),
         (b"*1\r\n*1\r\n$1\r\na\r\n", "expected '$', got '*'"),
         (b"*1\r\n$-1\r\n", "invalid bulk length"),
@@ -71,11 +75,16 @@ def test_limits_are_lower_before_authentication(module: Any) -> None:
     assert len(parser.take()[0]) == 12
 
 
+@pytest.mark.pure
+@BOTH
+def test_usual_requests_take_the_fast_way(module: Any, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(RequestParser, "_take_one", lambda *_: None)
+    sent = [[b"GET", b""], [b"SET", b"k", b"\r\n" * 5000]]
+    assert parse(module, b"".join([pack(*words) for words in sent]) + b"*1\r\n$1") == sent
+
+
 def test_hiredis_is_used_but_gets_no_long_array(monkeypatch: pytest.MonkeyPatch) -> None:
     """It would allocate the declared length."""
-    assert requests.HIREDIS is hiredis
-    with monkeypatch.context() as patch:
-        patch.setattr(RequestParser, "_take_one", lambda *_: None)
-        assert parse(hiredis, pack("GET", "k")) == [[b"GET", b"k"]]
+    assert requests.HIREDIS is (None if is_compiled() else hiredis)
     monkeypatch.setattr(hiredis, "Reader", None)
     assert parse(hiredis, b"*1\r\n*999999999\r\n") == ["expected '$', got '*'"]

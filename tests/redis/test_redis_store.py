@@ -35,3 +35,22 @@ def test_a_refused_set_of_a_pipeline_leaves_the_others(server: SimulatedRedis, d
     first, refused, last = client.ask_all(["SET", "b", 4], ["SET", "k" * 5000, 5], ["SET", "c", 6])
     assert (first, refused[:16], last) == ("OK", "-ERR the key has", "OK")
     assert client.ask(["MGET", "a", "b", "c"]) == [b"3", b"4", b"6"]
+
+
+def test_commands_that_arrive_in_the_next_turn_share_the_transaction(server: SimulatedRedis) -> None:
+    """These are of clients that have just got their replies."""
+    cluster, early, late = server.cluster, server.connect(1), server.connect(1)
+    early.ask("SET a 0")
+    early.send("SET a 1")
+    cluster.clock.callLater(0, late.send, "SET b 1")
+    assert early.replies() == late.replies() == ["OK"]
+    clerk = cluster.clerk()
+    assert len({cluster.run(clerk.entry("{redis:1}" + key)).revision for key in "ab"}) == 1
+
+
+def test_close_ends_the_commands_that_wait_for_their_turn(server: SimulatedRedis) -> None:
+    client = server.connect(1)
+    client.ask("SET a 0")
+    client.send("SET a 1")
+    server.stores[""].close()
+    assert client.transport.value() == b"-ERR this Clerk is closed\r\n"

@@ -8,7 +8,7 @@ from twisted_kv.redis.view import CHANGES_MAX, HANDLED_BYTES_MAX, KEYS_MAX, View
 from twisted_kv.state_machine.key_table import KeyTable
 from twisted_kv.state_machine.transaction_checks import check_parts
 from twisted_kv.state_machine.transaction_execution import execute_transaction
-from twisted_kv.state_machine.transactions import TRANSACTION_RESULTS, TRANSACTIONS
+from twisted_kv.state_machine.transactions import TRANSACTIONS
 
 
 @pytest.mark.parametrize(("count", "changed"), [(1, 0), (128, 127), (129, 0), (129, 128), (KEYS_MAX, 300)])
@@ -21,11 +21,7 @@ def test_nothing_is_written_if_any_used_key_has_changed(count: int, changed: int
     assert check_parts(transaction, 100) is None
     for succeeds in (True, False):
         effect = execute_transaction(transaction, table, 100)
-        result = TRANSACTION_RESULTS.decode(effect.outcome.value)
-        assert (view.has_succeeded(result.succeeded, result.results), len(effect.changed)) == (
-            succeeds,
-            count * succeeds,
-        )
+        assert (view.has_succeeded(effect.outcome.value), len(effect.changed)) == (succeeds, count * succeeds)
         table.change(str(changed), "other")
 
 

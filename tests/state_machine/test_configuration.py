@@ -1,15 +1,10 @@
 """Configurations are immutable, and contain which group has the data of each shard."""
 
 import dataclasses
-import subprocess
-import sys
-import zlib
 from typing import Any
 
 import msgspec
 import pytest
-from hypothesis import given
-from hypothesis import strategies as st
 
 from twisted_kv.state_machine.configuration import (
     Configuration,
@@ -17,8 +12,6 @@ from twisted_kv.state_machine.configuration import (
     ShardOwner,
     empty_configuration,
     next_configuration,
-    shard_of,
-    shards_of,
 )
 
 ONE = GroupEntry(1, 1, ("tcp:a:1",))
@@ -106,47 +99,3 @@ def test_a_configuration_can_be_encoded_and_decoded() -> None:
     )
     for module in (msgspec.msgpack, msgspec.json):
         assert module.decode(module.encode(configuration), type=Configuration) == configuration
-
-
-@given(st.text(), st.integers(1, 4096))
-def test_a_shard_is_in_range_and_follows_the_tag(key: str, shards: int) -> None:
-    assert 0 <= shard_of(key, shards) < shards
-    if "{" not in key:
-        assert shard_of(key, shards) == zlib.crc32(key.encode()) % shards
-
-
-@pytest.mark.parametrize(
-    ("key", "tag"),
-    [
-        ("a{t}b", "t"),
-        ("{t}", "t"),
-        ("a{t}b{u}", "t"),
-        ("a{{t}b", "{t"),
-        ("a}b{t}", "t"),
-        ("a{}b{t}", "a{}b{t}"),
-        ("a{t", "a{t"),
-        ("", ""),
-        ("é{ü}", "ü"),
-    ],
-)
-def test_tags(key: str, tag: str) -> None:
-    """The tag is the text between the first { and the next }, unless it is empty."""
-    assert shard_of(key, 4096) == zlib.crc32(tag.encode()) % 4096
-
-
-@given(st.text("{}ab", max_size=4), st.lists(st.text("{}ab", max_size=3), max_size=4))
-def test_the_shards_of_several_keys_are_those_of_each(prefix: str, ends: list[str]) -> None:
-    keys = [prefix + end for end in ends]
-    assert shards_of(keys, 4096) == [shard_of(key, 4096) for key in keys]
-
-
-def test_the_shard_of_a_key_is_the_same_in_every_process() -> None:
-    """Python's ``hash()`` would differ."""
-    code = "from twisted_kv.state_machine.configuration import shard_of; print(shard_of('key', 128))"
-    printed = {
-        subprocess.run(
-            [sys.executable, "-c", code], env={"PYTHONHASHSEED": seed}, capture_output=True, check=True
-        ).stdout
-        for seed in ("1", "2")
-    }
-    assert printed == {b"%d\n" % shard_of("key", 128)}

@@ -8,7 +8,7 @@ from twisted.internet.task import Clock
 from twisted.python.failure import Failure
 
 from twisted_kv.state_machine.commands import OPENS, READS, SCANS, WRITES, Open, Operation, Read, Scan, Write
-from twisted_kv.state_machine.configuration import shard_of
+from twisted_kv.state_machine.key_shards import shard_of
 from twisted_kv.transport.protocol import KV_OPEN, KV_READ, KV_SCAN, KV_WRITE, WHO
 from twisted_kv.web.slow_requests import KEPT_MAX, SLOW_SECONDS, SlowRequests
 

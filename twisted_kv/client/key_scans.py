@@ -17,8 +17,8 @@ from msgspec.structs import replace
 from twisted_kv.constants import KIB, WIRE_PART_BYTES
 from twisted_kv.errors import BadRequest, WrongType
 from twisted_kv.state_machine.commands import KeyRange, RangePage
-from twisted_kv.state_machine.configuration import has_whole_tag, shard_of
 from twisted_kv.state_machine.key_ranges import end_of_prefix, rest_after
+from twisted_kv.state_machine.key_shards import has_whole_tag, shard_of
 from twisted_kv.state_machine.rows import Value
 
 PAGE_KEYS: Final = 1000

@@ -122,9 +122,12 @@ def make_job(command: Command, request: Request, prefix: str) -> Job:
     if len(request) != arity:
         check_arity(request, arity)
     arguments: list[Any] = request[1:]
+    if places is ONE_KEY:  # as below, faster
+        key = arguments[0] = prefix + request[1].decode("latin-1")
+        return Job(run, arguments, [key])
     if places is None:
         places = scripts.places_of_keys(arguments)
-    stored = arguments[places] = [prefix + key.decode("latin-1") for key in arguments[places]]
+    stored = arguments[places] = [prefix + word.decode("latin-1") for word in arguments[places]]
     return Job(run, arguments, stored)
 
 

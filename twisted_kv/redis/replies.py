@@ -54,6 +54,8 @@ def encode(reply: Reply, protocol: int) -> bytes:
     >>> encode([b"a", 7, None], 2), encode({b"a": None}, 3)
     (b'*3\r\n$1\r\na\r\n:7\r\n$-1\r\n', b'%1\r\n$1\r\na\r\n_\r\n')
     """
+    if reply is OK:
+        return b"+OK\r\n"
     kind = type(reply)
     if kind is bytes:
         return b"$%d\r\n%b\r\n" % (len(reply), reply)

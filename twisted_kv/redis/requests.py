@@ -1,7 +1,7 @@
 """Parses the requests of a connection: arrays of strings, or lines of words ("inline commands").
 
-Source: https://redis.io/docs/latest/develop/reference/protocol-spec/. If hiredis is installed, it parses the requests
-that are short and in the usual form.
+Source: https://redis.io/docs/latest/develop/reference/protocol-spec/. Requests that are short, complete and in the
+usual form take a faster way: hiredis if it is installed, unless this module is compiled, which is faster still.
 """
 
 from __future__ import annotations
@@ -10,6 +10,7 @@ import re
 from importlib import import_module
 from typing import Any, Final, NamedTuple
 
+from twisted_kv._version import is_compiled
 from twisted_kv.constants import KIB, VALUE_BYTES_CEILING
 from twisted_kv.redis.arguments import to_integer
 
@@ -20,6 +21,10 @@ LINE_BYTES_MAX: Final = 64 * KIB
 WINDOW_BYTES: Final = 16 * KIB
 """About so much is parsed at a time."""
 
+_ARRAY: Final = 0x2A  # *
+_STRING: Final = 0x24  # $
+_ZERO: Final = 0x30
+_RETURN: Final = 0x0D
 _KINDS: Final = bytes.maketrans(b"%~>|123456789", b"****000000000")
 """Makes the mark of every collection a star, and every digit 0."""
 _WORD: Final = re.compile(rb"""([^\s"']*+)(?:"((?:\\.|[^"\\])*+)"|'((?:\\'|[^'])*+)')?(?:\s+|\Z)""", re.DOTALL)
@@ -50,7 +55,7 @@ def _import_hiredis() -> Any:
     return module if hasattr(module, "pack_command") else None
 
 
-HIREDIS: Final = _import_hiredis()
+HIREDIS: Final = None if is_compiled() else _import_hiredis()
 
 
 class RequestParser:
@@ -92,9 +97,13 @@ class RequestParser:
         """
         if not self._buffer:
             return []
-        if self._hiredis is not None and is_authenticated and not self._words_missing and (fast := self._take_fast()):
-            return fast
         requests: list[Request] = []
+        if is_authenticated and not self._words_missing:
+            window = bytes(self._buffer[:WINDOW_BYTES])
+            size = _parse_usual(window, requests) if self._hiredis is None else self._parse_by_hiredis(window, requests)
+            if size:
+                del self._buffer[:size]
+                return requests
         limits, end = (LIMITS if is_authenticated else UNAUTHENTICATED_LIMITS), len(self._buffer) - WINDOW_BYTES
         try:
             while not requests or (is_authenticated and len(self._buffer) > end):
@@ -108,26 +117,25 @@ class RequestParser:
                 raise
         return requests
 
-    def _take_fast(self) -> list[Request]:
-        """Return the next requests if hiredis can parse them.
+    def _parse_by_hiredis(self, window: bytes, requests: list[Request]) -> int:
+        """As ``_parse_usual``.
 
         It is a parser of replies: it accepts all types, and allocates any length that is declared. So it gets no long
         collections, and its result counts only if it encodes to the same bytes.
         """
-        window = self._buffer[:WINDOW_BYTES]
         if b"*000" in window.translate(_KINDS):
-            return []
+            return 0
         reader = self._hiredis.Reader()
         reader.feed(window)
         try:
-            requests = [*iter(reader.gets, False)]
-            encoded = b"".join(map(self._hiredis.pack_command, map(tuple, requests)))
+            found = [*iter(reader.gets, False)]
+            encoded = b"".join(map(self._hiredis.pack_command, map(tuple, found)))
         except (self._hiredis.HiredisError, TypeError, ValueError):
-            return []
-        if not (window.startswith(encoded) and all(requests)):
-            return []
-        del self._buffer[: len(encoded)]
-        return requests
+            return 0
+        if not (window.startswith(encoded) and all(found)):
+            return 0
+        requests += found
+        return len(encoded)
 
     def _take_one(self, limits: Limits) -> Request | None:
         """Return the next request, which can be empty; None if more bytes are needed."""
@@ -181,6 +189,35 @@ class RequestParser:
         words = split_words(bytes(self._buffer[:end]))
         del self._buffer[: end + 1]
         return words
+
+
+def _parse_usual(window: bytes, requests: list[Request]) -> int:
+    """Add the arrays of strings with which a window begins to a list; return their size."""
+    size = 0
+    while True:
+        count, position = _parse_header(window, size, _ARRAY)
+        request: Request = []
+        while len(request) < count:
+            length, start = _parse_header(window, position, _STRING)
+            position = start + length + 2
+            if length < 0 or position > len(window):
+                return size
+            request.append(window[start : start + length])
+        if not request:
+            return size
+        requests.append(request)
+        size = position
+
+
+def _parse_header(window: bytes, start: int, mark: int) -> tuple[int, int]:
+    """Return the number in a line of a mark and at most five digits, and the end of the line; -1 for any other line."""
+    number, position, last = 0, start + 1, min(start + 6, len(window) - 2)
+    while position < last and _ZERO <= window[position] <= _ZERO + 9 and (number or position == start + 1):
+        number = 10 * number + window[position] - _ZERO
+        position += 1
+    if start + 1 < position <= last and window[start] == mark and window[position] == _RETURN:
+        return number, position + 2
+    return -1, start
 
 
 def split_words(line: bytes) -> Request:

@@ -13,7 +13,7 @@ from typing import Any, Final
 
 from twisted.internet.defer import Deferred, DeferredList, ensureDeferred
 from twisted.internet.interfaces import IReactorTime
-from twisted.internet.task import deferLater
+from twisted.python.failure import Failure
 
 from twisted_kv.client.clerk import Clerk
 from twisted_kv.client.transactions import check_size
@@ -24,14 +24,12 @@ from twisted_kv.redis.shard_reads import ShardReads
 from twisted_kv.redis.stored_keys import from_stored, to_stored
 from twisted_kv.redis.view import KEYS_MAX, Found, View
 from twisted_kv.state_machine.commands import Entry
-from twisted_kv.state_machine.transactions import TRANSACT, TRANSACTION_RESULTS, TRANSACTIONS
+from twisted_kv.state_machine.transactions import TRANSACT, TRANSACTIONS
 
 STREAK_MAX: Final = 8
 """After so many transactions in a row that have changed the same key, the queue pauses for twice the time of the last
 one. Otherwise the transactions of other servers on this key could fail for ever."""
 PAUSE_SECONDS_MAX: Final = 0.2
-
-_AFTER_FAILURE: Final = "an earlier command on this shard has failed"
 
 
 class Job:
@@ -87,92 +85,132 @@ class ShardQueue:
         reads: reads entries.
         shard: its number.
         now: returns the ms since 1970.
+        start_soon: called when jobs wait; ``start`` must follow.
     """
 
     def __init__(
-        self, clerk: Clerk, reads: ShardReads, shard: int, clock: IReactorTime, now: Callable[[], int]
+        self,
+        clerk: Clerk,
+        reads: ShardReads,
+        shard: int,
+        clock: IReactorTime,
+        now: Callable[[], int],
+        start_soon: Callable[[ShardQueue], None],
     ) -> None:
         self._clerk = clerk
         self._reads = reads
         self._shard = shard
         self._clock = clock
         self._now = now
+        self._start_soon = start_soon
         self._waiting: deque[_Queued] = deque()
+        self._batch: list[_Queued] = []
+        self._jobs_max = KEYS_MAX
+        self._deadline = 0.0
         self._is_running = False
         self._streak = 0
         self._streak_keys: set[str] = set()
         self._paused_until = 0.0
 
-    def add(self, job: Job, replies: Replies, place: int) -> bool:
-        """Queue a job whose reply belongs at this place; return whether ``start`` must be called."""
+    def add(self, job: Job, replies: Replies, place: int) -> None:
+        """Queue a job whose reply belongs at this place."""
         self._waiting.append((job, replies, place))
-        was_running, self._is_running = self._is_running, True
-        return not was_running
+        if not self._is_running:
+            self._is_running = True
+            self._start_soon(self)
 
     def start(self) -> None:
-        """Execute jobs until none is left."""
-        ensureDeferred(self._run())
+        """Execute the next jobs. This runs for every few commands, so it uses callbacks, which cost less."""
+        now = self._clock.seconds()
+        if now < self._paused_until:
+            self._clock.callLater(self._paused_until - now, self.start)
+        else:
+            self._take_batch(now)
+            self._deadline = now + CALL_TIMEOUT_SECONDS
+            self._attempt(({}, True))
 
-    async def _run(self) -> None:
-        while self._waiting:
-            if (pause := self._paused_until - self._clock.seconds()) > 0:
-                await deferLater(self._clock, pause)
-            if batch := self._take_batch():
-                await self._settle(batch)
-        self._is_running = False
-
-    def _take_batch(self) -> list[_Queued]:
-        batch: list[_Queued] = []
-        waiting, keys, now = self._waiting, 0, self._clock.seconds()
-        while waiting:
-            job, replies, place = waiting[0]
+    def _take_batch(self, now: float) -> None:
+        batch, waiting, keys = self._batch, self._waiting, 0
+        while waiting and len(batch) < self._jobs_max:
+            job, replies, place = queued = waiting.popleft()
             keys += len(job.keys)
             if batch and keys > KEYS_MAX:
+                waiting.appendleft(queued)
                 break
             if replies.deadline > now:
-                batch.append(waiting.popleft())
+                batch.append(queued)
             else:
-                waiting.popleft()
                 replies.set(place, translated(Unavailable("earlier commands on this shard took too long")))
-        return batch
 
-    async def _settle(self, batch: list[_Queued]) -> bool:
-        """Execute jobs and store their replies; return False if later ones must not be executed."""
+    def _attempt(self, read: tuple[Found, bool]) -> None:
+        """Run the batch on the keys that were read, and write its changes."""
+        found, is_snapshot = read
+        view = View(found, self._now())
         try:
-            results = await self._execute([job for job, _, _ in batch])
-        except (BadRequest, NotAuthorized) as refusal:
-            if len(batch) == 1:
-                results = [translated(refusal)]
+            results = [job.reply(view) for job, _, _ in self._batch]
+            view.check_size()
+            if not view.is_complete:
+                self._read_again(view)
+            elif is_snapshot and not view.changes:
+                self._on_executed(results)
             else:
-                # Find the job that is refused, by halving.
-                middle = len(batch) // 2
-                if await self._settle(batch[:middle]):
-                    return await self._settle(batch[middle:])
-                _fail(batch[middle:], Unavailable(_AFTER_FAILURE))
-                return False
-        except Exception as error:
+                began = self._clock.seconds()
+                self._commit(view).addCallback(self._on_committed, view, results, began).addErrback(self._on_failed)
+        except Exception:
+            self._on_failed(Failure())  # type: ignore[no-untyped-call]
+
+    def _read_again(self, view: View) -> None:
+        if self._clock.seconds() >= self._deadline:
+            raise Unavailable("others changed these keys all the time")
+        ensureDeferred(self.read(view.needed)).addCallbacks(self._attempt, self._on_failed)
+
+    def _commit(self, view: View) -> Deferred[Any]:
+        """Write the changes, if there are any. Fires with the encoded result of the transaction; None after a put."""
+        key = next(iter(view.changes or view.used))
+        item = view.changes.get(key)
+        if len(view.changes) == 1 and not view.used and item is not None and not item.deadline:
+            return self._clerk.put(key, to_stored(item))
+        encoded = TRANSACTIONS.encode(view.transaction())
+        check_size(len(encoded))
+        if len(encoded) > ENTRY_BYTES_MAX and len(self._batch) > 1:
+            raise ValueTooLarge("too much for one entry of the log")
+        return self._clerk._begin(TRANSACT, key, encoded, None, None)
+
+    def _on_committed(self, encoded: Any, view: View, results: list[Reply], began: float) -> None:
+        if view.has_succeeded(encoded):
+            self._count_streak(view, began)
+            self._on_executed(results)
+        else:
+            self._streak_keys = set()
+            self._read_again(view)
+
+    def _on_executed(self, results: list[Reply]) -> None:
+        self._jobs_max = min(2 * self._jobs_max, KEYS_MAX)
+        for number, (_, replies, place) in enumerate(self._end_batch()):
+            replies.set(place, results[number])
+
+    def _on_failed(self, failure: Failure) -> None:
+        error: Any = failure.value
+        if not isinstance(error, (BadRequest, NotAuthorized)):
             # A write with an unknown outcome could take effect after later commands of its connection.
             later, self._waiting = self._waiting, deque()
-            _fail(batch, error)
-            _fail(later, Unavailable(_AFTER_FAILURE))
-            return False
-        for (_, replies, place), result in zip(batch, results, strict=True):
-            replies.set(place, result)
-        return True
+            _fail(self._end_batch(), error)
+            _fail(later, Unavailable("an earlier command on this shard has failed"))
+        elif len(self._batch) == 1:
+            _fail(self._end_batch(), error)
+        else:
+            # Find the job that is refused, by halving.
+            self._jobs_max = len(self._batch) // 2
+            self._waiting.extendleft(reversed(self._batch))
+            self._end_batch()
 
-    async def _execute(self, jobs: Sequence[Job]) -> list[Reply]:
-        deadline = self._clock.seconds() + CALL_TIMEOUT_SECONDS
-        found: Found = {}
-        is_snapshot = True
-        while True:
-            view = View(found, self._now())
-            results = [job.reply(view) for job in jobs]
-            view.check_size()
-            if view.is_complete and ((is_snapshot and not view.changes) or await self._commit(view, len(jobs))):
-                return results
-            if self._clock.seconds() >= deadline:
-                raise Unavailable("others changed these keys all the time")
-            found, is_snapshot = await self.read([*dict.fromkeys([*found, *view.used])])
+    def _end_batch(self) -> list[_Queued]:
+        """Return the batch, and go on with the jobs that wait."""
+        batch, self._batch = self._batch, []
+        self._is_running = bool(self._waiting)
+        if self._is_running:
+            self._start_soon(self)
+        return batch
 
     async def read(self, keys: Sequence[str]) -> tuple[Found, bool]:
         """Return some keys, and whether they are of one moment."""
@@ -190,27 +228,9 @@ class ShardQueue:
         }
         return found, fields is not None or len(keys) == 1
 
-    async def _commit(self, view: View, job_count: int) -> bool:
-        """Write the changes, if there are any; return False if a key that was used has changed."""
-        began, key = self._clock.seconds(), next(iter(view.changes or view.used))
-        item = view.changes.get(key)
-        if len(view.changes) == 1 and not view.used and item is not None and not item.deadline:
-            await self._clerk.put(key, to_stored(item))
-        else:
-            encoded = TRANSACTIONS.encode(view.transaction())
-            check_size(len(encoded))
-            if len(encoded) > ENTRY_BYTES_MAX and job_count > 1:
-                raise ValueTooLarge("too much for one entry of the log")
-            result = TRANSACTION_RESULTS.decode(await self._clerk._begin(TRANSACT, key, encoded, None, None))
-            if not view.has_succeeded(result.succeeded, result.results):
-                self._streak_keys = set()
-                return False
-        self._count_streak(view, began)
-        return True
-
     def _count_streak(self, view: View, began: float) -> None:
         self._streak += 1
-        self._streak_keys = self._streak_keys & view.changes.keys()
+        self._streak_keys = {key for key in view.changes if key in self._streak_keys}
         if not self._streak_keys:
             self._streak, self._streak_keys = 1, set(view.changes)
         elif self._streak % STREAK_MAX == 0:

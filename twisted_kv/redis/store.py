@@ -12,7 +12,7 @@ from itertools import chain
 from typing import Any
 
 from twisted.internet.defer import Deferred
-from twisted.internet.interfaces import IReactorTime
+from twisted.internet.interfaces import IDelayedCall, IReactorTime
 
 from twisted_kv.client.clerk import Clerk
 from twisted_kv.client.key_scans import KeyScan
@@ -23,7 +23,7 @@ from twisted_kv.redis.shard_queue import Job, Replies, ShardQueue
 from twisted_kv.redis.shard_reads import ShardReads
 from twisted_kv.redis.stored_keys import from_stored, values_of
 from twisted_kv.redis.view import KEYS_MAX, View
-from twisted_kv.state_machine.configuration import shard_of, shards_of
+from twisted_kv.state_machine.key_shards import shard_of, shards_of
 
 
 class Store:
@@ -43,12 +43,17 @@ class Store:
         self._values = ShardReads(clerk, clock, reads_entries=False)
         self._entries = ShardReads(clerk, clock, reads_entries=True)
         self._queues: dict[int, ShardQueue] = {}
+        self._ready: list[ShardQueue] = []
+        self._timer: IDelayedCall | None = None
         self._shards = 0
         self.user_count = 0
 
     def close(self) -> Deferred[None]:
         """End all calls."""
         closed = self._clerk.close()
+        while self._timer is not None:
+            self._timer.cancel()
+            self._start_queues()
         self._values.flush()
         self._entries.flush()
         return closed
@@ -68,11 +73,8 @@ class Store:
         if any(job.keys for job in jobs):
             await self._count_shards()
         replies = Replies(len(jobs), self._clock.seconds() + CALL_TIMEOUT_SECONDS)
-        idle: list[ShardQueue] = []
         for place, job in enumerate(jobs):
-            self._route(job, replies, place, idle)
-        for queue in idle:
-            queue.start()
+            self._route(job, replies, place)
         return await replies.done
 
     async def read_revisions(self, keys: Sequence[str]) -> dict[str, int]:
@@ -110,11 +112,30 @@ class Store:
     def _queue_of(self, shard: int) -> ShardQueue:
         queue = self._queues.get(shard)
         if queue is None:
-            queue = self._queues[shard] = ShardQueue(self._clerk, self._entries, shard, self._clock, self._now)
+            queue = self._queues[shard] = ShardQueue(
+                self._clerk, self._entries, shard, self._clock, self._now, self._start_soon
+            )
         return queue
 
-    def _route(self, job: Job, replies: Replies, place: int, idle: list[ShardQueue]) -> None:
-        """Queue a job, and add the queues that must be started to ``idle``."""
+    def _start_soon(self, queue: ShardQueue) -> None:
+        """Start a queue when the reactor has read its connections once more.
+
+        Clients that have just got replies send their next commands meanwhile. Otherwise they would alternate with the
+        others for ever, and each transaction would have half of the commands.
+        """
+        self._ready.append(queue)
+        if self._timer is None:
+            self._timer = self._clock.callLater(0, self._after_turn)
+
+    def _after_turn(self) -> None:
+        self._timer = self._clock.callLater(0, self._start_queues)
+
+    def _start_queues(self) -> None:
+        ready, self._ready, self._timer = self._ready, [], None
+        for queue in ready:
+            queue.start()
+
+    def _route(self, job: Job, replies: Replies, place: int) -> None:
         keys = job.keys
         if not keys:
             replies.set(place, job.reply(View({}, self._now())))
@@ -123,19 +144,17 @@ class Store:
         if len(keys) > 1:
             is_spread = len(set(shards_of(keys, self._shards))) > 1
             if (is_spread or len(keys) > KEYS_MAX) and job.run in _COMBINATIONS:
-                self._divide(job, replies, place, idle)
+                self._divide(job, replies, place)
                 return
             if is_spread:
                 replies.set(place, RedisError(CROSS_SHARD))
                 return
-        queue = self._queue_of(shard)
-        if queue.add(job, replies, place):
-            idle.append(queue)
+        self._queue_of(shard).add(job, replies, place)
 
-    def _divide(self, job: Job, replies: Replies, place: int, idle: list[ShardQueue]) -> None:
+    def _divide(self, job: Job, replies: Replies, place: int) -> None:
         width = 2 if job.run is string_commands.mset else 1
         if len(job.arguments) % width:
-            self._route(Job(job.run, job.arguments), replies, place, idle)  # for its error
+            self._route(Job(job.run, job.arguments), replies, place)  # for its error
             return
         by_shard: dict[int, list[Any]] = {}
         # Each value is read once, however often it is requested.
@@ -148,7 +167,7 @@ class Store:
         of_parts = Replies(len(parts), replies.deadline)
         of_parts.done.addCallback(_combine, job, parts).addCallback(partial(replies.set, place))
         for number, part in enumerate(parts):
-            self._route(part, of_parts, number, idle)
+            self._route(part, of_parts, number)
 
 
 def _combine(replies: list[Reply], job: Job, parts: Sequence[Job]) -> Reply:

@@ -6,14 +6,22 @@ keys still have the revisions that were read (optimistic concurrency control).
 
 from __future__ import annotations
 
-from collections.abc import Mapping, Sequence
+from collections.abc import Mapping
 from typing import Any, Final
 
 from twisted_kv.constants import MIB
 from twisted_kv.errors import BadRequest, ValueTooLarge
 from twisted_kv.redis.stored_keys import Item, to_stored
 from twisted_kv.state_machine.leases import TTL_MS_MAX
-from twisted_kv.state_machine.transactions import DEPTH_MAX, STEPS_MAX, TRANSACT, Condition, Step, Transaction
+from twisted_kv.state_machine.transactions import (
+    DEPTH_MAX,
+    STEPS_MAX,
+    TRANSACT,
+    TRANSACTION_RESULTS,
+    Condition,
+    Step,
+    Transaction,
+)
 
 KEYS_MAX: Final = (DEPTH_MAX - 1) * STEPS_MAX
 """Keys that are used: each is a condition, and each level of a transaction but the last has some of them."""
@@ -49,9 +57,14 @@ class View:
         return [*self._used]
 
     @property
+    def needed(self) -> list[str]:
+        """The keys to read before the commands run again."""
+        return [*dict.fromkeys([*self._found, *self._used])]
+
+    @property
     def is_complete(self) -> bool:
         """Whether all used keys were read. If not, the commands must run again."""
-        return self._used.keys() <= self._found.keys()
+        return all(key in self._found for key in self._used)
 
     def get(self, key: str) -> Item | None:
         """Return the value of a key; None if it is absent."""
@@ -99,8 +112,12 @@ class View:
             transaction = Transaction(tuple(conditions[first : first + STEPS_MAX]), (inner,))
         return transaction
 
-    def has_succeeded(self, succeeded: bool, results: Sequence[Any]) -> bool:
-        """Return whether all conditions of the transaction have held, given the fields of its result."""
+    def has_succeeded(self, encoded: Any) -> bool:
+        """Return whether all conditions of the transaction have held, given its result; unused if it has none."""
+        if not self._used:
+            return True
+        result = TRANSACTION_RESULTS.decode(encoded)
+        succeeded, results = result.succeeded, result.results
         for _ in range(STEPS_MAX, len(self._used), STEPS_MAX):
             if succeeded:
                 succeeded, results, _ = results[0]  # a TransactionResult, as a list

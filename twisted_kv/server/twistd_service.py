@@ -27,6 +27,7 @@ from twisted_kv.server.sd_notify import SupervisorNotifier, notifier_from
 STOP_SECONDS = 8.0
 """Limit of a stop; the process must end within 10 s of SIGTERM."""
 
+_YOUNG_OBJECTS_MAX: Final = 10_000
 _REPORTED_BYTES: Final = 100
 _DIRECTORIES = re.compile(r"/[^\s:;,]*/")
 
@@ -61,10 +62,12 @@ class StartFailed(SystemExit, Exception):
 def freeze_gc() -> None:
     """Collect garbage once, then exclude all present objects from later collections.
 
-    A full collection would visit all of them each time, and block the reactor meanwhile.
+    A full collection would visit all of them each time, and block the reactor meanwhile. Collections also become rarer:
+    by default, the objects of a few hundred requests in progress cause one after the other.
     """
     gc.collect()
     gc.freeze()
+    gc.set_threshold(_YOUNG_OBJECTS_MAX)
 
 
 class ServerService(Service):

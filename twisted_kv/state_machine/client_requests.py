@@ -32,9 +32,9 @@ from twisted_kv.state_machine.commands import (
     Write,
     WrongGroup,
 )
-from twisted_kv.state_machine.configuration import shard_of, shards_of
 from twisted_kv.state_machine.group_state import GroupState
 from twisted_kv.state_machine.key_ranges import end_of_prefix, range_of
+from twisted_kv.state_machine.key_shards import shard_of, shards_of
 from twisted_kv.state_machine.key_table import KeyTable
 from twisted_kv.state_machine.leases import CHANGE_LEASE
 from twisted_kv.state_machine.migration import Pulling

@@ -1,4 +1,4 @@
-"""Configurations: which group owns which shard, which group owned it before, and to which shard a key belongs.
+"""Configurations: which group owns which shard, and which group owned it before.
 
 Controllers create configurations; groups and Clerks follow them. Beside the assignment itself, a configuration contains
 for each shard the group that has the data and the one before, from which it must be copied. So a group needs no other
@@ -7,7 +7,6 @@ source of information, even if it was down for long or if all groups left in bet
 
 from __future__ import annotations
 
-import zlib
 from collections.abc import Mapping, Sequence
 from functools import cached_property
 from types import MappingProxyType
@@ -15,6 +14,7 @@ from types import MappingProxyType
 import msgspec
 
 from twisted_kv.constants import SHARDS_DEFAULT, VALUE_BYTES_DEFAULT
+from twisted_kv.state_machine.key_shards import shard_of as shard_of
 
 NO_GROUP = 0
 """The gid of a shard without an owner."""
@@ -144,44 +144,3 @@ def with_endpoints(previous: Configuration, moved: GroupEntry, endpoints: tuple[
         members=tuple(updated if member is moved else member for member in previous.members),
         former=tuple(updated if member is moved else member for member in previous.former),
     )
-
-
-def has_whole_tag(prefix: str) -> bool:
-    """Return whether all keys with this prefix have the same tag, so that they are in one shard.
-
-    >>> has_whole_tag("{42}/"), has_whole_tag("{42"), has_whole_tag("user/")
-    (True, False, False)
-    """
-    tag, closing, _ = prefix.partition("{")[2].partition("}")
-    return bool(tag and closing)
-
-
-def shard_of(key: str, shards: int) -> int:
-    """Return the shard of a key: CRC-32 of the key in UTF-8, modulo the number of shards.
-
-    If the key contains text between the first ``{`` and the next ``}``, only this tag is hashed, so keys with the same
-    tag are in the same shard.
-
-    >>> shard_of("{user:7}:name", 128) == shard_of("{user:7}:mail", 128)
-    True
-    >>> shard_of("{}a", 128) == shard_of("{}b", 128)
-    False
-    """
-    opened = key.find("{")
-    if opened >= 0:
-        closed = key.find("}", opened + 1)
-        if closed > opened + 1:
-            key = key[opened + 1 : closed]
-    return zlib.crc32(key.encode()) % shards
-
-
-def shards_of(keys: Sequence[str], shards: int) -> list[int]:
-    """Return the shard of each key, faster than one by one.
-
-    >>> shards_of(["{user:7}:name", "a"], 128) == [shard_of("{user:7}:name", 128), shard_of("a", 128)]
-    True
-    """
-    head = keys[0][: keys[0].find("}") + 1] if len(keys) > 1 else ""
-    if head and has_whole_tag(head) and min(keys).startswith(head) and max(keys).startswith(head):
-        return [shard_of(head, shards)] * len(keys)
-    return [shard_of(key, shards) if "{" in key else zlib.crc32(key.encode()) % shards for key in keys]

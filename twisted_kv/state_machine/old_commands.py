@@ -17,9 +17,9 @@ import msgspec
 
 from twisted_kv.codec import FORMAT_VERSION, Codec
 from twisted_kv.state_machine.commands import GROUP_COMMANDS, RaiseLevel, Write
-from twisted_kv.state_machine.configuration import shards_of
 from twisted_kv.state_machine.feature_level import LevelState
 from twisted_kv.state_machine.group_state import GroupState
+from twisted_kv.state_machine.key_shards import shards_of
 from twisted_kv.state_machine.key_table import KEY_SPACE, REVISION_SPACE, KeyTable
 from twisted_kv.state_machine.migration import Handing, Leaving, Pulling
 from twisted_kv.state_machine.move_commands import Install

@@ -7,9 +7,10 @@ modules know of an operation; CONTRIBUTING.md, "Add an operation", lists what el
 
 from __future__ import annotations
 
-import zlib
 from collections.abc import Callable, Collection, Mapping
 from typing import TYPE_CHECKING, Any, Final, Literal, NamedTuple
+
+from zlib_ng.zlib_ng import crc32
 
 from twisted_kv.constants import KEY_BYTES_MAX
 from twisted_kv.state_machine.outcomes import Done, Outcome, Refused
@@ -162,13 +163,13 @@ def request_digest(operation: Operation) -> int:
     """
     value = operation.value
     # The verb's hash separates ("ab", "c") from ("a", "bc"), and the constant separates text from bytes.
-    before = zlib.crc32(operation.key.encode()) ^ _VERB_HASHES[operation.verb]
+    before = crc32(operation.key.encode()) ^ _VERB_HASHES[operation.verb]
     if isinstance(value, str):
-        return zlib.crc32(value.encode(), before)
-    return before if value is None else zlib.crc32(value, before ^ 0x5BD1E995)
+        return crc32(value.encode(), before)
+    return before if value is None else crc32(value, before ^ 0x5BD1E995)
 
 
-_VERB_HASHES: Final = {verb: zlib.crc32(verb.encode()) for verb in LEVELS}
+_VERB_HASHES: Final = {verb: crc32(verb.encode()) for verb in LEVELS}
 
 
 def size_of(value: Value) -> int:

@@ -9,8 +9,8 @@ from typing import Any, Final
 import msgspec
 
 from twisted_kv.state_machine.commands import OtherRange, RangePage, ReadRange
-from twisted_kv.state_machine.configuration import shard_of, shards_of
 from twisted_kv.state_machine.key_ranges import rest_after
+from twisted_kv.state_machine.key_shards import shard_of, shards_of
 from twisted_kv.state_machine.key_table import KeyTable
 from twisted_kv.state_machine.shard_table import ShardTable
 

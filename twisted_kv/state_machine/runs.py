@@ -6,11 +6,11 @@ runs with the same name, that of the later generation counts.
 
 from __future__ import annotations
 
-import zlib
 from collections.abc import Iterator
 from typing import Any, Final
 
 import msgspec
+from zlib_ng.zlib_ng import crc32
 
 from twisted_kv.codec import Malformed
 from twisted_kv.state_machine.rows import BATCH_BYTES, Batch
@@ -139,4 +139,4 @@ def _crc(
 ) -> int:
     # Names may contain any character.
     header = f"{generation} {shard} {num} {row_count} {len(first)} {len(last)} {space} {kind} {first}{last}"
-    return zlib.crc32(rows, zlib.crc32(header.encode()))
+    return crc32(rows, crc32(header.encode()))

@@ -6,9 +6,9 @@ from typing import Any, Final
 
 from twisted_kv.codec import Malformed
 from twisted_kv.state_machine.commands import Operation, Refused
-from twisted_kv.state_machine.configuration import has_whole_tag, shards_of
 from twisted_kv.state_machine.feature_level import FEATURE_LEVEL
 from twisted_kv.state_machine.key_ranges import common_prefix
+from twisted_kv.state_machine.key_shards import has_whole_tag, shards_of
 from twisted_kv.state_machine.leases import CHANGE_LEASE, LEASE_MAX, TTL_MS_MAX, check_lease_change
 from twisted_kv.state_machine.operations import (
     LEVELS,

@@ -140,7 +140,7 @@ class _Execution:
 
     def _change(self, step: Step) -> Any:
         record = self._record(step.key)
-        old = None if record is None else value_in(record)
+        old = None if record is None or step.verb == "p" else value_in(record)  # a put would not use this copy
         rules = OPERATIONS[step.verb]
         new, outcome = rules.execute(old, step.data if step.text is None else step.text, self._value_bytes_max)
         if not isinstance(outcome, Done):
