@@ -54,7 +54,7 @@ async def nothing(*_):
 @pytest.mark.parametrize(
     ("mistake", "rule", "text"),
     [
-        ("older copies", (member, "read_report", nothing), "with an older copy"),
+        ("older copies", (member.ReportCheck, "run", nothing), "with an older copy"),
         ("needless recovery", (member, "check_recovery", nothing), "although the other controllers do"),
         ("needless recovery", (group_reports.GroupReports, "is_running", lambda *_: False), "whose majority runs"),
     ],

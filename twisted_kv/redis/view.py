@@ -117,7 +117,8 @@ class View:
         if not self._used:
             return True
         result = TRANSACTION_RESULTS.decode(encoded)
-        succeeded, results = result.succeeded, result.results
+        succeeded = result.succeeded
+        results: Sequence[Any] = result.results
         for _ in range(STEPS_MAX, len(self._used), STEPS_MAX):
             if succeeded:
                 succeeded, results, _ = results[0]  # a TransactionResult, as a list
