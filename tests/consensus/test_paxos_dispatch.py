@@ -41,7 +41,8 @@ def test_learners_neither_promise_nor_report_chosen_entries():
     """They only follow and learn."""
     handled = {kind for kind, row in ROUTES.items() if row.handlers[Learner] is not _ignore}
     assert handled == {Accept, Heartbeat, ChosenAnswer, SlotsCompacted}
-    assert {kind for kind, row in ROUTES.items() if row.from_learners} == {Accepted, HeartbeatAck, ChosenRequest}
+    sent = {kind for kind, row in ROUTES.items() if row.from_learners}
+    assert sent == {Accepted, HeartbeatAck, ChosenRequest, BallotRefused}
 
 
 @pytest.mark.parametrize("message", ONE_OF_EACH, ids=lambda message: type(message).__name__)

@@ -3,7 +3,7 @@
 import pytest
 from paxos_single_node import Node, restored, select
 
-from twisted_kv.consensus.paxos.messages import Accept, Accepted, Heartbeat, HeartbeatAck, TakeOver
+from twisted_kv.consensus.paxos.messages import Accept, Accepted, BallotRefused, Heartbeat, HeartbeatAck, TakeOver
 from twisted_kv.consensus.settings import CoreSettings
 from twisted_kv.consensus.types import (
     Entry,
@@ -84,6 +84,14 @@ def test_a_learner_gets_proposals_and_no_quorum_counts_it():
     assert {accept.to for accept in select(Accept, put(node, b"a"))} == {2, 3, -3}
     node.step(Accepted(-3, 1, node.status.term, (2,), 2))
     assert node.status.commit == 1
+
+
+def test_a_leader_steps_down_for_a_learner_with_a_higher_ballot():
+    """Its next ballot is above that one, so the learner can follow."""
+    node = leading()
+    node.step(LearnerSeen(-3))
+    node.step(BallotRefused(-3, 1, 45_003))
+    assert (node.status.role, node.status.term) == (Role.FOLLOWER, 45_003)
 
 
 # ── counting ───────────────────────────────────────────────────────────────────────────────────────

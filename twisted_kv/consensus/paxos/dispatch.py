@@ -171,7 +171,8 @@ ROUTES: Final[dict[type, Route]] = {
     PrePromiseAnswer: _route(BallotPolicy.ANY, pre_candidate=election.handle_pre_promise_answer),
     Prepare: _to_voters(acceptor.handle_prepare),
     Promise: _route(BallotPolicy.ANSWER, candidate=election.handle_promise),
-    BallotRefused: _to_voters(election.handle_ballot_refused),
+    # A learner that has campaigned as a voter can have a higher ballot than the leader, and would never follow it.
+    BallotRefused: _to_voters(election.handle_ballot_refused)._replace(from_learners=True),
     Accept: _from_leader(acceptor.handle_accept),
     Accepted: _to_leader(proposer.handle_accepted),
     Heartbeat: _from_leader(acceptor.handle_heartbeat),
