@@ -2,12 +2,14 @@
 
 from __future__ import annotations
 
+import random
+
 import fake_cluster as fake
 import pytest
 from fake_cluster import FakeCluster, warm
 from hypothesis import given, settings
 from hypothesis import strategies as st
-from twisted.internet.defer import CancelledError, ensureDeferred
+from twisted.internet.defer import CancelledError, ensureDeferred, succeed
 
 from twisted_kv.client.clerk import Clerk
 from twisted_kv.constants import KEY_BYTES_MAX, VALUE_BYTES_CEILING, VALUE_BYTES_DEFAULT
@@ -27,7 +29,17 @@ from twisted_kv.errors import (
 from twisted_kv.interfaces import LostAnswer, NotSent
 from twisted_kv.state_machine.commands import GROUP_COMMANDS, WrongGroup
 from twisted_kv.state_machine.configuration import Configuration, GroupEntry, shard_of
-from twisted_kv.transport.protocol import ANSWERS, CTL_QUERY, KV_OPEN, KV_READ, KV_WRITE, Busy, Outcomes, Rejected
+from twisted_kv.transport.protocol import (
+    ANSWERS,
+    CTL_QUERY,
+    KV_OPEN,
+    KV_READ,
+    KV_WRITE,
+    Busy,
+    Outcomes,
+    Rejected,
+    WrongCluster,
+)
 
 
 @pytest.fixture
@@ -776,6 +788,26 @@ def test_a_clerk_switches_to_a_cluster_that_replaced_its_own(cluster: FakeCluste
     assert cluster.result(clerk.put("k", "v")) is None
     assert (clerk.cluster, clerk._configuration.num) == ("restored", 1)
     assert cluster.result(clerk.get("k")) == "v"
+
+
+def test_the_clerk_of_a_server_uses_no_other_cluster_than_its_own(cluster: FakeCluster):
+    clerk = Clerk(fake.CONTROLLERS, cluster.clock, random.Random(1), cluster.network, "", lambda: "own")
+    with pytest.raises(Unavailable, match="belongs to cluster cluster, not to own"):
+        cluster.result(clerk.put("k", "v"))
+    cluster.name = "own"
+    assert cluster.result(clerk.get("k")) == ""
+
+
+def test_a_new_clerk_waits_while_its_controllers_disagree(cluster: FakeCluster):
+    def vote(endpoint, body):
+        return succeed(ANSWERS.encode(WrongCluster(1, endpoint, "?")))
+
+    clerk, cluster.network._vote = cluster.clerk(), vote
+    with pytest.raises(Unavailable, match="none with a majority"):
+        cluster.result(clerk.put("k", "v"))
+    assert cluster.network.calls == []
+    del cluster.network._vote
+    assert cluster.result(clerk.put("k", "v")) is None
 
 
 def test_a_clerk_that_only_reads_ranges_switches_too(cluster: FakeCluster):

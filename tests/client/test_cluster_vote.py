@@ -9,6 +9,7 @@ from twisted.internet.defer import CancelledError, Deferred, ensureDeferred, fai
 from twisted.logger import capturedLogs
 
 from twisted_kv.client.cluster_vote import find_cluster
+from twisted_kv.errors import Unavailable
 from twisted_kv.interfaces import LostAnswer, NotSent
 from twisted_kv.state_machine.configuration import empty_configuration
 from twisted_kv.state_machine.controller_commands import ConfigurationAnswer
@@ -51,14 +52,18 @@ def vote(*clusters: str) -> tuple[Any, Network]:
         (("old", "ours", "ours"), "ours"),
         (("old", "ours", SILENT, "ours", "ours"), "ours"),
         (("old", REFUSED, REFUSED), "old"),
-        (("old", "ours", REFUSED), "old"),
-        (("ours", "old", SILENT), "ours"),
         ((REFUSED, NO_LEADER), ""),
         (("one",), ""),
     ],
 )
 def test_the_majority_decides(clusters: tuple[str, ...], found: str) -> None:
     assert vote(*clusters)[0] == found
+
+
+@pytest.mark.parametrize("others", [(), (REFUSED,), (SILENT,), ("ours", SILENT, SILENT)])
+def test_without_a_majority_no_cluster_is_chosen_among_several(others: tuple[str, ...]) -> None:
+    failure, _ = vote("old", "ours", *others)
+    assert failure.check(Unavailable) and "none with a majority: c0 to old, c1 to ours" in failure.value.text
 
 
 def test_a_dead_controller_delays_nobody() -> None:
@@ -90,7 +95,7 @@ def test_the_first_release_answers_with_a_configuration() -> None:
 
 @pytest.mark.parametrize(
     ("clusters", "counts"),
-    [(("old", REFUSED, SILENT), [1]), (("old", "ours"), [1]), (("old", "ours", "ours"), []), ((REFUSED, SILENT), [])],
+    [(("old", REFUSED, SILENT), [1]), (("old", "ours", "ours"), []), ((REFUSED, SILENT), [])],
 )
 def test_a_minority_is_trusted_with_a_warning(clusters: tuple[str, ...], counts: list[int]) -> None:
     with capturedLogs() as events:

@@ -320,6 +320,9 @@ def test_a_controller_of_another_cluster_is_reported() -> None:
     assert report["config"]["num"] == 5 and [member["node"] for member in report["controller"]] == [2, 3]
     report = FakeServers(c1={"controller": old, "group": {}}, a={"node": 1}, c2=own["c2"]).status("c1", "c2", "c3")
     assert report["foreign"] == {"c1": "old"}, "one against one: ours has three controllers"
+    assert "other_controllers" not in report
+    report = FakeServers(c1={"controller": old, "group": {}}).status("c1", "c2", "c3")
+    assert report["other_controllers"] == ["c2", "c3"], "only the old one answers"
 
 
 def test_a_configuration_is_unknown_until_the_controllers_have_a_leader() -> None:

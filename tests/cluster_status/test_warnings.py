@@ -9,6 +9,7 @@ from twisted_kv.cluster_status.warnings import OPTIONAL_FIELDS, warning_lines
 def test_every_problem_has_a_message() -> None:
     found: dict[str, Any] = {
         "unconfirmed": True,
+        "other_controllers": ["tcp:h:1", "tcp:i:1"],
         "foreign": {"tcp:g:1": "5f00"},
         "missing_addresses": {7: 3},
         "left": {7: FREE, 8: UNKNOWN},
@@ -34,6 +35,8 @@ def test_every_problem_has_a_message() -> None:
     }
     assert warning_lines(found, [8]) == [
         "the newest configuration is unknown until the controllers have a leader",
+        "WARNING: tcp:h:1, tcp:i:1: no answer, and no controllers of the cluster shown here. Unless they were "
+        "replaced, this is another cluster than yours, such as an old kv-node",
         "tcp:g:1 is a controller of another cluster, 5f00: stop it, or correct the address",
         "group 7 has left and holds nothing more: it may be shut down",
         "group 8 has left and may still be needed: not all tell what they wait for; none of its servers answers",

@@ -11,27 +11,51 @@ from twisted.internet.task import Clock
 
 from twisted_kv.consensus.types import Entry, HardState, Position, Restored
 from twisted_kv.errors import Unavailable
+from twisted_kv.interfaces import LostAnswer
 from twisted_kv.replica.committed_report import ReportCheck, find_committed
+from twisted_kv.state_machine.commands import Done
 from twisted_kv.state_machine.configuration import empty_configuration
 from twisted_kv.state_machine.controller_commands import CONFIGURATION_QUERIES, ConfigurationAnswer, QueryConfiguration
-from twisted_kv.state_machine.members import Members, Membership
-from twisted_kv.transport.protocol import CTL_QUERY, Hello, NotLeading
+from twisted_kv.state_machine.members import Members
+from twisted_kv.transport.protocol import (
+    ANSWERS,
+    CTL_QUERY,
+    INDEX_REQUESTS,
+    PEER_INDEX,
+    Hello,
+    IndexRequest,
+    NotLeading,
+    Rejected,
+)
 
 LOG = Restored(HardState(3, 1), Position(), (Entry(1, 2), Entry(2, 3)))
 QUERY = QueryConfiguration(-1, 7, cluster="cluster", identity="ours")
 REPORTED = ConfigurationAnswer("cluster", empty_configuration(), "ours", committed=(3, 9))
 
 
-def read(answer: Any, restored: Restored = LOG, peers: Any = ()) -> Position | None:
+def read(answer: Any, restored: Restored = LOG, peers: Any = None) -> Position | None:
     def ask(verb: str, body: bytes, timeout: float) -> Any:
         assert (verb, CONFIGURATION_QUERIES.decode(body)) == (CTL_QUERY, QUERY)
         return fail(answer) if isinstance(answer, Exception) else succeed(answer)
 
+    def call(endpoint: str, verb: str, body: bytes, timeout: float) -> Any:
+        assert (verb, INDEX_REQUESTS.decode(body)) == (PEER_INDEX, IndexRequest(7, "ours"))
+        found = peers[endpoint]
+        return fail(found) if isinstance(found, Exception) else succeed(ANSWERS.encode(found))
+
     parts: Any = SimpleNamespace(
-        gid=7, ask_controllers=ask, log_fields={"gid": 7}, peers={}, cluster="cluster", clock=Clock()
+        gid=7,
+        ask_controllers=ask,
+        log_fields={"gid": 7},
+        peers={},
+        network=SimpleNamespace(call=call),
+        clock=Clock(),
     )
-    record: Any = SimpleNamespace(members=Members(identity="ours"), listed={})
-    greetings: Any = SimpleNamespace(ask_all=lambda endpoints: succeed(peers))
+    record: Any = SimpleNamespace(
+        members=Members(identity="ours"), cluster="cluster", listed=dict(enumerate(peers or ()))
+    )
+    hello = Hello("group", 7, 2, "x", "raft", "member", reported=(9, 3))
+    greetings: Any = SimpleNamespace(ask=lambda endpoint: succeed(hello))
     found: list[Position | None] = []
     check = ReportCheck(parts, record, greetings, restored)
     ensureDeferred(check.run()).addCallback(found.append)
@@ -54,13 +78,11 @@ def test_the_report_of_this_group_counts(answer: Any, found: Position) -> None:
     assert read(answer) == found
 
 
-def test_without_the_controllers_only_running_members_of_this_group_count() -> None:
-    def hello(identity: str, reported: tuple[int, int] | None) -> Hello:
-        return Hello("group", 7, 2, "x", "raft", "member", Membership(Members(identity=identity)), reported=reported)
-
-    silent, others = Unavailable("no controller answers"), [None, hello("ours", None), hello("another", (20, 4))]
+def test_without_the_controllers_only_a_confirmed_leader_counts() -> None:
+    silent = Unavailable("no controller answers")
+    others = {"a": NotLeading(2, 0), "b": Rejected(3, "BadRequest", "another group"), "c": LostAnswer()}
     assert read(silent, peers=others) is None
-    assert read(silent, peers=[*others, hello("ours", (0, 0)), hello("ours", (9, 3))]) == Position(9, 3)
+    assert read(silent, peers={**others, "d": Done(8)}) == Position(9, 3)
 
 
 def test_a_new_directory_lacks_nothing() -> None:

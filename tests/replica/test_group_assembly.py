@@ -52,7 +52,7 @@ def test_hazard_46_controllers_of_another_cluster_stop_the_server(task, foreign)
     """It adopts neither their configuration nor their users."""
     logged, errors, [reason] = run(task, c1=foreign, c2=foreign)
     assert (logged, errors) == ([], [Unavailable])
-    assert reason.startswith("this group belongs to cluster C, the controllers to D: correct --controller")
+    assert reason.startswith("each controller belongs to cluster D, this group to another one: correct --controller")
 
 
 @pytest.mark.parametrize("foreign", FOREIGN)

@@ -136,6 +136,24 @@ async def test_an_older_copy_does_not_go_on_alone(lab):
 
 
 @pair_test()
+async def test_without_the_controllers_an_older_copy_does_not_serve_with_a_partner_that_was_away(lab):
+    """Neither of the two knows that the group has gone on."""
+    lab.cluster.copy_directory(lab.server(1))
+    await lab.start(GID, 1)
+    await lab.expect_both()
+    lab.partition([lab.server(2)], [lab.server(1), *lab.controllers])
+    await lab.expect(1, seconds=5.0)
+    await lab.recorded(lab.clerk(), "put", "a", "1")
+    await lab.sleep(15.0)
+    await lab.stop(GID, 1)
+    lab.cluster.restore_copy(lab.server(1))
+    lab.partition([lab.server(1), lab.server(2)], lab.controllers)
+    await lab.start(GID, 1)
+    await lab.sleep(15.0)
+    assert lab.view() is None and lab.status(1)["unchecked"]
+
+
+@pair_test()
 async def test_a_change_that_only_the_leader_has_applied_is_carried_out(lab):
     """Else the backup would go on alone, beside the leader and the new voter."""
     node, endpoint = await add_learner(lab)

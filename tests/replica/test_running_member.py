@@ -90,3 +90,16 @@ def test_without_the_controllers_a_group_survives_restarts_one_by_one_but_not_of
         assert all(inner.running(name).member.status()["unchecked"] for name in inner.groups[100])
         cluster.restart("ctl-1")
         assert cluster.run(clerk.get("key")) == "value"
+
+
+def test_a_restarted_server_knows_its_cluster_before_it_applies_its_log():
+    """Otherwise it would take the report of any controller."""
+    with SimulatedCluster(groups=1, controllers=1) as cluster:
+        inner = cluster._cluster
+        cluster.run(cluster.clerk().put("key", "value"))
+        cluster.pass_time(1)
+        cluster.kill("ctl-1", *inner.groups[100])
+        cluster.restart(name := inner.groups[100][0])
+        cluster.pass_time(5)
+        member = inner.running(name).member
+        assert member.replica is None and member.cluster

@@ -7,7 +7,7 @@ client/sessions.py and client/batcher.py, timeouts in client/pending_calls.py.
 
 from __future__ import annotations
 
-from collections.abc import Collection, Iterable, Iterator, Mapping, Sequence
+from collections.abc import Callable, Collection, Iterable, Iterator, Mapping, Sequence
 from math import inf
 from typing import Any, ClassVar, Final
 from weakref import WeakKeyDictionary
@@ -18,7 +18,7 @@ from twisted.logger import Logger
 from twisted.python.failure import Failure
 
 from twisted_kv.client.coordination_calls import CoordinationCalls
-from twisted_kv.client.failed_attempts import closed_error, failure_text, outcome_unknown
+from twisted_kv.client.failed_attempts import NotReached, closed_error, failure_text, outcome_unknown
 from twisted_kv.client.follower_pages import FollowerPages
 from twisted_kv.client.group_client import GroupClient
 from twisted_kv.client.leader_client import LeaderClient
@@ -39,7 +39,7 @@ from twisted_kv.client.server_search import ServerSearch
 from twisted_kv.client.sessions import Session
 from twisted_kv.client.watch_requests import WatchRequests
 from twisted_kv.constants import VALUE_BYTES_CEILING, VALUE_BYTES_DEFAULT
-from twisted_kv.errors import by_name
+from twisted_kv.errors import Unavailable, by_name
 from twisted_kv.interfaces import INetwork, Random
 from twisted_kv.state_machine.commands import Refused, WrongGroup
 from twisted_kv.state_machine.configuration import Configuration, is_other_cluster, shard_of
@@ -65,6 +65,7 @@ class Clerk(CoordinationCalls):
             the same ids would get each other's results.
         network: is not closed by this object.
         caller: user on whose behalf a server calls (state_machine/users); servers replace it in requests of clients.
+        own_cluster: returns the cluster of the server that calls, if it knows it; then no other one is used.
 
     A subclass may override every method, also if this module is compiled: the methods call each other through ``self``.
 
@@ -81,10 +82,17 @@ class Clerk(CoordinationCalls):
     log: ClassVar[Logger] = Logger()
 
     def __init__(
-        self, controllers: Sequence[str], clock: IReactorTime, random: Random, network: INetwork, caller: str = ""
+        self,
+        controllers: Sequence[str],
+        clock: IReactorTime,
+        random: Random,
+        network: INetwork,
+        caller: str = "",
+        own_cluster: Callable[[], str] = str,
     ) -> None:
         self.caller = caller
         self.cluster = ""
+        self._own_cluster = own_cluster
         self._clock = clock
         self._random = random
         self._network = network
@@ -348,7 +356,8 @@ class Clerk(CoordinationCalls):
     @property
     def _is_replaced(self) -> bool:
         """Whether all controllers belong to another cluster now."""
-        return is_other_cluster(self.cluster, self._controllers.foreign_cluster)
+        is_foreign = is_other_cluster(self.cluster, self._controllers.foreign_cluster)
+        return is_foreign and self.cluster != self._own_cluster()
 
     @property
     def _is_outdated(self) -> bool:
@@ -400,9 +409,14 @@ class Clerk(CoordinationCalls):
                 self._waiting.append(call)
 
     async def _ask_for_newest(self, seconds_max: float) -> Any:
-        if not self.cluster:
-            self.cluster = await self._controllers.find_cluster()
-        return await self._search.ask_for_newest(seconds_max)
+        try:
+            self.cluster = self.cluster or self._own_cluster() or await self._controllers.find_cluster()
+        except Unavailable as undecided:
+            reason = undecided.text
+        else:
+            return await self._search.ask_for_newest(seconds_max)
+        await self._controllers.sleep(min(RETRY_SECONDS, seconds_max))
+        return NotReached(reason)
 
     def _change_cluster(self) -> None:
         """Switch to the cluster that replaced this one at all controllers, as after a restore.

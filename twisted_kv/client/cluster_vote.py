@@ -2,7 +2,7 @@
 
 Another store can listen at the address of a controller, such as an old ``kv-node`` that was started again. It would
 acknowledge writes that no other client can read. So the majority of the given controllers decides. A minority is
-trusted with a warning if the others are silent, as they are after a replacement or a recovery.
+trusted with a warning if all others are silent, as they are after a replacement or a recovery.
 """
 
 from __future__ import annotations
@@ -15,6 +15,7 @@ from twisted.internet.defer import Deferred
 from twisted.logger import Logger
 
 from twisted_kv.codec import Malformed
+from twisted_kv.errors import Unavailable
 from twisted_kv.interfaces import INetwork, LeaderCall
 from twisted_kv.state_machine.controller_commands import CONFIGURATION_QUERIES, ConfigurationAnswer, QueryConfiguration
 from twisted_kv.transport.protocol import ANSWERS, CTL_QUERY, cluster_of
@@ -28,8 +29,10 @@ NO_CLUSTER: Final = "?"
 async def find_cluster(network: INetwork, endpoints: Sequence[str]) -> str:
     """Return the id of the cluster to which most of these controllers belong.
 
-    Of those that answer within a second: of two clusters with as many controllers, the one that is listed first. "": no
-    controller answers, or there is only one, which has to be trusted.
+    Those count that answer within a second. "": no controller answers, or there is only one, which has to be trusted.
+
+    Raises:
+        Unavailable: they belong to different clusters, and none of these has a majority.
     """
     endpoints = [*dict.fromkeys(endpoints)]
     if len(endpoints) == 1:
@@ -55,6 +58,14 @@ async def find_cluster(network: INetwork, endpoints: Sequence[str]) -> str:
     in_order = [cluster for _, cluster in sorted(clusters.items()) if cluster]
     found = max(in_order, key=Counter(in_order).__getitem__, default="")
     if 0 < 2 * in_order.count(found) <= len(endpoints):
+        if len({*in_order}) > 1:
+            named = ", ".join(
+                [f"{endpoints[place]} to {clusters[place]}" for place in sorted(clusters) if clusters[place]]
+            )
+            raise Unavailable(
+                f"the given controllers belong to different clusters, none with a majority: {named}; start the others, "
+                "or stop the wrong one"
+            )
         log.warn(
             "Only {count} of {given} given controllers answered for cluster {cluster}: check that it is yours",
             event="cluster_unconfirmed",

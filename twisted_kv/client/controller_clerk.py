@@ -99,6 +99,7 @@ class ControllerClerk:
         network: is not closed by this object.
         check_endpoint: raises ValueError for an invalid endpoint string.
         caller: user on whose behalf a server calls (state_machine/users); servers replace it in requests of clients.
+        own_cluster: returns the cluster of the server that calls, if it knows it; then no other one is used.
 
     Changes fire with the Configuration that they created, or with the newest one if there was nothing to change. Every
     call can fail with
@@ -122,7 +123,9 @@ class ControllerClerk:
         network: INetwork,
         check_endpoint: Callable[[str], object] = str,
         caller: str = "",
+        own_cluster: Callable[[], str] = str,
     ) -> None:
+        self._own_cluster = own_cluster
         self._caller = caller
         self._check_endpoint = check_endpoint
         self._clock = clock
@@ -349,8 +352,7 @@ class ControllerClerk:
 
     async def _find_cluster(self) -> None:
         """From here on requests name the cluster: an endpoint may belong to another one by mistake."""
-        if not self._cluster:
-            self._cluster = await self._controllers.find_cluster()
+        self._cluster = self._cluster or self._own_cluster() or await self._controllers.find_cluster()
 
     async def _owner(self, gid: int, claimed_by: Collection[str], timeout: float | None) -> Owner:
         deadline = deadline_after(self._clock, timeout, self.timeout)

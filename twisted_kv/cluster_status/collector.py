@@ -46,6 +46,7 @@ async def cluster_status(
     These fields are present only if they are not empty:
 
     - "unconfirmed": the controllers have no leader, so there may be a later configuration than "config"
+    - "other_controllers": given endpoints that are silent and not of this cluster's controllers, if at least half are
     - "foreign": endpoint → cluster of controllers that belong to another cluster
     - "left": gid → state of a group that left (removed_groups)
     - "strangers": servers of another group than the one that lists them, each with endpoint, listed and gid (NO_GROUP:
@@ -103,6 +104,7 @@ class StatusCollector:
         answers = await query_controllers(self._network, self.controllers)
         answers |= await query_all(self._network, unqueried_controllers(answers), "status")
         answers = without_former_controllers(answers)
+        others = [endpoint for endpoint in self.controllers if endpoint not in answers]
         foreign = find_foreign_controllers(answers)
         answers = {endpoint: answer for endpoint, answer in answers.items() if endpoint not in foreign}
         members = [
@@ -147,6 +149,7 @@ class StatusCollector:
         needed = {"controller": members} | {gid: shown[gid] for gid in shown if left.get(gid) != FREE}
         findings = {
             **find_learners({"controller": members, **by_group}, unreachable),
+            "other_controllers": others if 2 * len(others) >= len(self.controllers) else [],
             "alone": [name for name in needed if leader_of(needed[name]).get("alone")],
             "cut_off": [gid for gid in shown if is_confirmed and leader_of(shown[gid]).get("cut_off")],
             "survives": find_survived(needed, unserved),

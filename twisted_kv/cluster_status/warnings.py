@@ -13,6 +13,7 @@ from twisted_kv.state_machine.configuration import NO_GROUP
 OPTIONAL_FIELDS: Final = (
     *(
         "unconfirmed",
+        "other_controllers",
         "foreign",
         "left",
         "strangers",
@@ -44,6 +45,7 @@ def warning_lines(found: Mapping[str, Any], silent: Container[int]) -> list[str]
     """
     return [
         *([UNCONFIRMED] if found.get("unconfirmed") else []),
+        *map(_other_controllers_text, filter(None, [found.get("other_controllers")])),
         *(_foreign_controller_text(endpoint, cluster) for endpoint, cluster in found.get("foreign", {}).items()),
         *(_removed_group_text(gid, state, gid not in silent) for gid, state in found.get("left", {}).items()),
         *map(_wrong_group_text, found.get("strangers", ())),
@@ -85,6 +87,13 @@ def learner_text(server: Mapping[str, Any]) -> str:
     elif "returns" in server:
         state = f" of {to} votes when it has caught up"
     return f"node {server['node']}{state}: {progress if server['answers'] else 'it does not answer'}"
+
+
+def _other_controllers_text(endpoints: Sequence[str]) -> str:
+    return (
+        f"WARNING: {', '.join(endpoints)}: no answer, and no controllers of the cluster shown here. Unless they were "
+        "replaced, this is another cluster than yours, such as an old kv-node"
+    )
 
 
 def _foreign_controller_text(endpoint: str, cluster: str) -> str:

@@ -157,7 +157,7 @@ class ShardQueue:
                 began = self._clock.seconds()
                 self._commit(view).addCallback(self._on_committed, view, results, began).addErrback(self._on_failed)
         except Exception:
-            self._on_failed(Failure())  # type: ignore[no-untyped-call]
+            self._on_failed(Failure())
 
     def _read_again(self, view: View) -> None:
         if self._clock.seconds() >= self._deadline:

@@ -118,7 +118,7 @@ class View:
             return True
         result = TRANSACTION_RESULTS.decode(encoded)
         succeeded = result.succeeded
-        results: Sequence[Any] = result.results
+        results: Any = result.results
         for _ in range(STEPS_MAX, len(self._used), STEPS_MAX):
             if succeeded:
                 succeeded, results, _ = results[0]  # a TransactionResult, as a list

@@ -2,7 +2,7 @@
 
 The leader of a group reports its last committed entry. A server reads the report when it starts, since its directory
 may have been set back to an older copy: without that entry it does not lead (consensus/types.Restored).
-While the controllers are away, it asks the members that run. If none runs, it waits.
+While the controllers are away, it asks the leader of its group. If there is none, it waits.
 """
 
 from __future__ import annotations
@@ -15,13 +15,15 @@ from twisted.internet.defer import Deferred
 from twisted.internet.task import deferLater
 from twisted.logger import Logger
 
+from twisted_kv.codec import Malformed
 from twisted_kv.consensus.types import Position, Restored
 from twisted_kv.constants import TICK_SECONDS
 from twisted_kv.errors import KVError
+from twisted_kv.interfaces import LostAnswer, NotSent
 from twisted_kv.replica.ready_loop import Replica
-from twisted_kv.state_machine.commands import Read
+from twisted_kv.state_machine.commands import Done, Read
 from twisted_kv.state_machine.controller_commands import CONFIGURATION_QUERIES, ConfigurationAnswer, QueryConfiguration
-from twisted_kv.transport.protocol import CTL_QUERY, Hello
+from twisted_kv.transport.protocol import ANSWERS, CTL_QUERY, INDEX_REQUESTS, PEER_INDEX, Hello, IndexRequest
 
 if TYPE_CHECKING:
     from twisted_kv.replica.greetings import Greetings
@@ -60,7 +62,7 @@ class ReportCheck:
         while (reported := await self._read(parts.ask_controllers)) is None and not self._stopped:
             if not self._attempts:
                 log.warn(
-                    "This server waits for the controllers: no member of its group runs, and its directory may be an "
+                    "This server waits for the controllers: its group has no leader, and its directory may be an "
                     "older copy",
                     event="controllers_missing",
                     **parts.log_fields,
@@ -95,16 +97,26 @@ class ReportCheck:
 
     async def _read(self, ask_controllers: AskControllers) -> Position | None:
         parts, identity = self._parts, self._record.members.identity
-        query = QueryConfiguration(-1, parts.gid, cluster=parts.cluster, identity=identity)
+        query = QueryConfiguration(-1, parts.gid, cluster=self._record.cluster, identity=identity)
         with suppress(KVError):
             answer = await ask_controllers(CTL_QUERY, CONFIGURATION_QUERIES.encode(query), READ_SECONDS)
             if isinstance(answer, ConfigurationAnswer):
                 term, index = answer.committed
                 return Position(index, term) if answer.claimed_by in ("", identity) else Position()
-        hellos = await self._greetings.ask_all(sorted({*parts.peers.values(), *self._record.listed.values()}))
-        own = [each for each in hellos if each and each.membership and each.membership.members.identity == identity]
-        reports = [each.reported for each in own if each.reported is not None]
-        return Position(*max(reports)) if reports else None
+        for endpoint in sorted({*parts.peers.values(), *self._record.listed.values()}):
+            hello = await self._greetings.ask(endpoint) if await self._is_leader(endpoint) else None
+            if hello is not None and hello.reported is not None:
+                return Position(*hello.reported)
+        return None
+
+    async def _is_leader(self, endpoint: str) -> bool:
+        """Return whether a majority confirms that a server leads this group; any other may have been paused."""
+        body = INDEX_REQUESTS.encode(IndexRequest(self._parts.gid, self._record.members.identity))
+        try:
+            answer = await self._parts.network.call(endpoint, PEER_INDEX, body, READ_SECONDS)
+            return isinstance(ANSWERS.decode(answer), Done)
+        except (NotSent, LostAnswer, KVError, Malformed):
+            return False
 
 
 async def find_committed(replica: Replica) -> tuple[int, int]:

@@ -125,6 +125,10 @@ class Epochs:
         self._save(partial(self._leave, self._record.members.epoch))
         return self.wait_until_saved()
 
+    def save_cluster(self, cluster: str) -> None:
+        """Save the id of the cluster with the record."""
+        self._save(partial(self._record.save_cluster, cluster))
+
     def wait_until_saved(self) -> Deferred[None]:
         """Fire when all changes so far are on disk."""
         return self._saving.run(lambda: None)

@@ -70,7 +70,7 @@ class GroupAssembly:
         return GroupTasks(self.gid, replica, *calls, self.clock, self.machine, self._asked_at, self._stop, self.stats)
 
     def _on_other_cluster(self, cluster: str) -> None:
-        wrong = f"this group belongs to cluster {self.machine.cluster}, the controllers to {cluster}"
+        wrong = f"each controller belongs to cluster {cluster}, this group to another one"
         advice = "correct --controller, or start the controllers with their own directories, then this server"
         self._stop(StartRefused(f"{wrong}: {advice}"))
 

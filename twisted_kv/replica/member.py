@@ -94,7 +94,7 @@ class Member:
             lambda: None if self._running is None else self._running.checkpoints,
             Snapshots(parts.gid, data, disk, clock, BACKUP_SECONDS_MAX),
             parts.stats,
-            lambda: parts.cluster,
+            lambda: self.cluster,
         )
         self._requests = MemberRequests(parts, self.record, self.greetings, lambda: self.replica)
         self.handlers: Mapping[str, Handler] = {
@@ -126,6 +126,11 @@ class Member:
     def stats(self) -> Stats:
         """The statistics."""
         return self.parts.stats
+
+    @property
+    def cluster(self) -> str:
+        """Id of the cluster; "" until it is known."""
+        return self.record.cluster
 
     @property
     def identity(self) -> str:
@@ -275,7 +280,7 @@ class Member:
             parts.gid,
             parts.node,
             members.identity,
-            parts.cluster,
+            self.cluster,
             members.former_identities,
             members.former_epochs,
             int(parts.machine.status().get("configuration", 0)),

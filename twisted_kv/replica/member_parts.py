@@ -144,11 +144,6 @@ class MemberParts:
     replace_seconds: float = REPLACE_SECONDS_DEFAULT
 
     @property
-    def cluster(self) -> str:
-        """The id of the cluster, as far as the state is loaded and applied; "" before."""
-        return str(self.machine.status().get("cluster", ""))
-
-    @property
     def log_fields(self) -> Mapping[str, Any]:
         """Fields that name this member in log messages."""
         return {"kind": self.kind, "gid": self.gid, "node": self.node}

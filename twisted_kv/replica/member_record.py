@@ -27,6 +27,8 @@ EXCLUDED: Final = "excluded"
 """Name of the fact that marks a directory of a group that was recovered without it; "": this was undone."""
 LEFT: Final = "left"
 """Name of the fact with the last epoch that this directory has left, to end it alone (replica/pair)."""
+CLUSTER: Final = "cluster"
+"""Name of the fact with the id of a group's cluster: a restarted server needs it before it applies its log."""
 EXCLUDED_MESSAGE: Final = (
     "this group was recovered without this server (twisted-kv recover), so it cannot come back with this directory. To "
     "add it again, start it with an empty directory, --join and a new --node"
@@ -65,6 +67,7 @@ class MemberRecord:
         self.members = Members()
         self._was_member = REMOVED_FACT in facts
         self._left = facts.get(LEFT)
+        self._saved_cluster = facts.get(CLUSTER, "")
         if (stored := read_membership(facts)) is not None:
             voters = stored.members.incarnations
             # The record of a group that has never changed contains no endpoints.
@@ -77,6 +80,11 @@ class MemberRecord:
     def phase(self) -> Phase:
         """Whether this directory is a member."""
         return "member" if self.is_in(self.members) else "removed" if self._was_member else "waiting"
+
+    @property
+    def cluster(self) -> str:
+        """The id of the cluster; "" until this directory has been told."""
+        return self._saved_cluster or str(self._parts.machine.status().get("cluster", ""))
 
     @property
     def has_left(self) -> bool:
@@ -109,6 +117,12 @@ class MemberRecord:
         """Save the record that is in memory."""
         assert self.membership is not None
         await self._save_when_there_is_room(partial(self._parts.directory.log.bind, self._facts(self.membership)))
+
+    async def save_cluster(self, cluster: str) -> None:
+        """Save the id of the cluster, unless the directory has it."""
+        if not self._saved_cluster:
+            self._saved_cluster = cluster
+            await self._save_when_there_is_room(partial(self._parts.directory.log.bind, {CLUSTER: cluster}))
 
     async def begin_epoch(self, membership: Membership, restored: Restored) -> None:
         """Save the record of a later epoch, then use it: others rely on what a server says about its epoch.

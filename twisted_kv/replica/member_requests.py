@@ -54,7 +54,7 @@ class MemberRequests(Handlers):
         greetings: Greetings,
         replica: Callable[[], Replica | None],
     ) -> None:
-        super().__init__(parts.node, replica, parts.stats, lambda: parts.cluster)
+        super().__init__(parts.node, replica, parts.stats, lambda: record.cluster)
         self._parts = parts
         self._record = record
         self._greetings = greetings

@@ -103,7 +103,7 @@ class Pair:
         if end is None:
             return Refused("Unavailable", "it has not caught up since it votes, or it is being removed")
         assert self._parts.ask_controllers is not None
-        request = END_EPOCHS.encode(EndEpoch(self._parts.gid, end.following, end.last, is_query, self._parts.cluster))
+        request = END_EPOCHS.encode(EndEpoch(self._parts.gid, end.following, end.last, is_query, self._record.cluster))
         try:
             return await self._parts.ask_controllers(CTL_END_EPOCH, request, ASK_SECONDS)
         except KVError:

@@ -54,21 +54,24 @@ class EtcdSetup:
         """Start to listen."""
         return succeed(None) if self._server is None else self._server.listen()
 
-    def connect(self, controllers: Callable[[], Sequence[str]], users: Callable[[], Users]) -> None:
+    def connect(
+        self, controllers: Callable[[], Sequence[str]], users: Callable[[], Users], cluster: Callable[[], str] = str
+    ) -> None:
         """Serve requests; the directories of the members are open.
 
         Args:
             controllers: returns the client endpoints of the controllers.
             users: returns the current table of users.
+            cluster: as for ``key_clerk``.
         """
         if self._server is not None:
             clerks = ClientCache(
-                lambda caller: key_clerk(controllers(), self._reactor, self._network, caller),
+                lambda caller: key_clerk(controllers(), self._reactor, self._network, caller, cluster),
                 _itself,
                 lambda clerk: clerk._is_busy,
             )
             admins = ClientCache(
-                lambda caller: controller_clerk(controllers(), self._reactor, self._network, caller), _itself
+                lambda caller: controller_clerk(controllers(), self._reactor, self._network, caller, cluster), _itself
             )
             self._clients = (clerks, admins)
             admin_of = partial(_clerk_of, admins) if self._changes_users else None

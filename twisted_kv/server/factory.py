@@ -131,20 +131,26 @@ def _security(settings: Settings) -> TlsContext | None:
         raise StartRefused(error.text) from None
 
 
-def key_clerk(controllers: Sequence[str], reactor: Any, network: INetwork, caller: str = "") -> Clerk:
+def key_clerk(
+    controllers: Sequence[str], reactor: Any, network: INetwork, caller: str = "", cluster: Callable[[], str] = str
+) -> Clerk:
     """Return a Clerk on a shared network, for calls that this server executes for its clients.
 
+    Args:
+        cluster: returns the id of the cluster of a group's server. A controller is among the given ones itself.
     Raises:
         Unavailable: this server knows no controllers yet.
     """
     _check_known(controllers)
-    return Clerk(controllers, reactor, fresh_random(), network, caller)
+    return Clerk(controllers, reactor, fresh_random(), network, caller, cluster)
 
 
-def controller_clerk(controllers: Sequence[str], reactor: Any, network: INetwork, caller: str = "") -> ControllerClerk:
+def controller_clerk(
+    controllers: Sequence[str], reactor: Any, network: INetwork, caller: str = "", cluster: Callable[[], str] = str
+) -> ControllerClerk:
     """Return a ControllerClerk on a shared network, as ``key_clerk``."""
     _check_known(controllers)
-    return ControllerClerk(controllers, reactor, fresh_random(), network, check_endpoint, caller)
+    return ControllerClerk(controllers, reactor, fresh_random(), network, check_endpoint, caller, cluster)
 
 
 def _check_known(controllers: Sequence[str]) -> None:

@@ -65,12 +65,16 @@ def group_server(settings: Settings, reactor: Any, failed: Callable[[Failure], N
         member = assemble_group(settings, reactor, network, failed, directory, web.refusal_counters)
         machine = group_machine(member)
         controllers = KnownControllers(machine, settings.controllers)
-        clerks = ClientCache(partial(key_clerk, controllers, reactor, network), group_functions)
+
+        def cluster() -> str:
+            return member.cluster
+
+        clerks = ClientCache(lambda caller: key_clerk(controllers, reactor, network, caller, cluster), group_functions)
         lag, events = ReactorLag(reactor), RecentEvents()
         announcer = UnjoinedAnnouncer(settings, member.peers, controllers, machine, network, reactor)
         web.set_members(lag, (settings, member), redis=redis.listener)
-        etcd.connect(lambda: controllers, users_of(member))
-        redis.connect(lambda: controllers, users_of(member))
+        etcd.connect(lambda: controllers, users_of(member), cluster)
+        redis.connect(lambda: controllers, users_of(member), cluster)
         own: dict[str, ScriptFunction] = {
             "status": lag.add_to(partial(group_status, member)),
             "loads": partial(group_loads, member, web.slow_requests),

@@ -45,6 +45,7 @@ class RedisSetup:
         self._network = network
         self._refusal_counters = refusal_counters
         self._controllers: Callable[[], Sequence[str]] = tuple
+        self._cluster: Callable[[], str] = str
         self._users: Callable[[], Users] = OutdatedUsers
         self._stores = ClientCache(self._make_store, lambda store: {"store": lambda: store}, _is_used)
         self._factory: RedisFactory | None = None
@@ -59,14 +60,17 @@ class RedisSetup:
         """Fires when the endpoint is bound; fails with StartRefused if that is not possible."""
         return succeed(None) if self._settings.redis is None else ensureDeferred(self._listen(self._settings.redis))
 
-    def connect(self, controllers: Callable[[], Sequence[str]], users: Callable[[], Users]) -> None:
+    def connect(
+        self, controllers: Callable[[], Sequence[str]], users: Callable[[], Users], cluster: Callable[[], str] = str
+    ) -> None:
         """Serve requests; the directories of the members are open.
 
         Args:
             controllers: returns the client endpoints of the controllers.
             users: returns the current table of users.
+            cluster: as for ``key_clerk``.
         """
-        self._controllers, self._users = controllers, users
+        self._controllers, self._users, self._cluster = controllers, users, cluster
 
     def close(self) -> Deferred[None]:
         """Stop listening, and end all connections and calls; also works after a failed start."""
@@ -102,7 +106,7 @@ class RedisSetup:
     def _make_store(self, caller: str) -> Store:
         from twisted_kv.redis.store import Store
 
-        clerk = key_clerk(self._controllers(), self._reactor, self._network, caller)
+        clerk = key_clerk(self._controllers(), self._reactor, self._network, caller, self._cluster)
         return Store(clerk, self._reactor, lambda: time.time_ns() // 1_000_000)
 
 

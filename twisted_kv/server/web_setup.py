@@ -89,12 +89,18 @@ class WebSetup:
             for settings, member in members
         ]
         controllers, reactor, network = partial(_controllers, members), self._reactor, self._network
+
+        def cluster() -> str:
+            return members[0][1].cluster
+
         changes = ServerChanges(controllers, reactor, network)
         administrators = ClientCache(
-            lambda caller: controller_clerk(controllers(), reactor, network, caller),
+            lambda caller: controller_clerk(controllers(), reactor, network, caller, cluster),
             lambda clerk: {**_controller_functions(clerk), **changes.functions(clerk)},
         )
-        readers = ClientCache(lambda caller: key_clerk(controllers(), reactor, network, caller), _key_functions)
+        readers = ClientCache(
+            lambda caller: key_clerk(controllers(), reactor, network, caller, cluster), _key_functions
+        )
         self._clients = (changes, administrators, readers)
         self._web_server.set_members(
             views,
