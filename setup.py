@@ -90,5 +90,7 @@ setup(
     ext_modules=extensions() if IS_REQUESTED else [],
     cmdclass={"build_ext": OptionalBuild},
     # The type checker needs what the package imports.
-    setup_requires=["mypy[mypyc]>=1.19", "mypy-zope>=1.0.14", "twisted>=26.4", "msgspec>=0.20"] if IS_REQUESTED else [],
+    setup_requires=["mypy[mypyc]>=1.19", "mypy-zope>=1.0.14", "twisted>=26.4", "msgspec>=0.20", "zlib-ng>=0.5"]
+    if IS_REQUESTED
+    else [],
 )
