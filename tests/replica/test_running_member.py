@@ -6,8 +6,9 @@ from test_recovery import confirm, recover_from
 from twisted.python.failure import Failure
 
 from twisted_kv.errors import StartRefused, Unavailable
+from twisted_kv.state_machine.controller_commands import CONFIGURATION_QUERIES, QueryConfiguration
 from twisted_kv.testing import SimulatedCluster
-from twisted_kv.transport.protocol import HELLO, PEER_HELLO, Hello
+from twisted_kv.transport.protocol import ANSWERS, CTL_QUERY, HELLO, PEER_HELLO, Hello, WrongCluster
 
 
 def test_the_consistency_check_follows_its_member(make_group):
@@ -103,3 +104,17 @@ def test_a_restarted_server_knows_its_cluster_before_it_applies_its_log():
         cluster.pass_time(5)
         member = inner.running(name).member
         assert member.replica is None and member.cluster
+
+
+def test_a_restarted_controller_names_its_cluster_without_a_leader():
+    """After a power failure, new clients would otherwise hear only an old kv-node that has started by mistake."""
+    with SimulatedCluster(groups=1) as cluster:
+        inner = cluster._cluster
+        own = inner.report_of(100).cluster
+        cluster.pass_time(1)
+        cluster.kill(*inner.groups[0])
+        cluster.restart("ctl-1")
+        cluster.pass_time(5)
+        query = CONFIGURATION_QUERIES.encode(QueryConfiguration(0, cluster="?"))
+        answer = inner.running("ctl-1").member.handlers[CTL_QUERY](query).result
+        assert inner.report_of(100).cluster == "" and ANSWERS.decode(answer) == WrongCluster(1, own, "?")

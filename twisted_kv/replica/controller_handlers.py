@@ -85,6 +85,7 @@ class ControllerHandlers(Handlers):
         peers: node → endpoint of every controller.
         waits: holds requests for a future configuration.
         wall: returns the seconds since 1970, for the audit log.
+        saved_cluster: returns the id of the cluster while the log is not applied; "" if the directory has none.
     """
 
     def __init__(
@@ -96,8 +97,10 @@ class ControllerHandlers(Handlers):
         waits: LongPolls,
         wall: Callable[[], float],
         counts: Stats | None = None,
+        saved_cluster: Callable[[], str] = str,
     ) -> None:
         super().__init__(node, replica, counts, self._own_cluster)
+        self._saved_cluster = saved_cluster
         self._peers = peers
         self._network = network
         self._long_polls = waits
@@ -258,7 +261,5 @@ class ControllerHandlers(Handlers):
 
     def _own_cluster(self) -> str:
         replica = self._replica()
-        if replica is None:
-            return ""
-        beginning: ConfigurationAnswer = replica.query(QueryConfiguration(0))
-        return beginning.cluster
+        applied: str = "" if replica is None else replica.query(QueryConfiguration(0)).cluster
+        return applied or self._saved_cluster()

@@ -28,7 +28,7 @@ EXCLUDED: Final = "excluded"
 LEFT: Final = "left"
 """Name of the fact with the last epoch that this directory has left, to end it alone (replica/pair)."""
 CLUSTER: Final = "cluster"
-"""Name of the fact with the id of a group's cluster: a restarted server needs it before it applies its log."""
+"""Name of the fact with the id of the cluster: a restarted server needs it before it applies its log."""
 EXCLUDED_MESSAGE: Final = (
     "this group was recovered without this server (twisted-kv recover), so it cannot come back with this directory. To "
     "add it again, start it with an empty directory, --join and a new --node"

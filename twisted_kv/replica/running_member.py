@@ -84,7 +84,7 @@ class RunningMember:
         self._record = record = server.record
         self._group = cast(GroupMachine, parts.machine) if parts.kind == "group" else None
         self._controllers_num = 0 if self._group is None else self._group.controllers.num
-        self._cluster = ""
+        self._knows_cluster = False
         self._watched: set[tuple[NodeID, str]] = set()
         self._led_since: float | None = None
         self._role_since = 0.0
@@ -217,9 +217,9 @@ class RunningMember:
         self.checkpoints.on_applied(entries)
         self._reconciler.poke()
         self._server.long_polls.check()
-        if self._group is not None and self._group.cluster != self._cluster:
-            self._cluster = self._group.cluster
-            self._epochs.save_cluster(self._cluster)
+        if not self._knows_cluster and (cluster := self._record.cluster):
+            self._knows_cluster = True
+            self._epochs.save_cluster(cluster)
         if self._group is not None and self._group.controllers.num != self._controllers_num:
             # After a restart the log is applied only when there is a leader, for which a pair needs the controllers.
             self._controllers_num = self._group.controllers.num

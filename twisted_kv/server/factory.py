@@ -178,14 +178,16 @@ def assemble_controller(
 
     def handlers(replica: Callable[[], Replica | None], long_polls: LongPolls) -> Mapping[str, Handler]:
         warn_about_ineffective_options(settings, machine, long_polls)
-        return ControllerHandlers(settings.node, replica, peers, network, long_polls, time.time, stats).handlers
+        parts = settings.node, replica, peers, network, long_polls, time.time, stats
+        return ControllerHandlers(*parts, lambda: member.cluster).handlers
 
     def tasks(replica: Replica) -> Tasks:
         return ControllerTasks(replica, random, shards, value_bytes_max)
 
-    return _member(
+    member: Member = _member(
         settings, "controller", peers, machine, reactor, network, random, stats, handlers, tasks, failed, directory
     )
+    return member
 
 
 def assemble_group(

@@ -230,8 +230,8 @@ class MemberFactory:
             if gid:
                 return group.make_handlers(replica, long_polls)
             forwards = ForwardingChecker(network, report, self._on_forward_lost, spec.name, self._on_forward)
-            handlers = ControllerHandlers(spec.node, replica, peers, forwards, long_polls, clock.seconds).handlers
-            return forwards.wrap_handlers(handlers)
+            used = spec.node, replica, peers, forwards, long_polls, clock.seconds, stats
+            return forwards.wrap_handlers(ControllerHandlers(*used, lambda: member.cluster).handlers)
 
         def make_tasks(replica: Replica) -> Tasks:
             return group.make_tasks(replica) if gid else ControllerTasks(replica, random, self._options.shards)

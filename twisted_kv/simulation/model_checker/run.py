@@ -1,7 +1,7 @@
 """Runs ``twisted-kv explore``: the plans, the output and the exit status.
 
-A plan limits the number of events so that all states can be visited, mostly within a minute. Without a plan, all of them
-run.
+A plan limits the number of events so that all states can be visited, mostly within a minute. Without a plan, all of
+them run.
 """
 
 from __future__ import annotations

@@ -111,14 +111,11 @@ class OtherCluster(_Mistaken):
         if not (await clerk.query(-1, timeout=CALL_SECONDS)).groups:
             await clerk.join(groups, timeout=CALL_SECONDS)
 
-    def start(self) -> None:
-        self._cluster_id = self._cluster.report_of(self._gid).cluster
-        super().start()
-
     async def _change(self) -> None:
         await self._joined
         strays = self._cluster.strays
-        await self._until(lambda: strays.running["old-group"].machine.cluster)
+        await self._until(lambda: strays.running["old-group"].machine.cluster and self._cluster.report_of(0).cluster)
+        self._cluster_id = self._cluster.report_of(0).cluster
         server = strays.running["old-group" if self._gid else "old-controller"]
         handlers = {verb: partial(self._answer, verb, handler) for verb, handler in server.member.handlers.items()}
         self._world.reach("server of another cluster at an address")
