@@ -69,11 +69,14 @@ def test_a_recovered_group_serves_only_after_some_time() -> None:
 
 
 def test_a_group_without_its_last_entries_does_not_serve() -> None:
-    old = [member | {"missing": 9 - member["node"]} for member in members(1, 2, 3, leader=0, configuration=0)]
+    old = [
+        member | {"last": member["node"], "missing": 9 - member["node"]}
+        for member in members(1, 2, 3, leader=0, configuration=0)
+    ]
     [lack] = find_outages(1, members(1), {7: 3}, {7: old})
     assert lack == {"group": 7, "servers": 3, "voters": 3, "leader": False, "missing": 6}
     assert "last 6 entries" in outage_text(lack)
-    [lack] = find_outages(1, members(1), {7: 3}, {7: [*old[:2], *members(3, leader=0)]})
+    [lack] = find_outages(1, members(1), {7: 3}, {7: [*old[:2], *members(3, leader=0, last=9)]})
     assert "missing" not in lack, "the third one has all"
 
 

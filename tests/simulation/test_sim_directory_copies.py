@@ -3,10 +3,12 @@
 import pytest
 from test_sim_cluster import ClusterSetup
 
+from twisted_kv.cluster_status.availability import find_outages
 from twisted_kv.consensus.types import Entry, HardState, Position, Restored
 from twisted_kv.errors import Unavailable
 from twisted_kv.replica.committed_report import REPORT_SECONDS
 from twisted_kv.simulation.directory_copies import DirectoryCopies
+from twisted_kv.testing import SimulatedCluster
 
 
 @pytest.mark.parametrize("consensus", ["raft", "paxos"])
@@ -118,3 +120,33 @@ def test_outdated_directories_are_noticed_when_the_controllers_start_later(tmp_p
     assert [(status["leader"], status["missing"] >= 9) for status in statuses] == [(0, True)] * 3
     cluster.strays.stop(*names)
     cluster.kill("ctl-1")
+
+
+@pytest.mark.parametrize("consensus", ["raft", "paxos"])
+@pytest.mark.parametrize("is_leader_paused", [False, True])
+def test_an_older_copy_makes_no_majority_with_a_member_that_was_paused(consensus: str, is_leader_paused: bool) -> None:
+    """The paused one has not started again, so it knows nothing of the report."""
+    with SimulatedCluster(groups=1, controllers=1, consensus=consensus) as cluster:
+        inner, clerk = cluster._cluster, cluster.clerk()
+        cluster.run(clerk.put("key", "old"))
+        leader = cluster.leader(100)
+        copied, *others = [name for name in inner.groups[100] if name != leader]
+        paused, complete = (leader, *others) if is_leader_paused else (*others, leader)
+        inner.copy_directory(copied)
+        cluster.restart(copied)
+        cluster.pass_time(2)
+        cluster.partition([paused], [copied, complete])  # else all messages would arrive afterwards
+        inner.pause(paused, frozen=True)
+        for _ in range(20):
+            cluster.run(clerk.put("key", "new"))
+        cluster.pass_time(20)
+        cluster.kill(complete)
+        inner.restore_copy(copied)
+        cluster.restart(copied)
+        cluster.pass_time(3)
+        inner.hub.heal()
+        inner.resume(paused)
+        with pytest.raises(Unavailable):
+            cluster.run(clerk.get("key"))
+        statuses = [inner.running(name).member.status() for name in (copied, paused)]
+        assert find_outages(0, [], {100: 3}, {100: statuses})[-1]["missing"] >= 20

@@ -74,6 +74,16 @@ def count_unowned_shards(config: Mapping[str, Any]) -> int:
     return sum(gid == NO_GROUP for gid in config.get("shards", ()))
 
 
+def _count_missing(members: Members) -> int:
+    """Return how many committed entries no member has. One that was paused does not know of them.
+
+    >>> _count_missing([{"last": 20, "missing": 80}, {"last": 70}])
+    30
+    """
+    longest = max(member.get("last", 0) for member in members)
+    return int(max(member.get("last", 0) + member.get("missing", 0) for member in members) - longest)
+
+
 def _find_outage(name: Any, servers: int, members: Members) -> Outage | None:
     """Return why a group with so many addresses cannot serve; None if it can."""
     others = [member for member in members if member.get("other_group_joined")]
@@ -90,8 +100,7 @@ def _find_outage(name: Any, servers: int, members: Members) -> Outage | None:
         outage["needed"] = needed
     if any(member.get("replicas") == PAIR for member in members):
         outage["pair"] = True
-    lacking = [member.get("missing", 0) for member in members if member.get("role") != "forming"]
-    if voters and not known and (missing := min(lacking, default=0)):
+    if voters and not known and (missing := _count_missing(members)):
         return outage | {"missing": missing}
     if not voters and any(member.get("unchecked") for member in members):
         return outage | {"unchecked": True}

@@ -171,8 +171,8 @@ class RunningMember:
         role = "stopped" if self._stopped else core.role.value
         facts: dict[str, Any] = {"role": role, "term": core.term, "leader": core.leader, "applied": core.applied}
         facts |= {"commit": core.commit, "voter": core.role is not Role.LEARNER, "behind": core.behind}
-        if core.leader == NOBODY and reported > core.last:
-            facts["missing"] = reported - core.last
+        if core.leader == NOBODY:
+            facts |= {"last": core.last, **({"missing": reported - core.last} if reported > core.last else {})}
         if self.replica.disk_full:
             facts["disk_full"] = True
         members = self._record.members

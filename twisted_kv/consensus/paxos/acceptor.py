@@ -48,6 +48,7 @@ def handle_prepare(state: State, role: object, message: Prepare) -> None:
             part,
             len(parts),
             entries,
+            state.reported,
         )
         state.outbox.append(promise)
 

@@ -122,6 +122,8 @@ def _apply_ballot_rules(state: State, route: Route, message: Message) -> bool:
     if ballot < state.ballot:
         acceptor.refuse_ballot(state, message.sender)
         return False
+    if ballot < state.reported_ballot:
+        return False  # a leader that was paused; an older copy of a directory has forgotten the later promise
     if ballot > state.ballot or isinstance(state.role, PreCandidate):
         become_follower(state, ballot, message.sender)
     return True

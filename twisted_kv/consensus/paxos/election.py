@@ -92,7 +92,8 @@ def become_leader(state: State, role: Candidate) -> None:
             known = accepted.get(entry.index)
             if entry.index > state.commit and (known is None or known.term < entry.term):
                 accepted[entry.index] = entry
-    if any(index not in accepted for index in range(state.commit + 1, state.reported + 1)):
+    reported = max([state.reported, *[answer.reported for answer in answers]])
+    if any(index not in accepted for index in range(state.commit + 1, reported + 1)):
         become_follower(state, state.ballot)
         return
     barrier = max(accepted, default=state.commit) + 1

@@ -58,6 +58,7 @@ class Promise(_Message, frozen=True, array_like=True, tag="p"):
         boundary: last compacted entry. Slots up to it are chosen, although they are missing in ``entries``.
         part, parts: number of this message, from 0, and of all messages of this promise.
         entries: accepted entries, each with its ballot.
+        reported: a slot that was chosen, as the sender was told; its directory may be an older copy without it.
     """
 
     chosen: WireInt
@@ -65,6 +66,7 @@ class Promise(_Message, frozen=True, array_like=True, tag="p"):
     part: WireInt
     parts: WireInt
     entries: tuple[Entry, ...]
+    reported: WireInt = 0
 
 
 class Accept(_Message, frozen=True, array_like=True, tag="a"):

@@ -24,7 +24,7 @@ class State(CoreState[RoleState]):
         waited: ticks without progress while chosen entries are missing.
         min_needed_slot: no member needs slots below this one.
         epoch_start: slot of the entry that began this epoch.
-        reported: a slot that was chosen, as others know.
+        reported, reported_ballot: a slot that was chosen, as others know, and a ballot that a majority had promised.
     """
 
     __slots__ = (
@@ -35,6 +35,7 @@ class State(CoreState[RoleState]):
         "learned_slots",
         "min_needed_slot",
         "reported",
+        "reported_ballot",
         "slots",
         "waited",
     )
@@ -61,7 +62,7 @@ class State(CoreState[RoleState]):
         self.waited = 0
         self.min_needed_slot = 1
         self.epoch_start = restored.epoch_start.index
-        self.reported = restored.reported.index
+        self.reported, self.reported_ballot = restored.reported.index, restored.reported.term
 
     @property
     def current_term(self) -> int:

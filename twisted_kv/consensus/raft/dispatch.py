@@ -118,6 +118,8 @@ def _apply_term_rules(state: State, route: Route, message: Message) -> bool:
         if policy in (TermPolicy.FROM_LEADER, TermPolicy.VOTE_REQUEST):
             state.outbox.append(NewerTerm(state.node, message.sender, state.term))
         return policy is TermPolicy.PRE_VOTE_ANSWER
+    if policy is TermPolicy.FROM_LEADER and term < state.reported[0]:
+        return False  # a leader that was paused; an older copy of a directory has forgotten the later term
     if term > state.term:
         if isinstance(message, VoteRequest) and not message.transfer and leadership.has_active_leader(state):
             return False
