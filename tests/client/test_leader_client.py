@@ -377,6 +377,14 @@ def test_a_server_of_another_group_is_skipped(cluster: FakeCluster, client: Lead
     assert isinstance(answers[-1], Rejected) and answers[-1].error == "BadRequest"
 
 
+def test_a_server_without_a_configuration_is_not_taken_for_the_leader(cluster: FakeCluster, client: LeaderClient):
+    """It may be a new group of one with this gid, at the address of a member."""
+    unconfigured = Outcomes(1, (WrongGroup(0, 0),))
+    assert attempt(cluster, client, fake.answering(unconfigured)) == unconfigured
+    attempt(cluster, client)
+    assert attempted_endpoints(cluster) == ["g1a", "g1b"]
+
+
 def test_who_names_the_group_that_was_asked_does_not_belong_to_it(cluster: FakeCluster):
     """Members never do; a server with their address would otherwise be taken for the leader that has lost a shard."""
     client = LeaderClient(["g1a", "g1b"], cluster.clock, Zero(), cluster.network, gid=1)

@@ -266,6 +266,8 @@ class LeaderClient:
                 return self._check_controllers(answer)
         elif kind is Busy:
             self._on_busy(index, answer)
+        elif is_unconfigured(answer):
+            self._try_next(index)  # it may have founded a group of its own, after it has lost its disk
         elif kind is not Rejected:
             if verb not in HELD_SECONDS:
                 self.latency = max(self._clock.seconds() - sent_at, LATENCY_DECAY * self.latency)
@@ -402,5 +404,15 @@ def refers_to(answer: Any, gid: int) -> bool:
     >>> refers_to(Outcomes(1, (WrongGroup(5, 7),)), 7), refers_to(WrongGroup(5, 8), 7)
     (True, False)
     """
-    outcomes = answer.outcomes if type(answer) is Outcomes else (answer,)
-    return bool(outcomes) and all(type(each) is WrongGroup and each.gid == gid for each in outcomes)
+    return {each.gid for each in _turned_away(answer)} == {gid}
+
+
+def is_unconfigured(answer: Any) -> bool:
+    """Return whether a server has executed nothing, because its group has no configuration."""
+    return {each.num for each in _turned_away(answer)} == {0}
+
+
+def _turned_away(answer: Any) -> Sequence[WrongGroup]:
+    """Return the outcomes of an answer if all are WrongGroup, else none."""
+    outcomes: Sequence[Any] = answer.outcomes if type(answer) is Outcomes else (answer,)
+    return outcomes if all(type(each) is WrongGroup for each in outcomes) else ()
