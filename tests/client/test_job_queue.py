@@ -15,7 +15,7 @@ from twisted_kv.testing import SimulatedCluster
 
 @pytest.fixture(scope="module")
 def cluster() -> Iterator[SimulatedCluster]:
-    with SimulatedCluster(seed=3, groups=2, controllers=1, shards=8) as cluster:
+    with SimulatedCluster(seed=6, groups=2, controllers=1, shards=8) as cluster:
         yield cluster
 
 
@@ -156,7 +156,7 @@ def test_a_worker_that_is_cancelled_loses_no_job(cluster: SimulatedCluster) -> N
     for steps in range(0, 60, 3):
         taken = cluster.clerk().queue("cancelled").next()
         cluster.pass_time(steps / 1000)
-        taken.addCallbacks(lambda job: job.give_back(), lambda failure: failure.trap(CancelledError))
+        taken.addCallback(lambda job: job.give_back()).addErrback(lambda failure: failure.trap(CancelledError))
         taken.cancel()
     job = cluster.run(cluster.clerk().queue("cancelled").next())
     assert job.value == "0"
