@@ -23,7 +23,7 @@ def log(*entries, chosen=2, boundary=0):
     return Restored(HardState(1001, chosen), Position(boundary, min(boundary, 1)), tuple(entries))
 
 
-@pytest.mark.parametrize(("is_paxos", "hard_state"), [(False, HardState(1002, 0)), (True, HardState(2002, 4))])
+@pytest.mark.parametrize(("is_paxos", "hard_state"), [(False, HardState(2002, 0)), (True, HardState(2002, 4))])
 def test_the_whole_log_counts_and_the_other_server_becomes_a_learner(is_paxos, hard_state):
     end = end_alone(OWN, TWO, START, log(1, 2, 3), is_paxos)
     members = end.following.members

@@ -50,8 +50,9 @@ def end_alone(
     if following.epoch == members.epoch:
         (other,) = following.incarnations.keys() - {own.node}
         following = following.without_vote_of(other)
-        # The other server may have an entry at this index, but none of this term.
-        end = Position(last.index + 1, next_ballot(own.node, hard_state.term) if is_paxos else hard_state.term + 1)
+        # The other server may have an entry at this index, but none of this term. The next one would not do, also with
+        # Raft: as the only voter of the epoch before, it can have led in terms of which this server has not heard.
+        end = Position(last.index + 1, next_ballot(own.node, hard_state.term))
         hard_state, entry = last_entry(following, end, is_paxos)
         entries.append(entry)
     elif own.node not in following.incarnations:
