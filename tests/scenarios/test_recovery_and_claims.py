@@ -237,3 +237,22 @@ def test_a_controller_that_was_recovered_by_mistake_stops_nobody(consensus: str)
         after = cluster.run(admin.join({100: inner.endpoints(100)}))
         assert (after.num, after.shards) == (3, shards)
         inner.checker.violations.clear()
+
+
+def test_a_group_gets_its_claim_after_its_shards_were_assigned_twice() -> None:
+    """It had left while it was down. No shard of the newest configuration refers to it, but it has their only copy."""
+    with SimulatedCluster(seed=5, groups=2, shards=2) as cluster:
+        inner: Any = cluster._cluster
+        admin, clerk = cluster.controller_clerk(), cluster.clerk()
+        first = cluster.run(admin.query())
+        key = a_key_of(100, first.shards)
+        cluster.run(clerk.put(key, "value"))
+        cluster.kill(*cluster.groups[100])
+        cluster.run(admin.leave([100, 101]))
+        for _ in range(2):
+            cluster.run(admin.leave([101]))
+            newest = cluster.run(admin.join({101: first.groups[101]}))
+        assert [left.gid for left in newest.named_former] == [101]
+        recover_group(cluster, admin, 100, "g100-3", "g100-1", "g100-2")
+        inner.checker.violations.clear()
+        assert cluster.run(clerk.get(key, timeout=60)) == "value"

@@ -22,7 +22,7 @@ class Answer:
         members=(HERE,),
         holders=(ShardOwner(100, 2, 3), ShardOwner(100, 2, 3), ShardOwner(101, 1, 1), None),
         sources=(ShardOwner(101, 1, 1), None, None, None),
-        former=(BACK, LEFT),
+        former=(BACK, LEFT, GroupEntry(102, 1, ("tcp:long-gone:1",))),
     )
 
 

@@ -801,11 +801,11 @@ class ControllerComparison(RuleBasedStateMachine):
 
     @invariant()
     def former_members_are_complete(self) -> None:
-        """``former`` has exactly the groups that left and are still named, with their last endpoints."""
+        """``former`` has exactly the groups that left, with their last endpoints."""
         newest = self.history[-1]
-        named = {(holder.gid, holder.joined) for holder in newest.holders + newest.sources if holder is not None}
+        named = {(member.gid, member.joined) for past in self.history for member in past.members}
         listed = {(member.gid, member.joined) for member in newest.members}
-        assert [(member.gid, member.joined) for member in newest.former] == sorted(named - listed)
+        assert sorted((member.gid, member.joined) for member in newest.former) == sorted(named - listed)
         for member in newest.former:
             lists = [
                 known.endpoints

@@ -7,6 +7,7 @@ import msgspec
 import pytest
 
 from twisted_kv.state_machine.configuration import (
+    FORMER_KEPT,
     Configuration,
     GroupEntry,
     ShardOwner,
@@ -87,10 +88,22 @@ def test_a_gid_that_joins_again_is_another_member() -> None:
     assert rejoined.endpoints_of(ShardOwner(9, 9, 9)) == ()
 
 
-def test_groups_without_data_are_removed_when_they_leave() -> None:
-    first = next_configuration(empty_configuration(1), [ONE, GroupEntry(2, 1, TWO.endpoints)], (1,))
-    second = next_configuration(first, [ONE], (1,))
-    assert second.former == (), "it never had data"
+def test_a_group_that_left_stays_known_when_its_shards_are_assigned_again() -> None:
+    """The first new owner may not have copied them yet."""
+    configuration = next_configuration(empty_configuration(1), [ONE], (1,))
+    for gid in range(2, FORMER_KEPT + 2):
+        configuration = next_configuration(configuration, [GroupEntry(gid, gid, ("e",))], (gid,))
+    assert configuration.endpoints_of(ShardOwner(1, 1, 1)) == ONE.endpoints
+    assert [left.gid for left in configuration.named_former] == [FORMER_KEPT]
+    configuration = next_configuration(configuration, [], (0,))
+    assert [left.gid for left in configuration.former] == [*range(2, FORMER_KEPT + 2)]
+
+
+def test_the_holder_of_a_shard_stays_known_however_many_groups_leave() -> None:
+    configuration = next_configuration(empty_configuration(1), [ONE], (1,))
+    for gid in range(2, FORMER_KEPT + 5):
+        configuration = next_configuration(configuration, [GroupEntry(gid, gid, ("e",))], (0,))
+    assert configuration.former[0] == ONE and len(configuration.former) == FORMER_KEPT + 1
 
 
 def test_a_configuration_can_be_encoded_and_decoded() -> None:

@@ -24,7 +24,15 @@ from scripted_groups import Group, History, carry_out, key_in, put
 from twisted_kv.state_machine.commands import GROUP_COMMANDS, Configure, Done, Entry, Open, Read, Write
 from twisted_kv.state_machine.config_controller import ControllerMachine
 from twisted_kv.state_machine.configuration import shard_of
-from twisted_kv.state_machine.controller_commands import CreateCluster, OpenAdminSession, QueryAudit, QueryConfiguration
+from twisted_kv.state_machine.controller_commands import (
+    AdminCommand,
+    CreateCluster,
+    Join,
+    Leave,
+    OpenAdminSession,
+    QueryAudit,
+    QueryConfiguration,
+)
 from twisted_kv.state_machine.leader_tasks import AskDrop, NextConfiguration, Pull
 from twisted_kv.state_machine.move_commands import PullRows
 from twisted_kv.state_machine.old_commands import OLD_MARK, OldCursor, OldInstall
@@ -125,6 +133,22 @@ def test_an_old_command_after_a_new_one_is_ignored() -> None:
     before = controllers.digest()
     assert controllers.apply(2, old(OpenAdminSession(b"n" * 16))) == Done(False)
     assert controllers.digest() == before
+
+
+@pytest.mark.parametrize(("mark", "former"), [(OLD_MARK, [2]), (b"", [1, 2])])
+def test_old_commands_keep_only_former_groups_to_which_a_shard_refers(mark: bytes, former: list[int]) -> None:
+    """Other controllers have applied them with the old version."""
+    controllers = ControllerMachine()
+
+    def apply(command: Any) -> Any:
+        encoded = GROUP_COMMANDS.encode(command)
+        return controllers.apply(1, mark + encoded[len(mark) :])
+
+    apply(CreateCluster(CLUSTER, 1, 1000))
+    session = apply(OpenAdminSession(b"n" * 16)).value
+    changes = [Join(((1, ("a",)),)), Leave((1,)), Join(((2, ("b",)),)), Leave((2,)), Join(((3, ("c",)),))]
+    answers = [apply(AdminCommand(session, number, number, change)) for number, change in enumerate(changes, 1)]
+    assert [left.gid for left in answers[-1].configuration.former] == former
 
 
 def test_a_shard_without_revisions_stays_above_its_earlier_owners() -> None:

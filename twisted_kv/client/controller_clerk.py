@@ -188,7 +188,7 @@ class ControllerClerk:
         """Change the endpoints of a group; no shard moves.
 
         Args:
-            gid: of a group in the newest configuration, or of one that left and still has data; else NoSuchGroup.
+            gid: of a group in the newest configuration, or of one that left; else NoSuchGroup.
             endpoints: Twisted client endpoint strings of all its servers.
             disclaimed: identity (from ``probe``) of a group of another cluster that was joined by mistake. This revokes
                 its claim to the gid, so that new servers of this cluster, with empty directories, can use it.

@@ -39,7 +39,8 @@ def controller_status(member: IMemberStatus) -> dict[str, Any]:
     - ``version``: of twisted-kv; ``compiled``: whether it runs compiled modules.
     """
     configuration = member.machine.query(QueryConfiguration(-1)).configuration
-    former = {left.gid: list(left.endpoints) for left in configuration.former if left.gid not in configuration.groups}
+    left = [group for group in configuration.named_former if group.gid not in configuration.groups]
+    former = {group.gid: list(group.endpoints) for group in left}
     owners = zip(configuration.shards, configuration.holders, strict=True)
     keepers = sorted({holder.gid for gid, holder in owners if gid == NO_GROUP and holder is not None})
     fields = {"config": plain_configuration(configuration), "former": former, "keepers": keepers}

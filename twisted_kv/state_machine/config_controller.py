@@ -43,7 +43,7 @@ from twisted_kv.state_machine.controller_commands import (
 from twisted_kv.state_machine.feature_level import LEVEL_SPACE, FeatureLevel, LevelState
 from twisted_kv.state_machine.leader_tasks import InitCluster
 from twisted_kv.state_machine.members import RECOVERIES_ROW, RECOVERIES_SPACE, Recoveries, parse_recoveries
-from twisted_kv.state_machine.old_commands import OLD_MARK, controller_rules, raise_old_level, unmarked
+from twisted_kv.state_machine.old_commands import OLD_MARK, controller_rules, raise_old_level, unmarked, with_old_former
 from twisted_kv.state_machine.parted_dict import UnchangedRows
 from twisted_kv.state_machine.rows import MACHINE_SHARD, Batch, ChangedRows, Changes, LoadedRows, Place, Value
 from twisted_kv.state_machine.sessions import Sessions
@@ -330,7 +330,7 @@ class ControllerMachine:
 
     def _append(self, configuration: Configuration) -> None:
         assert configuration.num == len(self._history)
-        self._history.append(configuration)
+        self._history.append(configuration if self._levels.has_begun else with_old_former(configuration))
         self._store_newest()
         self._on_event(ConfigurationCreated(configuration.num, tuple(configuration.groups)))
 

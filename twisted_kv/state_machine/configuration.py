@@ -18,6 +18,8 @@ from twisted_kv.state_machine.key_shards import shard_of as shard_of
 
 NO_GROUP = 0
 """The gid of a shard without an owner."""
+FORMER_KEPT = 100
+"""So many groups that left last stay in ``Configuration.former``, also if no shard refers to them."""
 
 
 def is_other_cluster(own: str, named: str) -> bool:
@@ -60,7 +62,8 @@ class Configuration(msgspec.Struct, frozen=True, array_like=True, dict=True):
             group ever owned the shard.
         sources: for each shard the group that had the data before, from which the holder copies it; None: the shard
             starts empty.
-        former: groups that left and still appear in ``holders`` or ``sources``.
+        former: groups that left, in that order: those in ``holders`` or ``sources``, and the last FORMER_KEPT. A shard
+            can be assigned twice before it is copied once, and its old owner must still be found and readdressed.
         value_bytes_max: largest size of a value in this cluster, the same in all configurations.
     """
 
@@ -85,6 +88,12 @@ class Configuration(msgspec.Struct, frozen=True, array_like=True, dict=True):
         """Return the group with this gid, None if there is none."""
         # Controllers look for each group after every change of their state.
         return self._members_by_gid.get(gid)
+
+    @property
+    def named_former(self) -> tuple[GroupEntry, ...]:
+        """The groups that left, and still appear in ``holders`` or ``sources``."""
+        named = {(owner.gid, owner.joined) for owner in (*self.holders, *self.sources) if owner is not None}
+        return tuple([left for left in self.former if (left.gid, left.joined) in named])
 
     def endpoints_of(self, holder: ShardOwner) -> tuple[str, ...]:
         """Return the last known endpoints of a holder; empty if it is in neither ``members`` nor ``former``."""
@@ -121,18 +130,13 @@ def next_configuration(previous: Configuration, members: Sequence[GroupEntry], s
         if holder is None or (holder.gid, holder.joined) != (owner.gid, owner.joined):
             sources[shard] = holder
             holders[shard] = ShardOwner(owner.gid, owner.joined, num)
-    named = {(holder.gid, holder.joined) for holder in (*holders, *sources) if holder is not None}
-    named -= {(member.gid, member.joined) for member in members}
-    former = [member for member in previous.members + previous.former if (member.gid, member.joined) in named]
-    return Configuration(
-        num=num,
-        shards=tuple(shards),
-        members=tuple(members),
-        holders=tuple(holders),
-        sources=tuple(sources),
-        former=tuple(sorted(former, key=lambda member: (member.gid, member.joined))),
-        value_bytes_max=previous.value_bytes_max,
+    staying = {(member.gid, member.joined) for member in members}
+    left = previous.former + tuple([each for each in previous.members if (each.gid, each.joined) not in staying])
+    following = Configuration(
+        num, tuple(shards), tuple(members), tuple(holders), tuple(sources), left, previous.value_bytes_max
     )
+    kept = {*following.named_former, *left[-FORMER_KEPT:]}
+    return msgspec.structs.replace(following, former=tuple([member for member in left if member in kept]))
 
 
 def with_endpoints(previous: Configuration, moved: GroupEntry, endpoints: tuple[str, ...]) -> Configuration:

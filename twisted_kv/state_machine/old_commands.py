@@ -17,6 +17,7 @@ import msgspec
 
 from twisted_kv.codec import FORMAT_VERSION, Codec
 from twisted_kv.state_machine.commands import GROUP_COMMANDS, RaiseLevel, Write
+from twisted_kv.state_machine.configuration import Configuration
 from twisted_kv.state_machine.feature_level import LevelState
 from twisted_kv.state_machine.group_state import GroupState
 from twisted_kv.state_machine.key_shards import shards_of
@@ -128,6 +129,12 @@ def controller_rules(levels: LevelState) -> ControllerRules:
     level = _LAST_LEVEL if levels.has_begun else levels.old_facts.get(OLD_LEVEL, 0)
     is_last = level == _LAST_LEVEL
     return ControllerRules(quote if level >= _REVISIONS_LEVEL else repr, level >= _REVISIONS_LEVEL, is_last, is_last)
+
+
+def with_old_former(configuration: Configuration) -> Configuration:
+    """Return a configuration as old commands made it: of the groups that left, only those to which a shard refers."""
+    former = sorted(configuration.named_former, key=lambda left: (left.gid, left.joined))
+    return msgspec.structs.replace(configuration, former=tuple(former))
 
 
 class OldGroupCommands:
