@@ -283,7 +283,7 @@ def test_a_recovered_group_gets_no_claim_while_the_former_one_runs(replica):
 
     group.ask(3)
     assert isinstance(give_claim_of("mine"), Busy) and isinstance(give_claim_of("gone"), Busy)
-    group.clock.advance(1)
+    group.clock.advance(REPORT_SECONDS + 1)
     group.ask(3)
     assert "has not lost its majority" in give_claim_of("mine").text
     group.clock.advance(LOST_SECONDS)

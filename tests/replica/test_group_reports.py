@@ -2,6 +2,7 @@ from __future__ import annotations
 
 from twisted.internet.task import Clock
 
+from twisted_kv.constants import CONFIGURATION_HELD_SECONDS
 from twisted_kv.replica.group_reports import LOST_SECONDS, NO_CONFIGURATION, REPORT_SECONDS, GroupReports
 from twisted_kv.state_machine.configuration import Configuration
 from twisted_kv.state_machine.controller_commands import ConfigurationAnswer, QueryConfiguration
@@ -37,9 +38,32 @@ def test_a_group_runs_if_it_asks_again() -> None:
     clock.advance(LOST_SECONDS - REPORT_SECONDS)
     assert reports.is_running("x") is False
     assert reports.is_running("x") is None, "this is another question"
-    clock.advance(1)
+    clock.advance(REPORT_SECONDS + 1)
     asked(reports, 100, 5)
     assert reports.is_running("x") is True
+
+
+def test_a_request_that_was_held_when_the_group_died_does_not_count() -> None:
+    clock = Clock()
+    reports = GroupReports(clock.seconds)
+    assert reports.is_running("x") is None
+    clock.advance(CONFIGURATION_HELD_SECONDS)
+    asked(reports, 100, 5)
+    clock.advance(LOST_SECONDS - 1)
+    assert reports.is_running("x") is None, "the group may still run"
+    clock.advance(1)
+    assert reports.is_running("x") is False
+
+
+def test_requests_since_a_question_that_was_given_up_do_not_count() -> None:
+    clock = Clock()
+    reports = GroupReports(clock.seconds)
+    assert reports.is_running("x") is None
+    clock.advance(3600)
+    asked(reports, 100, 5)
+    assert reports.is_running("x") is None
+    clock.advance(LOST_SECONDS)
+    assert reports.is_running("x") is False
 
 
 def test_the_time_in_which_another_controller_led_does_not_count() -> None:

@@ -58,9 +58,13 @@ class GroupReports:
 
     def is_running(self, identity: str) -> bool | None:
         """Return whether the group of this identity has a leader, and so a majority; None: ask again a little later."""
-        since = self._awaited.setdefault(identity, self._seconds())
-        runs = self._asked.get(identity, -1.0) > since
-        if not runs and self._seconds() < since + LOST_SECONDS:
+        now, asked = self._seconds(), self._asked.get(identity, -1.0)
+        since = self._awaited.setdefault(identity, now)
+        if now > since + 2 * LOST_SECONDS:  # an earlier caller gave up
+            since = self._awaited[identity] = now
+        # A request is counted when it is answered, which can be seconds after its sender has died.
+        runs = asked > since + REPORT_SECONDS
+        if not runs and now < max(since, asked) + LOST_SECONDS:
             return None
         del self._awaited[identity]
         return runs
