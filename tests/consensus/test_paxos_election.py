@@ -99,6 +99,15 @@ def test_no_campaign_while_a_snapshot_is_fetched():
     assert select(Prepare, node.step(SnapshotInstalled(9, 0)))
 
 
+def test_a_leader_that_has_stepped_down_for_a_snapshot_campaigns_as_soon_as_it_has_it():
+    """Otherwise the group has no leader for another election timeout."""
+    node = Node()
+    node.lead()
+    node.step(SlotsCompacted(3, 1, 1001, Position(9, 0)))
+    node.step(SnapshotInstalled(9, 0))
+    assert select(PrePromiseRequest, node.tick())
+
+
 # ── phase 1 ────────────────────────────────────────────────────────────────────────────────────────
 
 

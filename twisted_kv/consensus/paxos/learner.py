@@ -150,6 +150,9 @@ def handle_snapshot_installed(state: State, event: SnapshotInstalled) -> None:
     state.learned_slots = {index for index in state.learned_slots if index > state.commit}
     advance_commit(state)
     state.waited = 0
+    if state.leader == NOBODY:
+        # The campaign of this node has shown that it needs the snapshot; the group waits for it.
+        state.elapsed = state.timeout
 
 
 def handle_snapshot_failed(state: State, event: SnapshotFailed) -> None:
