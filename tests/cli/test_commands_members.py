@@ -5,7 +5,7 @@ from typing import Any
 
 import pytest
 from fake_command_line import CommandLine
-from twisted.internet.defer import Deferred, succeed
+from twisted.internet.defer import CancelledError, Deferred, fail, succeed
 
 from twisted_kv.cli.commands import members
 from twisted_kv.client.controller_clerk import Owner
@@ -204,3 +204,11 @@ def test_a_gid_with_thousands_of_digits_is_refused(command_line: CommandLine) ->
     """Python does not convert such a text."""
     status, _, errors = command_line.run("member", "list", "9" * 5000)
     assert status == 2 and "neither the number of a group" in errors
+
+
+def test_an_interrupted_change_says_how_to_complete_it(
+    command_line: CommandLine, group: Group, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(members, "LeaderPool", lambda *_: lambda *_: fail(CancelledError()))
+    status, _, error = command_line.run("member", "replace", "100", "2", "4=tcp:new:1")
+    assert status == 130 and "give the same command again" in error

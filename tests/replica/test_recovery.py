@@ -246,6 +246,10 @@ def test_entries_of_a_former_leader_do_not_count_as_those_of_the_next_epoch():
             "d1 and d2 belong to different groups",
         ),
         ([survivor(1, []), survivor(2, [], facts={"gid": "8"})], "d1 and d2 belong to different groups"),
+        (
+            [survivor(1, []), survivor(2, [], facts=Membership(FOUNDED.recovered(FOUNDED.voters[1], "new")).facts)],
+            "d2 was recovered already",
+        ),
         ([survivor(1, []), survivor(1, [])], "both belong to node 1"),
         ([survivor(node, []) for node in (1, 2, 5)], "nodes 1, 2, 5 are a majority"),
     ],

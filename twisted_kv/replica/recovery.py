@@ -23,7 +23,7 @@ from twisted_kv.interfaces import IDataStore, ILogStore
 from twisted_kv.replica.lost_servers import LOST_FACT
 from twisted_kv.replica.member_record import EXCLUDED, OUTDATED
 from twisted_kv.state_machine.commands import GROUP_COMMANDS, SetMembers
-from twisted_kv.state_machine.members import GroupMember, Members, Membership, read_membership
+from twisted_kv.state_machine.members import GroupMember, Members, Membership, Relation, read_membership
 from twisted_kv.state_machine.old_commands import unmarked
 
 _MEMBERS: Codec[SetMembers] = Codec(SetMembers)
@@ -138,8 +138,12 @@ def check_survivors(survivors: Sequence[Survivor], again: bool = False) -> None:
     first = survivors[0]
     for other in survivors[1:]:
         same = [other.facts[name] == first.facts[name] for name in ("kind", "gid", "consensus")]
-        if not all(same) or other.members.identity != first.members.identity:
+        relation = first.members.relation_of(other.members)
+        if not all(same) or relation is Relation.OTHER:
             raise StartRefused(f"{first.path} and {other.path} belong to different groups")
+        if relation is not Relation.SAME:
+            later = other if relation is Relation.SUCCESSOR else first
+            raise StartRefused(f"{later.path} was recovered already: start its server, or leave it out and add --again")
         if other.node == first.node:
             raise StartRefused(f"{first.path} and {other.path} both belong to node {first.node}")
     excluded = [each.path for each in survivors if each.facts.get(EXCLUDED)]

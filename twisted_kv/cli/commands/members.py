@@ -8,6 +8,7 @@ from random import Random
 from typing import Any, Final
 
 import click
+from twisted.internet.defer import CancelledError
 
 from twisted_kv.cli import render
 from twisted_kv.cli.command_groups import cli
@@ -98,6 +99,19 @@ def run_member_command(
     return with_servers(options, gid, command)
 
 
+def change_servers(options: ConnectionOptions, change: ServerChange) -> int:
+    """Add, remove or replace a server, and print the servers."""
+
+    async def complete(servers: GroupServers) -> MembersReport:
+        try:
+            return await servers.complete(change)
+        except CancelledError:
+            write_error("interrupted: the change may be made in part; give the same command again to complete it")
+            raise
+
+    return run_member_command(options, change.gid, complete)
+
+
 def write_members(report: MembersReport, as_json: bool) -> None:
     """Print a line for each server: number, endpoint, whether it votes, and how far it is, if the report says so."""
     progress = {each.node: each for each in report.progress}
@@ -157,7 +171,7 @@ def add_member(options: ConnectionOptions, group: int, server: tuple[int, str]) 
     \b
     twisted-kv member add 100 4=tcp:10.0.0.4:7101
     """
-    return run_member_command(options, group, lambda servers: servers.complete(ServerChange(group, server)))
+    return change_servers(options, ServerChange(group, server))
 
 
 @member.command("remove")
@@ -172,7 +186,7 @@ def remove_member(options: ConnectionOptions, group: int, node: int) -> int:
     \b
     twisted-kv member remove 100 2
     """
-    return run_member_command(options, group, lambda servers: servers.complete(ServerChange(group, None, node)))
+    return change_servers(options, ServerChange(group, None, node))
 
 
 @member.command("replace")
@@ -190,8 +204,7 @@ def replace_member(options: ConnectionOptions, group: int, node: int, server: tu
     twisted-kv member replace 100 2 tcp:10.0.0.4:7101
     twisted-kv member replace 100 2 4=tcp:10.0.0.4:7101
     """
-
-    return run_member_command(options, group, lambda servers: servers.complete(ServerChange(group, server, node)))
+    return change_servers(options, ServerChange(group, server, node))
 
 
 @member.command("lead")
