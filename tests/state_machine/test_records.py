@@ -6,7 +6,15 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from twisted_kv.state_machine.commands import Entry
-from twisted_kv.state_machine.records import entry_of, line_length, make_record, next_record, numbers_of, value_in
+from twisted_kv.state_machine.records import (
+    entry_of,
+    line_length,
+    make_record,
+    next_record,
+    numbers_of,
+    value_in,
+    value_size,
+)
 
 VALUES = st.text() | st.binary()
 
@@ -17,6 +25,7 @@ def test_a_record_returns_what_was_stored(value: str | bytes, revision: int, cre
     assert type(record) is type(value)
     assert value_in(record) == value and numbers_of(record) == (revision, created, version)
     assert len(record) == line_length(record) + len(value)
+    assert value_size(record) == len(value.encode() if isinstance(value, str) else value)
     assert entry_of("k", record) == Entry("k", value, revision, created, version)
 
 

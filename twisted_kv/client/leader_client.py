@@ -404,15 +404,20 @@ def refers_to(answer: Any, gid: int) -> bool:
     >>> refers_to(Outcomes(1, (WrongGroup(5, 7),)), 7), refers_to(WrongGroup(5, 8), 7)
     (True, False)
     """
-    return {each.gid for each in _turned_away(answer)} == {gid}
+    turned_away = _turned_away(answer)
+    return len(turned_away) > 0 and all(each.gid == gid for each in turned_away)
 
 
 def is_unconfigured(answer: Any) -> bool:
     """Return whether a server has executed nothing, because its group has no configuration."""
-    return {each.num for each in _turned_away(answer)} == {0}
+    turned_away = _turned_away(answer)
+    return len(turned_away) > 0 and all(each.num == 0 for each in turned_away)
 
 
 def _turned_away(answer: Any) -> Sequence[WrongGroup]:
     """Return the outcomes of an answer if all are WrongGroup, else none."""
     outcomes: Sequence[Any] = answer.outcomes if type(answer) is Outcomes else (answer,)
-    return outcomes if all(type(each) is WrongGroup for each in outcomes) else ()
+    for each in outcomes:
+        if type(each) is not WrongGroup:
+            return ()
+    return outcomes

@@ -24,6 +24,7 @@ from twisted_kv.state_machine.records import (
     line_length,
     next_record,
     value_in,
+    value_size,
 )
 from twisted_kv.state_machine.rows import Value
 
@@ -152,25 +153,29 @@ class KeyTable:
 
         ``keeps_ttl``: whether the key still expires, if it did before.
         """
-        record = None if value is None else next_record(self.records.get(key), value, self.revision + 1)
+        records = self.records.part(key)
+        old = records.get(key)
+        record = None if value is None else next_record(old, value, self.revision + 1)
         if self.history.is_kept or self.expiries.entries:
             self.store_all({key: record}, {} if keeps_ttl else {key: NO_END})
         else:  # the rest of it has nothing to do
             self.revision += 1
-            self.store(key, record)
+            self._replace(records, key, old, record)
 
     def store(self, key: str, record: Value | None) -> None:
         """Store a record, or delete a key (None). ``revision`` must be that of the record already."""
         records = self.records.part(key)
-        old = records.get(key)
+        self._replace(records, key, records.get(key), record)
+
+    def _replace(self, records: dict[str, Value], key: str, old: Value | None, record: Value | None) -> None:
         self._changed_records[key] = record
         if record is not None:
             records[key] = record
-            self.bytes += size_of(record) - line_length(record)
+            self.bytes += value_size(record)
         elif old is not None:
             del records[key]
         if old is not None:
-            self.bytes -= size_of(old) - line_length(old)
+            self.bytes -= value_size(old)
         if (old is None) is not (record is None):
             self.bytes += size_of(key) if old is None else -size_of(key)
             if self._order is not None:

@@ -15,6 +15,7 @@ from __future__ import annotations
 from typing import Final
 
 from twisted_kv.state_machine.commands import Entry
+from twisted_kv.state_machine.operations import size_of
 from twisted_kv.state_machine.rows import Value
 
 FIRST_REVISION: Final = 1
@@ -46,6 +47,13 @@ def value_in(record: Value) -> Value:
 def line_length(record: Value) -> int:
     """Return the length of the line before the value, with its end; in bytes and in characters."""
     return (record.find("\n") if isinstance(record, str) else record.index(b"\n")) + 1
+
+
+def value_size(record: Value) -> int:
+    """Return the size of the value of a record in bytes."""
+    if type(record) is str and record.isascii():
+        return len(record) - record.find("\n") - 1
+    return size_of(record) - line_length(record)
 
 
 def numbers_of(record: Value) -> tuple[int, int, int]:
