@@ -185,15 +185,15 @@ async def test_a_bad_directory_is_one_line(tmp_path, monkeypatch):
         assert f"name {data}, where a kv-node lies" in await refusal(data=group)
         await harness.kill(harness.node)
 
-        set_format(group / "data.sqlite3", 99)
+        data_format = set_format(group / "data.sqlite3", 99)
         assert "format 99" in await refusal()
         with monkeypatch.context() as slow:
             use_sitecustomize(slow, tmp_path, SLOW_DISK)
             assert "format 99" in await refusal()
-            set_format(data / "controller" / "log.sqlite3", 99)
+            log_format = set_format(data / "controller" / "log.sqlite3", 99)
             assert "format 99" in await refusal()
-        set_format(data / "controller" / "log.sqlite3", 1)
-        set_format(group / "data.sqlite3", 1)
+        set_format(data / "controller" / "log.sqlite3", log_format)
+        set_format(group / "data.sqlite3", data_format)
 
         group.chmod(0o777)
         assert "chmod 700" in await refusal()
@@ -210,8 +210,11 @@ async def test_a_bad_directory_is_one_line(tmp_path, monkeypatch):
 
 
 def set_format(file, number):
+    """Return the number that the file had."""
     with closing(sqlite3.connect(file)) as database:
+        (before,) = database.execute("PRAGMA user_version").fetchone()
         database.execute(f"PRAGMA user_version = {number}")
+    return before
 
 
 # ── network input ──────────────────────────────────────────────────────────────────────────────────

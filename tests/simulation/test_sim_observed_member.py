@@ -16,7 +16,7 @@ from twisted_kv.simulation.world import World
 def reached_points(tmp_path_factory):
     """All crash points of a short run, as (crash point, member) in order."""
     world = World(1)
-    options = ClusterOptions(1, {100: 3, 101: 3}, 4, 300, Knobs(chunk_bytes=100))
+    options = ClusterOptions(1, {100: 3, 101: 2}, 4, 300, Knobs(chunk_bytes=100))
     cluster = Cluster(world, str(tmp_path_factory.mktemp("cluster")), options)
     points = []
     cluster.on_crash_point = lambda moment, member: points.append((moment, member))
@@ -58,6 +58,12 @@ def reached_points(tmp_path_factory):
     write()
     wait(admin.join({101: cluster.endpoints(101)}, timeout=30))
     assert world.run_until(lambda: written[200:], 60) and cluster.settle()
+    # One server of two goes on alone, until the other one is back.
+    cluster.kill("g101-2")
+    world.run_for(3)
+    cluster.restart("g101-2")
+    world.run_for(3)
+    assert cluster.settle()
     for name in cluster.alive:
         cluster.kill(name)
     assert cluster.checker.violations == []
