@@ -37,10 +37,11 @@ def test_a_group_runs_if_it_asks_again() -> None:
     assert reports.is_running("x") is None, "its request may have been lost with the former leader"
     clock.advance(LOST_SECONDS - REPORT_SECONDS)
     assert reports.is_running("x") is False
-    assert reports.is_running("x") is None, "this is another question"
-    clock.advance(REPORT_SECONDS + 1)
+    assert reports.is_running("x") is False, "a second caller has waited as long"
+    clock.advance(1)
     asked(reports, 100, 5)
     assert reports.is_running("x") is True
+    assert reports.is_running("x") is None, "the group may have been stopped since"
 
 
 def test_a_request_that_was_held_when_the_group_died_does_not_count() -> None:

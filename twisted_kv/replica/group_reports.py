@@ -60,11 +60,10 @@ class GroupReports:
         """Return whether the group of this identity has a leader, and so a majority; None: ask again a little later."""
         now, asked = self._seconds(), self._asked.get(identity, -1.0)
         since = self._awaited.setdefault(identity, now)
-        if now > since + 2 * LOST_SECONDS:  # an earlier caller gave up
+        if now > since + 2 * LOST_SECONDS:  # that was an earlier question
             since = self._awaited[identity] = now
         # A request is counted when it is answered, which can be seconds after its sender has died.
-        runs = asked > since + REPORT_SECONDS
-        if not runs and now < max(since, asked) + LOST_SECONDS:
-            return None
-        del self._awaited[identity]
-        return runs
+        if asked > since + REPORT_SECONDS:
+            del self._awaited[identity]
+            return True
+        return None if now < max(since, asked) + LOST_SECONDS else False
