@@ -243,7 +243,7 @@ def test_requests_for_another_group_are_refused(group, replica, gid, carried_out
     dropped = decoded(group["shard_drop"](GROUP_COMMANDS.encode(Drop(3, 4, gid))))
     assert len(replica.submitted) == carried_out
     if carried_out:
-        assert (pulled, dropped) == (PullAnswer("gone"), Done(True))
+        assert (pulled, dropped) == (PullAnswer("gone", identity=replica.members.identity), Done(True))
     else:
         assert pulled == dropped == WrongServer(1, 7, 8)
 

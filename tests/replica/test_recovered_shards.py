@@ -20,11 +20,14 @@ from twisted_kv.state_machine.sessions import COUNTER_ROW, counters_after_loss
 from twisted_kv.state_machine.shard import SESSION_SPACE, Shard
 from twisted_kv.transport.protocol import CTL_QUERY, SHARD_PULL
 
+GONE = PullAnswer("gone", identity="nine")
+OTHER_GONE = PullAnswer("gone", identity="another group 9")
+
 
 @pytest.mark.parametrize("older", [0, 4])
 def test_a_recovered_group_gives_up_a_shard_that_only_the_lost_servers_had(older, logged_lines):
     """After a minute, in which a wrong address of the old owner can be corrected. Then its own older copy is used."""
-    env = Env([PULL], **{SHARD_PULL: PullAnswer("gone"), CTL_QUERY: old_owner_at("g")})
+    env = Env([PULL], **{SHARD_PULL: GONE, CTL_QUERY: old_owner_at("g")})
     env.machine.recoveries = Recoveries(identity="me", former_identities=("before",))
     env.machine.older, env.machine.answer = older, LAST
     env.reconciler.start()
@@ -44,7 +47,7 @@ def test_a_recovered_group_gives_up_a_shard_that_only_the_lost_servers_had(older
 @pytest.mark.parametrize("needs_claim", [True, False])
 def test_a_recovered_group_waits_once_for_all_lost_shards_before_it_serves(needs_claim):
     """Each belongs to another configuration, and the group serves nothing until it knows the newest one."""
-    env = Env([PULL], **{SHARD_PULL: PullAnswer("gone"), CTL_QUERY: old_owner_at("g")})
+    env = Env([PULL], **{SHARD_PULL: GONE, CTL_QUERY: old_owner_at("g")})
     env.machine.recoveries = Recoveries(identity="me", former_identities=("before",))
     env.machine.older, env.machine.needs_claim = 0, needs_claim
     env.reconciler.start()
@@ -56,20 +59,30 @@ def test_a_recovered_group_waits_once_for_all_lost_shards_before_it_serves(needs
 
 def test_a_shard_that_was_found_again_is_not_given_up():
     """The first answer came from a wrong address, which was corrected; so may a later one."""
-    env = Env([PULL], **{SHARD_PULL: PullAnswer("gone"), CTL_QUERY: old_owner_at("g")})
+    env = Env([PULL], **{SHARD_PULL: GONE, CTL_QUERY: old_owner_at("g")})
     env.machine.recoveries = Recoveries(identity="me", former_identities=("before",))
     env.machine.older = 0
     env.reconciler.start()
     for state in ("gone", "wait", "gone"):
-        env.client.answers[SHARD_PULL] = PullAnswer(state)
+        env.client.answers[SHARD_PULL] = PullAnswer(state, identity="nine")
         env.clock.pump([0.5] * round(1.5 * LOST_SHARD_SECONDS))
         assert env.group.status(env.clock.seconds()).get("gone") == ([3] if state == "gone" else None)
     assert env.logged() == []
 
 
+def test_a_shard_is_not_given_up_if_another_group_with_the_gid_lacks_it():
+    """The old owner was started with empty directories by mistake; its own ones have the shard."""
+    env = Env([PULL], **{SHARD_PULL: OTHER_GONE, CTL_QUERY: old_owner_at("g")})
+    env.machine.recoveries = Recoveries(identity="me", former_identities=("before",))
+    env.machine.older = 0
+    env.reconciler.start()
+    env.clock.pump([0.5] * round(4 * LOST_SHARD_SECONDS))
+    assert env.logged() == [] and env.group.status(env.clock.seconds())["gone"] == [3]
+
+
 def test_a_shard_that_was_given_up_has_new_sessions():
     """Clients may still use those that the lost servers have opened."""
-    env = Env([PULL], **{SHARD_PULL: PullAnswer("gone"), CTL_QUERY: old_owner_at("g")})
+    env = Env([PULL], **{SHARD_PULL: GONE, CTL_QUERY: old_owner_at("g")})
     env.machine.recoveries = Recoveries(identity="me", former_identities=("before",))
     older = Shard()
     older.sessions.open(b"client")
@@ -97,7 +110,8 @@ def taker_in(num):
     [
         (PullAnswer("wait"), False),
         (PullAnswer("wait", last=True), True),
-        (PullAnswer("gone"), True),
+        (GONE, True),
+        (OTHER_GONE, False),
         (PullAnswer("ahead"), True),
         (Refused("NotAuthorized", "it is for another group"), True),
         (Unavailable("no leader"), False),
@@ -112,7 +126,7 @@ def test_a_copy_that_another_group_has_received_is_deleted(answer, is_deleted):
 
 def test_copies_are_kept_until_the_newest_configuration_is_applied():
     """The shard may come back, and turn out to be lost: then the older copy is all that is left."""
-    env = Env([TAKEN], **{SHARD_PULL: PullAnswer("gone"), CTL_QUERY: taker_in(1)})
+    env = Env([TAKEN], **{SHARD_PULL: GONE, CTL_QUERY: taker_in(1)})
     env.reconciler.poke()
     assert env.logged() == []
     env.machine.applied = AppliedConfiguration("C", True, configuration(1))
@@ -121,13 +135,13 @@ def test_copies_are_kept_until_the_newest_configuration_is_applied():
     assert env.logged() == [Drop(3, 4, 7, 9, "")]
 
 
-def test_new_servers_with_the_gid_are_not_asked():
-    """They never had the shard, and would say that it is gone."""
+def test_new_servers_with_the_gid_are_not_believed():
+    """They never had the shard, and say that it is gone."""
 
     def answer(_, body):
         claimed_by = "nine" if CONFIGURATION_QUERIES.decode(body).num == 1 else "other"
         return ConfigurationAnswer("C", Configuration(members=(GroupEntry(9, 8, ("g",)),)), claimed_by)
 
-    env = Env([TAKEN], **{SHARD_PULL: PullAnswer("gone"), CTL_QUERY: answer})
+    env = Env([TAKEN], **{SHARD_PULL: PullAnswer("gone", identity="other"), CTL_QUERY: answer})
     env.reconciler.poke()
     assert env.logged() == []

@@ -256,3 +256,19 @@ def test_a_group_gets_its_claim_after_its_shards_were_assigned_twice() -> None:
         recover_group(cluster, admin, 100, "g100-3", "g100-1", "g100-2")
         inner.checker.violations.clear()
         assert cluster.run(clerk.get(key, timeout=60)) == "value"
+
+
+def test_a_group_that_was_recovered_keeps_shards_that_another_group_with_the_gid_calls_gone() -> None:
+    """Empty directories had joined, and then the former ones were put back. The only copy was deleted."""
+    with SimulatedCluster(seed=5, groups=2, shards=4) as cluster:
+        inner: Any = cluster._cluster
+        admin = cluster.controller_clerk()
+        cluster.kill(*cluster.groups[100])
+        recover_group(cluster, admin, 100, "g100-3", "g100-1", "g100-2")
+        inner.checker.violations.clear()
+        cluster.run(admin.leave([101]))
+        cluster.pass_time(5)
+        shards = cluster.run(admin.join({101: inner.endpoints(101)}, identities={101: "empty directories"})).shards
+        cluster.pass_time(30)
+        kept = [shard for shard in range(4) if inner.machine("g100-3").older_copy(shard, 99)]
+        assert kept == [shard for shard in range(4) if shards[shard] == 101] != []

@@ -9,6 +9,7 @@ from __future__ import annotations
 from collections.abc import Callable, Iterable, Mapping
 from typing import Any, Protocol
 
+import msgspec
 from twisted.internet.defer import Deferred, ensureDeferred
 from twisted.internet.interfaces import IReactorTime
 from twisted.internet.task import deferLater
@@ -275,6 +276,8 @@ class GroupHandlers(Handlers):
                 return answer
             if query.taker in self._asked_at:
                 self._asked_at[query.taker] = self._clock.seconds()
+            if answer.state == "gone":
+                return msgspec.structs.replace(answer, identity=replica.members.identity)
             if answer.state == "sorting":
                 await deferLater(self._clock, 0)
             elif answer.state == "handing" and not frozen:

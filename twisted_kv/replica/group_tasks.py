@@ -288,7 +288,7 @@ class GroupTasks(Tasks):
         if answer.state == "gone":
             # A new leader may not have applied its whole log: after a linearizable read the shard may be complete here.
             await self._replica.read(Read(()))
-            return self._recovered_shards.on_gone(task)
+            return await self._recovered_shards.on_gone(task, answer)
         for run in answer.runs:
             run.check()
         return answer

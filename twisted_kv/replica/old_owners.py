@@ -14,7 +14,7 @@ from twisted.logger import Logger
 from twisted_kv.errors import KVError, Unavailable
 from twisted_kv.interfaces import LeaderCall
 from twisted_kv.state_machine.commands import Done
-from twisted_kv.state_machine.configuration import Configuration, GroupEntry, ShardOwner
+from twisted_kv.state_machine.configuration import Configuration, GroupEntry
 from twisted_kv.state_machine.controller_commands import ConfigurationAnswer
 from twisted_kv.state_machine.leader_tasks import AskDrop, Pull
 from twisted_kv.state_machine.move_commands import OTHER_FORMAT, OldPullAnswer, PullAnswer
@@ -124,8 +124,8 @@ class OldOwners:
         # unless another group has claimed the gid. (shard, num) names the copy unambiguously.
         again = newest_member(newest, source.gid)
         if again is not None and again.endpoints not in (asked, *found):
-            claimed_by = await claims_of(source, again, self._configuration)
-            if claimed_by[1] in ("", claimed_by[0]):
+            before, now = [await self._configuration(joined, source.gid) for joined in (source.joined, again.joined)]
+            if now.claimed_by in ("", before.claimed_by):
                 found.append(again.endpoints)
         return [endpoints for endpoints in found if endpoints not in ((), asked)]
 
@@ -134,9 +134,3 @@ def newest_member(configuration: Configuration, gid: int) -> GroupEntry | None:
     """Return the last group with this gid; it may have left."""
     known = configuration.members + configuration.former[::-1]
     return next((member for member in known if member.gid == gid), None)
-
-
-async def claims_of(owner: ShardOwner, member: GroupEntry, configuration: FetchConfiguration) -> tuple[str, str]:
-    """Return who has claimed the gid of an owner when it joined, and who as this later member; "": nobody."""
-    before, now = [(await configuration(joined, owner.gid)).claimed_by for joined in (owner.joined, member.joined)]
-    return before, now

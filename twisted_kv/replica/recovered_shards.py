@@ -17,11 +17,11 @@ from twisted.logger import Logger
 from twisted_kv.constants import COPY_CHUNK_BYTES
 from twisted_kv.errors import KVError
 from twisted_kv.interfaces import LeaderCall
-from twisted_kv.replica.old_owners import ASK_SECONDS, FetchConfiguration, claims_of, newest_member
+from twisted_kv.replica.old_owners import ASK_SECONDS, FetchConfiguration, newest_member
 from twisted_kv.replica.ready_loop import Replica
 from twisted_kv.replica.reconciler import NotReady
 from twisted_kv.state_machine.commands import GROUP_COMMANDS, Refused
-from twisted_kv.state_machine.configuration import Configuration
+from twisted_kv.state_machine.configuration import Configuration, ShardOwner
 from twisted_kv.state_machine.key_table import REVISION_ROW, REVISION_SPACE
 from twisted_kv.state_machine.leader_tasks import DropTaken, Pull, TakenCopy
 from twisted_kv.state_machine.move_commands import PULLS, Drop, PullAnswer, PullRows
@@ -78,13 +78,14 @@ class RecoveredShards:
         """The old owner of a shard has it, or will have it."""
         self._gone_since.pop((task.shard, task.num), None)
 
-    def on_gone(self, task: Pull) -> PullAnswer:
+    async def on_gone(self, task: Pull, gone: PullAnswer) -> PullAnswer:
         """Return a chunk of an older copy of this group, in place of one that only the lost servers had taken over.
 
         Without an end of the shard, a recovered group could never apply another configuration.
 
         Raises:
-            NotReady: the group was not recovered, it is too early, or the rows of the older copy are not in order yet.
+            NotReady: the group was not recovered, it is too early, the answer is not from the old owner, or the rows of
+                the older copy are not in order yet.
         """
         copy, now = (task.shard, task.num), self._clock.seconds()
         if copy not in self._gone_since:
@@ -97,6 +98,8 @@ class RecoveredShards:
         if not self._machine.recoveries.count or now - since < LOST_SHARD_SECONDS:
             raise NotReady
         if copy not in self._given_up:
+            if not await self._is_from(task.source, gone):
+                raise NotReady
             self._given_up.add(copy)
             self.log.error(
                 "Shard {shard}: the lost servers had taken over the data of group {gid}; this group uses what it had "
@@ -138,13 +141,20 @@ class RecoveredShards:
     async def _has_taken(self, copy: TakenCopy, newest: Configuration) -> bool:
         taker = copy.taker
         member = newest_member(newest, taker.gid)
-        if member is None or len({*await claims_of(taker, member, self._configuration)}) > 1:
-            return False  # the servers that have the gid now know nothing of that copy
+        if member is None:
+            return False
         request = PullRows(copy.shard, taker.num, NO_ROWS, 0, False, taker.gid, self._gid, self._machine.cluster)
         try:
             answer = await self._ask(member.endpoints, SHARD_PULL, PULLS.encode(request), ASK_SECONDS)
         except KVError:
             return False
-        if isinstance(answer, PullAnswer):
-            return answer.state != "wait" or answer.last
-        return isinstance(answer, Refused)  # it has to hand the shard over to another group
+        if not isinstance(answer, PullAnswer):
+            return isinstance(answer, Refused)  # it has to hand the shard over to another group
+        if answer.state == "gone":
+            return await self._is_from(taker, answer)
+        return answer.state != "wait" or answer.last
+
+    async def _is_from(self, owner: ShardOwner, gone: PullAnswer) -> bool:
+        """Return whether the group that had a copy says that it is gone, and not another one with its gid."""
+        # Without a claim, the controllers have lost it: a group claims its gid before it applies that configuration.
+        return (await self._configuration(owner.joined, owner.gid)).claimed_by in ("", gone.identity)

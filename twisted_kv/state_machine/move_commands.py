@@ -105,6 +105,8 @@ class PullAnswer(msgspec.Struct, frozen=True, array_like=True, tag="pb"):
         last: whether there will be none either, because the copy is frozen. With "wait": whether this group has the
             whole copy, and keeps it.
         total_bytes: size of all keys and values of the copy.
+        identity: with "gone", of the group that answers. Another one with the same gid says so too: it never had the
+            copy.
     """
 
     state: Literal["rows", "ahead", "sorting", "handing", "wait", "gone"]
@@ -113,6 +115,7 @@ class PullAnswer(msgspec.Struct, frozen=True, array_like=True, tag="pb"):
     level: bool = False
     last: bool = False
     total_bytes: int = 0
+    identity: str = ""
 
 
 class OldPullAnswer(msgspec.Struct, frozen=True, array_like=True, tag="pa"):
