@@ -194,6 +194,33 @@ def test_a_group_that_reaches_no_controller_is_named_after_it_has_joined(command
     assert command_line.run("join", "8=tcp:b:1", "--unchecked")[2] == ""
 
 
+@pytest.mark.usefixtures("asked")
+@pytest.mark.parametrize(
+    ("server", "groups", "left", "status"),
+    [
+        (Iam(100, 1, "empty"), {}, {100: "needed"}, 1),
+        (Iam(100, 1, "empty"), {100: ["tcp:a:1"]}, {}, 1),
+        (Iam(100, 1, "empty"), {}, {100: "free"}, 0),
+        (Iam(100, 1, "recovered", former_identities=("x",)), {}, {100: "needed"}, 0),
+    ],
+)
+def test_empty_servers_do_not_join_at_the_addresses_of_a_group_that_is_needed(
+    command_line: CommandLine, monkeypatch: pytest.MonkeyPatch, server: Iam, groups: Any, left: Any, status: int
+) -> None:
+    """The shards could move only if each set of directories ran there in turn."""
+
+    async def collect(_: Any) -> Any:
+        return {"config": {"groups": groups}, "left": left}
+
+    monkeypatch.setattr(collector.StatusCollector, "collect", collect)
+    monkeypatch.setattr(command_line, "owner", lambda *_, **__: succeed(Owner("ours", "x", ("tcp:a:1",))))
+    monkeypatch.setattr(command_line, "probe", lambda *_, **__: succeed({"tcp:a:1": server}))
+    command_line.answer = CONFIGURATION
+    found, _, errors = command_line.run("join", "100=tcp:a:1")
+    assert found == status and ("not its directories" in errors) is bool(status)
+    assert command_line.run("join", "100=tcp:elsewhere:1")[0] == 0
+
+
 def test_readdress_checks_the_servers(command_line: CommandLine, monkeypatch: pytest.MonkeyPatch) -> None:
     """A server of another group is refused; a present one that does not answer is reported."""
     known = {"tcp:a:1": Iam(100, 1, "x"), "tcp:b:1": None}

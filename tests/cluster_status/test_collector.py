@@ -162,6 +162,19 @@ def test_a_source_group_that_left_the_configuration_is_reported() -> None:
     assert report["groups"][102] == [] and report["left"] == {102: "needed"}
 
 
+def test_a_group_to_which_no_shard_refers_is_reported_only_if_it_answers_or_is_needed() -> None:
+    """Most of them were shut down long ago."""
+    status = controller(1, g100=["a"]) | {"earlier": {102: ["x"]}, "waiting": {102: ["x"]}}
+    servers = FakeServers(c1=status, a={"node": 1, "configuration": 0})
+    assert "left" not in servers.status("c1")
+    servers.statuses["a"] |= {"configuration": 1, "pending": [{"shard": 1, "phase": "pulling", "gid": 102}]}
+    report = servers.status("c1")
+    assert report["left"] == {102: "needed"} and "x" in report["unreachable"]
+    servers.statuses |= {"a": {"node": 1, "configuration": 1}, "x": {"node": 1, "configuration": 1}}
+    report = servers.status("c1")
+    assert report["left"] == {102: "free"} and "not_joined" not in report
+
+
 def test_servers_of_another_group_are_reported_separately() -> None:
     """After a wrong readdress or an unchecked join they would look like a healthy group."""
     servers = FakeServers(c1=controller(1, g100=["a", "b", "c1"]), a={"node": 1, "gid": 100}, b={"node": 2, "gid": 101})

@@ -50,6 +50,7 @@ def test_a_controller_reports_its_newest_configuration() -> None:
         "role": "leader",
         "config": {"num": 3, "shards": [100, 100, 0, 0], "groups": {100: ["tcp:a:1"]}},
         "former": {101: ["tcp:b:1"]},
+        "earlier": {102: ["tcp:long-gone:1"]},
         "keepers": [101],
         "peers": {1: "tcp:c:1", 2: "tcp:d:1"},
         "version": __version__,

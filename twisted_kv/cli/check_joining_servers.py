@@ -51,6 +51,15 @@ async def verify_group(
         await deferLater(clock, RETRY_SECONDS)
 
 
+async def takes_addresses(admin: IServerProbe, owner: Owner, endpoints: Sequence[str], identity: str) -> bool:
+    """Return whether a group that is to join runs at an address of another one with its gid, and was not recovered from
+    it: its servers were probably started with empty directories."""
+    if owner.identity in ("", identity) or {*owner.endpoints}.isdisjoint(endpoints):
+        return False
+    recovered = await find_recovered(admin, endpoints)
+    return recovered is None or owner.identity not in recovered.former_identities
+
+
 async def find_unconfigured(admin: IServerProbe, clock: Any, groups: Mapping[int, Sequence[str]]) -> list[int]:
     """Return those of the groups that have joined whose servers receive no configuration: they reach no controller."""
     deadline, pause = clock.seconds() + CONFIGURED_SECONDS, RETRY_SECONDS / 4

@@ -192,7 +192,9 @@ def warnings(report: Mapping[str, Any]) -> list[str]:
     lines = [
         *([f"Lost: node{'s' if len(lost) > 1 else ''} {', '.join(map(str, lost))} of {name}."] if lost else []),
         f"The group would continue with {report['chosen']}.",
-        "Writes that only the lost servers have received are missing, although they were acknowledged.",
+        "Writes that only the lost servers have received are missing, although they were acknowledged."
+        if lost
+        else "If these directories are older copies, all later writes are missing, although they were acknowledged.",
     ]
     if report["group"] != "controller":
         lines.append("So are all keys of shards that have moved to this group since the directory was written.")

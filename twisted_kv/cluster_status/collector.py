@@ -33,7 +33,7 @@ from twisted_kv.cluster_status.removed_groups import FREE, removed_group_states
 
 RATE_SECONDS: Final = 1.0
 
-_ABOUT_OTHERS: Final = ("config", "former", "keepers", "peers", "waiting")
+_ABOUT_OTHERS: Final = ("config", "earlier", "former", "keepers", "peers", "waiting")
 """Fields of a controller's status about other servers; not part of the report."""
 
 
@@ -93,6 +93,7 @@ class StatusCollector:
         self.controllers = controllers
         self._config: Mapping[str, Any] = {}
         self._former: Mapping[int, Sequence[str]] = {}
+        self._earlier: Mapping[int, Sequence[str]] = {}
         self._keepers: Sequence[int] = ()
 
     async def collect(self) -> dict[str, Any]:
@@ -115,7 +116,7 @@ class StatusCollector:
         self._update_configuration(members)
         is_confirmed = not members or knows_leader(members)
         listed: Mapping[int, Sequence[str]] = self._config.get("groups", {})
-        groups = {**self._former, **listed}
+        groups = {**self._earlier, **self._former, **listed}
         servers = dict.fromkeys(endpoint for endpoints in groups.values() for endpoint in endpoints)
         statuses = await query_all(self._network, list(servers), "status")
         answering = {
@@ -192,7 +193,7 @@ class StatusCollector:
         for member in members:
             if not self._config or member["config"]["num"] > self._config["num"]:
                 self._config, self._former = member["config"], member.get("former", {})
-                self._keepers = member.get("keepers", ())
+                self._earlier, self._keepers = member.get("earlier", {}), member.get("keepers", ())
 
 
 def find_strangers(listed: Mapping[int, Members], unserved: Container[Any]) -> list[dict[str, Any]]:

@@ -36,10 +36,10 @@ def removed_group_states(
         listed: its groups.
         former: groups of earlier configurations that may have data.
         keepers: those of them that have the data of shards without a group.
-        groups: gid → status of its members that answered.
+        groups: gid → status of its members that answered, also of groups that left long ago.
     """
     known = find_needs(num, listed, keepers, groups)
-    removed = sorted({*former, *known.gids} - {*listed})
+    removed = sorted({*former, *known.gids, *[gid for gid in groups if groups[gid]]} - {*listed})
     states = {gid: removed_group_state(gid, num, groups.get(gid, ()), known) for gid in removed}
     return {gid: state for gid, state in states.items() if groups.get(gid) or state != FREE}
 

@@ -7,6 +7,7 @@ from typing import Any, Final
 
 from twisted_kv.cluster_status import availability, removed_groups
 from twisted_kv.cluster_status.fields import is_ready_spare
+from twisted_kv.cluster_status.number_ranges import format_ranges
 from twisted_kv.state_machine.config_changes import lost_configurations_text
 from twisted_kv.state_machine.configuration import NO_GROUP
 
@@ -133,9 +134,12 @@ def _gone_shards_text(gid: int, shards: Sequence[int]) -> str:
     >>> _gone_shards_text(7, [3]).partition(":")[0]
     'group 7 waits for shard 3, which its last group no longer has'
     """
-    named = f"shard{'s' if len(shards) > 1 else ''} {', '.join(map(str, shards))}"
+    named = f"shard{'s' if len(shards) > 1 else ''} {format_ranges([*shards])}"
     whose = "their last groups no longer have" if len(shards) > 1 else "its last group no longer has"
-    advice = "correct its address, or restore a backup; a recovered group goes on after a minute"
+    advice = (
+        "if that group was started with other directories, put its own back; else correct its address, or restore a "
+        f"backup. If group {gid} was recovered, it goes on after a minute"
+    )
     return f"group {gid} waits for {named}, which {whose}: {advice}"
 
 

@@ -34,17 +34,18 @@ def controller_status(member: IMemberStatus) -> dict[str, Any]:
 
     - ``config``: num, shards, groups;
     - ``former``: gid → endpoints of groups that left and may still hold data;
+    - ``earlier``: the same for those to which no shard refers any more, if any; others may still copy from them;
     - ``keepers``: gids of groups that have the data of shards without an owner;
     - ``peers``: node → endpoint by which this controller connects to it;
     - ``version``: of twisted-kv; ``compiled``: whether it runs compiled modules.
     """
     configuration = member.machine.query(QueryConfiguration(-1)).configuration
-    left = [group for group in configuration.named_former if group.gid not in configuration.groups]
-    former = {group.gid: list(group.endpoints) for group in left}
+    left = {group.gid: list(group.endpoints) for group in configuration.former if group.gid not in configuration.groups}
+    former = {group.gid: left.pop(group.gid) for group in configuration.named_former if group.gid in left}
     owners = zip(configuration.shards, configuration.holders, strict=True)
     keepers = sorted({holder.gid for gid, holder in owners if gid == NO_GROUP and holder is not None})
     fields = {"config": plain_configuration(configuration), "former": former, "keepers": keepers}
-    fields["peers"] = dict(member.peers)
+    fields |= {"peers": dict(member.peers)} | ({"earlier": left} if left else {})
     return member.status() | fields | _BUILD
 
 
