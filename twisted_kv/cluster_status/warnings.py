@@ -157,12 +157,12 @@ def _wrong_group_text(server: Mapping[str, Any]) -> str:
 
     >>> _wrong_group_text({"endpoint": "tcp:a:1", "listed": 7, "gid": 8})
     'not of group 7, though listed there: tcp:a:1 is a server of group 8'
-    >>> _wrong_group_text({"endpoint": "tcp:a:1", "listed": 7, "gid": 7})
+    >>> _wrong_group_text({"endpoint": "tcp:a:1", "listed": 7, "gid": 7}).partition("; ")[0]
     'not of group 7, though listed there: tcp:a:1 is a server of another group with this gid'
     """
     actual = "a controller" if server["gid"] == NO_GROUP else f"a server of group {server['gid']}"
     if server["gid"] == server["listed"]:
-        actual = "a server of another group with this gid"
+        actual = "a server of another group with this gid; a group that was recovered there needs readdress"
     return f"not of group {server['listed']}, though listed there: {server['endpoint']} is {actual}"
 
 
