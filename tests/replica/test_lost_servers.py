@@ -27,6 +27,9 @@ def test_a_recovered_server_is_refused_while_the_majority_runs(make_group, runni
     refused = check(group.members[3])
     if len(running) == 2:
         assert refused.check(StartRefused) and "node 1, 2 still run" in refused.value.text
+        group.stop(1)
+        group.stop(2)
+        assert "have gone on without it" in check(group.members[3]).value.text, "it can boot first"
         return
     assert refused is None
     group.start(2)
