@@ -194,7 +194,7 @@ def test_a_recovered_group_cannot_replace_one_that_has_its_majority(running: str
     if refused:
         assert ended[0].check(CommandRefused) and "b, c still run" in ended[0].getErrorMessage()
     else:
-        assert ended[0].claims == [{"disclaimed": "X", "claimant": "Z", "known_epoch": 0}]
+        assert ended[0].claims == [{"disclaimed": "X", "claimant": "Z", "known_epoch": 0, "known_index": None}]
 
 
 class RecoveredTwice:

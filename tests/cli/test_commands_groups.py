@@ -254,20 +254,22 @@ def test_readdress_gives_the_claim_to_a_recovered_group(
     command_line: CommandLine, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """But not if another server at these endpoints belongs to the group as it was before."""
-    recovered = Iam(100, 3, "recovered", "ours", ("w", "x"), (9, 2))
+    recovered = Iam(100, 3, "recovered", "ours", ("w", "x"), (9, 2), recovered_index=40)
     known = {"tcp:a:1": recovered, "tcp:b:1": Iam(100, 2, "x", "ours")}
     monkeypatch.setattr(
         command_line, "probe", lambda asked, timeout: succeed({each: known[each] for each in asked}), raising=False
     )
     command_line.answer = CONFIGURATION
+    assert "former group 100; the present one keeps its addresses" in command_line.run("readdress", "100=tcp:a:1")[2]
+    command_line.answer = msgspec.structs.replace(CONFIGURATION, members=(GroupEntry(100, 1, ("tcp:a:1",)),))
     assert command_line.run("readdress", "100=tcp:a:1")[::2] == (0, "")
-    expected = {"claimant": "recovered", "timeout": 10.0}
+    expected = {"claimant": "recovered", "known_index": 40, "timeout": 10.0}
     assert [call[-1] for call in command_line.calls[-2:]] == [
         {"disclaimed": "x", "known_epoch": 2, **expected},
         {"disclaimed": "w", "known_epoch": 9, **expected},
     ]
     assert command_line.run("readdress", "--newer-servers-lost", "100=tcp:a:1")[0] == 0
-    assert command_line.calls[-1][-1] == {"disclaimed": "w", "known_epoch": None, **expected}
+    assert command_line.calls[-1][-1] == {"disclaimed": "w", "known_epoch": None, **expected, "known_index": None}
     command_line.calls.clear()
     assert "another group 100" in command_line.run("readdress", "100=tcp:a:1,tcp:b:1")[2]
     assert command_line.calls == []

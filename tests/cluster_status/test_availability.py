@@ -63,9 +63,7 @@ def test_a_single_recovered_server_does_not_stop_its_group() -> None:
 
 def test_a_recovered_group_serves_only_after_some_time() -> None:
     [lack] = find_outages(1, members(1), {7: 1}, {7: members(1, recovering=True)})
-    assert outage_text(lack) == (
-        "group 7 cannot serve yet: it was recovered, and looks for its shards for up to a minute"
-    )
+    assert outage_text(lack) == ("group 7 cannot serve yet: it was recovered, and looks for its shards")
 
 
 def test_a_group_without_its_last_entries_does_not_serve() -> None:

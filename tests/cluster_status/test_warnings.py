@@ -50,8 +50,8 @@ def test_every_problem_has_a_message() -> None:
         "the disk of node 1 of the controller is full: until there is room it neither leads nor votes",
         "128 shards belong to no group",
         "group 7 waits for shard 3, which its last group no longer has: if that group was started with other "
-        "directories, put its own back; else correct its address, or restore a backup. If group 7 was recovered, it "
-        "goes on after a minute",
+        "directories, put its own back; else correct its address, or restore a backup. If lost servers of group 7 had "
+        "taken the data over, the recovered group goes on after a minute",
         "node 4 is being added to group 7: it copies the data",
         "node 5 is being added to the controllers: it does not answer",
         "node 6, a spare of group 7, is not ready: 1001 entries behind",

@@ -60,5 +60,6 @@ async def test_the_loss_can_be_accepted(tmp_path):
         chosen = paths[report["chosen"]]
         harness.restart(chosen)
         await harness.status(chosen)
-        await run_command(harness, "readdress", f"100={chosen.endpoint}")
+        await run_command(harness, "readdress", f"100={chosen.endpoint}", error="lacks entries")
+        await run_command(harness, "readdress", f"100={chosen.endpoint}", "--newer-servers-lost")
         assert await harness.clerk.get("key", timeout=TIMEOUT_SECONDS) == "yesterday"

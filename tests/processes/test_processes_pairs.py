@@ -192,7 +192,7 @@ async def test_the_lone_server_is_lost_for_good(tmp_path, consensus):
         await run_command(harness, "recover", str(child_data(harness, other.name)), "--yes")
         harness.restart(other)
         await harness.status(other)
-        await run_command(harness, "readdress", f"100={other.endpoint}")
+        await run_command(harness, "readdress", f"100={other.endpoint}", "--newer-servers-lost")
         stored = "".join([await harness.clerk.get(writer.key, timeout=TIMEOUT_SECONDS) for writer in writers])
         assert on_both <= {f"{token};" for token in stored.split(";")}
 

@@ -60,7 +60,8 @@ async def test_a_group_loses_two_of_three_servers_for_good(tmp_path, consensus):
 
         harness.restart(left)
         assert (await harness.status(left))["configuration"] <= 1
-        await run_command(harness, "readdress", f"100={left.endpoint}")
+        # Under load it may lack the entry that was reported last.
+        await run_command(harness, "readdress", f"100={left.endpoint}", "--newer-servers-lost")
         await harness.wait_for_writes(writers, 50)
 
         # The lost ones are a majority of the old group, and can ask only the controllers. Their leader does so.

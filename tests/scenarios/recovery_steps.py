@@ -7,6 +7,7 @@ from typing import Any
 from twisted_kv.cli.check_joining_servers import verify_readdress
 from twisted_kv.client.leader_pool import LeaderPool
 from twisted_kv.client.member_admin import MemberAdmin
+from twisted_kv.errors import BadRequest
 from twisted_kv.simulation.lost_majority import recover_alone
 from twisted_kv.state_machine.configuration import shard_of
 from twisted_kv.testing import SimulatedCluster
@@ -24,10 +25,14 @@ def recover_and_start(inner: Any, name: str, *lost: str) -> None:
 
 
 def recover_group(cluster: SimulatedCluster, admin: Any, gid: int, name: str, *lost: str) -> None:
-    """Recover a group from the directory of one server, and give it the gid."""
+    """Recover a group from the directory of one server, and give it the gid, also if it lacks entries."""
     recover_and_start(cluster._cluster, name, *lost)
     cluster.pass_time(5)
-    cluster.run(readdress(cluster, admin, gid, name))
+    try:
+        cluster.run(readdress(cluster, admin, gid, name))
+    except BadRequest as refused:
+        assert "lacks entries" in refused.text
+        cluster.run(readdress(cluster, admin, gid, name, newer_servers_lost=True))
 
 
 def member_admin(cluster: SimulatedCluster, gid: int, new: str) -> MemberAdmin:
@@ -43,9 +48,11 @@ def a_key_of(gid: int, shards: Any) -> str:
     return next(f"k{number}" for number in range(99) if shards[shard_of(f"k{number}", len(shards))] == gid)
 
 
-async def readdress(cluster: SimulatedCluster, admin: Any, gid: int, *names: str) -> None:
+async def readdress(
+    cluster: SimulatedCluster, admin: Any, gid: int, *names: str, newer_servers_lost: bool = False
+) -> None:
     """Do what ``twisted-kv readdress`` does for these servers."""
     endpoints = [f"sim:{name}" for name in names]
-    checked = await verify_readdress(admin, cluster.clock, gid, endpoints, 5.0, False)
+    checked = await verify_readdress(admin, cluster.clock, gid, endpoints, 5.0, newer_servers_lost)
     for claim in checked.claims:
         await admin.readdress(gid, endpoints, **claim)

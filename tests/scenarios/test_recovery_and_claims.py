@@ -272,3 +272,22 @@ def test_a_group_that_was_recovered_keeps_shards_that_another_group_with_the_gid
         cluster.pass_time(30)
         kept = [shard for shard in range(4) if inner.machine("g100-3").older_copy(shard, 99)]
         assert kept == [shard for shard in range(4) if shards[shard] == 101] != []
+
+
+def test_a_needless_recovery_is_refused_also_while_the_others_are_down() -> None:
+    """They had gone on, and the recovered server boots first after a power failure."""
+    with SimulatedCluster(seed=5, groups=1, shards=4) as cluster:
+        inner: Any = cluster._cluster
+        admin, clerk = cluster.controller_clerk(), cluster.clerk()
+        cluster.kill("g100-3")
+        cluster.run(clerk.put("k", "later"))
+        cluster.pass_time(15)
+        cluster.kill("g100-1", "g100-2")
+        recover_and_start(inner, "g100-3")
+        cluster.pass_time(5)
+        with pytest.raises(BadRequest, match=r"lacks entries \d+ to \d+ .* --newer-servers-lost"):
+            cluster.run(readdress(cluster, admin, 100, "g100-3"))
+        inner.lose("g100-3")
+        cluster.restart("g100-1", "g100-2")
+        assert cluster.run(clerk.get("k", timeout=60)) == "later"
+        inner.checker.violations.clear()

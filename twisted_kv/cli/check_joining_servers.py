@@ -92,8 +92,8 @@ async def verify_readdress(
     """Check the servers to which a group is to be readdressed.
 
     Args:
-        newer_servers_lost: accept a recovered group although the controllers know later servers of it, or the gid
-            belongs to one that was recovered from another directory.
+        newer_servers_lost: accept a recovered group although the controllers know later servers or entries of it,
+            or the gid belongs to one that was recovered from another directory.
     Raises:
         CommandRefused: as ``verify_endpoints``, or the group was recovered although most of its servers still run, or
             some of its endpoints do not answer.
@@ -115,10 +115,9 @@ async def verify_readdress(
     replaced = (*recovered.former_identities, *([owner.identity] if is_other else []))
     former = sorted(replaced, key=lambda identity: identity != owner.identity)
     epochs = {} if newer_servers_lost else dict(zip(recovered.former_identities, recovered.former_epochs, strict=False))
-    claims = [
-        {"disclaimed": identity, "claimant": recovered.identity, "known_epoch": epochs.get(identity)}
-        for identity in former
-    ]
+    index = None if newer_servers_lost else recovered.recovered_index
+    claimant = {"claimant": recovered.identity, "known_index": index}
+    claims = [{"disclaimed": identity, "known_epoch": epochs.get(identity), **claimant} for identity in former]
     if owner.identity in former:
         await _check_majority_lost(admin, gid, owner)
         owner = owner._replace(identity=recovered.identity)

@@ -12,7 +12,7 @@ import time
 from collections.abc import Mapping, Sequence
 from contextlib import ExitStack, suppress
 from pathlib import Path
-from typing import Any
+from typing import Any, Final
 
 import click
 
@@ -27,6 +27,10 @@ from twisted_kv.storage.directory import ReplicaDirectory, open_directory
 from twisted_kv.storage.schema import DATA, LOG
 
 Report = dict[str, Any]
+HANDED_OVER: Final = (
+    "If the group has served since an earlier recovery, first move back the shards that have left it since: else they "
+    "keep their present data, and those in these directories are deleted."
+)
 
 
 class LostGroup:
@@ -136,6 +140,8 @@ def recover_command(directories: tuple[Path, ...], again: bool, yes: bool, as_js
                 is_confirmed = yes
                 if not as_json:
                     write_report(report)
+                    if again and group.name != "controller":
+                        render.write_line(HANDED_OVER)
                     is_confirmed = yes or ask_for(str(group.name), "to recover this group")
                 if is_confirmed:
                     group.recover()

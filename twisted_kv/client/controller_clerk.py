@@ -88,6 +88,7 @@ class NewClaim(NamedTuple):
     disclaimed: str = ""
     claimant: str = ""
     known_epoch: int | None = None
+    known_index: int | None = None
 
 
 class ControllerClerk:
@@ -183,6 +184,7 @@ class ControllerClerk:
         disclaimed: str = "",
         claimant: str = "",
         known_epoch: int | None = None,
+        known_index: int | None = None,
         timeout: float | None = None,
     ) -> Deferred[Configuration]:
         """Change the endpoints of a group; no shard moves.
@@ -196,6 +198,8 @@ class ControllerClerk:
                 (``former_identities`` in the answers of ``probe``).
             known_epoch: the number in ``former_epochs`` that belongs to ``disclaimed``. The call then fails with
                 BadRequest if the controllers know later servers of the group. None: that is not checked.
+            known_index: ``recovered_index`` of the claimant. The call then fails with BadRequest if the controllers
+                know that the group had committed later entries.
 
         The controllers do not check that these servers belong to the group: call ``probe`` first.
         """
@@ -203,7 +207,7 @@ class ControllerClerk:
         def change() -> Change:
             return Readdress(checked_integer("gid", gid), checked_endpoints(endpoints, self._check_endpoint))
 
-        return self._change(change, timeout, NewClaim(disclaimed, claimant, known_epoch))
+        return self._change(change, timeout, NewClaim(disclaimed, claimant, known_epoch, known_index))
 
     @property
     def controllers(self) -> tuple[str, ...]:

@@ -175,7 +175,7 @@ def outage_text(outage: Mapping[str, Any]) -> str:
         if outage["leader"] and outage.get("unconfigured"):
             return f"{title} cannot serve: it has joined, but reaches no controller: see its option --controller"
         if outage["leader"] and outage.get("recovering"):
-            return f"{title} cannot serve yet: it was recovered, and looks for its shards for up to a minute"
+            return f"{title} cannot serve yet: it was recovered, and looks for its shards"
         if "unlisted" in outage:
             leader = outage["unlisted"]
             return f"{title} cannot serve: the address of its leader, node {leader}, is missing: readdress it"

@@ -138,7 +138,7 @@ def _gone_shards_text(gid: int, shards: Sequence[int]) -> str:
     whose = "their last groups no longer have" if len(shards) > 1 else "its last group no longer has"
     advice = (
         "if that group was started with other directories, put its own back; else correct its address, or restore a "
-        f"backup. If group {gid} was recovered, it goes on after a minute"
+        f"backup. If lost servers of group {gid} had taken the data over, the recovered group goes on after a minute"
     )
     return f"group {gid} waits for {named}, which {whose}: {advice}"
 

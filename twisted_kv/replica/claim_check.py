@@ -78,10 +78,10 @@ class ClaimCheck:
     def status(self) -> dict[str, bool]:
         """Return why the group serves nothing, for ``twisted-kv status``."""
         applied, needs_claim = self._machine.applied, self._machine.needs_claim
-        if needs_claim and self.state is not ClaimState.MISSING:
-            return {"recovering": True}
         is_joined = self._gid in applied.configuration.groups
-        return {"other_group_joined": True} if is_joined and (needs_claim or not applied.mine) else {}
+        if is_joined and (not applied.mine or (needs_claim and self.state is ClaimState.MISSING)):
+            return {"other_group_joined": True}
+        return {"recovering": True} if needs_claim and self.state is not ClaimState.MISSING else {}
 
     async def is_mine(self, answer: ConfigurationAnswer) -> bool:
         """Return whether the group of this gid in a configuration is this one. If nobody has the claim, this group

@@ -285,6 +285,7 @@ class Member:
             members.former_epochs,
             int(parts.machine.status().get("configuration", 0)),
             tuple([(voter.node, voter.endpoint) for voter in members.voters]),
+            members.recovered_index,
         )
         return succeed(IAM.encode(iam))
 

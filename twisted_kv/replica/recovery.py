@@ -196,7 +196,8 @@ def recover(survivors: Sequence[Survivor], incarnation: str, identity: str) -> R
         term += 1
     index = (entries[-1].index if entries else chosen.position.index) + 1
     known = members.find(chosen.node)
-    following = members.recovered(GroupMember(chosen.node, incarnation, known.endpoint if known else ""), identity)
+    voter = GroupMember(chosen.node, incarnation, known.endpoint if known else "")
+    following = members.recovered(voter, identity, index - 1)
     facts = {
         **Membership(following, (index, term), (index, term)).facts,
         "incarnation": incarnation,

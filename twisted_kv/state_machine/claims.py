@@ -2,7 +2,8 @@
 
 A group reports its voters, so that a group recovered from an older directory can be refused (replica/recovery): the
 directory of a server that was replaced does not contain that, and lacks all writes since then. It also reports an entry
-that it has committed, so that older copies of its directories are noticed (replica/committed_report).
+that it has committed, so that older copies of its directories are noticed (replica/committed_report), also after a
+recovery.
 
 For groups of two the controllers are the view service: they decide which server may end an epoch alone (replica/pair).
 """
@@ -24,6 +25,7 @@ VOTERS_SPACE: Final = "voters"  # identity → GroupVoters
 COMMITTED_SPACE: Final = "committed"  # identity → term.index
 DECISION_SPACE: Final = "decision"  # identity → Membership
 SPACES: Final = (CLAIM_SPACE, COMMITTED_SPACE, DECISION_SPACE, VOTERS_SPACE)
+_ACCEPT_LOSS: Final = "If all of them are lost for good, repeat readdress with --newer-servers-lost"
 
 
 class GroupVoters(msgspec.Struct, frozen=True, omit_defaults=True):
@@ -70,6 +72,31 @@ class Claims:
     def committed(self, identity: str) -> tuple[int, int]:
         """Return (term, index) of the last entry that a group has reported as committed; (0, 0) if it never did."""
         return self._committed.get(identity, (0, 0))
+
+    def find_loss(self, identity: str, epoch: int | None, index: int | None) -> str:
+        """Return what a recovered group lacks of the reports of the former one, and what to do; "" if nothing.
+
+        The text is stored in the audit log (config_changes).
+
+        Args:
+            identity: of the former group.
+            epoch, index: the last ones of the recovered directory; None is not compared.
+        """
+        voters, (_, committed) = self.voters(identity), self.committed(identity)
+        if epoch is not None and voters.epoch > epoch:
+            servers = ", ".join([f"node {node} at {at}" if at else f"node {node}" for node, at in voters.servers])
+            return (
+                "this group was recovered from an old directory, which lacks later changes of the servers and all "
+                f"writes since then. The group now consists of {servers}. Stop the recovered server and start these, "
+                f"or recover the group from their directories. {_ACCEPT_LOSS}"
+            )
+        if index is not None and committed > index:
+            return (
+                f"the recovered directory lacks entries {index + 1} to {committed} of the log, which the group had "
+                "committed, with all writes in them. Stop the recovered server and start the other ones, or recover "
+                f"the group from their directories. {_ACCEPT_LOSS}"
+            )
+        return ""
 
     def decision(self, identity: str) -> Membership | None:
         """Return the record with which a server of a group has last ended an epoch alone; None if none has."""

@@ -16,7 +16,7 @@ import msgspec
 from twisted_kv.codec import Codec, Malformed
 from twisted_kv.constants import SHARDS_MAX, VALUE_BYTES_CEILING
 from twisted_kv.state_machine import audit, claims
-from twisted_kv.state_machine.claims import Claims, GroupVoters
+from twisted_kv.state_machine.claims import Claims
 from twisted_kv.state_machine.commands import Done, Expired, RaiseLevel, Refused, SetMembers
 from twisted_kv.state_machine.config_changes import apply_change, apply_user_change, readdress
 from twisted_kv.state_machine.configuration import Configuration, GroupEntry, empty_configuration
@@ -253,10 +253,9 @@ class ControllerMachine:
             return Refused("NotAuthorized", missing_right_text(command.caller, "change the cluster"))
         if isinstance(change, SetUser | RemoveUser):
             return self._change_users(change, command.pepper) or Done(self._newest.num)
-        if command.claimant and command.known_epoch is not None:
-            voters = self._claims.voters(command.disclaimed)
-            if voters.epoch > command.known_epoch:
-                return Refused("BadRequest", _newer_voters_text(voters))
+        loss = command.claimant and self._claims.find_loss(command.disclaimed, command.known_epoch, command.known_index)
+        if loss:
+            return Refused("BadRequest", loss)
         before = self._newest
         following = self._following(command, change)
         if isinstance(following, Refused):
@@ -403,18 +402,6 @@ class ControllerMachine:
 
 def _number_name(num: int) -> str:
     return f"{num:016d}"
-
-
-def _newer_voters_text(voters: GroupVoters) -> str:
-    """Return why a recovered group is refused, and what to do. Stored in the audit log (config_changes)."""
-    servers = ", ".join(
-        [f"node {node} at {endpoint}" if endpoint else f"node {node}" for node, endpoint in voters.servers]
-    )
-    return (
-        "this group was recovered from an old directory, which lacks later changes of the servers and all writes since "
-        f"then. The group now consists of {servers}. Stop the recovered server and start these, or recover the group "
-        "from their directories. If all of them are lost for good, repeat readdress with --newer-servers-lost"
-    )
 
 
 def _to_json(value: msgspec.Struct) -> str:

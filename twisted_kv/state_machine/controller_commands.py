@@ -95,6 +95,7 @@ class AdminCommand(msgspec.Struct, frozen=True, array_like=True, tag="A"):
         claimant: identity of the group that gets the claim of ``disclaimed``, because it was recovered from that one.
         known_epoch: the last epoch of ``disclaimed`` (state_machine/members) that the directory of ``claimant`` knew.
             Refused if the controllers know a later one. None: not compared.
+        known_index: likewise, the last entry of its log. Refused if ``disclaimed`` has reported a later one.
     """
 
     session: int
@@ -108,6 +109,7 @@ class AdminCommand(msgspec.Struct, frozen=True, array_like=True, tag="A"):
     disclaimed: str = ""
     claimant: str = ""
     known_epoch: int | None = None
+    known_index: int | None = None
 
 
 class Configured(msgspec.Struct, frozen=True, array_like=True, tag="cf"):

@@ -75,6 +75,7 @@ class Members(msgspec.Struct, frozen=True):
         former_epochs: for each of these the last epoch that the recovered directory knew.
         promoted: the server that the last change has made a voter; 0: the last change was another one.
         replicas: how many voters the group is meant to have; 0: not set. Spares make up for missing ones.
+        recovered_index: the last entry that the directories of the last recovery had; None: unknown, or there was none.
     """
 
     num: int = 0
@@ -87,6 +88,7 @@ class Members(msgspec.Struct, frozen=True):
     former_epochs: tuple[int, ...] = ()
     promoted: int = 0
     replicas: int = 0
+    recovered_index: int | None = None
 
     def find(self, node: int) -> GroupMember | None:
         """Return the server with this number, or None."""
@@ -265,17 +267,18 @@ class Members(msgspec.Struct, frozen=True):
         """What the state machine keeps of these members."""
         return Recoveries(self.identity, self.former_identities) if self.former_identities else Recoveries()
 
-    def recovered(self, survivor: GroupMember, identity: str) -> Members:
+    def recovered(self, survivor: GroupMember, identity: str, index: int | None = None) -> Members:
         """Return the members after the group was recovered from one server. No lost one has reached their epoch.
 
         Args:
             survivor: its incarnation is a new one.
             identity: of the group, afterwards.
+            index: of the last entry that is left.
         """
         epoch = (self.epoch // RECOVERY_EPOCHS + 1) * RECOVERY_EPOCHS
         former = (*self.former_identities, self.identity), (*self.former_epochs, self.epoch)
         last_node = max(self.last_node, survivor.node)
-        return Members(self.num + 1, epoch, (survivor,), (), last_node, identity, *former, replicas=self.replicas)
+        return Members(self.num + 1, epoch, (survivor,), (), last_node, identity, *former, 0, self.replicas, index)
 
 
 class Membership(msgspec.Struct, frozen=True):

@@ -391,6 +391,7 @@ class Iam(msgspec.Struct, frozen=True, array_like=True):
         former_identities, former_epochs: of the group, before it was recovered (state_machine/members).
         configuration: number of the one that its group has applied; 0: none, or it is a controller.
         voters: (number, endpoint at which the others reach it) of each voter of its group, ascending.
+        recovered_index: as in the record of its members.
     """
 
     gid: int
@@ -401,6 +402,7 @@ class Iam(msgspec.Struct, frozen=True, array_like=True):
     former_epochs: tuple[int, ...] = ()
     configuration: int = 0
     voters: tuple[tuple[int, str], ...] = ()
+    recovered_index: int | None = None
 
 
 class Waits(msgspec.Struct, frozen=True, array_like=True):

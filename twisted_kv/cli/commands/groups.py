@@ -163,7 +163,7 @@ def query(options: ConnectionOptions, num: int) -> int:
 @click.option(
     "--newer-servers-lost",
     is_flag=True,
-    help="Accept a recovered group although the controllers know later servers of it, which are lost for good.",
+    help="Accept a recovered group that lacks writes, since the servers that have them are lost for good.",
 )
 @pass_connection_options
 def readdress(options: ConnectionOptions, group: str, unchecked: bool, newer_servers_lost: bool) -> int:
@@ -175,8 +175,8 @@ def readdress(options: ConnectionOptions, group: str, unchecked: bool, newer_ser
     If a group of another cluster was joined with this gid by mistake, new servers of this cluster can replace it:
     readdress first, then start them with empty directories.
 
-    A group that was recovered (twisted-kv recover) serves again after this command. Refused if it was recovered from
-    the directory of a server that had been replaced.
+    A group that was recovered (twisted-kv recover) serves again after this command. Refused if the controllers know
+    that other servers have later writes.
 
     \b
     twisted-kv readdress 100=tcp:10.0.0.1:7101,tcp:10.0.0.2:7101,tcp:10.0.0.3:7101
@@ -197,6 +197,8 @@ def readdress(options: ConnectionOptions, group: str, unchecked: bool, newer_ser
             write_error(f"the controllers check for some seconds that the former servers of group {gid} are silent")
         for claim in claims:
             after = await admin.readdress(gid, endpoints, **claim, timeout=options.timeout_seconds)
+        if claims[0].get("claimant") and [*after.groups.get(gid, endpoints)] != [*endpoints]:
+            write_error(f"warning: these are servers of a former group {gid}; the present one keeps its addresses")
         if silent:  # only after the change was made
             write_error(f"warning: no answer from {', '.join(silent)}; group {gid} is readdressed anyway")
         return after

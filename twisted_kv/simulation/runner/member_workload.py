@@ -73,9 +73,9 @@ class Operator(Actor):
         if server is None or not server.identity:
             raise Unavailable("the recovered server has not started yet")
         for former, epoch in zip(server.former_identities, server.former_epochs, strict=True):
-            claim = {"disclaimed": former, "claimant": server.identity}
-            known_epoch = None if newer_servers_lost else epoch
-            await self._clerk.readdress(gid, endpoints, **claim, known_epoch=known_epoch, timeout=CALL_SECONDS)
+            claim: Any = {"disclaimed": former, "claimant": server.identity}
+            claim |= {} if newer_servers_lost else {"known_epoch": epoch, "known_index": server.recovered_index}
+            await self._clerk.readdress(gid, endpoints, **claim, timeout=CALL_SECONDS)
 
 
 class ServerReplacer(Operator):
