@@ -49,7 +49,7 @@ def warning_lines(found: Mapping[str, Any], silent: Container[int]) -> list[str]
         *map(_other_controllers_text, filter(None, [found.get("other_controllers")])),
         *(_foreign_controller_text(endpoint, cluster) for endpoint, cluster in found.get("foreign", {}).items()),
         *(_removed_group_text(gid, state, gid not in silent) for gid, state in found.get("left", {}).items()),
-        *map(_wrong_group_text, found.get("strangers", ())),
+        *(_wrong_group_text(server, found.get("left", ())) for server in found.get("strangers", ())),
         *(f"not joined: group {gid} at {','.join(ends)}" for gid, ends in found.get("not_joined", {}).items()),
         *(lost_configurations_text(gid, num) for gid, num in found.get("ahead", {}).items()),
         *(f"unreachable: {endpoint}" for endpoint in found["unreachable"]),
@@ -152,17 +152,20 @@ def _unowned_shards_text(shards: int) -> str:
     return f"{shards} shard{' belongs' if shards == 1 else 's belong'} to no group"
 
 
-def _wrong_group_text(server: Mapping[str, Any]) -> str:
+def _wrong_group_text(server: Mapping[str, Any], left: Container[int] = ()) -> str:
     """Return the message for a server of another group than the one that lists it.
 
     >>> _wrong_group_text({"endpoint": "tcp:a:1", "listed": 7, "gid": 8})
     'not of group 7, though listed there: tcp:a:1 is a server of group 8'
-    >>> _wrong_group_text({"endpoint": "tcp:a:1", "listed": 7, "gid": 7}).partition("; ")[0]
+    >>> _wrong_group_text({"endpoint": "tcp:a:1", "listed": 7, "gid": 7})
     'not of group 7, though listed there: tcp:a:1 is a server of another group with this gid'
+    >>> _wrong_group_text({"endpoint": "tcp:a:1", "listed": 7, "gid": 7}, left=[7]).partition("; ")[2]
+    'if it was recovered, readdress it'
     """
     actual = "a controller" if server["gid"] == NO_GROUP else f"a server of group {server['gid']}"
     if server["gid"] == server["listed"]:
-        actual = "a server of another group with this gid; a group that was recovered there needs readdress"
+        advice = "; if it was recovered, readdress it" if server["gid"] in left else ""
+        actual = f"a server of another group with this gid{advice}"
     return f"not of group {server['listed']}, though listed there: {server['endpoint']} is {actual}"
 
 
