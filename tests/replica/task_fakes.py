@@ -69,6 +69,9 @@ class FakeMachine:
         self.applied = AppliedConfiguration()
         self.queries = []
 
+    def may_be_lost(self, num):
+        return self.recoveries.count > 0
+
     def has_shards_of(self, member):
         return False
 

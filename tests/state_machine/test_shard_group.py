@@ -21,7 +21,7 @@ from twisted_kv.state_machine.commands import (
     WrongGroup,
 )
 from twisted_kv.state_machine.configuration import Configuration, GroupEntry, ShardOwner
-from twisted_kv.state_machine.leader_tasks import AskDrop, FollowUsers, HandOver, NextConfiguration, Pull
+from twisted_kv.state_machine.leader_tasks import AskDrop, DropTaken, FollowUsers, HandOver, NextConfiguration, Pull
 from twisted_kv.state_machine.members import GroupMember, Members
 from twisted_kv.state_machine.move_commands import Drop, Dropped, Freeze, Install, PullAnswer, PullRows
 from twisted_kv.state_machine.rows import BEGINNING, Cursor, Row
@@ -684,6 +684,25 @@ def test_a_recovered_group_serves_from_the_next_configuration_on():
         assert set(group.phases().values()) == {"serving"} and group.get(K0) == Done("v")
         group.checkpoint()
         group.restart()
+
+
+def test_only_moves_up_to_the_claim_can_have_been_made_by_lost_servers():
+    """So a group deletes no later copy by itself, and gives up no later shard."""
+    history, groups = serving_both()
+    group = groups[1]
+    assert not group.machine.may_be_lost(1)
+    recovered(group)
+    assert group.machine.may_be_lost(99)
+    group.configure(history.assign(1, 1))
+    claimed = group.machine.configuration.num
+    group.checkpoint()
+    group.restart()
+    assert group.machine.may_be_lost(claimed) and not group.machine.may_be_lost(claimed + 1)
+    group.configure(history.assign(2, 1))
+    assert group.ask(0, 1, bytes_max=1 << 20).last
+    assert not any(isinstance(task, DropTaken) for task in group.machine.tasks())
+    recovered(group)
+    assert any(isinstance(task, DropTaken) for task in group.machine.tasks())
 
 
 def test_a_recovered_group_serves_no_moving_shard():

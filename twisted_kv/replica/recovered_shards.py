@@ -84,8 +84,8 @@ class RecoveredShards:
         Without an end of the shard, a recovered group could never apply another configuration.
 
         Raises:
-            NotReady: the group was not recovered, it is too early, the answer is not from the old owner, or the rows of
-                the older copy are not in order yet.
+            NotReady: no lost server can have taken it over, it is too early, the answer is not from the old owner, or
+                the rows of the older copy are not in order yet.
         """
         copy, now = (task.shard, task.num), self._clock.seconds()
         if copy not in self._gone_since:
@@ -95,7 +95,7 @@ class RecoveredShards:
             )
         # While a recovered group serves nothing yet, it waits once for all of its lost shards.
         since = min(self._gone_since.values()) if self._machine.needs_claim else self._gone_since[copy]
-        if not self._machine.recoveries.count or now - since < LOST_SHARD_SECONDS:
+        if not self._machine.may_be_lost(task.num) or now - since < LOST_SHARD_SECONDS:
             raise NotReady
         if copy not in self._given_up:
             if not await self._is_from(task.source, gone):

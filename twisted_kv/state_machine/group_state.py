@@ -20,6 +20,7 @@ from twisted_kv.state_machine.users import Users
 
 _CONFIGURATION_SPACE: Final = "configuration"
 _CLAIM_SPACE: Final = "claim"
+_NUM_ROW: Final = "num"
 _CLOCK_SPACE: Final = "clock"
 _PENDING_DROPS_SPACE: Final = "owed"
 _USERS_SPACE: Final = "users"
@@ -58,6 +59,7 @@ class GroupState:
         recoveries: of the group (replica/recovery).
         controllers: the controllers, as last changed.
         claimed_identity: that of the group when it had the claim of its gid, if it was recovered; else "".
+        claimed_num: the configuration by which it then began to serve; 0: unknown.
         clock: how long the group has had a leader and keys that expire, in ms (state_machine/expiry).
     """
 
@@ -67,6 +69,7 @@ class GroupState:
     recoveries: Recoveries
     controllers: Controllers
     claimed_identity: str
+    claimed_num: int
     clock: int
     _pending_drops: dict[tuple[int, int], PendingDrop]
     _changed: dict[tuple[str, str], str | None]
@@ -83,6 +86,15 @@ class GroupState:
     def needs_claim(self) -> bool:
         """Whether the group was recovered, and has not got the claim of its gid since: it must serve nothing."""
         return self.recoveries.identity != self.claimed_identity
+
+    def may_be_lost(self, num: int) -> bool:
+        """Return whether servers without which the group was recovered may have applied this configuration."""
+        return self.recoveries.count > 0 and (self.needs_claim or not self.claimed_num or num <= self.claimed_num)
+
+    def set_claimed_num(self, num: int) -> None:
+        """Store the configuration by which a recovered group begins to serve."""
+        self.claimed_num = num
+        self._changed[_CLAIM_SPACE, _NUM_ROW] = str(num)
 
     def set_applied(self, applied: AppliedConfiguration, is_outdated: bool = False) -> None:
         """Store the applied configuration, and update the endpoints of pending drops from it.
@@ -138,6 +150,7 @@ class GroupState:
         self.recoveries = Recoveries()
         self.controllers = Controllers()
         self.claimed_identity = ""
+        self.claimed_num = 0
         self.clock = 0
         self._pending_drops = {}
         self._changed = {}
@@ -161,6 +174,8 @@ class GroupState:
             self.levels.load(row.name, value)
         elif row.space == RECOVERIES_SPACE:
             self.recoveries = parse_recoveries(value)
+        elif row.space == _CLAIM_SPACE and row.name == _NUM_ROW:
+            self.claimed_num = int(value)
         elif row.space == _CLAIM_SPACE:
             self.claimed_identity = str(value)
         elif row.space == _CONTROLLERS_SPACE:
@@ -179,7 +194,7 @@ class GroupState:
         if self.recoveries.count:
             total = zlib.crc32(_to_json(self.recoveries).encode(), total)
         if self.claimed_identity:
-            total = zlib.crc32(self.claimed_identity.encode(), total)
+            total = zlib.crc32(f"{self.claimed_identity}{self.claimed_num or ''}".encode(), total)
         if self.controllers.num:
             total = zlib.crc32(_to_json(self.controllers).encode(), total)
         if self.clock:

@@ -226,6 +226,10 @@ class GroupMachine:
         """The applied configuration, and whether this group is the one of its gid in it."""
         return self._group_state.applied
 
+    def may_be_lost(self, num: int) -> bool:
+        """Return whether servers without which the group was recovered may have applied this configuration."""
+        return self._group_state.may_be_lost(num)
+
     def has_shards_of(self, member: GroupEntry) -> bool:
         """Return whether this group has a shard that the applied configuration gives to this member."""
         owners = self.configuration.holders, self.configuration.sources

@@ -122,6 +122,7 @@ class ShardMoves:
         if was_waiting and not self._group_state.needs_claim and self._group_state.levels.has_begun:
             # The group may have been recovered from another directory before, and have served.
             self._shard_table.begin_generation(following.num)
+            self._group_state.set_claimed_num(following.num)
         self._on_event(ConfigurationApplied(following.num, sum(gid == self._gid for gid in following.shards)))
         self._report_phases([(shard, successor) for shard, _, _, successor in turns])
         self._tasks = None
@@ -275,11 +276,13 @@ class ShardMoves:
             yield DropTaken(taken)
 
     def _taken_copies(self) -> Iterator[TakenCopy]:
-        """Yield all frozen copies, except those of a shard that comes back: it can turn out to be lost."""
+        """Yield the frozen copies that lost servers may have handed over, except those of a shard that comes back: it
+        can turn out to be lost."""
         for copy in self._shard_table:
-            current = self._shard_table.current(copy.shard)
-            if isinstance(copy.state, Leaving) and (current is None or not isinstance(current.state, Pulling)):
-                yield TakenCopy(copy.shard, copy.num, copy.state.taker)
+            state, current = copy.state, self._shard_table.current(copy.shard)
+            comes_back = current is not None and isinstance(current.state, Pulling)
+            if isinstance(state, Leaving) and self._group_state.may_be_lost(state.taker.num) and not comes_back:
+                yield TakenCopy(copy.shard, copy.num, state.taker)
 
 
 def refuse_cluster(own: str, cluster: str) -> Refused:
