@@ -273,6 +273,9 @@ def test_readdress_gives_the_claim_to_a_recovered_group(
     command_line.calls.clear()
     assert "another group 100" in command_line.run("readdress", "100=tcp:a:1,tcp:b:1")[2]
     assert command_line.calls == []
+    known["tcp:a:1"] = msgspec.structs.replace(recovered, configuration=CONFIGURATION.num + 1)
+    assert "which the controllers have lost" in command_line.run("readdress", "100=tcp:a:1")[2]
+    assert [call[0] for call in command_line.calls] == ["query"]
 
 
 @pytest.fixture

@@ -29,7 +29,7 @@ from twisted_kv.state_machine.controller_commands import (
     ConfigurationAnswer,
     QueryConfiguration,
 )
-from twisted_kv.state_machine.group_state import Controllers
+from twisted_kv.state_machine.group_state import AppliedConfiguration, Controllers
 from twisted_kv.state_machine.leader_tasks import AskDrop, FollowUsers, HandOver, NextConfiguration
 from twisted_kv.state_machine.members import formed_members
 from twisted_kv.state_machine.move_commands import PULLS, Drop, Dropped, Freeze, PullAnswer, PullRows
@@ -65,6 +65,26 @@ def test_a_configuration_that_contradicts_an_earlier_one_is_shown():
     env.clock.advance(PAUSE_SECONDS)
     env.reconciler.poke()
     assert env.group.status(0.0) == {}
+
+
+@pytest.mark.parametrize("newest", [1, 2])
+def test_no_configuration_is_applied_after_one_that_the_controllers_have_lost(newest, logged_lines):
+    """They were set back, and have made another one with its number. A group deleted the only copy of a shard."""
+    applied = Configuration(1, (7,), (GroupEntry(7, 1, ("e",)),))
+    history = {num: Configuration(num, (9,), (GroupEntry(7, 1, ("f",)),)) for num in range(1, newest + 1)}
+
+    def answer(_, body):
+        return ConfigurationAnswer("C", history[min(newest, CONFIGURATION_QUERIES.decode(body).num)], "me")
+
+    env = Env([NextConfiguration(2)], **{CTL_NEXT: answer, CTL_QUERY: answer})
+    env.machine.applied = AppliedConfiguration("C", True, applied)
+    env.reconciler.start()
+    env.clock.pump([PAUSE_SECONDS] * 4)
+    assert env.logged() == [] and env.group.status(env.clock.seconds()) == {"contradicted": True}
+    assert len(logged_lines) == 1
+    history[1] = msgspec.structs.replace(history[1], shards=(7,))  # other endpoints do no harm
+    env.clock.pump([PAUSE_SECONDS] * 4)
+    assert env.group.status(env.clock.seconds()) == {} and bool(env.logged()) is (newest == 2)
 
 
 USERS = Users(4, (User("bob"),))

@@ -11,6 +11,7 @@ from twisted.internet.task import deferLater
 from twisted_kv.cli.command_runner import CommandRefused
 from twisted_kv.client.controller_clerk import Owner
 from twisted_kv.cluster_status.query import QUERY_SECONDS, RETRY_SECONDS
+from twisted_kv.state_machine.config_changes import lost_configurations_text
 from twisted_kv.state_machine.configuration import NO_GROUP, is_other_cluster
 from twisted_kv.transport.protocol import Iam
 
@@ -108,6 +109,10 @@ async def verify_readdress(
     if recovered is None:
         silent = await verify_endpoints(admin, gid, endpoints, owner, newer_servers_lost)
         return CheckedServers([{}], silent, missing)
+    if not newer_servers_lost and recovered.configuration:
+        newest = await admin.query(-1, timeout=timeout)
+        if recovered.configuration > newest.num:
+            raise CommandRefused(f"{lost_configurations_text(gid, recovered.configuration)}; nothing was changed")
     owner = await admin.owner(gid, claimed_by=(recovered.identity, *recovered.former_identities), timeout=timeout)
     # If the group has left and joined again, a former one can have the claim of an earlier membership. The owner comes
     # first: if that is refused, nothing was changed.

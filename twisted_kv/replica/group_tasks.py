@@ -34,7 +34,7 @@ from twisted_kv.state_machine.commands import (
     Read,
     Refused,
 )
-from twisted_kv.state_machine.configuration import GroupEntry
+from twisted_kv.state_machine.configuration import Configuration, GroupEntry
 from twisted_kv.state_machine.controller_commands import (
     CONFIGURATION_QUERIES,
     CONTROLLER_COMMANDS,
@@ -144,6 +144,7 @@ class GroupTasks(Tasks):
             await self._replica.read(Read(()))
             await self._claim.confirm()
         answer = await self._fetch_configuration(task.num, task.users)
+        await self._check_history(answer.configuration)
         if answer.configuration.num != task.num:
             raise NotReady
         # A new leader may not have applied its whole log, which can end with a recovery of the group.
@@ -154,10 +155,29 @@ class GroupTasks(Tasks):
         reply = await self._replica.submit(GROUP_COMMANDS.encode(configure))
         self._is_contradicted = isinstance(reply, Refused)
         if not isinstance(reply, Done):
-            self.log.error(
-                "Configuration {num} was refused: {reply}", event="configuration_refused", num=task.num, reply=reply
-            )
+            self._log_refusal(task.num, reply)
             raise NotReady
+
+    async def _check_history(self, fetched: Configuration) -> None:
+        """Raise NotReady if the controllers have lost the applied configuration, and made another one with its number.
+
+        Later ones could take shards from this group for one that has already handed them over.
+        """
+        applied = self._machine.applied.configuration
+        if not applied.num or fetched.num < applied.num:
+            return
+        is_newest = fetched.num == applied.num
+        known = fetched if is_newest else (await self._configuration(applied.num, self._gid)).configuration
+        if known.num == applied.num and not known.has_owners_of(applied):
+            if not self._is_contradicted:
+                self._log_refusal(applied.num + 1, "the controllers have lost the one before it")
+            self._is_contradicted = True
+            raise NotReady
+        if is_newest:
+            self._is_contradicted = False
+
+    def _log_refusal(self, num: int, reply: object) -> None:
+        self.log.error("Configuration {num} was refused: {reply}", event="configuration_refused", num=num, reply=reply)
 
     async def follow_users(self, task: FollowUsers) -> None:
         """Fetch a newer table of users, and append it to the log.

@@ -30,9 +30,9 @@ LEFT: Final = "left"
 CLUSTER: Final = "cluster"
 """Name of the fact with the id of the cluster: a restarted server needs it before it applies its log."""
 EXCLUDED_MESSAGE: Final = (
-    "this group was recovered without this server (twisted-kv recover), so it cannot come back with this directory. If "
-    "that has writes that the group lacks, keep it for recover --again. To add the server again, start it with an "
-    "empty directory, --join and a new --node"
+    "this group was recovered without this server (twisted-kv recover), so it cannot come back with this directory. To "
+    "add it again, start it with an empty directory, --join and a new --node. If this directory has later writes, keep "
+    "it for recover --again"
 )
 
 

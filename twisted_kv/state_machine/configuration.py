@@ -95,6 +95,10 @@ class Configuration(msgspec.Struct, frozen=True, array_like=True, dict=True):
         named = {(owner.gid, owner.joined) for owner in (*self.holders, *self.sources) if owner is not None}
         return tuple([left for left in self.former if (left.gid, left.joined) in named])
 
+    def has_owners_of(self, other: Configuration) -> bool:
+        """Return whether each shard has the same owner and source in both; endpoints may differ."""
+        return (self.shards, self.holders, self.sources) == (other.shards, other.holders, other.sources)
+
     def endpoints_of(self, holder: ShardOwner) -> tuple[str, ...]:
         """Return the last known endpoints of a holder; empty if it is in neither ``members`` nor ``former``."""
         for member in self.members + self.former:
