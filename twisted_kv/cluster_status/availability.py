@@ -160,8 +160,9 @@ def outage_text(outage: Mapping[str, Any]) -> str:
     title = "the controller" if outage["group"] == "controller" else f"group {outage['group']}"
     if outage.get("other_group_joined"):
         return (
-            f"{title} cannot serve: its servers have joined with other directories; recovered ones need readdress. If "
-            "they were started with empty ones, put those back that they had"
+            f"{title} cannot serve: its servers have joined with other directories. If they were started with empty "
+            "ones, put those back that they had; recovered ones need readdress, but first try to start the other "
+            "servers: that loses nothing"
         )
     if outage.get("unchecked"):
         return f"{title} cannot serve: it has started, but reaches no controller: see its option --controller"
