@@ -16,6 +16,7 @@ from twisted_kv.storage.disk_executor import (
     BESIDE_SECONDS,
     BUSY_SECONDS,
     PROBES,
+    SAMPLE_SECONDS,
     THREAD_SECONDS,
     AdaptiveDisk,
     DirectDisk,
@@ -165,6 +166,14 @@ async def test_waiting_for_a_processor_does_not_make_a_disk_busy():
     disk.run(lambda: work(0.0, 0.0))
     assert places == [True, True, False, True]
     await disk.close().addTimeout(60, reactor)
+
+
+def test_the_time_without_a_processor_is_not_read_for_each_save():
+    clock, read_at = SetClock(), []
+    disk = AdaptiveDisk(clock, lambda: read_at.append(clock.now) or 0.0)
+    for _ in range(6):
+        disk.run(lambda: setattr(clock, "now", clock.now + 0.4 * SAMPLE_SECONDS))
+    assert len(read_at) == 2
 
 
 @pytest.mark.skipif(not os.path.exists("/proc/thread-self/schedstat"), reason="the system does not count it")

@@ -23,6 +23,8 @@ T = TypeVar("T")
 
 BUSY_SECONDS: Final = 0.01
 """After work that took longer, the disk counts as busy."""
+SAMPLE_SECONDS: Final = BUSY_SECONDS / 2
+"""The reactor's thread reads its time without a processor no more often: that opens a file."""
 THREAD_SECONDS: Final = 1.0
 """For so long, a thread then does the work."""
 BESIDE_SECONDS: Final = 0.1
@@ -109,6 +111,7 @@ class AdaptiveDisk:
     def __init__(self, reactor: Any, waited: Callable[[], float] = processor_wait_seconds) -> None:
         self._seconds: Callable[[], float] = reactor.seconds
         self._waited = waited
+        self._sampled_at, self._sample = -SAMPLE_SECONDS, 0.0
         self._direct = DirectDisk()
         self._thread = ThreadDisk(reactor)
         self._queued = 0
@@ -116,10 +119,13 @@ class AdaptiveDisk:
 
     def run(self, work: Callable[[], T]) -> Deferred[T]:
         """Run the work after all earlier work."""
-        if not self._queued and self._seconds() >= self._busy_until:
-            return self._direct.run(partial(self._measure, work))
+        now = self._seconds()
+        if not self._queued and now >= self._busy_until:
+            if not 0 <= now - self._sampled_at < SAMPLE_SECONDS:
+                self._sampled_at, self._sample = now, self._waited()
+            return self._direct.run(partial(self._measure, work, self._sample))
         self._queued += 1
-        return self._thread.run(partial(self._measure, work)).addBoth(self._on_done)
+        return self._thread.run(lambda: self._measure(work, self._waited())).addBoth(self._on_done)
 
     def close(self) -> Deferred[None]:
         """Return a Deferred that fires when all work is done and the thread has ended."""
@@ -129,8 +135,8 @@ class AdaptiveDisk:
         """Other work on the same device begins."""
         self._busy_until = max(self._busy_until, self._seconds() + BESIDE_SECONDS)
 
-    def _measure(self, work: Callable[[], T]) -> T:
-        waited, begun = self._waited(), self._seconds()
+    def _measure(self, work: Callable[[], T], waited: float) -> T:
+        begun = self._seconds()
         try:
             return work()
         finally:
