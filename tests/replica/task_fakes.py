@@ -108,7 +108,7 @@ class Env:
         others = (self.machine, self.asked_at, self.refusals.append, self.counts)
         self.group = group = GroupTasks(7, replica, partial(self.client, ["c"]), self.client, self.clock, *others)
         group._claim._is_confirmed = True
-        group._next_report = float("inf")  # a FakeLeader has no committed entry to report
+        group._reporter._next_report = float("inf")  # a FakeLeader has no committed entry to report
         self.reconciler = Reconciler(self.replica, lambda: self.tasks, group.work, self.clock)
 
     def restart(self):

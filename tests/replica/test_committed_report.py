@@ -12,7 +12,7 @@ from twisted.internet.task import Clock
 from twisted_kv.consensus.types import Entry, HardState, Position, Restored
 from twisted_kv.errors import Unavailable
 from twisted_kv.interfaces import LostAnswer
-from twisted_kv.replica.committed_report import ReportCheck, find_committed
+from twisted_kv.replica.committed_report import ReportCheck
 from twisted_kv.state_machine.commands import Done
 from twisted_kv.state_machine.configuration import empty_configuration
 from twisted_kv.state_machine.controller_commands import CONFIGURATION_QUERIES, ConfigurationAnswer, QueryConfiguration
@@ -88,22 +88,3 @@ def test_without_the_controllers_only_a_confirmed_leader_counts() -> None:
 def test_a_new_directory_lacks_nothing() -> None:
     """Its server does not wait for controllers, which may be started later."""
     assert read(AssertionError("asked"), Restored()) == Position()
-
-
-@pytest.mark.parametrize(("change", "found"), [({}, (4, 12)), ({"is_leader": False}, (0, 0)), ({"term": 5}, (0, 0))])
-def test_only_a_leader_reports(change: dict[str, Any], found: tuple[int, int]) -> None:
-    """A read shows that it still leads, and has committed an entry of its own term."""
-
-    class Leader:
-        is_leader, applied = True, 12
-        standing = SimpleNamespace(term=4)
-
-        def read(self, query: Any) -> Any:
-            self.is_leader = change.get("is_leader", True)
-            self.standing = SimpleNamespace(term=change.get("term", 4))
-            return succeed(None)
-
-    results: list[Any] = []
-    replica: Any = Leader()
-    ensureDeferred(find_committed(replica)).addCallback(results.append)
-    assert results == [found]

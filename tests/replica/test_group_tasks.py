@@ -124,7 +124,7 @@ def test_changed_voters_are_reported_to_the_controllers():
     """When they ask for them. So they can refuse a group that was recovered from an older directory."""
     answer = ConfigurationAnswer("C", configuration(), "me", lacks_voters=True, recoveries=2)
     env = Env([NextConfiguration(1)], **{CTL_NEXT: answer, CTL_CLAIM: Done("me")})
-    env.replica.members = formed_members({1: "a", 2: "b", 3: "c"}, {2: "e2"}).without(1)
+    env.replica.members = formed_members({1: "a", 2: "b", 3: "c"}, {2: "e2"}, "me").without(1)
     env.reconciler.poke()
     query, report = [body for _, _, body in env.client.requests]
     assert CONFIGURATION_QUERIES.decode(query).epoch == 1

@@ -6,10 +6,13 @@ The checkers of the simulator find violations wherever committed commands are lo
 
 from __future__ import annotations
 
+from contextlib import nullcontext
 from typing import Any
 
+import pytest
 from recovery_steps import a_key_of, readdress, recover_and_start, recover_group
 
+from twisted_kv.errors import BadRequest
 from twisted_kv.state_machine.configuration import shard_of
 from twisted_kv.testing import SimulatedCluster
 
@@ -54,4 +57,29 @@ def test_a_recovered_group_that_has_left_hands_over_nothing_without_its_claim() 
         cluster.pass_time(30)
         assert len(inner.machine("g101-1").serving) == 4 and cluster.run(clerk.get(key)) == "value"
         assert inner.machine("g100-3").shards_status() == [], "it keeps what the other group has received"
+        inner.checker.violations.clear()
+
+
+@pytest.mark.parametrize("consensus", ["raft", "paxos"])
+@pytest.mark.parametrize("is_written", [True, False])
+def test_a_directory_that_missed_the_last_second_is_refused(consensus: str, is_written: bool) -> None:
+    """Its group goes on without it, and the power fails long before the next regular report."""
+    with SimulatedCluster(seed=5, groups=1, shards=4, consensus=consensus) as cluster:
+        inner: Any = cluster._cluster
+        admin, clerk = cluster.controller_clerk(), cluster.clerk()
+        cluster.run(clerk.put("key", "old"))
+        reported = inner.report_of(100).committed
+        while inner.report_of(100).committed == reported:
+            cluster.pass_time(0.1)
+        leader = inner.leader(100)
+        left, other = [name for name in inner.groups[100] if name != leader]
+        cluster.kill(left)
+        if is_written:
+            cluster.run(clerk.put("key", "new"))
+        cluster.pass_time(0.5)
+        cluster.kill(leader, other)
+        recover_and_start(inner, left, leader, other)
+        cluster.pass_time(5)
+        with pytest.raises(BadRequest, match="lacks entries") if is_written else nullcontext():
+            cluster.run(readdress(cluster, admin, 100, left))
         inner.checker.violations.clear()

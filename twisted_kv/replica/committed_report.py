@@ -1,7 +1,8 @@
 """What the controllers know of the entries that a group has committed.
 
-The leader of a group reports its last committed entry. A server reads the report when it starts, since its directory
-may have been set back to an older copy: without that entry it does not lead (consensus/types.Restored).
+The leader of a group reports its last committed entry (replica/reporter). A server reads the report when it starts,
+since its directory may have been set back to an older copy: without that entry it does not lead
+(consensus/types.Restored).
 While the controllers are away, it asks the leader of its group. If there is none, it waits.
 """
 
@@ -20,8 +21,7 @@ from twisted_kv.consensus.types import Position, Restored
 from twisted_kv.constants import TICK_SECONDS
 from twisted_kv.errors import KVError
 from twisted_kv.interfaces import LostAnswer, NotSent
-from twisted_kv.replica.ready_loop import Replica
-from twisted_kv.state_machine.commands import Done, Read
+from twisted_kv.state_machine.commands import Done
 from twisted_kv.state_machine.controller_commands import CONFIGURATION_QUERIES, ConfigurationAnswer, QueryConfiguration
 from twisted_kv.transport.protocol import ANSWERS, CTL_QUERY, INDEX_REQUESTS, PEER_INDEX, Hello, IndexRequest
 
@@ -33,7 +33,6 @@ if TYPE_CHECKING:
 log: Final = Logger()
 READ_SECONDS: Final = 2.0
 """Long enough for an election of the controllers: all machines may have started at once."""
-REPORT_SECONDS: Final = 10.0
 
 AskControllers = Callable[[str, bytes, float], Deferred[Any]]
 """(verb, body, timeout) → answer of the leading controller."""
@@ -117,10 +116,3 @@ class ReportCheck:
             return isinstance(ANSWERS.decode(answer), Done)
         except (NotSent, LostAnswer, KVError, Malformed):
             return False
-
-
-async def find_committed(replica: Replica) -> tuple[int, int]:
-    """Return (term, index) of an entry that this leader has just committed; (0, 0) if it leads no longer."""
-    term = replica.standing.term
-    await replica.read(Read(()))  # it has committed an entry of its own term, and applied all before it
-    return (term, replica.applied) if replica.is_leader and replica.standing.term == term else (0, 0)

@@ -16,15 +16,15 @@ from twisted_kv.constants import CONFIGURATION_HELD_SECONDS, COPY_CHUNK_BYTES
 from twisted_kv.errors import StartRefused
 from twisted_kv.interfaces import LeaderCall
 from twisted_kv.replica.claim_check import ClaimCheck
-from twisted_kv.replica.committed_report import REPORT_SECONDS, AskControllers, find_committed
+from twisted_kv.replica.committed_report import AskControllers
 from twisted_kv.replica.group_reports import NO_CONFIGURATION
 from twisted_kv.replica.member_parts import ClaimState, Tasks
 from twisted_kv.replica.old_owners import ASK_SECONDS, OldOwners
 from twisted_kv.replica.ready_loop import Replica
 from twisted_kv.replica.reconciler import NotReady, task_key
 from twisted_kv.replica.recovered_shards import NO_ROWS, RecoveredShards
+from twisted_kv.replica.reporter import Reporter
 from twisted_kv.replica.stats import Stats
-from twisted_kv.state_machine.claims import voters_of
 from twisted_kv.state_machine.commands import (
     GROUP_COMMANDS,
     AdoptControllers,
@@ -98,11 +98,11 @@ class GroupTasks(Tasks):
         self._claim = ClaimCheck(
             gid, replica.members, machine, partial(self._configuration, gid=gid), self._get_claim, on_failed
         )
+        self._reporter = Reporter(gid, replica, ask_controllers, partial(self._configuration, -1, gid), clock)
         # (gid, joined) of the old owner of each shard that is being copied, and of those that waited at the last check.
         self._copying: list[tuple[int, int]] = []
         self._waiting: set[tuple[int, int]] = set()
         self._next_check = 0.0
-        self._next_report = 0.0
         self._controllers_answered_at = 0.0
         self._is_contradicted = False
         self._announcements: Deferred[Any] = succeed(None)
@@ -118,6 +118,12 @@ class GroupTasks(Tasks):
             DropTaken: self._recovered_shards.delete_taken,
         }
         return {kind: partial(self._with_claim, function) for kind, function in functions.items()}
+
+    def start(self) -> None:
+        self._reporter.start()
+
+    def stop(self) -> None:
+        self._reporter.stop()
 
     @property
     def claim(self) -> ClaimState:
@@ -144,7 +150,7 @@ class GroupTasks(Tasks):
             await self._replica.read(Read(()))
             await self._claim.confirm()
         answer = await self._fetch_configuration(task.num, task.users)
-        await self._check_history(answer.configuration)
+        await self._check_not_lost(answer.configuration)
         if answer.configuration.num != task.num:
             raise NotReady
         # A new leader may not have applied its whole log, which can end with a recovery of the group.
@@ -158,7 +164,7 @@ class GroupTasks(Tasks):
             self._log_refusal(task.num, reply)
             raise NotReady
 
-    async def _check_history(self, fetched: Configuration) -> None:
+    async def _check_not_lost(self, fetched: Configuration) -> None:
         """Raise NotReady if the controllers have lost the applied configuration, and made another one with its number.
 
         Later ones could take shards from this group for one that has already handed them over.
@@ -199,23 +205,8 @@ class GroupTasks(Tasks):
         if answer.controllers_num > known:
             adopt = AdoptControllers(answer.cluster, answer.controllers_num, answer.controllers)
             await self._replica.submit(GROUP_COMMANDS.encode(adopt))
-        if answer.claimed_by == self._identity:
-            await self._report(answer)
+        await self._reporter.report(answer)
         return answer
-
-    async def _report(self, answer: ConfigurationAnswer) -> None:
-        """Report what the controllers lack: the voters, and sometimes an entry that this group has committed."""
-        committed = (0, 0)
-        members = self._replica.members
-        if self._clock.seconds() >= self._next_report or answer.lacks_voters:
-            self._next_report = self._clock.seconds() + REPORT_SECONDS
-            committed = await find_committed(self._replica)
-        member = answer.configuration.member(self._gid)
-        # Only a confirmed leader reports voters: the controllers conclude that no later epoch had begun before.
-        if member is not None and committed[1] and (answer.lacks_voters or committed > answer.committed):
-            voters = voters_of(members, answer.recoveries) if answer.lacks_voters else None
-            report = Claim(self._gid, member.joined, self._identity, answer.cluster, voters, committed)
-            await self._ask_controllers(CTL_CLAIM, CONTROLLER_COMMANDS.encode(report), ASK_SECONDS)
 
     async def _is_newest(self, num: int) -> bool:
         """Return whether there is no later configuration."""

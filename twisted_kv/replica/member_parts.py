@@ -67,6 +67,12 @@ class Tasks:
         """Type of a task → coroutine function."""
         return {}
 
+    def start(self) -> None:
+        """Start the work that does not follow from the state."""
+
+    def stop(self) -> None:
+        """Stop that work."""
+
     @property
     def claim(self) -> ClaimState:
         """What the tasks have learned of the claim."""

@@ -7,7 +7,7 @@ no recovery. Two leaders at a time do no harm: every decision is a log command t
 from __future__ import annotations
 
 from collections.abc import Callable, Mapping, Sequence
-from typing import Any, ClassVar
+from typing import Any, ClassVar, Final
 
 from twisted.internet.defer import CancelledError, Deferred, ensureDeferred
 from twisted.internet.interfaces import IDelayedCall, IReactorTime
@@ -28,6 +28,12 @@ TASKS_AT_ONCE = 8
 
 class NotReady(Exception):
     """The other side is not ready; repeat the task after a pause."""
+
+
+_WAITS: Final = (NotReady, NotLeader, LeadershipLost, ReadAbandoned, Overwritten)
+_FAILED_CALLS: Final = (KVError, Malformed)
+REPEATED_ERRORS: Final = _WAITS + _FAILED_CALLS
+"""After one of these, the work of a leader can succeed later."""
 
 
 class Reconciler:
@@ -105,8 +111,8 @@ class Reconciler:
 
     def _on_failed(self, failure: Failure, key: Any, task: Any) -> None:
         self._paused_until[key] = self._clock.seconds() + PAUSE_SECONDS
-        if failure.check(CancelledError, NotReady, NotLeader, LeadershipLost, ReadAbandoned, Overwritten) is None:
-            if failure.check(KVError, Malformed) is None:
+        if failure.check(CancelledError, *_WAITS) is None:
+            if failure.check(*_FAILED_CALLS) is None:
                 self.log.failure("A task failed: {chore}", failure, event="chore_broke", chore=type(task).__name__)
             elif key not in self._logged:
                 self._logged.add(key)

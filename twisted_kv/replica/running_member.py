@@ -114,7 +114,7 @@ class RunningMember:
         self._reconciler = Reconciler(replica, parts.machine.tasks, self._tasks.work, parts.clock)
         self._changes = MemberChanges(parts, record, server.greetings, epochs, self._may_act, self._stop_for_good)
         self._pair = Pair(parts, record, epochs, server.on_failed)
-        self._background: list[IBackground] = [self._reconciler, self._changes, self._pair]
+        self._background: list[IBackground] = [self._reconciler, self._tasks, self._changes, self._pair]
         if self._group is not None:
             self._background.append(ExpiryClock(replica, cast(Clocked, self._group), parts.clock))
         if parts.raises_level:

@@ -25,7 +25,7 @@ from twisted_kv.constants import (
     WIRE_PART_BYTES,
 )
 from twisted_kv.interfaces import INetwork
-from twisted_kv.replica import controller_handlers, group_tasks, watch_polls
+from twisted_kv.replica import controller_handlers, reporter, watch_polls
 from twisted_kv.replica.consistency_check import NEVER
 from twisted_kv.simulation.world import between, one_of
 from twisted_kv.state_machine import history, key_table, sessions, shard
@@ -93,7 +93,7 @@ class Knobs(msgspec.Struct, frozen=True):
             stack.enter_context(patch.object(watch_polls, "WATCH_HELD_SECONDS", WATCH_HELD_SECONDS))
             stack.enter_context(patch.dict(HELD_SECONDS, {KV_WATCH: WATCH_HELD_SECONDS}))
             if self.report_seconds is not None:
-                stack.enter_context(patch.object(group_tasks, "REPORT_SECONDS", 0.0))
+                stack.enter_context(patch.object(reporter, "REPORT_SECONDS", 0.0))
                 stack.enter_context(
                     patch.object(controller_handlers, "CONFIGURATION_HELD_SECONDS", self.report_seconds)
                 )
