@@ -3,6 +3,8 @@
 from __future__ import annotations
 
 import json
+import os
+import shutil
 from collections.abc import Iterator
 from pathlib import Path
 from typing import Any
@@ -59,7 +61,7 @@ def test_it_shows_what_is_left_and_asks(run: Any, group: Path) -> None:
     before = content(group)
     result = run(str(group), typed="101")
     assert result.return_value == 1 and content(group) == before
-    header, row, *lines = result.output.splitlines()
+    header, row, *lines = result.stdout.splitlines()
     assert header.split() == ["directory", "group", "node", "epoch", "index", "term", "applied", "written"]
     assert row.split()[:7] == [str(group), "100", "1", "0", "5", "2", "4"]
     assert "Lost: nodes 2, 3 of group 100." in lines
@@ -71,11 +73,35 @@ def test_it_shows_what_is_left_and_asks(run: Any, group: Path) -> None:
 
 def test_json_changes_nothing_without_yes(run: Any, group: Path) -> None:
     before = content(group)
-    report = json.loads(run(str(group), "--json").output)
+    report = json.loads(run(str(group), "--json").stdout)
     assert content(group) == before
     assert (report["group"], report["chosen"], report["lost"], report["recovered"]) == (100, str(group), [2, 3], False)
-    assert json.loads(run(str(group), "--json", "--yes").output) == {**report, "recovered": True}
+    assert json.loads(run(str(group), "--json", "--yes").stdout) == {**report, "recovered": True}
     assert content(group) != before
+
+
+def test_an_attempt_does_not_make_a_directory_look_new(run: Any, group: Path) -> None:
+    """A server was killed, and has left its write-ahead log."""
+    directory = example_directories.make_group_directory(group.with_name("running"), close=False)
+    copy = shutil.copytree(group.with_name("running"), group.with_name("copy"))
+    directory.close()
+    for file in copy.iterdir():
+        os.utime(file, (1e9, 1e9))
+    for _ in range(2):
+        assert json.loads(run(str(copy), "--json").stdout)["directories"][0]["written_at"] == 1e9
+
+
+@pytest.mark.parametrize(
+    ("options", "reason"), [([], "no controller is named"), (["-c", "tls:a:1", "--tls-ca", "gone.pem"], "gone.pem")]
+)
+def test_it_goes_on_if_it_cannot_ask_the_others(run: Any, group: Path, options: list[str], reason: str) -> None:
+    result = run(str(group), "--yes", *options)
+    assert result.return_value == 0 and recover.NOT_ASKED in result.stderr and reason in result.stderr
+
+
+def test_a_second_recovery_of_a_group_advises_to_move_shards_back(run: Any, group: Path) -> None:
+    assert recover.HANDED_OVER not in run(str(group)).stdout
+    assert recover.HANDED_OVER in run(str(group), "--again").stdout
 
 
 def test_a_directory_in_use_is_refused(run: Any, tmp_path: Path, group: Path) -> None:
@@ -110,7 +136,7 @@ def test_a_directory_that_cannot_be_marked_does_not_undo_the_recovery(
 
     monkeypatch.setattr(LogStore, "bind", refuse)
     result = run(str(tmp_path / "h"), str(group), "--yes")
-    assert result.return_value == 0 and "Recovered. Start the server of" in result.output
+    assert result.return_value == 0 and "Recovered. Start the server of" in result.stdout
 
 
 @pytest.mark.parametrize("failing", [0, 1, 2, 3, 4, 5])
@@ -153,7 +179,7 @@ def test_the_controllers(run: Any, tmp_path: Path) -> None:
     directory.close()
     result = run(str(tmp_path / "c"), typed="controller")
     assert result.return_value == 0
-    assert "readdress" not in result.output and "member add controller" in result.output
+    assert "readdress" not in result.stdout and "member add controller" in result.stdout
 
 
 def test_a_directory_can_be_named_twice(run: Any, group: Path) -> None:

@@ -291,7 +291,7 @@ def use_sitecustomize(monkeypatch, directory, source):
 async def run_command(harness, *arguments, error=None):
     """Run ``twisted-kv`` in another process; return its output. It must fail if the text of an error is given."""
     controllers = [word for endpoint in harness.cluster.controller_endpoints for word in ("-c", endpoint)]
-    common = [] if arguments[0] == "recover" else [*controllers, "--timeout", str(TIMEOUT_SECONDS)]
+    common = [*controllers, "--timeout", str(TIMEOUT_SECONDS)]
     command = [sys.executable, "-m", "twisted_kv.cli", *common, *arguments, "--json"]
     result = await harness.in_thread(lambda: subprocess.run(command, capture_output=True, text=True, check=False))
     if error is not None:

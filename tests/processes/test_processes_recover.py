@@ -210,3 +210,16 @@ async def test_controllers_from_an_old_copy_change_nothing(tmp_path):
         harness.restart(controller)
         lost = f"group 100 has configuration {newest}, which the controllers have lost"
         await run_command(harness, "move", str(shard), "101", error=lost)
+
+
+@process_test
+async def test_nothing_is_recovered_while_its_majority_answers(tmp_path):
+    """Such a directory would take the place of the others when it starts first, after a power failure."""
+    async with ProcessHarness(tmp_path, controllers=3) as harness:
+        await harness.join(100)
+        for *others, stopped in (harness.cluster.groups[100], harness.cluster.controllers):
+            await harness.kill(stopped)
+            recover = ("recover", str(tmp_path / stopped.name), "--yes")
+            await run_command(harness, *recover, error=f"{others[0].endpoint}, {others[1].endpoint} still run")
+            await harness.kill(others[0])
+            assert (await run_command(harness, *recover))["recovered"]

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Mapping, Sequence
+from contextlib import suppress
 from typing import Any, Final, NamedTuple, Protocol
 
 from twisted.internet.defer import Deferred
@@ -10,10 +11,15 @@ from twisted.internet.task import deferLater
 
 from twisted_kv.cli.command_runner import CommandRefused
 from twisted_kv.client.controller_clerk import Owner
+from twisted_kv.cluster_status.collector import StatusCollector
 from twisted_kv.cluster_status.query import QUERY_SECONDS, RETRY_SECONDS
+from twisted_kv.cluster_status.removed_groups import NEEDED
+from twisted_kv.codec import Malformed
+from twisted_kv.consensus.quorum import is_quorum
+from twisted_kv.interfaces import LostAnswer, NotSent
 from twisted_kv.state_machine.config_changes import lost_configurations_text
 from twisted_kv.state_machine.configuration import NO_GROUP, is_other_cluster
-from twisted_kv.transport.protocol import Iam
+from twisted_kv.transport.protocol import IAM, WHO, WHO_REQUEST, Iam, Who
 
 CONFIGURED_SECONDS: Final = 5.0
 
@@ -142,6 +148,38 @@ async def _check_majority_lost(admin: IServerProbe, gid: int, owner: Owner) -> N
         raise CommandRefused(
             f"group {gid} has not lost its majority: {', '.join(running)} still run, with writes that the recovered "
             "server may lack; nothing was changed. Stop the recovered server, and start it with an empty directory"
+        )
+
+
+async def find_majority(
+    network: Any, controllers: Sequence[str], name: int | str, identities: Sequence[str]
+) -> list[str]:
+    """Return the endpoints of a majority of the voters of a group, if one answers; the controllers need none.
+
+    Args:
+        name: its gid, or "controller".
+        identities: servers of other groups do not count.
+    """
+    report = await StatusCollector(network, controllers).collect()
+    members = report["controller"] if name == "controller" else report["groups"].get(name, ())
+    servers: dict[str, Iam] = {}
+    for endpoint in [member["endpoint"] for member in members]:
+        with suppress(NotSent, LostAnswer, Malformed):
+            servers[endpoint] = IAM.decode(await network.call(endpoint, WHO, WHO_REQUEST.encode(Who()), QUERY_SECONDS))
+    for identity in identities:
+        running = {server.node: at for at, server in servers.items() if server.identity == identity}
+        if any(is_quorum(running.keys(), frozenset(dict(servers[at].voters))) for at in running.values()):
+            return [*running.values()]
+    return []
+
+
+async def refuse_if_needed(network: Any, controllers: Sequence[str], gid: int) -> None:
+    """Refuse new servers at the addresses of a group, unless that has left and holds nothing more."""
+    report = await StatusCollector(network, controllers).collect()
+    if gid in report["config"].get("groups", ()) or report.get("left", {}).get(gid) == NEEDED:
+        raise CommandRefused(
+            f"these servers have the addresses of group {gid}, but not its directories, which are still needed: put "
+            "these back; nothing was changed"
         )
 
 

@@ -118,6 +118,11 @@ class ConnectionOptions:
         return [parse_endpoint(endpoint.strip(), needs_tls) for endpoint in listed or [""]]
 
     @property
+    def names_controllers(self) -> bool:
+        """Whether the options or the environment name controllers."""
+        return bool(self.controllers or os.environ.get(CONTROLLERS_VARIABLE))
+
+    @property
     def timeout_seconds(self) -> float:
         """Timeout of each call."""
         return self.timeout or CALL_TIMEOUT_SECONDS

@@ -17,9 +17,10 @@ from typing import Any, Final
 import click
 
 from twisted_kv.cli import render
+from twisted_kv.cli.check_joining_servers import find_majority
 from twisted_kv.cli.command_runner import CommandRefused, Status, ask_for, write_error
-from twisted_kv.cli.options import PathParameter, with_reactor
-from twisted_kv.errors import StartRefused
+from twisted_kv.cli.options import ConnectionOptions, PathParameter, pass_connection_options, with_reactor
+from twisted_kv.errors import KVError, StartRefused
 from twisted_kv.interfaces import SaveRefused
 from twisted_kv.replica.member_record import EXCLUDED
 from twisted_kv.replica.recovery import Survivor, check_survivors, read_survivor, recover, save_recovery
@@ -27,6 +28,7 @@ from twisted_kv.storage.directory import ReplicaDirectory, open_directory
 from twisted_kv.storage.schema import DATA, LOG
 
 Report = dict[str, Any]
+NOT_ASKED: Final = "warning: it is not checked whether the other servers still run"
 HANDED_OVER: Final = (
     "If the group has served since an earlier recovery, first move back the shards that have left it since: else they "
     "keep their present data, and those in these directories are deleted."
@@ -46,19 +48,33 @@ class LostGroup:
     def __init__(self, paths: Sequence[str], resources: ExitStack, again: bool = False) -> None:
         written_at = {path: _written_at(path) for path in paths}
         self._directories: dict[str, ReplicaDirectory] = {}
+        self._is_changed = False
         for path in paths:
             self._directories[path] = open_directory(path, create=False)
+            resources.callback(self._keep_age, path, written_at[path])
             resources.callback(self._directories[path].close)
         self._survivors = [read_survivor(path, each.log, each.data) for path, each in self._directories.items()]
         check_survivors(self._survivors, again)
         self._recovery = recover(self._survivors, secrets.token_hex(16), secrets.token_hex(16))
         self._written_at = written_at
 
+    def _keep_age(self, path: str, written_at: float) -> None:
+        """Opening the files changes their times: the next attempt would show an old directory as just written."""
+        for kind in () if self._is_changed else (LOG, DATA):
+            with suppress(OSError):
+                os.utime(os.path.join(path, kind.file), (written_at, written_at))
+
     @property
     def name(self) -> int | str:
         """The number of the group, or "controller"."""
         facts = self._recovery.survivor.facts
         return "controller" if facts["kind"] == "controller" else int(facts["gid"])
+
+    @property
+    def identities(self) -> Sequence[str]:
+        """Of the group, and of those from which it was recovered before."""
+        members = self._recovery.survivor.members
+        return (members.identity, *members.former_identities)
 
     def report(self) -> Report:
         """Describe the directories, and what would be done with them."""
@@ -91,6 +107,7 @@ class LostGroup:
         Raises:
             SaveRefused: the disk of the chosen directory is full; nothing was changed.
         """
+        self._is_changed = True
         save_recovery(self._directories[self._recovery.survivor.path].log, self._recovery)
         for path, directory in self._directories.items():
             if path != self._recovery.survivor.path:
@@ -117,25 +134,29 @@ def _written_at(path: str) -> float:
 )
 @click.option("--again", is_flag=True, help="The group was recovered from a worse directory before.")
 @click.option("--yes", is_flag=True, help="Recover the group without a question.")
-@click.option("--json", "as_json", is_flag=True, help="Answer in JSON; changes nothing without --yes.")
-def recover_command(directories: tuple[Path, ...], again: bool, yes: bool, as_json: bool) -> int:
+@pass_connection_options
+def recover_command(options: ConnectionOptions, directories: tuple[Path, ...], again: bool, yes: bool) -> int:
     """Make a group of one server from what is left, if a majority of its directories is lost for good.
 
     Give all directories that are left of one group, or of the controllers, while their servers are stopped, and run it
     as the user of the servers. The most advanced directory is used. Shows what it holds, and what may be missing,
-    before it asks. The lost servers can never come back: make sure that they stay off.
+    before it asks; with --json, only --yes changes anything. The lost servers can never come back: make sure that they
+    stay off. If controllers are named, it is refused while a majority of the group answers.
 
     \b
     twisted-kv recover /var/lib/kv/group-100-3
     twisted-kv recover --yes /var/lib/kv/group-100-3
     """
 
-    async def work(_: Any) -> int:
+    as_json = options.as_json
+
+    async def work(reactor: Any) -> int:
         with ExitStack() as resources:
             try:
                 # A directory can be named twice, also in other words.
                 paths = {os.path.realpath(path): str(path) for path in reversed(directories)}
                 group = LostGroup([*paths.values()][::-1], resources, again)
+                await refuse_if_running(options, reactor, group)
                 report = group.report()
                 is_confirmed = yes
                 if not as_json:
@@ -162,6 +183,27 @@ def recover_command(directories: tuple[Path, ...], again: bool, yes: bool, as_js
         return Status.DONE if is_confirmed or as_json else Status.NO
 
     return with_reactor(work)
+
+
+async def refuse_if_running(options: ConnectionOptions, reactor: Any, group: LostGroup) -> None:
+    """Raise StartRefused if a majority of the group answers. A recovery must not depend on being able to ask."""
+    if not options.names_controllers:
+        write_error(f"{NOT_ASKED}: no controller is named")
+        return
+    try:
+        network = options.network(reactor)
+        try:
+            running = await find_majority(network, options.endpoints, group.name, group.identities)
+        finally:
+            await network.close()
+    except (CommandRefused, KVError, click.BadParameter) as error:
+        write_error(f"{NOT_ASKED}: {error}")
+        return
+    if running:
+        raise StartRefused(
+            f"the group has not lost its majority: {', '.join(running)} still run. Start this server again, with an "
+            "empty directory if its own is damaged or old. To give up the writes of the others, stop these first"
+        )
 
 
 def write_report(report: Mapping[str, Any]) -> None:

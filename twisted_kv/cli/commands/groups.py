@@ -21,7 +21,6 @@ from twisted_kv.cli.options import (
 )
 from twisted_kv.client.admin_arguments import join_command, leave_command, move_command
 from twisted_kv.cluster_status import change_plan, collector
-from twisted_kv.cluster_status.removed_groups import NEEDED
 from twisted_kv.state_machine.controller_commands import ConfigurationChange
 
 GROUPS = cli.add_section("Groups")
@@ -46,7 +45,7 @@ def join(options: ConnectionOptions, groups: tuple[str, ...], unchecked: bool) -
     """
     wanted = parse_groups(groups)
 
-    async def work(reactor: Any, admin: Any) -> Any:
+    async def work(reactor: Any, admin: Any, network: Any, controllers: list[str]) -> int:
         identities = {}
         if not unchecked:
             for gid, endpoints in wanted.items():
@@ -54,7 +53,7 @@ def join(options: ConnectionOptions, groups: tuple[str, ...], unchecked: bool) -
                 asked = (admin, reactor, gid, endpoints, options.timeout_seconds)
                 identities[gid] = await check_joining_servers.verify_group(*asked, owner.cluster)
                 if await check_joining_servers.takes_addresses(admin, owner, endpoints, identities[gid]):
-                    await refuse_if_needed(options, reactor, gid)
+                    await check_joining_servers.refuse_if_needed(network, controllers, gid)
                 wanted[gid] = await check_joining_servers.complete_endpoints(admin, endpoints, identities[gid])
                 if added := wanted[gid][len(endpoints) :]:
                     write_error(f"group {gid} has more servers, which join too: {', '.join(added)}")
@@ -64,23 +63,10 @@ def join(options: ConnectionOptions, groups: tuple[str, ...], unchecked: bool) -
                 f"warning: group {gid} has joined, but receives no configuration: its servers probably reach no "
                 "controller, and serve nothing until their option --controller is corrected"
             )
-        return after
+        render.write_configuration(after, options.as_json)
+        return Status.DONE
 
-    return with_configuration(options, work)
-
-
-async def refuse_if_needed(options: ConnectionOptions, reactor: Any, gid: int) -> None:
-    """Refuse new servers at the addresses of a group, unless that has left and holds nothing more."""
-    network = options.network(reactor)
-    try:
-        report = await collector.StatusCollector(network, options.endpoints).collect()
-    finally:
-        await network.close()
-    if gid in report["config"].get("groups", ()) or report.get("left", {}).get(gid) == NEEDED:
-        raise CommandRefused(
-            f"these servers have the addresses of group {gid}, but not its directories, which are still needed: put "
-            "these back; nothing was changed"
-        )
+    return with_clerk_and_network(options, work)
 
 
 @GROUPS.command()
