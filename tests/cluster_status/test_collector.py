@@ -150,6 +150,7 @@ def test_a_group_that_left_is_unreachable_if_it_may_be_needed(status: Any, keepe
     report = servers.status("c1")
     assert report["groups"][101] == []
     assert report["left"] == {101: state}
+    assert (101 in [outage["group"] for outage in report["unserved"]]) is (state == "needed")
     assert report["unreachable"] == ["c2", "c3", "x", "y"]
     assert not {"former", "keepers"} & report["controller"][0].keys()
 
@@ -231,8 +232,17 @@ def test_a_group_that_reaches_no_controller_is_reported_while_these_have_a_leade
     waiting = {"node": 1, "role": "forming", "voter": False, "leader": 0, "configuration": 5, "unchecked": True}
     *_, outage = FakeServers(c1=controller(1, 5, g100=["a"]), a=waiting).status("c1")["unserved"]
     assert outage["unchecked"]
+    servers = FakeServers(c1=controller(1, 5, g100=["a", "b", "off"]), a=waiting, b={"node": 2, "leader": 0})
+    assert servers.status("c1")["unserved"][-1]["unchecked"], "with it they would be a majority"
     leaderless = controller(1, 5, g100=["a"]) | {"role": "candidate", "leader": 0}
     assert "cut_off" not in FakeServers(c1=leaderless, a=group).status("c1")
+
+
+def test_a_server_that_hears_nothing_of_its_leader_is_reported() -> None:
+    leader, moved = {"node": 1, "role": "leader"}, {"node": 2, "role": "candidate"}
+    controllers = controller(1, 5, g100=["a", "b"])
+    assert FakeServers(c1=controllers, a=leader, b=moved).status("c1")["unreached"] == [{"group": 100, "node": 2}]
+    assert "unreached" not in FakeServers(c1=controllers, a=moved | {"node": 1}, b=moved).status("c1")
 
 
 def test_a_configuration_that_was_created_meanwhile_is_not_lost() -> None:

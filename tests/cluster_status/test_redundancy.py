@@ -14,7 +14,7 @@ SPARE = {"role": "copy", "voter": False, "spare": True}
 
 
 def learner(node: int, kind: str, behind: int | None = 0) -> dict[str, Any]:
-    return {"node": node, "endpoint": f"s{node}", "answers": True, "behind": behind, kind: True}
+    return {"node": node, "endpoint": f"s{node}", "answers": behind is not None, "behind": behind, kind: True}
 
 
 def status(listed: int, servers: dict[int, dict[str, Any]], controllers: int = 3, **common: Any) -> Any:

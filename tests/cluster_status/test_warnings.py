@@ -30,6 +30,7 @@ def test_every_problem_has_a_message() -> None:
         ],
         "alone": [7],
         "cut_off": [7],
+        "unreached": [{"group": 7, "node": 2}],
         "survives": [{"group": 7, "now": 0, "with_spares": 1}],
         "unreachable": ["tcp:d:1"],
     }
@@ -58,6 +59,8 @@ def test_every_problem_has_a_message() -> None:
         "WARNING: group 7 lives on one server: until a second one votes, new writes are on one disk only",
         "WARNING: group 7 reaches no controller, so it follows no changes and notices no older copies: see its "
         "--controller",
+        "node 2 of group 7 hears nothing of its leader: if it has moved, stop its old machine, and list the present "
+        "addresses of its group as peer in its file",
     ]
     assert set(found) == {*OPTIONAL_FIELDS, "unreachable"}
     assert warning_lines({"unreachable": []}, []) == []

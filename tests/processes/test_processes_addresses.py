@@ -1,5 +1,7 @@
 """Servers at addresses where others are expected: the usual mistakes after a machine has died."""
 
+import re
+
 import pytest
 from process_harness import (
     TIMEOUT_SECONDS,
@@ -133,3 +135,30 @@ async def test_all_addresses_change_after_a_replacement(tmp_path, consensus):
         assert (await run_command(harness, "get", "key"))["value"] == "value"
         members = (await run_command(harness, "member", "list", "100"))["members"]
         assert [member["endpoint"] for member in members] == [child.endpoint for child in servers]
+
+
+@pytest.mark.parametrize("consensus", ["raft", "paxos"])
+@process_test
+async def test_two_servers_that_have_moved_serve_without_the_third(tmp_path, consensus):
+    """Each has only its own new address in its options. They had forgotten that of the other one."""
+    async with ProcessHarness(tmp_path, consensus=consensus) as harness:
+        await harness.join(100)
+        await harness.clerk.put("key", "value", timeout=TIMEOUT_SECONDS)
+        staying, *moving = servers = harness.cluster.groups[100]
+        for child, port in zip(moving, free_ports(2), strict=True):
+            await run_command(harness, "member", "lead", "100", "1")
+            await harness.kill(child)
+            old = re.compile(rf"(?<=:){child.endpoint.rpartition(':')[2]}\b")
+            child.endpoint, *child.arguments = [old.sub(str(port), word) for word in (child.endpoint, *child.arguments)]
+            harness.restart(child)
+            await run_command(harness, "readdress", f"100={','.join(each.endpoint for each in servers)}")
+
+            async def is_recorded():
+                members = (await run_command(harness, "member", "list", "100"))["members"]
+                return [member["endpoint"] for member in members] == [each.endpoint for each in servers]
+
+            await harness.wait_until(is_recorded)
+            await run_command(harness, "hash")
+        await harness.kill(*servers)
+        harness.restart(*moving)
+        assert (await run_command(harness, "get", "key"))["value"] == "value" and not staying.running

@@ -21,12 +21,14 @@ class Network:
 
     def __init__(self, **directories: str) -> None:
         self.directories = directories
+        self.started_at: dict[str, float] = {}
         self.asked: list[str] = []
 
     async def ask(self, endpoint: str) -> Hello | None:
         self.asked.append(endpoint)
         found = self.directories.get(endpoint)
-        return None if found is None else Hello("group", 7, int(found[1:]), found, "raft", "member")
+        started_at = self.started_at.get(endpoint, 0.0)
+        return found and Hello("group", 7, int(found[1:]), found, "raft", "member", started_at=started_at)
 
 
 def make(network: Network, **listed: str) -> tuple[Addresses, dict[int, str], Clock]:
@@ -48,6 +50,18 @@ def test_a_member_is_found_where_only_its_directory_answers(directories: dict[st
     addresses, peers, _ = make(Network(**directories), n1="old1", n2="new2")
     ensureDeferred(addresses.check_listed())
     assert peers == {1: "old1", 2: "new2" if is_used else "old2"}
+
+
+def test_a_copy_of_a_server_is_logged_once_with_both_addresses(logged_lines: list[str]) -> None:
+    network = Network(old2="i2", new2="i2")
+    addresses, _, _ = make(network)
+    ensureDeferred(addresses.check(2, "new2"))
+    assert not logged_lines, "one server can have two addresses"
+    network.started_at["new2"] = 5.0
+    for _ in range(2):
+        ensureDeferred(addresses.check(2, "new2"))
+    [line] = logged_lines
+    assert "runs at {before} and at {endpoint}" in line
 
 
 def test_known_addresses_are_not_checked() -> None:

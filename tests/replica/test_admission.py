@@ -11,6 +11,7 @@ from twisted.internet.defer import Deferred, succeed
 
 from twisted_kv.errors import StartRefused
 from twisted_kv.replica.admission import WAITING_SECONDS, Admission
+from twisted_kv.replica.member_changes import OTHER_GROUP
 from twisted_kv.state_machine.members import Membership, formed_members, read_membership
 from twisted_kv.transport.protocol import HELLO, PEER_HELLO, Hello
 
@@ -74,7 +75,7 @@ def test_a_group_that_forms_soon_logs_no_missing_peers(group, events):
     ("other", "reason"),
     [
         (Hello("group", 8, 1, "o", "raft", "waiting", None, (1, 2, 3)), "is node 1 of group 8"),
-        (Hello("group", GID, 3, "o", "paxos", "waiting", None, (1, 2, 3)), "is node 3 of group 7 with paxos"),
+        (Hello("group", GID, 3, "o", "paxos", "waiting", None, (1, 2, 3)), "is node 3 of group 7 with paxos, not raft"),
         (Hello("group", GID, 2, "o", "raft", "waiting", None, (1, 2, 3)), "is node 2"),
         (Hello("group", GID, 3, "o", "raft", "waiting", None, (1, 3)), "lists the nodes 1, 3"),
         (Hello("group", GID, 3, "o", "raft", "member"), "is not ready"),
@@ -144,9 +145,7 @@ def test_a_number_that_is_started_twice_makes_no_second_group_that_serves(group)
     group.start(1)
     group.advance(3)
     assert len({member.identity for member in group.members.values()} - {twin.identity}) == 1
-    assert [failure.value.text for failure in group.failures] == [
-        "this directory belongs to another group of the same gid than its peers'"
-    ]
+    assert [failure.value.text for failure in group.failures] == [OTHER_GROUP]
 
 
 def test_hazard_09_a_wiped_member_has_no_vote_before_the_leader_gives_it_one(make_group, events):

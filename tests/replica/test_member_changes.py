@@ -266,3 +266,14 @@ def test_a_new_directory_votes_only_when_it_has_the_data(changing):
     group.network.handlers[f"e{lost}"] = handlers
     group.advance(3)
     assert group.members[lost].status()["voter"] and len(group.digests()) == 1
+
+
+def test_a_learner_that_is_down_never_counts_as_answering(changing):
+    """``status`` said that it copies the data."""
+    group = changing.group
+    group.start(4, joins=True)
+    changing.change(changing.admin.add_learner(4, "e4"))
+    group.stop(4)
+    for _ in range(20):
+        group.advance(0.1)
+        assert [learner["answers"] for learner in group.members[group.leader()].status()["learners"]] == [False]

@@ -93,6 +93,21 @@ def test_a_server_that_never_answered_does_not_vote(changing):
     assert 4 in changing.change(changing.admin.add(4, "e4")).incarnations
 
 
+def test_the_only_voter_needs_its_address_to_add_a_server(changing):
+    """It has got another one, and --join in its options. The command waited for ever, and blamed the new server."""
+    group, admin = changing.group, changing.admin
+    for node in (3, 2):
+        changing.change(admin.remove(node))
+    group.stop(1)
+    group.start(1, joins=True)
+    group.network.handlers["moved"] = group.network.handlers.pop("e1")
+    group.start(4, joins=True)
+    refused = changing.change(admin.add(4, "e4"))
+    assert isinstance(refused, BadRequest) and "--peer 1=ADDRESS in place of --join" in refused.text
+    group.network.handlers["e1"] = group.network.handlers["moved"]
+    assert 4 in changing.change(admin.add(4, "e4")).incarnations
+
+
 def test_a_repeated_request_has_no_further_effect(changing):
     group = changing.group
     group.start(4, joins=True)

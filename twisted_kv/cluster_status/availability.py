@@ -1,7 +1,7 @@
 """Finds the groups that cannot serve, full disks, and shards without a group.
 
 A group, or the controller, can serve if a majority of its voters answer and one of them knows a leader.
-During an election it therefore has no leader for a moment. Groups that left are not checked.
+During an election it therefore has no leader for a moment. Groups that left are checked while they are needed.
 """
 
 from __future__ import annotations
@@ -55,6 +55,20 @@ def find_full_disks(members: Members, groups: Groups) -> list[dict[str, Any]]:
     ]
 
 
+def find_unreached(groups: Mapping[Any, Members]) -> list[dict[str, Any]]:
+    """Return ``group`` and ``node`` of the servers that try to elect a leader, although their group has one.
+
+    >>> find_unreached({7: [{"role": "leader"}, {"node": 2, "role": "candidate"}], 8: [{"role": "candidate"}]})
+    [{'group': 7, 'node': 2}]
+    """
+    return [
+        {"group": name, "node": member["node"]}
+        for name, members in groups.items()
+        for member in members
+        if member.get("role") == "candidate" and leader_of(members)
+    ]
+
+
 def find_gone_shards(groups: Groups) -> dict[int, list[int]]:
     """Return gid → shards that the group should receive, and their old owners no longer have.
 
@@ -102,7 +116,8 @@ def _find_outage(name: Any, servers: int, members: Members) -> Outage | None:
         outage["pair"] = True
     if voters and not known and (missing := _count_missing(members)):
         return outage | {"missing": missing}
-    if not voters and any(member.get("unchecked") for member in members):
+    waiting = sum(bool(member.get("unchecked")) for member in members)
+    if waiting and (not voters or len(voters) < needed <= len(voters) + waiting):
         return outage | {"unchecked": True}
     if others:
         return outage | {"other_group_joined": True}

@@ -13,6 +13,7 @@ from twisted_kv.cluster_status.availability import (
     find_gone_shards,
     find_missing_addresses,
     find_outages,
+    find_unreached,
 )
 from twisted_kv.cluster_status.fields import Groups, Members, gid_of, knows_leader, leader_of, node_of
 from twisted_kv.cluster_status.migration_progress import with_rates
@@ -29,7 +30,7 @@ from twisted_kv.cluster_status.query import (
     without_former_controllers,
 )
 from twisted_kv.cluster_status.redundancy import find_survived
-from twisted_kv.cluster_status.removed_groups import FREE, removed_group_states
+from twisted_kv.cluster_status.removed_groups import FREE, NEEDED, removed_group_states
 
 RATE_SECONDS: Final = 1.0
 
@@ -60,6 +61,7 @@ async def cluster_status(
     - "joining", "spares": learners, as their leaders report them
     - "alone": gids of the groups of two that live on one server
     - "cut_off": gids of the groups whose leaders reach no controller, although these have a leader
+    - "unreached": servers that hear nothing of the leader of their group
     - "survives": how many more failures each group survives (redundancy)
 
     While shards are moving, this takes a second longer, to measure rates.
@@ -136,7 +138,8 @@ class StatusCollector:
         peers = {node for member in members for node in member.get("peers", ())}
         controllers = len(peers - learners) or len(answers)
         addresses = {gid: len(listed[gid]) for gid in listed}
-        outages = find_outages(controllers, members, addresses, by_group)
+        awaited = {gid: len(groups[gid]) for gid in left if left[gid] == NEEDED and gid in groups}
+        outages = find_outages(controllers, members, addresses | awaited, by_group)
         unserved = {outage["group"] for outage in outages}
         strangers = find_strangers({gid: answering.get(gid, ()) for gid in shown}, unserved)
         unjoined = not_joined(members, groups) if is_confirmed else {}
@@ -149,10 +152,11 @@ class StatusCollector:
         # A group that has left is needed until its shards have moved.
         needed = {"controller": members} | {gid: shown[gid] for gid in shown if left.get(gid) != FREE}
         findings = {
-            **find_learners({"controller": members, **by_group}, unreachable),
+            **find_learners({"controller": members, **by_group}),
             "other_controllers": others if 2 * len(others) >= len(self.controllers) else [],
             "alone": [name for name in needed if leader_of(needed[name]).get("alone")],
             "cut_off": [gid for gid in shown if is_confirmed and leader_of(shown[gid]).get("cut_off")],
+            "unreached": find_unreached(needed),
             "survives": find_survived(needed, unserved),
         }
         return {
@@ -212,15 +216,12 @@ def find_strangers(listed: Mapping[int, Members], unserved: Container[Any]) -> l
     ]
 
 
-def find_learners(groups: Mapping[Any, Members], unreachable: Container[str]) -> dict[str, list[dict[str, Any]]]:
+def find_learners(groups: Mapping[Any, Members]) -> dict[str, list[dict[str, Any]]]:
     """Return the learners as their leaders report them: the ``spares``, and all others as ``joining``."""
     found: dict[str, list[dict[str, Any]]] = {"joining": [], "spares": []}
     for name, members in groups.items():
         for learner in leader_of(members).get("learners", ()):
-            # For a leader, a learner counts as answering for a moment after each attempt to reach it.
-            is_silent = learner["behind"] is None and learner["endpoint"] in unreachable
-            entry = {"group": name, **learner, "answers": learner["answers"] and not is_silent}
-            found["spares" if "spare" in learner else "joining"].append(entry)
+            found["spares" if "spare" in learner else "joining"].append({"group": name, **learner})
     return found
 
 

@@ -29,6 +29,7 @@ OPTIONAL_FIELDS: Final = (
         "spares",
         "alone",
         "cut_off",
+        "unreached",
         "survives",
     ),
 )
@@ -62,6 +63,7 @@ def warning_lines(found: Mapping[str, Any], silent: Container[int]) -> list[str]
         *(learner_text(spare) for spare in found.get("spares", ()) if not is_ready_spare(spare)),
         *(f"WARNING: {alone_text(gid)}" for gid in found.get("alone", ())),
         *(f"WARNING: group {gid} {CUT_OFF}" for gid in found.get("cut_off", ())),
+        *map(_unreached_text, found.get("unreached", ())),
     ]
 
 
@@ -126,6 +128,14 @@ def _full_disk_text(server: Mapping[str, Any]) -> str:
     """
     of = "the controller" if server["group"] == "controller" else f"group {server['group']}"
     return f"the disk of node {server['node']} of {of} is full: until there is room it neither leads nor votes"
+
+
+def _unreached_text(server: Mapping[str, Any]) -> str:
+    of = "the controller" if server["group"] == "controller" else f"group {server['group']}"
+    return (
+        f"node {server['node']} of {of} hears nothing of its leader: if it has moved, stop its old machine, and list "
+        "the present addresses of its group as peer in its file"
+    )
 
 
 def _gone_shards_text(gid: int, shards: Sequence[int]) -> str:

@@ -34,6 +34,7 @@ class Addresses:
         self._record = record
         self._ask = ask
         self._checking: set[NodeID] = set()
+        self._copies: dict[NodeID, str] = {}
         self._next_check = 0.0
 
     async def check_listed(self) -> None:
@@ -50,13 +51,23 @@ class Addresses:
         if member is None or endpoint in ("", known) or node in self._checking:
             return
         self._checking.add(node)
-        found = []
+        found: dict[str, float] = {}
         for address in (known, endpoint):
             hello = await self._ask(address) if address else None
             if hello is not None and (hello.node, hello.incarnation) == (node, member.incarnation):
-                found.append(address)
+                found[address] = hello.started_at
         self._checking.discard(node)
-        if found == [endpoint]:
+        if len({*found.values()}) > 1 and self._copies.get(node) != endpoint:
+            self._copies[node] = endpoint
+            self.log.error(
+                "Node {other} runs at {before} and at {endpoint}, with copies of one directory: stop the older one",
+                event="directory_copied",
+                **self._parts.log_fields,
+                other=node,
+                before=known,
+                endpoint=endpoint,
+            )
+        elif [*found] == [endpoint]:
             self._parts.peers[node] = endpoint
             self.log.info(
                 "Node {other} has moved from {before} to {endpoint}",

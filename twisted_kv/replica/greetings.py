@@ -41,6 +41,7 @@ class Greetings:
     def __init__(self, parts: MemberParts, record: MemberRecord) -> None:
         self._parts = parts
         self._record = record
+        self._started_at = parts.clock.seconds()
         self._has_logged_other_group = False
         self._other_versions: set[str] = set()
 
@@ -48,9 +49,8 @@ class Greetings:
         """Return the greeting of this server, with these further fields."""
         parts, record = self._parts, self._record
         sender = (parts.kind, parts.gid, parts.node, record.incarnation, parts.consensus)
-        return msgspec.structs.replace(
-            Hello(*sender, record.phase), endpoint=record.listed.get(parts.node, ""), is_spare=parts.is_spare, **fields
-        )
+        options = {"endpoint": record.listed.get(parts.node, ""), "is_spare": parts.is_spare}
+        return msgspec.structs.replace(Hello(*sender, record.phase, started_at=self._started_at), **options, **fields)
 
     def read(self, body: bytes) -> Hello | None:
         """Return the greeting in a request; None if it is not that of a server for this group."""
@@ -87,7 +87,9 @@ class Greetings:
             return problem
         if self._is_for_this_group(hello):
             return hello
-        core = f" with {hello.consensus}" if hello.consensus != self._parts.consensus else ""
+        core = (
+            f" with {hello.consensus}, not {self._parts.consensus}" if hello.consensus != self._parts.consensus else ""
+        )
         return f"{endpoint} is node {hello.node} of {group_name(hello.gid)}{core}"
 
     async def ask(self, endpoint: str) -> Hello | None:

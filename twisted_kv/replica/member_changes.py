@@ -36,7 +36,10 @@ LEADERLESS_SECONDS: Final = 1.5
 """A member without a leader for so long asks the others."""
 LOST_SECONDS: Final = 10.0
 """A recovered server greets the lost ones so often, in case they come back."""
-OTHER_GROUP: Final = "this directory belongs to another group of the same gid than its peers'"
+OTHER_GROUP: Final = (
+    "this directory belongs to another group of the same gid than its peers'. If it was begun after the loss of a "
+    "disk, move it away, and start with --join in place of --peer"
+)
 
 
 class MemberChanges:
@@ -69,7 +72,7 @@ class MemberChanges:
         self._led_at = parts.clock.seconds()
         self._silent_since: dict[NodeID, float] = {}
         self._next: IDelayedCall | None = None
-        self._busy: set[Callable[..., Any]] = set()
+        self._busy: set[object] = set()
         self._stopped = False
 
     def start(self) -> None:
@@ -114,7 +117,7 @@ class MemberChanges:
             self._tells_lost_at = now + LOST_SECONDS
             self._greetings.ask_all(each for each in self._lost if each not in self._parts.peers.values())
         if replica.is_leader:
-            self._run(self._lead)
+            self._lead()
         elif replica.standing.leader != NOBODY:
             self._silent_since.clear()
         # A learner keeps its leader when that is silent, since it cannot elect another one.
@@ -124,14 +127,14 @@ class MemberChanges:
             self._led_at = now
             self._run(self._ask_members)
 
-    def _run(self, work: Callable[..., Coroutine[Any, Any, None]], *arguments: Any) -> None:
-        """Start some work, unless it is still running."""
-        if work not in self._busy and not self._stopped:
-            self._busy.add(work)
-            ensureDeferred(work(*arguments)).addBoth(self._on_done, work)
+    def _run(self, work: Callable[..., Coroutine[Any, Any, None]], *arguments: Any, key: object = None) -> None:
+        """Start some work, unless it is still running with this key."""
+        if (work, key) not in self._busy and not self._stopped:
+            self._busy.add((work, key))
+            ensureDeferred(work(*arguments)).addBoth(self._on_done, (work, key))
 
-    def _on_done(self, result: Failure | None, work: Callable[..., Any]) -> Failure | None:
-        self._busy.discard(work)
+    def _on_done(self, result: Failure | None, running: object) -> Failure | None:
+        self._busy.discard(running)
         return result
 
     async def _ask_members(self, further: str = "") -> None:
@@ -143,47 +146,44 @@ class MemberChanges:
         if 2 * max(foreign.values(), default=0) > len(members.voters) and not self._stopped:
             self._stop_server(OTHER_GROUP, {})
 
-    async def _lead(self) -> None:
+    def _lead(self) -> None:
         members, progress = self._record.members, self._progress()
         silent = [node for node in members.endpoints if node != self._parts.node and not progress.of(node).answers]
-        # A learner counts as answering for a moment after each attempt to reach it.
+        # A learner that greets counts as answering for a moment, also if it gets no entries.
         still = {node: since for node, since in self._silent_since.items() if progress.of(node).behind is None}
         self._silent_since = dict.fromkeys(silent, self._parts.clock.seconds()) | still
-        for learner in members.learners:
-            if learner.node in silent:
-                self._replica.step(LearnerSeen(-learner.node))
-        answers = await gatherResults([ensureDeferred(self.ask(self._parts.peers.get(node, ""))) for node in silent])
-        new = {
-            node: hello.incarnation
-            for node, hello in zip(silent, answers, strict=True)
-            if hello is not None and hello.node == node and hello.phase == "waiting"
-            if not members.has_directory(node, hello.incarnation)
-        }
-        is_current = self._record.members is members and self._replica.is_leader and not self._stopped
-        if is_current and (following := self._next_change(members, new, silent)) is not None:
+        for node in silent:
+            self._run(self._ask_silent, node, key=node)
+        self._propose(self._next_change(members, silent))
+
+    async def _ask_silent(self, node: NodeID) -> None:
+        """Send entries to a learner that greets, and give the place of a member to a new directory at its address."""
+        members = self._record.members
+        hello = await self.ask(self._parts.peers.get(node, ""))
+        if hello is None or hello.node != node or self._record.members is not members or self._stopped:
+            return
+        if members.has_directory(node, hello.incarnation):
+            if node not in members.incarnations:
+                self._replica.step(LearnerSeen(-node))
+        elif hello.phase == "waiting":
+            following = members.with_new_directory(node, hello.incarnation)
+            self._propose(None if self._progress().refuse_removal(node, following) else following)
+
+    def _propose(self, following: Members | None) -> None:
+        if following is not None:
             with suppress(NotLeader, Overloaded):
                 self._replica.submit(GROUP_COMMANDS.encode(SetMembers(following))).addErrback(lambda _: None)
 
-    def _next_change(self, members: Members, new: Mapping[NodeID, str], silent: Collection[NodeID]) -> Members | None:
-        """Return the members after the next change that needs no command; None if there is none.
-
-        Args:
-            new: number → new directory that answers at the address of this member.
-            silent: the members that had not answered when this check began.
-        """
-        # The record has no addresses of a group that never changed.
-        if members.num and (moved := members.moved_to(self._parts.peers)) is not members:
+    def _next_change(self, members: Members, silent: Collection[NodeID]) -> Members | None:
+        """Return the members after the next change that needs no command; None if there is none."""
+        if (moved := members.moved_to(self._parts.peers)) is not members:
             return moved
         progress = self._progress()
         for learner in members.learners:
-            if learner.returns and learner.node not in new and progress.is_near(learner.node):
+            if learner.returns and progress.is_near(learner.node):
                 following = members.with_voter(learner.node)
                 if progress.refuse_promotion(following) is None:
                     return following
-        for node, incarnation in new.items():
-            following = members.with_new_directory(node, incarnation)
-            if progress.refuse_removal(node, following) is None:
-                return following
         spare = next((each.node for each in members.spares if progress.is_near(each.node)), None)
         if spare is None:
             return None

@@ -38,6 +38,10 @@ from twisted_kv.transport.protocol import (
 
 ANSWERS_SECONDS_MAX: Final = 2 * ELECTION_TICKS * TICK_SECONDS
 """A voter that has not answered a new leader for so long is inactive, or copies the data."""
+OUTDATED_ADDRESS: Final = (
+    "node {0} does not know its present address, so a new server could not answer it: start it with --peer "
+    "{0}=ADDRESS in place of --join, then give this command again"
+)
 
 
 class MemberRequests(Handlers):
@@ -165,6 +169,8 @@ class MemberRequests(Handlers):
             return Refused("BadRequest", f"{request.endpoint} is node {hello.node}, not {request.node}")
         if hello.phase != "waiting":
             return Refused("BadRequest", f"{request.endpoint} belongs to a group already: it needs an empty directory")
+        if await self._has_outdated_address(members):
+            return Refused("BadRequest", OUTDATED_ADDRESS.format(self._node))
         is_spare = hello.is_spare or request.is_spare
         learner = GroupMember(request.node, hello.incarnation, request.endpoint, is_spare=is_spare)
         return (
@@ -172,6 +178,13 @@ class MemberRequests(Handlers):
             if request.action == "replace" and present
             else members.with_learner(learner)
         )
+
+    async def _has_outdated_address(self, members: Members) -> bool:
+        """Return whether this server is not at its recorded address, and nothing else shows that it can be reached."""
+        if len(members.voters) > 1 or self._node in self._record.listed:
+            return False
+        hello = await self._greetings.ask(members.endpoints[self._node])
+        return hello is None or hello.incarnation != self._record.incarnation
 
     def _with_replicas(self, members: Members, replicas: int) -> Members:
         if self._parts.kind == "controller":
@@ -204,8 +217,10 @@ class MemberRequests(Handlers):
         following = members.with_voter(node)
         if not self._seen(replica).is_near(node):
             progress = await self._progress(replica, members, node)
-            has_answered = progress.answers and (progress.behind is not None or progress.fetched_bytes)
-            return Refused("Unavailable", f"node {node}{f': {progress.text}' if has_answered else ' does not answer'}")
+            if progress.answers and (progress.behind is not None or progress.fetched_bytes):
+                return Refused("Unavailable", f"node {node}: {progress.text}")
+            leader = members.endpoints[self._node]
+            return Refused("Unavailable", f"node {node} does not answer: it must run, and reach the leader at {leader}")
         return self._seen(replica).refuse_promotion(following) or following
 
     async def _check_removal(self, replica: Replica, node: NodeID, following: Members) -> Refused | NotLeading | None:

@@ -184,6 +184,7 @@ class Hello(msgspec.Struct, frozen=True, array_like=True):
         is_spare: whether it was started to become a spare.
         reported: (index, term) of the last committed entry that it knows (replica/committed_report); None: it does not
             run yet.
+        started_at: by its clock. Two servers with copies of one directory differ in this.
     """
 
     kind: Literal["controller", "group"]
@@ -198,6 +199,7 @@ class Hello(msgspec.Struct, frozen=True, array_like=True):
     fetched_bytes: int = 0
     is_spare: bool = False
     reported: tuple[int, int] | None = None
+    started_at: float = 0.0
 
 
 class Step(msgspec.Struct, frozen=True, array_like=True):
