@@ -192,8 +192,8 @@ class Recovery:
             missing = {gid: self._cluster.endpoints(gid) for gid in self._groups if gid not in joined}
             if missing:
                 await admin.join(missing, timeout=FORM_SECONDS)
-            for gid, endpoints in missing.items():
-                if self._cluster.endpoints(gid) != endpoints:  # a server was replaced meanwhile
+            for gid, endpoints in {**joined, **missing}.items():
+                if self._cluster.endpoints(gid) != endpoints:  # a server was replaced while a join was on its way
                     await admin.readdress(gid, self._cluster.endpoints(gid), timeout=FORM_SECONDS)
 
         ensureDeferred(join()).addBoth(result.append)
