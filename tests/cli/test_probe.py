@@ -57,6 +57,7 @@ class FakeServer:
         ({**MEMBER, "behind": None}, (), 0, "group follower\n"),
         ({**MEMBER, "role": "copy", "voter": False}, ("--serving",), 1, "group copy\n"),
         ({**MEMBER, "role": "copy", "voter": False, "spare": True}, ("--serving",), 0, "group copy\n"),
+        ({**MEMBER, "other_group_joined": True}, ("--serving",), 1, "group follower\n"),
         (NODE, (), 0, "controller follower, group candidate\n"),
         (NODE, ("--serving",), 1, "controller follower, group candidate\n"),
         (NODE, ("--json",), 0, '{"controller": "follower", "group": "candidate"}\n'),

@@ -89,6 +89,29 @@ async def test_a_server_of_another_group_at_the_address_of_a_dead_member(tmp_pat
 
 
 @process_test
+async def test_a_member_that_has_founded_a_group_of_its_own(tmp_path):
+    """It has lost its disk, and lists only itself. Clients that asked it first never went on to the others."""
+    async with ProcessHarness(tmp_path) as harness:
+        await harness.join(100)
+        first, *others = servers = harness.cluster.groups[100]
+        await with_new_clients(harness, lambda clerk, key: clerk.put(key, key, timeout=TIMEOUT_SECONDS))
+        await harness.kill(*servers)
+        options = ("--gid", "100", "--node", "1", "--peer", f"1={first.endpoint}")
+        controllers = [word for at in harness.cluster.controller_endpoints for word in ("--controller", at)]
+        servers[0] = alone = server_at(harness, first, "alone", "kv-group", *options, *controllers)
+        harness.cluster.spawn(alone)
+
+        async def has_a_configuration():
+            return (await harness.status(alone)).get("other_group_joined")
+
+        await harness.wait_until(has_a_configuration)
+        harness.restart(*others)
+        found = await with_new_clients(harness, lambda clerk, key: clerk.get(key, timeout=TIMEOUT_SECONDS))
+        assert found == [f"key{number}" for number in range(CLIENTS)] and alone.running
+        assert "this group has 0 shards" in harness.read_log(alone)
+
+
+@process_test
 async def test_a_group_joins_with_all_addresses(tmp_path):
     """Also if the administrator forgets one, whose server may lead soon."""
     async with ProcessHarness(tmp_path) as harness:

@@ -209,7 +209,7 @@ def test_a_gid_may_belong_to_other_servers_later_scenario_34():
         new.configure(configuration, mine=configuration.num == 3)
     assert old.phases() == {}
     assert new.phases() == {(0, 3): "pulling"}
-    assert old.get(K0) == WrongGroup(3, 0), "with its own gid the client would try this group again"
+    assert old.get(K0) == WrongGroup(0, 0), "with its own gid or a number the client would try this server again"
     assert new.get(K0) == WrongGroup(3, 2)
     settle({1: new, 2: groups[2]}, history)
     assert new.get(K0) == Done("v")

@@ -94,6 +94,7 @@ def test_a_stopped_replica(tmp_path: Path) -> None:
 
 def test_a_group_needs_a_configuration(tmp_path: Path) -> None:
     assert wrong(group_view(tmp_path, Replica(), Machine(configuration=0))).keys() == {"configuration"}
+    assert wrong(group_view(tmp_path, Replica(), other_group_joined=True)).keys() == {"configuration"}
 
 
 def test_one_controller_is_enough(tmp_path: Path) -> None:

@@ -76,6 +76,8 @@ def _serving_problem(kind: str, member: Mapping[str, Any]) -> str:
     """Return why a member is not serving; "" if it is."""
     if not member["leader"]:
         return f"it knows no leader of its {kind}"
+    if member.get("other_group_joined"):
+        return "other servers have joined with its gid"
     behind = member.get("behind", 0)  # older servers do not send it
     if behind is None:
         return f"its {kind} is fetching the data of another member"

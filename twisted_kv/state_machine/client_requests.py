@@ -250,9 +250,11 @@ class ClientRequests:
             gid = copy.state.source.gid
         else:
             gid = configuration.shards[shard] if 0 <= shard < len(configuration.shards) else 0
-        # If the owner has our own gid, it is another group of servers under the same number: with gid 0 the client asks
-        # the controllers instead of coming back here.
-        return WrongGroup(configuration.num, gid if gid != self._gid else 0)
+        if gid != self._gid:
+            return WrongGroup(configuration.num, gid)
+        # Other servers have the shard under the same gid: the client must ask the controllers. If they have the claim,
+        # it must also try the next address, since this group may only have taken that of one of them.
+        return WrongGroup(configuration.num if self._group_state.applied.mine else 0, 0)
 
 
 def _read_changes(

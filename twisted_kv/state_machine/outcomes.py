@@ -29,7 +29,7 @@ class WrongGroup(msgspec.Struct, frozen=True, array_like=True, tag="wg"):
     """The request was not executed: this group does not serve the shard.
 
     Attributes:
-        num: number of the configuration that this group has applied.
+        num: number of the configuration that this group has applied; 0: none, or another group has its gid there.
         gid: the group that serves the shard as far as this one knows; 0: unknown, ask the controllers.
     """
 

@@ -123,7 +123,7 @@ class ShardMoves:
             # The group may have been recovered from another directory before, and have served.
             self._shard_table.begin_generation(following.num)
             self._group_state.set_claimed_num(following.num)
-        self._on_event(ConfigurationApplied(following.num, sum(gid == self._gid for gid in following.shards)))
+        self._on_event(ConfigurationApplied(following.num, following.shards.count(self._gid) if command.mine else 0))
         self._report_phases([(shard, successor) for shard, _, _, successor in turns])
         self._tasks = None
         if self._group_state.needs_claim:

@@ -6,8 +6,8 @@ with the leader and votes: a rolling restart stops the next member as soon as th
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterator, Sequence
-from typing import Final, NamedTuple
+from collections.abc import Callable, Iterator, Mapping, Sequence
+from typing import Any, Final, NamedTuple
 
 from twisted_kv.consensus.types import NOBODY
 from twisted_kv.constants import BEHIND_ENTRIES_MAX
@@ -54,7 +54,7 @@ def _checks(view: MemberView, probes: Probes) -> Iterator[Check]:
         yield Check(of, name, NOT_FORMED if replica is None else check(replica))
     yield Check(of, "vote", None if status["voter"] or status.get("spare") else "it does not vote yet")
     if view.kind == "group":
-        yield Check(of, "configuration", _configuration(view))
+        yield Check(of, "configuration", _configuration(status))
         yield Check(of, "controllers", _controllers(view, probes))
 
 
@@ -76,9 +76,10 @@ def _disk(replica: IRunningReplica) -> str | None:
     return "a write to disk does not finish" if replica.stalled else None
 
 
-def _configuration(view: MemberView) -> str | None:
-    known = view.member.machine.status()["configuration"]
-    return None if known else "no configuration is known yet: no group has joined"
+def _configuration(status: Mapping[str, Any]) -> str | None:
+    if status.get("other_group_joined"):
+        return "other servers have joined with its gid"
+    return None if status["configuration"] else "no configuration is known yet: no group has joined"
 
 
 def _controllers(view: MemberView, probes: Probes) -> str | None:
