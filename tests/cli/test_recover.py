@@ -76,6 +76,7 @@ def test_json_changes_nothing_without_yes(run: Any, group: Path) -> None:
     report = json.loads(run(str(group), "--json").stdout)
     assert content(group) == before
     assert (report["group"], report["chosen"], report["lost"], report["recovered"]) == (100, str(group), [2, 3], False)
+    assert report["index"] == 5
     assert json.loads(run(str(group), "--json", "--yes").stdout) == {**report, "recovered": True}
     assert content(group) != before
 
@@ -192,3 +193,11 @@ def test_a_damaged_directory_is_left_out(run: Any, group: Path) -> None:
     (group / "log.sqlite3").write_bytes(b"no database" * 1000)
     refused = str(run(str(group), "--yes").exception)
     assert refused.endswith(": leave this directory out, or restore a backup; nothing was changed")
+
+
+@pytest.mark.parametrize("index", [30, 49])
+def test_entries_of_other_directories_are_mentioned(index: int) -> None:
+    """With Paxos, the chosen directory can look like the worst one."""
+    directories = [{"directory": "a", "index": 30}, {"directory": "b", "index": index}]
+    report = {"group": 7, "directories": directories, "chosen": "a", "lost": [], "index": index, "empty_slots": 0}
+    assert any(f"up to {index} from the other" in line for line in recover.warnings(report)) is (index > 30)

@@ -238,6 +238,13 @@ def test_a_group_that_reaches_no_controller_is_reported_while_these_have_a_leade
     assert "cut_off" not in FakeServers(c1=leaderless, a=group).status("c1")
 
 
+def test_a_wrong_certificate_is_named() -> None:
+    """Its server was only called unreachable, although it runs."""
+    wrong = NotSent("a cannot be reached: TLS: its certificate is not for this host")
+    report = FakeServers(c1=controller(1, 5, g100=["a", "off"]), a=Failure(wrong)).status("c1")
+    assert report["certificates"] == {"a": str(wrong)} and report["unreachable"][-2:] == ["a", "off"]
+
+
 def test_a_server_that_hears_nothing_of_its_leader_is_reported() -> None:
     leader, moved = {"node": 1, "role": "leader"}, {"node": 2, "role": "candidate"}
     controllers = controller(1, 5, g100=["a", "b"])

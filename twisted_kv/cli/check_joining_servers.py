@@ -17,7 +17,7 @@ from twisted_kv.cluster_status.removed_groups import NEEDED
 from twisted_kv.codec import Malformed
 from twisted_kv.consensus.quorum import is_quorum
 from twisted_kv.interfaces import LostAnswer, NotSent
-from twisted_kv.state_machine.config_changes import lost_configurations_text
+from twisted_kv.state_machine.config_changes import NOT_LOST_ADVICE, lost_configurations_text
 from twisted_kv.state_machine.configuration import NO_GROUP, is_other_cluster
 from twisted_kv.transport.protocol import IAM, WHO, WHO_REQUEST, Iam, Who
 
@@ -147,7 +147,7 @@ async def _check_majority_lost(admin: IServerProbe, gid: int, owner: Owner) -> N
         running = [endpoint for endpoint, server in known.items() if server and server.identity == owner.identity]
         raise CommandRefused(
             f"group {gid} has not lost its majority: {', '.join(running)} still run, with writes that the recovered "
-            "server may lack; nothing was changed. Stop the recovered server, and start it with an empty directory"
+            f"server may lack; nothing was changed. {NOT_LOST_ADVICE}"
         )
 
 

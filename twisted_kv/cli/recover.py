@@ -86,6 +86,7 @@ class LostGroup:
             "directories": [self._describe(survivor) for survivor in self._survivors],
             "chosen": recovery.survivor.path,
             "lost": sorted(node for node in voters if node not in found),
+            "index": recovery.entries[-1].index - 1,
             "empty_slots": len(recovery.empty_slots),
         }
 
@@ -237,9 +238,13 @@ def warnings(report: Mapping[str, Any]) -> list[str]:
     """Return what is lost, and what a recovery would do."""
     name = "the controllers" if report["group"] == "controller" else f"group {report['group']}"
     lost = report["lost"]
+    is_combined = any(
+        each["directory"] == report["chosen"] and each["index"] < report["index"] for each in report["directories"]
+    )
     lines = [
         *([f"Lost: node{'s' if len(lost) > 1 else ''} {', '.join(map(str, lost))} of {name}."] if lost else []),
         f"The group would continue with {report['chosen']}.",
+        *([f"It gets the entries up to {report['index']} from the other directories."] if is_combined else []),
         "Writes that only the lost servers have received are missing, although they were acknowledged."
         if lost
         else "If these directories are older copies, all later writes are missing, although they were acknowledged.",

@@ -61,6 +61,7 @@ async def cluster_status(
     - "joining", "spares": learners, as their leaders report them
     - "alone": gids of the groups of two that live on one server
     - "cut_off": gids of the groups whose leaders reach no controller, although these have a leader
+    - "certificates": endpoint → reason, for unreachable servers with which TLS fails for a certificate
     - "unreached": servers that hear nothing of the leader of their group
     - "survives": how many more failures each group survives (redundancy)
 
@@ -156,6 +157,11 @@ class StatusCollector:
             "other_controllers": others if 2 * len(others) >= len(self.controllers) else [],
             "alone": [name for name in needed if leader_of(needed[name]).get("alone")],
             "cut_off": [gid for gid in shown if is_confirmed and leader_of(shown[gid]).get("cut_off")],
+            "certificates": {
+                at: str(error)
+                for at, error in (answers | statuses).items()
+                if at in unreachable and "certificate" in str(error)
+            },
             "unreached": find_unreached(needed),
             "survives": find_survived(needed, unserved),
         }

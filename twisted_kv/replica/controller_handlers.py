@@ -25,7 +25,7 @@ from twisted_kv.replica.long_poll import LongPolls
 from twisted_kv.replica.ready_loop import Replica
 from twisted_kv.replica.stats import Stats
 from twisted_kv.state_machine.commands import Refused
-from twisted_kv.state_machine.config_changes import lost_configurations_text
+from twisted_kv.state_machine.config_changes import NOT_LOST_ADVICE, lost_configurations_text
 from twisted_kv.state_machine.configuration import Configuration, is_other_cluster
 from twisted_kv.state_machine.controller_commands import (
     ADMIN_COMMANDS,
@@ -69,7 +69,7 @@ LEADER_SECONDS: Final = 2.0
 WAIT_SECONDS: Final = 0.2
 MAJORITY_RUNS: Final = (
     "the group has not lost its majority: its servers still ask for configurations, with writes that the recovered one "
-    "may lack. Stop that, and start it with an empty directory"
+    f"may lack. {NOT_LOST_ADVICE}"
 )
 FORWARDED: Final = "peer_"
 """Prefix of verbs for forwarded requests, which are not forwarded again."""

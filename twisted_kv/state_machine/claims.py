@@ -93,8 +93,8 @@ class Claims:
         if index is not None and committed > index:
             return (
                 f"the recovered directory lacks entries {index + 1} to {committed} of the log, which the group had "
-                "committed, with all writes in them. Stop the recovered server and start the other ones, or recover "
-                f"the group from their directories. {_ACCEPT_LOSS}"
+                "committed, and perhaps later ones, with all their writes. Stop the recovered server and start the "
+                f"other ones, or recover the group from their directories. {_ACCEPT_LOSS}"
             )
         return ""
 

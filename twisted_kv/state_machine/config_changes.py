@@ -8,6 +8,7 @@ versions must write the same text.
 from __future__ import annotations
 
 from collections.abc import Callable, Iterable, Sequence
+from typing import Final
 
 import msgspec
 
@@ -24,6 +25,11 @@ from twisted_kv.state_machine.controller_commands import (
 )
 from twisted_kv.state_machine.rebalance import rebalance
 from twisted_kv.state_machine.users import USERS_MAX, Users, user_error
+
+NOT_LOST_ADVICE: Final = (
+    "If they are of an earlier recovery, take a backup, stop them, and repeat this. If this recovery was not needed, "
+    "stop its server, move its directory away, and start it again"
+)
 
 
 def apply_change(
