@@ -8,6 +8,7 @@ chunk is linearizable, but the whole is not a snapshot.
 from __future__ import annotations
 
 import json
+from collections import Counter
 from collections.abc import AsyncIterator, Callable, Iterable, Mapping
 from typing import Any, Final, NamedTuple, Protocol
 
@@ -150,18 +151,21 @@ async def dump(
         timeout: of each chunk, in seconds.
         on_progress: called with the number of finished shards.
     """
-    count = leased = 0
+    written: Counter[bool] = Counter()
     for shard, holder in enumerate(configuration.holders):
         # A shard that never had an owner is empty, and no group could answer for it.
         if holder is not None:
             async for stored in scan_shard(clerk, shard, timeout):
-                if stored.has_lease:
-                    leased += 1
-                else:
-                    write(format_line(stored.key, stored.value, stored.ttl) + "\n")
-                    count += 1
+                written[write_key(stored, write)] += 1
         on_progress(shard + 1)
-    return KeyCounts(count, leased)
+    return KeyCounts(written[True], written[False])
+
+
+def write_key(stored: StoredKey, write: Callable[[str], Any]) -> bool:
+    """Write the line of a key, unless it has a lease; return whether it was written."""
+    if not stored.has_lease:
+        write(format_line(stored.key, stored.value, stored.ttl) + "\n")
+    return not stored.has_lease
 
 
 def format_line(key: str, value: Value, ttl: float | None) -> str:

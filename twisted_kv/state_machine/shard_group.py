@@ -49,7 +49,7 @@ from twisted_kv.state_machine.parted_dict import UnchangedRows
 from twisted_kv.state_machine.revisions import RaiseRevisions
 from twisted_kv.state_machine.rows import MACHINE_SHARD, Batch, ChangedRows, Changes, LoadedRows, Place
 from twisted_kv.state_machine.shard_moves import APPLIED, IGNORED, ShardMoves, refuse_cluster
-from twisted_kv.state_machine.shard_table import ShardTable
+from twisted_kv.state_machine.shard_table import HeldShard, ShardTable
 from twisted_kv.state_machine.status import (
     AccessDenied,
     ConfigurationApplied,
@@ -281,6 +281,11 @@ class GroupMachine:
     def wrong_group_outcomes(self, command: Write) -> tuple[WrongGroup, ...] | None:
         """Return the outcomes of a command if none of its shards is served here, else None: it must be logged."""
         return self._client_requests.wrong_group_outcomes(command)
+
+    @property
+    def copies(self) -> list[HeldShard]:
+        """All copies of shards, in any state."""
+        return list(self._shard_table)
 
     @property
     def serving(self) -> frozenset[int]:

@@ -11,7 +11,8 @@ from twisted_kv.cli import import_export, render
 from twisted_kv.cli.atomic_file import write_atomically
 from twisted_kv.cli.backup import backup_command
 from twisted_kv.cli.command_groups import cli
-from twisted_kv.cli.command_runner import CommandRefused, Status, error_line, write_error
+from twisted_kv.cli.command_runner import CommandRefused, Status, error_line, exiting_when_interrupted, write_error
+from twisted_kv.cli.directory_keys import read_keys
 from twisted_kv.cli.import_formats import read_json, read_lines
 from twisted_kv.cli.options import (
     ConnectionOptions,
@@ -20,6 +21,7 @@ from twisted_kv.cli.options import (
     pass_connection_options,
     read_value,
     with_clerk,
+    with_reactor,
 )
 from twisted_kv.cli.restore import restore_command
 from twisted_kv.client.plain_transactions import parse_transaction
@@ -300,8 +302,15 @@ def load_command(options: ConnectionOptions, file: BinaryIO) -> int:
 
 @DATA.command("dump")
 @click.argument("file", type=PathParameter(dir_okay=False), default="-")
+@click.option(
+    "--from",
+    "directory",
+    type=PathParameter(exists=True, file_okay=False),
+    metavar="DIR",
+    help="Read the directory of a stopped server of a group, in place of the cluster.",
+)
 @pass_connection_options
-def dump_command(options: ConnectionOptions, file: str) -> int:
+def dump_command(options: ConnectionOptions, file: str, directory: str | None) -> int:
     """Write all keys and values as JSON lines, for load.
 
     Shards are read one after the other, so the result is not as of one moment. Keys with a lease, such as locks, are
@@ -310,7 +319,15 @@ def dump_command(options: ConnectionOptions, file: str) -> int:
 
     \b
     twisted-kv dump backup.jsonl
+    twisted-kv dump --from /var/lib/kv/group-100-3 left-over.jsonl
     """
+
+    async def read_directory(_: Any) -> int:
+        with exiting_when_interrupted(), write_atomically(file) as opened:
+            leased = sum(not import_export.write_key(stored, opened.write) for stored in read_keys(str(directory)))
+        if leased:
+            write_error(import_export.leased_text(leased))
+        return Status.DONE
 
     async def work(clerk: Any) -> int:
         configuration = await clerk.configuration(timeout=options.timeout_seconds)
@@ -323,7 +340,7 @@ def dump_command(options: ConnectionOptions, file: str) -> int:
             write_error(import_export.leased_text(found.leased))
         return Status.DONE
 
-    return with_clerk(options, work)
+    return with_clerk(options, work) if directory is None else with_reactor(read_directory)
 
 
 DATA.add(backup_command)
