@@ -201,11 +201,11 @@ def test_saved_verdicts_are_continued(tmp_path: Path) -> None:
 def test_a_hunt_finds_two_mutants(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
     """One by the simulation, and one by its directed test."""
     results = tmp_path / "results.jsonl"
-    names = ["replica-messages-before-the-save", "storage-directory-is-not-locked"]
+    names = ["replica-messages-before-the-save", "client-page-ends-with-the-longest-answer"]
     assert hunt.main([*names, "--seeds", "2", "--results", str(results)]) == 0
     verdicts = {verdict.name: verdict for verdict in hunt.recorded(results).values()}
     assert verdicts[names[0]].verdict == hunt.CAUGHT and verdicts[names[0]].by.startswith("saved before sent")
-    assert verdicts[names[1]].verdict == hunt.DIRECTED and verdicts[names[1]].by.endswith("has_one_owner")
+    assert verdicts[names[1]].verdict == hunt.DIRECTED and verdicts[names[1]].by.endswith("once_and_in_order")
     assert hunt.main([*names, "--seeds", "2", "--results", str(results)]) == 0
     assert "0 of them to be tested" in capsys.readouterr().out
 
