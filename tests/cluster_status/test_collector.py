@@ -238,6 +238,14 @@ def test_a_group_that_reaches_no_controller_is_reported_while_these_have_a_leade
     assert "cut_off" not in FakeServers(c1=leaderless, a=group).status("c1")
 
 
+def test_a_group_of_another_cluster_cannot_serve() -> None:
+    """It was joined without a check."""
+    controllers, group = controller(1, 5, g100=["a"]) | {"cluster": "A"}, {"node": 1, "role": "leader", "cluster": "B"}
+    report = FakeServers(c1=controllers, a=group).status("c1")
+    assert report["strangers"] == [{"endpoint": "a", "listed": 100, "gid": 100}]
+    assert report["unserved"][-1]["group"] == 100
+
+
 def test_a_wrong_certificate_is_named() -> None:
     """Its server was only called unreachable, although it runs."""
     wrong = NotSent("a cannot be reached: TLS: its certificate is not for this host")
@@ -249,6 +257,8 @@ def test_a_server_that_hears_nothing_of_its_leader_is_reported() -> None:
     leader, moved = {"node": 1, "role": "leader"}, {"node": 2, "role": "candidate"}
     controllers = controller(1, 5, g100=["a", "b"])
     assert FakeServers(c1=controllers, a=leader, b=moved).status("c1")["unreached"] == [{"group": 100, "node": 2}]
+    recovered = leader | {"other_group_joined": True}
+    assert "unreached" not in FakeServers(c1=controllers, a=recovered, b=moved).status("c1")
     assert "unreached" not in FakeServers(c1=controllers, a=moved | {"node": 1}, b=moved).status("c1")
 
 

@@ -230,7 +230,8 @@ async def verify_endpoints(
             advice = (
                 "It was not recovered from a directory of that (twisted-kv recover)"
                 if newer_servers_lost
-                else "If it was recovered, and the servers that joined are lost for good, add --newer-servers-lost"
+                else "Start it with its own directory; if it was recovered, and the servers that joined are lost for "
+                "good, add --newer-servers-lost"
             )
             raise CommandRefused(
                 f"{endpoint} is a server of another group {gid} than the one that joined; nothing was changed. {advice}"

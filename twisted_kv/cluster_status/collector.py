@@ -31,6 +31,7 @@ from twisted_kv.cluster_status.query import (
 )
 from twisted_kv.cluster_status.redundancy import find_survived
 from twisted_kv.cluster_status.removed_groups import FREE, NEEDED, removed_group_states
+from twisted_kv.state_machine.configuration import is_other_cluster
 
 RATE_SECONDS: Final = 1.0
 
@@ -130,9 +131,8 @@ class StatusCollector:
             ]
             for gid, endpoints in groups.items()
         }
-        by_group = {
-            gid: [member for member in members if gid_of(member, gid) == gid] for gid, members in answering.items()
-        }
+        cluster = next((member["cluster"] for member in members if member.get("cluster")), "")
+        by_group = {gid: [each for each in found if _is_of(each, gid, cluster)] for gid, found in answering.items()}
         left = removed_group_states(self._config.get("num", 0), listed, self._former, self._keepers, by_group)
         shown = {gid: by_group.get(gid, []) for gid in sorted({*listed, *left})}
         learners = {learner["node"] for member in members for learner in member.get("learners", ())}
@@ -142,7 +142,7 @@ class StatusCollector:
         awaited = {gid: len(groups[gid]) for gid in left if left[gid] == NEEDED and gid in groups}
         outages = find_outages(controllers, members, addresses | awaited, by_group)
         unserved = {outage["group"] for outage in outages}
-        strangers = find_strangers({gid: answering.get(gid, ()) for gid in shown}, unserved)
+        strangers = find_strangers({gid: answering.get(gid, ()) for gid in shown}, unserved, cluster)
         unjoined = not_joined(members, groups) if is_confirmed else {}
         ahead = await self._find_ahead(by_group) if members and is_confirmed else {}
         expected = {endpoint for gid in shown for endpoint in groups.get(gid, ())}
@@ -162,7 +162,7 @@ class StatusCollector:
                 for at, error in (answers | statuses).items()
                 if at in unreachable and "certificate" in str(error)
             },
-            "unreached": find_unreached(needed),
+            "unreached": find_unreached({name: needed[name] for name in needed if name not in unserved}),
             "survives": find_survived(needed, unserved),
         }
         return {
@@ -206,9 +206,13 @@ class StatusCollector:
                 self._earlier, self._keepers = member.get("earlier", {}), member.get("keepers", ())
 
 
-def find_strangers(listed: Mapping[int, Members], unserved: Container[Any]) -> list[dict[str, Any]]:
-    """Return the servers that do not belong to the group that lists them: of another gid, or of another group with its
-    gid, unless that is reported with the groups that cannot serve.
+def _is_of(member: Mapping[str, Any], gid: int, cluster: str) -> bool:
+    return gid_of(member, gid) == gid and not is_other_cluster(cluster, member.get("cluster", ""))
+
+
+def find_strangers(listed: Mapping[int, Members], unserved: Container[Any], cluster: str = "") -> list[dict[str, Any]]:
+    """Return the servers that do not belong to the group that lists them: of another gid or cluster, or of another
+    group with its gid, unless that is reported with the groups that cannot serve.
 
     >>> wrong = {"endpoint": "b", "gid": 7, "other_group_joined": True}
     >>> find_strangers({7: [{"endpoint": "a", "gid": 7}, wrong]}, unserved=[8])
@@ -218,7 +222,7 @@ def find_strangers(listed: Mapping[int, Members], unserved: Container[Any]) -> l
         {"endpoint": member["endpoint"], "listed": gid, "gid": gid_of(member, gid)}
         for gid, members in listed.items()
         for member in members
-        if gid_of(member, gid) != gid or (member.get("other_group_joined") and gid not in unserved)
+        if not _is_of(member, gid, cluster) or (member.get("other_group_joined") and gid not in unserved)
     ]
 
 

@@ -136,7 +136,7 @@ class Admission:
         lost = membership.members.find(node)
         if lost is None:
             return f"has a group without node {node}, which needs twisted-kv member add"
-        address = f" at {lost.endpoint}" if lost.endpoint else ""
+        address = f" at {lost.endpoint}; at another address it needs twisted-kv member replace" if lost.endpoint else ""
         return f"has a group with another directory of node {node}, whose leader has to find this one{address}"
 
     def _check_number(self, members: Members) -> None:

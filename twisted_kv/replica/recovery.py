@@ -53,7 +53,7 @@ class Survivor:
     def __init__(self, path: str, facts: Mapping[str, str], restored: Restored, position: Position) -> None:
         membership = read_membership(facts)
         if membership is None:
-            raise StartRefused(f"{path} never belonged to a group")
+            raise StartRefused(f"{path} never belonged to a group: leave it out")
         if OUTDATED in facts:
             raise StartRefused(f"{path} cannot be used any more: a server that starts with it says why")
         self.path, self.facts, self.position, self.hard_state = path, facts, position, restored.hard_state
