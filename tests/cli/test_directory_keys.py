@@ -52,6 +52,11 @@ def test_shards_for_a_lost_group_are_found_by_the_command():
         assert sorted(json.loads(line)["key"] for line in lines) == sorted(VALUES)
 
 
+def test_the_keys_of_a_checkpoint_are_found(tmp_path):
+    example_directories.make_group_directory(tmp_path / "g")
+    assert {stored.key: stored.value for stored in read_keys(str(tmp_path / "g"))} == dict(example_directories.VALUES)
+
+
 def test_other_directories_are_refused(tmp_path):
     example_directories.make_controller_directory(tmp_path / "c")
     directory = open_directory(str(tmp_path / "c"))
