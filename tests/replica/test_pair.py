@@ -12,8 +12,11 @@ from kv_lab import GID
 from lab_cluster import TIMEOUT_SECONDS
 from pair_lab import PairLab, View, pair_test
 from recovery_steps import recover_and_start
+from twisted.internet.defer import succeed
 
+from twisted_kv.cli.check_joining_servers import verify_readdress
 from twisted_kv.errors import BadRequest
+from twisted_kv.replica.reporter import Reporter
 from twisted_kv.state_machine.members import CONTROLLERS
 from twisted_kv.transport.protocol import ADM_CUT, ANSWERS, CTL_END_EPOCH, CUT_REQUEST, Busy, CutRequest
 
@@ -319,3 +322,40 @@ async def test_a_server_is_alone_until_the_other_one_could_go_on_without_it(lab)
     await lab.until(lambda: lab.view() == (1, 2) and not lab.status(1).get("alone"), 5.0)
     await lab.stop(GID, 1)
     await lab.expect(2, seconds=3.0)
+
+
+@pytest.mark.parametrize("consensus", ["raft", "paxos"])
+@pytest.mark.parametrize("loser", [1, 2], ids=["it led", "it followed"])
+def test_the_server_that_was_left_behind_is_refused_after_a_recovery(tmp_path, monkeypatch, consensus, loser):
+    """The other one has gone on alone, and was lost before its report. This one has learned of that epoch."""
+
+    async def scenario(lab):
+        await lab.expect_both(10.0)
+        await lab.lead(GID, 1)
+        await lab.expect_both()
+        monkeypatch.setattr(Reporter, "report", lambda *_, **__: succeed(None))
+        name, clerk = lab.server(loser), lab.clerk()
+        await clerk.put("a", "old", timeout=5.0)
+        lab.cluster.pause(lab.server(3 - loser))
+        for _ in range(5 if loser == 1 else 0):  # entries that nobody else gets
+            clerk.put("b", "lost", timeout=0.01).addErrback(lambda _: None)
+            await lab.sleep(0.02)
+        lab.cluster.kill(name)
+        lab.cluster.kill(lab.server(3 - loser))
+        lab.cluster.restart(lab.server(3 - loser))
+        await lab.expect(3 - loser, seconds=10.0)
+        await clerk.put("a", "new", timeout=5.0)
+        lab.cluster.kill(lab.server(3 - loser))
+        lab.cluster.restart(name)
+        await lab.until(lambda: lab.cluster.replica(name) and lab.epoch(loser) == 1, 10.0)
+        lab.cluster.kill(name)
+        lab.cluster.checker.storage.on_restored = lambda *_: None
+        recover_and_start(lab.cluster, name)
+        await lab.until(lambda: lab.cluster.replica(name), 10.0)
+        admin, endpoints = lab.cluster.controller_clerk("admin"), [f"sim:{name}"]
+        [claim] = (await verify_readdress(admin, lab.clock, GID, endpoints, 5.0, False)).claims
+        with pytest.raises(BadRequest, match=f"consists of node {3 - loser}"):
+            await admin.readdress(GID, endpoints, **claim, timeout=30.0)
+        lab.cluster.checker.violations.clear()
+
+    PairLab(tmp_path, 2, consensus).run_checked(scenario)

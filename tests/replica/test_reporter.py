@@ -13,6 +13,7 @@ from twisted_kv.errors import Unavailable
 from twisted_kv.replica.reporter import REPORT_SECONDS, STALLED_SECONDS, Reporter
 from twisted_kv.state_machine.commands import Done
 from twisted_kv.state_machine.controller_commands import CONTROLLER_COMMANDS, ConfigurationAnswer
+from twisted_kv.state_machine.members import GroupMember, formed_members
 from twisted_kv.transport.protocol import CTL_CLAIM
 
 
@@ -29,7 +30,7 @@ class Leader(FakeLeader):
         self.reporter.start()
 
     def status(self):
-        return SimpleNamespace(term=1, applied=self.applied, peers=[PeerStatus(2, self.matched, True, True)])
+        return SimpleNamespace(node=1, term=1, applied=self.applied, peers=[PeerStatus(2, self.matched, True, True)])
 
     def reports_after(self, checks):
         self.clock.pump([STALLED_SECONDS] * checks)
@@ -64,6 +65,12 @@ def test_a_follower_that_gets_no_more_entries_is_reported_once():
     assert leader.reports_after(1) == [(1, 8)]
     leader.applied = 9
     assert leader.reports_after(5) == [(1, 8)]
+
+
+def test_a_learner_that_is_down_is_reported():
+    leader = Leader()
+    leader.members = formed_members({1: "a", 2: "b"}, {}, "me").with_learner(GroupMember(3, "c", "e3"))
+    assert leader.reports_after(5) == [(1, 5)]
 
 
 def test_the_report_is_repeated_until_the_controllers_have_it():

@@ -198,6 +198,10 @@ def recover(survivors: Sequence[Survivor], incarnation: str, identity: str) -> R
     known = members.find(chosen.node)
     voter = GroupMember(chosen.node, incarnation, known.endpoint if known else "")
     following = members.recovered(voter, identity, index - 1)
+    start = chosen.start
+    if index <= start.index or any(entry.index == start.index and entry.term < start.term for entry in entries):
+        # It has only heard of its epoch, like the server of two without which the other one has gone on.
+        following = msgspec.structs.replace(following, former_epochs=(*members.former_epochs, chosen.epoch - 1))
     facts = {
         **Membership(following, (index, term), (index, term)).facts,
         "incarnation": incarnation,

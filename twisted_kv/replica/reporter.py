@@ -92,4 +92,7 @@ class Reporter:
         if not self._replica.is_leader:
             return set()
         status = self._replica.status()
-        return {(status.term, peer.node, peer.matched) for peer in status.peers if peer.matched < status.applied}
+        # The core does not know a learner that is down.
+        others = dict.fromkeys(self._replica.members.endpoints.keys() - {status.node}, 0)
+        matched = others | {abs(peer.node): peer.matched for peer in status.peers}
+        return {(status.term, node, last) for node, last in matched.items() if last < status.applied}

@@ -72,7 +72,7 @@ class Members(msgspec.Struct, frozen=True):
         last_node: the highest number that was ever used.
         identity: random id of the group, made when it was founded or recovered (replica/recovery).
         former_identities: those before; each recovery adds one.
-        former_epochs: for each of these the last epoch that the recovered directory knew.
+        former_epochs: for each of these the last epoch whose beginning the recovered directory had in its log.
         promoted: the server that the last change has made a voter; 0: the last change was another one.
         replicas: how many voters the group is meant to have; 0: not set. Spares make up for missing ones.
         recovered_index: the last entry that the directories of the last recovery had; None: unknown, or there was none.
