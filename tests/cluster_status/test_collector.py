@@ -257,6 +257,8 @@ def test_a_server_that_hears_nothing_of_its_leader_is_reported() -> None:
     leader, moved = {"node": 1, "role": "leader"}, {"node": 2, "role": "candidate"}
     controllers = controller(1, 5, g100=["a", "b"])
     assert FakeServers(c1=controllers, a=leader, b=moved).status("c1")["unreached"] == [{"group": 100, "node": 2}]
+    behind = {"node": 2, "role": "follower", "leader": 0, "missing": 26}
+    assert FakeServers(c1=controllers, a=leader, b=behind).status("c1")["unreached"] == [{"group": 100, "node": 2}]
     recovered = leader | {"other_group_joined": True}
     assert "unreached" not in FakeServers(c1=controllers, a=recovered, b=moved).status("c1")
     assert "unreached" not in FakeServers(c1=controllers, a=moved | {"node": 1}, b=moved).status("c1")

@@ -38,7 +38,8 @@ def failure_text(answer: Any) -> str:
         case Unsettled(node):
             return f"node {node} lost leadership"
         case Busy(node, _, leads):
-            return f"node {node} was busy" if leads else f"node {node} was not ready: it starts, or waits for its peers"
+            waits = "it starts, or waits for its peers, or for readdress after a recovery"
+            return f"node {node} was busy" if leads else f"node {node} was not ready: {waits}"
         case Rejected(node, _, text):
             return f"node {node} rejected it: {text}"
     return f"an unexpected {type(answer).__name__}"

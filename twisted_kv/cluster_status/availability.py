@@ -56,7 +56,7 @@ def find_full_disks(members: Members, groups: Groups) -> list[dict[str, Any]]:
 
 
 def find_unreached(groups: Mapping[Any, Members]) -> list[dict[str, Any]]:
-    """Return ``group`` and ``node`` of the servers that try to elect a leader, although their group has one.
+    """Return ``group`` and ``node`` of the servers that wait for a leader, although their group has one.
 
     >>> find_unreached({7: [{"role": "leader"}, {"node": 2, "role": "candidate"}], 8: [{"role": "candidate"}]})
     [{'group': 7, 'node': 2}]
@@ -65,7 +65,7 @@ def find_unreached(groups: Mapping[Any, Members]) -> list[dict[str, Any]]:
         {"group": name, "node": member["node"]}
         for name, members in groups.items()
         for member in members
-        if member.get("role") == "candidate" and leader_of(members)
+        if (member.get("role") == "candidate" or member.get("missing")) and leader_of(members)
     ]
 
 
