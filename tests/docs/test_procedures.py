@@ -95,7 +95,8 @@ def test_every_procedure_works(tmp_path: Path) -> None:
         "Grow from a single process",
     ):
         del procedures[title]  # below
-    procedures["Back up and restore"].append(sections(RECOVERY)["Recover a group"][-1])
+    started_again = "start group-101-3\nuntil twisted-kv hash; do sleep 1; done\n"
+    procedures["Back up and restore"].append(sections(RECOVERY)["Recover a group"][-1] + started_again)
     assert PREPARATIONS.keys() <= procedures.keys() and len(procedures) == 6
     for title, commands in procedures.items():
         blocks.append(PREPARATIONS.get(title, "\n"))
