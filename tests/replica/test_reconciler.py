@@ -77,6 +77,23 @@ def test_unchanged_tasks_are_not_searched_while_no_other_can_start():
     reconciler.stop()
 
 
+def test_unchanged_tasks_are_not_searched_while_all_of_them_run():
+    """A leader always has one: it waits for the next configuration."""
+    searches = []
+
+    class Tasks(tuple):
+        def __iter__(self):
+            searches.append(self)
+            return super().__iter__()
+
+    tasks = Tasks([PULL])
+    reconciler = Reconciler(FakeLeader(), lambda: tasks, {Pull: lambda _: Deferred()}, Clock())
+    for _ in range(5):
+        reconciler.poke()
+    assert len(searches) == 1
+    reconciler.stop()
+
+
 def test_shards_that_wait_for_a_silent_group_do_not_keep_others_from_starting():
     """Nor do they delay the users' rights."""
     clock, started = Clock(), []

@@ -172,7 +172,8 @@ def test_the_time_without_a_processor_is_not_read_for_each_save():
     clock, read_at = SetClock(), []
     disk = AdaptiveDisk(clock, lambda: read_at.append(clock.now) or 0.0)
     for _ in range(6):
-        disk.run(lambda: setattr(clock, "now", clock.now + 0.4 * SAMPLE_SECONDS))
+        disk.run(lambda: None)
+        clock.now += 0.4 * SAMPLE_SECONDS
     assert len(read_at) == 2
 
 

@@ -80,7 +80,7 @@ class Reconciler:
         if self._stopped:
             return
         before, self._last_tasks = self._last_tasks, self._tasks() if self._replica.is_leader else ()
-        if self._last_tasks is before and len(self._running) >= TASKS_AT_ONCE:
+        if self._last_tasks is before and len(self._running) == min(len(before), TASKS_AT_ONCE):
             return
         wanted = {task_key(task): task for task in self._last_tasks}
         self._cancel([key for key in self._running if key not in wanted])

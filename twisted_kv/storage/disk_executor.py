@@ -23,8 +23,9 @@ T = TypeVar("T")
 
 BUSY_SECONDS: Final = 0.01
 """After work that took longer, the disk counts as busy."""
-SAMPLE_SECONDS: Final = BUSY_SECONDS / 2
-"""The reactor's thread reads its time without a processor no more often: that opens a file."""
+SAMPLE_SECONDS: Final = 0.1
+"""The reactor's thread reads its time without a processor no more often, since that opens a file. So what it has waited
+in this time before some work is also taken off the duration of the work."""
 THREAD_SECONDS: Final = 1.0
 """For so long, a thread then does the work."""
 BESIDE_SECONDS: Final = 0.1
