@@ -108,6 +108,7 @@ def test_a_new_address_without_an_answer_is_named_after_a_question(
         use_terminal(monkeypatch, typed)
     status, _, errors = command_line.run("readdress", "100=tcp:c:1")
     assert "no answer from tcp:c:1" in errors
+    assert (f"query {CONFIGURATION.num - 1} shows its former addresses" in errors) == changes
     assert (status, "readdress" in [call[0] for call in command_line.calls]) == ((0, True) if changes else (1, False))
 
 

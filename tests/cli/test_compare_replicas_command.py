@@ -175,6 +175,7 @@ def test_hashes_of_different_indexes_are_not_compared() -> None:
         assert not is_comparable(answers)
         assert compare_members(answers)["verdict"] == "unknown"
         assert [*compare_members(answers)["missing"]] == ["a", "b"]
+        assert compare_members(answers)["missing"]["b"].endswith("has applied entry 8")
 
 
 def test_a_copy_missing_at_one_member_is_a_difference() -> None:

@@ -187,6 +187,11 @@ def readdress(options: ConnectionOptions, group: str, unchecked: bool, newer_ser
             write_error(f"warning: these are servers of a former group {gid}; the present one keeps its addresses")
         if silent:  # only after the change was made
             write_error(f"warning: no answer from {', '.join(silent)}; group {gid} is readdressed anyway")
+        if len(silent) == len(endpoints):
+            write_error(
+                f"warning: clients reach no server of group {gid} now; if that is a mistake, readdress it again "
+                f"(twisted-kv query {after.num - 1} shows its former addresses)"
+            )
         return after
 
     return with_configuration(options, work)
