@@ -264,6 +264,39 @@ def test_a_server_that_hears_nothing_of_its_leader_is_reported() -> None:
     assert "unreached" not in FakeServers(c1=controllers, a=moved | {"node": 1}, b=moved).status("c1")
 
 
+def after_a_move(leader: int = 1, **moved: Any) -> FakeServers:
+    """Node 2 runs at "new", and readdress was forgotten; node 3 is down."""
+    member = {"role": "follower", "leader": leader, "voter": True, "voters": 3, "peers": {1: "a", 2: "new", 3: "c"}}
+    nodes = {node: member | {"node": node} | ({"role": "leader"} if node == leader else {}) for node in (1, 2)}
+    controllers = {f"c{node}": controller(node, 5, g100=["a", "b", "c"]) for node in PEERS}
+    return FakeServers(**controllers, a=nodes[1], new=nodes[2] | moved)
+
+
+def test_a_server_that_has_moved_is_found_and_counts() -> None:
+    """The group was said not to serve, which invites a recovery."""
+    report = after_a_move().status("c1")
+    assert report["moved"] == [{"group": 100, "node": 2, "endpoint": "new"}]
+    assert "unserved" not in report and report["unreachable"] == ["b", "c"]
+    assert [(each["endpoint"], "peers" in each) for each in report["groups"][100]] == [("a", False), ("new", False)]
+
+
+def test_a_group_whose_leader_has_moved_cannot_serve() -> None:
+    (outage,) = after_a_move(leader=2).status("c1")["unserved"]
+    assert outage["unlisted"] == 2
+
+
+@pytest.mark.parametrize("other", [{"voter": False}, {"gid": 101}])
+def test_only_voters_of_the_group_count_as_moved(other: dict[str, Any]) -> None:
+    report = after_a_move(**other).status("c1")
+    assert "moved" not in report and report["unserved"][0]["voters"] == 1
+
+
+def test_addresses_of_peers_behind_proxies_are_not_asked() -> None:
+    servers = after_a_move()
+    servers.statuses["a"]["peers"][1] = "internal"
+    assert "moved" not in servers.status("c1")
+
+
 def test_a_configuration_that_was_created_meanwhile_is_not_lost() -> None:
     class Servers(FakeServers):
         def ask(self, endpoint: str, name: str, *arguments: Any, timeout: float) -> Deferred[Any]:

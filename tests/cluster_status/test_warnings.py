@@ -18,6 +18,7 @@ def test_every_problem_has_a_message() -> None:
         "ahead": {7: 5},
         "unserved": [{"group": "controller", "servers": 3, "voters": 2, "leader": False}],
         "without_room": [{"group": 7, "node": 2}, {"group": "controller", "node": 1}],
+        "moved": [{"group": 7, "node": 3, "endpoint": "tcp:j:1"}],
         "ownerless": 128,
         "gone": {7: [3]},
         "joining": [
@@ -38,7 +39,7 @@ def test_every_problem_has_a_message() -> None:
     assert warning_lines(found, [8]) == [
         "the newest configuration is unknown until the controllers have a leader",
         "WARNING: tcp:h:1, tcp:i:1: no answer, and no controllers of the cluster shown here. Unless they were "
-        "replaced, this is another cluster than yours, such as an old kv-node",
+        "replaced or left out of a recovery, this is another cluster than yours, such as an old kv-node",
         "tcp:g:1 is a controller of another cluster, 5f00: stop it, or correct the address",
         "group 7 has left and holds nothing more: it may be shut down",
         "group 8 has left and may still be needed: not all tell what they wait for; none of its servers answers",
@@ -49,6 +50,7 @@ def test_every_problem_has_a_message() -> None:
         "tcp:d:1: its certificate is not for this host",
         "the controller cannot serve: it has no leader",
         "group 7 has 3 servers, but fewer addresses, so clients may not find its leader: name all with readdress",
+        "node 3 of group 7 runs at tcp:j:1, where clients do not look for it: name all addresses with readdress",
         "the disk of node 2 of group 7 is full: until there is room it neither leads nor votes",
         "the disk of node 1 of the controller is full: until there is room it neither leads nor votes",
         "128 shards belong to no group",

@@ -39,6 +39,24 @@ def server_at(harness, child, name, service, *options):
     return Child(name, child.endpoint, [service, "--data", data, "--listen", listen, *options])
 
 
+async def restart_at(harness, child, port):
+    """Start a server again at another port."""
+    await harness.kill(child)
+    old = re.compile(rf"(?<=:){child.endpoint.rpartition(':')[2]}\b")
+    child.endpoint, *child.arguments = [old.sub(str(port), word) for word in (child.endpoint, *child.arguments)]
+    harness.restart(child)
+
+
+async def wait_until_recorded(harness, servers):
+    """Wait until group 100 knows the present addresses of its servers."""
+
+    async def is_recorded():
+        members = (await run_command(harness, "member", "list", "100"))["members"]
+        return [member["endpoint"] for member in members] == [each.endpoint for each in servers]
+
+    await harness.wait_until(is_recorded)
+
+
 @process_test
 async def test_an_old_node_at_the_address_of_a_controller(tmp_path):
     """It takes no writes, which nobody else could read, and ``status`` names it."""
@@ -170,18 +188,29 @@ async def test_two_servers_that_have_moved_serve_without_the_third(tmp_path, con
         staying, *moving = servers = harness.cluster.groups[100]
         for child, port in zip(moving, free_ports(2), strict=True):
             await run_command(harness, "member", "lead", "100", "1")
-            await harness.kill(child)
-            old = re.compile(rf"(?<=:){child.endpoint.rpartition(':')[2]}\b")
-            child.endpoint, *child.arguments = [old.sub(str(port), word) for word in (child.endpoint, *child.arguments)]
-            harness.restart(child)
+            await restart_at(harness, child, port)
             await run_command(harness, "readdress", f"100={','.join(each.endpoint for each in servers)}")
-
-            async def is_recorded():
-                members = (await run_command(harness, "member", "list", "100"))["members"]
-                return [member["endpoint"] for member in members] == [each.endpoint for each in servers]
-
-            await harness.wait_until(is_recorded)
+            await wait_until_recorded(harness, servers)
             await run_command(harness, "hash")
         await harness.kill(*servers)
         harness.restart(*moving)
         assert (await run_command(harness, "get", "key"))["value"] == "value" and not staying.running
+
+
+@process_test
+async def test_a_server_that_has_moved_without_readdress_counts(tmp_path):
+    """After one more failure, status said that the group cannot serve, and a recovery was not refused."""
+    async with ProcessHarness(tmp_path) as harness:
+        await harness.join(100)
+        await harness.clerk.put("key", "value", timeout=TIMEOUT_SECONDS)
+        _, moving, failing = servers = harness.cluster.groups[100]
+        await run_command(harness, "member", "lead", "100", "1")
+        await restart_at(harness, moving, *free_ports(1))
+        await wait_until_recorded(harness, servers)
+        await run_command(harness, "member", "lead", "100", "1")
+        await harness.kill(failing)
+        await harness.clerk.put("key", "later", timeout=TIMEOUT_SECONDS)
+        report = await run_command(harness, "status", "--check")
+        assert report["moved"] == [{"group": 100, "node": 2, "endpoint": moving.endpoint}]
+        directory = str(child_data(harness, failing.name))
+        await run_command(harness, "recover", "--yes", directory, error="has not lost its majority")

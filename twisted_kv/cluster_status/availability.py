@@ -129,7 +129,8 @@ def _find_outage(name: Any, servers: int, members: Members) -> Outage | None:
     answered = {member.get("node") for member in members}
     lacks_addresses = name != "controller" and count_voters(members) > servers
     has_all = name != "controller" and len(answered) == servers
-    if (lacks_addresses or has_all) and len(leaders) == 1 and not leaders & answered:
+    is_unlisted = (lacks_addresses or has_all) and not leaders & answered
+    if len(leaders) == 1 and (is_unlisted or leader_of(members).get("moved")):
         return outage | {"unlisted": min(leaders)}
     # If addresses are missing, only the leader shows that there is a majority.
     has_majority = len(voters) >= needed or (lacks_addresses and bool(leaders))
@@ -176,8 +177,8 @@ def outage_text(outage: Mapping[str, Any]) -> str:
     if outage.get("other_group_joined"):
         return (
             f"{title} cannot serve: its servers have joined with other directories. If they were started with empty "
-            "ones, put those back that they had; recovered ones need readdress, but first try to start the other "
-            "servers: that loses nothing"
+            "ones, put those back that they had; recovered ones need readdress, but if recover was not given all "
+            "directories, first try to start the servers of the others: that loses nothing"
         )
     if outage.get("unchecked"):
         return f"{title} cannot serve: it has started, but reaches no controller: see its option --controller"

@@ -27,6 +27,7 @@ from twisted_kv.cluster_status.query import (
     query_all,
     query_controllers,
     unqueried_controllers,
+    unqueried_members,
     without_former_controllers,
 )
 from twisted_kv.cluster_status.redundancy import find_survived
@@ -36,7 +37,7 @@ from twisted_kv.state_machine.configuration import is_other_cluster
 RATE_SECONDS: Final = 1.0
 
 _ABOUT_OTHERS: Final = ("config", "earlier", "former", "keepers", "peers", "waiting")
-"""Fields of a controller's status about other servers; not part of the report."""
+"""Fields of a status about other servers; not part of the report."""
 
 
 async def cluster_status(
@@ -56,6 +57,7 @@ async def cluster_status(
     - "unserved", "without_room", "ownerless": groups that cannot serve, full disks, shards without a group
       (availability)
     - "missing_addresses": gid → number of servers of groups that have fewer addresses in the configuration
+    - "moved": voters that answer at an address which the configuration lacks, while one that it has is silent
     - "gone": gid → shards that it should receive, and their old owners no longer have
     - "not_joined": gid → endpoints of running servers whose group is in no configuration
     - "ahead": gid → number of the configuration that the group has and no controller knows
@@ -123,16 +125,12 @@ class StatusCollector:
         groups = {**self._earlier, **self._former, **listed}
         servers = dict.fromkeys(endpoint for endpoints in groups.values() for endpoint in endpoints)
         statuses = await query_all(self._network, list(servers), "status")
-        answering = {
-            gid: [
-                dict(member_status(statuses[endpoint], "group"), endpoint=endpoint)
-                for endpoint in endpoints
-                if is_status(statuses[endpoint])
-            ]
-            for gid, endpoints in groups.items()
-        }
+        answering = {gid: _group_members(statuses, endpoints) for gid, endpoints in groups.items()}
         cluster = next((member["cluster"] for member in members if member.get("cluster")), "")
         by_group = {gid: [each for each in found if _is_of(each, gid, cluster)] for gid, found in answering.items()}
+        incomplete = {gid: by_group[gid] for gid in listed if len(answering[gid]) < len(listed[gid])}
+        moved = await self._find_moved(incomplete, statuses, cluster)
+        by_group = {gid: by_group[gid] + moved.get(gid, []) for gid in by_group}
         left = removed_group_states(self._config.get("num", 0), listed, self._former, self._keepers, by_group)
         shown = {gid: by_group.get(gid, []) for gid in sorted({*listed, *left})}
         learners = {learner["node"] for member in members for learner in member.get("learners", ())}
@@ -155,6 +153,11 @@ class StatusCollector:
         findings = {
             **find_learners({"controller": members, **by_group}),
             "other_controllers": others if 2 * len(others) >= len(self.controllers) else [],
+            "moved": [
+                {"group": gid, "node": each["node"], "endpoint": each["endpoint"]}
+                for gid in moved
+                for each in moved[gid]
+            ],
             "alone": [name for name in needed if leader_of(needed[name]).get("alone")],
             "cut_off": [gid for gid in shown if is_confirmed and leader_of(shown[gid]).get("cut_off")],
             "certificates": {
@@ -166,11 +169,8 @@ class StatusCollector:
             "survives": find_survived(needed, unserved),
         }
         return {
-            "controller": [
-                {name: value for name, value in member.items() if name not in _ABOUT_OTHERS}
-                for member in sorted(members, key=node_of)
-            ],
-            "groups": shown,
+            "controller": _own_fields(sorted(members, key=node_of)),
+            "groups": {gid: _own_fields(shown[gid]) for gid in shown},
             "config": dict(self._config),
             **({} if is_confirmed else {"unconfirmed": True}),
             **({"foreign": foreign} if foreign else {}),
@@ -185,6 +185,19 @@ class StatusCollector:
             **({"ahead": ahead} if ahead else {}),
             **{name: found for name, found in findings.items() if found},
             "unreachable": unreachable,
+        }
+
+    async def _find_moved(self, groups: Groups, asked: Container[str], cluster: str) -> dict[int, list[dict[str, Any]]]:
+        """Return gid → status of the voters that answer where these members reach them, and were not asked."""
+        endpoints = {gid: unqueried_members(members, asked) for gid, members in groups.items()}
+        statuses = await query_all(self._network, [*{at: None for gid in groups for at in endpoints[gid]}], "status")
+        return {
+            gid: [
+                member | {"moved": True}
+                for member in _group_members(statuses, endpoints[gid])
+                if member.get("voter") and _is_of(member, gid, cluster)
+            ]
+            for gid in groups
         }
 
     async def _find_ahead(self, groups: Groups) -> dict[int, int]:
@@ -204,6 +217,14 @@ class StatusCollector:
             if not self._config or member["config"]["num"] > self._config["num"]:
                 self._config, self._former = member["config"], member.get("former", {})
                 self._earlier, self._keepers = member.get("earlier", {}), member.get("keepers", ())
+
+
+def _group_members(statuses: Mapping[str, Any], endpoints: Sequence[str]) -> list[dict[str, Any]]:
+    return [dict(member_status(statuses[at], "group"), endpoint=at) for at in endpoints if is_status(statuses[at])]
+
+
+def _own_fields(members: Members) -> list[dict[str, Any]]:
+    return [{name: value for name, value in member.items() if name not in _ABOUT_OTHERS} for member in members]
 
 
 def _is_of(member: Mapping[str, Any], gid: int, cluster: str) -> bool:

@@ -2,12 +2,12 @@
 
 from __future__ import annotations
 
-from collections.abc import Mapping, Sequence
+from collections.abc import Container, Mapping, Sequence
 from typing import Any, Final, Protocol
 
 from twisted.internet.defer import CancelledError, Deferred, DeferredList
 
-from twisted_kv.cluster_status.fields import node_of
+from twisted_kv.cluster_status.fields import Members, node_of
 from twisted_kv.errors import NotAuthorized
 from twisted_kv.interfaces import CallNotAuthorized
 from twisted_kv.state_machine.configuration import is_other_cluster
@@ -94,6 +94,21 @@ def unqueried_controllers(answers: Mapping[str, Any]) -> list[str]:
         node_of(member_status(answer, "controller")) for answer in answers.values() if is_controller_status(answer)
     }
     return [endpoint for node, endpoint in sorted(peers.items()) if node not in asked and endpoint not in answers]
+
+
+def unqueried_members(members: Members, asked: Container[str]) -> list[str]:
+    """Return the endpoints at which these members of a group reach their other peers, if they were not asked.
+
+    Behind proxies the peers use other endpoints than this client; then the result is empty.
+
+    >>> unqueried_members([{"node": 1, "endpoint": "a", "peers": {1: "a", 2: "b", 3: "moved"}}], ["a", "b", "c"])
+    ['moved']
+    """
+    peers = {peer for member in members for peer in member.get("peers", {}).items()}
+    if not any((node_of(member), member["endpoint"]) in peers for member in members):
+        return []
+    answering = {*map(node_of, members)}
+    return sorted({at for node, at in peers if at and node not in answering and at not in asked})
 
 
 def without_former_controllers(answers: Mapping[str, Any]) -> dict[str, Any]:

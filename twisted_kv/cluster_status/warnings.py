@@ -22,6 +22,7 @@ OPTIONAL_FIELDS: Final = (
         "ahead",
         "unserved",
         "missing_addresses",
+        "moved",
         "without_room",
         "ownerless",
         "gone",
@@ -58,6 +59,7 @@ def warning_lines(found: Mapping[str, Any], silent: Container[int]) -> list[str]
         *found.get("certificates", {}).values(),
         *map(availability.outage_text, found.get("unserved", ())),
         *(_missing_address_text(gid, count) for gid, count in found.get("missing_addresses", {}).items()),
+        *map(_moved_text, found.get("moved", ())),
         *map(_full_disk_text, found.get("without_room", ())),
         *map(_unowned_shards_text, filter(None, [found.get("ownerless")])),
         *(_gone_shards_text(gid, shards) for gid, shards in found.get("gone", {}).items()),
@@ -97,7 +99,7 @@ def learner_text(server: Mapping[str, Any]) -> str:
 def _other_controllers_text(endpoints: Sequence[str]) -> str:
     return (
         f"WARNING: {', '.join(endpoints)}: no answer, and no controllers of the cluster shown here. Unless they were "
-        "replaced, this is another cluster than yours, such as an old kv-node"
+        "replaced or left out of a recovery, this is another cluster than yours, such as an old kv-node"
     )
 
 
@@ -119,6 +121,13 @@ def _missing_address_text(gid: int, voters: int) -> str:
     return (
         f"group {gid} has {voters} servers, but fewer addresses, so clients may not find its leader: name all with "
         "readdress"
+    )
+
+
+def _moved_text(server: Mapping[str, Any]) -> str:
+    return (
+        f"node {server['node']} of group {server['group']} runs at {server['endpoint']}, where clients do not look for "
+        "it: name all addresses with readdress"
     )
 
 

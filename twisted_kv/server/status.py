@@ -50,8 +50,9 @@ def controller_status(member: IMemberStatus) -> dict[str, Any]:
 
 
 def group_status(member: IMemberStatus) -> dict[str, Any]:
-    """Return the status of the member, ``writes`` and ``reads`` since the start, ``version`` and ``compiled``."""
-    return {**member.status(), **group_machine(member).operations, **_BUILD}
+    """Return the status of the member, ``writes`` and ``reads`` since the start, and ``peers``, ``version`` and
+    ``compiled`` as for a controller."""
+    return {**member.status(), **group_machine(member).operations, "peers": dict(member.peers), **_BUILD}
 
 
 def group_machine(member: IMemberStatus) -> GroupMachine:
