@@ -276,6 +276,16 @@ def test_without_one_of_the_groups_there_is_no_backup(cluster: SimulatedCluster,
     assert os.listdir(tmp_path) == []
 
 
+def test_a_group_that_has_left_is_blamed_last(tmp_path: Path) -> None:
+    with SimulatedCluster(seed=3, groups=3, members=1, controllers=1, shards=SHARDS) as cluster:
+        cluster.run(filled(cluster.clerk(), DATA))
+        cluster.run(cluster.controller_clerk().leave([100]))
+        cluster.settle()
+        cluster.kill(*cluster.groups[100], *cluster.groups[101])
+        with pytest.raises(Unavailable, match=r"found; group 101: .*; group 100 \(has left, and may hold nothing\): "):
+            cluster.run(backup(cluster, Network(cluster), tmp_path / "b"))
+
+
 def test_an_expired_snapshot_is_repeated(cluster: SimulatedCluster, tmp_path: Path) -> None:
     cluster.run(filled(cluster.clerk(), DATA))
     network = Network(cluster)

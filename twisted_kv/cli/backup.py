@@ -187,7 +187,10 @@ class Backup:
             try:
                 await self._read_group(snapshot, member, missing, again)
             except _GroupUnreadable as failed:
-                complaints.append(f"group {member.gid}: {failed}")
+                if member in groups_with_data(answer.configuration, include_sources=False):
+                    complaints.insert(0, f"group {member.gid}: {failed}")
+                else:
+                    complaints.append(f"group {member.gid} (has left, and may hold nothing): {failed}")
                 for part in snapshot.files.values():
                     part.discard()
             else:
