@@ -93,7 +93,8 @@ def _check_unique(newest: Configuration, change: ConfigurationChange) -> Refused
         for other, others in listed:
             if other != gid and not {*endpoints}.isdisjoint(others):
                 shared = next(endpoint for endpoint in endpoints if endpoint in others)
-                return Refused("BadRequest", f"{shared} is listed for group {other}: remove or readdress that first")
+                advice = "readdress that first; if the two have exchanged addresses, to an unused one for the moment"
+                return Refused("BadRequest", f"{shared} is listed for group {other}: {advice}")
     return None
 
 
