@@ -69,6 +69,13 @@ def test_status_of_shards_without_a_group(command_line: CommandLine, monkeypatch
     assert json.loads(command_line.run("status", "--check", "--json")[1])["ownerless"] == 128
 
 
+def test_lost_configurations_fail_the_check(command_line: CommandLine, report: dict[str, Any]) -> None:
+    """New clients look for shards where they are not."""
+    assert command_line.run("status", "--check")[0] == 0
+    report["ahead"] = {100: 5}
+    assert command_line.run("status", "--check")[0] == 4
+
+
 def test_watch_with_check_exits_with_the_last_status(command_line: CommandLine, report: dict[str, Any]) -> None:
     command_line.seconds = 1
     assert command_line.run("status", "--watch", "--check")[0] == 0

@@ -13,6 +13,7 @@ from process_harness import (
     start_writers,
 )
 
+from twisted_kv.replica.lost_servers import RIVAL
 from twisted_kv.replica.member_record import EXCLUDED_MESSAGE
 from twisted_kv.state_machine.commands import GROUP_COMMANDS, Write
 from twisted_kv.storage.directory import open_directory
@@ -223,3 +224,28 @@ async def test_nothing_is_recovered_while_its_majority_answers(tmp_path):
             await run_command(harness, *recover, error=f"{others[0].endpoint}, {others[1].endpoint} still run")
             await harness.kill(others[0])
             assert (await run_command(harness, *recover))["recovered"]
+
+
+@process_test
+async def test_only_one_of_two_recoveries_of_the_controllers_runs(tmp_path):
+    """Both led, and made different configurations with the same numbers."""
+    async with ProcessHarness(tmp_path, controllers=3, members=1) as harness:
+        await harness.join(100)
+        first, second, _ = harness.cluster.controllers
+        for child, stopped in ((first, harness.cluster.controllers), (second, [first])):
+            await harness.kill(*stopped)
+            await run_command(harness, "recover", str(tmp_path / child.name), "--yes")
+            harness.restart(child)
+            await harness.admin.query(-1, timeout=TIMEOUT_SECONDS)
+        harness.restart(first)
+        await harness.wait_for_end(first)
+        assert RIVAL.format(second.endpoint) in harness.read_log(first) and second.running
+
+        # As after a power failure.
+        await harness.kill(second)
+        harness.restart(first, second)
+
+        async def one_has_ended():
+            return not (first.running and second.running)
+
+        await harness.wait_until(one_has_ended)

@@ -1,11 +1,14 @@
 """A recovered controller asks the lost ones before it starts."""
 
 import pytest
+from msgspec.structs import replace
 from test_recovery import recover_from
-from twisted.internet.defer import ensureDeferred
+from twisted.internet.defer import ensureDeferred, succeed
 
 from twisted_kv.errors import StartRefused
-from twisted_kv.replica.lost_servers import check_recovery, lost_endpoints
+from twisted_kv.replica.lost_servers import RIVAL, check_recovery, lost_endpoints
+from twisted_kv.state_machine.members import Membership
+from twisted_kv.transport.protocol import HELLO, PEER_HELLO
 
 
 def check(member):
@@ -35,3 +38,20 @@ def test_a_recovered_server_is_refused_while_the_majority_runs(make_group, runni
     group.start(2)
     group.advance(0.1)
     assert check(group.members[3]) is None
+
+
+def test_a_recovered_server_is_refused_while_another_recovery_runs(make_group):
+    """At every start, but not for good: the operator may stop the other one."""
+    group = make_group()
+    group.initialize(1)
+    for node in (1, 2, 3):
+        group.stop(node)
+    recover_from(group, 3)
+    group.start(3)
+    member = group.members[3]
+    assert check(member) is None
+    rival = Membership(replace(member.record.members, identity="recovered from node 1"))
+    group.network.handlers["e1"] = {PEER_HELLO: lambda _: succeed(HELLO.encode(member.greetings.own(membership=rival)))}
+    assert check(member).value.text == RIVAL.format("e1")
+    del group.network.handlers["e1"]
+    assert check(member) is None

@@ -33,6 +33,7 @@ HANDED_OVER: Final = (
     "If the group has served since an earlier recovery, first move back the shards that have left it since: else they "
     "keep their present data, and those in these directories are deleted."
 )
+ONLY_ONE: Final = "If the controllers were recovered before, stop these servers, and delete their directories."
 
 
 class LostGroup:
@@ -162,8 +163,8 @@ def recover_command(options: ConnectionOptions, directories: tuple[Path, ...], a
                 is_confirmed = yes
                 if not as_json:
                     write_report(report)
-                    if again and group.name != "controller":
-                        render.write_line(HANDED_OVER)
+                    if again:
+                        render.write_line(ONLY_ONE if group.name == "controller" else HANDED_OVER)
                     is_confirmed = yes or ask_for(str(group.name), "to recover this group")
                 if is_confirmed:
                     group.recover()

@@ -22,7 +22,7 @@ does not know the newest configuration yet; ``unconfigured``, only if True: they
 the group has joined; ``unchecked``, only if True: they have started, and wait for the controllers; ``unlisted``: number
 of its leader, if that is no server of the configuration; ``missing``: number of committed entries that no server which
 answers has; ``needed``: the majority of its voters, if that is less than the majority of ``servers``; ``pair``, only if
-True: it is a group of two."""
+True: it is a group of two; ``rivals``: endpoints of controllers that lead different recoveries."""
 
 
 def find_outages(controllers: int, members: Members, listed: Mapping[int, int], groups: Groups) -> list[Outage]:
@@ -114,6 +114,8 @@ def _find_outage(name: Any, servers: int, members: Members) -> Outage | None:
         outage["needed"] = needed
     if any(member.get("replicas") == PAIR for member in members):
         outage["pair"] = True
+    if name == "controller" and (rivals := _find_rivals(members)):
+        return outage | {"rivals": rivals}
     if voters and not known and (missing := _count_missing(members)):
         return outage | {"missing": missing}
     waiting = sum(bool(member.get("unchecked")) for member in members)
@@ -135,6 +137,16 @@ def _find_outage(name: Any, servers: int, members: Members) -> Outage | None:
     # If addresses are missing, only the leader shows that there is a majority.
     has_majority = len(voters) >= needed or (lacks_addresses and bool(leaders))
     return None if has_majority and known else outage
+
+
+def _find_rivals(members: Members) -> list[str]:
+    """Return the endpoints of leaders that are not in each other's groups."""
+    leaders = [member for member in members if member.get("role") == "leader" and "peers" in member]
+    return [
+        one["endpoint"]
+        for one in leaders
+        if any(one["node"] not in other["peers"] and other["node"] not in one["peers"] for other in leaders)
+    ]
 
 
 def _voters(members: Iterable[Member]) -> set[Any]:
@@ -179,6 +191,11 @@ def outage_text(outage: Mapping[str, Any]) -> str:
             f"{title} cannot serve: its servers have joined with other directories. If they were started with empty "
             "ones, put those back that they had; recovered ones need readdress, but if recover was not given all "
             "directories, first try to start the servers of the others: that loses nothing"
+        )
+    if "rivals" in outage:
+        return (
+            f"{title} cannot serve: it was recovered twice, and {' and '.join(outage['rivals'])} lead side by side: "
+            "change nothing, stop the servers of the worse recovery, and delete their directories"
         )
     if outage.get("unchecked"):
         return f"{title} cannot serve: it has started, but reaches no controller: see its option --controller"

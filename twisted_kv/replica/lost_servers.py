@@ -28,6 +28,10 @@ REFUSED_BEFORE: Final = (
     "this directory was recovered, but the other controllers have gone on without it: start them, and this one with an "
     "empty directory. If they are lost for good, recover --again"
 )
+RIVAL: Final = (
+    "the controllers were recovered twice, and the other recovery runs at {}: keep only one. If this is the better "
+    "one, stop that server, and delete its directory; else delete this directory"
+)
 
 
 def lost_endpoints(parts: MemberParts, record: MemberRecord) -> Collection[str]:
@@ -38,22 +42,26 @@ def lost_endpoints(parts: MemberParts, record: MemberRecord) -> Collection[str]:
 
 
 async def check_recovery(parts: MemberParts, record: MemberRecord, greetings: Greetings) -> None:
-    """Ask the lost servers before the first start after a recovery: they stop when they learn of it.
+    """Ask the lost servers before a start: they stop when they learn of the recovery.
 
     Raises:
-        StartRefused: a majority of them still runs, with all writes, or did so at an earlier start.
+        StartRefused: one of them was recovered too. Or at the first start, a majority of them ran, with all writes.
     """
     log, members, lost = parts.directory.log, record.members, lost_endpoints(parts, record)
-    if not lost or log.identity().get(CHECKED_FACT) == members.identity:
+    if not lost:
         return
     if log.identity().get(REFUSED_FACT) == members.identity:
         raise StartRefused(REFUSED_BEFORE)
-    former = {
-        answer.node: answer.membership.members
-        for answer in await greetings.ask_all(lost)
-        if answer is not None and answer.membership is not None
-        if answer.membership.members.identity == members.former_identities[-1]
-    }
+    former = {}
+    for endpoint, answer in zip(lost, await greetings.ask_all(lost), strict=True):
+        if answer is not None and answer.membership is not None:
+            found = answer.membership.members
+            if members.is_rival(found):
+                raise StartRefused(RIVAL.format(endpoint))
+            if found.identity == members.former_identities[-1]:
+                former[answer.node] = found
+    if log.identity().get(CHECKED_FACT) == members.identity:
+        return
     newest = max(former.values(), key=lambda known: known.epoch, default=None)
     if newest is not None and is_quorum(former.keys(), frozenset(newest.incarnations)):
         await parts.log_disk.run(partial(log.bind, {REFUSED_FACT: members.identity}))

@@ -262,6 +262,10 @@ class Member:
     def _greet(self, body: bytes) -> Deferred[bytes]:
         hello = self.greetings.read(body)
         answer = self.greetings.own() if hello is None or self._phase is None else self._phase.answer(hello)
+        asking = None if hello is None else hello.membership
+        if self.parts.kind == "controller" and asking is not None and self.record.members.is_rival(asking.members):
+            # Also while this one starts: of two that start together, at least one is refused (replica/lost_servers).
+            answer = self.greetings.own(membership=self.record.membership)
         return succeed(HELLO.encode(answer))
 
     def _receive(self, body: bytes) -> Deferred[bytes]:

@@ -113,6 +113,17 @@ class Members(msgspec.Struct, frozen=True):
             return Relation.OTHER
         return Relation.SUCCESSOR if other.epoch > self.epoch else Relation.FORMER
 
+    def is_rival(self, other: Members) -> bool:
+        """Return whether both were recovered from the same group, and neither from the other one.
+
+        >>> first = formed_members({1: "x"}, {}, "a")
+        >>> second, third = (first.recovered(GroupMember(1, "y", ""), name) for name in "bc")
+        >>> [second.is_rival(each) for each in (first, second, third, second.recovered(GroupMember(1, "z", ""), "d"))]
+        [False, False, True, False]
+        """
+        own, its = ((*each.former_identities, each.identity) for each in (self, other))
+        return own[0] == its[0] and self.identity not in its and other.identity not in own
+
     def followed_by(self, proposed: Members) -> Members | None:
         """Return the members after a command; None if it has no effect, because it was not made from these."""
         # No command changes the identity, which those of converted logs do not contain.

@@ -53,7 +53,8 @@ def status(options: ConnectionOptions, every: float | None, check: bool) -> int:
     """Show the status of every server, also without a quorum.
 
     Exits with 4 if no controller answers. With --check, also if the controllers or a group have no leader, or no
-    majority of voters that answer, or if shards belong to no group. With --watch, this applies to the last round.
+    majority of voters that answer, if shards belong to no group, or if the controllers have lost a configuration. With
+    --watch, this applies to the last round.
 
     \b
     twisted-kv status
@@ -63,7 +64,9 @@ def status(options: ConnectionOptions, every: float | None, check: bool) -> int:
     """
 
     def outcome(report: poll.Report) -> Status:
-        failed = not report["controller"] or (check and (report.get("unserved") or report.get("ownerless")))
+        failed = not report["controller"] or (
+            check and not report.keys().isdisjoint(("unserved", "ownerless", "ahead"))
+        )
         return Status.UNAVAILABLE if failed else Status.DONE
 
     async def work(reactor: Any, network: Any, controllers: list[str]) -> int:
