@@ -282,7 +282,9 @@ def test_a_group_that_has_left_is_blamed_last(tmp_path: Path) -> None:
         cluster.run(cluster.controller_clerk().leave([100]))
         cluster.settle()
         cluster.kill(*cluster.groups[100], *cluster.groups[101])
-        with pytest.raises(Unavailable, match=r"found; group 101: .*; group 100 \(has left, and may hold nothing\): "):
+        with pytest.raises(
+            Unavailable, match=r"found; group 101: .*; group 100 \(has left: see status if it is needed\): "
+        ):
             cluster.run(backup(cluster, Network(cluster), tmp_path / "b"))
 
 

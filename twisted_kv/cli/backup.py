@@ -190,7 +190,7 @@ class Backup:
                 if member in groups_with_data(answer.configuration, include_sources=False):
                     complaints.insert(0, f"group {member.gid}: {failed}")
                 else:
-                    complaints.append(f"group {member.gid} (has left, and may hold nothing): {failed}")
+                    complaints.append(f"group {member.gid} (has left: see status if it is needed): {failed}")
                 for part in snapshot.files.values():
                     part.discard()
             else:

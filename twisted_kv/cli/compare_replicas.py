@@ -134,7 +134,7 @@ def compare_members(answers: Mapping[str, Digests | str]) -> dict[str, Any]:
         missing |= {
             at: "it is still hashing its data"
             if answer.state == "counting"
-            else f"it never had the same index as the others, and has applied entry {answer.applied}"
+            else f"the members never had the same index; this one has applied entry {answer.applied}"
             for at, answer in answers.items()
             if isinstance(answer, Digests)
         }

@@ -68,7 +68,7 @@ CHECK_SECONDS: Final = 0.5
 MISSING_SECONDS: Final = 10.0
 """Without a connection for this long, the reason is logged, and again each time it has lasted ten times as long."""
 TLS_HINT: Final = "perhaps only one of both sides speaks TLS"
-NO_GREETING: Final = f"it does not greet; {TLS_HINT}"
+NO_GREETING: Final = f"it does not greet: it may hang; {TLS_HINT}"
 NO_LOGIN: Final = "it does not answer the login"
 
 Login = Callable[[Callable[..., "Deferred[Any]"], Any], "Deferred[Any]"]
