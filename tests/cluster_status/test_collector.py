@@ -265,12 +265,14 @@ def test_a_server_that_hears_nothing_of_its_leader_is_reported() -> None:
     assert "unreached" not in FakeServers(c1=controllers, a=moved | {"node": 1}, b=moved).status("c1")
 
 
-def test_two_recoveries_of_the_controllers_cannot_serve() -> None:
+def test_controllers_that_lead_side_by_side_cannot_serve() -> None:
     """Each makes its own configurations. A leader that was deposed is another matter."""
     one, other = (controller(node) | {"role": "leader", "peers": {node: f"c{node}"}} for node in (1, 3))
     (outage,) = FakeServers(c1=one, c3=other).status("c1", "c2", "c3")["unserved"]
     assert outage["rivals"] == ["c1", "c3"] and "c1 and c3 lead side by side" in outage_text(outage)
-    assert "unserved" not in FakeServers(c1=one | {"peers": PEERS}, c3=other).status("c1", "c2", "c3")
+    grown = other | {"peers": PEERS}
+    assert FakeServers(c1=one, c3=grown).status("c1", "c2", "c3")["unserved"][0]["rivals"] == ["c1", "c3"]
+    assert "unserved" not in FakeServers(c1=one | {"peers": PEERS}, c3=grown).status("c1", "c2", "c3")
 
 
 def after_a_move(leader: int = 1, **moved: Any) -> FakeServers:

@@ -8,6 +8,7 @@ from twisted.internet.defer import fail
 
 from twisted_kv.constants import ELECTION_TICKS
 from twisted_kv.errors import StartRefused
+from twisted_kv.replica.member_changes import COPIED
 from twisted_kv.state_machine.members import Membership
 from twisted_kv.transport.protocol import PEER_STEP
 
@@ -277,3 +278,24 @@ def test_a_learner_that_is_down_never_counts_as_answering(changing):
     for _ in range(20):
         group.advance(0.1)
         assert [learner["answers"] for learner in group.members[group.leader()].status()["learners"]] == [False]
+
+
+def test_the_old_machine_of_a_moved_server_stops(changing):
+    """It had waited for a leader, and later elected one with a member that was behind."""
+    group = changing.group
+    node = next(node for node in group.members if node != group.leader())
+    group.stop(node)
+    shutil.copytree(group.path / str(node), group.path / "old")
+    listed, group.peers = group.peers, group.peers | {node: "new"}
+    group.start(node)
+    group.network.handlers["new"] = group.network.handlers.pop(f"e{node}")
+    group.advance(5)
+    moved, group.peers = group.members[node], listed
+    assert moved.record.members.endpoints[node] == "new" and not group.failures
+    group.start(node, path=group.path / "old")
+    group.advance(1)
+    assert [failure.value.text for failure in group.failures] == [COPIED.format("new")]
+    group.failures.clear()
+    group.stop(node)
+    group.members[node], group.network.handlers[f"e{node}"] = moved, {}
+    assert not moved.replica.is_stopped

@@ -22,7 +22,7 @@ does not know the newest configuration yet; ``unconfigured``, only if True: they
 the group has joined; ``unchecked``, only if True: they have started, and wait for the controllers; ``unlisted``: number
 of its leader, if that is no server of the configuration; ``missing``: number of committed entries that no server which
 answers has; ``needed``: the majority of its voters, if that is less than the majority of ``servers``; ``pair``, only if
-True: it is a group of two; ``rivals``: endpoints of controllers that lead different recoveries."""
+True: it is a group of two; ``rivals``: endpoints of controllers that lead side by side."""
 
 
 def find_outages(controllers: int, members: Members, listed: Mapping[int, int], groups: Groups) -> list[Outage]:
@@ -140,13 +140,10 @@ def _find_outage(name: Any, servers: int, members: Members) -> Outage | None:
 
 
 def _find_rivals(members: Members) -> list[str]:
-    """Return the endpoints of leaders that are not in each other's groups."""
+    """Return the endpoints of the leaders, if one of them does not know another one."""
     leaders = [member for member in members if member.get("role") == "leader" and "peers" in member]
-    return [
-        one["endpoint"]
-        for one in leaders
-        if any(one["node"] not in other["peers"] and other["node"] not in one["peers"] for other in leaders)
-    ]
+    are_apart = any(one["node"] not in other["peers"] for one in leaders for other in leaders if one is not other)
+    return [leader["endpoint"] for leader in leaders if are_apart]
 
 
 def _voters(members: Iterable[Member]) -> set[Any]:
@@ -194,8 +191,8 @@ def outage_text(outage: Mapping[str, Any]) -> str:
         )
     if "rivals" in outage:
         return (
-            f"{title} cannot serve: it was recovered twice, and {' and '.join(outage['rivals'])} lead side by side: "
-            "change nothing, stop the servers of the worse recovery, and delete their directories"
+            f"{title} cannot serve: {' and '.join(outage['rivals'])} lead side by side, since one has an older copy "
+            "or an earlier recovery of the directory: change nothing, stop that one, and delete its directory"
         )
     if outage.get("unchecked"):
         return f"{title} cannot serve: it has started, but reaches no controller: see its option --controller"

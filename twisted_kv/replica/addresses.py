@@ -2,7 +2,7 @@
 
 The log contains the address of each member. After a move, or when a network gets other numbers, the present ones are in
 the options of the servers (``--peer``). A new address is used if the same directory answers there, and not at the old
-one: otherwise somebody has copied it.
+one: otherwise somebody has copied it, and the server that is not at the address in the log stops.
 """
 
 from __future__ import annotations
@@ -44,6 +44,18 @@ class Addresses:
             self._next_check = now + CHECK_SECONDS
             for node, endpoint in self._record.listed.items():
                 await self.check(node, endpoint)
+
+    async def find_own_copy(self, started_at: float) -> str:
+        """Return the address at which the group expects this member, if another server has its directory there.
+
+        Args:
+            started_at: as in the greeting of this server, which can have several addresses.
+        """
+        node = self._parts.node
+        expected = self._record.members.endpoints.get(node, "")
+        hello = None if expected in ("", self._record.listed.get(node)) else await self._ask(expected)
+        is_copy = hello is not None and hello.incarnation == self._record.incarnation and hello.started_at != started_at
+        return expected if is_copy else ""
 
     async def check(self, node: NodeID, endpoint: str) -> None:
         """Use this address of a member if its directory answers only there."""

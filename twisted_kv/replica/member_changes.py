@@ -40,6 +40,10 @@ OTHER_GROUP: Final = (
     "this directory belongs to another group of the same gid than its peers'. If it was begun after the loss of a "
     "disk, move it away, and start with --join in place of --peer"
 )
+COPIED: Final = (
+    "this member runs at {}, so this directory is an older copy: delete it. To move the member here, stop that server "
+    "first, and copy its directory again"
+)
 
 
 class MemberChanges:
@@ -145,6 +149,9 @@ class MemberChanges:
         foreign = Counter(group.identity for group in groups if members.relation_of(group) is Relation.OTHER)
         if 2 * max(foreign.values(), default=0) > len(members.voters) and not self._stopped:
             self._stop_server(OTHER_GROUP, {})
+        # It would miss the later reports to the controllers, and help a member that is behind to lead.
+        elif (endpoint := await self._addresses.find_own_copy(self._greetings.own().started_at)) and not self._stopped:
+            self._stop_server(COPIED.format(endpoint), {})
 
     def _lead(self) -> None:
         members, progress = self._record.members, self._progress()

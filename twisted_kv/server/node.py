@@ -38,6 +38,7 @@ from twisted_kv.server.factory import (
     make_network,
     users_of,
 )
+from twisted_kv.server.grown_node import refuse_if_grown, stop_if_grown
 from twisted_kv.server.options import ServiceOptions, flags_of, parameters_of
 from twisted_kv.server.reactor_lag import ReactorLag
 from twisted_kv.server.redis_setup import RedisSetup
@@ -50,7 +51,15 @@ from twisted_kv.server.unjoined_groups import UnjoinedGroups
 from twisted_kv.server.web_setup import WebSetup
 from twisted_kv.state_machine.commands import Refused
 from twisted_kv.storage.disk_executor import disk_for_long_work
-from twisted_kv.transport.protocol import ADM_MEMBERS, ANSWERS, CHANGE_MEMBERS, ChangeMember, WrongCluster, WrongServer
+from twisted_kv.transport.protocol import (
+    ADM_MEMBERS,
+    ANSWERS,
+    CHANGE_MEMBERS,
+    PEER_HELLO,
+    ChangeMember,
+    WrongCluster,
+    WrongServer,
+)
 
 GID: Final = 1
 SINGLE: Final = (
@@ -99,6 +108,7 @@ def node_server(settings: Settings, reactor: Any, failed: Callable[[Failure], No
             replica_settings(settings, "group", endpoint),
         )
         opened = directories.open_or_create()
+        refuse_if_grown(opened[for_controller.data].log)
         controller = assemble_controller(for_controller, reactor, network, failed, opened[for_controller.data])
         group = assemble_group(for_group, reactor, network, failed, opened[for_group.data], web.refusal_counters)
         admin = controller_clerk((endpoint,), reactor, network)
@@ -123,7 +133,8 @@ def node_server(settings: Settings, reactor: Any, failed: Callable[[Failure], No
 
         helpers = (announcement, admin, admins, clerks, lag, events)
         members = single_members(controller.handlers[ADM_MEMBERS], group.handlers[ADM_MEMBERS])
-        others = {**unjoined.handlers, **events.handlers, ADM_MEMBERS: members}
+        greet = stop_if_grown(group.handlers[PEER_HELLO], controller.record, controller.greetings, failed)
+        others = {**unjoined.handlers, **events.handlers, ADM_MEMBERS: members, PEER_HELLO: greet}
         return ServerParts((controller, web.with_timing(group)), helpers, plain, users_of(controller), others)
 
     reception = partial(make_authenticator, settings, reactor, network, web.refusal_counters)

@@ -1,0 +1,43 @@
+"""A kv-node stops if a copy of its directories has grown to a cluster."""
+
+from types import SimpleNamespace
+
+import pytest
+from twisted.internet.defer import succeed
+
+from twisted_kv.errors import StartRefused
+from twisted_kv.server.grown_node import GROWN, refuse_if_grown, stop_if_grown
+from twisted_kv.state_machine.members import GroupMember, Membership, formed_members
+from twisted_kv.transport.protocol import HELLO, Hello
+
+
+def greeting(identity, is_later=True):
+    members = formed_members({1: "a"}, {1: "e1"}, identity).with_learner(GroupMember(2, "b", "e2"))
+    return Hello("controller", 0, 2, "b", "raft", "member", Membership(members.with_voter(2) if is_later else members))
+
+
+@pytest.mark.parametrize(
+    ("request_body", "answer", "stops"),
+    [
+        (HELLO.encode(greeting("own")), greeting("own"), True),
+        (HELLO.encode(greeting("own")), None, False),
+        (HELLO.encode(greeting("own")), greeting("other"), False),
+        (HELLO.encode(greeting("other")), greeting("other"), False),
+        (HELLO.encode(greeting("own", is_later=False)), greeting("own", is_later=False), False),
+        (b"garbage", greeting("own"), False),
+    ],
+    ids=["grown", "no answer", "forged", "another cluster", "same epoch", "malformed"],
+)
+def test_only_a_later_record_of_its_own_controller_stops_it(request_body, answer, stops):
+    facts, failures = {}, []
+    record = SimpleNamespace(members=formed_members({1: "a"}, {}, "own"), mark=lambda new: succeed(facts.update(new)))
+    greetings = SimpleNamespace(ask=lambda endpoint: succeed(answer if endpoint == "e2" else None))
+    handle = stop_if_grown(lambda _: succeed(b"hello"), record, greetings, failures.append)
+    assert handle(request_body).result == b"hello"
+    assert [failure.value.text for failure in failures] == [GROWN.format("e2")] * stops
+    log = SimpleNamespace(identity=lambda: facts)
+    if stops:
+        with pytest.raises(StartRefused, match="has grown to a cluster, with a controller at e2"):
+            refuse_if_grown(log)
+    else:
+        refuse_if_grown(log)
