@@ -1,6 +1,7 @@
 """Servers at addresses where others are expected: the usual mistakes after a machine has died."""
 
 import re
+import shutil
 
 import pytest
 from process_harness import (
@@ -14,6 +15,8 @@ from process_harness import (
 
 from twisted_kv import Clerk
 from twisted_kv.cli.local_cluster import Child, free_ports
+from twisted_kv.replica.greetings import COPIED
+from twisted_kv.server.grown_node import GROWN
 
 pytestmark = [pytest.mark.process, pytest.mark.long]
 
@@ -41,7 +44,8 @@ def server_at(harness, child, name, service, *options):
 
 async def restart_at(harness, child, port):
     """Start a server again at another port."""
-    await harness.kill(child)
+    if child.running:
+        await harness.kill(child)
     old = re.compile(rf"(?<=:){child.endpoint.rpartition(':')[2]}\b")
     child.endpoint, *child.arguments = [old.sub(str(port), word) for word in (child.endpoint, *child.arguments)]
     harness.restart(child)
@@ -214,3 +218,53 @@ async def test_a_server_that_has_moved_without_readdress_counts(tmp_path):
         assert report["moved"] == [{"group": 100, "node": 2, "endpoint": moving.endpoint}]
         directory = str(child_data(harness, failing.name))
         await run_command(harness, "recover", "--yes", directory, error="has not lost its majority")
+
+
+@pytest.mark.parametrize("members", [1, 3])
+@process_test
+async def test_the_old_machine_of_a_moved_server_ends(tmp_path, members):
+    """It has kept its directory, and boots again."""
+    async with ProcessHarness(tmp_path, members=members) as harness:
+        await harness.join(100)
+        await harness.clerk.put("key", "old", timeout=TIMEOUT_SECONDS)
+        *_, moving = servers = harness.cluster.groups[100]
+        await harness.kill(moving)
+        data, kept = str(child_data(harness, moving.name)), str(child_data(harness, "old"))
+        shutil.copytree(data, kept)
+        old = Child("old", moving.endpoint, [kept if word == data else word for word in moving.arguments])
+        await restart_at(harness, moving, *free_ports(1))
+        await run_command(harness, "readdress", f"100={','.join(each.endpoint for each in servers)}")
+        await wait_until_recorded(harness, servers)
+        await harness.clerk.put("key", "value", timeout=TIMEOUT_SECONDS)
+        servers.append(old)
+        harness.cluster.spawn(old)
+        await harness.wait_for_end(old)
+        assert COPIED.format(moving.endpoint) in harness.read_log(old) and moving.running
+
+
+@process_test
+async def test_a_node_whose_copy_has_grown_to_a_cluster_ends(tmp_path):
+    """It has the id of the cluster, and boots at the address of a controller."""
+    async with ProcessHarness(tmp_path, members=1) as harness:
+        [first] = controllers = harness.cluster.controllers
+        await harness.kill(first, *harness.cluster.groups[100])
+        node = server_at(harness, first, "node", "kv-node")
+        harness.cluster.groups[100].append(node)
+        harness.cluster.spawn(node)
+        await run_command(harness, "put", "key", "value")
+        await harness.kill(node)
+        shutil.rmtree(child_data(harness, first.name), ignore_errors=True)
+        shutil.copytree(child_data(harness, "node") / "controller", child_data(harness, first.name))
+        harness.restart(first)
+        second = joining_server(harness, "raft", 0, 2)
+        harness.cluster.spawn(second)
+        await run_command(harness, "member", "add", "controller", f"2={second.endpoint}")
+        controllers.append(second)
+        await harness.kill(first)
+        for helper in (second, None):  # at its next start it needs nobody to tell it
+            before = harness.read_log(node)
+            harness.restart(node)
+            await harness.wait_for_end(node)
+            assert GROWN.format(second.endpoint) in harness.read_log(node)[len(before) :]
+            if helper is not None:
+                await harness.kill(helper)

@@ -6,17 +6,18 @@ from types import SimpleNamespace
 from typing import Any
 
 import pytest
+from msgspec.structs import replace
 from twisted.internet.defer import ensureDeferred, fail, succeed
 from twisted.internet.task import Clock
 
 from twisted_kv.consensus.types import Entry, HardState, Position, Restored
-from twisted_kv.errors import Unavailable
+from twisted_kv.errors import StartRefused, Unavailable
 from twisted_kv.interfaces import LostAnswer
 from twisted_kv.replica.committed_report import ReportCheck
 from twisted_kv.state_machine.commands import Done
-from twisted_kv.state_machine.configuration import empty_configuration
+from twisted_kv.state_machine.configuration import GroupEntry, empty_configuration
 from twisted_kv.state_machine.controller_commands import CONFIGURATION_QUERIES, ConfigurationAnswer, QueryConfiguration
-from twisted_kv.state_machine.members import Members
+from twisted_kv.state_machine.members import Members, formed_members
 from twisted_kv.transport.protocol import (
     ANSWERS,
     CTL_QUERY,
@@ -88,3 +89,16 @@ def test_without_the_controllers_only_a_confirmed_leader_counts() -> None:
 def test_a_new_directory_lacks_nothing() -> None:
     """Its server does not wait for controllers, which may be started later."""
     assert read(AssertionError("asked"), Restored()) == Position()
+
+
+@pytest.mark.parametrize(("voters", "is_refused"), [({1: "a"}, True), ({1: "a", 2: "b"}, False)])
+def test_the_only_voter_is_refused_if_a_copy_runs_where_clients_look(voters: dict[int, str], is_refused: bool) -> None:
+    """With several voters the record says which one is the copy: the configuration may be outdated."""
+    answer = replace(REPORTED, configuration=replace(empty_configuration(), members=(GroupEntry(7, 1, ("new",)),)))
+    parts: Any = SimpleNamespace(gid=7, ask_controllers=lambda *_: succeed(answer), log_fields={})
+    record: Any = SimpleNamespace(members=formed_members(voters, {}, "ours"), cluster="cluster")
+    greetings: Any = SimpleNamespace(find_copy=lambda endpoints: succeed(f"a copy at {endpoints[0]}"))
+    found: list[Any] = []
+    checked = ensureDeferred(ReportCheck(parts, record, greetings, LOG).run())
+    checked.addErrback(lambda failure: failure.trap(StartRefused) and failure.value.text).addCallback(found.append)
+    assert found == ["a copy at new" if is_refused else Position(9, 3)]

@@ -8,7 +8,7 @@ from twisted.internet.defer import fail
 
 from twisted_kv.constants import ELECTION_TICKS
 from twisted_kv.errors import StartRefused
-from twisted_kv.replica.member_changes import COPIED
+from twisted_kv.replica.greetings import COPIED
 from twisted_kv.state_machine.members import Membership
 from twisted_kv.transport.protocol import PEER_STEP
 

@@ -45,18 +45,6 @@ class Addresses:
             for node, endpoint in self._record.listed.items():
                 await self.check(node, endpoint)
 
-    async def find_own_copy(self, started_at: float) -> str:
-        """Return the address at which the group expects this member, if another server has its directory there.
-
-        Args:
-            started_at: as in the greeting of this server, which can have several addresses.
-        """
-        node = self._parts.node
-        expected = self._record.members.endpoints.get(node, "")
-        hello = None if expected in ("", self._record.listed.get(node)) else await self._ask(expected)
-        is_copy = hello is not None and hello.incarnation == self._record.incarnation and hello.started_at != started_at
-        return expected if is_copy else ""
-
     async def check(self, node: NodeID, endpoint: str) -> None:
         """Use this address of a member if its directory answers only there."""
         member, known = self._record.members.find(node), self._parts.peers.get(node, "")

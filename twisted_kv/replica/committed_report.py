@@ -19,7 +19,7 @@ from twisted.logger import Logger
 from twisted_kv.codec import Malformed
 from twisted_kv.consensus.types import Position, Restored
 from twisted_kv.constants import TICK_SECONDS
-from twisted_kv.errors import KVError
+from twisted_kv.errors import KVError, StartRefused
 from twisted_kv.interfaces import LostAnswer, NotSent
 from twisted_kv.state_machine.commands import Done
 from twisted_kv.state_machine.controller_commands import CONFIGURATION_QUERIES, ConfigurationAnswer, QueryConfiguration
@@ -54,7 +54,11 @@ class ReportCheck:
         self._stopped = False
 
     async def run(self) -> Position | None:
-        """Return the last entry that the group has reported; Position() if there is none, None after ``stop``."""
+        """Return the last entry that the group has reported; Position() if there is none, None after ``stop``.
+
+        Raises:
+            StartRefused: a copy of the directory of the only voter runs where clients look for it.
+        """
         parts, restored = self._parts, self._restored
         if parts.ask_controllers is None or not restored.hard_state.term:  # nothing can be missing in a new directory
             return Position()
@@ -97,11 +101,16 @@ class ReportCheck:
     async def _read(self, ask_controllers: AskControllers) -> Position | None:
         parts, identity = self._parts, self._record.members.identity
         query = QueryConfiguration(-1, parts.gid, cluster=self._record.cluster, identity=identity)
+        answer = None
         with suppress(KVError):
             answer = await ask_controllers(CTL_QUERY, CONFIGURATION_QUERIES.encode(query), READ_SECONDS)
-            if isinstance(answer, ConfigurationAnswer):
-                term, index = answer.committed
-                return Position(index, term) if answer.claimed_by in ("", identity) else Position()
+        if isinstance(answer, ConfigurationAnswer):
+            # No other member could tell the only voter where it has moved.
+            expected = answer.configuration.groups.get(parts.gid, ())
+            if len(self._record.members.voters) == 1 and (reason := await self._greetings.find_copy(expected)):
+                raise StartRefused(reason)
+            term, index = answer.committed
+            return Position(index, term) if answer.claimed_by in ("", identity) else Position()
         for endpoint in sorted({*parts.peers.values(), *self._record.listed.values()}):
             hello = await self._greetings.ask(endpoint) if await self._is_leader(endpoint) else None
             if hello is not None and hello.reported is not None:

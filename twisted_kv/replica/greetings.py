@@ -5,7 +5,7 @@ Only answers count, since they come from an address that the server has chosen. 
 
 from __future__ import annotations
 
-from collections.abc import Iterable
+from collections.abc import Collection, Iterable
 from typing import Any, ClassVar, Final
 
 import msgspec
@@ -22,6 +22,10 @@ from twisted_kv.transport.protocol import HELLO, PEER_HELLO, Hello
 
 CALL_SECONDS: Final = 1.0
 OTHER_VERSION: Final = "runs a version of twisted-kv that cannot be in a group with this one: upgrade it"
+COPIED: Final = (
+    "this member already runs at {}, with a copy of this directory. If it was moved there, delete this directory; to "
+    "move it here, stop that server, and copy its directory again"
+)
 
 
 def group_name(gid: int) -> str:
@@ -101,6 +105,19 @@ class Greetings:
         """Ask several servers at the same time."""
         asked = gatherResults([ensureDeferred(self.ask(endpoint)) for endpoint in endpoints], consumeErrors=True)
         return asked.addErrback(_first_error)
+
+    async def find_copy(self, endpoints: Collection[str]) -> str | None:
+        """Return why this server must stop, if another one has its directory at an address where it is expected.
+
+        Args:
+            endpoints: those addresses. None is asked if the options of this server have one of them as its own.
+        """
+        own = self.own()
+        for endpoint in () if own.endpoint in endpoints else endpoints:
+            hello = await self.ask(endpoint)
+            if hello is not None and hello.incarnation == own.incarnation and hello.started_at != own.started_at:
+                return COPIED.format(endpoint)
+        return None
 
     def _is_for_this_group(self, hello: Hello) -> bool:
         parts = self._parts

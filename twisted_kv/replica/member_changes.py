@@ -40,10 +40,6 @@ OTHER_GROUP: Final = (
     "this directory belongs to another group of the same gid than its peers'. If it was begun after the loss of a "
     "disk, move it away, and start with --join in place of --peer"
 )
-COPIED: Final = (
-    "this member runs at {}, so this directory is an older copy: delete it. To move the member here, stop that server "
-    "first, and copy its directory again"
-)
 
 
 class MemberChanges:
@@ -147,11 +143,12 @@ class MemberChanges:
         members = self._record.members
         groups = [hello.membership.members for hello in answers if hello is not None and hello.membership is not None]
         foreign = Counter(group.identity for group in groups if members.relation_of(group) is Relation.OTHER)
-        if 2 * max(foreign.values(), default=0) > len(members.voters) and not self._stopped:
-            self._stop_server(OTHER_GROUP, {})
-        # It would miss the later reports to the controllers, and help a member that is behind to lead.
-        elif (endpoint := await self._addresses.find_own_copy(self._greetings.own().started_at)) and not self._stopped:
-            self._stop_server(COPIED.format(endpoint), {})
+        # A copy would miss the later reports to the controllers, and help a member that is behind to lead.
+        reason = await self._greetings.find_copy([members.endpoints.get(self._parts.node, "")])
+        if 2 * max(foreign.values(), default=0) > len(members.voters):
+            reason = OTHER_GROUP
+        if reason is not None and not self._stopped:
+            self._stop_server(reason, {})
 
     def _lead(self) -> None:
         members, progress = self._record.members, self._progress()
