@@ -13,7 +13,7 @@ from twisted.internet.defer import succeed
 from twisted_kv.cli import check_joining_servers
 from twisted_kv.client.controller_clerk import Owner
 from twisted_kv.cluster_status import collector
-from twisted_kv.errors import NotAuthorized
+from twisted_kv.errors import NotAuthorized, Overloaded
 from twisted_kv.state_machine.configuration import Configuration, GroupEntry, ShardOwner
 from twisted_kv.transport.protocol import Iam
 
@@ -271,6 +271,9 @@ def test_readdress_gives_the_claim_to_a_recovered_group(
     ]
     assert command_line.run("readdress", "--newer-servers-lost", "100=tcp:a:1")[0] == 0
     assert command_line.calls[-1][-1] == {"disclaimed": "w", "known_epoch": None, **expected, "known_index": None}
+    configuration, command_line.answer = command_line.answer, Overloaded("node 1 was busy")
+    assert "former servers of group 100 are silent; nothing happened" in command_line.run("readdress", "100=tcp:a:1")[2]
+    command_line.answer = configuration
     command_line.calls.clear()
     assert "another group 100" in command_line.run("readdress", "100=tcp:a:1,tcp:b:1")[2]
     assert command_line.calls == []

@@ -161,11 +161,14 @@ def find_missing_addresses(listed: Mapping[int, int], groups: Groups) -> dict[in
 
     >>> find_missing_addresses({7: 2, 8: 3}, {7: [{"voters": 3}], 8: [{"voters": 3}]})
     {7: 3}
+    >>> find_missing_addresses({7: 2}, {7: [{"voters": 2}, {"voters": 3, "other_group_joined": True}]})
+    {}
     """
     return {gid: count for gid in listed if (count := _count_servers(groups.get(gid, ()))) > listed[gid]}
 
 
 def _count_servers(members: Members) -> int:
+    members = [member for member in members if not member.get("other_group_joined")]
     leader = leader_of(members)
     return count_places(leader) + count_ready_spares(leader) if leader else count_voters(members)
 

@@ -21,6 +21,7 @@ from twisted_kv.cli.options import (
 )
 from twisted_kv.client.admin_arguments import join_command, leave_command, move_command
 from twisted_kv.cluster_status import change_plan, collector
+from twisted_kv.errors import Overloaded
 from twisted_kv.state_machine.controller_commands import ConfigurationChange
 
 GROUPS = cli.add_section("Groups")
@@ -182,7 +183,11 @@ def readdress(options: ConnectionOptions, group: str, unchecked: bool, newer_ser
         if claims[0].get("claimant") and sys.stderr.isatty():
             write_error(f"the controllers check for some seconds that the former servers of group {gid} are silent")
         for claim in claims:
-            after = await admin.readdress(gid, endpoints, **claim, timeout=options.timeout_seconds)
+            try:
+                after = await admin.readdress(gid, endpoints, **claim, timeout=options.timeout_seconds)
+            except Overloaded as busy:
+                waits = f"the controllers still check that the former servers of group {gid} are silent"
+                raise (Overloaded(waits, busy.retry_after) if claim.get("claimant") else busy) from None
         if claims[0].get("claimant") and [*after.groups.get(gid, endpoints)] != [*endpoints]:
             write_error(f"warning: these are servers of a former group {gid}; the present one keeps its addresses")
         if silent:  # only after the change was made
