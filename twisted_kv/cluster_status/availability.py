@@ -202,7 +202,8 @@ def outage_text(outage: Mapping[str, Any]) -> str:
     if "missing" in outage:
         return (
             f"{title} cannot serve: the last {outage['missing']} entries that it had committed are on no server that "
-            "answers: start one that has them; if all directories are older copies, recover --again accepts the loss"
+            "answers, nor are any that it had not reported yet: start one that has them; if all directories are older "
+            "copies, recover --again accepts the loss"
         )
     servers, voters = outage["servers"], outage["voters"]
     if voters >= outage.get("needed", servers // 2 + 1):
