@@ -63,6 +63,7 @@ def test_the_parts_of_a_group_server(tmp_path: Path, monkeypatch: pytest.MonkeyP
         "reads": 0,
         "transactions": 0,
         "lease_changes": 0,
+        "peers": parts.peers,
         "version": __version__,
         "compiled": is_compiled(),
         "stall_ms": 0.0,
