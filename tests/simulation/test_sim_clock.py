@@ -25,6 +25,14 @@ def test_both_clocks_implement_the_interfaces_of_twisted():
     verifyObject(IDelayedCall, host.callLater(1, print))
 
 
+def test_a_delay_below_the_resolution_of_the_time_still_lets_time_pass():
+    """A host whose clock runs at another speed can be short of a deadline by such a delay."""
+    clock = VirtualClock()
+    clock.advance_to(8.0)
+    HostClock(clock).callLater(1e-16, print)
+    assert clock.next_due() > 8.0
+
+
 def test_calls_of_equal_time_run_in_the_order_of_request():
     """A call requested with delay 0 runs after all that are due now."""
     clock, ran = VirtualClock(), []

@@ -9,6 +9,7 @@ by ``step``.
 from __future__ import annotations
 
 import heapq
+import math
 from collections.abc import Callable
 from typing import Any, Final
 
@@ -116,7 +117,9 @@ class VirtualClock:
         assert delay >= 0, f"a call {-delay} s ago"
         timer = Timer(self, owner, work, args, kwargs)
         owner.timers[timer] = None
-        self._enqueue(timer, self._now + delay)
+        due = self._now + delay
+        # Rounding must not swallow a delay: a caller that waits for the rest of a deadline would never see it pass.
+        self._enqueue(timer, math.nextafter(due, math.inf) if delay and due == self._now else due)
         return timer
 
     def _enqueue(self, timer: Timer, due: float) -> None:
