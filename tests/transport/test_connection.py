@@ -10,7 +10,7 @@ from twisted.logger import globalLogPublisher
 from twisted_kv.constants import MIB, OUTBOX_BYTES_MAX, WIRE_BODY_BYTES_MAX, WIRE_PART_BYTES
 from twisted_kv.errors import KeyTooLong, NotAuthorized, Overloaded
 from twisted_kv.interfaces import CallNotAuthorized, LostAnswer, NotSent
-from twisted_kv.transport.connection import MISSING_SECONDS, TIMEOUTS, Connection
+from twisted_kv.transport.connection import MISSING_SECONDS, SLOW_UPLOAD_SECONDS, TIMEOUTS, Connection
 from twisted_kv.transport.dispatcher import Dispatcher
 from twisted_kv.transport.listener import CONNECTION_LIMITS, ServerFactory
 from twisted_kv.transport.rate_limited_log import RateLimitedLogger
@@ -513,6 +513,20 @@ def test_a_large_one_way_message():
     assert env.connection.backlog >= len(large)
     env.pump()
     assert env.got == [large] and env.connection.backlog == 0
+
+
+def test_large_one_way_messages_are_dropped_while_an_earlier_one_is_slow():
+    env = connected()
+    first, second, dropped, later = (bytes([number]) * 3 * WIRE_PART_BYTES for number in range(4))
+    env.connection.send("step", first)
+    env.connection.send("step", second)
+    env.clock.advance(SLOW_UPLOAD_SECONDS)
+    env.connection.send("step", dropped)
+    env.connection.send("step", b"heartbeat")
+    env.pump()
+    env.connection.send("step", later)
+    env.pump()
+    assert env.got == [b"heartbeat", first, second, later]
 
 
 def test_a_partly_sent_request_was_not_sent():

@@ -21,7 +21,7 @@ from twisted.logger import Logger
 from twisted.python.failure import Failure
 from twisted.spread import pb
 
-from twisted_kv.constants import OUTBOX_BYTES_MAX, WIRE_BODY_BYTES_MAX
+from twisted_kv.constants import HEARTBEAT_TICKS, OUTBOX_BYTES_MAX, TICK_SECONDS, WIRE_BODY_BYTES_MAX
 from twisted_kv.deadlines import Deadlines
 from twisted_kv.errors import NotAuthorized
 from twisted_kv.interfaces import CallNotAuthorized, LostAnswer, NotSent
@@ -65,6 +65,11 @@ TIMEOUTS: Final = Timeouts()
 
 
 CHECK_SECONDS: Final = 0.5
+SLOW_UPLOAD_SECONDS: Final = HEARTBEAT_TICKS * TICK_SECONDS
+"""When a large one-way message has been in transit for this long, further large ones are dropped until it has arrived.
+
+Heartbeats overtake a large message, so a leader takes it for lost and repeats it with every heartbeat. On a slow link
+each copy would delay the others, which causes still more copies."""
 MISSING_SECONDS: Final = 10.0
 """Without a connection for this long, the reason is logged, and again each time it has lasted ten times as long."""
 TLS_HINT: Final = "perhaps only one of both sides speaks TLS"
@@ -112,6 +117,8 @@ class Connection:
         self._problem_with = problem_with
         self._slots = DeferredSemaphore(PARTS_IN_FLIGHT)
         self._uploads = 0
+        # When the uploads of the large one-way messages in transit began, the oldest first.
+        self._uploading_since: list[float] = []
         # Requests that were sent at once and are not answered.
         self._answers_due: Deadlines[Deferred[Any]] = Deadlines(reactor, Deferred.cancel)
         # Calls that wait for the connection, and one-way messages to send when it is established.
@@ -251,12 +258,17 @@ class Connection:
             Deferred.fromCoroutine(self._send_large(root, verb, body)).addErrback(lambda failure: failure.trap(NotSent))
 
     async def _send_large(self, root: pb.RemoteReference, verb: str, body: bytes) -> None:
+        now = self._clock.seconds()
+        if self._uploading_since and now - self._uploading_since[0] >= SLOW_UPLOAD_SECONDS:
+            return
+        self._uploading_since.append(now)
         self._held_bytes += len(body)
         try:
             upload = self._next_upload()
             await upload_parts(root.callRemote, self._slots, upload, body)
         finally:
             self._held_bytes -= len(body)
+            self._uploading_since.remove(now)
         root.callRemote(WHOLE, verb, upload, pbanswer=False)
 
     def _next_upload(self) -> int:
