@@ -4,7 +4,7 @@
     python tests/mutants/hunt.py --all --jobs 2 --results found.jsonl --table tests/mutants/found.tsv
 
 A mutant is the package with one seeded bug. It is caught when a run of it ends with a violation and the same run of the
-unpatched package does not. If the simulation does not find it, the directed test named in its patch must fail. Patches
+unpatched package does not. If the simulation does not find it, the directed test that the bug names must fail. Bugs
 that do not apply, packages that cannot be imported and runs that do not end are reported separately. The exit status is
 1 if a mutant was not found or could not be tested.
 
@@ -34,7 +34,7 @@ from threading import Lock
 from typing import Any, Final
 
 import mutant_table
-from mutant_list import AREAS, HERE, Mutant, all_mutants, apply, copy_tree, patched_files
+from mutant_list import AREAS, HERE, DoesNotApply, Mutant, all_mutants, copy_tree, read_sources
 
 CAUGHT: Final = "caught"
 DIRECTED: Final = "directed test"
@@ -53,7 +53,7 @@ class Verdict:
 
     Attributes:
         verdict: CAUGHT, DIRECTED, RUNS_AWAY, SURVIVED or BROKEN.
-        digest: of its diff.
+        digest: of its changes.
         runs: number of simulation runs; if CAUGHT, the last one found the violation.
         plan, seed: of that run.
         by: the checkers that reported it, the directed test that failed, or the error.
@@ -96,6 +96,7 @@ class Hunt:
         self._unpatched = folder / "unpatched"
         self._unpatched.mkdir()
         copy_tree(self._unpatched, ref)
+        self._sources = read_sources(self._unpatched)
         self._known = _plans_of(self._unpatched)
         unknown = [plan for plan in self._plans if plan not in self._known]
         assert not unknown, f"there are no plans {unknown}; there are {self._known}"
@@ -106,16 +107,18 @@ class Hunt:
         Args:
             survived: number of earlier runs without a violation.
         """
+        try:
+            changed = mutant.apply(self._sources)
+        except DoesNotApply as error:
+            return Verdict(mutant.name, mutant.digest, BROKEN, by=str(error))
         tree = self._copy(mutant.name)
-        for file in patched_files(mutant):
-            if any(tree.glob(file.removesuffix("py") + "*.so")):
+        for file, text in changed.items():
+            if any((tree / file).parent.glob(f"{file.stem}.*so")):
                 return Verdict(mutant.name, mutant.digest, BROKEN, by=f"{file} is compiled: use a pure build")
-        error = apply(mutant, tree)
-        if error:
-            return Verdict(mutant.name, mutant.digest, BROKEN, by=f"the patch does not apply: {error}")
+            (tree / file).write_text(text)
         verdict = self._simulate(mutant, tree, survived)
-        if verdict.verdict == SURVIVED and mutant.directed and self._test_finds(mutant.directed, tree):
-            return Verdict(mutant.name, mutant.digest, DIRECTED, verdict.runs, by=mutant.directed)
+        if verdict.verdict == SURVIVED and mutant.test and self._test_finds(mutant.test, tree):
+            return Verdict(mutant.name, mutant.digest, DIRECTED, verdict.runs, by=mutant.test)
         return verdict
 
     def runs_of(self, mutant: Mutant) -> list[tuple[str, int]]:
@@ -303,7 +306,7 @@ def line_of(verdict: Verdict) -> str:
 
 
 def recorded(path: Path) -> dict[str, Verdict]:
-    """Return digest of a patch → its last verdict."""
+    """Return digest of a mutant → its last verdict."""
     lines = path.read_text().splitlines() if path.exists() else []
     verdicts = [Verdict(**json.loads(line)) for line in lines]
     return {verdict.digest: verdict for verdict in verdicts}

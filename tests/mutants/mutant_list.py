@@ -1,7 +1,6 @@
-"""Reads the patches with seeded bugs, and applies them to copies of the package.
+"""Reads the seeded bugs, and puts them into copies of the package, so that the working tree never contains one.
 
-README.md describes the form of a patch. A patch is applied with ``git apply`` to a copy outside the repository, so the
-working tree never contains a bug.
+README.md describes the files in ``bugs/``.
 """
 
 from __future__ import annotations
@@ -9,130 +8,88 @@ from __future__ import annotations
 import re
 import shutil
 import subprocess
+import textwrap
 import zlib
-from collections.abc import Iterator, Mapping, Sequence
-from dataclasses import dataclass
+from collections.abc import Mapping
 from pathlib import Path
+
+import msgspec
 
 HERE = Path(__file__).resolve().parent
 ROOT = HERE.parent.parent
-REPLACED = HERE / "replaced.md"
-
-AREAS = (
-    "election",
-    "replication",
-    "reads",
-    "storage",
-    "snapshots",
-    "sessions",
-    "migration",
-    "controller",
-    "client",
-    "replica",
-    "permissions",
-    "coordination",
-    "members",
-    "paxos",
-)
-SIMULATION = "simulation"
-KEYS = ("Name", "Area", "Breaks", "Hazards", "Public", "Plan", "Expect", "Why", "Replaces")
-OPTIONAL = ("Public", "Why", "Replaces")
+BUGS = HERE / "bugs"
+AREAS = tuple(sorted(path.stem for path in BUGS.glob("*.toml")))
 COPIED = ("twisted_kv", "twisted", "tests", "docs", "pyproject.toml", "setup.py", "README.md")
-_GAP = "\n\n--- a/"
-_ITEM = re.compile(r"\d+|S[\d.]*\d")
 
 
-class BadPatch(Exception):
-    """A header that is not as described in README.md."""
+class DoesNotApply(Exception):
+    """A text to find is missing from the package, or occurs more than once."""
 
 
-@dataclass(frozen=True)
-class Mutant:
-    """One patch.
+class Change(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
+    """Whole lines of the package, at any indentation, and the lines that replace them."""
 
-    Attributes:
-        hazards: numbers of the list of hazards.
-        scenarios: numbers of the scenarios, without their ``S``.
-        plans: simulation plans to try first.
-        expect: SIMULATION, or the id of the directed test that must fail.
-        why: the reason why the simulation does not find it; "" if it does.
-        digest: of its diff; it identifies the mutant in results.
-    """
-
-    name: str
-    area: str
-    breaks: str
-    hazards: tuple[int, ...]
-    scenarios: tuple[str, ...]
-    public: str
-    plans: tuple[str, ...]
-    expect: str
-    why: str
-    replaces: str
-    path: Path
-    digest: str
+    find: str
+    replace: str
 
     @property
-    def directed(self) -> str:
-        """The test that must fail, or "" if the simulation is expected to find the bug."""
-        return "" if self.expect == SIMULATION else self.expect
+    def pattern(self) -> re.Pattern[str]:
+        """Matches the lines to find; its group is their indentation."""
+        first, *others = self.find.splitlines()
+        lines = [f"^( *){re.escape(first)}", *(line and rf"\1{re.escape(line)}" for line in others)]
+        return re.compile("\n".join(lines) + "\n", re.MULTILINE)
 
 
-def all_mutants(folder: Path = HERE) -> list[Mutant]:
-    """Return all patches of the folder, sorted by name.
+class Mutant(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
+    """One seeded bug; README.md explains the fields."""
 
-    Raises:
-        BadPatch: a header is invalid.
-    """
-    return [read_mutant(path) for path in sorted(folder.glob("*.patch"))]
+    name: str
+    breaks: str
+    hazards: str
+    plans: tuple[str, ...]
+    change: tuple[Change, ...]
+    public: str = ""
+    test: str = ""
+    why: str = ""
 
+    @property
+    def area(self) -> str:
+        return self.name.partition("-")[0]
 
-def read_mutant(path: Path) -> Mutant:
-    """Read the header of a patch.
+    @property
+    def digest(self) -> str:
+        """Identifies the changes in the results of a hunt."""
+        return f"{zlib.crc32(msgspec.json.encode(self.change)):08x}"
 
-    Raises:
-        BadPatch: a key is missing, repeated or unknown, or a value is invalid.
-    """
-    text = path.read_text()
-    fields = dict(_fields(path.name, text))
-    for key in KEYS:
-        if key not in fields and key not in OPTIONAL:
-            raise BadPatch(f"{path.name} has no {key}")
-    if fields["Name"] != path.stem or fields["Area"] not in AREAS:
-        raise BadPatch(f"{path.name}: its name is {fields['Name']}, its area {fields['Area']}")
-    items = [item.strip() for item in fields["Hazards"].split(",")]
-    if not all(_ITEM.fullmatch(item) for item in items):
-        raise BadPatch(f"{path.name}: {fields['Hazards']} are no hazards")
-    if not re.fullmatch(rf"{SIMULATION}|tests/[\w/]+\.py::test_\w+", fields["Expect"]):
-        raise BadPatch(f"{path.name}: {fields['Expect']} is neither a test nor the {SIMULATION}")
-    return Mutant(
-        name=fields["Name"],
-        area=fields["Area"],
-        breaks=fields["Breaks"],
-        hazards=tuple(int(item) for item in items if item[0] != "S"),
-        scenarios=tuple(item[1:].removeprefix("3.") for item in items if item[0] == "S"),
-        public=fields.get("Public", ""),
-        plans=tuple(plan.strip() for plan in fields["Plan"].split(",")),
-        expect=fields["Expect"],
-        why=fields.get("Why", ""),
-        replaces=fields.get("Replaces", ""),
-        path=path,
-        digest=f"{zlib.crc32(text.partition(_GAP)[2].encode()):08x}",
-    )
+    def apply(self, sources: Mapping[Path, str]) -> dict[Path, str]:
+        """Return the files that the bug changes, with their new text.
+
+        Raises:
+            DoesNotApply: a text to find does not occur exactly once in the sources.
+        """
+        changed: dict[Path, str] = {}
+        for change in self.change:
+            longest_line = max(change.find.splitlines(), key=len)
+            candidates = {path: text for path, text in {**sources, **changed}.items() if longest_line in text}
+            matches = [(path, match) for path, text in candidates.items() for match in change.pattern.finditer(text)]
+            if len(matches) != 1:
+                raise DoesNotApply(f"{self.name}: the package contains this text {len(matches)} times:\n{change.find}")
+            [(path, match)] = matches
+            before, after = match.string[: match.start()], match.string[match.end() :]
+            changed[path] = before + textwrap.indent(change.replace, match[1]) + after
+        return changed
 
 
-def by_hazard(mutants: Sequence[Mutant]) -> Mapping[int, list[str]]:
-    """Return number of a hazard → names of its mutants."""
-    found: dict[int, list[str]] = {}
-    for mutant in mutants:
-        for number in mutant.hazards:
-            found.setdefault(number, []).append(mutant.name)
-    return dict(sorted(found.items()))
+def all_mutants() -> list[Mutant]:
+    """Return the seeded bugs of all areas, sorted by name."""
+    files = [msgspec.toml.decode(path.read_bytes(), type=dict[str, list[Mutant]]) for path in BUGS.glob("*.toml")]
+    return sorted((mutant for file in files for mutant in file["bug"]), key=lambda mutant: mutant.name)
 
 
-def patched_files(mutant: Mutant) -> tuple[str, ...]:
-    """Return the paths of the changed files, relative to the repository."""
-    return tuple(re.findall(r"^\+\+\+ b/(\S+)$", mutant.path.read_text(), re.MULTILINE))
+def read_sources(tree: Path) -> dict[Path, str]:
+    """Return the modules that can get a bug, by their paths within the tree: all but those of the simulator."""
+    paths = [path.relative_to(tree) for path in (tree / "twisted_kv").rglob("*.py")]
+    return {path: (tree / path).read_text() for path in paths if "simulation" not in path.parts}
 
 
 def copy_tree(target: Path, ref: str | None = None) -> None:
@@ -152,37 +109,3 @@ def copy_tree(target: Path, ref: str | None = None) -> None:
             shutil.copytree(source, target / name, ignore=shutil.ignore_patterns("__pycache__", ".hypothesis"))
         else:
             shutil.copy(source, target)
-
-
-def apply(mutant: Mutant, tree: Path) -> str:
-    """Apply a patch to a copy.
-
-    Returns:
-        the error, or "" if it applied.
-    """
-    applied = subprocess.run(
-        ["git", "apply", "--whitespace=nowarn", mutant.path],
-        cwd=tree,
-        # Inside a repository, git would ignore the patch without an error.
-        env={"GIT_CEILING_DIRECTORIES": str(tree.parent), "PATH": _path()},
-        capture_output=True,
-        text=True,
-    )
-    return applied.stderr.strip() if applied.returncode else ""
-
-
-def _path() -> str:
-    return str(Path(shutil.which("git") or "/usr/bin/git").parent)
-
-
-def _fields(name: str, text: str) -> Iterator[tuple[str, str]]:
-    head, gap, _ = text.partition(_GAP)
-    if not gap:
-        raise BadPatch(f"{name} needs a header, an empty line and a diff")
-    seen = set()
-    for line in re.sub(r"\n +", " ", head).splitlines():
-        key, colon, value = line.partition(": ")
-        if not colon or key not in KEYS or key in seen or not value.strip():
-            raise BadPatch(f"{name}: invalid line {line!r}")
-        seen.add(key)
-        yield key, value.strip()
