@@ -116,39 +116,45 @@ def test_a_worker_waits_through_an_outage(cluster: SimulatedCluster) -> None:
     cluster.run(job.finish())
 
 
-def test_a_job_costs_the_same_with_any_number_of_workers(cluster: SimulatedCluster) -> None:
-    def count_requests(workers: int) -> float:
-        clerk, requests = cluster.clerk(), 0
+def requests_per_job(cluster: SimulatedCluster, workers: int, batches: int, jobs: int) -> float:
+    """Put batches of jobs into the queue of idle workers, and count the requests of the workers."""
+    clerk, producer, requests = cluster.clerk(), cluster.clerk(), 0
 
-        def count(original: Any) -> Any:
-            def call(*arguments: Any, **options: Any) -> Any:
-                nonlocal requests
-                requests += 1
-                return original(*arguments, **options)
+    def count(original: Any) -> Any:
+        def call(*arguments: Any, **options: Any) -> Any:
+            nonlocal requests
+            requests += 1
+            return original(*arguments, **options)
 
-            return call
+        return call
 
-        clerk._begin = count(clerk._begin)  # type: ignore[method-assign]
-        clerk._read = count(clerk._read)  # type: ignore[method-assign]
+    clerk._begin = count(clerk._begin)  # type: ignore[method-assign]
+    clerk._read = count(clerk._read)  # type: ignore[method-assign]
 
-        async def work() -> None:
-            async for job in clerk.queue("costs", ttl=1000):
-                async with job:
-                    await cluster.sleep(0.01)
+    async def work() -> None:
+        async for job in clerk.queue("costs", ttl=1000):
+            async with job:
+                await cluster.sleep(0.01)
 
-        running = [cluster.start(work()) for _ in range(workers)]
-        cluster.pass_time(2)
-        before = requests
-        cluster.run(fill(cluster.clerk(), "costs", 20))
+    running = [cluster.start(work()) for _ in range(workers)]
+    cluster.pass_time(2)
+    before = requests
+    for _ in range(batches):
+        cluster.run(fill(producer, "costs", jobs))
         cluster.run(wait_until_empty(cluster, "costs"))
-        cluster.pass_time(2)
-        after = requests
-        end(running)
-        cluster.pass_time(1)
-        return (after - before) / 20
+        cluster.pass_time(0.5)
+    after = requests
+    end(running)
+    cluster.pass_time(1)
+    return (after - before) / (batches * jobs)
 
-    few, many = count_requests(2), count_requests(20)
-    assert many < 1.5 * few
+
+def test_idle_workers_add_nothing_to_the_cost_of_a_job(new_seed: int) -> None:
+    """Workers that compete for many jobs waste some requests, but fewer than it takes to wait for a single job."""
+    with SimulatedCluster(seed=new_seed, groups=1, controllers=1) as cluster:
+        few, many = (requests_per_job(cluster, workers, batches=10, jobs=1) for workers in (2, 40))
+        assert many < 1.15 * few
+        assert requests_per_job(cluster, 40, batches=1, jobs=100) < few
 
 
 def test_a_worker_that_is_cancelled_loses_no_job(cluster: SimulatedCluster) -> None:

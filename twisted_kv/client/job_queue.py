@@ -7,8 +7,8 @@
  worker/JOB     ends with the lease of this worker; if it is missing, the job has to wait again
 =============  =================================================================================
 
-Only one idle worker watches for new jobs: the holder of a lock, for which the others wait. So a job costs the same with
-any number of workers.
+Only one idle worker watches for new jobs: the holder of a lock, for which the others wait. So idle workers add nothing
+to the cost of a job. When many jobs wait, several workers can choose the same one; all but one of them then try again.
 """
 
 from __future__ import annotations
