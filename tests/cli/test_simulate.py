@@ -55,6 +55,7 @@ def simulator(monkeypatch: pytest.MonkeyPatch) -> Iterator[FakeSimulator]:
     simulator = FakeSimulator()
     monkeypatch.setattr(many_runs, "run_seed", simulator.run_seed)
     monkeypatch.setattr(simulate, "run_seed", simulator.run_seed)
+    monkeypatch.setattr(simulate, "count_processors", lambda: 1)
     monkeypatch.setattr(simulate, "discard_logs", lambda: None)
     monkeypatch.setattr(render, "write_line", simulator.lines.append)
     yield simulator
@@ -67,6 +68,11 @@ def test_runs_without_violations_are_only_counted(simulator: FakeSimulator) -> N
     assert simulator.lines[1].split() == ["everything", "5", "0", "0", "45", "5"]
     assert simulator.lines[-1].startswith("5 runs in ")
     assert simulator.lines[-1].endswith(": 0 violated, 0 void")
+
+
+def test_progress_is_shown_without_a_terminal(simulator: FakeSimulator, capsys: pytest.CaptureFixture[str]) -> None:
+    assert simulator.simulate() == Status.DONE
+    assert re.findall(r"^(\d+) of 20 runs in ", capsys.readouterr().err, re.M) == [str(n) for n in range(2, 21, 2)]
 
 
 def test_a_violation_is_printed_with_the_command_that_replays_it(simulator: FakeSimulator) -> None:
@@ -123,6 +129,13 @@ def test_demand_rare_extends_the_time(simulator: FakeSimulator, monkeypatch: pyt
     assert longer > bounded
     simulator.reached = dict.fromkeys(RARE_EVENTS, 1)
     assert sweep("--demand-rare") == bounded
+
+
+def test_demand_rare_extends_the_seeds_without_regard_to_the_time(simulator: FakeSimulator) -> None:
+    simulator.reached = dict.fromkeys(RARE_EVENTS.keys() - {"flipped bit refused"}, 1)
+    assert simulator.simulate("--seeds", "4", "--plan", "all", "--demand-rare", "--digests") == Status.NO
+    plans = [line.split()[0] for line in simulator.lines[:-1]]
+    assert (len(plans), plans.count("disks")) == (12, 8)
 
 
 def test_the_additional_time_is_for_plans_that_reach_what_is_missing(

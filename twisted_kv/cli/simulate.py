@@ -6,6 +6,8 @@ clock is read here, never within a run.
 
 from __future__ import annotations
 
+import math
+import os
 import random
 import sys
 import time
@@ -37,6 +39,10 @@ from twisted_kv.simulation.runner.summary import Tally
 SEEDS: Final = 20
 PLAN: Final = "everything"
 LINE_EVERY: Final = 100
+"""Without a terminal, a line of progress is printed after so many runs, or after each tenth of a shorter series."""
+RARE_FACTOR: Final = 3
+"""While rare events are missing, a series continues up to this multiple of its seeds or minutes."""
+RARE_ROUND_RUNS: Final = 4
 RANDOM_SEED_MAX: Final = 1_000_000_000
 """The first of new seeds is below this number."""
 
@@ -47,7 +53,7 @@ class SimulateOptions:
     def __init__(
         self,
         seeds: int | None,
-        jobs: int,
+        jobs: int | None,
         seed: int | None,
         first: int | None,
         new_seeds: bool,
@@ -86,7 +92,7 @@ class SimulateOptions:
             raise click.UsageError("--demand-rare needs --plan all: no single plan reaches all rare events")
         self.count = seeds if seeds is not None or minutes is not None else SEEDS
         self.first = random.SystemRandom().randrange(1, RANDOM_SEED_MAX) if new_seeds else 1 if first is None else first
-        self.jobs = jobs
+        self.jobs = jobs or count_processors()
         self.seed = seed
         self.new_seeds = new_seeds
         self.plan = plan or PLAN
@@ -97,6 +103,11 @@ class SimulateOptions:
         self.demand_rare = demand_rare
         self.campaign = campaign
         self.report = report
+
+
+def count_processors() -> int:
+    """Return the number of processors that this process may use."""
+    return len(os.sched_getaffinity(0)) if hasattr(os, "sched_getaffinity") else os.cpu_count() or 1
 
 
 def check_exclusive(option: str, value: Any, others: dict[str, Any]) -> None:
@@ -132,28 +143,28 @@ def run_one(seed: int, asked: SimulateOptions) -> int:
 def run_many(asked: SimulateOptions) -> int:
     """Run many seeds, or continue a campaign."""
     began = time.monotonic()
-    deadline = None if asked.minutes is None else began + 60 * asked.minutes
     tally = Tally()
+    seeds = count(asked.first)
 
-    def is_over() -> bool:
-        return deadline is not None and time.monotonic() >= deadline
+    def has_time(factor: int = 1) -> bool:
+        return asked.minutes is None or time.monotonic() < began + factor * 60 * asked.minutes
 
-    def wanted() -> bool:
-        if deadline is None or not is_over():
-            return True
-        # Rare events get three times the minutes, because a busy machine finishes few runs.
-        extended = deadline + 2 * (deadline - began)
-        return asked.demand_rare and bool(tally.unreached) and time.monotonic() < extended
+    def until_rare_events(first_reports: Generator[Report]) -> Generator[Report]:
+        """Continue with seeds whose plans often reach the missing events.
 
-    def seeds() -> Iterator[int]:
-        """After the minutes, those first whose plans often reach what is missing."""
-        for seed in count(asked.first):
-            plans = likely_plans(tally.unreached) if is_over() else ()
-            if not plans or plan_of(asked.plan, seed).name.partition("/")[0] in plans:
-                yield seed
+        The seeds are chosen between rounds, so the choice does not depend on which process is faster.
+        """
+        yield from first_reports
+        runs_max = math.inf if asked.count is None else RARE_FACTOR * asked.count
+        while tally.unreached and tally.total.runs < runs_max and has_time(RARE_FACTOR):
+            plans = likely_plans(tally.unreached)
+            likely = (seed for seed in seeds if not plans or plan_of(asked.plan, seed).name.partition("/")[0] in plans)
+            yield from run_seeds(islice(likely, RARE_ROUND_RUNS), asked.plan, asked.jobs)
 
     campaign = None if asked.campaign is None else Campaign(asked.campaign, asked.plan, time.monotonic)
-    reports, total = start_runs(asked, campaign, seeds(), wanted)
+    reports, total = start_runs(asked, campaign, seeds, has_time)
+    if asked.demand_rare and campaign is None:
+        reports = until_rare_events(reports)
     if asked.new_seeds:
         render.write_line(f"seeds from {asked.first}")
     interrupted = False
@@ -163,7 +174,7 @@ def run_many(asked: SimulateOptions) -> int:
             for report in reports:
                 tally.count(report)
                 digests.append((report.plan, report.seed, digest_line(report)))
-                report_run(report, tally, began, asked.digests)
+                report_run(report, tally, total, began)
                 on_progress(tally.total.runs)
         except KeyboardInterrupt:
             interrupted = True
@@ -202,13 +213,15 @@ def start_runs(
     return campaign.run_seeds(left, asked.jobs, wanted), len(left)
 
 
-def report_run(report: Report, tally: Tally, began: float, digests: bool) -> None:
-    """Print a failure at once, and now and then a line of progress."""
-    runs = tally.total.runs
+def report_run(report: Report, tally: Tally, total: int | None, began: float) -> None:
+    """Print a failure at once, and now and then a line of progress if there is no progress bar."""
     if report.verdict != OK:
         write_text(str(report))
-    elif not digests and runs % LINE_EVERY == 0 and not sys.stderr.isatty():
-        write_text(f"{runs} runs in {time.monotonic() - began:.0f} s, {tally.total.violated} with violations")
+    runs = tally.total.runs
+    every = LINE_EVERY if total is None else min(LINE_EVERY, math.ceil(total / 10))
+    if runs % every == 0 and not sys.stderr.isatty():
+        done = f"{runs} of {total}" if total is not None and runs <= total else runs
+        sys.stderr.write(f"{done} runs in {time.monotonic() - began:.0f} s, {tally.total.violated} with violations\n")
 
 
 def write_text(text: str) -> None:

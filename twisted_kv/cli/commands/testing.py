@@ -79,14 +79,14 @@ def demo(keep: bool, consensus: str, replicas: int) -> int:
     metavar="NAME",
     help="Faults to simulate; all: each plan in turn. Add /paxos or /mixed for other cores.  [default: everything]",
 )
-@click.option("--jobs", type=click.IntRange(1), default=1, show_default=True, help="Number of processes.")
+@click.option("--jobs", type=click.IntRange(1), help="Number of processes.  [default: one for each processor]")
 @click.option("--minutes", type=NumberRange(0), help="Start no more runs after this time.")
 @click.option("--trace", is_flag=True, help="Print every event of a single run.")
 @click.option("--digests", is_flag=True, help="Print a digest of each run, which is the same on every Python.")
 @click.option(
     "--demand-rare",
     is_flag=True,
-    help="Fail if a rare event never happened; needs --plan all. Triples --minutes if necessary.",
+    help="Fail if a rare event never happened; needs --plan all. Triples --seeds or --minutes if necessary.",
 )
 @click.option(
     "--campaign",
@@ -100,11 +100,12 @@ def simulate_command(**options: Any) -> int:
     Violations are printed with their seed and the command that replays them; the exit status is then 1.
 
     \b
-    twisted-kv simulate --seeds 100 --jobs 2 --plan all
-    twisted-kv simulate --seeds 100 --jobs 2 --plan crashes/paxos
+    twisted-kv simulate
+    twisted-kv simulate --seeds 100 --plan all
+    twisted-kv simulate --seeds 100 --plan crashes/paxos
     twisted-kv simulate --seed 7 --trace
-    twisted-kv simulate --minutes 4 --new-seeds --plan all --jobs 2
-    twisted-kv simulate --campaign runs.jsonl --seeds 10000 --plan all --jobs 2
+    twisted-kv simulate --minutes 4 --new-seeds --plan all
+    twisted-kv simulate --campaign runs.jsonl --seeds 10000 --plan all
     """
     # Imported here: no other command needs the simulator.
     from twisted_kv.cli import simulate
