@@ -12,6 +12,8 @@ from typing import TYPE_CHECKING, Any, Final, Protocol
 
 from twisted.internet.abstract import isIPAddress
 from twisted.internet.endpoints import clientFromString, quoteStringArgument, serverFromString
+from twisted.internet.interfaces import IReactorPluggableNameResolver
+from zope.interface import implementer
 
 from twisted_kv.transport.resolver import NameEndpoint, ResolvingReactor
 
@@ -55,6 +57,16 @@ Endpoints = str | Sequence[str]
 """Client endpoint strings, in a sequence or in one text with commas."""
 
 
+@implementer(IReactorPluggableNameResolver)
+class _UnusedReactor:
+    """Stands in for the reactor of an endpoint that is only checked. Twisted warns about one without a resolver."""
+
+    nameResolver: Any = None
+
+    def installNameResolver(self, resolver: Any) -> Any:
+        raise AssertionError("an endpoint that is only checked looks up no name")
+
+
 def split_list(text: str) -> list[str]:
     r"""Split a list of endpoints at commas without a backslash before them.
 
@@ -70,7 +82,7 @@ def check_endpoint(text: str) -> None:
     Raises:
         ValueError: one line that says what is wrong.
     """
-    client_endpoint(None, text)
+    client_endpoint(_UnusedReactor(), text)
     kind, positional, named = _split(text)
     if kind in ("tcp", "tls"):
         try:
