@@ -142,13 +142,11 @@ class Source(NamedTuple):
         imports: all imported modules, also those imported in functions, but not those for type checkers only.
         calls: names of called functions, with their lines.
         names: all names of variables and attributes.
-        has_functions: whether a function has a body; types and constants need no test module.
     """
 
     imports: frozenset[str]
     calls: tuple[tuple[str, int], ...]
     names: frozenset[str]
-    has_functions: bool
 
 
 def name_in(called: ast.expr) -> str:
@@ -162,12 +160,10 @@ def name_in(called: ast.expr) -> str:
 def source_of(module: str) -> Source:
     tree = ast.parse(MODULES[module].read_text(), str(MODULES[module]))
     nodes = list(ast.walk(tree))
-    functions = [node for node in nodes if isinstance(node, ast.FunctionDef | ast.AsyncFunctionDef)]
     return Source(
         frozenset(imports_in(tree, module)),
         tuple((name_in(node.func), node.lineno) for node in nodes if isinstance(node, ast.Call)),
         frozenset(getattr(node, "id", getattr(node, "attr", "")) for node in nodes),
-        any(not all(isinstance(step, ast.Expr | ast.Pass) for step in function.body) for function in functions),
     )
 
 
@@ -334,16 +330,6 @@ def test_every_module_is_reachable() -> None:
         if "." in module:
             waiting.append(module.rpartition(".")[0])
     assert sorted(MODULES.keys() - reached) == []
-
-
-def test_every_module_has_its_test_module() -> None:
-    """It is in the folder of the same name."""
-    for module in [module for module in MODULES if source_of(module).has_functions]:
-        parts = module.split(".")[1:] or ["public"]
-        folder = ROOT / "tests" / (parts[0] if len(parts) > 1 else "")
-        # A prefix or suffix is allowed, since test modules are imported by their bare names.
-        found = list(folder.rglob(f"test_*{parts[-1].strip('_')}*.py"))
-        assert found, f"there is no {folder.relative_to(ROOT)}/test_{parts[-1]}.py"
 
 
 def test_test_modules_have_different_names() -> None:

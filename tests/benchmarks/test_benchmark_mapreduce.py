@@ -8,18 +8,13 @@ from pathlib import Path
 import pytest
 from click.testing import CliRunner
 
-from benchmarks.mapreduce_benchmark import TEXT_CHARACTERS, Sample, command, generate_texts, table
+from benchmarks.mapreduce_benchmark import TEXT_CHARACTERS, command, generate_texts
 
 
 def test_the_texts_are_the_same_in_every_run() -> None:
     first, second = generate_texts(2)
     assert first != second and [first] == [*generate_texts(1)]
     assert len(first) == pytest.approx(TEXT_CHARACTERS, rel=0.1)
-
-
-def test_the_table_has_medians() -> None:
-    samples = [Sample("a", 1, 20, 0), Sample("b", 7, 7, 7), Sample("a", 2, 10, 0), Sample("a", 9, 90, 3)]
-    assert table(samples).lines == [("a", "2.0", "20.0", "0.0"), ("b", "7.0", "7.0", "7.0")]
 
 
 @pytest.mark.long

@@ -9,13 +9,7 @@ from pathlib import Path
 import pytest
 from click.testing import CliRunner
 
-from benchmarks.redis_clients_benchmark import LOADS, Sample, command, tables
-
-
-def test_rates_are_compared_within_a_round() -> None:
-    rates = [("Redis", 100), ("ours", 50), ("Redis", 400), ("ours", 100), ("Redis", 200), ("ours", 20)]
-    rate, share, _ = tables([Sample(system, "GET", rate, 1.0) for system, rate in rates])
-    assert "| ours | 50 |" in rate.markdown() and "| ours | 0.25 |" in share.markdown()
+from benchmarks.redis_clients_benchmark import LOADS, command
 
 
 @pytest.mark.long

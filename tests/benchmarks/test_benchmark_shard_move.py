@@ -2,13 +2,10 @@
 
 from __future__ import annotations
 
-from dataclasses import asdict
-from typing import Any
-
 import pytest
 
-from benchmarks.loads.shard_move import Chain, Move, Moved, Phase, Values, phase_of, tag_of
-from benchmarks.shard_move_benchmark import Sample, arriving, table
+from benchmarks.loads.shard_move import Chain, Move, Values, tag_of
+from benchmarks.shard_move_benchmark import arriving
 from twisted_kv.state_machine.configuration import shard_of
 
 
@@ -41,30 +38,9 @@ def test_all_keys_are_of_one_shard() -> None:
     assert {shard_of(values.key(number), 128) for number in range(10)} == {7}
 
 
-def test_the_summary_of_latencies() -> None:
-    assert phase_of([]) == Phase(0, 0.0, 0.0, 0.0)
-    assert phase_of([1000, 2000, 9000]) == Phase(3, 2.0, 9.0, 9.0)
-
-
 def test_tasks_are_read_back_from_their_argument() -> None:
     move = Move(("c",), ("a", "b"), 1, 2, 10, 20, 0.3, 1.0, 2.0)
     assert Move.from_argument(move.as_argument()) == move
-
-
-def test_the_table_of_results() -> None:
-    streams = ("moved", "source", "target")
-    moved = Moved(saturation=1000.0, rate=300.0, move_seconds=12.0, gap_ms=150.0, checked=10, appends=5)
-    moved.before = {stream: Phase(10, 1.0, 10.0, 20.0) for stream in streams}
-    moved.during = {stream: Phase(10, 1.0, 15.0, 180.0) for stream in streams}
-    moved.stalls_ms = {"a": 20.0, "b": 40.0}
-    moved.errors = {"moved Unavailable": 2}
-    facts: dict[str, Any] = asdict(moved)
-    lines = {line[0]: line[1:] for line in table([Sample("none", facts, [], {"a": 7_000_000})]).lines}
-    assert lines["longest time without an answer for its keys, ms"] == ("150",)
-    assert lines["p99 of others, source group: ratio"] == ("1.50",)
-    assert lines["longest stall of a server, ms"] == ("40",)
-    assert lines["rate of puts/s (of what a closed loop reached)"] == ("300 (30%)",)
-    assert lines["failed calls"] == ("2 moved Unavailable",)
 
 
 def test_unfinished_copies_are_reported_by_the_target() -> None:

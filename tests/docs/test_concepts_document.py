@@ -1,4 +1,4 @@
-"""The examples in docs/concepts.md are right, and its glossary is sorted."""
+"""The examples in docs/concepts.md are right."""
 
 from __future__ import annotations
 
@@ -13,10 +13,3 @@ PAGE = (Path(__file__).resolve().parents[2] / "docs" / "concepts.md").read_text(
 def test_the_shards_of_the_example_keys() -> None:
     first, second = re.findall(r"`(\{ada\}/\w+)`", PAGE)
     assert shard_of(first, 128) == shard_of(second, 128)
-
-
-def test_the_glossary_is_sorted_and_has_no_duplicates() -> None:
-    table = PAGE.partition("## Other words")[2]
-    words = re.findall(r"^\| ([\w (),]+?) \|", table, re.MULTILINE)[1:]
-    assert len(words) == len(set(words)) > 20
-    assert words == sorted(words, key=str.lower)

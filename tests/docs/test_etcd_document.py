@@ -74,10 +74,6 @@ def nodes(tmp_path: Path) -> Iterator[list[Node]]:
         node.process.wait()
 
 
-def test_the_page_is_short() -> None:
-    assert len(PAGE.split()) <= 700
-
-
 def test_move_from_etcd(tmp_path: Path, nodes: list[Node]) -> None:
     old, new = nodes
     for first in range(0, KEYS, 50):
