@@ -1,4 +1,4 @@
-"""Settings for all tests: number of processes, Hypothesis profiles, and fixtures that fail a test which leaves errors.
+"""Settings for all tests: tiers, processes, Hypothesis profiles, and fixtures that fail a test which leaves errors.
 
 pytest-twisted does not fail a test for logged errors, unhandled failures of Deferreds or delayed calls; these fixtures
 do. This module does not import the reactor, since ``pytest --reactor=asyncio`` installs another one later.
@@ -21,6 +21,7 @@ from tempfile import TemporaryDirectory
 from typing import Any
 
 import pytest
+import tiers
 from hypothesis import HealthCheck, settings
 from twisted.logger import globalLogPublisher
 
@@ -51,6 +52,15 @@ NO_DEADLINE = settings(deadline=None, suppress_health_check=[HealthCheck.too_slo
 settings.register_profile("steady", NO_DEADLINE, derandomize=True)
 settings.register_profile("ci", NO_DEADLINE, print_blob=True)
 settings.load_profile(os.environ.get("HYPOTHESIS_PROFILE", "steady"))
+
+
+def pytest_addoption(parser: pytest.Parser) -> None:
+    parser.addoption("--part", metavar="K/N", help="run only the K-th of N parts of the selected tests")
+    parser.addoption("--record-durations", action="store_true", help="write tests/durations.tsv from the tests run")
+
+
+def pytest_configure(config: pytest.Config) -> None:
+    config.pluginmanager.register(tiers.Tiers(config))
 
 
 @pytest.hookimpl(tryfirst=True)

@@ -71,6 +71,7 @@ def test_the_figures_of_the_readme_are_those_of_the_benchmarks() -> None:
     assert [figure for figure in figures if figure not in benchmarks] == []
 
 
+@pytest.mark.quick
 @pytest.mark.process
 def test_the_ten_lines_of_the_readme(tmp_path: Path) -> None:
     """``twistd -n kv-node`` and the program below it, which the environment tells another port."""

@@ -19,7 +19,7 @@ ROOT = Path(__file__).resolve().parent.parent
 SERVICES = ("kv-controller", "kv-group", "kv-node")
 TWISTD_HELP = "from twisted.scripts.twistd import run; import sys; sys.argv = ['twistd', '--help']; run()"
 
-pytestmark = [pytest.mark.process, pytest.mark.slow]
+pytestmark = pytest.mark.process
 
 
 @pytest.fixture(scope="module")

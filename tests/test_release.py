@@ -118,7 +118,6 @@ def test_a_wheel_contains_only_the_package_and_the_plugin(releasing: ModuleType,
 
 
 @pytest.mark.long
-@pytest.mark.slow
 @pytest.mark.process
 def test_setuptools_creates_a_complete_sdist(releasing: ModuleType, tmp_path: Path) -> None:
     """With it, tests can be run and documents be built (MANIFEST.in)."""

@@ -10,7 +10,7 @@ from pathlib import Path
 
 import pytest
 
-pytestmark = [pytest.mark.process, pytest.mark.slow]
+pytestmark = pytest.mark.process
 
 COMMAND = Path(__file__).parent / "run.py"
 TIMEOUT_SECONDS = 900

@@ -42,6 +42,7 @@ def test_with_closed_standard_error_errors_are_discarded(command_line: CommandLi
     assert command_line.run("delete", "k")[0] == 0
     command_line.answer = False
     assert command_line.run("delete", "k") == (1, b"", "")
+    sys.stderr.close()
 
 
 @pytest.mark.process

@@ -10,7 +10,7 @@ from pathlib import Path
 
 import pytest
 
-pytestmark = [pytest.mark.slow, pytest.mark.shim]
+pytestmark = pytest.mark.shim
 
 HUNT = Path(__file__).with_name("hunt.py")
 

@@ -7,7 +7,7 @@ from pathlib import Path
 import pytest
 from fuzz_flood import flood
 
-pytestmark = [pytest.mark.process, pytest.mark.slow]
+pytestmark = pytest.mark.process
 
 
 @pytest.mark.long

@@ -12,7 +12,7 @@ from pathlib import Path
 import pytest
 from hosts_network import UNSHARE, missing_requirement
 
-pytestmark = [pytest.mark.process, pytest.mark.slow, pytest.mark.hosts]
+pytestmark = [pytest.mark.process, pytest.mark.hosts]
 
 RUN = Path(__file__).parent / "run.py"
 

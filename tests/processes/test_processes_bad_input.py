@@ -45,7 +45,7 @@ from twisted_kv.state_machine.runs import Run
 from twisted_kv.transport import protocol
 from twisted_kv.transport.protocol import Hello, RowsRequest, Step, Who
 
-pytestmark = [pytest.mark.process, pytest.mark.slow]
+pytestmark = pytest.mark.process
 
 MIB = 1 << 20
 

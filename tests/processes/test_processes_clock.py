@@ -6,7 +6,7 @@ from datetime import UTC, datetime
 import pytest
 from process_harness import ProcessHarness, process_test, start_writers, stop_writers, use_sitecustomize
 
-pytestmark = [pytest.mark.process, pytest.mark.slow]
+pytestmark = pytest.mark.process
 
 HOUR = 3600.0
 ROUNDS = 8

@@ -10,7 +10,7 @@ from row_helpers import read_rows, write_rows
 from twisted_kv.state_machine.shard import KEY_SPACE
 from twisted_kv.storage.data_store import DataStore
 
-pytestmark = [pytest.mark.process, pytest.mark.slow]
+pytestmark = pytest.mark.process
 
 COMPARE_OFTEN = ("--compare-seconds", "2", "--log-bytes-max", "500")
 

@@ -24,7 +24,7 @@ from process_harness import (
 
 from twisted_kv import KVError
 
-pytestmark = [pytest.mark.process, pytest.mark.slow, pytest.mark.shim]
+pytestmark = [pytest.mark.process, pytest.mark.shim]
 
 SOURCE = Path(__file__).parent / "shim" / "disk_shim.c"
 LOG = "log.sqlite3-wal"

@@ -6,7 +6,7 @@ from random import Random
 import pytest
 from process_harness import TIMEOUT_SECONDS, ProcessHarness, process_test, start_writers, stop_writers
 
-pytestmark = [pytest.mark.process, pytest.mark.slow]
+pytestmark = pytest.mark.process
 
 
 @process_test
@@ -26,6 +26,7 @@ async def test_killed_members_at_random_instants(tmp_path):
         await stop_writers(harness, writers, running)
 
 
+@pytest.mark.quick
 @process_test
 async def test_all_servers_killed_at_once(tmp_path):
     """Hazards 19 and 30, scenario 46: the controller and all members, during writes."""

@@ -3,7 +3,7 @@
 import pytest
 from process_harness import TIMEOUT_SECONDS, ProcessHarness, process_test, start_writers, stop_writers
 
-pytestmark = [pytest.mark.process, pytest.mark.slow]
+pytestmark = pytest.mark.process
 
 
 @pytest.mark.long

@@ -62,7 +62,7 @@ from twisted_kv.transport.network import PBNetwork
 from twisted_kv.transport.protocol import ANSWERS, HELLO, STEP, Busy, Hello, NotLeading, Step, Unsettled
 from twisted_kv.transport.tls import Identity
 
-pytestmark = [pytest.mark.process, pytest.mark.slow]
+pytestmark = pytest.mark.process
 
 MIB = 1 << 20
 NO = "the user or the secret is wrong"
@@ -146,6 +146,7 @@ async def test_invalid_client_certificates_are_refused(harness):
     assert "ctl_query: this connection has neither shown a certificate nor logged in" in new_log
 
 
+@pytest.mark.filterwarnings("ignore:ssl.TLSVersion.TLSv1:DeprecationWarning")
 @process_test
 async def test_plaintext_and_old_tls_versions_are_refused(harness):
     """A Clerk with a plaintext endpoint gets an error that names the likely cause."""
@@ -252,6 +253,7 @@ async def test_invalid_server_certificates_are_refused(harness, logged_errors):
 # ── internal calls ─────────────────────────────────────────────────────────────────────────────────
 
 
+@pytest.mark.quick
 @process_test
 async def test_internal_calls_need_a_server_certificate(harness):
     """Users, administrators, servers of other groups and of other clusters are refused."""
@@ -472,6 +474,7 @@ async def test_a_forwarded_login_is_refused(harness):
 # ── rights ─────────────────────────────────────────────────────────────────────────────────────────
 
 
+@pytest.mark.quick
 @process_test
 async def test_rights_for_keys(harness):
     """They apply to a Clerk and to the script API of any server; a removed right ends at once, also for connected

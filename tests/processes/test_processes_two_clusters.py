@@ -12,7 +12,7 @@ from twisted.internet.threads import deferToThread
 
 from twisted_kv import Unavailable
 
-pytestmark = [pytest.mark.process, pytest.mark.slow]
+pytestmark = pytest.mark.process
 
 PAGE = (Path(__file__).parents[2] / "docs" / "recovery.md").read_text()
 SECTION = PAGE.partition("## Another cluster's group was joined")[2].partition("\n## ")[0]

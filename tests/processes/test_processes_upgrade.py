@@ -48,7 +48,7 @@ def rename(source, target, rename=os.rename):
 os.rename = rename
 """
 
-pytestmark = [pytest.mark.process, pytest.mark.slow, pytest.mark.long]
+pytestmark = [pytest.mark.process, pytest.mark.long]
 
 
 def use_version(monkeypatch, path):

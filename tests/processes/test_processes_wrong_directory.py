@@ -17,7 +17,7 @@ from process_harness import (
 
 from twisted_kv import KVError
 
-pytestmark = [pytest.mark.process, pytest.mark.slow]
+pytestmark = pytest.mark.process
 
 
 def wipe(child):

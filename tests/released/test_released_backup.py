@@ -12,6 +12,7 @@ from released_servers import run_commands, served
 KEYS = json.loads((HERE / "backup.json").read_text())
 
 
+@pytest.mark.quick
 @pytest.mark.process
 def test_a_released_backup_is_restored(tmp_path: Path) -> None:
     """One of its files ends in an empty line: the released version wrote one after a value of 262,144 characters."""

@@ -46,6 +46,7 @@ def test_the_directories_have_a_checkpoint_and_entries_behind_it() -> None:
     assert {"serving", "handing", "pulling"} <= phases
 
 
+@pytest.mark.quick
 @pytest.mark.parametrize("name", OPTIONS)
 def test_a_released_node_is_served_and_written_to(name: str, tmp_path: Path) -> None:
     listed = STORES[name]["cluster"]

@@ -11,7 +11,7 @@ from cluster_harness import ClusterHarness
 sys.path.insert(0, str(Path(__file__).parents[1] / "consensus"))
 
 
-@pytest.fixture(params=["raft", pytest.param("paxos", marks=pytest.mark.slow)])
+@pytest.fixture(params=["raft", "paxos"])
 def consensus(request: pytest.FixtureRequest) -> str:
     """The core of all servers, as in ``--consensus``. A test with this fixture runs once with each core."""
     name: str = request.param

@@ -85,6 +85,7 @@ def test_persist_partition_3a(tmp_path: Path, consensus: str) -> None:
     generic(tmp_path, consensus, Workload(clients=5, servers=5, crash=True, partitions=True, seconds=3.0))
 
 
+@pytest.mark.quick
 def test_persist_partition_unreliable_3a(tmp_path: Path, consensus: str) -> None:
     """Fails if a follower commits every entry that it receives."""
     generic(
@@ -92,7 +93,7 @@ def test_persist_partition_unreliable_3a(tmp_path: Path, consensus: str) -> None
     )
 
 
-@pytest.mark.parametrize("consensus", ["raft", pytest.param("paxos", marks=[pytest.mark.slow, pytest.mark.long])])
+@pytest.mark.parametrize("consensus", ["raft", pytest.param("paxos", marks=pytest.mark.long)])
 def test_persist_partition_unreliable_linearizable_3a(tmp_path: Path, consensus: str) -> None:
     """Fifteen clients, seven servers, shared keys.
 
@@ -127,6 +128,7 @@ def test_speed(tmp_path: Path, log_bytes_max: int, consensus: str) -> None:
     lab.run_checked(scenario)
 
 
+@pytest.mark.quick
 def test_unreliable_one_key_3a(tmp_path: Path, consensus: str) -> None:
     """Five clients append ten tokens each to one key: each token is stored once, those of one client in order.
 
@@ -156,6 +158,7 @@ async def append_all(lab: KvLab, key: str, tokens: list[str]) -> None:
         await lab.recorded(clerk, "append", key, token)
 
 
+@pytest.mark.quick
 def test_one_partition_3a(tmp_path: Path, consensus: str) -> None:
     """A majority makes progress, a minority none, and its calls complete after the partition heals.
 

@@ -32,7 +32,6 @@ def scenario_name(test: Callable[..., Any]) -> str:
 
 
 @pytest.mark.long
-@pytest.mark.slow
 @pytest.mark.parametrize("test", SCENARIOS, ids=scenario_name)
 @pytest_twisted.ensureDeferred
 async def test_over_sockets(test: Any, tmp_path: Path) -> None:
@@ -41,7 +40,6 @@ async def test_over_sockets(test: Any, tmp_path: Path) -> None:
 
 
 @pytest.mark.long
-@pytest.mark.slow
 @pytest.mark.parametrize("test", PAXOS_SCENARIOS, ids=scenario_name)
 @pytest_twisted.ensureDeferred
 async def test_paxos_over_sockets(test: Any, tmp_path: Path) -> None:

@@ -20,8 +20,6 @@ from twisted.internet.defer import ensureDeferred
 
 from twisted_kv.simulation.world import between, one_of
 
-pytestmark = pytest.mark.slow
-
 PAXOS = "paxos"
 ROUNDS = 20
 CLIENTS = 15

@@ -163,7 +163,6 @@ async def repeated_crash(lab, call):
     return counts
 
 
-@pytest.mark.slow
 @pair_test(3, 2000)
 async def test_repeated_crash(lab):
     values = ["", ""]
@@ -176,7 +175,6 @@ async def test_repeated_crash(lab):
     await check(lab, lab.clerk(), **{"0": values[0], "1": values[1]})
 
 
-@pytest.mark.slow
 @pair_test(3, 2000)
 async def test_repeated_crash_unreliable(lab):
     lab.set_unreliable(True)

@@ -101,6 +101,7 @@ def clients_without_cluster_name() -> Iterator[None]:
         Clerk.cluster = ""  # for the clerks created in the meantime
 
 
+@pytest.mark.quick
 @simulated()
 async def test_join_leave(lab: LabCluster) -> None:
     """All keys are correct after a join, after the source group leaves, and after it stops. No snapshot was written.
@@ -403,6 +404,7 @@ async def test_challenge1_delete(lab: LabCluster) -> None:
     await check_all(clerk, values)
 
 
+@pytest.mark.quick
 @simulated(log_bytes_max=100)
 async def test_challenge2_unaffected(lab: LabCluster) -> None:
     """Group 101 serves the shards that it has, although it can never get those of group 100, which was stopped and

@@ -161,6 +161,7 @@ def test_a_node_is_killed_restarted_and_stopped(env: Env) -> None:
     assert output == ""
 
 
+@pytest.mark.quick
 def test_a_script_without_this_package(env: Env) -> None:
     """Plain Perspective Broker against any server; errors are pb.RemoteError with the documented names."""
     _, endpoint = env.node()

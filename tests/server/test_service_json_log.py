@@ -5,12 +5,14 @@ import json
 import signal
 import sys
 from collections.abc import Iterator
+from contextlib import ExitStack, closing
 from pathlib import Path
 from typing import Any
 
 import pytest
 from twisted.logger import Logger, LogLevel
 from twisted.python.failure import Failure
+from twisted.python.logfile import LogFile
 
 from twisted_kv.server.json_log import JsonLogUnsupported, format_event, json_observer
 
@@ -71,9 +73,12 @@ def test_fields_do_not_replace_the_standard_ones() -> None:
 
 
 @pytest.fixture
-def untouched_signal() -> Iterator[None]:
-    before = signal.getsignal(signal.SIGUSR1)
-    yield
+def restored_process(monkeypatch: pytest.MonkeyPatch) -> Iterator[None]:
+    """Close the log files and restore the signal handler, which a server keeps until its process ends."""
+    before, open_file = signal.getsignal(signal.SIGUSR1), LogFile.fromFullPath
+    with ExitStack() as files:
+        monkeypatch.setattr(LogFile, "fromFullPath", lambda name: files.enter_context(closing(open_file(name))))
+        yield
     signal.signal(signal.SIGUSR1, before)
 
 
@@ -85,7 +90,7 @@ def test_in_the_foreground_the_log_goes_to_standard_output(monkeypatch: pytest.M
     assert json.loads(output.getvalue())["message"] == "hello"
 
 
-@pytest.mark.usefixtures("untouched_signal")
+@pytest.mark.usefixtures("restored_process")
 @pytest.mark.parametrize("options", [{"nodaemon": 1, "logfile": "x.log"}, {"nodaemon": 0, "logfile": "x.log"}])
 def test_the_log_goes_to_the_given_file(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, options: dict[str, Any]
@@ -96,7 +101,7 @@ def test_the_log_goes_to_the_given_file(
     assert signal.getsignal(signal.SIGUSR1) not in (None, signal.SIG_DFL)
 
 
-@pytest.mark.usefixtures("untouched_signal")
+@pytest.mark.usefixtures("restored_process")
 def test_the_default_file_of_a_daemon(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.chdir(tmp_path)
     json_observer({"nodaemon": 0, "logfile": None})({"log_format": "hello"})  # type: ignore[operator]

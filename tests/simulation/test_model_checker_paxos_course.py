@@ -174,7 +174,6 @@ def test_invariant() -> None:
 
 
 @pytest.mark.long
-@pytest.mark.slow
 def test_invariant_at_random() -> None:
     """TestInvariant, with 5,000 random walks of 100 steps."""
     model = PaxosCluster({"elections": 2}, TWO_HAVE_V3, only=b"v3")

@@ -50,7 +50,6 @@ async def nothing(*_):
     return Position()
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize(
     ("mistake", "rule", "text"),
     [

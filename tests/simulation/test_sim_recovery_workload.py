@@ -16,6 +16,7 @@ def test_groups_are_recovered_under_faults(seed: int) -> None:
     assert report.figures["replaced"] > 0
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("seed", [8, 14])
 def test_groups_are_recovered_from_old_directories(seed: int) -> None:
     """With Raft, then with Paxos. Only writes are missing that the directory did not have."""

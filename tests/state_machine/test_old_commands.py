@@ -106,7 +106,6 @@ def finish_moves(groups: dict[int, Group], controllers: Any) -> None:
         pass
 
 
-@pytest.mark.slow
 @pytest.mark.long
 @pytest.mark.parametrize(("commit", "first"), [(LEVEL_4, 0), (LEVEL_5, 1_000_000)])
 def test_members_end_with_the_state_of_the_old_version(commit: str, first: int, tmp_path: Path) -> None:

@@ -45,6 +45,7 @@ def test_fewest_moves_in_all_small_clusters(before: list[int], gids: set[int]) -
     assert moves(before, rebalance(before, gids)) == fewest == fewest_moves_by_formula(before, sorted(gids))
 
 
+@pytest.mark.quick
 @given(st.lists(st.integers(0, 40), min_size=1, max_size=200), st.sets(st.integers(1, 45), min_size=1))
 @settings(max_examples=200, deadline=None)
 def test_balanced_with_the_fewest_moves(before: list[int], gids: set[int]) -> None:

@@ -117,6 +117,7 @@ async def test_refused_certificates(certificates: Certificates, tmp_path: Path, 
 
 
 @pytest.mark.parametrize("version", ["TLSv1_1", "TLSv1_2", "TLSv1_3"])
+@pytest.mark.filterwarnings("ignore:ssl.TLSVersion.TLSv1:DeprecationWarning")
 @reactor_test()
 async def test_old_tls_versions_are_refused(certificates: Certificates, version: str) -> None:
     async with TLSServer(certificates.of("node/1")) as server:
