@@ -99,7 +99,7 @@ class SimulatedRedis:
             host, random = self._host, Random(f"{self.name}/{caller}")
             endpoints = self.cluster._open_cluster.endpoints(0)
             clerk = Clerk(endpoints, host._clock, random, host._network, caller)
-            self.stores[caller] = Store(clerk, host._clock, lambda: self.now)
+            self.stores[caller] = Store(clerk, host._clock, lambda: self.now, lambda: self.store_of(""))
         return self.stores[caller]
 
     def connect(self, database: int = 0) -> Connection:

@@ -81,3 +81,62 @@ def test_a_server_that_stops_sends_no_errors_for_waiting_commands(server: Simula
     server.close()
     server.cluster.pass_time(1)
     assert not client.protocol._is_serving and not sent_at_once
+
+
+def test_a_client_that_closes_its_sending_half_gets_its_replies(client: Connection) -> None:
+    client.send("SET a 1", "GET a")
+    client.protocol.readConnectionLost()
+    assert client.replies() == ["OK", b"1"] and not client.transport.connected
+
+
+@pytest.mark.parametrize("patience", [0.0, 0.3, 5.0])
+@pytest.mark.parametrize(
+    ("database", "command"), [(1, "INCR a"), (1, "SET a 1"), (1, "MULTI,SET a 1,EXEC"), (0, "MSET a 1 b 1 c 1 d 1")]
+)
+def test_a_write_is_not_executed_after_its_client_has_given_up(
+    server: SimulatedRedis, database: int, command: str, patience: float
+) -> None:
+    """It would be executed twice if the client sent it again."""
+    cluster, gone, other = server.cluster, server.connect(database), server.connect(database)
+    gone.ask("MSET a 0 b 0 c 0 d 0")
+    cluster.kill(*cluster.groups[100], *cluster.groups[101])
+    gone.send(*command.split(","))
+    cluster.pass_time(patience)
+    gone.transport.loseConnection()
+    cluster.pass_time(0.0 if patience else 1.5)
+    cluster.restart(*cluster.dead)
+    cluster.pass_time(3)
+    assert other.ask("MGET a b c d") == [b"0"] * 4
+    assert [*server.factory.listener.clients.values()] == [other.protocol.client]
+
+
+@pytest.mark.parametrize("command", ["INCR a", "SET a 1"])
+def test_the_rest_of_a_batch_is_executed_without_a_client_that_has_given_up(
+    server: SimulatedRedis, command: str
+) -> None:
+    cluster, gone, other = server.cluster, server.connect(1), server.connect(1)
+    administrator = cluster.controller_clerk()
+    gone.ask("SET a 0")
+    groups = cluster.run(administrator.query(-1)).groups
+    cluster.run(administrator.leave([*groups]))
+    cluster.pass_time(1)
+    gone.send(command)
+    other.send("SET b 1")
+    cluster.pass_time(1)
+    gone.transport.loseConnection()
+    cluster.run(administrator.join(groups))
+    assert other.replies() == ["OK"] and other.ask("MGET a b") == [b"0", b"1"]
+
+
+def test_other_clients_get_their_replies_if_a_write_cannot_be_taken_back(server: SimulatedRedis) -> None:
+    cluster, gone, other = server.cluster, server.connect(1), server.connect(1)
+    members = [*cluster.groups[100], *cluster.groups[101]]
+    gone.ask("SET a 0")
+    cluster.pause(*members)
+    gone.send("SET a 1")
+    other.send("SET b 1")
+    cluster.pass_time(0.5)
+    gone.transport.loseConnection()
+    cluster.resume(*members)
+    assert other.replies() == ["OK"]
+    assert cluster.run(cluster.clerk().entry("{redis:1}b")).version == 1

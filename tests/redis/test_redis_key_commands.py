@@ -12,7 +12,7 @@ def test_a_key_expires_at_its_millisecond(server: SimulatedRedis, client: Connec
     server.now += 1600
     client.check(("GET k", b"1"), ("PTTL k", 0))
     server.now += 1
-    client.check(("GET k", None), ("PTTL k", -2), ("KEYS *", []), ("DEL k", 0), ("DBSIZE", 1), ("INCR k", 1))
+    client.check(("GET k", None), ("PTTL k", -2), ("KEYS *", []), ("DEL k", 0), ("DBSIZE", 0), ("INCR k", 1))
     assert client.ask("TTL k") == -1
 
 

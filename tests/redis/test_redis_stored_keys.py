@@ -10,8 +10,8 @@ from twisted_kv.redis.stored_keys import Item, from_stored, to_stored
 @given(st.sampled_from([b"", b"\0expires=5\n", b"\0expires="]), st.binary(), st.sampled_from([0, 10, 2**63 - 1]))
 def test_every_value_comes_back(start: bytes, rest: bytes, deadline: int) -> None:
     item = Item(start + rest, deadline)
-    assert from_stored(to_stored(item), 10) == item
-    assert (from_stored(to_stored(item), 11) is None) == (deadline == 10)
+    assert from_stored(to_stored(item)) == item
+    assert not item.has_expired(10) and item.has_expired(11) == (deadline == 10)
 
 
 def test_native_clients_share_the_keys(server: SimulatedRedis) -> None:

@@ -271,6 +271,9 @@ class Clerk(CoordinationCalls):
 
     def route(self, call: Call) -> None:
         """Queue the call for the group that serves its key, or keep it until there is one."""
+        if call.is_withdrawn and not call.is_outcome_unknown:
+            call.withdraw()
+            return
         if self._configuration is None:
             self.retry_later(call)
             return

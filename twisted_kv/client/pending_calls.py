@@ -97,6 +97,7 @@ class Call:
         session, sequence: ids by which servers recognise a repeated write; None and 0 until assigned, and for reads.
         in_flight: whether an attempt is in flight.
         maybe_executed: whether an attempt with these ids may have been executed, or may be later.
+        is_withdrawn: whether it ends in place of another attempt, unless it may have been executed.
         last_failure: why the last attempt failed.
         retry_after: ``retry_after`` of the last answer if a server was overloaded, else None.
         redirected: whether the call follows a hint of the previous group.
@@ -112,6 +113,7 @@ class Call:
         "deferred",
         "estimator",
         "in_flight",
+        "is_withdrawn",
         "key",
         "last_failure",
         "maybe_executed",
@@ -141,6 +143,7 @@ class Call:
         self.sequence = 0
         self.in_flight = False
         self.maybe_executed = False
+        self.is_withdrawn = False
         self.settled = False
         self.last_failure = ""
         self.retry_after: float | None = None
@@ -178,6 +181,15 @@ class Call:
             self.fail(Overloaded(text, retry_after))
         else:
             self.fail(Unavailable(text))
+
+    def withdraw(self) -> None:
+        """Fail with a definite error as soon as it is certain that the call was not executed.
+
+        A call that may have been executed continues, so that its outcome becomes known.
+        """
+        self.is_withdrawn = True
+        if not self.is_outcome_unknown:
+            self.give_up("the call was withdrawn")
 
     def clear_ids(self) -> None:
         """Remove session and sequence number. Only allowed if no attempt with them can have been executed."""
@@ -227,6 +239,11 @@ class Calls:
         call = Call(self, verb, key, value, default, deadline)
         self.pending.add(call, deadline)
         return call
+
+    def withdraw(self, deferred: Deferred[Any]) -> None:
+        """Withdraw the call that has this Deferred, if it is pending."""
+        for call in [call for call in self.pending.waiting if call.deferred is deferred]:
+            call.withdraw()
 
     def end_all(self, but: str = "") -> None:
         """End the pending calls, except those with the verb ``but``.

@@ -2,6 +2,9 @@
 
 While a client does not read its replies, its requests are received but not executed: many clients send a whole pipeline
 before they read. Redis has no error for an unknown outcome, so the connection is closed after one.
+
+A client whose timeout has passed closes its connection, and often sends the command again on a new one. So commands
+that wait for the store are cancelled when their client has given up.
 """
 
 from __future__ import annotations
@@ -9,8 +12,8 @@ from __future__ import annotations
 from collections import deque
 from typing import Any, Final
 
-from twisted.internet.defer import Deferred, ensureDeferred
-from twisted.internet.interfaces import IPushProducer
+from twisted.internet.defer import CancelledError, Deferred, ensureDeferred
+from twisted.internet.interfaces import IDelayedCall, IHalfCloseableProtocol, IPushProducer
 from twisted.internet.protocol import Factory, Protocol, connectionDone
 from twisted.internet.task import deferLater
 from twisted.python.failure import Failure
@@ -35,9 +38,13 @@ WRITE_BYTES: Final = 1 * MIB
 """After so many bytes of replies, the next ones wait until the client reads."""
 TURN_SECONDS: Final = 0.02
 """A client whose commands need not wait for the store lets others run after so long."""
+GIVEN_UP_SECONDS: Final = 0.2
+"""A client that closes its connection after it has waited so long for a reply has given up."""
+UNATTENDED_SECONDS: Final = 1.0
+"""A client that closes at once, as ``nc`` does, wants its commands executed. They may wait so long for each reply."""
 
 
-@implementer(IPushProducer)
+@implementer(IHalfCloseableProtocol, IPushProducer)
 class RedisConnection(Protocol):
     """A connection.
 
@@ -55,6 +62,10 @@ class RedisConnection(Protocol):
         self._requests: deque[Request] = deque()
         self._has_received = self._is_serving = self._is_lost = False
         self._is_reading = True
+        self._has_ended = False
+        self._serving: Deferred[None] | None = None
+        self._active_at = 0.0
+        self._giving_up: IDelayedCall | None = None
         self._writable: Deferred[None] | None = None
         self.size = 0
 
@@ -74,10 +85,29 @@ class RedisConnection(Protocol):
             self._leave()
 
     def connectionLost(self, reason: Failure = connectionDone) -> None:
-        # Commands that have arrived are still executed, as by Redis.
         self._is_lost = True
         self.resumeProducing()
+        self.readConnectionLost()
         self._count_size()
+
+    def readConnectionLost(self) -> None:
+        """The client sends no more. Commands that have arrived are still executed, unless it has given up."""
+        if not self._is_serving:
+            self._leave()
+        elif not self._has_ended:
+            self._has_ended = True
+            self._cancel_after(GIVEN_UP_SECONDS)
+
+    def writeConnectionLost(self) -> None:
+        """Not called, since the server never closes only its own half."""
+
+    def _cancel_after(self, seconds: float) -> None:
+        """Cancel the commands if the store has let them wait for so long; else look again later."""
+        clock, self._giving_up = self._listener.clock, None
+        if self._writable is not None or clock.seconds() - self._active_at < seconds:
+            self._giving_up = clock.callLater(GIVEN_UP_SECONDS, self._cancel_after, UNATTENDED_SECONDS)
+        elif self._serving is not None:
+            self._serving.cancel()
 
     def dataReceived(self, data: bytes) -> None:
         if self.client.is_leaving:
@@ -87,12 +117,13 @@ class RedisConnection(Protocol):
 
             self.client.login = self.client.certified = self._listener.access.first_login(shown_by(self.transport))
         self._has_received = True
+        self._active_at = self._listener.clock.seconds()
         self._parser.feed(data)
         if self._is_serving:
             self._count_size()
         else:
             self._is_serving = True
-            ensureDeferred(self._serve())
+            self._serving = ensureDeferred(self._serve())
 
     def pauseProducing(self) -> None:
         """The client does not read fast enough."""
@@ -104,6 +135,7 @@ class RedisConnection(Protocol):
         """The client has read everything."""
         writable, self._writable = self._writable, None
         if writable is not None:
+            self._active_at = self._listener.clock.seconds()
             writable.callback(None)
 
     def stopProducing(self) -> None:
@@ -124,11 +156,14 @@ class RedisConnection(Protocol):
             self._write(encode(RedisError(f"ERR Protocol error: {malformed}"), 2))
             self.client.is_leaving = True
         except Exception as error:
-            if not isinstance(error, KVError):
+            if not isinstance(error, (KVError, CancelledError)):
                 self._connections.logger.failure("Bug in a command of a Redis client", Failure(), event="redis_broke")
             self.client.is_leaving = True
         self._is_serving = False
-        if self.client.is_leaving:
+        if self._giving_up is not None:
+            self._giving_up.cancel()
+            self._giving_up = None
+        if self.client.is_leaving or self._has_ended:
             self._leave()
         self._count_size()
 
@@ -150,6 +185,7 @@ class RedisConnection(Protocol):
                 return
             replies = await execute_next(client, requests)
             listener.commands += len(replies)
+            self._active_at = listener.clock.seconds()
             await self._send(replies)
 
     async def _send(self, replies: list[Reply]) -> None:

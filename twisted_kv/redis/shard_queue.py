@@ -3,6 +3,9 @@
 The commands that have arrived, from all connections, run on one view (redis/view). The keys that they need are read,
 and their changes are written by one transaction. If somebody else has changed one of these keys meanwhile, all of this
 is repeated. No reply is returned before the transaction has succeeded.
+
+A key whose deadline has passed is deleted before any command sees it, on the condition that it is unchanged. Otherwise
+another server could still extend its deadline after this one has replied that it is absent.
 """
 
 from __future__ import annotations
@@ -11,14 +14,14 @@ from collections import deque
 from collections.abc import Callable, Sequence
 from typing import Any, Final
 
-from twisted.internet.defer import Deferred, DeferredList, ensureDeferred
+from twisted.internet.defer import CancelledError, Deferred, DeferredList, ensureDeferred
 from twisted.internet.interfaces import IReactorTime
 from twisted.python.failure import Failure
 
 from twisted_kv.client.clerk import Clerk
 from twisted_kv.client.transactions import check_size
 from twisted_kv.constants import CALL_TIMEOUT_SECONDS, ENTRY_BYTES_MAX
-from twisted_kv.errors import BadRequest, NotAuthorized, Unavailable, ValueTooLarge
+from twisted_kv.errors import BadRequest, NotAuthorized, OutcomeUnknown, Unavailable, ValueTooLarge
 from twisted_kv.redis.replies import RedisError, Reply, translated
 from twisted_kv.redis.shard_reads import ShardReads
 from twisted_kv.redis.stored_keys import from_stored, to_stored
@@ -56,23 +59,41 @@ class Job:
 class Replies:
     """Collects the replies of several jobs. In place of a reply there can be an exception that is no RedisError.
 
+    Args:
+        on_cancelled: called when ``done`` is cancelled. Then the jobs are not executed, unless it is too late.
+        whole: the replies of which these are a part.
+
     Attributes:
         done: fires with the list when it is complete.
         deadline: the jobs must begin before this time of the clock.
     """
 
-    def __init__(self, count: int, deadline: float) -> None:
+    def __init__(
+        self, count: int, deadline: float, on_cancelled: Callable[[], None], whole: Replies | None = None
+    ) -> None:
         self._replies: list[Reply] = [None] * count
         self._missing = count
+        self._on_cancelled = on_cancelled
+        self._whole = whole
+        self._is_cancelled = False
         self.deadline = deadline
-        self.done: Deferred[list[Reply]] = Deferred()
+        self.done: Deferred[list[Reply]] = Deferred(self._cancel)
+
+    @property
+    def is_cancelled(self) -> bool:
+        """Whether nobody waits for the replies any more."""
+        return self._is_cancelled if self._whole is None else self._whole.is_cancelled
 
     def set(self, place: int, reply: Reply) -> None:
         """Store a reply."""
         self._replies[place] = reply
         self._missing -= 1
-        if not self._missing:
+        if not self._missing and not self._is_cancelled:
             self.done.callback(self._replies)
+
+    def _cancel(self, _: Deferred[list[Reply]]) -> None:
+        self._is_cancelled = True
+        self._on_cancelled()
 
 
 _Queued = tuple[Job, Replies, int]
@@ -82,6 +103,7 @@ class ShardQueue:
     """The queue.
 
     Args:
+        own_clerk: returns a Clerk with the rights of the server; a user who may only read cannot delete expired keys.
         reads: reads entries.
         shard: its number.
         now: returns the ms since 1970.
@@ -91,6 +113,7 @@ class ShardQueue:
     def __init__(
         self,
         clerk: Clerk,
+        own_clerk: Callable[[], Clerk],
         reads: ShardReads,
         shard: int,
         clock: IReactorTime,
@@ -98,6 +121,7 @@ class ShardQueue:
         start_soon: Callable[[ShardQueue], None],
     ) -> None:
         self._clerk = clerk
+        self._own_clerk = own_clerk
         self._reads = reads
         self._shard = shard
         self._clock = clock
@@ -105,6 +129,7 @@ class ShardQueue:
         self._start_soon = start_soon
         self._waiting: deque[_Queued] = deque()
         self._batch: list[_Queued] = []
+        self._committing: Deferred[Any] | None = None
         self._jobs_max = KEYS_MAX
         self._deadline = 0.0
         self._is_running = False
@@ -127,7 +152,20 @@ class ShardQueue:
         else:
             self._take_batch(now)
             self._deadline = now + CALL_TIMEOUT_SECONDS
-            self._attempt(({}, True))
+            self._attempt(({}, True, self._now()))
+
+    def withdraw_cancelled(self) -> None:
+        """Take back a write that still waits for a leader, if some of its jobs were cancelled.
+
+        A write that may have been executed is sent again to learn its outcome, unless nobody waits for that.
+        """
+        if self._committing is not None and all(replies.is_cancelled for _, replies, _ in self._batch):
+            self._committing.cancel()
+        elif self._committing is not None and self._has_cancelled_jobs():
+            self._clerk._calls.withdraw(self._committing)
+
+    def _has_cancelled_jobs(self) -> bool:
+        return any(replies.is_cancelled for _, replies, _ in self._batch)
 
     def _take_batch(self, now: float) -> None:
         batch, waiting, keys = self._batch, self._waiting, 0
@@ -142,20 +180,22 @@ class ShardQueue:
             else:
                 replies.set(place, translated(Unavailable("earlier commands on this shard took too long")))
 
-    def _attempt(self, read: tuple[Found, bool]) -> None:
+    def _attempt(self, read: tuple[Found, bool, int]) -> None:
         """Run the batch on the keys that were read, and write its changes."""
-        found, is_snapshot = read
-        view = View(found, self._now())
+        found, is_snapshot, now = read
+        view = View(found, now)
+        self._batch = [queued for queued in self._batch if not queued[1].is_cancelled]
         try:
             results = [job.reply(view) for job, _, _ in self._batch]
             view.check_size()
             if not view.is_complete:
                 self._read_again(view)
-            elif is_snapshot and not view.changes:
+            elif not view.changes and (is_snapshot or not view.used):
                 self._on_executed(results)
             else:
                 began = self._clock.seconds()
-                self._commit(view).addCallback(self._on_committed, view, results, began).addErrback(self._on_failed)
+                self._committing = committing = self._commit(view)
+                committing.addCallback(self._on_committed, view, results, began).addErrback(self._on_failed)
         except Exception:
             self._on_failed(Failure())
 
@@ -191,7 +231,11 @@ class ShardQueue:
 
     def _on_failed(self, failure: Failure) -> None:
         error: Any = failure.value
-        if not isinstance(error, (BadRequest, NotAuthorized)):
+        if isinstance(error, (Unavailable, CancelledError)) and self._has_cancelled_jobs():
+            # Nothing of the other jobs was written, so they are tried again without the cancelled ones.
+            self._waiting.extendleft([queued for queued in reversed(self._batch) if not queued[1].is_cancelled])
+            self._end_batch()
+        elif not isinstance(error, (BadRequest, NotAuthorized)):
             # A write with an unknown outcome could take effect after later commands of its connection.
             later, self._waiting = self._waiting, deque()
             _fail(self._end_batch(), error)
@@ -206,16 +250,24 @@ class ShardQueue:
 
     def _end_batch(self) -> list[_Queued]:
         """Return the batch, and go on with the jobs that wait."""
-        batch, self._batch = self._batch, []
+        batch, self._batch, self._committing = self._batch, [], None
         self._is_running = bool(self._waiting)
         if self._is_running:
             self._start_soon(self)
         return batch
 
-    async def read(self, keys: Sequence[str]) -> tuple[Found, bool]:
-        """Return some keys, and whether they are of one moment."""
-        # Before the read: afterwards a key could count as expired whose time to live has been extended meanwhile.
+    async def read(self, keys: Sequence[str]) -> tuple[Found, bool, int]:
+        """Return some keys, whether they are of one moment, and a time at which none of them has expired."""
+        # The time of a view is before its read, so that no key expires between two commands of a MULTI.
         now = self._now()
+        while True:
+            found, is_snapshot = await self._read_stored(keys)
+            expired = {key: each for key, each in found.items() if each[1] is not None and each[1].has_expired(now)}
+            if not expired:
+                return found, is_snapshot, now
+            await self._delete_if_unchanged(expired)
+
+    async def _read_stored(self, keys: Sequence[str]) -> tuple[Found, bool]:
         fields = await self._reads.read(keys, [self._shard] * len(keys))
         if fields is not None:
             entries = [each and Entry(*each) for each in fields]
@@ -223,10 +275,20 @@ class ShardQueue:
             ended: Any = await DeferredList([self._clerk.entry(key) for key in keys], consumeErrors=True)
             entries = [result if succeeded else result.raiseException() for succeeded, result in ended]
         found = {
-            key: (0, None) if entry is None else (entry.revision, from_stored(entry.value, now))
+            key: (0, None) if entry is None else (entry.revision, from_stored(entry.value))
             for key, entry in zip(keys, entries, strict=True)
         }
         return found, fields is not None or len(keys) == 1
+
+    async def _delete_if_unchanged(self, found: Found) -> None:
+        view = View({key: (revision, None) for key, (revision, _) in found.items()}, 0)
+        for key in found:
+            view.get(key)
+            view.delete(key)
+        try:
+            await self._own_clerk()._begin(TRANSACT, view.used[0], TRANSACTIONS.encode(view.transaction()), None, None)
+        except OutcomeUnknown as error:
+            raise Unavailable(f"an expired key could not be deleted: {error.text}") from None
 
     def _count_streak(self, view: View, began: float) -> None:
         self._streak += 1

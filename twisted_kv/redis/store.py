@@ -31,15 +31,19 @@ class Store:
 
     Args:
         now: returns the ms since 1970.
+        own_store: returns the store that has the rights of the server.
 
     Attributes:
         user_count: connections that are using it; it must not be closed meanwhile.
     """
 
-    def __init__(self, clerk: Clerk, clock: IReactorTime, now: Callable[[], int]) -> None:
+    def __init__(
+        self, clerk: Clerk, clock: IReactorTime, now: Callable[[], int], own_store: Callable[[], Store]
+    ) -> None:
         self._clerk = clerk
         self._clock = clock
         self._now = now
+        self._own_store = own_store
         self._values = ShardReads(clerk, clock, reads_entries=False)
         self._entries = ShardReads(clerk, clock, reads_entries=True)
         self._queues: dict[int, ShardQueue] = {}
@@ -61,31 +65,33 @@ class Store:
     async def get_all(self, keys: Sequence[str]) -> list[Reply]:
         """Return the replies to a GET of each key of a database, as ``execute`` but faster."""
         now, count = self._now(), await self._count_shards()
-        values = await self._values.read(keys, shards_of(keys, count))
-        if values is None:
-            return await self.execute([Job(string_commands.get, (key,), (key,)) for key in keys])
-        return values_of(values, now)
+        stored = await self._values.read(keys, shards_of(keys, count))
+        values = None if stored is None else values_of(stored, now)
+        return values or await self.execute([Job(string_commands.get, (key,), (key,)) for key in keys])
 
     async def execute(self, jobs: Sequence[Job]) -> list[Reply]:
-        """Return the replies to some jobs, as in ``Replies``. Those on the same shard are executed in their order."""
+        """Return the replies to some jobs, as in ``Replies``. Those on the same shard are executed in their order.
+
+        If this is cancelled, the jobs are not executed, unless they may have reached a leader already.
+        """
         if not jobs:
             return []
         if any(job.keys for job in jobs):
             await self._count_shards()
-        replies = Replies(len(jobs), self._clock.seconds() + CALL_TIMEOUT_SECONDS)
+        replies = Replies(len(jobs), self._clock.seconds() + CALL_TIMEOUT_SECONDS, self._withdraw_cancelled)
         for place, job in enumerate(jobs):
             self._route(job, replies, place)
         return await replies.done
 
     async def read_revisions(self, keys: Sequence[str]) -> dict[str, int]:
-        """Return key → revision, as ``View.revision``; of at most KEYS_MAX keys."""
+        """Return key → revision, 0 for an absent key; of at most KEYS_MAX keys."""
         by_shard: dict[int, list[str]] = {}
         for key, shard in zip(keys, shards_of(keys, await self._count_shards()), strict=True):
             by_shard.setdefault(shard, []).append(key)
         revisions: dict[str, int] = {}
         for shard, some in by_shard.items():
-            found, _ = await self._queue_of(shard).read(some)
-            revisions |= {key: 0 if item is None else revision for key, (revision, item) in found.items()}
+            found, _, _ = await self._queue_of(shard).read(some)
+            revisions |= {key: revision for key, (revision, _) in found.items()}
         return revisions
 
     async def count(self, prefix: str) -> int:
@@ -100,8 +106,13 @@ class Store:
         if request is None:
             return [], None
         page = await self._clerk._read_page(request)
-        keys = [key for key, value in zip(page.keys, page.values, strict=True) if from_stored(value, now) is not None]
-        return keys, None if page.rest is None else page.rest[0]
+        expired = [
+            key for key, value in zip(page.keys, page.values, strict=True) if from_stored(value).has_expired(now)
+        ]
+        revisions: dict[str, int] = {}
+        for first in range(0, len(expired), KEYS_MAX):
+            revisions |= await self.read_revisions(expired[first : first + KEYS_MAX])
+        return [key for key in page.keys if revisions.get(key) != 0], None if page.rest is None else page.rest[0]
 
     async def _count_shards(self) -> int:
         shards = await self._clerk.count_shards(self._clock.seconds() + CALL_TIMEOUT_SECONDS)
@@ -113,9 +124,19 @@ class Store:
         queue = self._queues.get(shard)
         if queue is None:
             queue = self._queues[shard] = ShardQueue(
-                self._clerk, self._entries, shard, self._clock, self._now, self._start_soon
+                self._clerk,
+                lambda: self._own_store()._clerk,
+                self._entries,
+                shard,
+                self._clock,
+                self._now,
+                self._start_soon,
             )
         return queue
+
+    def _withdraw_cancelled(self) -> None:
+        for queue in self._queues.values():
+            queue.withdraw_cancelled()
 
     def _start_soon(self, queue: ShardQueue) -> None:
         """Start a queue when the reactor has read its connections once more.
@@ -164,7 +185,7 @@ class Store:
         size = width * KEYS_MAX
         lists = [words[first : first + size] for words in by_shard.values() for first in range(0, len(words), size)]
         parts = [Job(job.run, words, words[::width]) for words in lists]
-        of_parts = Replies(len(parts), replies.deadline)
+        of_parts = Replies(len(parts), replies.deadline, self._withdraw_cancelled, replies)
         of_parts.done.addCallback(_combine, job, parts).addCallback(partial(replies.set, place))
         for number, part in enumerate(parts):
             self._route(part, of_parts, number)

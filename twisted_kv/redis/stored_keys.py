@@ -5,7 +5,8 @@ keys of a database are in one shard. Those of database 0 are spread over all sha
 
 A value is text if it is valid UTF-8, else bytes. The store deletes a key up to a second after its time to live, and
 knows the remaining time only roughly, whereas Redis' clients count on milliseconds. So the value of a key that expires
-begins with a line that has its deadline, and the key counts as absent from then on.
+begins with a line that has its deadline. A command that finds a key after its deadline deletes it before it treats it
+as absent (redis/shard_queue).
 """
 
 from __future__ import annotations
@@ -32,6 +33,10 @@ class Item(msgspec.Struct, frozen=True, gc=False):
     value: bytes
     deadline: int = 0
 
+    def has_expired(self, now: int) -> bool:
+        """Return whether its deadline has passed."""
+        return 0 < self.deadline < now
+
 
 def to_stored(item: Item) -> Value:
     r"""Return the stored form of a value.
@@ -48,24 +53,26 @@ def to_stored(item: Item) -> Value:
         return value
 
 
-def from_stored(stored: Value, now: int) -> Item | None:
-    """Return a stored value; None if it has expired at this time."""
+def from_stored(stored: Value) -> Item:
+    """Return a stored value."""
     value = stored.encode() if isinstance(stored, str) else stored
     line = _DEADLINE_LINE.match(value)
-    if line is None:
-        return Item(value)
-    deadline = int(line[1])
-    return None if 0 < deadline < now else Item(value[line.end() :], deadline)
+    return Item(value) if line is None else Item(value[line.end() :], int(line[1]))
 
 
-def values_of(found: Sequence[Value | None], now: int) -> list[bytes | None]:
-    """Return the values of ``from_stored``, faster; None for a key that is absent or has expired."""
-    return [
-        stored.encode()
-        if type(stored) is str and stored[:1] != "\0"
-        else (None if stored is None or (item := from_stored(stored, now)) is None else item.value)
-        for stored in found
-    ]
+def values_of(found: Sequence[Value | None], now: int) -> list[bytes | None] | None:
+    """Return the values of ``from_stored``, faster, with None for absent keys; or None if some key has expired."""
+    values: list[bytes | None] = []
+    for stored in found:
+        if stored is None:
+            values.append(None)
+        elif type(stored) is str and stored[:1] != "\0":
+            values.append(stored.encode())
+        elif (item := from_stored(stored)).has_expired(now):
+            return None
+        else:
+            values.append(item.value)
+    return values
 
 
 def key_of(stored: str, prefix: str) -> bytes:

@@ -32,7 +32,7 @@ CHANGED: Final = -1
 """In place of the revision of a key that a command has changed."""
 
 Found = Mapping[str, tuple[int, Item | None]]
-"""Stored key → its revision (0: absent) and its value (None: absent or expired)."""
+"""Stored key → its revision (0: absent) and its value (None: absent)."""
 _ABSENT: Final = (0, None)
 
 
@@ -40,7 +40,7 @@ class View:
     """The keys of a shard. One that was not read appears absent.
 
     Attributes:
-        now: in ms since 1970.
+        now: the one time of all commands, in ms since 1970. No key that was read has expired at this time.
         changes: key → new value; None: deleted.
     """
 

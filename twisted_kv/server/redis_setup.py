@@ -95,7 +95,7 @@ class RedisSetup:
             self._refusal_counters.count,
             self._settings.requests_per_second,
         )
-        self._factory = RedisFactory(Listener(access, lambda caller: self._stores.names(caller)["store"](), reactor))
+        self._factory = RedisFactory(Listener(access, self._store_of, reactor))
         try:
             server = server_endpoint(reactor, endpoint)
             self._port = await (server if security is None else security.server_endpoint(server)).listen(self._factory)
@@ -103,11 +103,15 @@ class RedisSetup:
             raise StartRefused(f"cannot listen on --redis {endpoint}: {error}") from error
         self.log.info("Clients of Redis at {address}", event="redis_listening", address=str(self._port.getHost()))
 
+    def _store_of(self, caller: str) -> Store:
+        store: Store = self._stores.names(caller)["store"]()
+        return store
+
     def _make_store(self, caller: str) -> Store:
         from twisted_kv.redis.store import Store
 
         clerk = key_clerk(self._controllers(), self._reactor, self._network, caller, self._cluster)
-        return Store(clerk, self._reactor, lambda: time.time_ns() // 1_000_000)
+        return Store(clerk, self._reactor, lambda: time.time_ns() // 1_000_000, lambda: self._store_of(""))
 
 
 def _is_used(store: Store) -> bool:
