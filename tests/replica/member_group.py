@@ -144,7 +144,7 @@ class Group:
         for node in self.peers if started is None else started:
             self.start(node)
 
-    def start(self, node, gid=GID, path=None, joins=False):
+    def start(self, node, gid=GID, path=None, joins=False, ask_controllers=None):
         """``joins``: it waits to be added to the group."""
         self._starts += 1
         machine = WithoutTasks(GroupMachine(gid))
@@ -172,6 +172,7 @@ class Group:
             raises_level=self.raises_level,
             feature_level=0 if node in self.earlier else FEATURE_LEVEL,
             joins=joins,
+            ask_controllers=ask_controllers,
         )
         try:
             member = Member(

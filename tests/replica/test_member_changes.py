@@ -4,11 +4,13 @@ import shutil
 
 import pytest
 from changing_group import ChangingGroup
-from twisted.internet.defer import fail
+from twisted.internet.defer import fail, succeed
 
 from twisted_kv.constants import ELECTION_TICKS
-from twisted_kv.errors import StartRefused
+from twisted_kv.errors import StartRefused, Unavailable
 from twisted_kv.replica.greetings import COPIED
+from twisted_kv.state_machine.configuration import empty_configuration
+from twisted_kv.state_machine.controller_commands import CONFIGURATION_QUERIES, ConfigurationAnswer
 from twisted_kv.state_machine.members import Membership
 from twisted_kv.transport.protocol import PEER_STEP
 
@@ -250,6 +252,43 @@ def test_hazard_37_a_directory_of_another_group_is_refused(make_group):
     assert ["another group of the same gid" in failure.value.text for failure in group.failures] == [True]
     del group.members[2]
     group.initialize(1)
+
+
+@pytest.mark.parametrize("claimed_by", ["itself", "the others", None])
+def test_the_directory_with_the_claim_does_not_yield_to_other_groups(make_group, claimed_by):
+    """The others may have been started with empty directories. None: the controllers do not answer."""
+    group, other = make_group(), make_group(seed=1)
+    other.leader()
+    identities = {"itself": other.members[2].identity, "the others": "theirs"}
+    other.stop(2)
+    group.leader()
+    group.stop(2)
+
+    def ask_controllers(verb, body, seconds):
+        if claimed_by is None and not CONFIGURATION_QUERIES.decode(body).identity:  # after the check at the start
+            return fail(Unavailable("no controller answers"))
+        return succeed(ConfigurationAnswer("", empty_configuration(1), identities.get(claimed_by, "")))
+
+    group.start(2, path=other.path / "2", ask_controllers=ask_controllers)
+    group.advance(4)
+    assert len(group.failures) == (claimed_by == "the others")
+    if group.failures:
+        del group.members[2]
+
+
+def test_only_voters_can_show_that_a_directory_is_of_another_group(make_group):
+    """The group has one voter, and a server of another group is at the address of its learner."""
+    changing, other = ChangingGroup(make_group(size=1, raises_level=True)), make_group(seed=1)
+    group = changing.group
+    group.start(2, joins=True)
+    changing.change(changing.admin.add_learner(2, "e2"))
+    other.leader()
+    group.stop(2)
+    group.stop(1)
+    group.network.handlers["e2"] = other.members[2].handlers
+    group.start(1)
+    group.advance(4)
+    assert group.failures == [] and group.leader() == 1
 
 
 def test_a_new_directory_votes_only_when_it_has_the_data(changing):

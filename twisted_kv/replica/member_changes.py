@@ -19,8 +19,9 @@ from twisted.python.failure import Failure
 
 from twisted_kv.consensus.types import NOBODY, LearnerSeen, NodeID, NotLeader
 from twisted_kv.constants import TICK_SECONDS
-from twisted_kv.errors import Overloaded
+from twisted_kv.errors import KVError, Overloaded
 from twisted_kv.replica.addresses import Addresses
+from twisted_kv.replica.committed_report import READ_SECONDS
 from twisted_kv.replica.epochs import Epochs
 from twisted_kv.replica.greetings import Greetings
 from twisted_kv.replica.lost_servers import lost_endpoints
@@ -28,8 +29,9 @@ from twisted_kv.replica.member_parts import MemberParts
 from twisted_kv.replica.member_progress import MemberProgress
 from twisted_kv.replica.member_record import EXCLUDED, EXCLUDED_MESSAGE, MemberRecord
 from twisted_kv.state_machine.commands import GROUP_COMMANDS, SetMembers
+from twisted_kv.state_machine.controller_commands import CONFIGURATION_QUERIES, ConfigurationAnswer, QueryConfiguration
 from twisted_kv.state_machine.members import Members, Relation
-from twisted_kv.transport.protocol import Hello
+from twisted_kv.transport.protocol import CTL_QUERY, Hello
 
 CHECK_SECONDS: Final = 0.5
 LEADERLESS_SECONDS: Final = 1.5
@@ -37,8 +39,8 @@ LEADERLESS_SECONDS: Final = 1.5
 LOST_SECONDS: Final = 10.0
 """A recovered server greets the lost ones so often, in case they come back."""
 OTHER_GROUP: Final = (
-    "this directory belongs to another group of the same gid than its peers'. If it was begun after the loss of a "
-    "disk, move it away, and start with --join in place of --peer"
+    "this directory belongs to another group of the same gid than its peers'. Keep it until you know which of them has "
+    "the data. If the peers were started with empty directories, stop them, and start this server again"
 )
 
 
@@ -141,14 +143,28 @@ class MemberChanges:
         others = [endpoint for node, endpoint in self._parts.peers.items() if node != self._parts.node]
         answers = await gatherResults([ensureDeferred(self.ask(each)) for each in dict.fromkeys([further, *others])])
         members = self._record.members
-        groups = [hello.membership.members for hello in answers if hello is not None and hello.membership is not None]
+        voters = [hello.membership for hello in answers if hello is not None and hello.node in members.incarnations]
+        groups = [membership.members for membership in voters if membership is not None]
         foreign = Counter(group.identity for group in groups if members.relation_of(group) is Relation.OTHER)
         # A copy would miss the later reports to the controllers, and help a member that is behind to lead.
         reason = await self._greetings.find_copy([members.endpoints.get(self._parts.node, "")])
-        if 2 * max(foreign.values(), default=0) > len(members.voters):
+        if 2 * max(foreign.values(), default=0) > len(members.voters) and not await self._may_have_claim():
             reason = OTHER_GROUP
         if reason is not None and not self._stopped:
             self._stop_server(reason, {})
+
+    async def _may_have_claim(self) -> bool:
+        """Return whether the controllers may count on the data of this group. Then it yields to no other one."""
+        parts, answer = self._parts, None
+        if parts.ask_controllers is None:
+            return False
+        query = CONFIGURATION_QUERIES.encode(QueryConfiguration(-1, parts.gid, cluster=self._record.cluster))
+        with suppress(KVError):
+            answer = await parts.ask_controllers(CTL_QUERY, query, READ_SECONDS)
+        if not isinstance(answer, ConfigurationAnswer):
+            return True
+        has_left = any(member.gid == parts.gid for member in answer.configuration.former)
+        return answer.claimed_by == self._record.members.identity if answer.claimed_by else has_left
 
     def _lead(self) -> None:
         members, progress = self._record.members, self._progress()
