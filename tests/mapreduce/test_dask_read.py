@@ -17,7 +17,7 @@ from twisted_kv.dask import read
     "scheduler", ["synchronous", pytest.param("distributed", marks=[pytest.mark.long, pytest.mark.process])]
 )
 def test_all_keys_of_the_prefix_are_read(kv_store, clerk, request, scheduler):
-    stored = {f"a/{n}": str(n) if n % 2 else bytes([n]) for n in range(20)}
+    stored = {f"a/{n}": str(n) if n % 2 else bytes([n]) * 300_000 for n in range(20)}
     clerk.put_many(stored | {"b/1": ""})
     is_distributed = scheduler == "distributed"
     with request.getfixturevalue("two_workers").client() if is_distributed else dask.config.set(scheduler=scheduler):
@@ -27,6 +27,15 @@ def test_all_keys_of_the_prefix_are_read(kv_store, clerk, request, scheduler):
         clerk.put("a/1", "later")
         assert ("a/1", "later") in bag.compute()
         assert read(None, "c/", timeout=SECONDS).compute() == []
+
+
+def test_a_bag_has_the_keys_of_shards_that_were_empty_when_it_was_made(kv_store, clerk):
+    with dask.config.set(scheduler="synchronous"):
+        clerk.put_many({f"a/{n}": "" for n in range(5)})
+        bag = read(kv_store.endpoint, "a/", timeout=SECONDS)
+        assert len(bag.take(5)) == 5
+        clerk.put_many({f"a/{n}": "" for n in range(500)})
+        assert bag.count().compute() == 500
 
 
 def test_a_prefix_is_text(kv_store):

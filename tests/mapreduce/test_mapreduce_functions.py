@@ -116,8 +116,13 @@ def test_a_map_without_a_result():
 
 @pytest.mark.parametrize(
     ("result", "cause"),
-    [({1}, "it returned {1}, which is not text, bytes or JSON"), ("x" * 1001, "1001 bytes"), ("\ud800", "surrogate")],
-    ids=["set", "long", "surrogate"],
+    [
+        ({1}, "it returned {1}, which is not text, bytes or JSON"),
+        ("x" * 1001, "1001 bytes"),
+        ("\ud800", "surrogate"),
+        ({"mean": float("nan")}, "not text, bytes or JSON"),
+    ],
+    ids=["set", "long", "surrogate", "nan"],
 )
 def test_a_result_that_cannot_be_stored(result, cause):
     assert cause in error_of(identity, lambda *_: result)

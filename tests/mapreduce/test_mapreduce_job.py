@@ -60,6 +60,17 @@ def test_a_function_that_fails_changes_nothing(clerk, run_job, two_workers, step
     assert printed.count('  File "') == 2, "the call and the raise"
 
 
+@pytest.mark.process
+@pytest.mark.parametrize("functions", [(lambda *_: [], word_count.reduce), (word_count.map, lambda *_: None)])
+def test_a_job_without_results_deletes_nothing_unless_that_is_allowed(clerk, run_job, two_workers, functions):
+    clerk.put_many(BEFORE)
+    with pytest.raises(JobFailed, match="the job has no results"):
+        run_job(*functions, scheduler=two_workers.address)
+    assert dict(clerk.items()) == BEFORE
+    assert run_job(*functions, scheduler=two_workers.address, allow_empty=True).written == 0
+    assert clerk.count("out/") == 0
+
+
 @pytest.mark.long
 @pytest.mark.process
 def test_a_second_job_is_refused_while_one_runs(clerk, run_job, two_workers):

@@ -26,6 +26,8 @@ def test_a_large_shard_is_divided(clerk, store):
     stored = {"t/": "", "t/{a}/50": b"x" * 5000} | {f"t/{{a}}/{n}": "" for n in range(30)}
     clerk.put_many(stored | {"t": "", "t0": "", "s/{a}": "", "u/{a}": ""})
     found = measure(store, "t/", 128).compute(scheduler="sync")
+    assert {partition.shard for partition in found} == {*range(128)}
+    found = [partition for partition in found if partition.size]
     contents = [dict(store.items(partition)) for partition in found]
     assert sorted(item for each in contents for item in each.items()) == sorted(stored.items())
     for partition, content in zip(found, contents, strict=True):

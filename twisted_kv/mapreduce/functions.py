@@ -28,6 +28,7 @@ Bucket = tuple[int, bytes]
 
 BUCKETS_PER_TASK: Final = 8
 """Dask assigns buckets to reduce tasks by a hash; with several for each, the tasks are of similar size."""
+_JSON: Final = json.JSONEncoder(ensure_ascii=False, allow_nan=False)
 
 
 class JobFailed(KVError):
@@ -104,7 +105,7 @@ class Functions:
 
     def _to_value(self, result: Any) -> Value:
         try:
-            value = result if isinstance(result, str | bytes) else json.dumps(result, ensure_ascii=False)
+            value = result if isinstance(result, str | bytes) else _JSON.encode(result)
         except (TypeError, ValueError) as error:
             raise _Invalid(f"it returned {reprlib.repr(result)}, which is not text, bytes or JSON: {error}") from None
         refused = check_write("p", self._into, value, self._value_bytes_max)

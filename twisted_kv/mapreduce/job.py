@@ -42,6 +42,7 @@ def run(
     credentials: Credentials | None = None,
     timeout: float = CALL_TIMEOUT_SECONDS,
     progress: bool = True,
+    allow_empty: bool = False,
 ) -> Replaced:
     """Run a job over the keys that begin with ``source``, and replace those that begin with ``into`` by its results.
 
@@ -53,9 +54,10 @@ def run(
         scheduler: address of a Dask scheduler; None: start workers on this machine.
         workers: number of these; None: one for each core.
         progress: whether to show progress bars, if standard error is a terminal.
+        allow_empty: whether a job without any result may succeed, and so delete all keys of ``into``.
 
     Raises:
-        JobFailed: a function failed, or Dask could not run it.
+        JobFailed: a function failed, Dask could not run it, or there is no result.
         BadRequest: an argument is invalid, or no key begins with ``source``.
         Unavailable: another job writes into this prefix, or the store does not answer.
         OutcomeUnknown: ``into`` may be replaced in part. After all other errors it is as it was.
@@ -73,6 +75,11 @@ def run(
             with open_output(clerk, into, shards, store.outage_seconds) as output:
                 with _dask_errors(), dask_client(scheduler, workers) as client:
                     output.add(_compute(client, store, source, shards, functions, bars))
+                if not output.count() and not allow_empty:
+                    raise JobFailed(
+                        f"the job has no results, so {into!r} was left as it is: map yielded nothing, or reduce always "
+                        "returned None. If this is intended, use --allow-empty, or allow_empty=True"
+                    )
                 bar = bars.add_task("write", total=None)
                 return output.replace(lambda done, total: bars.update(bar, completed=done, total=total))
     except sqlite3.Error as error:

@@ -129,10 +129,10 @@ class Output:
             LeaseLost: the lock was lost before the first write.
             OutcomeUnknown: some keys may be replaced and others not.
         """
-        written = self._count()
+        written = self.count()
         former = self._clerk.keys(self._into, timeout=self._lease.ttl)
         self._insert("INSERT OR IGNORE", ((key, None) for key in former))
-        total = self._count()
+        total = self.count()
         done, has_begun = 0, False
 
         def on_written(keys: int) -> None:
@@ -164,7 +164,8 @@ class Output:
         rows = ((shard_of(key, self._shards), key, value) for key, value in items)
         self._results.executemany(f"{verb} INTO results VALUES (?, ?, ?)", rows)
 
-    def _count(self) -> int:
+    def count(self) -> int:
+        """Return the number of keys that were added."""
         return int(self._results.execute("SELECT count(*) FROM results").fetchone()[0])
 
     def _state(self, state: str) -> Batch:

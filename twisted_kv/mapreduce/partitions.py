@@ -110,7 +110,7 @@ def combine(partitions: Sequence[Partition], tasks: int) -> list[list[Partition]
     size = 0
     for partition in partitions:
         size += partition.size
-        if not runs or size > bytes_max:
+        if not runs or (size > bytes_max and 0 < partition.size < size):
             runs.append([])
             size = partition.size
         runs[-1].append(partition)
@@ -118,7 +118,7 @@ def combine(partitions: Sequence[Partition], tasks: int) -> list[list[Partition]
 
 
 def _divide(whole: Partition, store: Store) -> list[Partition]:
-    """Return the partitions of a shard, without gaps between them; none if it has no key with the prefix."""
+    """Return the partitions of a shard, without gaps. An empty shard has one too, since it can get keys later."""
     found: list[Partition] = []
     start, size = None, 0
     for key, value in store.items(whole):
@@ -127,7 +127,7 @@ def _divide(whole: Partition, store: Store) -> list[Partition]:
             found.append(replace(whole, start=start, end=key, size=size))
             start, size = key, 0
         size += more
-    return [*found, replace(whole, start=start, size=size)] if size else []
+    return [*found, replace(whole, start=start, size=size)]
 
 
 def _read(runs: Iterable[Sequence[Partition]], store: Store, consume: Consume) -> list[Any]:

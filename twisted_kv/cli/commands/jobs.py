@@ -29,9 +29,16 @@ EXAMPLES_DIRECTORY: Final = Path(__file__).parents[2] / "mapreduce" / "examples"
 @click.option("--into", required=True, metavar="PREFIX", help="Replace all keys that begin with it by the results.")
 @click.option("--scheduler", metavar="ADDRESS", help="Use this Dask cluster instead of workers on this machine.")
 @click.option("--workers", type=click.IntRange(1), metavar="N", help="Workers on this machine (default: one per core).")
+@click.option("--allow-empty", is_flag=True, help="Let a job without results succeed: it deletes all keys of --into.")
 @pass_connection_options
 def mapreduce_command(
-    options: ConnectionOptions, job: str, source: str, into: str, scheduler: str | None, workers: int | None
+    options: ConnectionOptions,
+    job: str,
+    source: str,
+    into: str,
+    scheduler: str | None,
+    workers: int | None,
+    allow_empty: bool,
 ) -> int:
     """Run a MapReduce job on Dask.
 
@@ -69,6 +76,7 @@ def mapreduce_command(
             into=into,
             scheduler=scheduler,
             workers=workers,
+            allow_empty=allow_empty,
             credentials=options.credentials,
             timeout=options.timeout_seconds,
         )
