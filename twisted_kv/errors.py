@@ -73,8 +73,10 @@ class Unavailable(KVError):
     retryable = True
 
 
-class Closed(KVError):
+class Closed(Unavailable):
     """The client or the watch was closed, so no call of it can succeed any more; this one did not take effect."""
+
+    retryable = False
 
 
 class Overloaded(KVError):

@@ -24,7 +24,7 @@ from twisted_kv.client.leases import Lease
 from twisted_kv.client.locks import GUARD_AFTER_SECONDS, Lock, LockRoutes, queue_prefix
 from twisted_kv.client.transactions import Delete, Get, Is, Put
 from twisted_kv.constants import VALUE_BYTES_CEILING
-from twisted_kv.errors import LeaseLost, OutcomeUnknown, Overloaded, Unavailable, by_name
+from twisted_kv.errors import Closed, LeaseLost, OutcomeUnknown, Overloaded, Unavailable, by_name
 from twisted_kv.state_machine.commands import Entry
 from twisted_kv.state_machine.key_ranges import end_of_prefix
 from twisted_kv.state_machine.operations import check_write
@@ -147,7 +147,9 @@ class JobQueue:
             except BaseException as error:
                 if job is not None:
                     job.give_back()
-                if not isinstance(error, LeaseLost | OutcomeUnknown | Overloaded | Unavailable):
+                if isinstance(error, Closed) or not isinstance(
+                    error, LeaseLost | OutcomeUnknown | Overloaded | Unavailable
+                ):
                     raise
             else:
                 return job
@@ -257,6 +259,8 @@ class JobQueue:
                     then=[Delete(value), Delete(self._key("running", job._name)), Delete(worker)],
                     otherwise=[Get(value)],
                 )
+            except Closed:
+                raise
             except (OutcomeUnknown, Overloaded, Unavailable) as error:
                 job._may_be_removed = may_be_removed or not error.definite
                 if job._lease.is_ended:

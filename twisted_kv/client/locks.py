@@ -281,8 +281,10 @@ class Lock:
         while True:
             try:
                 return (await self._read_place(lease, token)).token == token
-            except (Unavailable, Overloaded):
-                await deferLater(self._clock, GUARD_AFTER_SECONDS)
+            except KVError as error:
+                if not error.retryable:
+                    raise
+            await deferLater(self._clock, GUARD_AFTER_SECONDS)
 
     async def _read_place(self, lease: Lease, token: int) -> Place:
         key = self._key_of(lease)

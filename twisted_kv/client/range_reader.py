@@ -12,7 +12,7 @@ from twisted_kv.client.follower_pages import FollowerPages
 from twisted_kv.client.key_scans import LONG_PAGES, PAGE_BYTES, PageRequest, merge_pages
 from twisted_kv.client.leader_client import LeaderClient
 from twisted_kv.client.range_batcher import RangeBatcher
-from twisted_kv.errors import NoSuchShard, Unavailable, by_name
+from twisted_kv.errors import Closed, NoSuchShard, Unavailable, by_name
 from twisted_kv.state_machine.commands import (
     SCANS,
     Done,
@@ -196,6 +196,8 @@ class RangeReader:
 async def _try(answer: Awaitable[T]) -> T | Unavailable:
     try:
         return await answer
+    except Closed:
+        raise
     except Unavailable as error:
         return error
 

@@ -234,7 +234,7 @@ class KeyWatch:
         del self._waits[shards]
         self._is_ready = False
         if isinstance(answer, Failure):
-            if not answer.check(Unavailable):
+            if answer.check(Closed) or not answer.check(Unavailable):
                 self._fail(answer.value)
         elif answer.lost:
             self._is_outdated = True
@@ -294,6 +294,8 @@ class KeyWatch:
             try:
                 await self._prepare_once(self._clock.seconds() + PAGE_SECONDS)
                 return
+            except Closed:
+                raise
             except Unavailable:
                 if self._is_started and self._waiting is None:
                     return

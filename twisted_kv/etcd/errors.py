@@ -100,10 +100,10 @@ def translated(error: KVError) -> EtcdError:
     """
     if isinstance(error, OutcomeUnknown):
         return EtcdError(DEADLINE, "context deadline exceeded")
-    if isinstance(error, Unavailable | Overloaded):
-        return EtcdError(*TIMED_OUT)
     if isinstance(error, Closed):
         return EtcdError(*STOPPED)
+    if isinstance(error, Unavailable | Overloaded):
+        return EtcdError(*TIMED_OUT)
     if isinstance(error, NotAuthorized):
         return EtcdError(*PERMISSION_DENIED)
     if isinstance(error, LeaseLost):
