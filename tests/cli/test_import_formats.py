@@ -2,12 +2,16 @@
 
 from __future__ import annotations
 
+import csv
 import io
 import json
+from contextlib import suppress
 from pathlib import Path
 from typing import Any
 
 import pytest
+from hypothesis import given
+from hypothesis import strategies as st
 
 from twisted_kv.cli import import_formats
 from twisted_kv.cli.import_formats import BadEntry, EntryReader, read_lines
@@ -132,11 +136,17 @@ def test_the_first_line_may_be_indented() -> None:
         ),
         (b'[{"key": "a", "value": "b"}, "c"]', 'entry 2: it is a text, not an object with "key" and "value"'),
         (b'{"key": "a", "value": "b"}\nnull', 'line 2: it is null, not an object with "key" and "value"'),
-        (b'"port","8080"\n', "line 1: not JSON; if it is CSV of redis-cli"),
-        (b"key,value\nport,8080\n", "line 1: not JSON; if it is CSV: sqlite-utils memory"),
-        (b'{"key" "a"}', "line 1: not JSON (Expecting ':' delimiter at line 1, character 8)"),
+        (b'"port","8080"\n', "header key,value; if it is CSV of redis-cli"),
+        (b"name,number\nport,8080\n", "line 1: neither a JSON line such as"),
+        (b"key,value,note\n", 'line 1: the columns are "key", "value" and "ttl", each once: remove "note"'),
+        (b'key,value\na,"b\nc"\n\nd,e,f\n', "line 5: the row has more cells than the header"),
+        (b'key,value\na,"b\nc,d\n', "line 2: not CSV (unexpected end of data)"),
+        (b"key,value\na\n", 'line 2: no "value"'),
+        (b"key;value;ttl\na;b;1,5\n", 'line 2: "ttl" is "1,5", not the seconds'),
+        (b"key,value\na,gr\xfc\n", "line 2: the byte 0xfc is not UTF-8"),
+        (b'{"key" "a"}', "line 1: not JSON (Expecting ':' delimiter at character 8)"),
         (b'{"key": "a",\n"value" "b"}', "entry 1: not JSON (Expecting ':' delimiter at line 2, character 9)"),
-        (b"9" * 5000, "line 1: not JSON; a line is"),
+        (b"9" * 5000, "line 1: neither a JSON line"),
         (b"[" * 100_000, "line 1: not JSON (nested too deeply)"),
         (b"[\n" + b"9" * 5000 + b"]", "entry 1: not JSON ("),
         (b'{"key":"/w==","create_revision":2,"mod_revision":2,"version":1}', r"line 1: the key b'\xff' is not UTF-8"),
@@ -210,6 +220,40 @@ def test_a_large_export_is_refused_with_advice(monkeypatch: pytest.MonkeyPatch) 
     )
 
 
-def test_the_document_has_the_recommended_commands() -> None:
-    for name, advice in (("redis.md", import_formats._REDIS_ADVICE), ("etcd.md", import_formats._CSV_ADVICE)):
-        assert advice in (Path(__file__).parents[2] / "docs" / name).read_text().replace(r"\|", "|")
+def test_the_document_has_the_recommended_command() -> None:
+    assert import_formats._REDIS_ADVICE in (Path(__file__).parents[2] / "docs" / "redis.md").read_text()
+
+
+@given(
+    st.dictionaries(st.text("ab,; \"'", min_size=1).filter(str.strip), st.text("a,;|\t \"'\r\nü{}")),
+    st.sampled_from(",;\t|"),
+    st.sampled_from([csv.QUOTE_MINIMAL, csv.QUOTE_ALL]),
+    st.sampled_from(["utf-8", "utf-8-sig", "utf-16"]),
+)
+def test_csv_is_read_as_it_was_written(pairs: dict[str, str], delimiter: str, quoting: Any, encoding: str) -> None:
+    text = io.StringIO()
+    csv.writer(text, delimiter=delimiter, quoting=quoting).writerows([("key", "value"), *pairs.items()])
+    assert read(text.getvalue().encode(encoding)) == pairs
+
+
+@given(st.text('keyvalut,;"\r\n \x001'))
+def test_any_text_below_a_header_is_read_or_refused_with_its_line(rows: str) -> None:
+    with suppress(BadEntry):
+        assert all(isinstance(value, str) for value in read(b"key,value,ttl\n" + rows.encode()).values())
+
+
+@pytest.mark.parametrize(
+    "content",
+    [
+        b'sep=;\r\nSettings;;\r\n;;\r\n VALUE ; Key ;\r\na 12" pizza;k;\r\n   \r\n;;\r\n',
+        b'key, value\rk, "a 12"" pizza"',
+        b'key\tvalue\tvalue_base64\tttl\nk\ta 12" pizza\t\t5\n',
+    ],
+)
+def test_csv_as_people_save_it(content: bytes) -> None:
+    assert read(content) == {"k": 'a 12" pizza'}
+
+
+def test_the_key_of_a_lock_in_an_old_dump_has_a_lease() -> None:
+    lines = [json.dumps({"key": key, "value": ""}) for key in ("lock/{a}/00000000000000ff", "lock/{a}/note")]
+    assert [entry.has_lease for entry in EntryReader(lines)] == [True, False]

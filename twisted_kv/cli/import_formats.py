@@ -1,7 +1,7 @@
-"""Parses the files for ``load``: JSON lines of ``dump`` and ``inspect``, and exports of etcd and Consul.
+"""Parses the files for ``load``: JSON lines of ``dump`` and ``inspect``, exports of etcd and Consul, and CSV.
 
-JSON lines are parsed one by one, so a file can have any size. An array, the single object of an export, and JSON that
-continues after its first line are read as a whole, up to ``LINE_BYTES_MAX``.
+JSON lines and CSV are parsed one by one, so a file can have any size. An array, the single object of an export, and
+JSON that continues after its first line are read as a whole, up to ``LINE_BYTES_MAX``.
 """
 
 from __future__ import annotations
@@ -9,12 +9,15 @@ from __future__ import annotations
 import base64
 import binascii
 import json
+import re
 from collections import Counter
 from collections.abc import Iterable, Iterator, Mapping
 from functools import partial
+from itertools import chain
 from typing import Any, BinaryIO, Final, NamedTuple
 
 from twisted_kv.cli.command_runner import CommandRefused, call_interruptibly
+from twisted_kv.cli.import_csv import CsvTable
 from twisted_kv.constants import KIB, MIB
 from twisted_kv.state_machine.leases import TTL_MS_MAX
 from twisted_kv.state_machine.rows import Value
@@ -33,9 +36,8 @@ _REDIS_ADVICE: Final = (
     "t[#t+1]=cjson.encode({key=k,value=redis.call('GET',k),ttl=ms>0 and ms/1000 or nil}) end end return t\" 0 "
     "| twisted-kv load -"
 )
-_CSV_ADVICE: Final = (
-    "sqlite-utils memory FILE.csv 'select key, value from t' --nl --no-detect-types | twisted-kv load -"
-)
+_KEY_OF_LOCK: Final = re.compile(r"(lock|semaphore|election)/\{[^{}]+\}/[0-9a-f]{16}")
+"""Such keys always have a lease. Dumps and backups of older versions contain them without saying so."""
 
 
 class StoredKey(NamedTuple):
@@ -86,32 +88,60 @@ class EntryReader:
 
     def __init__(self, lines: Iterable[str | bytes]) -> None:
         self._lines = lines
+        self._count = 0
         self.noun = "line"
 
     def __iter__(self) -> Iterator[KeyEntry]:
         """Iterate once; raises BadEntry."""
-        numbered = self._numbered_lines()
-        for number, line in numbered:
-            if _starts_document(line):
-                self.noun = "entry"
-                yield from _parse_document(line, numbered)
-                return
-            yield _parse_numbered(number, line)
-            break
+        lines = self._decoded_lines()
+        first = next((line for line in lines if line.strip()), None)
+        if first is None:
+            return
+        if first.lstrip()[0] not in "{[":
+            yield from self._parse_table(first, lines)
+            return
+        unmarked = (line.removeprefix("\ufeff") for line in chain([first], lines))  # files may have been joined
+        numbered = ((self._count, line.rstrip("\r\n") + "\n") for line in unmarked if line.strip())
+        if _starts_document(first):
+            self.noun = "entry"
+            yield from _parse_document(next(numbered)[1], numbered)
         for number, line in numbered:
             yield _parse_numbered(number, line)
 
-    def _numbered_lines(self) -> Iterator[tuple[int, str]]:
-        """Yield number and text of the lines that are not empty."""
-        number = 0
+    def _decoded_lines(self) -> Iterator[str]:
         try:
-            for number, line in enumerate(self._lines, 1):
+            for line in self._lines:
                 text = line if isinstance(line, str) else line.decode("utf-8", "surrogateescape")
-                text = text.removeprefix("\ufeff")
-                if text and not text.isspace():
-                    yield number, text
+                self._count += 1
+                yield text.removeprefix("\ufeff") if self._count == 1 else text
         except ValueError as error:
-            raise BadEntry(number + 1, str(error)) from None
+            raise BadEntry(self._count + 1, str(error)) from None
+
+    def _parse_table(self, first: str, lines: Iterator[str]) -> Iterator[KeyEntry]:
+        number = self._count
+        try:
+            table = CsvTable.find(chain([first], lines))
+        except ValueError as error:
+            raise error if isinstance(error, BadEntry) else BadEntry(1, str(error)) from None
+        if table is None:
+            raise BadEntry(number, _unknown_format_text(first))
+        number = self._count + 1
+        try:
+            for fields in table:
+                if (byte := first_invalid_byte("".join(map(str, fields.values())))) is not None:
+                    raise ValueError(not_utf8_message(byte))
+                yield KeyEntry(number + table.lines_read, *_parse_own_entry(fields))
+        except ValueError as error:
+            raise BadEntry(number + table.lines_read, str(error)) from None
+
+
+def _unknown_format_text(line: str) -> str:
+    if (byte := first_invalid_byte(line)) is not None:
+        return not_utf8_message(byte)
+    text = 'neither a JSON line such as {"key": "a key", "value": "a text"}, nor CSV with the header key,value'
+    if line[:1] == '"':
+        return f"{text}; if it is CSV of redis-cli, which does not tell keys from values: {_REDIS_ADVICE}"
+    return text
 
 
 def read_lines(file: BinaryIO) -> Iterator[str]:
@@ -233,7 +263,7 @@ def _parse_own_entry(fields: Any) -> StoredKey:
     ttl = _parse_ttl(fields.get("ttl"))
     given = fields.keys() - {"key", "ttl"}
     if given == {"value"}:
-        return StoredKey(fields["key"], fields["value"], ttl)
+        return StoredKey(fields["key"], fields["value"], ttl, _KEY_OF_LOCK.fullmatch(fields["key"]) is not None)
     if given == {"value_base64"}:
         return StoredKey(fields["key"], _decode_base64(fields, "value_base64"), ttl)
     if not given & {"value", "value_base64"}:
@@ -374,14 +404,11 @@ def _parse_json(line: str) -> Any:
 def _json_error_text(text: str, error: ValueError | RecursionError) -> str:
     if isinstance(error, RecursionError):
         return "not JSON (nested too deeply)"
-    if text[:1] == '"':
-        return f"not JSON; if it is CSV of redis-cli, which does not tell keys from values: {_REDIS_ADVICE}"
-    if "," in text and text[:1] not in ("{", "["):
-        return f"not JSON; if it is CSV: {_CSV_ADVICE}"
     if text[:1] not in ("{", "["):
         return 'not JSON; a line is {"key": "a key", "value": "a text"}'
     if isinstance(error, json.JSONDecodeError):
-        return f"not JSON ({error.msg} at line {error.lineno}, character {error.colno})"
+        line = f"line {error.lineno}, " if "\n" in text else ""
+        return f"not JSON ({error.msg} at {line}character {error.colno})"
     return f"not JSON ({error})"
 
 

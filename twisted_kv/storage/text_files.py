@@ -126,7 +126,7 @@ _SHOWN_MAX: Final = 80
 
 
 def open_lines(file: BinaryIO) -> io.TextIOWrapper:
-    r"""Return a reader of the lines of a file or pipe, decoded as they come and ended by ``\n`` alone.
+    """Return a reader of the lines of a file or pipe, decoded as they come, each with its own line end.
 
     A byte that is not UTF-8 comes as a lone surrogate, which ``first_invalid_byte`` finds, so that the lines before it
     can be used. In UTF-16, reading fails with UnicodeDecodeError.
@@ -138,7 +138,7 @@ def open_lines(file: BinaryIO) -> io.TextIOWrapper:
     encoding = _encoding_of(head)
     errors = "surrogateescape" if encoding.startswith("utf-8") else "strict"
     raw: Any = _WithHead(head, file)
-    return io.TextIOWrapper(io.BufferedReader(raw), encoding, errors, newline=None)
+    return io.TextIOWrapper(io.BufferedReader(raw), encoding, errors, newline="")
 
 
 def first_invalid_byte(line: str) -> int | None:

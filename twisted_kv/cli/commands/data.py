@@ -274,14 +274,15 @@ def transact(options: ConnectionOptions, file: BinaryIO) -> int:
 @click.argument("file", type=FileParameter("rb"))
 @pass_connection_options
 def load_command(options: ConnectionOptions, file: BinaryIO) -> int:
-    """Store the keys of a file of JSON lines.
+    """Store the keys of a file of JSON lines, CSV or TSV.
 
     Each line is {"key": ..., "value": ...}, or has "value_base64" for bytes; "ttl" are the seconds until the key
-    expires. Exports of etcd and Consul also work. Keys with a lease, such as locks, are left out. If FILE is -,
-    standard input is read.
+    expires. CSV and TSV have a header with the same names. Exports of etcd and Consul also work. Keys with a lease,
+    such as locks, are left out. If FILE is -, standard input is read.
 
     \b
     twisted-kv load backup.jsonl
+    twisted-kv load settings.csv
     etcdctl get --prefix "" -w json | twisted-kv load -
     consul kv export | twisted-kv load -
     """
@@ -289,6 +290,8 @@ def load_command(options: ConnectionOptions, file: BinaryIO) -> int:
     async def work(clerk: Any) -> int:
         with render.progress_bar("loading", None) as on_progress:
             found = await import_export.load(clerk, read_lines(file), options.timeout_seconds, on_progress)
+        if not any(found):
+            write_error("the input has no keys; if it comes from another program, that one may have failed")
         if options.as_json:
             render.write_json({"loaded": found.copied, "leased": found.leased})
         else:
