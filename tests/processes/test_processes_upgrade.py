@@ -11,6 +11,7 @@ import subprocess
 import sys
 from contextlib import closing
 from pathlib import Path
+from tempfile import TemporaryDirectory
 
 import pytest
 from old_versions import FIRST_RELEASE, LEVEL_4, LEVEL_5, ROOT, extract
@@ -57,7 +58,7 @@ def use_version(monkeypatch, path):
 
 
 async def run_old_command(harness, package, *words):
-    """Run ``twisted-kv`` of an older version; return its output."""
+    """Run ``twisted-kv`` of the version in this directory; return its output."""
     [endpoint, *_] = harness.cluster.controller_endpoints
     command = [sys.executable, "-m", "twisted_kv.admin", "-c", endpoint, "--timeout", "60", *words]
     options = {"env": {**os.environ, "PYTHONPATH": str(package)}, "text": True, "timeout": TIMEOUT_SECONDS}
@@ -271,3 +272,41 @@ async def test_a_group_with_a_replaced_server_and_a_copy_is_upgraded(consensus, 
         await harness.kill(servers[0])
         await harness.clerk.append("key", "s", timeout=TIMEOUT_SECONDS)
         assert await harness.clerk.get("key", timeout=TIMEOUT_SECONDS) == "values"
+
+
+@pytest.mark.parametrize(("commit", "ttl"), [(FIRST_RELEASE, ()), (LEVEL_4, ()), (LEVEL_4, ("--ttl", "1000"))])
+@process_test
+async def test_the_backup_before_an_upgrade_leads_back_to_the_old_version(commit, ttl, tmp_path, monkeypatch):
+    """The new command takes it. Either command restores it, but the old one knows no times to live in backups."""
+    monkeypatch.chdir(tmp_path)
+    old, backup = extract(commit, tmp_path / "old"), str(tmp_path / "backup")
+    use_version(monkeypatch, old)
+    for restorer in (None, ROOT) if ttl else (None, ROOT, old):
+        with TemporaryDirectory(dir=tmp_path) as path:
+            async with ProcessHarness(Path(path), controllers=1, gids=(100,)) as harness:
+                await harness.join(100)
+                if restorer is None:
+                    await run_old_command(harness, ROOT, "put", "k", "v", *ttl)
+                    await run_old_command(harness, ROOT, "backup", backup)
+                else:
+                    await run_old_command(harness, restorer, "restore", backup)
+                    assert (await run_old_command(harness, ROOT, "get", "k")).strip() == "v"
+
+
+@process_test
+async def test_a_lock_in_an_old_backup_is_free_after_a_restore(tmp_path, monkeypatch):
+    monkeypatch.chdir(tmp_path)
+    old, backup = extract(LEVEL_4, tmp_path / "old"), str(tmp_path / "backup")
+    for package in (old, ROOT):
+        use_version(monkeypatch, package)
+        with TemporaryDirectory(dir=tmp_path) as path:
+            async with ProcessHarness(Path(path), controllers=1, gids=(100,)) as harness:
+                await harness.join(100)
+                if package == old:
+                    async with harness.clerk.lock("deploy", ttl=100):
+                        await run_old_command(harness, old, "backup", backup)
+                else:
+                    assert "1 keys with a lease were left out" in await run_old_command(
+                        harness, ROOT, "restore", backup
+                    )
+                    await harness.clerk.lock("deploy", wait=0).acquire()

@@ -23,8 +23,8 @@ from twisted.internet.task import Cooperator, TaskFinished, deferLater
 
 from twisted_kv.cli import render
 from twisted_kv.cli.backup_directory import Archive, ArchiveWriter, Manifest, ShardEntry, ShardFile, make_manifest
-from twisted_kv.cli.backup_sources import FoundCopy, is_complete, parse_copy, select_copies
-from twisted_kv.cli.command_runner import CommandRefused, Status, wait_for_all
+from twisted_kv.cli.backup_sources import FoundCopy, is_complete, is_of_old_server, parse_copy, select_copies
+from twisted_kv.cli.command_runner import CommandRefused, Status, wait_for_all, write_error
 from twisted_kv.cli.import_export import leased_text
 from twisted_kv.cli.options import ConnectionOptions, PathParameter, pass_connection_options, with_network
 from twisted_kv.client.cluster_vote import query_newest
@@ -90,6 +90,9 @@ class Backup:
         archive: an empty one.
         seconds: timeout of each call, and how long to continue without progress.
         on_progress: called with the number of finished shards.
+
+    Attributes:
+        has_old_servers: whether a group runs a version that restores only backups of format 1.
     """
 
     def __init__(
@@ -111,6 +114,8 @@ class Backup:
         self._on_progress = on_progress
         self._cluster = ""
         self._finished: dict[int, ShardEntry] = {}
+        self._has_ttl = False
+        self.has_old_servers = False
 
     async def take(self, now: Callable[[], str]) -> Manifest:
         """Take the backup. If it fails, its files are deleted.
@@ -141,6 +146,8 @@ class Backup:
             "groups": {str(gid): list(endpoints) for gid, endpoints in configuration.groups.items()},
         }
         manifest = make_manifest(begun, now(), self._cluster, plain, list(self._finished.values()))
+        if self.has_old_servers and not self._has_ttl:
+            manifest = manifest.in_format_1()
         await self._run_in_steps(Archive(self._archive.directory, manifest).verify())
         self._archive.finish(manifest)
         return manifest
@@ -207,6 +214,7 @@ class Backup:
         for shard, copy in chosen.items():
             snapshot = by_number[copy.snapshot]
             part = await self._apply_ends(snapshot.files.pop((shard, copy.num)), shard)
+            self._has_ttl |= part.has_ttl
             sums = (part.keys, part.bytes, format_hash(part.content))
             file = self._archive.commit_file(part, shard)
             facts = ShardEntry(
@@ -282,6 +290,7 @@ class Backup:
         self, snapshot: _GroupSnapshot, shard: int, row_value: Any, missing: Collection[int]
     ) -> ShardFile | None:
         copy = parse_copy(shard, row_value, snapshot.number)
+        self.has_old_servers |= is_of_old_server(row_value)
         if shard not in missing:
             return None
         snapshot.copies.append(copy)
@@ -392,6 +401,11 @@ def backup_command(options: ConnectionOptions, directory: Path) -> int:
             taking = Backup(network, reactor, Random(), endpoints, archive, options.timeout_seconds, on_progress)
             manifest = await taking.take(utc_time)
         write_manifest(manifest, options.as_json)
+        if taking.has_old_servers and manifest.format > 1:
+            write_error(
+                "the twisted-kv command of the servers' version cannot restore this backup, because keys in it expire: "
+                "to go back to that version, restore the backup into its servers with this command"
+            )
         return Status.DONE
 
     return with_network(options, work)

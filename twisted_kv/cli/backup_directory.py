@@ -31,6 +31,7 @@ from twisted_kv.state_machine.rows import Value
 
 FORMAT: Final = 2
 """Backups of format 1 have keys without times to live, also those that had a lease, and no revisions."""
+_NOT_IN_FORMAT_1: Final = ("leased", "revision")
 MANIFEST: Final = "manifest.json"
 TEMPORARY_SUFFIX: Final = ".new"
 _BUFFER_BYTES: Final = 256 * KIB
@@ -97,7 +98,19 @@ class Manifest(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
 
     def with_digest(self) -> Manifest:
         """Return the manifest with its digest."""
-        return msgspec.structs.replace(self, digest=_digest_of(msgspec.to_builtins(self)))
+        return msgspec.structs.replace(self, digest=_digest_of(self.stored_fields()))
+
+    def in_format_1(self) -> Manifest:
+        """Return the manifest that older versions read. No key of the backup may have a time to live."""
+        return msgspec.structs.replace(self, format=1).with_digest()
+
+    def stored_fields(self) -> dict[str, Any]:
+        """Return the fields that its format has."""
+        fields: dict[str, Any] = msgspec.to_builtins(self)
+        for each in (fields, *fields["shards"]) if self.format == 1 else ():
+            for name in _NOT_IN_FORMAT_1:
+                del each[name]
+        return fields
 
 
 def _digest_of(fields: dict[str, Any]) -> str:
@@ -176,7 +189,7 @@ class ArchiveWriter:
         unfinished = self.directory / (MANIFEST + TEMPORARY_SUFFIX)
         self._created += [unfinished, self.directory / MANIFEST]
         with open(_create_file(unfinished), "wb") as file:
-            file.write(msgspec.json.format(msgspec.json.encode(manifest), indent=1) + b"\n")
+            file.write(msgspec.json.format(msgspec.json.encode(manifest.stored_fields()), indent=1) + b"\n")
             file.flush()
             os.fsync(file.fileno())
         os.rename(unfinished, self.directory / MANIFEST)
@@ -198,6 +211,7 @@ class ShardFile:
 
     Attributes:
         keys, bytes, content, leased: as in ``ShardEntry``, of the keys added so far.
+        has_ttl: whether one of them has a time to live.
         ends: when which keys expire, to be applied by ``copy_to``.
     """
 
@@ -207,6 +221,7 @@ class ShardFile:
         self.bytes = 0
         self.content = 0
         self.leased = 0
+        self.has_ttl = False
         self.ends = ExpiryTable()
         self.file_bytes = 0
         self._lines: list[str] = []
@@ -223,6 +238,7 @@ class ShardFile:
     def add(self, key: str, value: Value, ttl: float | None = None) -> None:
         """Add a key, which expires after ``ttl`` seconds; None: never."""
         line = format_line(key, value, ttl)
+        self.has_ttl |= ttl is not None
         self.keys += 1
         self.bytes += len(key.encode()) + len(value.encode() if isinstance(value, str) else value)
         self.content = (self.content + hash_item(key, value)) & MASK
@@ -342,7 +358,9 @@ class Archive:
                         stored = parse_line(line)
                         keys += 1
                         content = (content + hash_item(stored.key, stored.value)) & MASK
-                        yield stored
+                        # Later formats contain no key that had a lease.
+                        is_unleased = stored.has_lease and self.manifest.format > 1
+                        yield stored._replace(has_lease=False) if is_unleased else stored
                 hashed.read()
         except (OSError, EOFError, zlib.error, ValueError) as error:
             raise DamagedBackup(path, str(error)) from None

@@ -14,6 +14,8 @@ from __future__ import annotations
 from collections.abc import Collection, Iterable
 from typing import Final, NamedTuple
 
+import msgspec
+
 from twisted_kv.state_machine.migration import COPY_ROWS, Handing, Leaving, Parked, Pulling, Serving, State
 
 COMPLETE_STATES: Final = (Serving, Handing, Leaving, Parked)
@@ -44,6 +46,11 @@ def parse_copy(shard: int, row_value: str | bytes, snapshot: int) -> FoundCopy:
     """
     copy = COPY_ROWS.decode(row_value)
     return FoundCopy(shard, copy.num, copy.state, snapshot, copy.revision)
+
+
+def is_of_old_server(row_value: str | bytes) -> bool:
+    """Return whether such a row is from a version that restores only backups of format 1: it leaves out a field."""
+    return not msgspec.json.decode(row_value).keys() >= {"state", "revision"}
 
 
 def is_complete(state: State) -> bool:

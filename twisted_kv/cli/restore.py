@@ -22,7 +22,7 @@ from twisted.internet.task import deferLater
 from twisted_kv import Clerk
 from twisted_kv.cli import render
 from twisted_kv.cli.backup_directory import Archive, DamagedBackup, Manifest, open_archive
-from twisted_kv.cli.command_runner import CommandRefused, Status, call_interruptibly, wait_for_all
+from twisted_kv.cli.command_runner import CommandRefused, Status, call_interruptibly, wait_for_all, write_error
 from twisted_kv.cli.import_export import BYTES_IN_FLIGHT_MAX, PUTS_IN_FLIGHT_MAX, IClerk, leased_text, scan_shard
 from twisted_kv.cli.import_formats import StoredKey
 from twisted_kv.cli.options import ConnectionOptions, PathParameter, pass_connection_options, with_clerk_and_network
@@ -49,6 +49,7 @@ class RestoreCounts:
         same: already had the value of the backup.
         kept: had another value, and kept it.
         others: keys of the cluster that are not in the backup; they were not changed.
+        leased: keys of locks in a backup of format 1; they were left out, and are not counted in ``keys``.
     """
 
     keys: int = 0
@@ -57,6 +58,7 @@ class RestoreCounts:
     same: int = 0
     kept: int = 0
     others: int = 0
+    leased: int = 0
 
 
 async def restore(
@@ -111,7 +113,10 @@ def _count_keys(archive: Archive, there: dict[str, int], value_bytes_max: int) -
     """Read all files to the end, and return the numbers of keys that are equal or differ."""
     found = RestoreCounts()
     for facts in archive.manifest.shards:
-        for line, (key, value, *_) in enumerate(archive.read_shard(facts), 1):
+        for line, (key, value, _, has_lease) in enumerate(archive.read_shard(facts), 1):
+            if has_lease:
+                found.leased += 1
+                continue
             found.keys += 1
             if len(value) > value_bytes_max or (isinstance(value, str) and len(value.encode()) > value_bytes_max):
                 raise CommandRefused(
@@ -170,7 +175,7 @@ class _KeyWriter:
         size = 0
         for stored in items:
             self._processed += 1
-            if self._is_needed(stored.key, stored.value):
+            if not stored.has_lease and self._is_needed(stored.key, stored.value):
                 batch.append(stored)
                 size += len(stored.key) + len(stored.value)
                 if len(batch) >= PUTS_IN_FLIGHT_MAX or size >= BYTES_IN_FLIGHT_MAX:
@@ -213,8 +218,9 @@ def following_revision(manifest: Manifest, now: datetime) -> int:
 async def raise_revisions(clerk: Any, reactor: Any, network: Any, revision: int, timeout: float) -> None:
     """Continue the revisions of all shards from this number, where they are lower.
 
+    A group of an older version cannot do that, which is reported.
+
     Raises:
-        CommandRefused: a group has an older version.
         KVError: those of some shards may be lower.
     """
     call_leader = LeaderPool(reactor, Random(), network)
@@ -229,10 +235,9 @@ async def raise_revisions(clerk: Any, reactor: Any, network: Any, revision: int,
                 raised.update((await call_leader(member.endpoints, ADM_REVISIONS, body, timeout)).value)
             except Unavailable as error:
                 if UNKNOWN_NAME in error.text:
-                    raise CommandRefused(
-                        f"group {member.gid} runs an older version, in which the tokens of locks would go back: "
-                        "upgrade it; nothing was written"
-                    ) from None
+                    write_error(f"group {member.gid} runs an older version, in which the tokens of locks can go back")
+                    raised.update(shard for shard, gid in enumerate(configuration.shards) if gid == member.gid)
+                    continue
                 failure = Unavailable(f"group {member.gid} cannot raise its revisions: {error.text}")
         if all(shard in raised for shard, gid in enumerate(configuration.shards) if gid):
             return
@@ -270,25 +275,38 @@ def restore_command(options: ConnectionOptions, directory: Path, merge: bool, ov
             if revision := following_revision(archive.manifest, datetime.now(UTC)):
                 await raise_revisions(clerk, reactor, network, revision, options.timeout_seconds)
 
-        configuration = await clerk.configuration(timeout=options.timeout_seconds)
+        configuration = await _wait_for_a_group(clerk, reactor, options.timeout_seconds)
         with render.progress_bar("restoring keys", archive.manifest.keys) as on_progress:
             done = await restore(
                 clerk, configuration, archive, mode, options.timeout_seconds, on_progress, continue_revisions
             )
+        leased = archive.manifest.leased + done.leased
+        if archive.manifest.format == 1:
+            write_error("this backup has format 1, without times to live: none of its keys expires")
         if options.as_json:
             facts = {"from": archive.manifest.cluster, "content": archive.manifest.content}
-            render.write_json({**vars(done), **facts, "leased": archive.manifest.leased})
+            render.write_json({**vars(done), **facts, "leased": leased})
         else:
             render.write_line(
                 f"{done.keys} keys in the backup: {done.written} written ({done.replaced} replaced another value), "
                 f"{done.same} were there, {done.kept} had another value and were left"
             )
             render.write_line(f"{done.others} other keys are there, untouched")
-            if archive.manifest.leased:
-                render.write_line(leased_text(archive.manifest.leased))
+            if leased:
+                render.write_line(leased_text(leased))
         return Status.DONE
 
     return with_clerk_and_network(options, work, Clerk)
+
+
+async def _wait_for_a_group(clerk: Any, reactor: Any, timeout: float) -> Configuration:
+    """Return the first configuration with a group, or the last one within the timeout: a new kv-node joins its own."""
+    deadline = reactor.seconds() + timeout
+    while True:
+        configuration: Configuration = await clerk.configuration(timeout=timeout)
+        if any(configuration.shards) or reactor.seconds() >= deadline:
+            return configuration
+        await deferLater(reactor, RETRY_SECONDS)
 
 
 def open_backup(directory: Path) -> Archive:

@@ -300,11 +300,11 @@ TRANSITIONS: Final[Mapping[tuple[type[State], type[Event]], _Transition | None]]
 class CopyRow(msgspec.Struct, frozen=True):
     """Value of the row in which number, state and revision of a copy are stored, as JSON.
 
-    ``twisted-kv backup`` reads it too, also from servers that count no revisions.
+    ``twisted-kv backup`` reads it too, also from older servers: they count no revisions, or leave out Serving.
     """
 
     num: int
-    state: State
+    state: State = Serving()
     revision: int = 0
 
 
