@@ -139,3 +139,24 @@ def test_a_small_directory_in_memory_is_not_used(monkeypatch: pytest.MonkeyPatch
     assert real_store.memory_directory() == str(tmp_path)
     monkeypatch.setattr(real_store, "MEMORY_BYTES_MIN", 1 << 80)
     assert real_store.memory_directory() is None
+
+
+def test_a_paused_store_executes_a_write_when_it_resumes() -> None:
+    with RealStore() as store, twisted_kv.blocking.Clerk(store.endpoint, timeout=120) as clerk:
+        clerk.put("k", "a")
+        store.pause()
+        store.pause()
+        with pytest.raises(twisted_kv.OutcomeUnknown):
+            clerk.append("k", "b", timeout=0.5)
+        store.resume()
+        clerk.append("k", "c")
+        assert clerk.get("k") == "abc"
+        store.pause()
+
+
+def test_a_restarted_store_has_its_data_and_its_endpoint() -> None:
+    with RealStore() as store, twisted_kv.blocking.Clerk(store.endpoint, timeout=120) as clerk:
+        clerk.put("k", "a")
+        store.pause()
+        store.restart()
+        assert clerk.get("k") == "a"

@@ -61,7 +61,7 @@ class KVError(Exception):
 class OutcomeUnknown(KVError):
     """The write may have reached a log, but no result arrived: it took effect once or never, or will later.
 
-    Read the key, then decide. Never raised by a get.
+    Repeat it only if it is safe to repeat. Never raised by a get.
     """
 
     definite = False

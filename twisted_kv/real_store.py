@@ -43,37 +43,72 @@ class RealStore:
     def __enter__(self) -> Self:
         self._directory = tempfile.TemporaryDirectory(prefix="twisted-kv-", dir=memory_directory())
         self._failures: list[Failure] = []
-        self._running: Future[None] = Future()
-        ready: Future[str] = Future()
-        self._thread = threading.Thread(target=self._run, args=(ready,), name="kv-node", daemon=True)
-        self._thread.start()
+        self._resumed = threading.Event()
         try:
-            self.endpoint = ready.result()
+            self._start(port=0)
         except BaseException:
             self.__exit__()
             raise
         return self
 
     def __exit__(self, *_: object) -> None:
-        self._running.cancel()
-        self._thread.join()
+        self._stop()
         self._directory.cleanup()
         for failure in self._failures:
             failure.raiseException()
 
-    def _run(self, ready: Future[str]) -> None:
+    def pause(self) -> None:
+        """Let the store answer nothing until ``resume``, like a process that is suspended. Connections stay open.
+
+        Meanwhile reads fail with Unavailable at their timeouts. Writes fail with that or with OutcomeUnknown, and
+        those take effect when the store resumes.
+        """
+        if self._resumed.is_set():
+            self._resumed = resumed = threading.Event()
+            paused = threading.Event()
+
+            def wait() -> None:
+                paused.set()
+                resumed.wait()
+
+            self._loop.call_soon_threadsafe(wait)
+            paused.wait()
+
+    def resume(self) -> None:
+        """Let a paused store continue. Any thread may call this."""
+        self._resumed.set()
+
+    def restart(self) -> None:
+        """Stop the store, which closes all connections, and start it again with its data, at the same endpoint."""
+        self._stop()
+        self._start(int(self.endpoint.rpartition(":")[2]))
+
+    def _start(self, port: int) -> None:
+        self._resumed.set()
+        self._running: Future[None] = Future()
+        ready: Future[str] = Future()
+        self._thread = threading.Thread(target=self._run, args=(port, ready), name="kv-node", daemon=True)
+        self._thread.start()
+        self.endpoint = ready.result()
+
+    def _stop(self) -> None:
+        self.resume()
+        self._running.cancel()
+        self._thread.join()
+
+    def _run(self, port: int, ready: Future[str]) -> None:
         try:
-            asyncio.run(self._serve(ready))
+            asyncio.run(self._serve(port, ready))
         except BaseException as error:
             if ready.done():
                 self._failures.append(Failure(error))  # type: ignore[no-untyped-call]
             else:
                 ready.set_exception(error)
 
-    async def _serve(self, ready: Future[str]) -> None:
-        loop = asyncio.get_running_loop()
+    async def _serve(self, port: int, ready: Future[str]) -> None:
+        self._loop = loop = asyncio.get_running_loop()
         reactor = LoopReactor(loop)
-        settings = Settings("node", Path(self._directory.name, "data"), "tcp:0:interface=127.0.0.1")
+        settings = Settings("node", Path(self._directory.name, "data"), f"tcp:{port}:interface=127.0.0.1")
         server = node_server(settings, reactor, self._failures.append)
         try:
             await server.start().asFuture(loop)

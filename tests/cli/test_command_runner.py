@@ -76,9 +76,9 @@ def test_a_bug_is_reported_in_one_line(capsys: pytest.CaptureFixture[str]) -> No
 
 def test_the_line_of_an_error_has_advice() -> None:
     assert "try again" in error_line(Unavailable("no answer"))
-    assert "read, then decide" in error_line(OutcomeUnknown("no answer"))
-    assert error_line(outcome_unknown("node 2 did not answer")).count("read, then decide") == 1
-    assert error_line(outcome_unknown("node 2 did not answer")).count("once") == 1
+    assert "repeat it only if that is safe" in error_line(OutcomeUnknown("no answer"))
+    assert error_line(outcome_unknown("node 2 did not answer")).count("repeat it only if that is safe") == 1
+    assert error_line(outcome_unknown("node 2 did not answer")).count("may still") == 1
     assert error_line(KeyTooLong("5000 bytes")) == "KeyTooLong: 5000 bytes"
     assert error_line(FileNotFoundError(2, "No such file", "f")) == "f: No such file"
 

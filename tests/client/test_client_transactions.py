@@ -92,3 +92,7 @@ def test_the_error_names_the_part_if_there_are_several(parts: Any, text: str) ->
     with pytest.raises(BadRequest) as caught:
         encode_transaction(*parts, 100)
     assert caught.value.text == text
+
+
+def test_a_result_is_true_if_the_conditions_held() -> None:
+    assert Transacted(True, (), 0) and not Transacted(False, (None,), 1)

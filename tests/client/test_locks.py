@@ -433,3 +433,10 @@ def test_python_can_delete_a_lock_that_is_held(cluster: SimulatedCluster) -> Non
     coroutine.close()
     assert not waiting.called
     cluster.run(lock.release())
+
+
+def test_a_lease_that_ends_too_early_is_not_blamed_on_other_holders() -> None:
+    with SimulatedCluster(groups=1, members=1, controllers=1, shards=4) as slow:
+        slow.network(delay=(0.15, 0.15))
+        with pytest.raises(Unavailable, match=r"the lease of 0\.2 s ended before the store answered"):
+            slow.run(slow.clerk().lock("free", ttl=0.2, wait=5).acquire())

@@ -9,7 +9,9 @@ from typing import Any
 
 import twisted_kv
 from twisted_kv import errors
+from twisted_kv.asyncio import Clerk
 from twisted_kv.cli.command_runner import Status
+from twisted_kv.testing import RealStore
 
 ROOT = Path(__file__).resolve().parents[2]
 PAGE = (ROOT / "docs" / "errors.md").read_text()
@@ -43,26 +45,23 @@ def test_every_exit_status_has_a_row() -> None:
     assert documented == sorted(Status)
 
 
-class FailingClerk:
-    """Its first append fails without effect; its second one takes effect and fails."""
-
-    def __init__(self) -> None:
-        self.value = ""
-        self.errors = [(twisted_kv.Unavailable("not now"), False), (twisted_kv.OutcomeUnknown("perhaps"), True)]
-
-    async def append(self, _: str, line: str) -> None:
-        error, took_effect = self.errors.pop(0)
-        self.value += line * took_effect
-        raise error
-
-    async def get(self, _: str) -> str:
-        return self.value
-
-
-def test_the_example_appends_once() -> None:
+def test_the_example_appends_once_although_the_store_pauses(kv_store: RealStore) -> None:
     [example] = re.findall(r"^```python\n(.*?)^```$", PAGE, re.DOTALL | re.MULTILINE)
     names: dict[str, Any] = {}
     exec(example, names)
-    clerk = FailingClerk()
-    asyncio.run(names["noted"](clerk, "k", "line"))
-    assert (clerk.value, clerk.errors) == ("line", [])
+    pauses: list[float] = []
+
+    async def resume_after_two_errors(seconds: float) -> None:
+        pauses.append(seconds)
+        if len(pauses) == 2:
+            kv_store.resume()
+
+    async def main() -> Any:
+        async with Clerk(timeout=0.3) as clerk:
+            await clerk.put("log", "", timeout=120)
+            kv_store.pause()
+            await names["noted"](clerk, "log", "line;")
+            return await clerk.get("log", timeout=120)
+
+    names["sleep"] = resume_after_two_errors
+    assert asyncio.run(main()) == "line;" and len(pauses) >= 2

@@ -229,7 +229,7 @@ def write_error(line: str) -> None:
 
 
 _ADVICE: dict[type[KVError], str] = {
-    OutcomeUnknown: "it took effect once or never: read, then decide",
+    OutcomeUnknown: "it may have taken effect, or may still do so: repeat it only if that is safe",
     Unavailable: "nothing happened: try again, or wait longer with --timeout",
     Overloaded: "nothing happened: try again later",
 }

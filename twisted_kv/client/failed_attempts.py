@@ -68,4 +68,6 @@ def closed_error() -> Closed:
 
 def outcome_unknown(reason: str) -> OutcomeUnknown:
     """Return an OutcomeUnknown that says what to do."""
-    return OutcomeUnknown(f"the request took effect once or not at all ({reason}): read, then decide")
+    return OutcomeUnknown(
+        f"the request may have taken effect, or may still do so ({reason}): repeat it only if that is safe"
+    )

@@ -235,7 +235,10 @@ class Lock:
                 if has_waited:
                     await deferLater(self._clock, REPEAT_SECONDS)
                     if ends_at is not None and self._clock.seconds() >= ends_at:
-                        raise self._waited_too_long()
+                        raise Unavailable(
+                            f"could not get {self._prefix!r}, waited for {self._wait:g} s: the lease of {self.ttl:g} s "
+                            "ended before the store answered; choose a longer ttl, or try again"
+                        )
                 token, revision = await self._queue(lease, ends_at, has_waited)
             except LeaseLost:
                 # The servers were out of reach for longer than the time to live, or somebody deleted the key.

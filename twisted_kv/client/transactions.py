@@ -83,7 +83,7 @@ class Get(msgspec.Struct, frozen=True):
 
 
 class Transacted(msgspec.Struct, frozen=True):
-    """The result of a transaction.
+    """The result of a transaction. It is true if the conditions held.
 
     Attributes:
         succeeded: whether the conditions held.
@@ -94,6 +94,9 @@ class Transacted(msgspec.Struct, frozen=True):
     succeeded: bool
     results: tuple[Any, ...]
     revision: int
+
+    def __bool__(self) -> bool:
+        return self.succeeded
 
 
 AnyStep = Put | Append | Delete | Increment | Get
