@@ -1,6 +1,6 @@
 """The public names that ``twisted_kv``, ``twisted_kv.asyncio`` and ``twisted_kv.blocking`` have in common."""
 
-from twisted_kv.client.transactions import Append, Delete, Get, Increment, Is, Put, Transacted
+from twisted_kv.client.transactions import Append, Delete, Enqueue, Get, Increment, Is, Put, Transacted
 from twisted_kv.client.watched_changes import Change
 from twisted_kv.credentials import Credentials
 from twisted_kv.errors import (
@@ -33,6 +33,7 @@ __all__ = [
     "Conflict",
     "Credentials",
     "Delete",
+    "Enqueue",
     "Entry",
     "Get",
     "GroupExists",

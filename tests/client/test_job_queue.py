@@ -2,14 +2,17 @@
 
 from __future__ import annotations
 
+import gc
 from collections import Counter
 from collections.abc import Iterator
+from contextlib import suppress
+from itertools import pairwise
 from typing import Any
 
 import pytest
 from twisted.internet.defer import CancelledError, gatherResults
 
-from twisted_kv import LeaseLost, WrongType
+from twisted_kv import Enqueue, Increment, Is, LeaseLost, WrongType
 from twisted_kv.testing import SimulatedCluster
 
 
@@ -178,3 +181,65 @@ def test_a_worker_that_is_cancelled_while_it_finishes_does_not_keep_the_job(clus
     finished.cancel()
     cluster.pass_time(5)
     assert cluster.run(cluster.clerk().count("queue/{kept}/worker/")) == 0
+
+
+def test_a_job_with_an_id_is_added_once_also_after_it_was_done(cluster: SimulatedCluster) -> None:
+    queue = cluster.clerk().queue("ids")
+    cluster.run(gatherResults([queue.put("job", id=id) for id in ("a", "a", "b")]))
+    cluster.run(cluster.run(queue.next()).finish())
+    cluster.run(gatherResults([queue.put("job", id=id) for id in ("a", "b")]))
+    assert cluster.run(queue.count()) == 1
+
+
+def test_a_job_is_added_together_with_other_keys_or_not_at_all(cluster: SimulatedCluster) -> None:
+    clerk, order = cluster.clerk(), "{shop}/order/1"
+    steps = [Enqueue("shop", "ship"), Increment(order), Enqueue("shop", "bill"), Increment(order)]
+    assert cluster.run(clerk.transact([Is(order, exists=False)], steps)).results == (None, 1, None, 2)
+    assert not cluster.run(clerk.transact([Is(order, exists=False)], steps))
+    queue = clerk.queue("shop")
+    assert cluster.run(queue.count()) == 2
+    jobs = [cluster.run(queue.next()) for _ in range(2)]
+    assert {job.value for job in jobs} == {"ship", "bill"}
+
+
+def test_the_delay_grows_with_each_error(cluster: SimulatedCluster) -> None:
+    queue, times = cluster.clerk().queue("delays"), []
+
+    async def work() -> None:
+        while len(times) < 4:
+            with suppress(ValueError):
+                async with await queue.next():
+                    times.append(cluster.now)
+                    raise ValueError
+
+    cluster.run(queue.put("job"))
+    cluster.run(work())
+    assert all(least <= b - a < least + 2 for least, (a, b) in zip((1, 2, 4), pairwise(times), strict=True))
+
+
+def test_the_attempt_of_a_cancelled_worker_does_not_count(cluster: SimulatedCluster) -> None:
+    queue = cluster.clerk().queue("deployed")
+
+    async def work() -> None:
+        async with await queue.next():
+            await cluster.sleep(100)
+
+    cluster.run(queue.put("job"))
+    worker = cluster.start(work())
+    cluster.pass_time(1)
+    end([worker])
+    cancelled_at = cluster.now
+    assert cluster.run(queue.next()).attempt == 1 and cluster.now < cancelled_at + 1
+
+
+def test_a_job_is_given_back_when_the_program_drops_it_and_not_before(cluster: SimulatedCluster) -> None:
+    queue = cluster.clerk().queue("dropped", ttl=2)
+    cluster.run(queue.put("job"))
+    job = cluster.run(queue.next())
+    following = cluster.clerk().queue("dropped").next()
+    cluster.pass_time(5)
+    assert not following.called and not job.is_lost
+    del job
+    gc.collect()
+    cluster.pass_time(2)
+    assert following.called

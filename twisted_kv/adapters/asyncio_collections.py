@@ -78,15 +78,15 @@ class Job:
         """Remove the job from the queue. Raises LeaseLost if another worker may do it."""
         await to_future(self._wrapped.finish())
 
-    async def give_back(self) -> None:
-        """Let a worker do the job again, after those that wait now."""
-        await to_future(self._wrapped.give_back())
+    async def give_back(self, *, delay: float = 0.0) -> None:
+        """Let a worker do the job again, after ``delay`` seconds, and after the jobs that wait by then."""
+        await to_future(self._wrapped.give_back(delay=delay))
 
     async def __aenter__(self) -> Self:
         return self
 
-    async def __aexit__(self, *error: object) -> None:
-        await (self.finish() if error[0] is None else self.give_back())
+    async def __aexit__(self, error: type[BaseException] | None, *_: object) -> None:
+        await to_future(self._wrapped._leave(error))
 
 
 class JobQueue(AsyncIterator[Job]):
@@ -101,9 +101,9 @@ class JobQueue(AsyncIterator[Job]):
     def __init__(self, make: Callable[[], job_queue.JobQueue]) -> None:
         self._make = make
 
-    async def put(self, value: str | bytes) -> None:
-        """Add a job. The value is stored when this returns."""
-        await to_future(self._make().put(value))
+    async def put(self, value: str | bytes, *, id: str | None = None, timeout: float | None = None) -> None:
+        """Add a job, unless one with this ``id`` was added within the last 24 hours. It is stored when this returns."""
+        await to_future(self._make().put(value, id=id, timeout=timeout))
 
     async def count(self) -> int:
         """Return the number of jobs that are not done, also of those that have begun."""

@@ -87,18 +87,18 @@ class Job(OfClient):
         """Remove the job from the queue. Raises LeaseLost if another worker may do it."""
         self._ask(self._wrapped.finish)
 
-    def give_back(self) -> None:
-        """Let a worker do the job again, after those that wait now."""
-        self._do(self._wrapped.give_back)
+    def give_back(self, *, delay: float = 0.0) -> None:
+        """Let a worker do the job again, after ``delay`` seconds, and after the jobs that wait by then."""
+        self._do(lambda: self._wrapped.give_back(delay=delay))
 
     def __enter__(self) -> Self:
         return self
 
-    def __exit__(self, *error: object) -> None:
-        if error[0] is None:
+    def __exit__(self, error: type[BaseException] | None, *_: object) -> None:
+        if error is None:
             self.finish()
         else:
-            self.give_back()
+            self._do(lambda: self._wrapped._leave(error))
 
 
 class JobQueue(Iterator[Job]):
@@ -114,9 +114,9 @@ class JobQueue(Iterator[Job]):
         self._background = background
         self._make = make
 
-    def put(self, value: str | bytes) -> None:
-        """Add a job. The value is stored when this returns."""
-        self._background._call(lambda client: self._make(client).put(value))
+    def put(self, value: str | bytes, *, id: str | None = None, timeout: float | None = None) -> None:
+        """Add a job, unless one with this ``id`` was added within the last 24 hours. It is stored when this returns."""
+        self._background._call(lambda client: self._make(client).put(value, id=id, timeout=timeout))
 
     def count(self) -> int:
         """Return the number of jobs that are not done, also of those that have begun."""

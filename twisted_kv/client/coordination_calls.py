@@ -19,13 +19,11 @@ from twisted_kv.client.once import Once
 from twisted_kv.client.watch_requests import WatchRequests
 from twisted_kv.client.watches import KeyWatch
 from twisted_kv.errors import BadRequest, KVError
-from twisted_kv.interfaces import Random
 
 
 class CoordinationCalls(BulkCalls):
     """These calls."""
 
-    _random: Random
     # While a lease is renewed, its timer refers to it.
     _leases: WeakKeyDictionary[Lease, None]
     _watch_requests: WatchRequests

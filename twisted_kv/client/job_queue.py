@@ -4,7 +4,9 @@
  value/JOB      what the program has put into the queue; deleted when the job is done
  waiting/JOB    how often the job has begun; the oldest of these keys is the next job
  running/JOB    the same, while a worker does the job
- worker/JOB     ends with the lease of this worker; if it is missing, the job has to wait again
+ worker/JOB     ends with the lease of this worker, or after the delay of a failed job; then the job waits again
+ delayed/JOB    exists during this delay, so that the key above is not counted as a busy worker
+ id/ID          a job with this id was added; it expires after ID_SECONDS
 =============  =================================================================================
 
 Only one idle worker watches for new jobs: the holder of a lock, for which the others wait. So idle workers add nothing
@@ -14,17 +16,19 @@ to the cost of a job. When many jobs wait, several workers can choose the same o
 from __future__ import annotations
 
 from collections.abc import Callable, Sequence
+from contextlib import suppress
 from typing import Any, Final, Protocol, Self
+from weakref import ref
 
-from twisted.internet.defer import Deferred, ensureDeferred, fail
+from twisted.internet.defer import CancelledError, Deferred, ensureDeferred, fail
 from twisted.internet.interfaces import IReactorTime
 from twisted.internet.task import deferLater
 
-from twisted_kv.client.leases import Lease
+from twisted_kv.client.leases import RELEASE_SECONDS, Lease, to_ms
 from twisted_kv.client.locks import GUARD_AFTER_SECONDS, Lock, LockRoutes, queue_prefix
-from twisted_kv.client.transactions import Delete, Get, Is, Put
+from twisted_kv.client.transactions import Delete, Enqueue, Get, Is, Put
 from twisted_kv.constants import VALUE_BYTES_CEILING
-from twisted_kv.errors import Closed, LeaseLost, OutcomeUnknown, Overloaded, Unavailable, by_name
+from twisted_kv.errors import Closed, KVError, LeaseLost, OutcomeUnknown, Overloaded, Unavailable, WrongType, by_name
 from twisted_kv.state_machine.commands import Entry
 from twisted_kv.state_machine.key_ranges import end_of_prefix
 from twisted_kv.state_machine.operations import check_write
@@ -32,6 +36,20 @@ from twisted_kv.state_machine.transactions import READ_STEP, ByAge, Step, Transa
 
 CHOICES_MAX: Final = 64
 """Workers that want a job at the same moment choose among so many at most."""
+ID_SECONDS: Final = 24 * 3600.0
+DELAY_SECONDS_MAX: Final = 60.0
+"""After its first error a job is delayed by a second, and after each further one by twice as long, up to this."""
+_DELAY_KEYS: Final = ("worker", "delayed")
+
+
+def steps_to_add(job: Enqueue, draw_number: Callable[[int], int]) -> tuple[Put, Put]:
+    """Return the steps that add a job to its queue.
+
+    Raises:
+        WrongType, BadRequest: the name of the queue is invalid.
+    """
+    prefix, name = queue_prefix("queue", job.queue), f"{draw_number(64):016x}"
+    return Put(f"{prefix}value/{name}", job.value), Put(f"{prefix}waiting/{name}", "0")
 
 
 class QueueRoutes(LockRoutes, Protocol):
@@ -43,6 +61,8 @@ class QueueRoutes(LockRoutes, Protocol):
 
 class Job:
     """A job that this worker does: ``async with job``. At its end the job is done; after an error it waits again.
+
+    A job that the program drops without finishing it is given back.
 
     Attributes:
         value: what was put into the queue.
@@ -58,6 +78,8 @@ class Job:
         self._name = name
         self._lease = lease
         self._may_be_removed = False  # by this worker
+        job = ref(self)
+        lease.is_dropped = lambda: job() is None
 
     @property
     def is_lost(self) -> bool:
@@ -76,15 +98,44 @@ class Job:
         """
         return ensureDeferred(self._queue._finish(self))
 
-    def give_back(self) -> Deferred[None]:
-        """Let a worker do the job again, after those that wait now."""
-        return self._lease.revoke()
+    def give_back(self, *, delay: float = 0.0) -> Deferred[None]:
+        """Let a worker do the job again, after ``delay`` seconds, and after the jobs that wait by then."""
+        if not delay:
+            return self._lease.revoke()
+        try:
+            to_ms(delay)
+        except KVError:
+            return fail(WrongType(f"a delay is a number of seconds, not {delay!r}"))
+        return self._give_back_with(*[Put(self._queue._key(kind, self._name), "", ttl=delay) for kind in _DELAY_KEYS])
+
+    def _leave(self, error: type[BaseException] | None) -> Deferred[None]:
+        """Do what the end of the block does; ``error`` is the class of the exception that has ended it."""
+        if error is None:
+            return self.finish()
+        if issubclass(error, Exception) and not issubclass(error, CancelledError):
+            return self.give_back(delay=min(2.0 ** min(self.attempt - 1, 30), DELAY_SECONDS_MAX))
+        # The worker was cancelled or interrupted. That says nothing about the job, so the attempt does not count.
+        return self._give_back_with(Put(self._queue._key("running", self._name), str(self.attempt - 1)))
+
+    def _give_back_with(self, *steps: Put) -> Deferred[None]:
+        """Execute steps if this worker still has the job, then end the lease. If they fail, the job waits at once."""
+
+        async def give_back() -> None:
+            try:
+                with suppress(KVError):
+                    own = Is(self._queue._key("worker", self._name), created=self.token)
+                    await self._queue._routes.transact([own], steps, timeout=RELEASE_SECONDS)
+            finally:
+                revoked = self._lease.revoke()
+            await revoked
+
+        return self._lease.revoke() if self._lease.is_ended or self.is_lost else ensureDeferred(give_back())
 
     async def __aenter__(self) -> Self:
         return self
 
-    async def __aexit__(self, *error: object) -> None:
-        await (self.finish() if error[0] is None else self.give_back())
+    async def __aexit__(self, error: type[BaseException] | None, *_: object) -> None:
+        await self._leave(error)
 
 
 class JobQueue:
@@ -102,19 +153,28 @@ class JobQueue:
     ) -> None:
         self._routes = routes
         self._clock = clock
+        self._name = name
         self._prefix = queue_prefix("queue", name)
         self._ttl = ttl
         self._draw_number = draw_number
         self._make_turn()  # checks the time to live
 
-    def put(self, value: str | bytes) -> Deferred[None]:
-        """Add a job. The value is stored when this fires."""
+    def put(self, value: str | bytes, *, id: str | None = None, timeout: float | None = None) -> Deferred[None]:
+        """Add a job. The value is stored when this fires.
+
+        Args:
+            id: if a job with this id was added within the last 24 hours, none is added. So the call can be repeated.
+        """
         refused = check_write("p", self._prefix, value, VALUE_BYTES_CEILING)
         if refused is not None:
             return fail(by_name(refused.error, refused.text))
-        name = f"{self._draw_number(64):016x}"
-        steps = (Put(self._key("value", name), value), Put(self._key("waiting", name), "0"))
-        return self._routes.transact(then=steps).addCallback(lambda _: None)
+        if not isinstance(id, str | None):
+            return fail(WrongType(f"the id of a job is text, not {type(id).__name__}"))  # type: ignore[unreachable]
+        ids = [] if id is None else [self._key("id", id)]
+        steps = [*steps_to_add(Enqueue(self._name, value), self._draw_number)]
+        steps += [Put(key, "", ttl=ID_SECONDS) for key in ids]
+        added = self._routes.transact([Is(key, exists=False) for key in ids], steps, timeout=timeout)
+        return added.addCallback(lambda _: None)
 
     def count(self) -> Deferred[int]:
         """Fire with the number of jobs that are not done, also of those that have begun."""
@@ -180,16 +240,16 @@ class JobQueue:
 
         With one worker it is the oldest job. Several workers may want one at the same moment, so there are more.
         """
-        waiting, running, workers = (self._key(kind, "") for kind in ("waiting", "running", "worker"))
+        waiting, *counted = (self._key(kind, "") for kind in ("waiting", "running", "worker", "delayed"))
         steps = (
             Step(READ_STEP, waiting, end=end_of_prefix(waiting), by_age=ByAge(CHOICES_MAX)),
-            Step(READ_STEP, running, end=end_of_prefix(running), keys_max=0),
-            Step(READ_STEP, workers, end=end_of_prefix(workers), keys_max=0),
+            *[Step(READ_STEP, prefix, end=end_of_prefix(prefix), keys_max=0) for prefix in counted],
         )
         result = await self._routes._read_steps(self._prefix, Transaction((), steps))
-        found, (running_count, _), (worker_count, _) = result.results
+        found, (running_count, _), (worker_count, _), (delayed_count, _) = result.results
         oldest_first = sorted([Entry(*stored) for stored in found], key=lambda entry: entry.created)
-        return oldest_first[: min(CHOICES_MAX, 1 + 4 * worker_count)], running_count != worker_count, result.revision
+        choices = min(CHOICES_MAX, 1 + 4 * max(0, worker_count - delayed_count))
+        return oldest_first[:choices], running_count != worker_count, result.revision
 
     async def _begin(self, waiting: Entry) -> Job | None:
         """Take a waiting job; return None if another worker has it."""

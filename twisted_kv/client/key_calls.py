@@ -9,6 +9,7 @@ from typing import Any, Final, TypeVar
 
 from twisted.internet.defer import Deferred, ensureDeferred, fail, succeed
 
+from twisted_kv.client.job_queue import steps_to_add
 from twisted_kv.client.key_scans import KeyIterator, KeyScan, PageRequest
 from twisted_kv.client.leases import AnyLease, Lease
 from twisted_kv.client.pending_calls import ENTRY, READ, check_scan, deadline_after, plain_text
@@ -17,6 +18,7 @@ from twisted_kv.client.transactions import (
     AnyStep,
     Append,
     Delete,
+    Enqueue,
     Get,
     Is,
     Put,
@@ -25,6 +27,7 @@ from twisted_kv.client.transactions import (
     encode_transaction,
 )
 from twisted_kv.errors import Conflict, KVError, Unavailable, WrongType
+from twisted_kv.interfaces import Random
 from twisted_kv.state_machine.commands import Entry, RangePage, Scan, Scanned
 from twisted_kv.state_machine.configuration import Configuration
 from twisted_kv.state_machine.rows import Value
@@ -38,6 +41,7 @@ _SECONDS_LEFT_MIN: Final = 1e-3
 class KeyCalls(ShardCalls):
     """The calls on keys."""
 
+    _random: Random
     _value_bytes_max: int
 
     @abstractmethod
@@ -152,8 +156,8 @@ class KeyCalls(ShardCalls):
     def transact(
         self,
         when: Sequence[Is] = (),
-        then: Sequence[AnyStep] = (),
-        otherwise: Sequence[AnyStep] = (),
+        then: Sequence[AnyStep | Enqueue] = (),
+        otherwise: Sequence[AnyStep | Enqueue] = (),
         *,
         timeout: float | None = None,
     ) -> Deferred[Transacted]:
@@ -161,13 +165,26 @@ class KeyCalls(ShardCalls):
 
         Args:
             when: conditions; without any, ``then`` is executed.
-            then: steps to execute if all conditions hold: Put, Append, Delete, Increment, Get; at most 128.
+            then: steps to execute if all conditions hold: Put, Append, Delete, Increment, Get, Enqueue; at most 128.
             otherwise: steps to execute if not.
 
         All keys must be in one shard, else BadRequest: keys with the same tag, such as ``{42}/stock`` and
         ``{42}/cart``, always are. If a step is refused, the call fails and changes nothing.
         """
-        return self._transact(when, then, otherwise, timeout)
+        try:
+            when, then, otherwise = tuple(when), tuple(then), tuple(otherwise)
+        except TypeError:
+            return fail(WrongType("conditions and steps are given as lists"))
+        try:
+            first, second = ([part for step in steps for part in self._parts_of(step)] for steps in (then, otherwise))
+        except KVError as error:
+            return fail(error)
+        done = self._transact(when, first, second, timeout)
+        has_jobs = len(first) + len(second) > len(then) + len(otherwise)
+        return done.addCallback(_one_result_per_step, then, otherwise) if has_jobs else done
+
+    def _parts_of(self, step: AnyStep | Enqueue) -> Sequence[AnyStep]:
+        return steps_to_add(step, self._random.getrandbits) if isinstance(step, Enqueue) else (step,)
 
     def put_hash(self, key: str, value: Value, *, timeout: float | None = None) -> Deferred[Any]:
         """Replace a value by a hash of the old value and the argument, so that a chain of calls can be checked.
@@ -261,10 +278,6 @@ class KeyCalls(ShardCalls):
         self, when: Sequence[Is], then: Sequence[AnyStep], otherwise: Sequence[AnyStep], timeout: float | None
     ) -> Deferred[Transacted]:
         try:
-            when, then, otherwise = tuple(when), tuple(then), tuple(otherwise)
-        except TypeError:
-            return fail(WrongType("conditions and steps are given as lists"))
-        try:
             key, encoded = encode_transaction(when, then, otherwise, self._value_bytes_max)
         except KVError as error:
             return fail(error)
@@ -346,3 +359,14 @@ def _check_conflict(done: Transacted, key: str, revision: int) -> Any:
     (entry,) = done.results
     present = "it is absent" if entry is None else f"its revision is {entry.revision}"
     raise Conflict(f"{key!r} does not have revision {revision}: {present}", entry)
+
+
+def _one_result_per_step(
+    done: Transacted, then: Sequence[AnyStep | Enqueue], otherwise: Sequence[AnyStep | Enqueue]
+) -> Transacted:
+    """Remove the second result of each Enqueue, which was sent as two steps."""
+    results = [*done.results]
+    for place, step in enumerate(then if done.succeeded else otherwise):
+        if isinstance(step, Enqueue):
+            del results[place]
+    return Transacted(done.succeeded, tuple(results), done.revision)

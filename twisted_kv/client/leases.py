@@ -7,6 +7,7 @@ clock whether it can rely on the lease: a shard keeps it for at least its time t
 from __future__ import annotations
 
 from collections import defaultdict
+from collections.abc import Callable
 from math import ceil, inf
 from typing import Any, Final, Protocol
 
@@ -80,11 +81,13 @@ class Lease:
         number: the same in all shards.
         ttl: seconds after which its keys are deleted if it is not renewed.
         is_lost: whether it cannot be relied on any more, although it was not revoked.
+        is_dropped: asked before each renewal; if it returns True, the lease is revoked.
     """
 
     def __init__(self, routes: LeaseRoutes, clock: IReactorTime, number: int, ttl: float) -> None:
         self.number = number
         self.ttl = ttl
+        self.is_dropped: Callable[[], bool] = lambda: False
         self._is_lost = self._is_ended = False
         self._ttl_ms = to_ms(ttl)
         self._routes = routes
@@ -211,6 +214,10 @@ class Lease:
         if self._is_lost or now >= ends_at:
             self._next = None
             self.close()
+            return
+        if self.is_dropped():
+            self._next = None
+            self.revoke()
             return
         self._next = self._clock.callLater(min(self.ttl / RENEWALS, ends_at - now), self._check)
         for part in self._parts.values():

@@ -82,6 +82,16 @@ class Get(msgspec.Struct, frozen=True):
     key: str
 
 
+class Enqueue(msgspec.Struct, frozen=True):
+    """A step of a transaction: add a job to a queue. Its result is None.
+
+    The name of the queue is the tag of its keys. It counts as two steps.
+    """
+
+    queue: str
+    value: Any
+
+
 class Transacted(msgspec.Struct, frozen=True):
     """The result of a transaction. It is true if the conditions held.
 
@@ -100,6 +110,7 @@ class Transacted(msgspec.Struct, frozen=True):
 
 
 AnyStep = Put | Append | Delete | Increment | Get
+"""A step on one key."""
 
 _VERBS: Final[dict[type, str]] = {Put: "p", Append: "a", Delete: "d", Increment: "i", Get: "g"}
 
@@ -184,7 +195,7 @@ def _steps(step: AnyStep) -> Sequence[Step]:
 def _step(step: AnyStep) -> Step:
     verb = _VERBS.get(type(step))
     if verb is None:
-        raise WrongType(f"a step is a Put, Append, Delete, Increment or Get, not {type(step).__name__}")
+        raise WrongType(f"a step is a Put, Append, Delete, Increment, Get or Enqueue, not {type(step).__name__}")
     key = plain_text(step.key)
     if isinstance(step, Increment):
         return Step(verb, key, str(_whole(step.by)))
