@@ -43,7 +43,7 @@ def test_an_address_belongs_to_one_group(change: Join | Readdress) -> None:
     """That of a dead server, given to another group, would answer the clients of both."""
     refused = apply_change(TWO, change)
     assert isinstance(refused, Refused) and "is listed for group" in refused.text
-    assert isinstance(apply_change(TWO, change, False), Configuration), "as earlier controllers decide"
+    assert isinstance(apply_change(TWO, change, ""), Configuration), "as earlier controllers decide"
 
 
 def test_a_change_without_effect_returns_the_same_object() -> None:

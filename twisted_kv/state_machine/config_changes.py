@@ -26,6 +26,9 @@ from twisted_kv.state_machine.controller_commands import (
 from twisted_kv.state_machine.rebalance import rebalance
 from twisted_kv.state_machine.users import USERS_MAX, Users, user_error
 
+SHARED_ADDRESS_ADVICE: Final = (
+    "readdress that first; if the two have exchanged addresses, to an unused one for the moment"
+)
 NOT_LOST_ADVICE: Final = (
     "If they are of an earlier recovery, take a backup, stop them, and repeat this. If this recovery was not needed, "
     "stop its server, move its directory away, and start it again"
@@ -33,13 +36,14 @@ NOT_LOST_ADVICE: Final = (
 
 
 def apply_change(
-    newest: Configuration, change: ConfigurationChange, refuses_shared_addresses: bool = True
+    newest: Configuration, change: ConfigurationChange, shared_address_advice: str = SHARED_ADDRESS_ADVICE
 ) -> Configuration | Refused:
     """Return the configuration that follows ``newest``, or ``newest`` itself if nothing has to change.
 
-    ``refuses_shared_addresses``: False only for old commands (state_machine/old_commands).
+    ``shared_address_advice`` differs only for old commands (state_machine/old_commands); without one, an address of
+    another group is not refused.
     """
-    if refuses_shared_addresses and (refused := _check_unique(newest, change)):
+    if shared_address_advice and (refused := _check_unique(newest, change, shared_address_advice)):
         return refused
     match change:
         case Join(groups=groups):
@@ -83,7 +87,7 @@ def _join(newest: Configuration, asked: Sequence[tuple[int, tuple[str, ...]]]) -
     return _with_groups(newest, [*members.values(), *joined]) if joined else newest
 
 
-def _check_unique(newest: Configuration, change: ConfigurationChange) -> Refused | None:
+def _check_unique(newest: Configuration, change: ConfigurationChange, advice: str) -> Refused | None:
     """Refuse an address that is listed for another group: a server there answers only one of them."""
     asked = change.groups if isinstance(change, Join) else ()
     if isinstance(change, Readdress):
@@ -93,7 +97,6 @@ def _check_unique(newest: Configuration, change: ConfigurationChange) -> Refused
         for other, others in listed:
             if other != gid and not {*endpoints}.isdisjoint(others):
                 shared = next(endpoint for endpoint in endpoints if endpoint in others)
-                advice = "readdress that first; if the two have exchanged addresses, to an unused one for the moment"
                 return Refused("BadRequest", f"{shared} is listed for group {other}: {advice}")
     return None
 

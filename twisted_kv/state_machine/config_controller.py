@@ -273,7 +273,7 @@ class ControllerMachine:
 
     def _following(self, command: AdminCommand, change: ConfigurationChange) -> Configuration | Refused:
         if not (isinstance(change, Readdress) and command.claimant):
-            return apply_change(self._newest, change, controller_rules(self._levels).refuses_shared_addresses)
+            return apply_change(self._newest, change, controller_rules(self._levels).shared_address_advice)
         # The gid may belong to new servers since the recovered group has left.
         own = ("", command.disclaimed, command.claimant)
 

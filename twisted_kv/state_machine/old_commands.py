@@ -17,6 +17,7 @@ import msgspec
 
 from twisted_kv.codec import FORMAT_VERSION, Codec
 from twisted_kv.state_machine.commands import GROUP_COMMANDS, RaiseLevel, Write
+from twisted_kv.state_machine.config_changes import SHARED_ADDRESS_ADVICE
 from twisted_kv.state_machine.configuration import Configuration
 from twisted_kv.state_machine.feature_level import LevelState
 from twisted_kv.state_machine.group_state import GroupState
@@ -120,7 +121,7 @@ class ControllerRules(NamedTuple):
 
     quoted: Callable[[str], str]
     limits_users: bool
-    refuses_shared_addresses: bool
+    shared_address_advice: str
     stores_committed: bool
 
 
@@ -128,7 +129,8 @@ def controller_rules(levels: LevelState) -> ControllerRules:
     """Return the rules for the command that is being applied."""
     level = _LAST_LEVEL if levels.has_begun else levels.old_facts.get(OLD_LEVEL, 0)
     is_last = level == _LAST_LEVEL
-    return ControllerRules(quote if level >= _REVISIONS_LEVEL else repr, level >= _REVISIONS_LEVEL, is_last, is_last)
+    advice = SHARED_ADDRESS_ADVICE if levels.has_begun else "remove or readdress that first" if is_last else ""
+    return ControllerRules(quote if level >= _REVISIONS_LEVEL else repr, level >= _REVISIONS_LEVEL, advice, is_last)
 
 
 def with_old_former(configuration: Configuration) -> Configuration:
