@@ -50,13 +50,13 @@ importlib.metadata.version = functools.cache(importlib.metadata.version)
 # Tests have no deadline, since a machine may be slow.
 NO_DEADLINE = settings(deadline=None, suppress_health_check=[HealthCheck.too_slow])
 settings.register_profile("steady", NO_DEADLINE, derandomize=True)
-settings.register_profile("ci", NO_DEADLINE, print_blob=True)
+settings.register_profile("ci", NO_DEADLINE, derandomize=False, print_blob=True)
 settings.load_profile(os.environ.get("HYPOTHESIS_PROFILE", "steady"))
 
 
 def pytest_addoption(parser: pytest.Parser) -> None:
-    parser.addoption("--part", metavar="K/N", help="run only the K-th of N parts of the selected tests")
-    parser.addoption("--record-durations", action="store_true", help="write tests/durations.tsv from the tests run")
+    parser.addoption("--part", metavar="K/N", type=tiers.parse_part, help="run only the K-th of N parts of the tests")
+    parser.addoption("--record-durations", action="store_true", help="update tests/durations.tsv from the tests run")
 
 
 def pytest_configure(config: pytest.Config) -> None:

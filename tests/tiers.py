@@ -6,7 +6,9 @@ names modules without their folders, so a module can be moved.
 
 from __future__ import annotations
 
+import re
 import zlib
+from argparse import ArgumentTypeError
 from collections import defaultdict
 from pathlib import Path
 
@@ -25,12 +27,21 @@ def function_of(test_id: str) -> str:
 
 
 def read_durations() -> dict[str, float]:
-    return {name: float(seconds) for name, seconds in map(str.split, DURATIONS.read_text().splitlines())}
+    words = DURATIONS.read_text().split()
+    return dict(zip(words[::2], map(float, words[1::2]), strict=True))
+
+
+def parse_part(text: str) -> tuple[int, int]:
+    """Return K and N of ``--part K/N``."""
+    found = re.fullmatch(r"(\d+)/(\d+)", text)
+    if not found or not 1 <= int(found[1]) <= int(found[2]):
+        raise ArgumentTypeError(f"{text!r} is not K/N with K from 1 to N, such as 2/10")
+    return int(found[1]), int(found[2])
 
 
 def default_selection(config: pytest.Config) -> str:
     """Return the expression of marks for a call without ``-m``: the more exact the arguments, the more is run."""
-    if any("::" in argument for argument in config.args):
+    if all("::" in argument for argument in config.args):
         return ""
     has_paths = config.args_source is pytest.Config.ArgsSource.ARGS
     return " and ".join(f"not {mark}" for mark in (SEPARATE_MARKS if has_paths else ("slow", *SEPARATE_MARKS)))
@@ -52,7 +63,7 @@ class Tiers:
             if ("process" in marks or function_of(item.nodeid) in listed) and not marks & {"quick", *SEPARATE_MARKS}:
                 item.add_marker("slow")
         if self._config.option.part:
-            part, parts = map(int, self._config.option.part.split("/"))
+            part, parts = self._config.option.part
             # By a hash, so that a test stays in its part when others are added.
             items[:] = [item for item in items if zlib.crc32(item.name.encode()) % parts == part - 1]
 
@@ -63,5 +74,7 @@ class Tiers:
 
     def pytest_sessionfinish(self) -> None:
         if self._config.option.record_durations and not hasattr(self._config, "workerinput"):
-            slow = {name: seconds for name, seconds in self._measured.items() if seconds >= QUICK_SECONDS}
+            # Tests that were not run keep their lines.
+            known = read_durations() | self._measured
+            slow = {name: seconds for name, seconds in known.items() if seconds >= QUICK_SECONDS}
             DURATIONS.write_text("".join(f"{name}\t{seconds:.1f}\n" for name, seconds in sorted(slow.items())))

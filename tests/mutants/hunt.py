@@ -187,7 +187,7 @@ class Hunt:
 
     def _test(self, tree: Path, test: str) -> int:
         """Return 0 if the test passed, 1 if it failed, and another number if it was not run."""
-        status, output, _ = self._run(["-m", "pytest", "-q", "-x", "-m", "", "-p", "no:cacheprovider", test], tree)
+        status, output, _ = self._run(["-m", "pytest", "-q", "-x", "-p", "no:cacheprovider", test], tree)
         counted = "passed" if status == 0 else "failed"
         return status if re.search(rf"\d+ {counted}", output) else -1
 

@@ -19,6 +19,7 @@ def test_a_released_backup_is_restored(tmp_path: Path) -> None:
     backup = unpacked("backup", tmp_path)
     with served(tmp_path / "kv") as node:
         [restored] = run_commands([["restore", str(backup), "--json"]], node.endpoint)
-        assert (restored.status, restored.errors) == (0, "")
+        notice = "twisted-kv: this backup has format 1, without times to live: none of its keys expires\n"
+        assert (restored.status, restored.errors) == (0, notice)
         assert json.loads(restored.output)["written"] == len(KEYS)
         assert in_cluster(node.endpoint)["keys"] == KEYS

@@ -24,7 +24,7 @@ def restarted(change_log: ChangeLog) -> ChangeLog:
     return again
 
 
-@settings(deadline=None, derandomize=True, max_examples=100)
+@settings(max_examples=100)
 @given(NAMES, NAMES, st.integers(0, 130))
 def test_changes_after_a_number_are_returned_once_in_order(before, after, number):
     """Compared with a list of all changes, also after a restart in between."""

@@ -32,7 +32,7 @@ def execute(old, operation, limit):
 NUMBERS = st.sampled_from(["1", "-5", "9" * 12])
 
 
-@settings(deadline=None, derandomize=True, max_examples=300)
+@settings(max_examples=300)
 @given(st.lists(st.tuples(st.sampled_from([*OPERATIONS]), values, NUMBERS), max_size=12))
 def test_operations_equal_the_rules_of_the_simulator(script):
     """These are written separately, and raise for an operation that they do not contain."""

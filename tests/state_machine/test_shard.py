@@ -24,7 +24,7 @@ def measured(shard):
     )
 
 
-@settings(deadline=None, derandomize=True, max_examples=100)
+@settings(max_examples=100)
 @given(
     st.lists(
         st.tuples(st.sampled_from("pahd"), st.sampled_from(["x", "é", "z"]), st.sampled_from(["1", "2é", b"3"])),

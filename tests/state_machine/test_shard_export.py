@@ -47,7 +47,7 @@ def copied(source: Shard, bytes_max=10**6, meanwhile=lambda: None):
     return destination, chunks
 
 
-@settings(deadline=None, derandomize=True, max_examples=40)
+@settings(max_examples=40)
 @given(st.integers(1, 400), st.integers(0, 30))
 def test_chunks_contain_everything_hazard_41(bytes_max, count):
     """Keys and sessions, in order and with about ``bytes_max`` in each chunk."""
@@ -64,7 +64,7 @@ def test_chunks_contain_everything_hazard_41(bytes_max, count):
     assert destination.execute(retry, LIMIT) == Done(b"\xff\x00"), "the stored result moves with the shard"
 
 
-@settings(deadline=None, derandomize=True, max_examples=60)
+@settings(max_examples=60)
 @given(st.integers(1, 600), st.lists(st.tuples(st.sampled_from("padho"), st.integers(0, 12)), max_size=40))
 def test_a_shard_that_is_written_to_is_copied_completely(bytes_max, writes):
     """Puts, appends, deletes, hashes and new sessions between the chunks, also with large values."""

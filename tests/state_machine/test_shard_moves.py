@@ -188,7 +188,7 @@ class Moves(RuleBasedStateMachine):
 
 
 TestMoves = Moves.TestCase
-TestMoves.settings = settings(max_examples=75, stateful_step_count=60, deadline=None, derandomize=True)
+TestMoves.settings = settings(max_examples=75, stateful_step_count=60)
 
 
 @pytest.mark.long
