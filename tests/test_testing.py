@@ -92,13 +92,15 @@ def arguments_for(call: Callable[..., Any], key: str) -> dict[str, Any]:
         "float | None": 60.0,
         "Value": "2",
         "Callable[[Any], Value | None]": lambda old: "3",
-        "Sequence[AnyStep]": (Put(key, "4"),),
+        "Sequence[AnyStep | Enqueue]": (Put(key, "4"),),
         "Mapping[str, Value]": {key: "5"},
         "Iterable[str]": [key],
         "Sequence[str]": [key],
     }
     parameters = list(signature(call).parameters.values())[1:]
-    needed = [each for each in parameters if each.default is each.empty or each.annotation == "Sequence[AnyStep]"]
+    needed = [
+        each for each in parameters if each.default is each.empty or each.annotation == "Sequence[AnyStep | Enqueue]"
+    ]
     return {each.name: by_type[each.annotation] for each in needed}
 
 

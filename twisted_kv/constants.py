@@ -41,6 +41,10 @@ WIRE_PART_BYTES: Final = 256 * KIB
 WIRE_BODY_BYTES_MAX: Final = COMMAND_BYTES_MAX + 2 * MIB
 OUTBOX_BYTES_MAX: Final = 32 * MIB
 
+# Connections to one port. Between these numbers, the default follows the limit of open files.
+CONNECTIONS_DEFAULT_MIN: Final = 800
+CONNECTIONS_DEFAULT_MAX: Final = 10_000
+
 # Consensus cores count time in ticks.
 TICK_SECONDS: Final = 0.05
 HEARTBEAT_TICKS: Final = 2
@@ -53,6 +57,9 @@ CONFIGURATION_HELD_SECONDS: Final = 2.0
 
 # Long poll of those who watch keys.
 WATCH_HELD_SECONDS: Final = 60.0
+# Changes of watched shards that a server keeps. Kubernetes expects five minutes.
+HISTORY_SECONDS_DEFAULT: Final = 300
+HISTORY_BYTES_DEFAULT: Final = 128 * MIB
 
 # Sessions per shard, and stored results per session.
 SESSIONS_PER_SHARD_MAX: Final = 4096

@@ -108,7 +108,7 @@ def test_the_error_shows_whether_a_call_may_have_been_executed(
     assert type(results[0].value) is error
     assert "node 2 does not lead" in str(results[0].value)
     if error is OutcomeUnknown:
-        assert "read" in str(results[0].value), "the text says what to do"
+        assert "repeat it only if that is safe" in str(results[0].value), "the text says what to do"
 
 
 def test_a_read_never_fails_with_outcome_unknown(clock: Clock, calls: Calls):

@@ -37,7 +37,11 @@ SOURCES = {
     "steps of a transaction, and conditions": ("state_machine.transactions.STEPS_MAX",),
     "a transaction as a whole; its results together": ("constants.VALUE_BYTES_CEILING",),
     "keys of a lease in a shard": ("state_machine.leases.KEYS_PER_LEASE_MAX",),
-    "changes that a shard keeps for watches, in memory and on disk; after the last watch": (
+    "changes that a server keeps for watches, in memory and on disk (`--history-seconds`, `--history-bytes`)": (
+        "constants.HISTORY_SECONDS_DEFAULT",
+        "constants.HISTORY_BYTES_DEFAULT",
+    ),
+    "last changes of each watched shard that it keeps in addition; all are dropped so long after the last watch": (
         "state_machine.history.HISTORY_BYTES_MAX",
         "replica.watch_polls.HISTORY_KEPT_SECONDS",
     ),
@@ -64,7 +68,10 @@ SOURCES = {
         "server.authentication.REFUSALS_PER_SECOND",
     ),
     "connections waiting to be accepted": ("transport.endpoints.BACKLOG",),
-    "connections per port": ("transport.listener.CONNECTION_LIMITS.connections_max",),
+    "connections per port: by default at least, at most (`--connections-max`)": (
+        "transport.listener.CONNECTION_LIMITS.connections_max",
+        "constants.CONNECTIONS_DEFAULT_MAX",
+    ),
     "unauthenticated connections per port; time to log in": (
         "transport.listener.CONNECTION_LIMITS.unauthenticated_max",
         "transport.listener.CONNECTION_LIMITS.authentication_seconds",
@@ -114,15 +121,20 @@ SOURCES = {
     ),
     "moving shards that a `status` lists": ("state_machine.status.PENDING_TOLD_MAX",),
     "servers of groups in no configuration, known to a controller": ("server.unjoined_groups.SERVERS_MAX",),
-    "connections to `--web`, to `--etcd`": ("web.restricted_http.CONNECTIONS_MAX", "etcd.http_server.CONNECTIONS_MAX"),
-    "silence on such a connection, except during a call or with gRPC": ("etcd.http_server.IDLE_SECONDS",),
+    "connections to `--web`": ("web.restricted_http.CONNECTIONS_MAX",),
+    "silence on a connection to `--web` or `--etcd`, except during a call or with gRPC": (
+        "etcd.http_server.IDLE_SECONDS",
+    ),
     "body of a request to `--etcd` before authentication; of all requests in progress": (
         "etcd.http_server.UNAUTHENTICATED_BODY_BYTES_MAX",
         "etcd.http_server.BODIES_BYTES_MAX",
     ),
     "calls of gRPC on one connection; watches in one call": ("etcd.grpc_server.CALLS_MAX", "etcd.watch.WATCHES_MAX"),
+    "metadata of a call of gRPC; answer to a range": (
+        "etcd.grpc_server.HEADERS_BYTES_MAX",
+        "etcd.messages.ANSWER_BYTES_MAX",
+    ),
     "token of an etcd client without use at this server": ("etcd.access.TOKEN_SECONDS",),
-    "connections to `--redis`": ("redis.connection.CONNECTIONS_MAX",),
     "request to `--redis`: words; size, also of a whole `MULTI`; before the login": (
         "redis.requests.LIMITS.words_max",
         "redis.requests.LIMITS.bytes_max",

@@ -22,14 +22,15 @@ from twisted_kv.consensus.types import Role, SoftState
 from twisted_kv.etcd.server import EtcdServer
 from twisted_kv.interfaces import NotSent
 from twisted_kv.replica.group_handlers import GroupHandlers
+from twisted_kv.replica.history_limits import DEFAULT_LIMITS, HistoryLimits
 from twisted_kv.replica.long_poll import LongPolls
 from twisted_kv.replica.watch_handlers import WatchHandlers
-from twisted_kv.state_machine.commands import GROUP_COMMANDS, AdoptUsers, AdvanceClock, Configure
+from twisted_kv.state_machine.commands import GROUP_COMMANDS, SCANS, AdoptUsers, AdvanceClock, Configure, ReadAt
 from twisted_kv.state_machine.configuration import Configuration, GroupEntry, ShardOwner
 from twisted_kv.state_machine.controller_commands import ConfigurationAnswer
 from twisted_kv.state_machine.shard_group import GroupMachine
 from twisted_kv.state_machine.users import User, Users
-from twisted_kv.transport.protocol import ANSWERS, CTL_QUERY
+from twisted_kv.transport.protocol import ANSWERS, CTL_QUERY, KV_SCAN
 
 CLUSTER, CONTROLLER, GROUP = "cluster-a", "controller", "group"
 SHARDS = 4
@@ -40,19 +41,21 @@ class OneGroup:
 
     Attributes:
         is_down: whether no server can be reached.
+        is_older: whether the group runs a version that cannot read at a revision.
+        answered_bytes: size of all answers to reads.
     """
 
     is_leader, is_replaced = True, False
     standing = SoftState(Role.LEADER, 1, 1)
 
-    def __init__(self, clock: Clock) -> None:
+    def __init__(self, clock: Clock, history: HistoryLimits) -> None:
         self.clock = clock
-        self.is_down = False
-        self.applied = self.now = 0
+        self.is_down = self.is_older = False
+        self.applied = self.now = self.answered_bytes = 0
         self.machine = GroupMachine(1)
         self.polls = LongPolls(clock)
         handlers = GroupHandlers(1, 1, lambda: self, self.machine, clock, {}).handlers  # type: ignore[arg-type]
-        self.watches = WatchHandlers(1, lambda: self, self.machine, clock, self.polls)  # type: ignore[arg-type]
+        self.watches = WatchHandlers(1, lambda: self, self.machine, clock, self.polls, None, history)  # type: ignore[arg-type]
         self.handlers = {**handlers, **self.watches.handlers}
         owner = ShardOwner(1, 1, 1)
         self.configuration = Configuration(
@@ -96,8 +99,15 @@ class OneGroup:
             answer.errback(NotSent("down"))
         elif verb == CTL_QUERY:
             answer.callback(ANSWERS.encode(ConfigurationAnswer(CLUSTER, self.configuration, "")))
+        elif verb == KV_SCAN:
+            is_unknown = self.is_older and isinstance(SCANS.decode(body), ReadAt)
+            self.handlers[verb](b"unknown" if is_unknown else body).addCallback(self._count).chainDeferred(answer)
         else:
             self.handlers[verb](body).chainDeferred(answer)
+
+    def _count(self, answer: bytes) -> bytes:
+        self.answered_bytes += len(answer)
+        return answer
 
     def send(self, endpoint: str, verb: str, body: bytes) -> None: ...
     def watch(self, endpoint: str, lost: Callable[[], None]) -> None: ...
@@ -194,9 +204,9 @@ class Connection:
 class EtcdTestServer:
     """The server, with an empty space."""
 
-    def __init__(self, *users: User, is_closed: bool = False) -> None:
+    def __init__(self, *users: User, is_closed: bool = False, history: HistoryLimits = DEFAULT_LIMITS) -> None:
         self.clock = Clock()
-        self.group = OneGroup(self.clock)
+        self.group = OneGroup(self.clock, history)
         self.users = Users(1, users)
         self.group.change(AdoptUsers(CLUSTER, self.users))
         self.clerks: dict[str, Clerk] = {}

@@ -12,7 +12,7 @@ from h2.connection import H2Connection
 
 from twisted_kv.etcd.grpc_messages import METHODS
 
-PATHS = {path.decode().rpartition("/")[2]: path for path in METHODS}
+PATHS = {path.decode().rpartition("/")[2]: path for path in METHODS if b"health" not in path or b"Check" in path}
 """Name of a method → its path."""
 
 

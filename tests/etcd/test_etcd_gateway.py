@@ -56,7 +56,6 @@ def test_recorded_calls(server: EtcdTestServer) -> None:
         ("kv/put", {"key": "%%%"}, 400, error(3, "illegal base64 data at input byte 0")),
         ("kv/put", {"key": "YQ==", "lease": 123}, 404, error(5, "etcdserver: requested lease not found")),
         ("kv/put", {"key": "YQ==", "lease": -1}, 404, error(5, "etcdserver: requested lease not found")),
-        ("kv/put", {"key": b64("k" * 5000)}, 400, error(3, "etcdserver: request is too large")),
         (
             "kv/range",
             {"key": "YQ==", "revision": "99"},

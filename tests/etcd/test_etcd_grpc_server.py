@@ -17,7 +17,7 @@ from twisted.logger import capturedLogs, formatEvent
 
 from twisted_kv.etcd import grpc_server
 from twisted_kv.etcd.grpc_server import MESSAGE_BYTES_MAX
-from twisted_kv.etcd.http_server import IDLE_SECONDS, UNAUTHENTICATED_BODY_BYTES_MAX, EtcdFactory
+from twisted_kv.etcd.http_server import IDLE_SECONDS, UNAUTHENTICATED_BODY_BYTES_MAX
 from twisted_kv.etcd.server import EtcdServer
 from twisted_kv.state_machine.users import User
 from twisted_kv.transport import scram
@@ -68,15 +68,15 @@ def test_only_a_connection_that_has_not_begun_has_a_timeout(server: EtcdTestServ
     assert client.ask("Range", key=b"a") == {"revision": 1}
 
 
-def test_a_connection_is_replaced_only_while_no_call_is_executed(
-    server: EtcdTestServer, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    monkeypatch.setattr(EtcdFactory, "connections_max", 2)
+def test_a_connection_is_replaced_only_while_no_call_is_executed(server: EtcdTestServer) -> None:
+    server.http._factory.connections_max = 2
     watching, slow = GrpcClient(server), GrpcClient(server)
     watching.begin("Watch").send({"create_request": {"key": b"a"}})
     slow.begin("Put").send_bytes(b"\0")
-    GrpcClient(server)
+    with capturedLogs() as logged:
+        GrpcClient(server)
     assert watching.connection.transport.connected and not slow.connection.transport.connected
+    assert ["--etcd has reached its limit of 2" in formatEvent(event) for event in logged] == [True]
 
 
 @pytest.mark.parametrize(
@@ -115,7 +115,7 @@ def test_a_call_that_is_ended_with_its_first_frames(client: GrpcClient, ends_con
     """h2 raises an error if it is answered."""
     call = client.begin("/unknown")
     if ends_connection:
-        client.frames.close_connection()
+        client.frames.close_connection(error_code=2)
     else:
         client.frames.reset_stream(call.stream)
     client.connection.protocol.dataReceived(client.frames.data_to_send())
@@ -255,3 +255,60 @@ def test_without_the_libraries_json_is_served(monkeypatch: pytest.MonkeyPatch, m
     with capturedLogs() as logged:
         EtcdServer("tcp:1", server.clock, None, "default").listen()
     assert formatEvent(logged[-1]).endswith("pip install 'twisted-kv[grpc]'")
+
+
+NO_LEADER = (14, "etcdserver: no leader")
+
+
+def test_clients_that_ask_for_a_leader_are_told_at_once_that_there_is_none(
+    server: EtcdTestServer, client: GrpcClient
+) -> None:
+    asking = GrpcClient(server, hasleader="true")
+    watch = asking.begin("Watch").send({"create_request": {"key": b"a"}})
+    health = client.begin("/grpc.health.v1.Health/Watch").send({}, ends=True)
+    server.group.is_down = True
+    server.run(6)
+    watch.take()
+    assert watch.status == asking.ask("Range", key=b"a") == asking.ask("Put", key=b"a") == NO_LEADER
+    status = client.ask("Status")
+    assert "leader" not in status and status["errors"] == [NO_LEADER[1]]
+    assert len(client.ask("MemberList")["members"]) == 1
+    server.group.is_down = False
+    server.run(2)
+    assert asking.ask("Range", key=b"a") == {"revision": 1}
+    assert health.take() == [{"status": 1}, {"status": 2}, {"status": 1}]
+
+
+def test_the_status_has_the_size_of_the_space(client: GrpcClient) -> None:
+    """etcdctl divides by it."""
+    assert client.ask("Status")["dbSize"] > 0
+    client.ask("Put", key=b"a", value=bytes(5000))
+    status = client.ask("Status")
+    assert 5000 < status["dbSize"] == status["dbSizeInUse"] < 5100
+
+
+def test_deadlines(server: EtcdTestServer, client: GrpcClient) -> None:
+    exceeded = (4, "context deadline exceeded")
+    assert GrpcClient(server, **{"grpc-timeout": "0n"}).ask("Put", key=b"late") == exceeded
+    assert GrpcClient(server, **{"grpc-timeout": "1M"}).ask("Range", key=b"late") == {"revision": 1}
+    assert GrpcClient(server, **{"grpc-timeout": "soon"}).ask("Range", key=b"a")[0] == 13
+    watch = client.begin("Watch", {"grpc-timeout": "2S"}).send({"create_request": {"key": b"a"}})
+    assert watch.status is None
+    client.exchange(2)
+    assert watch.status == exceeded and server.http.held_bytes == 0
+
+
+def test_calls_go_on_after_the_client_has_announced_its_last_one(server: EtcdTestServer, client: GrpcClient) -> None:
+    watch = client.begin("Watch").send({"create_request": {"key": b"a"}})
+    client.connection.protocol.dataReceived(b"\0\0\x08\x07" + bytes(13))  # GOAWAY without an error
+    server.put("a")
+    assert len(watch.take()[1]["events"]) == 1
+
+
+def test_long_metadata(server: EtcdTestServer) -> None:
+    assert GrpcClient(server, baggage="x" * 20_000).ask("Range", key=b"a") == {"revision": 1}
+
+
+def test_a_key_that_is_too_long_is_named_as_the_cause(client: GrpcClient) -> None:
+    code, text = client.ask("Put", key=b"\xf0" * 2100)
+    assert code == 3 and "key is too long" in text and "above 127 counts twice" in text

@@ -7,6 +7,7 @@ from collections.abc import Iterator
 from typing import Any
 
 import pytest
+from twisted.internet.task import Clock
 from etcd_server import Connection, EtcdTestServer
 from twisted.internet.interfaces import ITCPTransport
 from twisted.internet.protocol import Factory
@@ -31,7 +32,7 @@ def connection(server: EtcdTestServer) -> Iterator[Connection]:
 
 def test_the_version_is_one_that_clients_know(connection: Connection) -> None:
     connection.send("/version", b"", method="GET")
-    assert connection.take().endswith(b'\r\n\r\n{"etcdserver":"3.5.0","etcdcluster":"3.5.0"}\n')
+    assert connection.take().endswith(b'\r\n\r\n{"etcdserver":"3.5.13","etcdcluster":"3.5.13"}\n')
 
 
 def test_health(server: EtcdTestServer, connection: Connection) -> None:
@@ -154,7 +155,7 @@ def test_before_the_start_there_is_no_leader(server: EtcdTestServer) -> None:
 
 
 def test_an_endpoint_in_use_is_named(server: EtcdTestServer) -> None:
-    class Reactor:
+    class Reactor(Clock):
         def listenTCP(self, *arguments: Any, **names: Any) -> Any:
             raise OSError("in use")
 

@@ -10,6 +10,8 @@ import pytest
 from etcd_server import Connection, EtcdTestServer, b64
 
 from twisted_kv.constants import WATCH_HELD_SECONDS
+from twisted_kv.replica.history_limits import HistoryLimits
+from twisted_kv.state_machine import history
 from twisted_kv.state_machine.commands import KeepHistory
 
 ALL = {"key": "AA==", "range_end": "AA=="}
@@ -156,17 +158,76 @@ def test_a_watch_that_is_refused_ends_with_its_first_message(server: EtcdTestSer
     watch.close()
 
 
-def test_a_stream_ends_with_an_error_if_nobody_knows_the_changes(server: EtcdTestServer) -> None:
-    """Else the client would wait for ever."""
-    watch = server.watch(**ALL)
-    messages(watch)
+def test_without_a_leader_only_a_watch_that_has_asked_for_one_ends(server: EtcdTestServer) -> None:
+    patient, impatient = server.watch(**ALL), Connection(server)
+    impatient.send("/v3/watch", json.dumps({"create_request": ALL}).encode(), "Grpc-Metadata-Hasleader: true")
+    messages(patient), messages(impatient)
     server.group.is_down = True
+    server.run(5)
+    error, end = impatient.chunks()
+    codes = {"grpc_code": 14, "http_code": 503, "http_status": "Service Unavailable"}
+    assert json.loads(error)["error"] == codes | {"message": "etcdserver: no leader"} and end == b""
     server.run(80)
-    error, end = watch.chunks()
-    found = json.loads(error)["error"]
-    assert found.pop("message") and end == b""
-    assert found == {"grpc_code": 14, "http_code": 503, "http_status": "Service Unavailable"}
+    server.group.is_down = False
+    server.put("a")
+    server.run(2)
+    assert [event["kv"]["key"] for each in messages(patient) for event in each["events"]] == [b64("a")]
+    patient.close()
+    impatient.close()
+
+
+def test_filtered_changes_cause_no_messages(server: EtcdTestServer) -> None:
+    watch = server.watch(**ALL, progress_notify=True, filters=["NOPUT"])
+    server.put("a")
+    assert len(messages(watch)) == 1
     watch.close()
+
+
+def test_a_watch_gets_a_deletion_that_is_too_large_to_be_stored(server: EtcdTestServer) -> None:
+    for number in range(17):
+        server.put(f"a/{number}", "x" * 1_000_000)
+    same, other = server.watch(key=b64("a/"), range_end=b64("a0")), server.watch(key=b64("b"))
+    server.ask("/v3/kv/deleterange", key=b64("a/"), range_end=b64("a0"))
+    server.put("b")
+    assert [[len(each["events"]) for each in messages(watch)[1:]] for watch in (same, other)] == [[17], [1]]
+    same.close()
+    other.close()
+
+
+def test_beyond_the_limit_of_the_history_only_watches_of_the_dropped_keys_end(monkeypatch: pytest.MonkeyPatch) -> None:
+    """Both clients are slow, and then share a request."""
+    monkeypatch.setattr(history, "HISTORY_BYTES_MAX", 20_000)
+    server = EtcdTestServer(history=HistoryLimits(bytes_max=50_000))
+    busy, quiet = server.watch(key=b64("a")), server.watch(key=b64("b"))
+    for watch, key in ((busy, "a"), (quiet, "b")):
+        watch.transport.producer.pauseProducing()
+        server.put(key)
+    for _ in range(20):
+        server.put("a", "x" * 5000)
+    server.put("b")
+    for watch in (busy, quiet):
+        messages(watch)
+        watch.transport.producer.resumeProducing()
+    server.run()
+    [changed], [cancelled] = messages(quiet), messages(busy)
+    assert changed["events"][0]["kv"]["mod_revision"] == "24"
+    oldest = int(cancelled["compact_revision"])
+    assert cancelled["canceled"] and 15 < oldest < 22
+    again = server.watch(key=b64("a"), start_revision=oldest)
+    assert len(messages(again)[1]["events"]) == 24 - oldest
+    assert server.post("/v3/kv/range", {"key": b64("a"), "revision": oldest - 2})[0] == 400
+    server.close()
+
+
+def test_changes_are_kept_for_five_minutes(server: EtcdTestServer, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(history, "HISTORY_BYTES_MAX", 1000)
+    for _ in range(10):
+        server.put("a", "x" * 1000)
+    server.clock.pump([0.5] * 2 * 290)
+    assert server.post("/v3/kv/range", {"key": b64("a"), "revision": 2})[0] == 200
+    server.clock.pump([0.5] * 2 * 15)
+    assert server.post("/v3/kv/range", {"key": b64("a"), "revision": 2})[0] == 400
+    assert server.group.machine.status()["history_bytes"] < 3000
 
 
 def test_a_client_that_goes_ends_its_watch(server: EtcdTestServer) -> None:

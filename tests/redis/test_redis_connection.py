@@ -4,6 +4,7 @@ from typing import Any
 
 import pytest
 from simulated_redis import Connection, SimulatedRedis
+from twisted.logger import capturedLogs
 
 from twisted_kv.redis import connection
 from twisted_kv.redis.store import Store
@@ -52,9 +53,11 @@ def test_the_connection_with_most_waiting_bytes_is_cut(server: SimulatedRedis, m
     assert server.factory.waiting_bytes == 0
 
 
-def test_connections_are_limited(server: SimulatedRedis, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(connection, "CONNECTIONS_MAX", 2)
-    first, second, third = [server.connect() for _ in range(3)]
+def test_connections_are_limited(server: SimulatedRedis) -> None:
+    server.factory.connections_max = 2
+    with capturedLogs() as logged:
+        first, second, third = [server.connect() for _ in range(3)]
+    assert [(event["event"], event["option"]) for event in logged] == [("connections_exceeded", "--redis")]
     assert third.replies() == ["-ERR max number of clients reached"] and not third.transport.connected
     second.protocol.client.login = None
     assert server.connect().ask("PING") == "PONG"

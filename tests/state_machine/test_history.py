@@ -46,11 +46,46 @@ def test_the_oldest_changes_are_dropped(monkeypatch: pytest.MonkeyPatch) -> None
     table.start(5)
     for revision in range(6, 30):
         table.add(revision, change(revision))
+        table.reduce_to(0)
         stored.load(table.take_changes())
     assert revisions(table) == revisions(stored) == [26, 27, 28, 29]
     assert (table.beginning, table.digest()) == (25, stored.digest())
     table.add(30, (ChangedKey("k", "x" * 2000, 0, None, 0),))
-    assert revisions(table) == [30]
+    assert table.drop_up_to(30, 100) == 4 and revisions(table) == [30]
+
+
+def test_members_that_keep_different_amounts_have_the_same_digest(
+    monkeypatch: pytest.MonkeyPatch, new_seed: int
+) -> None:
+    """Also after restarts, and with revisions that are too large for a row."""
+    monkeypatch.setattr(history, "HISTORY_BYTES_MAX", 2000)
+    monkeypatch.setattr(history, "ROW_BYTES_MAX", 3000)
+    random, least, most, rows = Random(new_seed), History(), History(), {}
+    for table in (least, most):
+        table.start(0)
+    for revision in range(1, 300):
+        changed = (ChangedKey("k", "x" * random.choice([1, 1, 1, 300, 300, 2500, 2900]), 0, None, 0),)
+        for table, limit in ((least, 0), (most, random.randint(0, 50_000))):
+            table.add(revision, changed)
+            table.reduce_to(limit)
+            assert table.extra_bytes <= limit
+        rows |= most.take_changes()
+        restarted = History()
+        restarted.load({name: value for name, value in rows.items() if value is not None})
+        assert least.digest() == most.digest() == restarted.digest(), new_seed
+        assert restarted.last == revision and restarted.names() == most.names(), new_seed
+
+
+def test_keys_are_kept_longer_than_values(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(history, "HISTORY_BYTES_MAX", 1000)
+    table = History()
+    table.start(0)
+    for revision in range(1, 11):
+        table.add(revision, (ChangedKey(f"k{revision}", "x" * 10_000, 0, None, 0),))
+    table.reduce_to(25_000)
+    assert revisions(table) == [8, 9, 10] and [*table.dropped_keys(6)] == ["k6", "k7"]
+    assert table.keys_after(0) == [f"k{revision}" for revision in range(1, 11)]
+    assert table.drop_up_to(5, 3) == 3 and table.dropped_keys(3) is None and len([*table.dropped_keys(4)]) == 4
 
 
 def test_revisions_without_changes_are_dropped_too(monkeypatch: pytest.MonkeyPatch) -> None:
@@ -60,6 +95,7 @@ def test_revisions_without_changes_are_dropped_too(monkeypatch: pytest.MonkeyPat
     table.start(5)
     for revision in range(6, 100):
         table.add(revision, ())
+    table.reduce_to(0)
     assert len(table) < 10
     table.stop()
     assert table.bytes == 0
@@ -87,6 +123,7 @@ def test_changes_that_the_source_drops_while_the_shard_moves_leave_no_gap(monkey
     move(source, target, names[:4])
     monkeypatch.setattr(history, "HISTORY_BYTES_MAX", 700)
     source.add(9, change(9))
+    source.reduce_to(0)
     move(source, target, [*names[4:], history.row_name(9)])
     assert revisions(source) == revisions(target) == [7, 8, 9]
 
@@ -223,13 +260,13 @@ def test_pages_are_limited_and_complete(seed: int, monkeypatch: pytest.MonkeyPat
     for sequence in range(2, 30):
         write(group, sequence, *[Step("p", f"{TAG}{int(random.random() * 9)}", "x" * 9) for _ in range(4)])
     kept = group.machine._shard_table.serving[0].contents.keys.history
-    expected = [(revision, change.key) for revision, change in kept.after(2, "")]
-    position, found = Position(0, 2), []
+    expected = [(revision, change.key) for revision, change in kept.after(3, "")]
+    position, found = Position(0, 3), []
     while (page := watch(group, position)).changes:
         found += [(change.revision, change.key) for change in page.changes]
         assert len(page.changes) < 4
         (position,) = page.positions
-    assert found == expected
+    assert found == expected != []
 
 
 def test_the_digest_changes_nothing() -> None:

@@ -5,6 +5,7 @@ from __future__ import annotations
 from collections.abc import Awaitable, Callable, Collection, Coroutine, Iterable, Mapping, Sequence
 from typing import Any, Final, Protocol, TypeVar
 
+from msgspec.structs import replace
 from twisted.internet.defer import DeferredList, ensureDeferred
 from twisted.internet.interfaces import IReactorTime
 
@@ -16,7 +17,9 @@ from twisted_kv.errors import Closed, NoSuchShard, Unavailable, by_name
 from twisted_kv.state_machine.commands import (
     SCANS,
     Done,
+    PageAt,
     RangePage,
+    ReadAt,
     ReadRange,
     ReadSteps,
     Refused,
@@ -83,27 +86,20 @@ class RangeReader:
         if not 0 <= scan.shard < shards:
             raise NoSuchShard(f"shard {scan.shard}: there are {shards}")
 
-        async def ask(leader: LeaderClient, asked: Sequence[int], until: float) -> Covered[Scanned] | None:
-            answer, _ = await leader.call(KV_SCAN, SCANS.encode(scan), until, is_write=False)
-            return (answer, asked) if isinstance(answer, Scanned) else None
-
-        (found,) = await self._ask_all([scan.shard], ask, deadline)
-        return found
+        return await self._read_shard(scan.shard, scan, Scanned, deadline)
 
     async def read_steps(self, key: str, transaction: bytes, deadline: float) -> bytes:
         """Execute a transaction that only reads, in the shard of a key; return its encoded result."""
         shard = shard_of(key, await self._routes.count_shards(deadline))
-
-        async def ask(leader: LeaderClient, asked: Sequence[int], until: float) -> Covered[Done | Refused] | None:
-            query = ReadSteps(key, transaction, self._routes.caller, self._routes.cluster)
-            answer, _ = await leader.call(KV_SCAN, SCANS.encode(query), until, is_write=False)
-            return (answer, asked) if isinstance(answer, Done | Refused) else None
-
-        (result,) = await self._ask_all([shard], ask, deadline)
-        if isinstance(result, Refused):
-            raise by_name(result.error, result.text)
-        encoded: bytes = result.value
+        query = ReadSteps(key, transaction, self._routes.caller, self._routes.cluster)
+        encoded: bytes = (await self._read_shard(shard, query, Done, deadline)).value
         return encoded
+
+    async def read_at(self, query: ReadAt, deadline: float) -> PageAt:
+        """Read keys of one shard at a revision. An older server refuses this with BadRequest."""
+        shard = shard_of(query.start, await self._routes.count_shards(deadline))
+        query = replace(query, caller=self._routes.caller, cluster=self._routes.cluster)
+        return await self._read_shard(shard, query, PageAt, deadline)
 
     async def page(self, request: PageRequest, deadline: float) -> RangePage:
         """Read the next page of a scan."""
@@ -140,6 +136,16 @@ class RangeReader:
             return None
 
         return sum(await self._ask_all(wanted, ask, deadline))
+
+    async def _read_shard(self, shard: int, query: Scan | ReadSteps | ReadAt, kind: type[T], deadline: float) -> T:
+        async def ask(leader: LeaderClient, asked: Sequence[int], until: float) -> Covered[T] | None:
+            answer, _ = await leader.call(KV_SCAN, SCANS.encode(query), until, is_write=False)
+            if isinstance(answer, Refused):
+                raise by_name(answer.error, answer.text)
+            return (answer, asked) if isinstance(answer, kind) else None
+
+        (found,) = await self._ask_all([shard], ask, deadline)
+        return found
 
     def _query(
         self,

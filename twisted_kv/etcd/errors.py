@@ -45,6 +45,8 @@ TOO_MANY_OPERATIONS: Final = (INVALID, "etcdserver: too many operations in txn r
 VALUE_PROVIDED: Final = (INVALID, "etcdserver: value is provided")
 LEASE_PROVIDED: Final = (INVALID, "etcdserver: lease is provided")
 TOO_LARGE: Final = (INVALID, "etcdserver: request is too large")
+ANSWER_TOO_LARGE: Final = (EXHAUSTED, "etcdserver: the answer would have more than 2,000 MiB: read it with a limit")
+DEADLINE_EXCEEDED: Final = (DEADLINE, "context deadline exceeded")
 COMPACTED: Final = (OUT_OF_RANGE, "etcdserver: mvcc: required revision has been compacted")
 FUTURE_REVISION: Final = (OUT_OF_RANGE, "etcdserver: mvcc: required revision is a future revision")
 NO_LEASE: Final = (NOT_FOUND, "etcdserver: requested lease not found")
@@ -99,7 +101,7 @@ def translated(error: KVError) -> EtcdError:
     ('etcdserver: request timed out', 4)
     """
     if isinstance(error, OutcomeUnknown):
-        return EtcdError(DEADLINE, "context deadline exceeded")
+        return EtcdError(*DEADLINE_EXCEEDED)
     if isinstance(error, Closed):
         return EtcdError(*STOPPED)
     if isinstance(error, Unavailable | Overloaded):
@@ -108,6 +110,9 @@ def translated(error: KVError) -> EtcdError:
         return EtcdError(*PERMISSION_DENIED)
     if isinstance(error, LeaseLost):
         return EtcdError(*NO_LEASE)
-    if isinstance(error, ValueTooLarge | KeyTooLong):
+    if isinstance(error, KeyTooLong):
+        counted = "the name of the space counts too, and each byte above 127 counts twice"
+        return EtcdError(INVALID, f"etcdserver: key is too long: {error.text}; {counted}")
+    if isinstance(error, ValueTooLarge):
         return EtcdError(*TOO_LARGE)
     return EtcdError(INVALID if isinstance(error, BadRequest) else UNKNOWN, f"etcdserver: {error.text}")

@@ -5,22 +5,24 @@ from __future__ import annotations
 import hashlib
 import secrets
 import zlib
-from collections.abc import Awaitable, Callable, Mapping
+from collections.abc import Awaitable, Callable, Coroutine, Mapping
 from functools import cache, partial
 from math import ceil
 from typing import Any, Final, NamedTuple
 
 from twisted.internet.defer import Deferred, FirstError, gatherResults
+from twisted.internet.task import deferLater
 
 from twisted_kv.client.controller_clerk import ControllerClerk
 from twisted_kv.errors import BadRequest, KVError, NotAuthorized, WrongType
-from twisted_kv.etcd import operations
+from twisted_kv.etcd import large_results, operations
 from twisted_kv.etcd.access import Access
 from twisted_kv.etcd.errors import (
     COMPACTED,
     FUTURE_REVISION,
     INVALID,
     LEASE_EXISTS,
+    NO_LEADER,
     NO_LEASE,
     NO_OPERATION,
     PERMISSION_DENIED,
@@ -29,25 +31,29 @@ from twisted_kv.etcd.errors import (
     EtcdError,
     unsupported,
 )
+from twisted_kv.etcd.leader_probe import PROBE_SECONDS
 from twisted_kv.etcd.lock_calls import LockCalls
-from twisted_kv.etcd.messages import Fields, Receive, Send, key_value, message, to_json
-from twisted_kv.etcd.operations import NOTHING_KEPT, Operation, Present, RangeRequest, if_unchanged
-from twisted_kv.etcd.past_reads import read_past
+from twisted_kv.etcd.messages import Fields, ManyKeys, Receive, Send, key_value, message, to_json
+from twisted_kv.etcd.operations import ALL_KEYS, NOTHING_KEPT, Operation, Present, RangeRequest, if_unchanged
+from twisted_kv.etcd.ranges import read_pages, read_request
 from twisted_kv.etcd.space import Space
 from twisted_kv.etcd.store import Store
 from twisted_kv.etcd.user_calls import UserCalls
 from twisted_kv.etcd.watch import WatchStream, serve_watch
-from twisted_kv.state_machine.commands import Entry
+from twisted_kv.state_machine.commands import Entry, ReadAt
 from twisted_kv.state_machine.leases import ANOTHER_OWNER, NUMBER_IN_USE, TTL_MS_MAX, LeaseChange
 from twisted_kv.state_machine.transactions import READ_LEASE, READ_STEP, STEPS_MAX, LeaseFacts, Step, TransactionResult
 
-VERSION: Final = "3.5.0"
-"""The version of etcd whose calls these are: clients choose the paths by it."""
+VERSION: Final = "3.5.13"
+"""The version of etcd whose calls these are. Clients choose paths and features by it: Kubernetes uses requests for
+progress only from this one on."""
 TTL_SECONDS_MIN: Final = 2
 TTL_SECONDS_MAX: Final = 9_000_000_000
 """Of a request; what is granted can be less."""
 NAME: Final = "twisted-kv"
 KEEP_ALIVE: Final = "/v3/lease/keepalive"
+WATCH_HEALTH: Final = "/v3/maintenance/health/watch"
+"""A stream that needs no authentication."""
 
 
 class Asked(NamedTuple):
@@ -67,8 +73,8 @@ class Asked(NamedTuple):
 
 
 Call = Callable[[Asked], Awaitable[dict[str, Any]]]
-Stream = Callable[[Asked, Send], Awaitable[None]]
-TwoWayStream = Callable[[str, Receive, Send], Awaitable[None]]
+Stream = Callable[[Asked, Send], Coroutine[Any, Any, None]]
+TwoWayStream = Callable[[str, Receive, Send], Coroutine[Any, Any, None]]
 
 
 class Gateway:
@@ -83,6 +89,7 @@ class Gateway:
         streams: the same for calls that are answered by several messages.
         two_way_streams: the same for calls that have several requests, too, if they are made by gRPC.
         public_calls: the same for calls that need no authentication.
+        leader: for calls whose clients have asked for a leader.
     """
 
     def __init__(
@@ -91,6 +98,7 @@ class Gateway:
         self._store = store
         self._access = access
         self._member = member
+        self.leader = store.leader
         self.calls: dict[str, Call] = {
             "/v3/kv/range": self._range,
             "/v3/kv/put": partial(self._execute_keeping, operations.put),
@@ -118,6 +126,7 @@ class Gateway:
         self.streams: Mapping[str, Stream] = {
             "/v3/watch": self._watch,
             "/v3/election/observe": lambda asked, send: locks.observe(asked.caller, asked.fields, send),
+            WATCH_HEALTH: self._watch_health,
         }
         self.public_calls: Mapping[str, Call] = {
             "/v3/auth/authenticate": self._authenticate,
@@ -133,6 +142,7 @@ class Gateway:
 
     async def check_health(self) -> None:
         """Raise an error if the space cannot be read."""
+        self.leader.check()
         await self._store.read_revision()
 
     def close(self) -> None:
@@ -152,7 +162,7 @@ class Gateway:
 
     async def _execute(self, translate: Callable[[Space, Fields], Operation], asked: Asked) -> dict[str, Any]:
         operation = translate(self._store.space, asked.fields)
-        done = await self._store.execute(asked.caller, operation)
+        done = await large_results.execute(self._store, asked.caller, operation)
         return operation.answer(self._header(done.revision), done if operation.step.steps else done.results[0])
 
     async def _execute_keeping(
@@ -170,7 +180,7 @@ class Gateway:
             present = dict(zip(sorted(kept), found, strict=True))
             operation = translate(self._store.space, asked.fields, present)
             try:
-                done = await self._store.execute(asked.caller, if_unchanged(operation, present))
+                done = await large_results.execute(self._store, asked.caller, if_unchanged(operation, present))
             except WrongType:
                 raise EtcdError(*NO_OPERATION) from None
             if done.succeeded:
@@ -179,10 +189,13 @@ class Gateway:
 
     async def _range(self, asked: Asked) -> dict[str, Any]:
         request = RangeRequest(self._store.space, asked.fields)
-        if not request.revision:
-            return await self._execute(operations.read_range, asked)
-        entries, present = await read_past(self._store, asked.caller, request.bounds, request.revision)
-        return request.answer_for(self._header(present), entries, len(entries))
+        chosen, more, found = await read_request(self._store, asked.caller, request)
+        kvs = (
+            ManyKeys(chosen, request.key_value, self._store.clock)
+            if len(chosen) > 1
+            else [*map(request.key_value, chosen)]
+        )
+        return {"header": self._header(found.present)} | message(kvs=kvs, more=more, count=found.total)
 
     async def _compact(self, asked: Asked) -> dict[str, Any]:
         """End the history that this listener serves. That concerns all keys, so the caller must have rights to all."""
@@ -268,23 +281,38 @@ class Gateway:
 
     async def _list_members(self, asked: Asked) -> dict[str, Any]:
         """Return this server only: clients would replace the addresses that they were given by others."""
-        header, urls = self._header(await self._store.read_revision()), [asked.url]
+        await self._store.describe()
+        header, urls = self._header(self._store.known_revision), [asked.url]
         return {
             "header": header,
             "members": [message(ID=header["member_id"], name=NAME, peerURLs=urls, clientURLs=urls)],
         }
 
     async def _status(self, asked: Asked) -> dict[str, Any]:
-        revision = await self._store.read_revision()
+        space = await self._store.describe()
+        revision = self._store.known_revision
         header = self._header(revision)
-        return {"header": header} | message(version=VERSION, leader=header["member_id"], raftIndex=revision)
+        size = max(1, 0 if space is None else space.bytes)  # etcdctl divides by it
+        state = {"errors": [NO_LEADER[1]]} if space is None else {"leader": header["member_id"]}
+        return message(header=header, version=VERSION, dbSize=size, dbSizeInUse=size, raftIndex=revision, **state)
 
     async def _health(self, _: Asked) -> dict[str, Any]:
         try:
             await self.check_health()
-        except KVError:
+        except (KVError, EtcdError):
             return {"status": "NOT_SERVING"}
         return {"status": "SERVING"}
+
+    async def _watch_health(self, asked: Asked, send: Send) -> None:
+        """Send the health, and again whenever it has changed."""
+        sent = None
+        while True:
+            health = (
+                {"status": "NOT_SERVING" if self.leader.is_lost else "SERVING"} if sent else await self._health(asked)
+            )
+            if health != sent:
+                await send(sent := health)
+            await deferLater(self._store.clock, PROBE_SECONDS)
 
     async def _alarm(self, asked: Asked) -> dict[str, Any]:
         """Return that there is no alarm: servers with a full disk continue by themselves when there is space."""
@@ -299,10 +327,12 @@ class Gateway:
     async def _hash(self, asked: Asked) -> dict[str, Any]:
         """Return a checksum of all keys at a revision."""
         space, revision, checksum = self._store.space, max(0, asked.fields.number("revision")), 0
-        entries, present = await read_past(self._store, asked.caller, (space.prefix, space.end), revision)
-        for entry in entries:
+        found = await read_pages(self._store, asked.caller, ReadAt(space.prefix, space.end, revision, ALL_KEYS))
+        for number, entry in enumerate(found.entries, 1):
             checksum = zlib.crc32(to_json(key_value(space.key_of(entry.key), entry)), checksum)
-        return {"header": self._header(present)} | message(hash=checksum)
+            if number % 100 == 0:
+                await deferLater(self._store.clock, 0)
+        return {"header": self._header(found.present)} | message(hash=checksum)
 
     async def _call_with_header(
         self, call: Callable[[str, Fields], Awaitable[dict[str, Any]]], asked: Asked

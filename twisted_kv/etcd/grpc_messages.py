@@ -15,7 +15,7 @@ from google.protobuf import descriptor_pb2, descriptor_pool, message_factory
 from google.protobuf.message import DecodeError
 
 from twisted_kv.etcd.errors import INTERNAL, EtcdError
-from twisted_kv.etcd.messages import Fields
+from twisted_kv.etcd.messages import Fields, ManyKeys
 
 _MESSAGES: Final = {
     "Empty": "",
@@ -63,7 +63,7 @@ _MESSAGES: Final = {
     # Servers.
     "Member": "ID:uint64 name:string peerURLs:*string clientURLs:*string",
     "Members": "header:Header members:*Member",
-    "Status": "header:Header version:string dbSize leader:uint64 raftIndex:uint64",
+    "Status": "header:Header version:string dbSize leader:uint64 raftIndex:uint64 errors:*string=8 dbSizeInUse=9",
     "Alarm": "action:GET|ACTIVATE|DEACTIVATE",
     "Hash": "header:Header hash:uint32 compact_revision",
     "Health": "status:UNKNOWN|SERVING|NOT_SERVING",
@@ -116,7 +116,10 @@ _SERVICES: Final = {
         "Hash": "maintenance/hash Empty Hash",
         "HashKV": "maintenance/hashkv Revision Hash",
     },
-    "grpc.health.v1.Health": {"Check": "maintenance/health Empty Health"},
+    "grpc.health.v1.Health": {
+        "Check": "maintenance/health Empty Health",
+        "Watch": "maintenance/health/watch Empty Health",
+    },
     "etcdserverpb.Auth": {
         "Authenticate": "auth/authenticate Login Token",
         "AuthStatus": "auth/status Empty AuthStatus",
@@ -187,6 +190,14 @@ class Method(NamedTuple):
         """Return an answer in bytes."""
         encoded: bytes = self.answer(**answer).SerializeToString()
         return encoded
+
+    async def encode_into(self, answer: Mapping[str, Any], into: bytearray) -> None:
+        """Append an answer in bytes, also if it has ManyKeys: messages that follow each other are read as one."""
+        if isinstance(keys := answer.get("kvs"), ManyKeys):
+            into += self.encode({**answer, "kvs": ()})
+            await keys.encode(lambda part: self.encode({"kvs": part}), into)
+        else:
+            into += self.encode(answer)
 
 
 def _describe(described: Any, fields: str) -> None:

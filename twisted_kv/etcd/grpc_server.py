@@ -1,7 +1,7 @@
 """gRPC on a connection of HTTP/2, whose frames the package h2 reads and writes.
 
 Each call is a stream: headers, messages with a prefix of five bytes, and at the end headers with the status. The HTTP/2
-server of Twisted cannot send these. Deadlines are left to the clients, which reset the stream.
+server of Twisted cannot send these.
 
 Source: doc/PROTOCOL-HTTP2.md of gRPC.
 """
@@ -9,7 +9,7 @@ Source: doc/PROTOCOL-HTTP2.md of gRPC.
 from __future__ import annotations
 
 import re
-from collections.abc import Callable, Mapping
+from collections.abc import Awaitable, Mapping
 from contextlib import suppress
 from struct import Struct
 from typing import Any, Final
@@ -33,6 +33,7 @@ from twisted_kv.errors import KVError
 from twisted_kv.etcd.errors import (
     BUG,
     CANCELLED,
+    DEADLINE_EXCEEDED,
     EXHAUSTED,
     INTERNAL,
     OK,
@@ -44,7 +45,7 @@ from twisted_kv.etcd.errors import (
     translated,
     unsupported,
 )
-from twisted_kv.etcd.gateway import Asked, Gateway
+from twisted_kv.etcd.gateway import WATCH_HEALTH, Asked, Gateway
 from twisted_kv.etcd.grpc_messages import METHODS, Method
 from twisted_kv.etcd.http_server import BODIES_BYTES_MAX, UNAUTHENTICATED_BODY_BYTES_MAX, IListener
 from twisted_kv.etcd.messages import Fields
@@ -53,10 +54,12 @@ from twisted_kv.transport.rate_limit import client_network
 CALLS_MAX: Final = 1000
 """At the same time on one connection. Clients let further ones wait."""
 MESSAGE_BYTES_MAX: Final = COMMAND_BYTES_MAX + MIB
-HEADERS_BYTES_MAX: Final = 16 * KIB
+HEADERS_BYTES_MAX: Final = 48 * KIB
 CALL_BYTES: Final = 1 * KIB
 """Counted for each call, besides its messages."""
 WINDOW_BYTES: Final = 1 * MIB
+TURN_BYTES_MAX: Final = 1 * MIB
+"""Of answers, written to one connection in one turn of the reactor."""
 MESSAGES_AT_ONCE_MAX: Final = 128
 
 _PREFIX: Final = Struct(">BI")
@@ -64,6 +67,8 @@ _PREFIX: Final = Struct(">BI")
 _GRPC: Final = b"application/grpc"
 _FIRST_HEADERS: Final = [(b":status", b"200"), (b"content-type", _GRPC)]
 _AUTHORITY: Final = re.compile(r"([A-Za-z0-9._-]+|\[[0-9A-Fa-f:.]+\]):[0-9]+")
+_TIMEOUT: Final = re.compile(rb"([0-9]{1,8})([HMSmun])")
+_SECONDS: Final = {b"H": 3600.0, b"M": 60.0, b"S": 1.0, b"m": 1e-3, b"u": 1e-6, b"n": 1e-9}
 _UNQUOTED: Final = "".join(map(chr, range(32, 127))).replace("%", "")
 
 
@@ -86,6 +91,10 @@ class _Frames(H2Connection):
         self.initiate_connection()
         self.increment_flow_control_window(WINDOW_BYTES)
 
+    def _receive_goaway_frame(self, frame: Any) -> tuple[list[Any], list[events.Event]]:
+        """Let the calls go on if the client only announces that it makes no new ones; h2 would end them."""
+        return ([], []) if frame.error_code == ErrorCodes.NO_ERROR else super()._receive_goaway_frame(frame)
+
 
 @implementer(IPushProducer)
 class GrpcConnection(protocol.Protocol):
@@ -94,6 +103,7 @@ class GrpcConnection(protocol.Protocol):
     Attributes:
         held_bytes: size of its calls in progress.
         is_paused: whether the client does not read fast enough.
+        turn_bytes: size of the answers that are written at the end of this turn.
         calls: stream → call in progress.
         blocked: the calls that have more to send than the client takes.
     """
@@ -105,12 +115,18 @@ class GrpcConnection(protocol.Protocol):
         self.frames = _Frames()
         self.held_bytes = 0
         self.is_paused = False
+        self.turn_bytes = 0
         self.calls: dict[int, GrpcCall] = {}
         self.blocked: dict[GrpcCall, None] = {}
-        self._clock = clock
+        self.clock = clock
         self._writing: IDelayedCall | None = None
         self._handler_count = 0
         self._is_closed = False
+
+    @property
+    def is_full(self) -> bool:
+        """Whether nothing more can be sent at the moment."""
+        return self.is_paused or self.turn_bytes >= TURN_BYTES_MAX
 
     def connectionMade(self) -> None:
         self.place = client_network(self.transport.getPeer())
@@ -155,7 +171,7 @@ class GrpcConnection(protocol.Protocol):
     def write_soon(self) -> None:
         """Write the new frames at the end of this turn of the reactor."""
         if self._writing is None and not self._is_closed:
-            self._writing = self._clock.callLater(0, self._write)
+            self._writing = self.clock.callLater(0, self._write)
 
     def count_handlers(self, change: int) -> None:
         """Count the calls that are executed. Without any, a new connection can replace this one."""
@@ -186,7 +202,7 @@ class GrpcConnection(protocol.Protocol):
 
     def _unblock(self) -> None:
         for call in [*self.blocked]:
-            if self.is_paused or not self.frames.outbound_flow_control_window:
+            if self.is_full or not self.frames.outbound_flow_control_window:
                 break
             if call in self.blocked:
                 call.send_unsent()
@@ -195,6 +211,9 @@ class GrpcConnection(protocol.Protocol):
         self._writing = None
         if data := self.frames.data_to_send():
             self.transport.write(data)
+        was_full, self.turn_bytes = self.is_full, 0
+        if was_full:
+            self._unblock()
 
     def _close(self) -> None:
         """Close the connection after the frame that says why; after that h2 refuses all others."""
@@ -222,6 +241,8 @@ class GrpcCall:
         self._has_all_requests = False
         self._receiving: Deferred[None] | None = None
         self._unsent = bytearray()
+        self._unsent_bytes = 0
+        self._deadline: IDelayedCall | None = None
         self._senders: list[Deferred[None]] = []
         self._has_begun = False
         self._is_over = False
@@ -237,8 +258,7 @@ class GrpcCall:
         try:
             self._admit(len(data))
         except EtcdError as error:
-            self._end(error.code, error.text)
-            self.cancel()
+            self._abort(error.code, error.text)
         else:
             self._wake_receiver()
 
@@ -270,14 +290,18 @@ class GrpcCall:
 
     async def send(self, answer: dict[str, Any]) -> None:
         """Send a message; return when the client can take another one."""
+        data = bytearray(_PREFIX.size)
+        await self._method.encode_into(answer, data)
+        _PREFIX.pack_into(data, 0, 0, len(data) - _PREFIX.size)
         if self._is_over:
             raise CancelledError
         if not self._has_begun:
             self._has_begun = True
             self._frames.send_headers(self._stream, _FIRST_HEADERS)
-        data = self._method.encode(answer)
-        self._unsent += _PREFIX.pack(0, len(data)) + data
-        self._hold(_PREFIX.size + len(data))
+        if self._unsent:
+            self._unsent += data
+        else:
+            self._unsent = data
         self.send_unsent()
         await self._wait_until_sent()
 
@@ -290,12 +314,17 @@ class GrpcCall:
             size = min(
                 len(self._unsent), frames.local_flow_control_window(self._stream), frames.max_outbound_frame_size
             )
-            if size <= 0 or connection.is_paused:
+            if size <= 0 or connection.is_full:
                 connection.blocked[self] = None
-                return
+                break
             frames.send_data(self._stream, bytes(self._unsent[:size]))
             del self._unsent[:size]
-            self._hold(-size)
+            connection.turn_bytes += size
+        # A single large answer must not use up the memory that all calls may hold.
+        counted, self._unsent_bytes = self._unsent_bytes, min(len(self._unsent), MESSAGE_BYTES_MAX)
+        self._hold(self._unsent_bytes - counted)
+        if self._unsent:
+            return
         senders, self._senders = self._senders, []
         for sender in senders:
             if not sender.called:
@@ -324,19 +353,36 @@ class GrpcCall:
 
     async def _execute(self, headers: Mapping[bytes, bytes]) -> None:
         gateway, asked = self._accept(headers)
-        path = self._method.path
+        path, needs_leader = self._method.path, headers.get(b"hasleader") == b"true"
+        if b"grpc-timeout" in headers:
+            self._set_deadline(headers[b"grpc-timeout"])
+        if needs_leader:
+            gateway.leader.check()
         if path in gateway.two_way_streams:
-            await self._handle(lambda: gateway.two_way_streams[path](asked.caller, self.receive, self.send))
-            return
+            stream = gateway.two_way_streams[path](asked.caller, self.receive, self.send)
+        else:
+            asked = asked._replace(fields=await self._receive_only_request())
+            if path not in gateway.streams:
+                call = gateway.calls.get(path) or gateway.public_calls[path]
+                await self.send(await self._handle(call(asked)))
+                return
+            stream = gateway.streams[path](asked, self.send)
+        await self._handle(gateway.leader.run_with_leader(stream) if needs_leader else stream)
+
+    async def _receive_only_request(self) -> Fields:
         requests = await self.receive(1)
         if not requests:
             raise EtcdError(INTERNAL, "grpc: the request is missing")
-        asked = asked._replace(fields=requests[0])
-        if path in gateway.streams:
-            await self._handle(lambda: gateway.streams[path](asked, self.send))
-        else:
-            call = gateway.calls.get(path) or gateway.public_calls[path]
-            await self.send(await self._handle(lambda: call(asked)))
+        if self._deadline is not None and self._deadline.getTime() <= self._connection.clock.seconds():
+            raise EtcdError(*DEADLINE_EXCEEDED)
+        return requests[0]
+
+    def _set_deadline(self, timeout: bytes) -> None:
+        found = _TIMEOUT.fullmatch(timeout)
+        if found is None:
+            raise EtcdError(INTERNAL, "grpc: the header grpc-timeout is not a number with a unit")
+        seconds = int(found[1]) * _SECONDS[found[2]]
+        self._deadline = self._connection.clock.callLater(seconds, self._abort, *DEADLINE_EXCEEDED)
 
     def _accept(self, headers: Mapping[bytes, bytes]) -> tuple[Gateway, Asked]:
         """Find method and user; return the gateway, and a request without fields."""
@@ -355,17 +401,17 @@ class GrpcCall:
         try:
             caller, self._is_known = connection.listener.caller_of(token, connection.transport), True
         except EtcdError:
-            if self._method.path not in gateway.public_calls:
+            if self._method.path not in (*gateway.public_calls, WATCH_HEALTH):
                 raise
             caller = ""
         self._admit(CALL_BYTES + sum(len(name) + len(value) for name, value in headers.items()))
         url = connection.url_for(headers.get(b":authority", b"").decode("latin-1"))
         return gateway, Asked(Fields({}), caller, url, connection.place)
 
-    async def _handle(self, handler: Callable[[], Any]) -> Any:
+    async def _handle(self, handler: Awaitable[Any]) -> Any:
         self._connection.count_handlers(1)
         try:
-            return await handler()
+            return await handler
         finally:
             self._connection.count_handlers(-1)
 
@@ -411,6 +457,15 @@ class GrpcCall:
             self._connection.held_bytes += size
             self._connection.listener.held_bytes += size
 
+    def _abort(self, code: int, text: str) -> None:
+        """End the call at once. The status must not follow half a message, so then the stream is only reset."""
+        if self._unsent:
+            self._frames.reset_stream(self._stream, ErrorCodes.CANCEL)
+            self._connection.write_soon()
+            self._forget(code)
+        self._end(code, text)
+        self.cancel()
+
     def _end(self, code: int, text: str) -> None:
         """Send the status."""
         if self._is_over:
@@ -430,6 +485,8 @@ class GrpcCall:
             return
         self._hold(-self._held_bytes)
         self._is_over = True
+        if self._deadline is not None and self._deadline.active():
+            self._deadline.cancel()
         del self._connection.calls[self._stream]
         self._connection.blocked.pop(self, None)
         self._connection.listener.count_call("grpc", code)

@@ -1,19 +1,16 @@
 """Lets the servers keep the history of a space, so that its clients can watch from any revision that they have seen.
 
 Servers record the changes of a shard only while it is watched (replica/watch_polls). So each listener that is
-used watches a key that never changes. While clients watch, it also reads now and then: so it finds a new leader if the
-one that they wait for does not answer any more.
+used watches a key that never changes.
 """
 
 from __future__ import annotations
 
 from collections.abc import Callable
-from contextlib import suppress
-from typing import Any, Final, Protocol
+from typing import Any, Final
 
 from twisted.internet.defer import CancelledError, Deferred, ensureDeferred
 from twisted.internet.interfaces import IReactorTime
-from twisted.internet.task import deferLater
 from twisted.logger import Logger
 from twisted.python.failure import Failure
 
@@ -24,16 +21,6 @@ from twisted_kv.constants import CALL_TIMEOUT_SECONDS
 from twisted_kv.errors import KVError
 from twisted_kv.state_machine.commands import FROM_NOW_ON, ChangesPage, Position
 from twisted_kv.state_machine.configuration import shard_of
-from twisted_kv.state_machine.transactions import Transaction, TransactionResult
-
-PROBE_SECONDS: Final = 3.0
-
-
-class HistoryRoutes(Routes, Protocol):
-    """What is needed of the Clerk."""
-
-    def _read_steps(self, key: str, transaction: Transaction, timeout: float = ...) -> Deferred[TransactionResult]:
-        """Read several keys of one shard."""
 
 
 class HistoryKeeper:
@@ -42,21 +29,16 @@ class HistoryKeeper:
     Args:
         routes: returns a Clerk.
         key: in the shard; it is never changed.
-        has_watches: returns whether clients wait for changes.
     """
 
     log = Logger()
 
-    def __init__(
-        self, routes: Callable[[], HistoryRoutes], clock: IReactorTime, key: str, has_watches: Callable[[], bool]
-    ) -> None:
+    def __init__(self, routes: Callable[[], Routes], clock: IReactorTime, key: str) -> None:
         self._routes = routes
         self._clock = clock
         self._bounds: Final = (key, f"{key}\0")
-        self._has_watches = has_watches
         self._starting = SharedWork(clock)
         self._watching: Deferred[None] | None = None
-        self._probing: Deferred[None] | None = None
 
     async def start(self) -> None:
         """Return when all later changes are recorded.
@@ -64,15 +46,14 @@ class HistoryKeeper:
         Raises:
             Unavailable: no server has answered.
         """
-        deadline = self._clock.seconds() + CALL_TIMEOUT_SECONDS
-        await self._starting.run(lambda: self._watching is not None, self._start, deadline)
+        if self._watching is None:
+            deadline = self._clock.seconds() + CALL_TIMEOUT_SECONDS
+            await self._starting.run(lambda: self._watching is not None, self._start, deadline)
 
     def close(self) -> None:
         """Stop watching."""
         if self._watching is not None:
             self._watching.cancel()
-        if self._probing is not None:
-            self._probing.cancel()
 
     async def _start(self) -> None:
         shards = await self._routes().count_shards(self._clock.seconds() + CALL_TIMEOUT_SECONDS)
@@ -80,17 +61,6 @@ class HistoryKeeper:
         page = await self._next(Position(shard, FROM_NOW_ON))
         watching = self._watching = ensureDeferred(self._watch(shard, page))
         watching.addBoth(self._on_ended)
-        if self._probing is None:
-            probing = self._probing = ensureDeferred(self._probe())
-            probing.addErrback(lambda failure: failure.trap(CancelledError))
-
-    async def _probe(self) -> None:
-        while True:
-            await deferLater(self._clock, PROBE_SECONDS)
-            if self._has_watches():
-                # If no server answers, the watches detect it themselves.
-                with suppress(KVError):
-                    await self._routes()._read_steps(self._bounds[0], Transaction())
 
     async def _watch(self, shard: int, page: ChangesPage) -> None:
         while True:

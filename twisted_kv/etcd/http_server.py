@@ -28,8 +28,10 @@ from twisted_kv.constants import COMMAND_BYTES_MAX, KIB, MIB
 from twisted_kv.errors import KVError
 from twisted_kv.etcd.errors import BUG, CANCELLED, DENIED, NO_LEADER, OK, EtcdError, translated, unsupported
 from twisted_kv.etcd.gateway import KEEP_ALIVE, VERSION, Asked, Gateway, Stream
-from twisted_kv.etcd.messages import parse, to_json
+from twisted_kv.etcd.leader_probe import LeaderProbe
+from twisted_kv.etcd.messages import large_to_json, parse, to_json
 from twisted_kv.transport.rate_limit import client_network
+from twisted_kv.transport.rate_limited_log import RateLimitedLogger
 from twisted_kv.web.restricted_http import (
     TOO_LARGE,
     Answer,
@@ -41,7 +43,6 @@ from twisted_kv.web.restricted_http import (
     send_answer,
 )
 
-CONNECTIONS_MAX: Final = 800
 IDLE_SECONDS: Final = 120
 """Between two requests on a connection, and between two parts of a request."""
 BODY_BYTES_MAX: Final = 4 * COMMAND_BYTES_MAX // 3 + MIB
@@ -168,11 +169,19 @@ class EtcdFactory(BoundedFactory):
     """
 
     protocol: Any = EtcdConnection
-    connections_max = CONNECTIONS_MAX
 
-    def __init__(self, listener: IListener, clock: IReactorTime, make_grpc: Callable[[], IProtocol] | None) -> None:
+    def __init__(
+        self, listener: IListener, clock: IReactorTime, make_grpc: Callable[[], IProtocol] | None, connections_max: int
+    ) -> None:
         super().__init__(EtcdSite(Calls(listener), IDLE_SECONDS, clock))
         self.make_grpc = make_grpc
+        self.connections_max = connections_max
+        self._logger = RateLimitedLogger(clock)
+
+    def close_excess(self) -> None:
+        if len(self.protocols) > self.connections_max:
+            self._logger.connections_exceeded("--etcd", self.connections_max)
+        super().close_excess()
 
     def acceptableProtocols(self) -> list[bytes]:
         """Return the protocols for ALPN. Clients of gRPC offer only the second one; those of JSON may offer both."""
@@ -248,8 +257,11 @@ class Calls(Resource):
 
     async def _find_call(self, request: Request, path: str, gateway: Gateway) -> Answer | None:
         asked = Asked(parse(_body_of(request)), "", _url_of(request), client_network(request.getClientAddress()))
+        needs_leader = header_text(request, "grpc-metadata-hasleader") == "true"
+        if needs_leader:
+            gateway.leader.check()
         if path in gateway.public_calls:
-            return self._call_answer(await gateway.public_calls[path](asked))
+            return await self._call_answer(await gateway.public_calls[path](asked))
         call, stream = gateway.calls.get(path), gateway.streams.get(path)
         if call is None and stream is None:
             if path.startswith(OTHER_SERVICES):
@@ -259,15 +271,17 @@ class Calls(Resource):
         if call is not None:
             answer = await call(asked)
             # It has the form of a stream, since it is one in gRPC.
-            return self._call_answer({"result": answer} if path == KEEP_ALIVE else answer)
+            return await self._call_answer({"result": answer} if path == KEEP_ALIVE else answer)
         assert stream is not None
-        await self._stream(request, stream, asked)
+        leader = gateway.leader if needs_leader else None
+        await self._stream(request, stream, asked, leader)
         return None
 
-    async def _stream(self, request: Request, call: Stream, asked: Asked) -> None:
+    async def _stream(self, request: Request, call: Stream, asked: Asked, leader: LeaderProbe | None) -> None:
         stream, code = MessageStream(request), OK
         try:
-            await call(asked, lambda answer: stream.send(to_json({"result": answer})))
+            sending = call(asked, lambda answer: stream.send(to_json({"result": answer})))
+            await (sending if leader is None else leader.run_with_leader(sending))
         except (EtcdError, KVError) as raised:
             if not stream.has_begun:
                 raise
@@ -283,7 +297,7 @@ class Calls(Resource):
             if gateway is None:
                 return _json_answer({"health": "false", "reason": "the server is starting"}, 503)
             await gateway.check_health()
-        except KVError as error:
+        except (KVError, EtcdError) as error:
             return _json_answer({"health": "false", "reason": error.text}, 503)
         return _json_answer({"health": "true", "reason": ""})
 
@@ -294,9 +308,10 @@ class Calls(Resource):
         self.log.failure("Bug in a call of an etcd client", failure, event="etcd_broke")
         return self._error_answer(EtcdError(*BUG))
 
-    def _call_answer(self, answer: dict[str, Any]) -> Answer:
+    async def _call_answer(self, answer: dict[str, Any]) -> Answer:
+        body = await large_to_json(answer)
         self.listener.count_call("json", OK)
-        return Answer(to_json(answer) + b"\n", 200, JSON)
+        return Answer(body + b"\n", 200, JSON)
 
     def _error_answer(self, error: EtcdError) -> Answer:
         self.listener.count_call("json", error.code)

@@ -15,9 +15,18 @@ from functools import cache
 from typing import Any, Final
 
 import msgspec
+from twisted.internet.interfaces import IReactorTime
+from twisted.internet.task import deferLater
 
-from twisted_kv.etcd.errors import INVALID, EtcdError
+from twisted_kv.constants import MIB
+from twisted_kv.etcd.errors import ANSWER_TOO_LARGE, INVALID, EtcdError
 from twisted_kv.state_machine.commands import Entry
+
+ANSWER_BYTES_MAX: Final = 2000 * MIB
+"""Protocol Buffers end at 2 GiB."""
+PART_BYTES: Final = 1 * MIB
+_KEY_BYTES: Final = 512
+"""To convert a key takes about as long as so many bytes of its value."""
 
 _NUMBER: Final = re.compile(r"-?[0-9]{1,19}")
 _NOT_BASE64: Final = re.compile(r"[^A-Za-z0-9+/_\r\n-]")
@@ -133,6 +142,46 @@ def message(**fields: Any) -> dict[str, Any]:
     {'count': 2, 'value': b'a'}
     """
     return {name: value for name, value in fields.items() if value}
+
+
+class ManyKeys:
+    """The field ``kvs`` of an answer with several keys. It is encoded in parts, between which the reactor runs.
+
+    Args:
+        convert: returns the message of an entry.
+    """
+
+    def __init__(
+        self, entries: Sequence[Entry], convert: Callable[[Entry], dict[str, Any]], clock: IReactorTime
+    ) -> None:
+        self._entries = entries
+        self._convert = convert
+        self._clock = clock
+
+    async def encode(self, encode: Callable[[list[dict[str, Any]]], bytes], into: bytearray) -> None:
+        """Encode the messages of each part, and append the bytes."""
+        part: list[dict[str, Any]] = []
+        size = 0
+        for entry in self._entries:
+            if size > PART_BYTES:
+                into += encode(part)
+                if len(into) > ANSWER_BYTES_MAX:
+                    raise EtcdError(*ANSWER_TOO_LARGE)
+                part, size = [], 0
+                await deferLater(self._clock, 0)
+            part.append(self._convert(entry))
+            size += _KEY_BYTES + len(entry.value)
+        into += encode(part)
+
+
+async def large_to_json(answer: dict[str, Any]) -> bytes:
+    """Return an answer as JSON, also if it has ManyKeys."""
+    if not isinstance(keys := answer.get("kvs"), ManyKeys):
+        return to_json(answer)
+    text = bytearray(to_json({name: value for name, value in answer.items() if name != "kvs"})[:-1] + b',"kvs":[')
+    await keys.encode(lambda part: msgspec.json.encode(_plain(part))[1:-1] + b",", text)
+    text[-1:] = b"]}"
+    return bytes(text)
 
 
 def to_json(answer: dict[str, Any]) -> bytes:

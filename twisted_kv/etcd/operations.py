@@ -153,6 +153,9 @@ class RangeRequest:
 
     Attributes:
         revision: at which the keys are read; 0: the present one.
+        lacks_values: whether no values need to be read.
+        is_reversed: whether the last keys are wanted.
+        chooses_by_numbers: whether only some keys are returned, chosen by their revisions or versions among all.
     """
 
     def __init__(self, space: Space, asked: Fields) -> None:
@@ -165,21 +168,25 @@ class RangeRequest:
         self._has_no_keys, self._has_no_values = asked.flag("count_only"), asked.flag("keys_only")
         self._revisions = [asked.number(f"{end}_mod_revision") for end in ("min", "max")]
         self._created = [asked.number(f"{end}_create_revision") for end in ("min", "max")]
+        self._has_filters = any(self._revisions + self._created)
+        self.lacks_values = self._has_no_values and self._target != "VALUE"
+        self.is_reversed = (self._order, self._target) == ("DESCEND", "KEY")
+        is_cut = self._has_filters or bool(self._limit and self.keys_max == ALL_KEYS)
+        self.chooses_by_numbers = is_cut and self._target != "VALUE"
 
     @property
-    def _keys_max(self) -> int:
+    def keys_max(self) -> int:
         """The number of keys to read. As in etcd, without an order only the first ones are sorted."""
         if self._has_no_keys:
             return 0
-        has_limit = self._limit and self._order == "NONE" and not any(self._revisions + self._created)
+        has_limit = self._limit and (self._order == "NONE" or self._target == "KEY") and not self._has_filters
         return min(self._limit + 1, ALL_KEYS) if has_limit else ALL_KEYS
 
     @property
     def step(self) -> Step:
-        """Reads the keys, and if only the first ones are wanted, no others."""
-        lacks_values = self._has_no_values and self._target != "VALUE"
-        limit = None if self._end is None else self._keys_max
-        return Step(READ_STEP, self._key, end=self._end, keys_max=limit, lacks_values=lacks_values)
+        """Reads the keys within a transaction, and if only the first ones are wanted, no others."""
+        limit = None if self._end is None else ALL_KEYS if self.is_reversed and self.keys_max else self.keys_max
+        return Step(READ_STEP, self._key, end=self._end, keys_max=limit, lacks_values=self.lacks_values)
 
     @property
     def bounds(self) -> KeyRange:
@@ -189,28 +196,32 @@ class RangeRequest:
     def answer(self, header: Header, result: Any) -> dict[str, Any]:
         """Return the answer for the result of the step."""
         count, stored = result if self._end is not None else (1, [result]) if result else (0, [])
-        return self.answer_for(header, [Entry(*entry) for entry in stored], count)
+        chosen, more = self.choose([] if self._has_no_keys else [Entry(*entry) for entry in stored])
+        return {"header": header} | message(kvs=[*map(self.key_value, chosen)], more=more, count=count)
 
-    def answer_for(self, header: Header, present: Sequence[Entry], count: int) -> dict[str, Any]:
-        """Return the answer for the entries that were found, and the number of keys in the range."""
-        entries = [*filter(self._is_wanted, present[: self._keys_max])]
-        if self._order != "NONE" or self._target != "KEY":
-            entries.sort(key=_SORT_TARGETS[self._target], reverse=self._order == "DESCEND")
+    def choose(self, read: Sequence[Entry]) -> tuple[Sequence[Entry], bool]:
+        """Return the entries for the answer, given those that were read, and whether the limit has left some out."""
+        entries = [*filter(self._is_wanted, read)] if self._has_filters else read
+        if self._target != "KEY":
+            entries = sorted(entries, key=_SORT_TARGETS[self._target], reverse=self._order == "DESCEND")
+        elif self.is_reversed:
+            entries = entries[::-1]
         more = 0 < self._limit < len(entries)
-        found = [
-            key_value(self._space.key_of(entry.key), entry) for entry in (entries[: self._limit] if more else entries)
-        ]
+        return entries[: self._limit] if more else entries, more
+
+    def key_value(self, entry: Entry) -> dict[str, Any]:
+        """Return the message of a key."""
+        found = key_value(self._space.key_of(entry.key), entry)
         if self._has_no_values:
-            for each in found:
-                each.pop("value", None)
-        return {"header": header} | message(kvs=found, more=more, count=count)
+            found.pop("value", None)
+        return found
 
     def _is_wanted(self, entry: Entry) -> bool:
         return _is_within(entry.revision, *self._revisions) and _is_within(entry.created, *self._created)
 
 
 def read_range(space: Space, asked: Fields) -> Operation:
-    """Translate a RangeRequest for the present revision."""
+    """Translate a RangeRequest within a transaction, which reads the present revision only."""
     request = RangeRequest(space, asked)
     if request.revision:
         raise EtcdError(*COMPACTED)

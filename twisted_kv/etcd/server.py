@@ -15,6 +15,7 @@ from twisted.logger import Logger
 
 from twisted_kv.client.clerk import Clerk
 from twisted_kv.client.controller_clerk import ControllerClerk
+from twisted_kv.constants import CONNECTIONS_DEFAULT_MIN
 from twisted_kv.errors import StartRefused
 from twisted_kv.etcd.access import Access
 from twisted_kv.etcd.errors import INVALID_TOKEN, EtcdError
@@ -41,6 +42,7 @@ class EtcdServer:
         security: certificate for HTTPS; None: plain HTTP.
         space: name of the space.
         count_refusal: called after each failed login.
+        connections_max: limit of connections.
 
     Attributes:
         gateway: the handlers of the calls; None unless the server runs.
@@ -57,6 +59,7 @@ class EtcdServer:
         security: ITlsContext | None,
         space: str,
         count_refusal: Callable[[], None] = lambda: None,
+        connections_max: int = CONNECTIONS_DEFAULT_MIN,
     ) -> None:
         self._endpoint = endpoint
         self._reactor = reactor
@@ -68,7 +71,7 @@ class EtcdServer:
         self.held_bytes = 0
         self.call_counts: Counter[tuple[str, int]] = Counter()
         self._port: Any = None
-        self._factory = EtcdFactory(self, reactor, self._find_grpc())
+        self._factory = EtcdFactory(self, reactor, self._find_grpc(), connections_max)
 
     def listen(self) -> Deferred[None]:
         """Fires when the endpoint is bound; fails with StartRefused if that is not possible."""

@@ -5,17 +5,20 @@ from __future__ import annotations
 from collections.abc import Callable
 from typing import Final
 
+from twisted.internet.defer import Deferred, TimeoutError
 from twisted.internet.interfaces import IReactorTime
+from twisted.internet.task import deferLater
 
 from twisted_kv.client.clerk import Clerk
 from twisted_kv.client.shard_changes import next_changes
 from twisted_kv.client.transactions import check_size
 from twisted_kv.constants import CALL_TIMEOUT_SECONDS, KIB
-from twisted_kv.errors import by_name
+from twisted_kv.errors import BadRequest, Closed, Unavailable, by_name
 from twisted_kv.etcd.history_keeper import HistoryKeeper
+from twisted_kv.etcd.leader_probe import NO_LEADER_SECONDS, PROBE_SECONDS, LeaderProbe
 from twisted_kv.etcd.operations import Operation
 from twisted_kv.etcd.space import Space
-from twisted_kv.state_machine.commands import FROM_NOW_ON, ChangesPage, KeyRange, Position
+from twisted_kv.state_machine.commands import FROM_NOW_ON, ChangesPage, Entry, KeyRange, PageAt, Position, ReadAt
 from twisted_kv.state_machine.configuration import shard_of
 from twisted_kv.state_machine.leases import LeaseChange
 from twisted_kv.state_machine.transaction_checks import check_parts
@@ -32,6 +35,9 @@ class Store:
     Args:
         clerk_of: returns the Clerk for a caller (state_machine/users).
         users: returns the current table of users.
+
+    Attributes:
+        leader: knows whether the group of the space has a leader.
     """
 
     def __init__(
@@ -42,11 +48,13 @@ class Store:
         users: Callable[[], Users] = Users,
     ) -> None:
         self.space = space
-        self._clock = clock
+        self.clock = clock
         self._clerk_of = clerk_of
         self._users = users
-        self._history = HistoryKeeper(lambda: clerk_of(ANONYMOUS), clock, space.prefix, lambda: self._watch_count > 0)
-        self._watch_count = 0
+        self._history = HistoryKeeper(lambda: clerk_of(ANONYMOUS), clock, space.prefix)
+        self.leader = LeaderProbe(
+            lambda timeout: clerk_of(ANONYMOUS)._read_steps(space.prefix, Transaction(), timeout), clock
+        )
         self._known_revision = ("", 0)
         self._compacted = ("", 0)
 
@@ -73,7 +81,7 @@ class Store:
 
     async def execute(self, caller: str, operation: Operation) -> TransactionResult:
         """Execute an operation; without an entry in the log if it only reads."""
-        await self._history.start()
+        await self._start()
         clerk, transaction = self._clerk_of(caller), operation.transaction
         refused = check_parts(transaction, clerk._value_bytes_max)
         if refused is not None:
@@ -81,13 +89,35 @@ class Store:
         size = len(TRANSACTIONS.encode(transaction))
         check_size(size)
         if operation.is_writing or size > READ_BYTES_MAX:
-            return self._note(await clerk._execute(self.space.prefix, transaction))
+            done = await clerk._execute(self.space.prefix, transaction)
+            self._note(done.revision)
+            return done
         return await self._read(clerk, transaction)
 
     async def read(self, caller: str, *steps: Step) -> TransactionResult:
         """Execute steps that only read."""
-        await self._history.start()
+        await self._start()
         return await self._read(self._clerk_of(caller), Transaction((), steps))
+
+    async def read_at(self, caller: str, query: ReadAt) -> PageAt:
+        """Return the first keys of a range at a revision."""
+        await self._start()
+        try:
+            page = await self._clerk_of(caller)._reader.read_at(query, self.clock.seconds() + CALL_TIMEOUT_SECONDS)
+        except BadRequest:
+            return await self._read_from_older_server(caller, query)
+        self._note(page.present)
+        return page
+
+    async def describe(self) -> PageAt | None:
+        """Return a page without keys, for the revisions and the size of the space; None if there is no leader."""
+        if self.leader.is_lost:
+            return None
+        reading = Deferred.fromCoroutine(self.read_at(ANONYMOUS, ReadAt(self.space.prefix, self.space.prefix)))
+        try:
+            return await reading.addTimeout(NO_LEADER_SECONDS, self.clock)
+        except (TimeoutError, Unavailable):
+            return None
 
     async def read_revision(self, caller: str = ANONYMOUS, bounds: KeyRange | None = None) -> int:
         """Return the present revision. With ``bounds`` the caller must have the right to read these keys."""
@@ -99,7 +129,7 @@ class Store:
 
         The key that is sent with it selects the shard, and the caller must have the right to write it.
         """
-        await self._history.start()
+        await self._start()
         user = self._users().find_user(caller)
         writes = () if user is None else user.writes
         key = next((prefix for prefix in writes if prefix.startswith(self.space.prefix)), self.space.prefix)
@@ -110,32 +140,62 @@ class Store:
     ) -> ChangesPage:
         """Return the next changes from a revision on; of this one only those of keys after ``key``.
 
-        ``waits``: whether to wait for changes if there are none.
+        ``waits``: whether to wait for changes if there are none, also while there is no leader.
         """
         clerk = self._clerk_of(caller)
-        shards = await clerk.count_shards(self._clock.seconds() + CALL_TIMEOUT_SECONDS)
+        shards = await clerk.count_shards(self.clock.seconds() + CALL_TIMEOUT_SECONDS)
         shard = shard_of(self.space.prefix, shards)
         position = Position(shard, revision, key)
-        if not waits:
-            # A request for present positions is always answered at once.
-            return await next_changes(clerk, self._clock, bounds, (position, Position(shard, FROM_NOW_ON)))
-        self._watch_count += 1
-        try:
-            # All watches of a caller share a request.
-            answer = await clerk._watch_requests.next({shard: position}, bounds)
-        finally:
-            self._watch_count -= 1
-        return ChangesPage(
-            tuple(answer.changes), tuple(answer.positions.values()), tuple(answer.lost), (), tuple(answer.revisions)
-        )
+        cluster = clerk.cluster
+        while waits:
+            try:
+                # All watches of a caller share a request.
+                answer = await self._clerk_of(caller)._watch_requests.next({shard: position}, bounds)
+            except Unavailable as error:
+                if isinstance(error, Closed) or cluster != self.cluster:
+                    raise
+                await deferLater(self.clock, PROBE_SECONDS)
+                continue
+            if not answer.lost:
+                return ChangesPage(tuple(answer.changes), tuple(answer.positions.values()))
+            waits = False  # perhaps only changes for other watches are lost
+        # A request for present positions is always answered at once.
+        return await next_changes(clerk, self.clock, bounds, (position, Position(shard, FROM_NOW_ON)))
 
     def close(self) -> None:
         """Stop watching the space."""
         self._history.close()
+        self.leader.close()
+
+    async def _start(self) -> None:
+        self.leader.start()
+        await self._history.start()
 
     async def _read(self, clerk: Clerk, transaction: Transaction) -> TransactionResult:
-        return self._note(await clerk._read_steps(self.space.prefix, transaction))
+        done = await clerk._read_steps(self.space.prefix, transaction)
+        self._note(done.revision)
+        return done
 
-    def _note(self, result: TransactionResult) -> TransactionResult:
-        self._known_revision = (self.cluster, max(self.known_revision, result.revision))
-        return result
+    def _note(self, revision: int) -> None:
+        self._known_revision = (self.cluster, max(self.known_revision, revision))
+
+    async def _read_from_older_server(self, caller: str, query: ReadAt) -> PageAt:
+        """Answer a query while the leader is not upgraded: read up to 16 MiB at once, and undo the later changes."""
+        limit = None if query.revision or query.reverse else query.keys_max
+        step = Step(READ_STEP, query.start, end=query.end, keys_max=limit, lacks_values=query.lacks_values)
+        read = await self.read(caller, step)
+        count, stored = (len(read.results[0]), read.results[0]) if limit is None else read.results[0]
+        present = {entry.key: entry for entry in (Entry(*fields) for fields in stored)}
+        undone: dict[str, Entry | None] = {}
+        following, key = (query.revision or read.revision) + 1, ""
+        while following <= read.revision:
+            page = await self.next_changes(caller, (query.start, query.end), following, key, waits=False)
+            if page.lost:
+                return PageAt((), 0, read.revision, read.revision)
+            for change in page.changes:
+                if change.revision <= read.revision:
+                    undone.setdefault(change.key, change.old)
+            following, key = page.positions[0].revision, page.positions[0].key
+        entries = [entry for _, entry in sorted((present | undone).items(), reverse=query.reverse) if entry is not None]
+        count += len(entries) - len(present)
+        return PageAt(tuple(entries[: query.keys_max]), count, query.revision or read.revision, read.revision)

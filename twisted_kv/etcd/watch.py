@@ -13,7 +13,8 @@ from twisted_kv.errors import NotAuthorized
 from twisted_kv.etcd.errors import COMPACTED, INVALID, PERMISSION_DENIED, TOO_MANY_REQUESTS, EtcdError
 from twisted_kv.etcd.messages import Fields, Receive, Send, key_value, message
 from twisted_kv.etcd.store import Store
-from twisted_kv.state_machine.commands import ShardChange
+from twisted_kv.state_machine.commands import ReadAt, ShardChange
+from twisted_kv.state_machine.users import ANONYMOUS
 
 WATCHES_MAX: Final = 10_000
 """In one stream."""
@@ -81,8 +82,9 @@ class Watch:
         while last is None or self._revision <= last:
             page = await self._store.next_changes(self._caller, self._bounds, self._revision, self._key, last is None)
             if page.lost:
-                present = await self._store.read_revision()
-                await self.send(present, canceled=True, compact_revision=present)
+                space = await self._store.read_at(ANONYMOUS, ReadAt(self._bounds[0], self._bounds[0]))
+                # Clients continue with this revision.
+                await self.send(space.present, canceled=True, compact_revision=space.oldest + 1)
                 return False
             changes, position = [*self._begun, *page.changes], page.positions[0]
             self._revision, self._key = position.revision, position.key
@@ -92,7 +94,7 @@ class Watch:
             # All changes of a revision are in the same message. If there is a key, the page ends within a revision.
             self._begun = [change for change in changes if self._key and change.revision == self._revision]
             events = self._events(changes[: len(changes) - len(self._begun)])
-            if events or (self._sends_progress and not self._begun and last is None):
+            if events or (self._sends_progress and not changes and last is None):
                 # Clients continue after this revision if they lose the connection.
                 await self.send(self._revision - 1, events=events)
         return True

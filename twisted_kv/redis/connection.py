@@ -19,7 +19,7 @@ from twisted.internet.task import deferLater
 from twisted.python.failure import Failure
 from zope.interface import implementer
 
-from twisted_kv.constants import MIB
+from twisted_kv.constants import CONNECTIONS_DEFAULT_MIN, MIB
 from twisted_kv.errors import KVError
 from twisted_kv.redis.dispatch import execute_next
 from twisted_kv.redis.replies import RedisError, Reply, encode
@@ -28,7 +28,6 @@ from twisted_kv.redis.state import Client, Listener
 from twisted_kv.transport.early_write import writer
 from twisted_kv.transport.rate_limited_log import RateLimitedLogger
 
-CONNECTIONS_MAX = 800
 AHEAD_BYTES: Final = 1 * MIB
 """With so many bytes of requests that wait for the store, no more are read."""
 WAITING_BYTES_MAX = 256 * MIB
@@ -250,8 +249,9 @@ class RedisFactory(Factory):
 
     noisy = False
 
-    def __init__(self, listener: Listener) -> None:
+    def __init__(self, listener: Listener, connections_max: int = CONNECTIONS_DEFAULT_MIN) -> None:
         self.listener = listener
+        self.connections_max = connections_max
         self.logger = RateLimitedLogger(listener.clock)
         self.waiting_bytes = 0
         self._connections: dict[int, RedisConnection] = {}
@@ -261,7 +261,8 @@ class RedisFactory(Factory):
 
     def add(self, connection: RedisConnection) -> bool:
         """Add a connection; return False if there are too many. It replaces the oldest unauthenticated one."""
-        if len(self._connections) >= CONNECTIONS_MAX:
+        if len(self._connections) >= self.connections_max:
+            self.logger.connections_exceeded("--redis", self.connections_max)
             oldest = next((other for other in self._connections.values() if other.client.login is None), None)
             if oldest is None:
                 return False

@@ -17,6 +17,7 @@ from twisted_kv.replica.follower_reads import FollowerReads
 from twisted_kv.replica.group_handlers import GroupHandlers
 from twisted_kv.replica.group_tasks import GroupTasks
 from twisted_kv.replica.hash_handlers import HashHandlers
+from twisted_kv.replica.history_limits import DEFAULT_LIMITS, HistoryLimits
 from twisted_kv.replica.known_controllers import KnownControllers
 from twisted_kv.replica.long_poll import LongPolls
 from twisted_kv.replica.ready_loop import Replica
@@ -47,6 +48,7 @@ class GroupAssembly:
     stats: Stats
     consistency_check: ConsistencyCheck
     failed: Callable[[Failure], None]
+    history_limits: HistoryLimits = DEFAULT_LIMITS
     _asked_at: dict[int, float] = field(default_factory=dict)
 
     @cached_property
@@ -61,7 +63,7 @@ class GroupAssembly:
         reads = FollowerReads(node, gid, replica, self.peers, self.network, clock, stats)
         own = GroupHandlers(node, gid, replica, machine, clock, self._asked_at, stats, reads).handlers
         hashes = HashHandlers(node, gid, replica, machine, clock, long_polls, stats)
-        watches = WatchHandlers(node, replica, machine, clock, long_polls, stats).handlers
+        watches = WatchHandlers(node, replica, machine, clock, long_polls, stats, self.history_limits).handlers
         return {**own, **reads.handlers, **hashes.handlers, **self.consistency_check.handlers(hashes), **watches}
 
     def make_tasks(self, replica: Replica) -> GroupTasks:

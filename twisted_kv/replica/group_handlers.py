@@ -31,6 +31,7 @@ from twisted_kv.state_machine.commands import (
     READS,
     SCANS,
     Outcome,
+    ReadAt,
     ReadRange,
     ReadSteps,
     Refused,
@@ -219,7 +220,7 @@ class GroupHandlers(Handlers):
         query = SCANS.decode(body)
         return self._wrong_cluster(query.cluster) or ensureDeferred(self._scan(query))
 
-    async def _scan(self, query: Scan | ReadRange | ReadSteps) -> Any:
+    async def _scan(self, query: Scan | ReadRange | ReadSteps | ReadAt) -> Any:
         if isinstance(query, ReadSteps):
             if referred := self._refer_to_leader():
                 return await referred
@@ -227,6 +228,8 @@ class GroupHandlers(Handlers):
             if refused is not None:
                 return Rejected(self._node, refused.error, refused.text)
             await self._sort((shard_of(query.key, len(self._machine.configuration.shards)),))
+        elif isinstance(query, ReadAt):
+            await self._sort((shard_of(query.start, len(self._machine.configuration.shards)),))
         elif isinstance(query, Scan):
             await self._sort((query.shard,))
         else:

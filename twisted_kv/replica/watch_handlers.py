@@ -10,6 +10,7 @@ from twisted.internet.interfaces import IReactorTime
 
 from twisted_kv.interfaces import Handler
 from twisted_kv.replica.handlers import Handlers, IRequestReplica, unchanged
+from twisted_kv.replica.history_limits import DEFAULT_LIMITS, HistoryLimits, HistoryTrimmer
 from twisted_kv.replica.long_poll import LongPolls
 from twisted_kv.replica.stats import Stats
 from twisted_kv.replica.watch_polls import WatchedMachine, WatchPolls
@@ -22,6 +23,7 @@ from twisted_kv.state_machine.commands import (
     KeepHistory,
     Watch,
 )
+from twisted_kv.state_machine.history import History
 from twisted_kv.transport.protocol import KV_WATCH, NotLeading
 
 
@@ -50,11 +52,13 @@ class WatchHandlers(Handlers):
         clock: IReactorTime,
         long_polls: LongPolls,
         counts: Stats | None = None,
+        limits: HistoryLimits = DEFAULT_LIMITS,
     ) -> None:
         super().__init__(node, replica, counts, lambda: machine.cluster)
         self._machine = machine
         self._stats = counts or Stats()
         self._polls = WatchPolls(machine, clock, self._read_changes, self._stop_history)
+        self._trimmer = HistoryTrimmer(self._histories, clock, limits)
         self._long_polls = long_polls
         long_polls.observe(self._on_change)
 
@@ -98,7 +102,15 @@ class WatchHandlers(Handlers):
     def _stop_history(self, shards: tuple[int, ...]) -> None:
         self._submit(GROUP_COMMANDS.encode(KeepHistory(shards, is_kept=False)), unchanged)
 
+    def _histories(self) -> Mapping[int, History]:
+        replica = self._replica()
+        return {} if replica is None or replica.is_replaced else self._machine.shards_with_history()
+
     def _on_change(self) -> None:
+        if self._long_polls.is_closed:
+            self._trimmer.stop()
+        else:
+            self._trimmer.check_soon()
         replica = self._replica()
         if replica is not None and replica.is_leader:
             self._polls.check()

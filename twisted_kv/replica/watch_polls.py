@@ -16,6 +16,7 @@ from twisted.internet.interfaces import IDelayedCall, IReactorTime
 
 from twisted_kv.constants import WATCH_HELD_SECONDS
 from twisted_kv.state_machine.commands import ChangesPage, KeyRange, Position, Watch
+from twisted_kv.state_machine.history import History
 from twisted_kv.state_machine.range_index import RangeIndex
 
 HELD_MAX: Final = 50_000
@@ -35,8 +36,8 @@ class WatchedMachine(Protocol):
     def changed_keys(self, shard: int, revision: int) -> Sequence[str] | None:
         """Return the keys of a shard that changed after a revision; None: not all are recorded."""
 
-    def shards_with_history(self) -> Iterable[int]:
-        """Return the served shards whose changes are recorded."""
+    def shards_with_history(self) -> Mapping[int, History]:
+        """Return shard → history, of the served shards whose changes are recorded."""
 
 
 class _Poll:

@@ -70,8 +70,8 @@ def controller_server(settings: Settings, reactor: Any, failed: Callable[[Failur
         lag = ReactorLag(reactor)
         unjoined, events = UnjoinedGroups(reactor.seconds), RecentEvents()
         web.set_members(lag, (settings, member), redis=redis.listener)
-        etcd.connect(controllers, users_of(member))
-        redis.connect(controllers, users_of(member))
+        etcd.connect(network, controllers, users_of(member))
+        redis.connect(network, controllers, users_of(member))
         own = {"status": unjoined.add_to(lag.add_to(partial(controller_status, member)))}
         return ServerParts(
             (member,),

@@ -11,10 +11,12 @@ from typing import TYPE_CHECKING, Any
 
 from twisted.internet.defer import Deferred, ensureDeferred, succeed
 
+from twisted_kv.interfaces import INetwork
 from twisted_kv.server import auth_stats
 from twisted_kv.server.auth_stats import RefusalCounters
 from twisted_kv.server.client_cache import ClientCache
 from twisted_kv.server.factory import controller_clerk, key_clerk
+from twisted_kv.server.open_files import connections_max
 from twisted_kv.server.server import IWeb, close_in_order
 from twisted_kv.server.settings import Settings
 from twisted_kv.state_machine.users import Users
@@ -34,7 +36,6 @@ class EtcdSetup:
 
     def __init__(self, settings: Settings, reactor: Any, network: PBNetwork, refusal_counters: RefusalCounters) -> None:
         self._reactor = reactor
-        self._network = network
         self._clients: Sequence[ClientCache] = ()
         # With certificates, the controllers refuse changes that a member of a group asks for.
         self._changes_users = settings.kind != "group" or network.security is None
@@ -48,6 +49,7 @@ class EtcdSetup:
                 network.security,
                 settings.etcd_space,
                 partial(refusal_counters.count, auth_stats.UNAUTHENTICATED, auth_stats.LOGIN),
+                connections_max(settings),
             )
 
     def listen(self, port: Any) -> Deferred[None]:
@@ -55,23 +57,28 @@ class EtcdSetup:
         return succeed(None) if self._server is None else self._server.listen()
 
     def connect(
-        self, controllers: Callable[[], Sequence[str]], users: Callable[[], Users], cluster: Callable[[], str] = str
+        self,
+        network: INetwork,
+        controllers: Callable[[], Sequence[str]],
+        users: Callable[[], Users],
+        cluster: Callable[[], str] = str,
     ) -> None:
         """Serve requests; the directories of the members are open.
 
         Args:
+            network: for the calls to groups and controllers.
             controllers: returns the client endpoints of the controllers.
             users: returns the current table of users.
             cluster: as for ``key_clerk``.
         """
         if self._server is not None:
             clerks = ClientCache(
-                lambda caller: key_clerk(controllers(), self._reactor, self._network, caller, cluster),
+                lambda caller: key_clerk(controllers(), self._reactor, network, caller, cluster),
                 _itself,
                 lambda clerk: clerk._is_busy,
             )
             admins = ClientCache(
-                lambda caller: controller_clerk(controllers(), self._reactor, self._network, caller, cluster), _itself
+                lambda caller: controller_clerk(controllers(), self._reactor, network, caller, cluster), _itself
             )
             self._clients = (clerks, admins)
             admin_of = partial(_clerk_of, admins) if self._changes_users else None

@@ -33,6 +33,7 @@ from twisted_kv.replica.consistency_check import ConsistencyCheck
 from twisted_kv.replica.controller_handlers import ControllerHandlers
 from twisted_kv.replica.controller_tasks import ControllerTasks
 from twisted_kv.replica.group_assembly import GroupAssembly
+from twisted_kv.replica.history_limits import HistoryLimits
 from twisted_kv.replica.long_poll import LongPolls
 from twisted_kv.replica.member import Member
 from twisted_kv.replica.member_parts import IConsistencyCheck, MemberParts, Tasks
@@ -40,6 +41,7 @@ from twisted_kv.replica.ready_loop import Replica
 from twisted_kv.replica.stats import Stats
 from twisted_kv.server.auth_stats import RefusalCounters
 from twisted_kv.server.ineffective_options import warn_about_ineffective_options
+from twisted_kv.server.open_files import connections_max
 from twisted_kv.server.settings import Settings
 from twisted_kv.server.state_machine_events import event_logger
 from twisted_kv.server.user_table import UserTable
@@ -50,6 +52,7 @@ from twisted_kv.storage.directory import ReplicaDirectory, open_directory
 from twisted_kv.storage.disk_executor import choose_disks, disk_for_long_work
 from twisted_kv.transport.dispatcher import Authenticate
 from twisted_kv.transport.endpoints import check_endpoint
+from twisted_kv.transport.listener import ConnectionLimits
 from twisted_kv.transport.network import PBNetwork
 
 if TYPE_CHECKING:
@@ -90,7 +93,8 @@ def make_network(settings: Settings, reactor: Any) -> PBNetwork:
     Raises:
         StartRefused: the certificate files cannot be used.
     """
-    return PBNetwork(reactor, security=_security(settings))
+    limits = ConnectionLimits(connections_max(settings))
+    return PBNetwork(reactor, hospitality=limits, security=_security(settings))
 
 
 def make_authenticator(
@@ -212,7 +216,8 @@ def assemble_group(
     gid, node, seconds = settings.gid, settings.node, settings.compare_seconds
     check = ConsistencyCheck(gid, node, peers, machine, network, reactor, random, seconds, stats)
     pool = partial(LeaderPool, reactor, random, network)
-    group = GroupAssembly(gid, node, peers, settings.controllers, machine, network, reactor, pool, stats, check, failed)
+    controllers, limits = settings.controllers, HistoryLimits(settings.history_seconds, settings.history_bytes)
+    group = GroupAssembly(gid, node, peers, controllers, machine, network, reactor, pool, stats, check, failed, limits)
     return _member(
         settings,
         "group",

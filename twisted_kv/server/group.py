@@ -26,6 +26,7 @@ from twisted_kv.server.twistd_service import ServerService, freeze_gc
 from twisted_kv.server.unjoined_groups import UnjoinedAnnouncer
 from twisted_kv.server.web_setup import WebSetup
 from twisted_kv.storage.disk_executor import disk_for_long_work
+from twisted_kv.transport.local_calls import LocalCalls
 
 
 class Options(ControllersOption, PeerOptions):
@@ -73,14 +74,16 @@ def group_server(settings: Settings, reactor: Any, failed: Callable[[Failure], N
         lag, events = ReactorLag(reactor), RecentEvents()
         announcer = UnjoinedAnnouncer(settings, member.peers, controllers, machine, network, reactor)
         web.set_members(lag, (settings, member), redis=redis.listener)
-        etcd.connect(lambda: controllers, users_of(member), cluster)
-        redis.connect(lambda: controllers, users_of(member), cluster)
+        timed = web.with_timing(member)
+        local = LocalCalls(network, reactor, lambda: (member.peers.get(settings.node),), timed.handlers)
+        etcd.connect(local, lambda: controllers, users_of(member), cluster)
+        redis.connect(local, lambda: controllers, users_of(member), cluster)
         own: dict[str, ScriptFunction] = {
             "status": lag.add_to(partial(group_status, member)),
             "loads": partial(group_loads, member, web.slow_requests),
         }
         return ServerParts(
-            (web.with_timing(member),),
+            (timed,),
             (clerks, lag, announcer, events),
             lambda caller: {**clerks.names(caller), **own},
             users_of(member),

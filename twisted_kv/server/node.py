@@ -51,6 +51,7 @@ from twisted_kv.server.unjoined_groups import UnjoinedGroups
 from twisted_kv.server.web_setup import WebSetup
 from twisted_kv.state_machine.commands import Refused
 from twisted_kv.storage.disk_executor import disk_for_long_work
+from twisted_kv.transport.local_calls import LocalCalls
 from twisted_kv.transport.protocol import (
     ADM_MEMBERS,
     ANSWERS,
@@ -117,8 +118,12 @@ def node_server(settings: Settings, reactor: Any, failed: Callable[[Failure], No
         lag = ReactorLag(reactor)
         unjoined, events = UnjoinedGroups(reactor.seconds), RecentEvents()
         web.set_members(lag, (for_controller, controller), (for_group, group), redis=redis.listener)
-        etcd.connect(lambda: (endpoint,), users_of(controller))
-        redis.connect(lambda: (endpoint,), users_of(controller))
+        timed = web.with_timing(group)
+        local = LocalCalls(
+            network, reactor, lambda: (endpoint, settings.advertise), {**controller.handlers, **timed.handlers}
+        )
+        etcd.connect(local, lambda: (endpoint,), users_of(controller))
+        redis.connect(local, lambda: (endpoint,), users_of(controller))
         announcement = Announcement(admin, settings.advertise or endpoint, reactor, failed)
 
         controller_fields = unjoined.add_to(lag.add_to(partial(controller_status, controller)))
@@ -135,7 +140,7 @@ def node_server(settings: Settings, reactor: Any, failed: Callable[[Failure], No
         members = single_members(controller.handlers[ADM_MEMBERS], group.handlers[ADM_MEMBERS])
         greet = stop_if_grown(group.handlers[PEER_HELLO], controller.record, controller.greetings, failed)
         others = {**unjoined.handlers, **events.handlers, ADM_MEMBERS: members, PEER_HELLO: greet}
-        return ServerParts((controller, web.with_timing(group)), helpers, plain, users_of(controller), others)
+        return ServerParts((controller, timed), helpers, plain, users_of(controller), others)
 
     reception = partial(make_authenticator, settings, reactor, network, web.refusal_counters)
     return ListeningServer(

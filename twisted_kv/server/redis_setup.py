@@ -14,9 +14,11 @@ from twisted.internet.threads import deferToThreadPool
 from twisted.logger import Logger
 
 from twisted_kv.errors import StartRefused
+from twisted_kv.interfaces import INetwork
 from twisted_kv.server.auth_stats import RefusalCounters
 from twisted_kv.server.client_cache import ClientCache
 from twisted_kv.server.factory import key_clerk
+from twisted_kv.server.open_files import connections_max
 from twisted_kv.server.server import close_in_order
 from twisted_kv.server.settings import Settings
 from twisted_kv.state_machine.users import OutdatedUsers, Users
@@ -42,7 +44,8 @@ class RedisSetup:
     def __init__(self, settings: Settings, reactor: Any, network: PBNetwork, refusal_counters: RefusalCounters) -> None:
         self._settings = settings
         self._reactor = reactor
-        self._network = network
+        self._security = network.security
+        self._network: INetwork = network
         self._refusal_counters = refusal_counters
         self._controllers: Callable[[], Sequence[str]] = tuple
         self._cluster: Callable[[], str] = str
@@ -61,16 +64,21 @@ class RedisSetup:
         return succeed(None) if self._settings.redis is None else ensureDeferred(self._listen(self._settings.redis))
 
     def connect(
-        self, controllers: Callable[[], Sequence[str]], users: Callable[[], Users], cluster: Callable[[], str] = str
+        self,
+        network: INetwork,
+        controllers: Callable[[], Sequence[str]],
+        users: Callable[[], Users],
+        cluster: Callable[[], str] = str,
     ) -> None:
         """Serve requests; the directories of the members are open.
 
         Args:
+            network: for the calls to groups and controllers.
             controllers: returns the client endpoints of the controllers.
             users: returns the current table of users.
             cluster: as for ``key_clerk``.
         """
-        self._controllers, self._users, self._cluster = controllers, users, cluster
+        self._network, self._controllers, self._users, self._cluster = network, controllers, users, cluster
 
     def close(self) -> Deferred[None]:
         """Stop listening, and end all connections and calls; also works after a failed start."""
@@ -86,7 +94,7 @@ class RedisSetup:
         from twisted_kv.redis.state import Listener
 
         reactor = self._reactor
-        security: Any = self._network.security
+        security: Any = self._security
         access = Access(
             None if security is None else security.identity().label,
             lambda: self._users(),
@@ -95,7 +103,7 @@ class RedisSetup:
             self._refusal_counters.count,
             self._settings.requests_per_second,
         )
-        self._factory = RedisFactory(Listener(access, self._store_of, reactor))
+        self._factory = RedisFactory(Listener(access, self._store_of, reactor), connections_max(self._settings))
         try:
             server = server_endpoint(reactor, endpoint)
             self._port = await (server if security is None else security.server_endpoint(server)).listen(self._factory)

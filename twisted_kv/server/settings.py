@@ -15,6 +15,8 @@ from typing import Any, Final, Literal
 
 from twisted_kv.consensus.paxos.ballots import NODES_MAX
 from twisted_kv.constants import (
+    HISTORY_BYTES_DEFAULT,
+    HISTORY_SECONDS_DEFAULT,
     LOG_BYTES_MAX_DEFAULT,
     REPLACE_SECONDS_DEFAULT,
     SHARDS_DEFAULT,
@@ -84,6 +86,8 @@ class Settings:
         joins: whether this replica waits to be added to an existing group.
         is_spare: whether it is added as a spare.
         replace_seconds: a spare takes the place of a server that is silent for so long; -1: never.
+        history_seconds, history_bytes: limits of the changes that are kept for watches (replica/history_limits).
+        connections_max: of each port for clients; None: as the limit of open files allows.
     """
 
     kind: Kind
@@ -113,6 +117,9 @@ class Settings:
     redis: str | None = None
     is_spare: bool = False
     replace_seconds: int = REPLACE_SECONDS_DEFAULT
+    history_seconds: int = HISTORY_SECONDS_DEFAULT
+    history_bytes: int = HISTORY_BYTES_DEFAULT
+    connections_max: int | None = None
 
     @property
     def credentials(self) -> Credentials | None:
@@ -261,6 +268,7 @@ def options_of(kind: Kind) -> tuple[Option, ...]:
 
 
 _WITH_PEERS: Final[tuple[Kind, ...]] = ("controller", "group")
+_WITH_GROUP: Final[tuple[Kind, ...]] = ("group", "node")
 _WITH_CONTROLLER: Final[tuple[Kind, ...]] = ("controller", "node")
 
 _OPTIONS: Final = (
@@ -348,6 +356,27 @@ _OPTIONS: Final = (
         f"(default {COMPARE_SECONDS_DEFAULT}).",
         ("group",),
         COMPARE_SECONDS_DEFAULT,
+    ),
+    Option(
+        "history-seconds",
+        number(0),
+        f"Keep changes for so long, for watches and for reads at a revision (default {HISTORY_SECONDS_DEFAULT}).",
+        _WITH_GROUP,
+        HISTORY_SECONDS_DEFAULT,
+    ),
+    Option(
+        "history-bytes",
+        number(0),
+        f"Limit of these changes, in addition to 4 MiB of each watched shard (default {HISTORY_BYTES_DEFAULT}).",
+        _WITH_GROUP,
+        HISTORY_BYTES_DEFAULT,
+    ),
+    Option(
+        "connections-max",
+        number(1),
+        "Limit of the connections to each of --listen, --etcd and --redis (default: as many as the limit of open "
+        "files allows).",
+        default=None,
     ),
     Option(
         "round-trip-ms",

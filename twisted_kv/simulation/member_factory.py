@@ -224,7 +224,10 @@ class MemberFactory:
             stopped(host, failure)
 
         controllers, pool = self._controllers(), partial(LeaderPool, clock, random, network)
-        group = GroupAssembly(gid, spec.node, peers, controllers, machine, network, clock, pool, stats, check, failed)
+        limits = self._options.knobs.history_limits
+        group = GroupAssembly(
+            gid, spec.node, peers, controllers, machine, network, clock, pool, stats, check, failed, limits
+        )
 
         def make_handlers(replica: Callable[[], Replica | None], long_polls: LongPolls) -> Mapping[str, Handler]:
             if gid:

@@ -19,9 +19,11 @@ from twisted_kv.state_machine.commands import (
     Open,
     Operation,
     Outcome,
+    PageAt,
     Position,
     RangePage,
     Read,
+    ReadAt,
     ReadRange,
     ReadSteps,
     Refused,
@@ -33,13 +35,13 @@ from twisted_kv.state_machine.commands import (
     WrongGroup,
 )
 from twisted_kv.state_machine.group_state import GroupState
-from twisted_kv.state_machine.key_ranges import end_of_prefix, range_of
+from twisted_kv.state_machine.key_ranges import common_prefix, end_of_prefix, range_of
 from twisted_kv.state_machine.key_shards import shard_of, shards_of
 from twisted_kv.state_machine.key_table import KeyTable
 from twisted_kv.state_machine.leases import CHANGE_LEASE
 from twisted_kv.state_machine.migration import Pulling
 from twisted_kv.state_machine.operations import OPERATION_NAMES, OPERATIONS
-from twisted_kv.state_machine.range_reads import read_range
+from twisted_kv.state_machine.range_reads import read_at, read_range
 from twisted_kv.state_machine.records import entry_of
 from twisted_kv.state_machine.shard_table import ShardTable
 from twisted_kv.state_machine.status import AccessDenied
@@ -195,6 +197,17 @@ class ClientRequests:
             return Refused("NotAuthorized", missing_right_text(caller, "read this key"))
         return execute_transaction(transaction, copy.contents.keys, configuration.value_bytes_max, caller).outcome
 
+    def read_at(self, query: ReadAt) -> PageAt | WrongGroup | Refused:
+        """Return keys of one shard in order, as they were at a revision."""
+        shard = shard_of(query.start, len(self._group_state.applied.configuration.shards))
+        copy, caller = self._shard_table.serving.get(shard), query.caller
+        if copy is None:
+            return self._wrong_group(shard)
+        if caller and not self._group_state.users.may_read(caller, common_prefix(query.start, query.end)):
+            self._on_event(AccessDenied(caller, "read", 1))
+            return Refused("NotAuthorized", missing_right_text(caller, "read this key"))
+        return read_at(query, copy.contents.keys)
+
     def watch(self, query: Watch) -> ChangesPage:
         """Return the changes after some positions, up to about ROWS_CHUNK_BYTES, but at least one if there are any."""
         users = self._group_state.users
@@ -213,7 +226,7 @@ class ClientRequests:
             keys = copy.contents.keys
             if position.revision == FROM_NOW_ON:
                 position = Position(position.shard, keys.revision + 1)
-            elif not keys.history.is_kept or position.revision <= keys.history.beginning:
+            elif _is_lost(query, keys.history.dropped_keys(position.revision), is_visible):
                 lost.append(position.shard)
                 continue
             if left > 0:
@@ -257,6 +270,19 @@ class ClientRequests:
         return WrongGroup(configuration.num if self._group_state.applied.mine else 0, 0)
 
 
+def _is_watched(query: Watch, key: str, is_visible: Callable[[str], bool] | None) -> bool:
+    if key < query.start or (query.end is not None and key >= query.end):
+        return False
+    if query.ranges and range_of(query.ranges, key) is None:
+        return False
+    return is_visible is None or is_visible(key)
+
+
+def _is_lost(query: Watch, dropped: Iterable[str] | None, is_visible: Callable[[str], bool] | None) -> bool:
+    """Return whether a watch may have missed changes, given the keys of those that were dropped."""
+    return dropped is None or any(_is_watched(query, key, is_visible) for key in dropped)
+
+
 def _read_changes(
     query: Watch,
     keys: KeyTable,
@@ -266,12 +292,10 @@ def _read_changes(
     changes: list[ShardChange],
 ) -> tuple[Position, int]:
     """Add the changes of a shard after a position; return the new position, and what is left of the page."""
-    start, end, ranges, shard = query.start, query.end, query.ranges, position.shard
+    shard = position.shard
     for revision, change in keys.history.after(position.revision, position.key):
         key = change.key
-        if key < start or (end is not None and key >= end) or (ranges and range_of(ranges, key) is None):
-            continue
-        if is_visible is not None and not is_visible(key):
+        if not _is_watched(query, key, is_visible):
             continue
         if bytes_left <= 0:
             return position, bytes_left

@@ -349,6 +349,43 @@ class ReadSteps(msgspec.Struct, frozen=True, array_like=True, tag="rt"):
     cluster: str = ""
 
 
+class ReadAt(msgspec.Struct, frozen=True, array_like=True, tag="ra"):
+    """Read keys of one shard in order, as they were at a revision. Result: PageAt, WrongGroup or Refused.
+
+    Attributes:
+        start, end: a KeyRange, all of which the caller must have the right to read. ``start`` selects the shard.
+        revision: 0: the present one.
+        keys_max: most keys in the page. It can have fewer, if they are many or large.
+        reverse: whether the last keys come first.
+        lacks_values: whether the entries have empty values.
+    """
+
+    start: str
+    end: str
+    revision: int = 0
+    keys_max: int = 0
+    reverse: bool = False
+    lacks_values: bool = False
+    caller: str = ""
+    cluster: str = ""
+
+
+class PageAt(msgspec.Struct, frozen=True, array_like=True, tag="at"):
+    """The first keys of a range at a revision. There are none if that is not from ``oldest`` to ``present``.
+
+    Attributes:
+        count: number of all keys in the range.
+        oldest, present: the revisions at which the shard can be read.
+        bytes: present size of all keys and values of the shard.
+    """
+
+    entries: tuple[Entry, ...]
+    count: int
+    oldest: int
+    present: int
+    bytes: int = 0
+
+
 class Position(msgspec.Struct, frozen=True, array_like=True):
     """How far the changes of a shard are known: all of earlier revisions, and of this one those up to ``key``.
 
@@ -445,5 +482,5 @@ WRITES: Codec[Write] = Codec(Write, COMMAND_BYTES_MAX, _refuse_containers)
 OPENS: Codec[Open] = Codec(Open, 1 << 16)
 CLOSE_SESSIONS: Codec[CloseSessions] = Codec(CloseSessions, 1 << 17)
 READS: Codec[Read] = Codec(Read, COMMAND_BYTES_MAX)
-SCANS: Codec[Scan | ReadRange | ReadSteps] = Codec(Scan | ReadRange | ReadSteps, 1 << 16)
+SCANS: Codec[Scan | ReadRange | ReadSteps | ReadAt] = Codec(Scan | ReadRange | ReadSteps | ReadAt, 1 << 16)
 WATCHES: Codec[Watch] = Codec(Watch, 1 << 20)

@@ -36,7 +36,8 @@ REVISION_ROW: Final = "current"
 
 
 SPLIT_KEYS = 20_000
-"""With more keys than this, a table is stored in parts. No constant: in some simulated runs it is small."""
+"""A table is stored in parts from some size between the half of this and this. All shards grow equally fast, and
+would otherwise be split at the same moment. No constant: in some simulated runs it is small."""
 SORT_STEPS: Final = 16
 """How far keys are sorted for one read of a range; each step takes some milliseconds."""
 NO_END: Final = End()
@@ -87,6 +88,7 @@ class KeyTable:
     __slots__ = (
         "_changed_records",
         "_order",
+        "_split_keys",
         "bytes",
         "creation_orders",
         "expiries",
@@ -112,6 +114,7 @@ class KeyTable:
         }
         self._changed_records: dict[str, Value | None] = {}
         self._order: KeyOrder | None = None
+        self._split_keys = 0
         self.group_order: KeyOrder | None = None
         self.creation_orders = CreationOrders()
 
@@ -218,8 +221,11 @@ class KeyTable:
 
     def _split_if_large(self) -> None:
         parts = self.records.parts
-        if len(parts) == 1 and len(parts[0]) > SPLIT_KEYS:
-            self.records.split()
+        if len(parts) == 1 and 2 * len(parts[0]) > SPLIT_KEYS:
+            if not self._split_keys:
+                self._split_keys = SPLIT_KEYS - zlib.crc32(next(iter(parts[0])).encode()) % (SPLIT_KEYS // 2 + 1)
+            if len(parts[0]) > self._split_keys:
+                self.records.split()
 
     def rows_of(self, key: str) -> Iterable[tuple[str, str]]:
         """Return (space, name) of the rows that a change of this key will change."""

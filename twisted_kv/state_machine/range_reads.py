@@ -1,4 +1,4 @@
-"""Reads of all keys in a range, from several shards at once, a page at a time."""
+"""Reads of all keys in a range, a page at a time: from several shards at once, or from one at a revision."""
 
 from __future__ import annotations
 
@@ -8,13 +8,17 @@ from typing import Any, Final
 
 import msgspec
 
-from twisted_kv.state_machine.commands import OtherRange, RangePage, ReadRange
+from twisted_kv.constants import ROWS_CHUNK_BYTES
+from twisted_kv.state_machine.commands import Entry, OtherRange, PageAt, RangePage, ReadAt, ReadRange
 from twisted_kv.state_machine.key_ranges import rest_after
 from twisted_kv.state_machine.key_shards import shard_of, shards_of
 from twisted_kv.state_machine.key_table import KeyTable
+from twisted_kv.state_machine.records import entry_of, line_length
 from twisted_kv.state_machine.shard_table import ShardTable
 
 PAGE_KEYS_MAX: Final = 10_000
+ENTRY_BYTES: Final = 128
+"""Counted for each entry of a PageAt, besides its key and value."""
 
 
 def read_range(
@@ -41,6 +45,36 @@ def read_range(
         keys_left -= reader.keys
         characters_left -= reader.characters
     return msgspec.structs.replace(page, others=tuple(others))
+
+
+def read_at(query: ReadAt, keys: KeyTable) -> PageAt:
+    """Return the first keys of a range at a revision. No other values are copied than those of the page."""
+    start, end, revision = query.start, query.end, query.revision or keys.revision
+    oldest = keys.history.beginning if keys.history.is_kept else keys.revision
+    if not oldest <= revision <= keys.revision:
+        return PageAt((), 0, oldest, keys.revision, keys.bytes)
+    names: Iterable[str]
+    if end == f"{start}\0":
+        count, names = (1, [start]) if start in keys else (0, [])
+    else:
+        count, names = keys.order.count(start, end), keys.order.range(start, end, query.reverse)
+    past = keys.history.past_range(revision, start, end) if revision < keys.revision else None
+    if past is not None:
+        count, names = past.count(count, start, end), past.keys(names, start, end, query.reverse)
+    entries: list[Entry] = []
+    left = ROWS_CHUNK_BYTES
+    for name in names:
+        if left <= 0 or len(entries) >= query.keys_max:
+            break
+        change = None if past is None else past.first_changes.get(name)
+        record, lease = (
+            (keys.records[name], keys.expiries.lease_of(name)) if change is None else (change.old, change.old_lease)
+        )
+        if query.lacks_values:
+            record = record[: line_length(record)]
+        entries.append(entry_of(name, record, None, lease))
+        left -= ENTRY_BYTES + len(name) + len(record)
+    return PageAt(tuple(entries), count, oldest, keys.revision, keys.bytes)
 
 
 class _Reader:

@@ -22,9 +22,11 @@ from twisted_kv.state_machine.commands import (
     KeepHistory,
     Open,
     Outcome,
+    PageAt,
     RaiseLevel,
     RangePage,
     Read,
+    ReadAt,
     ReadRange,
     ReadSteps,
     Refused,
@@ -39,6 +41,7 @@ from twisted_kv.state_machine.configuration import Configuration, GroupEntry, Sh
 from twisted_kv.state_machine.content_hash import ContentHashes
 from twisted_kv.state_machine.feature_level import FeatureLevel
 from twisted_kv.state_machine.group_state import AppliedConfiguration, Controllers, GroupState
+from twisted_kv.state_machine.history import History
 from twisted_kv.state_machine.key_table import KEY_SPACE
 from twisted_kv.state_machine.leader_tasks import Task
 from twisted_kv.state_machine.members import RECOVERIES_SPACE, Recoveries
@@ -65,7 +68,7 @@ NO_REVISION: Final = -1
 
 
 class GroupMachine:
-    """An IStateMachine over GROUP_COMMANDS. Queries: Read, Scan, ReadRange, ReadSteps, Watch, PullRows.
+    """An IStateMachine over GROUP_COMMANDS. Queries: Read, Scan, ReadRange, ReadSteps, ReadAt, Watch, PullRows.
 
     Args:
         gid: number of the group in configurations.
@@ -108,6 +111,7 @@ class GroupMachine:
             Read: self._client_requests.read,
             ReadRange: self._client_requests.read_range,
             ReadSteps: self._client_requests.read_steps,
+            ReadAt: self._client_requests.read_at,
             Scan: self._client_requests.scan,
             Watch: self._client_requests.watch,
             PullRows: self._moves.export_rows,
@@ -138,10 +142,10 @@ class GroupMachine:
         return self._commands[type(value)](value)
 
     def query(
-        self, query: Read | Scan | ReadRange | ReadSteps | Watch | PullRows
-    ) -> tuple[Outcome, ...] | Outcome | Scanned | RangePage | ChangesPage | PullAnswer:
+        self, query: Read | Scan | ReadRange | ReadSteps | ReadAt | Watch | PullRows
+    ) -> tuple[Outcome, ...] | Outcome | Scanned | RangePage | PageAt | ChangesPage | PullAnswer:
         """Answer a query from the applied state. The classes of the queries describe their results."""
-        answer: tuple[Outcome, ...] | Outcome | Scanned | RangePage | ChangesPage | PullAnswer
+        answer: tuple[Outcome, ...] | Outcome | Scanned | RangePage | PageAt | ChangesPage | PullAnswer
         answer = self._queries[type(query)](query)
         return answer
 
@@ -315,9 +319,10 @@ class GroupMachine:
         copy = self._shard_table.serving.get(shard)
         return None if copy is None else copy.contents.keys.history.keys_after(revision)
 
-    def shards_with_history(self) -> Iterable[int]:
-        """Return the served shards whose changes are recorded."""
-        return [shard for shard, copy in self._shard_table.serving.items() if copy.contents.keys.history.is_kept]
+    def shards_with_history(self) -> Mapping[int, History]:
+        """Return shard → history, of the served shards whose changes are recorded."""
+        histories = [(shard, copy.contents.keys.history) for shard, copy in self._shard_table.serving.items()]
+        return {shard: history for shard, history in histories if history.is_kept}
 
     def is_frozen(self, shard: int, num: int) -> bool:
         """Return whether the group has this copy and it will never change again."""

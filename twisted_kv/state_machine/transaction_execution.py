@@ -34,6 +34,7 @@ _RELATIONS: Final = {"=": eq, "!=": ne, "<": lt, ">": gt}
 _NO_NUMBERS: Final = (0, 0, 0)
 RESULT_BYTES_MAX: Final = VALUE_BYTES_CEILING + 32 * KIB
 """Of an encoded result. It is stored in the session, and must fit into a command when the shard moves."""
+RESULTS_TOO_LARGE: Final = f"the results have more than {VALUE_BYTES_CEILING} bytes"
 
 
 class Effect(NamedTuple):
@@ -70,7 +71,7 @@ class _StepRefused(Exception):
 
 
 def _results_too_large() -> _StepRefused:
-    return _StepRefused("ValueTooLarge", f"the results have more than {VALUE_BYTES_CEILING} bytes")
+    return _StepRefused("ValueTooLarge", RESULTS_TOO_LARGE)
 
 
 def execute_transaction(transaction: Transaction, keys: KeyTable, value_bytes_max: int, caller: str = "") -> Effect:

@@ -15,6 +15,7 @@ from twisted.internet.defer import Deferred, gatherResults, maybeDeferred
 from twisted.logger import Logger
 from twisted.spread import pb
 
+from twisted_kv.constants import CONNECTIONS_DEFAULT_MIN
 from twisted_kv.transport.broker import LIMITS, LimitedBroker, Limits, Unread
 from twisted_kv.transport.dispatcher import ConnectionRoot, Dispatcher
 from twisted_kv.transport.jelly import PlainOnly
@@ -45,7 +46,7 @@ class ConnectionLimits(NamedTuple):
         limits: of each connection.
     """
 
-    connections_max: int = 800
+    connections_max: int = CONNECTIONS_DEFAULT_MIN
     unauthenticated_max: int = 200
     authentication_seconds: float = 5.0
     idle_seconds: float = 1800.0
@@ -75,6 +76,7 @@ class ServerFactory(pb.PBServerFactory):
         self._limits = limits
         self.accepted = self.refused = 0
         self._logger, self._unauthenticated_logger = RateLimitedLogger(clock), RateLimitedLogger(clock)
+        self._limit_logger = RateLimitedLogger(clock, burst=1, per_second=0.1)
         self._unread = Unread()
         # Connection → its root object and the time of its start, oldest first.
         self._connections: dict[LimitedBroker, tuple[ConnectionRoot, float]] = {}
@@ -133,6 +135,8 @@ class ServerFactory(pb.PBServerFactory):
         is_full = len(self._unauthenticated) >= self._limits.unauthenticated_max
         if not is_full and len(self._connections) < self._limits.connections_max:
             return True
+        if not is_full:
+            self._limit_logger.connections_exceeded("--listen", self._limits.connections_max)
         leaving, why = self._oldest_unauthenticated(), "it has not said who it is"
         if leaving is None:
             idle = (broker for broker in self._connections if not broker.calls)

@@ -21,6 +21,7 @@ from twisted_kv.state_machine.commands import (
     Done,
     Expired,
     Outcome,
+    PageAt,
     RangePage,
     Refused,
     Scanned,
@@ -52,7 +53,7 @@ KV_WRITE = "kv_write"  # Write → Outcomes | Turned
 KV_READ = "kv_read"  # Read → Outcomes | Turned
 KV_OPEN = "kv_open"  # Open → Outcomes | Turned
 KV_CLOSE = "kv_close"  # CloseSessions, one way
-KV_SCAN = "kv_scan"  # Scan | ReadRange | ReadSteps → Scanned | RangePage | Outcome | Turned
+KV_SCAN = "kv_scan"  # Scan | ReadRange | ReadSteps | ReadAt → Scanned | RangePage | PageAt | Outcome | Turned
 KV_WATCH = "kv_watch"  # Watch → ChangesPage | Turned
 KV_CONTROLLERS = "kv_controllers"  # Who → PresentControllers | Turned
 CTL_ENROLL = "ctl_enroll"  # Enroll → Outcomes (one) | Turned
@@ -448,6 +449,7 @@ Answer = (
     | OldPullAnswer
     | Scanned
     | RangePage
+    | PageAt
     | ChangesPage
     | WrongGroup
     | Users

@@ -17,7 +17,7 @@ from twisted.python.failure import Failure
 
 from twisted_kv.codec import Malformed
 from twisted_kv.interfaces import Handler
-from twisted_kv.state_machine.commands import OPENS, READS, SCANS, WRITES, ReadSteps, Scan
+from twisted_kv.state_machine.commands import OPENS, READS, SCANS, WRITES, ReadAt, ReadSteps, Scan
 from twisted_kv.state_machine.configuration import shard_of
 from twisted_kv.transport.protocol import KV_OPEN, KV_READ, KV_SCAN, KV_WRITE
 
@@ -86,8 +86,8 @@ def _operations_and_shards(verb: str, body: bytes, shards: int) -> tuple[int, li
             return _of_keys(READS.decode(body).keys, shards)
         if verb == KV_SCAN:
             scan = SCANS.decode(body)
-            if isinstance(scan, ReadSteps):
-                return _of_keys([scan.key], shards)
+            if isinstance(scan, ReadSteps | ReadAt):
+                return _of_keys([scan.key if isinstance(scan, ReadSteps) else scan.start], shards)
             return (1, [scan.shard]) if isinstance(scan, Scan) else (1 + len(scan.others), _first(scan.shards))
         opened = OPENS.decode(body).shards
         return len(opened), _first(opened)

@@ -17,7 +17,7 @@ x-server: &server
   cap_drop: [ALL]
   security_opt: ["no-new-privileges:true"]
   # A core dump would contain keys and values.
-  ulimits: {core: 0, nofile: 4096}
+  ulimits: {core: 0, nofile: 65536}
 
 services:
 

@@ -27,6 +27,7 @@ from twisted_kv.constants import (
 from twisted_kv.interfaces import INetwork
 from twisted_kv.replica import controller_handlers, reporter, watch_polls
 from twisted_kv.replica.consistency_check import NEVER
+from twisted_kv.replica.history_limits import DEFAULT_LIMITS, HistoryLimits
 from twisted_kv.simulation.world import between, one_of
 from twisted_kv.state_machine import history, key_table, sessions, shard
 from twisted_kv.state_machine.move_commands import PULLS
@@ -53,7 +54,7 @@ class Knobs(msgspec.Struct, frozen=True):
         compare_seconds: time between two consistency checks of a group; NEVER: none.
         merged_rows: number of rows that are merged in one step in a data file. A shard with more keys than this is kept
             in parts.
-        history_bytes: size of the changes that a group keeps of a shard.
+        history_bytes: size of the changes that all members of a group keep of a shard.
         history_seconds: they are kept for this time after the last watch.
         report_seconds: a group reports its last committed entry so often; None: as in production.
     """
@@ -70,6 +71,12 @@ class Knobs(msgspec.Struct, frozen=True):
     history_bytes: int = history.HISTORY_BYTES_MAX
     history_seconds: float = watch_polls.HISTORY_KEPT_SECONDS
     report_seconds: float | None = None
+
+    @property
+    def history_limits(self) -> HistoryLimits:
+        """What a member keeps beyond ``history_bytes``: if that is small, as much again for a few seconds."""
+        is_small = self.history_bytes != DEFAULT_KNOBS.history_bytes
+        return HistoryLimits(3.0, self.history_bytes) if is_small else DEFAULT_LIMITS
 
     def draw_clock_speed(self, random: Random) -> float:
         """Draw the speed of one member's clock."""

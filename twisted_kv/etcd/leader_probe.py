@@ -1,0 +1,82 @@
+"""Finds out whether the group of a space has a leader. Clients of etcd can ask to be told at once if it has none.
+
+The probe is a read in each second. With it the Clerk also finds a new leader if the one that holds the requests of its
+watches does not answer any more.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Awaitable, Callable, Coroutine
+from typing import Any, Final
+
+from twisted.internet.defer import CancelledError, Deferred
+from twisted.internet.interfaces import IReactorTime
+from twisted.internet.task import deferLater
+
+from twisted_kv.errors import KVError
+from twisted_kv.etcd.errors import NO_LEADER, EtcdError
+
+PROBE_SECONDS: Final = 1.0
+NO_LEADER_SECONDS: Final = 3.0
+"""After so long without an answer there is no leader. An election takes less time."""
+
+
+class LeaderProbe:
+    """Reads regularly from the first ``start`` on.
+
+    Args:
+        read: reads from the leader, with this timeout; None: the usual one, in which a server can also start.
+
+    Attributes:
+        is_lost: whether the last read has failed.
+    """
+
+    def __init__(self, read: Callable[[float | None], Awaitable[object]], clock: IReactorTime) -> None:
+        self._read = read
+        self._clock = clock
+        self._probing: Deferred[None] | None = None
+        self._streams: dict[Deferred[None], None] = {}
+        self.is_lost = False
+
+    def start(self) -> None:
+        """Begin to read, unless that was done before."""
+        if self._probing is None:
+            self._probing = Deferred.fromCoroutine(self._probe())
+            self._probing.addErrback(lambda failure: failure.trap(CancelledError))
+
+    def close(self) -> None:
+        """Stop reading."""
+        if self._probing is None:
+            self._probing = Deferred()
+        else:
+            self._probing.cancel()
+
+    def check(self) -> None:
+        """Raise the error "no leader" if there is none."""
+        if self.is_lost:
+            raise EtcdError(*NO_LEADER)
+
+    async def run_with_leader(self, stream: Coroutine[Any, Any, None]) -> None:
+        """Run a stream until it ends; raise the error "no leader" as soon as there is none."""
+        running = Deferred.fromCoroutine(stream)
+        self._streams[running] = None
+        try:
+            await running
+        except CancelledError:
+            self.check()
+            raise
+        finally:
+            del self._streams[running]
+
+    async def _probe(self) -> None:
+        timeout = None
+        while True:
+            try:
+                await self._read(timeout)
+                self.is_lost = False
+            except KVError:
+                self.is_lost = True
+                for stream in [*self._streams]:
+                    stream.cancel()
+            timeout = NO_LEADER_SECONDS
+            await deferLater(self._clock, PROBE_SECONDS / 10 if self.is_lost else PROBE_SECONDS)

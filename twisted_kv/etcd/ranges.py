@@ -1,0 +1,74 @@
+"""Reads ranges of any size, in pages at one revision."""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from itertools import groupby
+from typing import NamedTuple
+
+from twisted_kv.etcd.errors import COMPACTED, FUTURE_REVISION, EtcdError
+from twisted_kv.etcd.operations import ALL_KEYS, RangeRequest
+from twisted_kv.etcd.store import Store
+from twisted_kv.state_machine.commands import Entry, ReadAt
+
+
+class Found(NamedTuple):
+    """Keys of a range.
+
+    Attributes:
+        entries: in ascending order.
+        total: number of all keys in the range.
+        revision: at which they were read.
+        present: the revision of the space when the first ones were read.
+    """
+
+    entries: list[Entry]
+    total: int
+    revision: int
+    present: int
+
+
+async def read_pages(store: Store, caller: str, query: ReadAt) -> Found:
+    """Return all keys that a query asks for.
+
+    Raises:
+        EtcdError: its revision is yet to come, or the history begins later.
+    """
+    if 0 < query.revision < store.compacted:
+        raise EtcdError(*COMPACTED)
+    first = page = await store.read_at(caller, query)
+    revision, wanted = query.revision or first.present, min(query.keys_max, first.count)
+    entries: list[Entry] = []
+    while page.oldest <= revision <= page.present:
+        entries += page.entries
+        if len(entries) >= wanted:
+            return Found(entries[::-1] if query.reverse else entries, first.count, revision, first.present)
+        last = entries[-1].key
+        start, end = (query.start, last) if query.reverse else (f"{last}\0", query.end)
+        rest = ReadAt(start, end, revision, wanted - len(entries), query.reverse, query.lacks_values)
+        page = await store.read_at(caller, rest)
+    if query.revision:
+        raise EtcdError(*(FUTURE_REVISION if revision > page.present else COMPACTED))
+    # More was written meanwhile than the history holds.
+    return await read_pages(store, caller, query)
+
+
+async def read_request(store: Store, caller: str, request: RangeRequest) -> tuple[Sequence[Entry], bool, Found]:
+    """Return the entries for the answer to a request, whether there are more, and what was read first.
+
+    If the keys are chosen by their numbers, these are read first, and then only the values of the chosen ones.
+    """
+    start, end = request.bounds
+    lacks_values = request.lacks_values or request.chooses_by_numbers
+    query = ReadAt(start, end, request.revision, request.keys_max, request.is_reversed, lacks_values)
+    found = await read_pages(store, caller, query)
+    chosen, more = request.choose(found.entries)
+    if lacks_values and not request.lacks_values:
+        complete = {entry.key: entry for entry in chosen}
+        for is_chosen, neighbours in groupby([entry.key for entry in found.entries], complete.__contains__):
+            if is_chosen:
+                keys = [*neighbours]
+                values = await read_pages(store, caller, ReadAt(keys[0], f"{keys[-1]}\0", found.revision, ALL_KEYS))
+                complete.update(zip(keys, values.entries, strict=True))
+        chosen = [*complete.values()]
+    return chosen, more, found

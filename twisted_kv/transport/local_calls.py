@@ -1,0 +1,68 @@
+"""A network on which a server calls its own handlers directly, and all other servers as usual."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Collection, Mapping
+from typing import Any
+
+from twisted.internet.defer import Deferred, maybeDeferred, succeed
+from twisted.internet.interfaces import IReactorTime
+from twisted.logger import Logger
+from twisted.python.failure import Failure
+
+from twisted_kv.interfaces import Handler, INetwork, LostAnswer
+
+
+class LocalCalls:
+    """An INetwork. Calls of the own handlers behave like remote ones: they are answered in a later turn of the reactor,
+    have a timeout, and go on if the caller cancels them.
+
+    Args:
+        network: for all other calls; it is not closed by this object.
+        own_endpoints: returns the client endpoints of this server.
+        handlers: of this server, by verb.
+    """
+
+    log = Logger()
+
+    def __init__(
+        self,
+        network: INetwork,
+        clock: IReactorTime,
+        own_endpoints: Callable[[], Collection[str | None]],
+        handlers: Mapping[str, Handler],
+    ) -> None:
+        self._network = network
+        self._clock = clock
+        self._own_endpoints = own_endpoints
+        self._handlers = handlers
+
+    def call(self, endpoint: str, verb: str, body: bytes, timeout: float) -> Deferred[bytes]:
+        handler = self._handlers.get(verb)
+        if handler is None or endpoint not in self._own_endpoints():
+            return self._network.call(endpoint, verb, body, timeout)
+
+        def give_up() -> None:
+            answer.errback(LostAnswer(f"{endpoint} did not answer in time"))
+
+        def on_result(result: Any) -> None:
+            nonlocal timer
+            if isinstance(result, Failure):
+                self.log.failure("a call failed unexpectedly", result, event="call_broke")
+            if not answer.called:
+                timer.cancel()
+                timer = self._clock.callLater(0, answer.callback, result)
+
+        answer: Deferred[bytes] = Deferred(lambda _: timer.cancel())
+        timer = self._clock.callLater(timeout, give_up)
+        maybeDeferred(handler, body).addBoth(on_result)
+        return answer
+
+    def send(self, endpoint: str, verb: str, body: bytes) -> None:
+        self._network.send(endpoint, verb, body)
+
+    def watch(self, endpoint: str, lost: Callable[[], None]) -> None:
+        self._network.watch(endpoint, lost)
+
+    def close(self) -> Deferred[None]:
+        return succeed(None)
