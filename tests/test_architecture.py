@@ -37,6 +37,7 @@ LAYERS = {
     "redis": TOP,
     "simulation": TOP,
     "credentials": TOP,
+    "client_environment": TOP,
     "deferred": TOP,
     "testing": TOP,
     "real_store": TOP,
@@ -73,6 +74,8 @@ WITHIN_A_LAYER = {
     ("", "credentials"),
     ("", "deferred"),
     ("deferred", "credentials"),
+    ("client_environment", "credentials"),
+    *[(user, "client_environment") for user in ("deferred", "adapters", "cli", "pytest_plugin")],
     ("cli", "credentials"),
     ("server", "credentials"),
     # The asyncio and blocking clients wrap the public Clerks; their modules only re-export them.
@@ -87,7 +90,7 @@ WITHIN_A_LAYER = {
     # Jobs are programs with a blocking Clerk.
     ("mapreduce", "blocking"),
     ("mapreduce", "credentials"),
-    ("mapreduce", "deferred"),
+    ("mapreduce", "client_environment"),
     ("dask", "mapreduce"),
     ("dask", "credentials"),
     ("cli", "mapreduce"),

@@ -160,3 +160,21 @@ def test_a_restarted_store_has_its_data_and_its_endpoint() -> None:
         store.pause()
         store.restart()
         assert clerk.get("k") == "a"
+
+
+def test_leases_locks_and_watches_in_blocks() -> None:
+    async def application(clerk: twisted_kv.asyncio.Clerk) -> None:
+        async with clerk, clerk.watch("k") as watch:
+            await watch.started
+            async with clerk.lease(60) as lease:
+                await clerk.put("k", "v", lease=lease)
+            assert [(await anext(watch)).value for _ in range(2)] == ["v", None]
+            assert (await asyncio.create_task(clerk.lease(60))).ttl == 60
+            with pytest.raises(TypeError, match="a lock cannot be awaited"):
+                await clerk.lock("l")
+            with pytest.raises(twisted_kv.WrongType, match="within is a number of seconds"):
+                await clerk.once("x", "12h").acquire()
+        assert [change async for change in watch] == []
+
+    with RealStore() as store:
+        asyncio.run(application(twisted_kv.asyncio.Clerk(store.endpoint, timeout=120)))

@@ -15,7 +15,7 @@ from pathlib import Path
 import pytest
 
 DURATIONS = Path(__file__).with_name("durations.tsv")
-QUICK_SECONDS = 0.5
+QUICK_SECONDS = 0.2
 """A test function is slow if all its cases together take longer."""
 SEPARATE_MARKS = ("long", "shim", "hosts", "console")
 """Tests with these marks have stages of their own in .ci/run."""

@@ -19,6 +19,8 @@ CONTROLLERS_VARIABLE: Final = "TWISTED_KV_CONTROLLERS"
 """Environment variable with the client endpoints of controllers, with commas."""
 NODE_ENDPOINT: Final = "tcp:127.0.0.1:7000"
 """Default client endpoint of a kv-node."""
+TLS_NODE_ENDPOINT: Final = "tls:127.0.0.1:7000"
+"""The same endpoint with TLS, which credentials need."""
 
 # A log entry contains several commands of up to ENTRY_BYTES_MAX together, or a single larger one.
 ENTRY_BYTES_MAX: Final = 1 * MIB

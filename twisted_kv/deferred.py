@@ -3,23 +3,30 @@
 from __future__ import annotations
 
 import atexit
+import logging
 import os
+import sys
 import warnings
 from asyncio import _get_running_loop
-from collections.abc import Iterable, Sequence
+from collections.abc import Sequence
 from random import Random
-from typing import Any
+from typing import Any, Final
 from weakref import ref
 
 from twisted.internet.defer import Deferred
+from twisted.logger import LogEvent, formatEvent, globalLogBeginner, globalLogPublisher
 
 from twisted_kv.client import clerk, controller_clerk
 from twisted_kv.client.pending_calls import check_timeout
-from twisted_kv.constants import CALL_TIMEOUT_SECONDS, CONTROLLERS_VARIABLE, NODE_ENDPOINT
+from twisted_kv.client_environment import clients_without_controllers, find_controllers, find_credentials
+from twisted_kv.constants import CALL_TIMEOUT_SECONDS
 from twisted_kv.credentials import Credentials, load_security, make_login
-from twisted_kv.errors import BadRequest, WrongType
-from twisted_kv.transport.endpoints import Endpoints, check_endpoint, check_secured, split_list
+from twisted_kv.errors import BadRequest
+from twisted_kv.transport.endpoints import Endpoints, check_endpoint, check_secured
 from twisted_kv.transport.network import PBNetwork
+
+GUARANTEES_GIVEN_UP: Final = ("cluster_changed", "cluster_unconfirmed")
+"""Events of the log."""
 
 
 class Clerk(clerk.Clerk):
@@ -29,8 +36,11 @@ class Clerk(clerk.Clerk):
         controllers: Twisted client endpoint strings of controllers, in a sequence or in one text with commas. None:
             from the environment variable TWISTED_KV_CONTROLLERS, else a ``kv-node`` on this machine.
         reactor: makes connections and schedules timeouts; None: the installed one.
-        credentials: for servers that require authentication.
+        credentials: for servers that require authentication. None: with ``tls:`` endpoints, from the same environment
+            variables as for ``twisted-kv``.
         timeout: of calls for which none is given, in seconds.
+        follow_any_cluster: whether to continue with an unrelated cluster that has taken the addresses of all
+            controllers. Otherwise calls fail, unless a backup of the first cluster was restored into the other one.
 
     Raises:
         WrongType: ``controllers`` are not strings.
@@ -53,10 +63,13 @@ class Clerk(clerk.Clerk):
         *,
         credentials: Credentials | None = None,
         timeout: float = CALL_TIMEOUT_SECONDS,
+        follow_any_cluster: bool = False,
     ) -> None:
         parts = _make_parts(controllers, reactor, credentials, timeout)
         super().__init__(*parts)
-        self._own_network, self.timeout = parts[-1], timeout
+        self._own_network, self.timeout, self._follows_any_cluster = parts[-1], timeout, follow_any_cluster
+        if controllers is None:
+            clients_without_controllers[self] = None
 
     def close(self) -> Deferred[None]:
         """End every call and close every connection. Fires when the client has left nothing in the reactor."""
@@ -70,7 +83,8 @@ class ControllerClerk(controller_clerk.ControllerClerk):
         controllers: Twisted client endpoint strings of controllers, in a sequence or in one text with commas. None:
             from the environment variable TWISTED_KV_CONTROLLERS, else a ``kv-node`` on this machine.
         reactor: makes connections and schedules timeouts; None: the installed one.
-        credentials: for servers that require authentication.
+        credentials: for servers that require authentication. None: with ``tls:`` endpoints, from the same environment
+            variables as for ``twisted-kv``.
         timeout: of calls for which none is given, in seconds.
 
     Raises:
@@ -92,8 +106,10 @@ class ControllerClerk(controller_clerk.ControllerClerk):
         timeout: float = CALL_TIMEOUT_SECONDS,
     ) -> None:
         parts = _make_parts(controllers, reactor, credentials, timeout)
-        super().__init__(*parts, check_endpoint if credentials is None else check_secured)
+        super().__init__(*parts, check_endpoint if parts[-1].security is None else check_secured)
         self._own_network, self.timeout = parts[-1], timeout
+        if controllers is None:
+            clients_without_controllers[self] = None
 
     def close(self) -> Deferred[None]:
         """End every call and close every connection. Fires when the client has left nothing in the reactor."""
@@ -105,6 +121,7 @@ def _make_parts(
 ) -> tuple[Sequence[str], Any, Random, PBNetwork]:
     """Check the arguments of a client; return those of its base class."""
     reactor, endpoints = reactor or _installed_reactor(), find_controllers(controllers)
+    credentials = credentials or find_credentials(endpoints)
     security = load_security(credentials)
     check = check_endpoint if security is None else check_secured
     try:
@@ -118,6 +135,8 @@ def _make_parts(
     network = PBNetwork(reactor, security=security, login=make_login(credentials))
     if _must_be_started(reactor):
         _warn_unless_started(reactor, network)
+    observer: Any = _show_unless_logged
+    globalLogPublisher.addObserver(observer)  # adds it once
     return endpoints, reactor, Random(os.urandom(32)), network
 
 
@@ -151,15 +170,13 @@ def _warn_unless_started(reactor: Any, network: PBNetwork) -> None:
     reactor.callWhenRunning(atexit.unregister, warn)
 
 
-def find_controllers(controllers: Endpoints | None) -> Sequence[str]:
-    """Return the endpoints of the controllers: as given, or from the environment, or a kv-node of this machine."""
-    if controllers is None:
-        controllers = os.environ.get(CONTROLLERS_VARIABLE) or NODE_ENDPOINT
-    if isinstance(controllers, str):
-        controllers = [endpoint for endpoint in split_list(controllers) if endpoint.strip()]
-    several = isinstance(controllers, Iterable) and not isinstance(controllers, bytes)
-    if not several or not all(isinstance(endpoint, str) for endpoint in controllers):
-        raise WrongType("controllers are Twisted client endpoint strings, such as tcp:127.0.0.1:7000")
-    if not controllers:
-        raise BadRequest("at least one controller is needed")
-    return tuple(endpoint.strip() for endpoint in controllers)
+def _show_unless_logged(event: LogEvent) -> None:
+    """Write a warning that a guarantee is given up to standard error, if the program has not set up logging."""
+    # The attribute is private to Twisted: it is None as soon as the program has begun Twisted's log.
+    if event.get("event") not in GUARANTEES_GIVEN_UP or getattr(globalLogBeginner, "_temporaryObserver", None) is None:
+        return
+    # Events of asyncio and blocking clients are passed to this logger (adapters/client_log).
+    handlers = [*logging.getLogger("twisted_kv").handlers, *logging.getLogger().handlers]
+    is_logged = _get_running_loop() and any(not isinstance(each, logging.NullHandler) for each in handlers)
+    if not is_logged and sys.stderr is not None:
+        sys.stderr.write(f"twisted-kv: {formatEvent(event)}\n")

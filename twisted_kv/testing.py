@@ -44,7 +44,7 @@ from twisted_kv.simulation.cluster import CONTROLLERS, Cluster, ClusterOptions
 from twisted_kv.simulation.links import RELIABLE
 from twisted_kv.simulation.member_factory import CORE_KINDS
 from twisted_kv.simulation.recorded_client import Misused, NotLinearizable, RecordedHistory, SimulatedClerk
-from twisted_kv.simulation.world import World
+from twisted_kv.simulation.world import Host, World
 
 __all__ = [
     "Misused",
@@ -119,6 +119,7 @@ class SimulatedCluster:
         self._path = ""
         self._closed = self._running = False
         self._clerks = 0
+        self._clerk_hosts: dict[str | None, Host] = {}
         self._started: list[Deferred[Any]] = []
 
     def __enter__(self) -> Self:
@@ -170,7 +171,7 @@ class SimulatedCluster:
         """
         cluster, name = self._open_cluster, self._reserve_name(name)
         host, random = self._world.host(name), self._world.random_for(f"{name}/clerk")
-        endpoints = cluster.endpoints(CONTROLLERS)
+        endpoints, self._clerk_hosts[name] = cluster.endpoints(CONTROLLERS), host
         return SimulatedClerk(name, self.history, endpoints, host.clock, random, cluster.hub.at(host))
 
     def controller_clerk(self, name: str = "") -> controller_clerk.ControllerClerk:
@@ -290,9 +291,14 @@ class SimulatedCluster:
     def kill(self, *names: str | None) -> None:
         """Kill servers like SIGKILL: everything that is not on disk is lost.
 
+        The name of a Clerk kills its host: its calls never return, and its locks and jobs end with their leases.
         None, from ``leader``, is Misused.
         """
-        for name in self._check_servers(names):
+        servers = [name for name in names if name not in self._clerk_hosts]
+        for host in [self._clerk_hosts.pop(name) for name in names if name in self._clerk_hosts]:
+            self._open_cluster.hub.process_died(host, silent=False)
+            host.clock.stop()
+        for name in self._check_servers(servers) if servers or not names else ():
             if name in self.dead:
                 raise Misused(f"{name} is already dead")
             self._open_cluster.kill(name)

@@ -89,6 +89,7 @@ def test_there_are_examples() -> None:
     assert {api for api in ("asyncio", "blocking") if any(f"twisted_kv.{api}" in each for each, _ in PROGRAMS)}
 
 
+@pytest.mark.long
 @pytest.mark.usefixtures("store")
 @pytest.mark.parametrize(("program", "shown"), PROGRAMS, ids=range(len(PROGRAMS)))
 def test_a_program_prints_its_comments(program: str, shown: str, run: Any) -> None:
@@ -148,6 +149,7 @@ def test_one_instance_of_a_service_works(run: Any) -> None:
     assert run(recipe + TWO_INSTANCES) == "[] [True, True]\n"
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("api", AROUND)
 def test_the_example_for_administrators(api: str, own_node: str, run: Any, monkeypatch: pytest.MonkeyPatch) -> None:
     """The servers of the group that joins need not run."""
@@ -156,8 +158,5 @@ def test_the_example_for_administrators(api: str, own_node: str, run: Any, monke
 
 
 def test_the_example_without_a_clerk(store: str, run: Any) -> None:
-    """On a kv-node, which replaces the server that it names."""
-    host, port = store.removeprefix("tcp:").split(":")
-    lines = PLAIN_CALLS.replace(f'"{host}", 7102', f'"{host}", {port}')
-    program = AROUND["deferred"].format(lines=textwrap.indent(f"from twisted.spread import pb\n{lines}", "    "))
-    assert run(program) == ""
+    """It names the port of the README's kv-node."""
+    assert run(PLAIN_CALLS.replace("7000", store.rpartition(":")[2])) == "v\n"

@@ -13,7 +13,7 @@ import twisted_kv
 import twisted_kv.asyncio
 import twisted_kv.blocking
 from twisted_kv.adapters.blocking_client import Futures
-from twisted_kv.adapters.signatures import Options, copy_signature
+from twisted_kv.adapters.signatures import ClerkOptions, Options, copy_signature
 
 APIS = [
     (twisted_kv.Clerk, twisted_kv.asyncio.Clerk, "{}"),
@@ -34,7 +34,7 @@ def calls_of(clerk: Any) -> dict[str, Any]:
     """Return the public methods for programs, except close."""
     methods = inspect.getmembers(clerk, inspect.isfunction)
     public = {name: method for name, method in methods if not name.startswith("_") and name != "close"}
-    kinds = ("Deferred[", "KeyIterator[", "KeyWatch", "Lock")
+    kinds = ("Deferred[", "KeyIterator[", "KeyWatch", "Lock", "NewLease")
     return {
         name: method
         for name, method in public.items()
@@ -44,6 +44,8 @@ def calls_of(clerk: Any) -> dict[str, Any]:
 
 def returned_by(api: Any, annotation: str, result: str) -> str:
     """Return the annotation of a method of this API, from that of the Deferred client."""
+    if annotation == "NewLease":
+        return "Lease"
     if annotation.startswith("Deferred["):
         return result.format(annotation.removeprefix("Deferred[").removesuffix("]"))
     if annotation.startswith("KeyIterator["):
@@ -77,7 +79,7 @@ def test_every_method_exists_with_the_same_signature(deferred_api: Any, api: Any
 def test_options_contains_every_keyword_argument_of_the_constructors(kind: str) -> None:
     parameters = inspect.signature(getattr(twisted_kv, kind)).parameters
     assert list(parameters)[:2] == ["controllers", "reactor"]
-    assert set(list(parameters)[2:]) == set(Options.__annotations__)
+    assert set(list(parameters)[2:]) == set((ClerkOptions if kind == "Clerk" else Options).__annotations__)
     for module in (twisted_kv.asyncio, twisted_kv.blocking):
         [controllers, options] = inspect.signature(getattr(module, kind)).parameters.values()
         assert (controllers.name, options.kind) == ("controllers", inspect.Parameter.VAR_KEYWORD)

@@ -9,6 +9,8 @@ from pathlib import Path
 
 import pytest
 
+from twisted_kv import Unavailable
+from twisted_kv.blocking import Clerk
 from twisted_kv.cli.local_cluster import free_ports, twistd
 
 
@@ -58,3 +60,26 @@ def test_from_one_node_into_another(tmp_path: Path) -> None:
             node.terminate()
         for node in nodes:
             node.wait(timeout=120)
+
+
+@pytest.mark.process
+def test_a_running_client_follows_into_a_restored_cluster_only(tmp_path: Path) -> None:
+    [port] = free_ports(1)
+    endpoint, nodes = f"tcp:127.0.0.1:{port}", [started(tmp_path / "first", port, 8)]
+    try:
+        with Clerk(endpoint, timeout=120) as clerk, Clerk(endpoint, timeout=120, follow_any_cluster=True) as following:
+            clerk.put("k", "v")
+            assert following.get("k") == "v"
+            first = json.loads(kv("-c", endpoint, "--json", "backup", str(tmp_path / "b"))[1])["cluster"]
+            nodes[0].terminate()
+            nodes[0].wait(timeout=120)
+            nodes.append(started(tmp_path / "second", port, 5))
+            assert following.get("k") == ""
+            with pytest.raises(Unavailable, match=first):
+                clerk.get("k", timeout=1)
+            assert kv("-c", endpoint, "--timeout", "60", "restore", str(tmp_path / "b"))[::2] == (0, "")
+            assert clerk.get("k") == "v"
+            assert f"restore a backup of cluster {first}" in kv("-c", endpoint, "audit")[1]
+    finally:
+        nodes[-1].terminate()
+        nodes[-1].wait(timeout=120)

@@ -185,3 +185,11 @@ def test_invalid_credentials_are_reported_in_one_line(command_line: CommandLine,
     status, out, errors = command_line.run(*words)
     assert (status, out, command_line.made) == (1, b"", [])
     assert errors.count("\n") == 1
+
+
+def test_certs_fails_if_an_existing_certificate_lacks_a_host(command_line: CommandLine, tmp_path: Path) -> None:
+    words = ["certs", "--out", str(tmp_path), "group/100/2", "client/web", "--host"]
+    assert [command_line.run(*words, "10.0.0.1")[0] for _ in range(2)] == [0, 0]
+    status, _, error = command_line.run(*words, "10.0.0.4")
+    assert status == 1 and "group/100/2 is there already, and is not valid for 10.0.0.4" in error
+    assert [command_line.run(*words, "10.0.0.4", *more)[0] for more in (["--renew"], [])] == [0, 0]

@@ -15,6 +15,7 @@ from twisted_kv.cli import options
 from twisted_kv.cli.all_commands import cli
 from twisted_kv.cli.command_runner import CommandRefused
 from twisted_kv.cli.options import ConnectionOptions
+from twisted_kv.client_environment import SECRET_FILE_BYTES_MAX
 from twisted_kv.constants import VALUE_BYTES_CEILING
 from twisted_kv.errors import NotAuthorized, ValueTooLarge
 
@@ -60,9 +61,9 @@ def test_the_largest_value_is_read() -> None:
 
 def test_a_large_file_is_refused_as_a_secret(tmp_path: Path) -> None:
     file = tmp_path / "secret"
-    file.write_bytes(b"x" * options.SECRET_FILE_BYTES_MAX)
-    assert len(options.read_secret(str(file))) == options.SECRET_FILE_BYTES_MAX
-    file.write_bytes(b"x" * (options.SECRET_FILE_BYTES_MAX + 1))
+    file.write_bytes(b"x" * SECRET_FILE_BYTES_MAX)
+    assert len(options.read_secret(str(file))) == SECRET_FILE_BYTES_MAX
+    file.write_bytes(b"x" * (SECRET_FILE_BYTES_MAX + 1))
     with pytest.raises(CommandRefused, match="holds no secret"):
         options.read_secret(str(file))
 

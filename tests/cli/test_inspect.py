@@ -214,6 +214,7 @@ def test_a_running_replica_is_read_for_a_limited_time(tmp_path: Path, monkeypatc
     assert inspect_replica(tmp_path)["problems"] == []
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("file", [LOG.file, DATA.file])
 def test_damage_is_reported_and_never_a_traceback(tmp_path: Path, file: str) -> None:
     """Flipped bits, zeroed pages and truncated files are reported, or harmless."""

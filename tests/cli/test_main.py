@@ -34,6 +34,7 @@ start()
     assert (ended.returncode, ended.stdout) == (2, "twisted_kv.cli.commands.data\n")
 
 
+@pytest.mark.long
 @pytest.mark.parametrize(
     "arguments", [[], ["--help"], ["get", "--help"], ["nonsense"], ["--user", "get", "status", "-h"]]
 )

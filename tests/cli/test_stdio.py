@@ -103,6 +103,7 @@ render.write_json(sys.argv[1:])
     assert json.loads(as_json) == ["größe", "東京"]
 
 
+@pytest.mark.long
 @pytest.mark.process
 @pytest.mark.parametrize("locale", OTHER_LOCALES)
 def test_the_command_line_is_utf8_in_every_locale(locale: str) -> None:

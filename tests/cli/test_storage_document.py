@@ -57,6 +57,7 @@ def test_the_examples_have_the_output_of_the_page(tmp_path: Path, monkeypatch: p
         assert ended.output == output, line
 
 
+@pytest.mark.long
 @pytest.mark.skipif(find_spec("datasette") is None, reason="Datasette comes with the extra docs")
 def test_datasette_opens_both_files(tmp_path: Path) -> None:
     """With the command of the page; it lists all views."""

@@ -159,7 +159,7 @@ class FakeCluster:
 
     def _control(self, place: int, verb: str, body: bytes) -> bytes:
         if verb == CTL_QUERY and (asked := CONFIGURATION_QUERIES.decode(body).cluster) not in ("", self.name):
-            return ANSWERS.encode(WrongCluster(place + 1, self.name, asked))
+            return ANSWERS.encode(WrongCluster(place + 1, self.name, asked, self.name == "restored"))
         if place != self.leading_controller:
             return ANSWERS.encode(NotLeading(place + 1, self.leading_controller + 1))
         if verb == CTL_QUERY:

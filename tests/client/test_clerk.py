@@ -790,6 +790,17 @@ def test_a_clerk_switches_to_a_cluster_that_replaced_its_own(cluster: FakeCluste
     assert cluster.result(clerk.get("k")) == "v"
 
 
+def test_a_clerk_refuses_an_unrelated_cluster_unless_it_may_follow_any(cluster: FakeCluster):
+    clerk = warm(cluster)
+    replace_cluster(cluster)
+    cluster.name = "unrelated"
+    for call in (lambda: clerk.put("k", "v"), lambda: clerk.get("k"), lambda: clerk.count("k"), clerk.configuration):
+        with pytest.raises(Unavailable, match=r"cluster unrelated, (and this Clerk uses cluster|not to) cluster"):
+            cluster.result(call())
+    clerk._follows_any_cluster = True
+    assert cluster.result(clerk.get("k")) == "" and clerk.cluster == "unrelated"
+
+
 def test_the_clerk_of_a_server_uses_no_other_cluster_than_its_own(cluster: FakeCluster):
     clerk = Clerk(fake.CONTROLLERS, cluster.clock, random.Random(1), cluster.network, "", lambda: "own")
     with pytest.raises(Unavailable, match="belongs to cluster cluster, not to own"):

@@ -152,6 +152,7 @@ def requests_per_job(cluster: SimulatedCluster, workers: int, batches: int, jobs
     return (after - before) / (batches * jobs)
 
 
+@pytest.mark.long
 def test_idle_workers_add_nothing_to_the_cost_of_a_job(new_seed: int) -> None:
     """Workers that compete for many jobs waste some requests, but fewer than it takes to wait for a single job."""
     with SimulatedCluster(seed=new_seed, groups=1, controllers=1) as cluster:
@@ -215,6 +216,30 @@ def test_the_delay_grows_with_each_error(cluster: SimulatedCluster) -> None:
     cluster.run(queue.put("job"))
     cluster.run(work())
     assert all(least <= b - a < least + 2 for least, (a, b) in zip((1, 2, 4), pairwise(times), strict=True))
+
+
+@pytest.mark.parametrize("delay", [0, 5])
+def test_a_job_that_was_given_back_within_its_block_is_kept(cluster: SimulatedCluster, delay: int) -> None:
+    queue = cluster.clerk().queue(f"postponed-{delay}")
+
+    async def work() -> None:
+        async with await queue.next() as job:
+            await job.give_back(delay=delay)
+        with pytest.raises(LeaseLost):
+            await job.finish()
+
+    cluster.run(queue.put("job"))
+    cluster.run(work())
+    begun = cluster.now
+    assert cluster.run(queue.next()).attempt == 2 and cluster.now - begun > delay - 1
+
+
+def test_the_job_of_a_worker_that_is_killed_goes_to_another_one(cluster: SimulatedCluster) -> None:
+    first, second = cluster.clerk(), cluster.clerk()
+    cluster.run(first.queue("killed").put("job"))
+    held, begun = cluster.run(first.queue("killed", ttl=3).next()), cluster.now
+    cluster.kill(first.name)
+    assert cluster.run(second.queue("killed").next()).token > held.token and 2 < cluster.now - begun < 6
 
 
 def test_the_attempt_of_a_cancelled_worker_does_not_count(cluster: SimulatedCluster) -> None:

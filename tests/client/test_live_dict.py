@@ -9,7 +9,6 @@ import pytest
 
 from twisted_kv import BadRequest, Change, Closed, NotAuthorized, Unavailable
 from twisted_kv.client.live_dict import LiveDict
-from twisted_kv.state_machine import history
 from twisted_kv.testing import SimulatedCluster
 
 
@@ -73,8 +72,8 @@ def test_it_is_refused_until_all_keys_are_there(cluster: SimulatedCluster) -> No
     cluster.heal()
 
 
-def test_nobody_sees_a_part_of_the_keys_after_changes_were_missed(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(history, "HISTORY_BYTES_MAX", 500)
+def test_nobody_sees_a_part_of_the_keys_after_changes_were_missed(limit_history: Any) -> None:
+    limit_history(500)
 
     async def work(cluster: SimulatedCluster) -> None:
         clerk = cluster.clerk()

@@ -12,7 +12,6 @@ from twisted.internet.defer import CancelledError, ensureDeferred, fail, gatherR
 
 from twisted_kv import BadRequest, LeaseLost, OutcomeUnknown, Unavailable, WrongType
 from twisted_kv.client.locks import Lock, queue_prefix
-from twisted_kv.state_machine import history
 from twisted_kv.state_machine.transactions import READ_LEASE, TRANSACTION_RESULTS, Step, Transaction
 from twisted_kv.testing import SimulatedCluster
 
@@ -301,10 +300,10 @@ def test_who_was_removed_from_the_queue_queues_again(cluster: SimulatedCluster) 
 
 
 @pytest.mark.parametrize("is_missed", [False, True])
-def test_a_holder_whose_key_is_deleted_has_lost_the_lock(monkeypatch: pytest.MonkeyPatch, is_missed: bool) -> None:
+def test_a_holder_whose_key_is_deleted_has_lost_the_lock(limit_history: Any, is_missed: bool) -> None:
     """Others get the lock then, so the holder must learn it, also if it cannot get this change any more."""
     if is_missed:
-        monkeypatch.setattr(history, "HISTORY_BYTES_MAX", 500)
+        limit_history(500)
 
     async def work(cluster: SimulatedCluster) -> None:
         lock, other = cluster.clerk().lock("deleted", ttl=60), cluster.clerk()

@@ -11,7 +11,6 @@ from twisted_kv import Change
 from twisted_kv.client import key_scans
 from twisted_kv.client.key_scans import KeyScan
 from twisted_kv.client.present_keys import PresentKeys
-from twisted_kv.state_machine import history
 from twisted_kv.state_machine.commands import Entry, RangePage, ShardChange
 from twisted_kv.state_machine.configuration import shard_of
 from twisted_kv.testing import SimulatedCluster
@@ -75,9 +74,11 @@ def test_changes_come_after_the_keys_if_they_are_new_to_the_program() -> None:
     assert [each.position for each in found] == [""] * 6 + ["end"]
 
 
-def test_more_changes_than_the_history_while_the_present_state_is_read(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_more_changes_than_the_history_while_the_present_state_is_read(
+    limit_history: Any, monkeypatch: pytest.MonkeyPatch
+) -> None:
     """Otherwise the watch of a large store that is in use would begin again and again."""
-    monkeypatch.setattr(history, "HISTORY_BYTES_MAX", 15_000)
+    limit_history(15_000)
     monkeypatch.setattr(key_scans, "PAGE_KEYS", 5)
 
     async def work(cluster: SimulatedCluster) -> None:

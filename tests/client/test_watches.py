@@ -16,7 +16,6 @@ from twisted_kv.client.watch_requests import WatchRequests
 from twisted_kv.client.watched_changes import encode_position
 from twisted_kv.client.watches import KeyWatch
 from twisted_kv.constants import WATCH_HELD_SECONDS
-from twisted_kv.state_machine import history
 from twisted_kv.state_machine.commands import FROM_NOW_ON, WATCHES, ChangesPage, Entry, Position, RangePage, ShardChange
 from twisted_kv.state_machine.configuration import shard_of
 from twisted_kv.testing import SimulatedClerk, SimulatedCluster
@@ -134,8 +133,8 @@ def test_a_leader_that_hangs_delays_changes_for_seconds_only() -> None:
         cluster.run(work(cluster))
 
 
-def test_who_was_away_for_too_long_gets_the_present_state(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(history, "HISTORY_BYTES_MAX", 2000)
+def test_who_was_away_for_too_long_gets_the_present_state(limit_history: Any) -> None:
+    limit_history(2000)
 
     async def work(cluster: SimulatedCluster) -> None:
         clerk = cluster.clerk()

@@ -5,6 +5,7 @@ from consensus_swarm import live, sent_in
 from raft_world import SimulatedGroup
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("block", range(15))
 def test_random_runs_keep_every_invariant_and_recover(block):
     for seed in range(block * 20, block * 20 + 20):

@@ -5,6 +5,7 @@
 
 from __future__ import annotations
 
+import asyncio
 import re
 from collections.abc import Iterator
 from pathlib import Path
@@ -14,7 +15,9 @@ from typing import Any
 import pytest
 from twisted.internet.defer import CancelledError, Deferred
 
-from twisted_kv.testing import SimulatedClerk, SimulatedCluster
+import twisted_kv.asyncio
+from twisted_kv import OutcomeUnknown, Unavailable, blocking
+from twisted_kv.testing import RealStore, SimulatedClerk, SimulatedCluster
 
 PAGE = (Path(__file__).resolve().parents[2] / "docs/coordination.md").read_text()
 
@@ -171,3 +174,54 @@ def test_fencing_token(cluster: SimulatedCluster) -> None:
         tokens.append(lock.token)
         cluster.run(lock.release())
     assert tokens == sorted({*tokens})
+
+
+def test_the_rate_limit_lets_nobody_pass_while_the_store_pauses(kv_store: RealStore, recipes: dict[str, Any]) -> None:
+    with blocking.Clerk(timeout=120) as clerk, blocking.Clerk(timeout=0.2) as impatient:
+        assert recipes["is_allowed"](clerk, "ann", limit=1, seconds=3600)
+        kv_store.pause()
+        with pytest.raises((Unavailable, OutcomeUnknown)):
+            recipes["is_allowed"](impatient, "ann", limit=1)
+        kv_store.resume()
+        assert not recipes["is_allowed"](clerk, "ann", limit=1)
+
+
+@pytest.mark.long
+def test_service_and_worker_continue_after_the_store_has_paused(kv_store: RealStore, recipes: dict[str, Any]) -> None:
+    """The pause is longer than their leases."""
+
+    async def main() -> None:
+        events: asyncio.Queue[str] = asyncio.Queue()
+
+        async def serve() -> None:
+            events.put_nowait("leads")
+            try:
+                await asyncio.Future()
+            finally:
+                events.put_nowait("stopped")
+
+        async with twisted_kv.asyncio.Clerk(timeout=1) as clerk, asyncio.timeout(120):
+            service = asyncio.create_task(recipes["run_service"](clerk, "one", serve))
+            assert await events.get() == "leads"
+            done: asyncio.Queue[str] = asyncio.Queue()
+
+            async def do(value: str) -> None:
+                if done.empty():
+                    kv_store.pause()
+                done.put_nowait(value)
+
+            await clerk.queue("mail").put("job", timeout=120)
+            worker = asyncio.create_task(recipes["work_on"](clerk, "mail", do))
+            assert await events.get() == "stopped"
+            await asyncio.sleep(7)
+            kv_store.resume()
+            assert await events.get() == "leads"
+            await clerk.queue("mail").put("later", timeout=120)
+            while await clerk.count("queue/{mail}/value/", timeout=120):
+                await asyncio.sleep(0.1)
+            assert {done.get_nowait() for _ in range(done.qsize())} == {"job", "later"}
+            for task in (service, worker):
+                assert task.cancel()
+            await asyncio.wait([service, worker])
+
+    asyncio.run(main())

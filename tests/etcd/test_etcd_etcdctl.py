@@ -94,6 +94,7 @@ def test_commands(start: Callable[..., int]) -> None:
     monitoring.close()
 
 
+@pytest.mark.long
 def test_users_over_tls(start: Callable[..., int], tmp_path: Path) -> None:
     certificates = Certificates(tmp_path / "certs")
     for name in ("node/1", "admin/alice"):

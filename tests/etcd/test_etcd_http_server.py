@@ -7,10 +7,10 @@ from collections.abc import Iterator
 from typing import Any
 
 import pytest
-from twisted.internet.task import Clock
 from etcd_server import Connection, EtcdTestServer
 from twisted.internet.interfaces import ITCPTransport
 from twisted.internet.protocol import Factory
+from twisted.internet.task import Clock
 from twisted.internet.testing import StringTransportWithDisconnection
 from twisted.protocols.policies import ProtocolWrapper, WrappingFactory
 from zope.interface import implementer

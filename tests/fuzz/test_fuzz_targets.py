@@ -39,6 +39,7 @@ COUNTS = {"banana": 4000, "codec": 4000, "parts": 5000, "files": 300, "commands"
 COUNTS |= {"grpc": 400, "redis": 3000}
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("target", TARGETS, ids=lambda target: target.name)
 def test_no_input_violates_a_rule(target: type[Target], tmp_path: Path, new_seed: int) -> None:
     """Security 1-4, 13."""

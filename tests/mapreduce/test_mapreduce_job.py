@@ -60,6 +60,7 @@ def test_a_function_that_fails_changes_nothing(clerk, run_job, two_workers, step
     assert printed.count('  File "') == 2, "the call and the raise"
 
 
+@pytest.mark.long
 @pytest.mark.process
 @pytest.mark.parametrize("functions", [(lambda *_: [], word_count.reduce), (word_count.map, lambda *_: None)])
 def test_a_job_without_results_deletes_nothing_unless_that_is_allowed(clerk, run_job, two_workers, functions):

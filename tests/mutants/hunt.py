@@ -107,6 +107,8 @@ class Hunt:
         Args:
             survived: number of earlier runs without a violation.
         """
+        if unknown := [plan for plan in mutant.plans if plan not in self._known]:
+            return Verdict(mutant.name, mutant.digest, BROKEN, by=f"there is no plan {unknown[0]}")
         try:
             changed = mutant.apply(self._sources)
         except DoesNotApply as error:
@@ -128,7 +130,7 @@ class Hunt:
         """
         core = _core_of(mutant.plans[0])
         others = self._plans or tuple(plan for plan in self._known if _core_of(plan) == core)
-        own = self._plans or tuple(plan for plan in mutant.plans if plan in self._known) or others
+        own = self._plans or mutant.plans
         pairs = ((own[place % len(own)], others[place % len(others)]) for place in count())
         return list(zip(chain.from_iterable(pairs), range(1, self._seeds + 1), strict=False))
 

@@ -12,6 +12,7 @@ import textwrap
 import zlib
 from collections.abc import Mapping
 from pathlib import Path
+from typing import Annotated
 
 import msgspec
 
@@ -35,9 +36,15 @@ class Change(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
     @property
     def pattern(self) -> re.Pattern[str]:
         """Matches the lines to find; its group is their indentation."""
-        first, *others = self.find.splitlines()
+        first, *others = textwrap.dedent(self.find).splitlines()
         lines = [f"^( *){re.escape(first)}", *(line and rf"\1{re.escape(line)}" for line in others)]
         return re.compile("\n".join(lines) + "\n", re.MULTILINE)
+
+    @property
+    def replacement(self) -> str:
+        """The new lines, without the indentation that all lines to find have."""
+        margin = len(self.find.partition("\n")[0]) - len(textwrap.dedent(self.find).partition("\n")[0])
+        return "".join(line.removeprefix(" " * margin) + "\n" for line in self.replace.splitlines())
 
 
 class Mutant(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
@@ -46,7 +53,7 @@ class Mutant(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
     name: str
     breaks: str
     hazards: str
-    plans: tuple[str, ...]
+    plans: Annotated[tuple[str, ...], msgspec.Meta(min_length=1)]
     change: tuple[Change, ...]
     public: str = ""
     test: str = ""
@@ -69,21 +76,26 @@ class Mutant(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
         """
         changed: dict[Path, str] = {}
         for change in self.change:
-            longest_line = max(change.find.splitlines(), key=len)
+            longest_line = max(change.find.splitlines(), key=len).strip()
             candidates = {path: text for path, text in {**sources, **changed}.items() if longest_line in text}
             matches = [(path, match) for path, text in candidates.items() for match in change.pattern.finditer(text)]
             if len(matches) != 1:
                 raise DoesNotApply(f"{self.name}: the package contains this text {len(matches)} times:\n{change.find}")
             [(path, match)] = matches
             before, after = match.string[: match.start()], match.string[match.end() :]
-            changed[path] = before + textwrap.indent(change.replace, match[1]) + after
+            changed[path] = before + textwrap.indent(change.replacement, match[1]) + after
         return changed
 
 
 def all_mutants() -> list[Mutant]:
     """Return the seeded bugs of all areas, sorted by name."""
-    files = [msgspec.toml.decode(path.read_bytes(), type=dict[str, list[Mutant]]) for path in BUGS.glob("*.toml")]
-    return sorted((mutant for file in files for mutant in file["bug"]), key=lambda mutant: mutant.name)
+    mutants: list[Mutant] = []
+    for path in BUGS.glob("*.toml"):
+        try:
+            mutants += msgspec.toml.decode(path.read_bytes(), type=dict[str, list[Mutant]])["bug"]
+        except msgspec.DecodeError as error:
+            raise SystemExit(f"{path}: {error}") from None
+    return sorted(mutants, key=lambda mutant: mutant.name)
 
 
 def read_sources(tree: Path) -> dict[Path, str]:

@@ -71,6 +71,7 @@ def serve(store: Path) -> Iterator[str]:
         process.wait(timeout=120)
 
 
+@pytest.mark.long
 @pytest.mark.process
 def test_an_old_directory_is_served_and_written(store: Path) -> None:
     """All keys are read, and an append continues the old value."""

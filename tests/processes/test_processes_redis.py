@@ -26,6 +26,7 @@ VISITS = 15
 pytestmark = pytest.mark.process
 
 
+@pytest.mark.long
 @process_test
 async def test_a_django_site_keeps_running_while_a_leader_is_killed(tmp_path):
     """No request fails, no session is lost, and each increment counts once."""

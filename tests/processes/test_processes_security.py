@@ -354,6 +354,7 @@ async def test_a_server_cannot_impersonate_another(harness):
 # ── logins ─────────────────────────────────────────────────────────────────────────────────────────
 
 
+@pytest.mark.long
 @process_test
 async def test_a_server_without_its_majority_refuses_no_user_for_good(harness):
     """After a power failure the first one knows only the users in its last checkpoint."""

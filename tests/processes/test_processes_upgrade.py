@@ -14,7 +14,7 @@ from pathlib import Path
 from tempfile import TemporaryDirectory
 
 import pytest
-from old_versions import FIRST_RELEASE, LEVEL_4, LEVEL_5, ROOT, extract
+from old_versions import FIRST_RELEASE, FORMAT_3, LEVEL_4, LEVEL_5, ROOT, extract
 from process_harness import (
     TIMEOUT_SECONDS,
     WRITES_MIN,
@@ -29,6 +29,7 @@ from process_harness import (
 )
 from twisted.internet.defer import ensureDeferred, gatherResults
 
+from twisted_kv.state_machine.configuration import shard_of
 from twisted_kv.state_machine.feature_level import FEATURE_LEVEL
 from twisted_kv.state_machine.move_commands import OTHER_FORMAT
 from twisted_kv.storage.schema import DATA
@@ -182,6 +183,43 @@ async def test_servers_of_the_next_version_take_over_one_by_one(tmp_path, monkey
                 await harness.wait_until(has_next_level, server)
         await stop_writers(harness, writers, running)
         assert await watching < PAUSE_SECONDS_MAX
+
+
+@process_test
+async def test_a_cluster_of_format_3_is_upgraded_server_by_server(tmp_path, monkeypatch):
+    """Meanwhile a watched shard moves to and from the old group, with more history than that keeps."""
+    monkeypatch.chdir(tmp_path)
+    use_version(monkeypatch, extract(FORMAT_3, tmp_path / "old"))
+    async with ProcessHarness(tmp_path, controllers=3, gids=(100, 101)) as harness:
+        await harness.join(100, 101)
+        clerk, groups = harness.clerk, harness.cluster.groups
+        watch = clerk.watch("watched")
+        await watch.started
+        shard = shard_of("watched", len((await clerk.configuration()).shards))
+        writers, running = await start_writers(harness)
+        monkeypatch.delenv("PYTHONPATH")
+
+        async def caught_up(server):
+            status = await harness.status(server)
+            return status["voter"] and status["behind"] == 0
+
+        async def has_level(server):
+            return (await harness.status(server))["level"] == FEATURE_LEVEL
+
+        for step, server in enumerate([*groups[100], *harness.cluster.controllers, *groups[101]]):
+            await harness.kill(server, signum=signal.SIGTERM)
+            harness.restart(server)
+            await harness.wait_until(caught_up, server)
+            for number in range(3):
+                value = f"{step} {number} " * 150_000
+                await clerk.put("watched", value, timeout=TIMEOUT_SECONDS)
+                change = await watch.next()
+                assert (change.value, change.resync) == (value, False)
+            await run_command(harness, "move", str(shard), str(100 + step % 2))
+        for server in harness.all_servers():
+            await harness.wait_until(has_level, server)
+        watch.close()
+        await stop_writers(harness, writers, running)
 
 
 @process_test

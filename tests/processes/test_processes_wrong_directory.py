@@ -35,6 +35,7 @@ def with_option(child, option, value):
     return arguments
 
 
+@pytest.mark.long
 @process_test
 async def test_hazard_9_a_wiped_member_catches_up_but_never_votes(tmp_path):
     """It becomes a learner, applies the leader's entries, and forms no majority with one voter."""

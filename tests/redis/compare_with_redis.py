@@ -65,6 +65,7 @@ SET key value option option option | SETNX key value | SETEX key s value | PSETE
 GETDEL key | GETEX key | GETEX key option | GETEX key option option | MGET key key key | MSET key value key value
 MSET key value key | MSETNX key value key value | APPEND key value | STRLEN key | INCR key | DECR key
 INCRBY key number | DECRBY key number | INCRBYFLOAT key float | GETRANGE key number number | SETRANGE key small value
+BITCOUNT key | BITCOUNT key small small | BITCOUNT key small small BIT
 GETBIT key small | SETBIT key small bit | DEL key key | UNLINK key | EXISTS key key | TOUCH key | TYPE key
 RENAME key key | RENAMENX key key | COPY key key | COPY key key REPLACE | EXPIRE key s | EXPIRE key s nx
 EXPIREAT key at | EXPIREAT key at if | PEXPIREAT key atms if if | TTL key | PTTL key | EXPIRETIME key | PEXPIRETIME key

@@ -1,5 +1,7 @@
 from __future__ import annotations
 
+import re
+
 from simulated_redis import Connection, SimulatedRedis
 
 
@@ -14,7 +16,11 @@ def test_hello_changes_the_protocol_from_its_own_reply_on(client: Connection) ->
         ("CLIENT SETINFO LIB-NAME lib", "OK"),
         (["CLIENT", "SETNAME", "a b"], "-ERR Client names cannot contain spaces, newlines or special characters."),
     )
-    assert client.ask("CLIENT LIST").endswith(b" name=web lib-name=lib lib-ver= db=1 resp=3\n")
+    client.send("CLIENT LIST")
+    assert re.fullmatch(
+        rb"=\d+\r\ntxt:id=.* name=web lib-name=lib lib-ver= db=1 resp=3\n\r\n", client.transport.value()
+    )
+    client.transport.clear()
     assert client.ask("CLIENT MAINT_NOTIFICATIONS on").startswith("-ERR unknown subcommand")
 
 

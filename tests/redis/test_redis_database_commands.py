@@ -4,6 +4,7 @@ import pytest
 from simulated_redis import Connection, SimulatedRedis
 
 from twisted_kv.redis import database_commands
+from twisted_kv.redis.stored_keys import DEADLINE_LENGTH_MAX, Item
 
 KEYS = [b"key:%04d" % number for number in range(1000)]
 
@@ -52,3 +53,12 @@ def test_a_flush_deletes_keys_that_have_just_expired(server: SimulatedRedis) -> 
     client.ask("SET key value EX 100")
     server.now += 101_000
     assert client.ask_all("FLUSHDB", "DBSIZE") == ["OK", 0]
+
+
+@pytest.mark.pure
+def test_keys_are_listed_without_their_values(server: SimulatedRedis, monkeypatch: pytest.MonkeyPatch) -> None:
+    client, lengths = server.connect(1), []
+    client.ask(["SET", "large", "x" * 10_000, "EX", 100])
+    monkeypatch.setattr("twisted_kv.redis.store.from_stored", lambda value: lengths.append(len(value)) or Item(b""))
+    assert client.ask("SCAN 00") == [b"0", [b"large"]] and lengths == [DEADLINE_LENGTH_MAX]
+    assert client.ask("INFO keyspace") == b"# Keyspace\r\ndb1:keys=1\r\n"

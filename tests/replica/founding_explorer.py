@@ -56,7 +56,14 @@ class Server:
         log.setdefault("incarnation", name)
         log.update(kind="group", gid="7", node=str(node), consensus="raft")
         parts = SimpleNamespace(
-            kind="group", gid=7, node=node, consensus="raft", joins=False, is_spare=False, log_fields={}
+            kind="group",
+            gid=7,
+            node=node,
+            consensus="raft",
+            joins=False,
+            is_spare=False,
+            log_fields={},
+            ask_controllers=None,
         )
         parts.peers, parts.directory = {each: str(each) for each in NODES}, SimpleNamespace(log=log)
         parts.random, parts.clock, parts.log_disk, parts.network = Random(name), self, self, self

@@ -7,11 +7,14 @@ import pytest
 from changing_group import ChangingGroup
 from founding_explorer import explore
 from member_group import GID, Group
-from twisted.internet.defer import Deferred, succeed
+from twisted.internet.defer import Deferred, fail, succeed
+from twisted.logger import capturedLogs
 
-from twisted_kv.errors import StartRefused
+from twisted_kv.errors import StartRefused, Unavailable
 from twisted_kv.replica.admission import WAITING_SECONDS, Admission
 from twisted_kv.replica.member_changes import OTHER_GROUP
+from twisted_kv.state_machine.configuration import empty_configuration
+from twisted_kv.state_machine.controller_commands import ConfigurationAnswer
 from twisted_kv.state_machine.members import Membership, formed_members, read_membership
 from twisted_kv.transport.protocol import HELLO, PEER_HELLO, Hello
 
@@ -201,3 +204,25 @@ def test_the_explorer_finds_a_late_answer_that_is_not_dropped(monkeypatch):
     all_peers = property(lambda _: {1, 2, 3}, lambda _, nodes: None)
     monkeypatch.setattr(Admission, "_asked_since_founder", all_peers, raising=False)
     assert ("wipe", 1, 0) in explore(("wipe",))[1]
+
+
+@pytest.mark.parametrize(("claimed_by", "forms"), [("", True), ("others", False), (None, True)])
+def test_nobody_founds_a_gid_that_is_claimed(group, claimed_by, forms):
+    """None: the controllers do not answer, as when the group is started before them."""
+    claims = [claimed_by]
+
+    def ask_controllers(verb, body, seconds):
+        if claims[-1] is None:
+            return fail(Unavailable("no controller answers"))
+        return succeed(ConfigurationAnswer("", empty_configuration(1), claims[-1]))
+
+    with capturedLogs() as logged:
+        for node in (1, 2, 3):
+            group.start(node, ask_controllers=ask_controllers)
+        claims.append(None)
+        group.advance(3)
+    assert bool(voters(group)) is forms
+    assert [event.get("event") for event in logged].count("gid_claimed") == (not forms)
+    claims.append("")
+    group.advance(3)
+    assert len(voters(group)) == 3

@@ -37,7 +37,7 @@ def test_changes_that_are_impossible_are_refused(changing):
     group, admin = changing.group, changing.admin
     group.start(4, joins=True)
     for work, error, text in (
-        (admin.add(9, "e9"), Unavailable, "start the new server with --join"),
+        (admin.add(9, "e9"), Unavailable, "must run there, with --join"),
         (admin.add(0, "e9"), BadRequest, "numbers begin at 4"),
         (admin.add(5, "e4"), BadRequest, "e4 is node 4, not 5"),
         (admin.add(3, "e4"), BadRequest, "e4 is node 4"),
@@ -161,7 +161,7 @@ def test_the_only_voter_stays(changing):
         (succeed(IAM.encode(Iam(0, 2, "x"))), "is node 2 of the controllers: it cannot join group 7"),
         (succeed(IAM.encode(Iam(8, 1, "x"))), "is node 1 of group 8: it cannot join group 7"),
         (fail(CallNotAuthorized("another cluster")), "refuses this server: another cluster"),
-        (fail(NotSent("no listener")), "does not answer: start the new server with --join"),
+        (fail(NotSent("no listener")), "does not answer: no listener. The new server must run there"),
     ],
     ids=["controller", "group", "cluster", "silent"],
 )

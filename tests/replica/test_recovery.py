@@ -296,6 +296,7 @@ def applied_keys(machine):
     return {name: int(value[1:]) for name, value in found if value is not None}
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("seed", range(4, 8))
 @pytest.mark.parametrize("consensus", ["raft", "paxos"])
 def test_nothing_that_a_directory_had_applied_is_lost(tmp_path, consensus, seed):

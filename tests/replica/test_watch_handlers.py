@@ -12,6 +12,7 @@ from twisted.internet.task import Clock
 
 from twisted_kv.consensus.types import NotLeader
 from twisted_kv.constants import WATCH_HELD_SECONDS
+from twisted_kv.replica.history_limits import CHECK_SECONDS
 from twisted_kv.replica.long_poll import LongPolls
 from twisted_kv.replica.stats import Stats
 from twisted_kv.replica.watch_handlers import WatchHandlers
@@ -26,6 +27,7 @@ from twisted_kv.state_machine.commands import (
     Position,
     Watch,
 )
+from twisted_kv.state_machine.history import History
 from twisted_kv.transport.protocol import KV_WATCH, NotLeading, Rejected, WrongCluster
 
 
@@ -41,8 +43,8 @@ class FakeMachine:
     def changed_keys(self, shard: int, revision: int) -> None:
         return None
 
-    def shards_with_history(self) -> Iterable[int]:
-        return [1]
+    def shards_with_history(self) -> dict[int, History]:
+        return {1: History()}
 
 
 class Member:
@@ -101,6 +103,7 @@ def test_only_the_leader_answers(member: Member) -> None:
     assert decoded(waiting) == decoded(member.ask(Position(1, 6))) == NotLeading(1, 2)
     member.replica.error = NotLeader()
     assert decoded(member.ask(Position(2, 6))) == NotLeading(1, 2)
+    member.clock.advance(CHECK_SECONDS)
     assert not member.clock.getDelayedCalls()
 
 
@@ -118,6 +121,7 @@ def test_the_loss_of_the_leadership_does_not_block_the_reactor(member: Member, s
     else:
         member.clock.advance(0)
     assert [decoded(each) for each in waiting] == [NotLeading(1, 2)] * len(waiting)
+    member.clock.advance(0 if stops else CHECK_SECONDS)
     assert not member.clock.getDelayedCalls()
 
 

@@ -93,6 +93,7 @@ def test_persist_partition_unreliable_3a(tmp_path: Path, consensus: str) -> None
     )
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("consensus", ["raft", pytest.param("paxos", marks=pytest.mark.long)])
 def test_persist_partition_unreliable_linearizable_3a(tmp_path: Path, consensus: str) -> None:
     """Fifteen clients, seven servers, shared keys.

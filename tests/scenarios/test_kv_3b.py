@@ -112,6 +112,7 @@ def test_snapshot_rpc_3b(tmp_path: Path, consensus: str) -> None:
     lab.run_checked(scenario)
 
 
+@pytest.mark.long
 def test_snapshot_size_3b(tmp_path: Path, consensus: str) -> None:
     """After 400 puts of one byte to one key, the Raft state is ≤ 8 × maxraftstate, and the snapshot ≤ 500 bytes.
 

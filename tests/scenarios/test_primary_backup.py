@@ -111,6 +111,7 @@ async def concurrent_same(lab):
     assert all((await same_at_backup(lab, puts)).values())
 
 
+@pytest.mark.long
 @pair_test()
 async def test_concurrent_same(lab):
     await concurrent_same(lab)
@@ -163,6 +164,7 @@ async def repeated_crash(lab, call):
     return counts
 
 
+@pytest.mark.long
 @pair_test(3, 2000)
 async def test_repeated_crash(lab):
     values = ["", ""]
@@ -175,6 +177,7 @@ async def test_repeated_crash(lab):
     await check(lab, lab.clerk(), **{"0": values[0], "1": values[1]})
 
 
+@pytest.mark.long
 @pair_test(3, 2000)
 async def test_repeated_crash_unreliable(lab):
     lab.set_unreliable(True)

@@ -26,6 +26,7 @@ def replace_server(cluster: SimulatedCluster, gid: int, old: str) -> str:
     return new
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("is_stopped_first", [True, False])
 def test_a_refused_recovery_changes_nothing(is_stopped_first: bool) -> None:
     """A group is stopped while a shard moves to it, and recovered from the directory of a replaced server.
@@ -62,6 +63,7 @@ def test_a_refused_recovery_changes_nothing(is_stopped_first: bool) -> None:
         assert set(own) <= set(inner.alive)
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("leaves_again", [False, True])
 def test_a_recovered_group_that_joined_again_gets_its_former_claim(leaves_again: bool) -> None:
     """An administrator had it leave when it was down, and join when it was recovered: it needs the claims of both
@@ -148,6 +150,7 @@ def test_lost_servers_that_return_answer_no_client() -> None:
         inner.checker.violations.clear()
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("leaves", ["before the loss", "while it is down"])
 def test_lost_servers_of_a_group_that_has_left_stop(leaves: str) -> None:
     """The recovered one has handed over all shards, and was stopped."""
@@ -178,6 +181,7 @@ def test_lost_servers_of_a_group_that_has_left_stop(leaves: str) -> None:
         inner.checker.violations.clear()
 
 
+@pytest.mark.long
 def test_a_group_is_recovered_after_others_got_its_gid() -> None:
     """It has left, and still has shards that others wait for."""
     with SimulatedCluster(seed=5, groups=2, shards=4) as cluster:

@@ -17,6 +17,7 @@ from twisted_kv.state_machine.configuration import shard_of
 from twisted_kv.testing import SimulatedCluster
 
 
+@pytest.mark.long
 def test_only_the_present_owner_serves_a_shard() -> None:
     """The recovered group applied one old configuration after the other, and served by each of them."""
     with SimulatedCluster(seed=5, groups=2, shards=4) as cluster:

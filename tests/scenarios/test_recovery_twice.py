@@ -52,6 +52,7 @@ def lose_the_others(cluster: SimulatedCluster, admin: Any, shard: int) -> None:
     assert shard in inner.machine("g100-5").serving
 
 
+@pytest.mark.long
 def test_sessions_and_revisions_after_a_second_recovery() -> None:
     with SimulatedCluster(seed=5, groups=2, shards=4) as cluster:
         inner: Any = cluster._cluster
@@ -71,6 +72,7 @@ def test_sessions_and_revisions_after_a_second_recovery() -> None:
         inner.checker.violations.clear()
 
 
+@pytest.mark.long
 def test_revisions_of_a_shard_that_other_recovered_groups_have_had() -> None:
     """Each of three groups is recovered once. The last one continues with an older copy."""
     with SimulatedCluster(seed=5, groups=3, shards=6) as cluster:

@@ -303,6 +303,7 @@ async def test_concurrent3(lab: LabCluster) -> None:
     await check_logs_after_pause(lab)
 
 
+@pytest.mark.long
 @simulated(log_bytes_max=100)
 async def test_unreliable1(lab: LabCluster) -> None:
     """All keys are correct after joins and leaves while a tenth of the requests and answers is lost.

@@ -43,7 +43,7 @@ class FakeServer:
 def test_without_the_option_nothing_happens(tmp_path: Path) -> None:
     setup = EtcdSetup(Settings("group", tmp_path, "tcp:0"), Clock(), Network(), RefusalCounters())  # type: ignore[arg-type]
     assert setup.listen(None).called and setup.close().called
-    setup.connect(lambda: ("tcp:c:1",), Users)
+    setup.connect(Network(), lambda: ("tcp:c:1",), Users)
 
 
 def test_each_user_has_a_clerk_and_all_are_closed(tmp_path: Path) -> None:
@@ -52,7 +52,7 @@ def test_each_user_has_a_clerk_and_all_are_closed(tmp_path: Path) -> None:
     events: list[str] = []
     server = FakeServer(events)
     setup._server = server  # type: ignore[assignment]
-    setup.connect(lambda: ("tcp:c:1",), Users)
+    setup.connect(Network(), lambda: ("tcp:c:1",), Users)
     bob, eve = server.clerk_of("user:bob"), server.clerk_of("user:eve")
     assert (bob.caller, eve.caller) == ("user:bob", "user:eve") and server.clerk_of("user:bob") is bob
     assert setup.close().called
@@ -66,7 +66,7 @@ def test_users_are_changed_where_the_controllers_accept_it(tmp_path: Path, kind:
     network.security = security
     setup = EtcdSetup(Settings(kind, tmp_path, "tcp:0"), Clock(), network, RefusalCounters())  # type: ignore[arg-type]
     setup._server = server  # type: ignore[assignment]
-    setup.connect(lambda: ("tcp:c:1",), Users)
+    setup.connect(Network(), lambda: ("tcp:c:1",), Users)
     assert (server.admin_of is None) == (kind == "group" and security is not None)
 
 
@@ -76,7 +76,7 @@ def test_a_clerk_whose_user_waits_for_changes_stays_open(tmp_path: Path, monkeyp
     setup = EtcdSetup(Settings("group", tmp_path, "tcp:0"), Clock(), Network(), RefusalCounters())  # type: ignore[arg-type]
     server = FakeServer([])
     setup._server = server  # type: ignore[assignment]
-    setup.connect(lambda: ("tcp:c:1",), Users)
+    setup.connect(Network(), lambda: ("tcp:c:1",), Users)
     bob = server.clerk_of("user:bob")
     bob._watch_requests.wait({0: Position(0, 7)}, ("k", None), lambda answer: False)
     eve = server.clerk_of("user:eve")

@@ -155,7 +155,7 @@ def test_a_tilde_is_expanded_where_the_shell_does_not(tmp_path: Path, monkeypatc
     [
         ('peers = ["1=tcp:127.0.0.1:1"]', "unknown key 'peers'; did you mean 'peer'?"),
         ("log_bytes_max = 1", "unknown key 'log_bytes_max'; did you mean 'log-bytes-max'?"),
-        ("xyz = 1", "unknown key 'xyz'; kv-group has compare-seconds, consensus, controller, data, "),
+        ("xyz = 1", "unknown key 'xyz'; kv-group has compare-seconds, connections-max, consensus, controller, data, "),
         ("data = 5", "--data: 5 is a number, not text"),
     ],
 )

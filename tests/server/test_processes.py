@@ -82,6 +82,7 @@ CONTROLLER = ("kv-controller", "--node", "1", "--data", "d", "--peer", "1=tcp:12
 LOOPBACK = ("--listen", "tcp:0:interface=127.0.0.1")
 
 
+@pytest.mark.long
 @pytest.mark.parametrize(
     ("arguments", "line"),
     [
@@ -138,6 +139,7 @@ def test_a_daemon_reports_a_failed_start_to_the_shell(env: Env) -> None:
         assert time.monotonic() < deadline
 
 
+@pytest.mark.long
 def test_a_node_is_killed_restarted_and_stopped(env: Env) -> None:
     """SIGKILL loses nothing, and a new port is put into the configuration."""
     process, endpoint = env.node()

@@ -103,6 +103,7 @@ def until(port: int, path: str, is_wanted: Callable[[int, str], bool]) -> str:
         time.sleep(0.05)
 
 
+@pytest.mark.long
 def test_metrics_of_a_node(servers: Servers) -> None:
     port, web = free_ports(2)
     servers.start(web, "kv-node", "--data", "d", "--listen", f"tcp:{port}:interface=127.0.0.1")
@@ -133,6 +134,7 @@ def test_metrics_of_a_node(servers: Servers) -> None:
     assert (last["twisted_kv_expiring_keys"], last["twisted_kv_transactions_total"]) == (1, 1)
 
 
+@pytest.mark.long
 def test_the_console_of_a_group_with_tls_shows_keys(servers: Servers) -> None:
     """Its server reads them for the user of the certificate; that of a controller cannot."""
     authority = Authority(servers.directory, "prod", 1)

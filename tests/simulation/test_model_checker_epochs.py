@@ -23,6 +23,7 @@ def test_every_order_of_events_with_one_election(core: str, change: str) -> None
     assert search.exhausted and search.path is None
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("core", CORE_ADAPTERS)
 def test_a_node_leads_after_the_change(core: str) -> None:
     """So the second epoch really takes place."""
@@ -63,6 +64,7 @@ def settled(model: ClusterModel, state: bytes) -> bytes:
         seen.add(state := found[0])
 
 
+@pytest.mark.long
 def test_a_node_that_accepts_messages_of_the_other_epoch_is_found(monkeypatch: pytest.MonkeyPatch) -> None:
     """Their majorities are others."""
 

@@ -29,6 +29,7 @@ def find_violation(core: str, disks: dict[int, Disk] | None = None) -> str:
     return "" if path is None else path.text
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("core", CORE_ADAPTERS)
 @pytest.mark.parametrize("event", ["crashes", "additions"])
 def test_every_recovery_after_one_election(core: str, event: str) -> None:

@@ -31,6 +31,7 @@ def first_failed(seeds: range, plan: CorePlan = SHORT) -> Report:
     return next(report for report in (run_cores(seed, plan) for seed in seeds) if report.violations)
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("plan", [CORES_PLAN, BY_PAXOS], ids=lambda plan: plan.name)
 @pytest.mark.parametrize("seed", range(1, 9))
 def test_correct_cores_have_no_violations(plan: CorePlan, seed: int) -> None:

@@ -58,6 +58,7 @@ def test_a_copy_may_be_restored_if_all_others_have_the_lost_entries(tmp_path, no
     assert copies.can_restore(path, now, leader, others, chained) is harmless
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("consensus", ["raft", "paxos"])
 @pytest.mark.parametrize("restored", [2, 3])
 @pytest.mark.parametrize("has_left", [False, True])
@@ -96,6 +97,7 @@ def test_outdated_directories_of_a_majority_are_noticed(tmp_path, consensus, res
         cluster.kill(name)
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("consensus", ["raft", "paxos"])
 @pytest.mark.parametrize("late_seconds", [5, 30])
 def test_outdated_directories_are_noticed_when_the_controllers_start_later(tmp_path, consensus, late_seconds):

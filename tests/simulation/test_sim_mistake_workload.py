@@ -40,6 +40,7 @@ def test_the_plan_has_all_mistakes() -> None:
     assert {*PLANS["short"].shape.mistakes} == MISTAKES.keys() == EVENTS.keys()
 
 
+@pytest.mark.long
 @pytest.mark.parametrize(("mistake", "event"), [*EVENTS.items(), ("late server", "founder wiped")])
 def test_a_mistake_does_no_harm(mistake: str, event: str) -> None:
     report = next(report for report in reports_with(mistake) if event in report.reached or report.violations)
@@ -50,6 +51,7 @@ async def nothing(*_):
     return Position()
 
 
+@pytest.mark.long
 @pytest.mark.parametrize(
     ("mistake", "rule", "text"),
     [

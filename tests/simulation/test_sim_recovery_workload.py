@@ -8,6 +8,7 @@ from twisted_kv.simulation.nemesis.plans import PLANS
 from twisted_kv.simulation.runner.single_run import run_seed
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("seed", [2, 5])
 def test_groups_are_recovered_under_faults(seed: int) -> None:
     """With Paxos, then with Raft."""

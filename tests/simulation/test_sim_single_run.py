@@ -52,6 +52,7 @@ def test_runs_with_other_cores(name):
     assert not report.violations, str(report)
 
 
+@pytest.mark.long
 def test_runs_of_one_seed_are_identical():
     """Also after another run, and in a new process with other hash values of strings."""
     other = run_seed(2, PLANS["lossy"]).digest
@@ -85,6 +86,7 @@ def vote_without_saving(monkeypatch):
     monkeypatch.setattr(LogStore, "save", lambda self, ready: save(self, without(ready, hard_state=None)))
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("mutant", [write_a_wrong_checkpoint_index, vote_without_saving])
 def test_seeded_errors_are_detected(mutant, small_runs, monkeypatch):
     """More of them are in test_sim_checkers.py and tests/mutants."""

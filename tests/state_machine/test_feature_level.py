@@ -4,11 +4,10 @@ import pytest
 from row_helpers import load_rows
 
 from twisted_kv.errors import StartRefused
-from twisted_kv.state_machine import feature_level
 from twisted_kv.state_machine.commands import GROUP_COMMANDS, Done, RaiseLevel
 from twisted_kv.state_machine.config_controller import ControllerMachine
 from twisted_kv.state_machine.controller_commands import CONTROLLER_COMMANDS
-from twisted_kv.state_machine.feature_level import FEATURE_LEVEL, LEVEL_SPACE
+from twisted_kv.state_machine.feature_level import LEVEL_SPACE
 from twisted_kv.state_machine.rows import Row
 from twisted_kv.state_machine.shard_group import GroupMachine
 
@@ -25,8 +24,7 @@ def test_groups_and_controllers_have_the_same_command():
 
 
 @MACHINES
-def test_a_level_is_raised_once_and_survives_a_restart(make, monkeypatch):
-    monkeypatch.setattr(feature_level, "FEATURE_LEVEL", 1)
+def test_a_level_is_raised_once_and_survives_a_restart(make):
     machine = make()
     assert machine.level == machine.status()["level"] == 0
     before = machine.digest()
@@ -46,7 +44,6 @@ def test_the_refusal_of_a_newer_level_names_both_versions(make):
     row = Row(-1, 0, LEVEL_SPACE, "current", '{"level": 99, "version": "9.9"}')
     with pytest.raises(StartRefused, match="start a newer version"):
         load_rows(make(), [row])
-    assert FEATURE_LEVEL == 0
 
 
 def rows_of(changes):

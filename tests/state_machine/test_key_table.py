@@ -8,6 +8,7 @@ import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
+from twisted_kv.state_machine import key_table
 from twisted_kv.state_machine.commands import Entry
 from twisted_kv.state_machine.key_table import (
     KEY_SPACE,
@@ -114,3 +115,16 @@ def test_memory_is_freed_in_parts() -> None:
         table.change(name, "1")
     assert [table.free(2), table.free(2)] == [True, False]
     assert len(table) == 0
+
+
+@pytest.mark.pure
+def test_tables_that_grow_equally_fast_are_split_at_different_times(monkeypatch: pytest.MonkeyPatch) -> None:
+    """Each split blocks the reactor for some milliseconds."""
+    monkeypatch.setattr(key_table, "SPLIT_KEYS", 200)
+    sizes = []
+    for shard in range(32):
+        table = KeyTable()
+        while len(table.records.parts) == 1:
+            table.change(f"key/{len(table) * 32 + shard:09}", "v")
+        sizes.append(len(table))
+    assert len({*sizes}) > 20 and 100 < min(sizes) <= max(sizes) <= 201

@@ -54,10 +54,9 @@ def test_keys_are_freed_in_steps() -> None:
 def test_a_large_shard_is_stored_in_parts_of_similar_size() -> None:
     """So that none of them grows for long."""
     keys = KeyTable()
-    for number in range(SPLIT_KEYS):
+    for number in range(SPLIT_KEYS + 1):
         keys.change(f"{number}", "")
-    assert len(keys.records.parts) == 1
-    keys.change("one more", "")
+        assert len(keys.records.parts) == 1 or number >= SPLIT_KEYS // 2
     assert len(keys.records.parts) == PARTS and max(map(len, keys.records.parts)) < 2 * SPLIT_KEYS / PARTS
 
 

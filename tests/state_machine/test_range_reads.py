@@ -13,10 +13,8 @@ from hypothesis import strategies as st
 from twisted_kv.state_machine.commands import OtherRange, RangePage, ReadRange
 from twisted_kv.state_machine.configuration import shard_of
 from twisted_kv.state_machine.key_order import RUN_KEYS, STEP_KEYS
-from twisted_kv.state_machine.key_table import KeyTable
 from twisted_kv.state_machine.migration import Serving
 from twisted_kv.state_machine.range_reads import PAGE_KEYS_MAX, read_range
-from twisted_kv.state_machine.rows import Value
 from twisted_kv.state_machine.shard_table import ShardTable
 
 pytestmark = pytest.mark.usefixtures("stored_in_parts")
@@ -139,27 +137,15 @@ def test_an_answer_with_several_ranges_has_a_limited_size() -> None:
     assert (page.count, page.others) == (5, ())
 
 
-class CountingTable(KeyTable):
-    """Counts the values that are read."""
-
-    reads = 0
-
-    def get(self, key: str) -> Value | None:
-        CountingTable.reads += 1
-        return super().get(key)
-
-
 @pytest.mark.pure
-def test_each_value_is_read_once() -> None:
+def test_each_value_is_read_once(monkeypatch: pytest.MonkeyPatch) -> None:
     """Otherwise a page of a group with many shards would block the reactor."""
-    copies = shards_with(())
-    for copy in copies.serving.values():
-        copy.contents.keys = CountingTable()
+    copies, read = shards_with(()), []
     for key in [f"{number:03}" for number in range(200)]:
         copies.serving[shard_of(key, SHARDS)].contents.keys.change(key, b"x")
-    CountingTable.reads = 0
+    monkeypatch.setattr("twisted_kv.state_machine.range_reads.value_in", lambda record: read.append(record) or b"x")
     page = read_range(ReadRange(tuple(range(SHARDS)), "", None, False, 200, 10_000, "items"), copies, SHARDS)
-    assert page.count == 200 and CountingTable.reads == 200
+    assert page.count == 200 and len(read) == 200
 
 
 def test_a_page_waits_until_the_keys_are_sorted() -> None:

@@ -227,7 +227,7 @@ def moved_by_commands(source: Shard) -> Shard:
     return destination
 
 
-def test_the_largest_changes_are_not_kept_for_those_who_watch() -> None:
+def test_the_largest_changes_are_kept_in_memory_only() -> None:
     """Their row would be too large for a command, and even for a restart, which would stop the whole group."""
     source = Shard()
     source.keep_history(True)
@@ -240,7 +240,9 @@ def test_the_largest_changes_are_not_kept_for_those_who_watch() -> None:
     assert isinstance(source.execute(Operation("t", "a", deletion, session, 3, 1), LIMIT), Done)
     for shard in (source, moved_by_commands(source)):
         history, deleted = shard.keys.history, shard.keys.revision
-        assert history.keys_after(known) is None and history.keys_after(deleted) == []
+        assert (
+            history.keys_after(known) == (["a", "b"] if shard is source else None) and history.keys_after(deleted) == []
+        )
         shard.execute(Operation("p", "c", "", session, 4, 1), LIMIT)
         assert history.keys_after(deleted) == ["c"]
 

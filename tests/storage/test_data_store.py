@@ -205,6 +205,7 @@ def test_hazard_28_a_refused_checkpoint_is_rolled_back(data):
     assert len(read(data)) == 2
 
 
+@pytest.mark.long
 def test_hazard_34_every_flipped_bit_is_detected_or_harmless(path):
     store = DataStore(path, "OFF")
     write_checkpoint(store, [key_row(f"k{number}", "v" * 60) for number in range(60)])
@@ -357,6 +358,7 @@ class DataStoreComparison(RuleBasedStateMachine):
         snapshot.close()
 
 
+@pytest.mark.long
 def test_hazard_30_a_store_equals_a_dict_after_any_crash():
     run_state_machine_as_test(
         DataStoreComparison, settings=settings(max_examples=40, stateful_step_count=20, deadline=None)

@@ -16,10 +16,10 @@ from twisted.python.failure import Failure
 
 import twisted_kv
 from twisted_kv.adapters.asyncio_collections import JobQueue, LiveDict
-from twisted_kv.adapters.asyncio_coordination import Lease, Lock, Once, Watch, to_future
+from twisted_kv.adapters.asyncio_coordination import Lock, NewLease, Once, Watch
 from twisted_kv.adapters.asyncio_reactor import C_co, LoopClient
 from twisted_kv.adapters.client_base import ClientBase
-from twisted_kv.adapters.signatures import Options, copied_from, copy_signature
+from twisted_kv.adapters.signatures import ClerkOptions, Options, copied_from, copy_signature
 from twisted_kv.client import locks
 from twisted_kv.client.failed_attempts import closed_error
 from twisted_kv.client.key_scans import KeyIterator
@@ -124,7 +124,7 @@ class Clerk(AsyncioClient[twisted_kv.Clerk]):
     It can be created anywhere, and belongs to the event loop of its first call.
     """
 
-    def __init__(self, controllers: Endpoints | None = None, **options: Unpack[Options]) -> None:
+    def __init__(self, controllers: Endpoints | None = None, **options: Unpack[ClerkOptions]) -> None:
         super().__init__(twisted_kv.Clerk, controllers, options)
 
     get = as_coroutine(twisted_kv.Clerk.get)
@@ -169,8 +169,8 @@ class Clerk(AsyncioClient[twisted_kv.Clerk]):
         return JobQueue(lambda: self._open_client().wrapped.queue(name, ttl=ttl))
 
     @copied_from(twisted_kv.Clerk.lease)
-    async def lease(self, ttl: float) -> Lease:
-        return Lease(await to_future(self._open_client().wrapped.lease(ttl)))
+    def lease(self, ttl: float) -> NewLease:
+        return NewLease(lambda: self._open_client().wrapped.lease(ttl))
 
 
 class ControllerClerk(AsyncioClient[twisted_kv.ControllerClerk]):

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import asyncio
-from collections.abc import AsyncIterator, Callable
+from collections.abc import AsyncIterator, Callable, Coroutine, Generator
 from contextlib import suppress
 from typing import Any, Self, TypeVar, cast
 
@@ -80,6 +80,12 @@ class Watch(AsyncIterator[Change]):
         """End the watch."""
         self._wrapped.close()
 
+    async def __aenter__(self) -> Self:
+        return self
+
+    async def __aexit__(self, *_: object) -> None:
+        self.close()
+
 
 class Lease:
     """A lease, which is renewed until it is revoked, or its Clerk is closed.
@@ -117,7 +123,40 @@ class Lease:
         await self.revoke()
 
 
-class Lock:
+class NewLease(Coroutine[Any, Any, Lease]):
+    """The result of ``clerk.lease``: a coroutine that can also be used in ``async with``.
+
+    Args:
+        make: returns the lease of the Deferred client; called in the event loop.
+    """
+
+    def __init__(self, make: Callable[[], Deferred[leases.Lease]]) -> None:
+        async def made() -> Lease:
+            return Lease(await to_future(make()))
+
+        self._making = made()
+
+    def send(self, value: Any) -> Any:
+        return self._making.send(value)
+
+    def throw(self, *error: Any) -> Any:
+        return self._making.throw(*error)
+
+    def close(self) -> None:
+        self._making.close()
+
+    def __await__(self) -> Generator[Any, None, Lease]:
+        return self._making.__await__()
+
+    async def __aenter__(self) -> Lease:
+        self._entered = await self._making
+        return self._entered
+
+    async def __aexit__(self, *_: object) -> None:
+        await self._entered.revoke()
+
+
+class Lock(locks.NotAwaitable):
     """Holds a name from ``acquire`` to ``release``: ``async with clerk.lock("deploy") as lock``.
 
     Args:

@@ -23,6 +23,7 @@ from twisted.internet.base import ReactorBase
 from twisted.internet.defer import Deferred
 
 from twisted_kv.adapters import client_log
+from twisted_kv.client_environment import clients_without_controllers
 from twisted_kv.transport.resolver import Resolver
 
 _CLOCK: Final = getattr(time, "CLOCK_BOOTTIME", time.CLOCK_MONOTONIC)
@@ -53,6 +54,9 @@ class LoopClient(Generic[C_co]):
         client_log.add_loop(loop)
         self._reactor = LoopReactor(loop)
         self.wrapped: C_co = make(self._reactor)
+        client: Any = self.wrapped
+        if client in clients_without_controllers:
+            clients_without_controllers[client] = loop
         self._closing: Deferred[None] | None = None
         self._when_dropped = finalize(self, _close_dropped, loop, self.wrapped, self._reactor, os.getpid())
         self._when_dropped.atexit = False

@@ -26,7 +26,7 @@ from twisted_kv.adapters.asyncio_reactor import C_co, LoopClient
 from twisted_kv.adapters.blocking_collections import JobQueue, LiveDict
 from twisted_kv.adapters.blocking_coordination import Lease, Lock, Once, Watch
 from twisted_kv.adapters.client_base import ClientBase
-from twisted_kv.adapters.signatures import Options, copied_from, copy_signature
+from twisted_kv.adapters.signatures import ClerkOptions, Options, copied_from, copy_signature
 from twisted_kv.client import locks
 from twisted_kv.client.failed_attempts import closed_error
 from twisted_kv.client.key_scans import KeyIterator
@@ -316,7 +316,7 @@ class Clerk(BlockingClient[twisted_kv.Clerk]):
     One background thread for all clients of the process runs from the first call until the last client is closed.
     """
 
-    def __init__(self, controllers: Endpoints | None = None, **options: Unpack[Options]) -> None:
+    def __init__(self, controllers: Endpoints | None = None, **options: Unpack[ClerkOptions]) -> None:
         super().__init__(twisted_kv.Clerk, controllers, options)
 
     @property

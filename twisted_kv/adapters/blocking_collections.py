@@ -95,10 +95,7 @@ class Job(OfClient):
         return self
 
     def __exit__(self, error: type[BaseException] | None, *_: object) -> None:
-        if error is None:
-            self.finish()
-        else:
-            self._do(lambda: self._wrapped._leave(error))
+        (self._ask if error is None else self._do)(lambda: self._wrapped._leave(error))
 
 
 class JobQueue(Iterator[Job]):

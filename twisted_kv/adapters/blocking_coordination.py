@@ -114,6 +114,12 @@ class Watch(OfClient, Iterator[Change]):
         """End the watch."""
         self._do(self._wrapped.close)
 
+    def __enter__(self) -> Self:
+        return self
+
+    def __exit__(self, *_: object) -> None:
+        self.close()
+
 
 class Lease(OfClient):
     """A lease, which is renewed until it is revoked, or its Clerk is closed.

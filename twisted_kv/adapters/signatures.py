@@ -25,6 +25,12 @@ class Options(TypedDict, total=False):
     timeout: float
 
 
+class ClerkOptions(Options, total=False):
+    """Keyword arguments of a Clerk."""
+
+    follow_any_cluster: bool
+
+
 def copied_from(method: Callable[..., Any], result: str = "{}") -> Callable[[F], F]:
     """Return a decorator that calls ``copy_signature``."""
     return lambda call: copy_signature(call, method, result)
@@ -42,7 +48,7 @@ def copy_signature(call: F, method: Callable[..., Any], result: str = "{}") -> F
     returned = signature.return_annotation
     assert isinstance(returned, str), f"{method.__module__} lacks `from __future__ import annotations`"
     kind, _, inner = returned.removesuffix("]").partition("[")
-    returns = result.format(inner if kind in ("Deferred", "KeyIterator") else returned)
+    returns = result.format(inner if kind in ("Deferred", "KeyIterator") else returned.replace("NewLease", "Lease"))
     call.__name__, call.__qualname__ = method.__name__, method.__qualname__
     call.__doc__ = method.__doc__ or ""
     for before, after in (*RETURNS, *(BLOCKS if "blocking" in call.__module__ else ())):

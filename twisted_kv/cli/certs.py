@@ -161,7 +161,7 @@ class Authority:
         self._write(_file_name(identity), [builder.sign(self._key, hashes.SHA256())], key)
         return True
 
-    def check_certificate(self, identity: Identity) -> tuple[bool, str]:
+    def check_certificate(self, identity: Identity, hosts: Iterable[str] = ()) -> tuple[bool, str]:
         """Return whether an existing certificate is unusable, and why it should be renewed; "" if it need not be."""
         existing = _load_certificate(_path(self._directory, identity))
         if existing is None:
@@ -171,6 +171,9 @@ class Authority:
             return True, f"ended on {_end_date(existing)}"
         if not any(is_issued_by(existing, authority) for authority in self._load_authorities()):
             return True, f"was issued by an authority that is not in {self._directory / AUTHORITY}.pem"
+        present = _hosts_of(existing)  # none in the certificate of a user
+        if missing := [host for host in hosts if present and _parse_host(host) not in present]:
+            return True, f"is not valid for {', '.join(missing)}"
         if left <= RENEWAL_PERIOD:
             return False, f"ends on {_end_date(existing)}"
         return False, "" if is_issued_by(

@@ -24,8 +24,9 @@ from typing import Any, Final
 import msgspec
 
 from twisted_kv._version import __version__
-from twisted_kv.cli.options import CONTROLLERS_VARIABLE, ConnectionOptions
+from twisted_kv.cli.options import ConnectionOptions
 from twisted_kv.codec import FORMAT_VERSION
+from twisted_kv.constants import CONTROLLERS_VARIABLE
 from twisted_kv.state_machine.configuration import Configuration
 
 CONFIGURATIONS_MAX: Final = 100

@@ -53,7 +53,9 @@ class CsvTable:
                 if "key" in names and {"value", "value_base64"} & {*names}:
                     others = [name for name in names if name not in COLUMNS or names.count(name) > 1]
                     if others:
-                        raise ValueError(f'the columns are "key", "value" and "ttl", each once: remove "{others[0]}"')
+                        raise ValueError(
+                            f'the header may have key, value, value_base64 and ttl, each once: remove "{others[0]}"'
+                        )
                     return cls(line, delimiter, lines)
         return None
 
@@ -65,7 +67,8 @@ class CsvTable:
         """
         try:
             for cells in self._rows:
-                if any(cell.strip() for cell in cells):
+                # Files that were joined have a header each.
+                if any(cell.strip() for cell in cells) and [cell.strip().lower() for cell in cells] != self._names:
                     yield self._fields_of(cells)
                 self.lines_read = self._rows.line_num
         except csv.Error as error:

@@ -11,7 +11,7 @@ import click
 from twisted_kv.cli import render
 from twisted_kv.cli.atomic_file import write_atomically
 from twisted_kv.cli.command_runner import CommandRefused, Status, error_line, write_error
-from twisted_kv.cli.options import CONTROLLERS_VARIABLE, PathParameter
+from twisted_kv.cli.options import PathParameter
 from twisted_kv.cli.server_configurations import (
     ClusterLayout,
     InvalidDescription,
@@ -21,6 +21,7 @@ from twisted_kv.cli.server_configurations import (
     format_toml,
     parse_description,
 )
+from twisted_kv.constants import CONTROLLERS_VARIABLE
 from twisted_kv.storage.text_files import read_toml
 
 CONFIG_DIRECTORY: Final = "/etc/twisted-kv"

@@ -7,37 +7,35 @@ neither is given. Secrets are read from files, because other users can see the c
 from __future__ import annotations
 
 import os
-import re
 import sys
 from collections.abc import AsyncIterator, Awaitable, Callable, Coroutine, Iterable, Mapping, Sequence
-from contextlib import asynccontextmanager, nullcontext
+from contextlib import asynccontextmanager
 from dataclasses import dataclass, fields, replace
 from functools import cached_property, partial, wraps
 from typing import Any, Final
 
 import click
 
-from twisted_kv import Clerk, ControllerClerk, Credentials
+from twisted_kv import Clerk, ControllerClerk, Credentials, client_environment
 from twisted_kv.cli import render
 from twisted_kv.cli.command_runner import Command, CommandRefused, Status, run
 from twisted_kv.cli.unreachable import START_ADVICE, run_checked
 from twisted_kv.client.pending_calls import SECONDS_MAX
-from twisted_kv.constants import CALL_TIMEOUT_SECONDS, KIB, VALUE_BYTES_CEILING
+from twisted_kv.constants import (
+    CALL_TIMEOUT_SECONDS,
+    CONTROLLERS_VARIABLE,
+    NODE_ENDPOINT,
+    TLS_NODE_ENDPOINT,
+    VALUE_BYTES_CEILING,
+)
 from twisted_kv.credentials import load_security, make_login
 from twisted_kv.errors import NotAuthorized, ValueTooLarge
 from twisted_kv.server.settings import plain
 from twisted_kv.storage.home_paths import expand_home
-from twisted_kv.storage.text_files import decode_text
 from twisted_kv.transport.endpoints import check_endpoint, check_secured, split_list
 from twisted_kv.transport.network import PBNetwork
 
-CONTROLLERS_VARIABLE = "TWISTED_KV_CONTROLLERS"
 ENVIRONMENT: Final = click.core.ParameterSource.ENVIRONMENT
-NODE_ENDPOINT = "tcp:127.0.0.1:7000"
-"""Default client endpoint of a kv-node."""
-TLS_NODE_ENDPOINT = "tls:127.0.0.1:7000"
-"""The same endpoint with TLS, which credentials need."""
-SECRET_FILE_BYTES_MAX: Final = 4 * KIB
 
 
 @dataclass(frozen=True)
@@ -367,29 +365,11 @@ def read_value(argument: str) -> str | bytes:
 
 
 def read_secret(path: str) -> str:
-    """Return the secret in a file, without the line end and empty lines after it. Spaces are a part of the secret.
-
-    Args:
-        path: - is standard input.
-    Raises:
-        CommandRefused: there is no secret, or more than ``SECRET_FILE_BYTES_MAX``. Nothing is read beyond the limit.
-    """
+    """Return the secret in a file; - is standard input. Raises CommandRefused if there is none."""
     try:
-        with nullcontext(sys.stdin.buffer) if path == "-" else open(expand_home(path), "rb") as file:
-            raw = file.read(SECRET_FILE_BYTES_MAX + 1)
-        if len(raw) > SECRET_FILE_BYTES_MAX:
-            raise CommandRefused(f"{path} holds no secret: it has more than {SECRET_FILE_BYTES_MAX} bytes")
-        secret = _TRAILING_LINES.sub("", decode_text(raw))
-    except OSError as error:
-        raise CommandRefused(f"{path}: {error.strerror}") from None
+        return client_environment.read_secret(path)
     except ValueError as error:
-        raise CommandRefused(f"{path} holds no secret: {error}") from None
-    if not secret.strip():
-        raise CommandRefused(f"{path} holds no secret: {'there are only spaces in it' if secret else 'it is empty'}")
-    return secret
-
-
-_TRAILING_LINES: Final = re.compile(r"[\r\n]\s*\Z")
+        raise CommandRefused(str(error)) from None
 
 
 def parse_group(argument: str) -> tuple[int, list[str]]:

@@ -26,16 +26,20 @@ from twisted_kv.cli.command_runner import CommandRefused, Status, call_interrupt
 from twisted_kv.cli.import_export import BYTES_IN_FLIGHT_MAX, PUTS_IN_FLIGHT_MAX, IClerk, leased_text, scan_shard
 from twisted_kv.cli.import_formats import StoredKey
 from twisted_kv.cli.options import ConnectionOptions, PathParameter, pass_connection_options, with_clerk_and_network
+from twisted_kv.client.controller_clerk import ControllerClerk
 from twisted_kv.client.leader_pool import LeaderPool
 from twisted_kv.constants import UNKNOWN_NAME
-from twisted_kv.errors import KVError, Unavailable
+from twisted_kv.errors import BadRequest, KVError, Unavailable
 from twisted_kv.state_machine.configuration import Configuration
 from twisted_kv.state_machine.key_value_hash import hash_item
 from twisted_kv.state_machine.revisions import RAISE_REVISIONS, RaiseRevisions
 from twisted_kv.state_machine.rows import Value
+from twisted_kv.state_machine.transactions import OLD_SERVERS
 from twisted_kv.transport.protocol import ADM_REVISIONS
 
 RETRY_SECONDS: Final = 0.2
+LEVEL_SECONDS: Final = 3.0
+"""New controllers need a moment to raise their feature level."""
 RestoreMode = Literal["empty", "merge", "overwrite"]
 
 
@@ -246,6 +250,24 @@ async def raise_revisions(clerk: Any, reactor: Any, network: Any, revision: int,
         await deferLater(reactor, RETRY_SECONDS)
 
 
+async def record_restore(admin: ControllerClerk, reactor: Any, origin: str, timeout: float) -> None:
+    """Let running Clerks of the cluster of the backup continue with this one; report if that is not possible."""
+    deadline = reactor.seconds() + min(timeout, LEVEL_SECONDS)
+    while True:
+        try:
+            await admin._record_restore(origin, timeout)
+            return
+        except KVError as error:
+            if error.text != OLD_SERVERS or reactor.seconds() >= deadline:
+                reason = "they run an older version" if isinstance(error, BadRequest) else error.text
+                write_error(
+                    f"the keys are restored, but the controllers have not stored where they came from ({reason}): "
+                    "restart the programs that still use the former cluster"
+                )
+                return
+        await deferLater(reactor, RETRY_SECONDS)
+
+
 # ── the command ────────────────────────────────────────────────────────────────────────────────────
 
 
@@ -259,7 +281,8 @@ def restore_command(options: ConnectionOptions, directory: Path, merge: bool, ov
 
     The cluster may have other groups and shards. If it has other keys, --merge or --overwrite is needed. All files are
     checked before the first write. No key is deleted. After an interruption, run the same command again. Revisions, and
-    so the tokens of locks, continue above those of the lost cluster.
+    so the tokens of locks, continue above those of the lost cluster. Running clients of that cluster continue with
+    this one, if it has the same addresses.
 
     \b
     twisted-kv restore backups/monday
@@ -270,7 +293,7 @@ def restore_command(options: ConnectionOptions, directory: Path, merge: bool, ov
     mode: RestoreMode = "merge" if merge else "overwrite" if overwrite else "empty"
     archive = open_backup(directory)
 
-    async def work(reactor: Any, clerk: Any, network: Any, _: list[str]) -> int:
+    async def work(reactor: Any, clerk: Any, network: Any, controllers: list[str]) -> int:
         async def continue_revisions() -> None:
             if revision := following_revision(archive.manifest, datetime.now(UTC)):
                 await raise_revisions(clerk, reactor, network, revision, options.timeout_seconds)
@@ -280,6 +303,9 @@ def restore_command(options: ConnectionOptions, directory: Path, merge: bool, ov
             done = await restore(
                 clerk, configuration, archive, mode, options.timeout_seconds, on_progress, continue_revisions
             )
+        if archive.manifest.cluster not in ("", clerk.cluster):
+            admin = ControllerClerk(controllers, reactor, Random(), network, own_cluster=lambda: clerk.cluster)
+            await record_restore(admin, reactor, archive.manifest.cluster, options.timeout_seconds)
         leased = archive.manifest.leased + done.leased
         if archive.manifest.format == 1:
             write_error("this backup has format 1, without times to live: none of its keys expires")

@@ -93,6 +93,7 @@ class Clerk(CoordinationCalls):
         self.caller = caller
         self.cluster = ""
         self._own_cluster = own_cluster
+        self._follows_any_cluster = False
         self._clock = clock
         self._random = random
         self._network = network
@@ -100,7 +101,7 @@ class Clerk(CoordinationCalls):
             controllers, clock, random, network, self._servers, lambda: self.cluster, self._apply_configuration
         )
         self._controllers = self._search.controllers
-        self._calls = Calls(clock)
+        self._calls = Calls(clock, self._describe_other_cluster)
         self._followers = FollowerPages(network, clock)
         self._reader = RangeReader(self, clock, self._followers)
         self._watch_requests = WatchRequests(self, clock)
@@ -260,11 +261,11 @@ class Clerk(CoordinationCalls):
                 return answer.configuration
             if isinstance(answer, Rejected):
                 raise by_name(answer.error, answer.text)
-            if self._is_replaced:
-                self._change_cluster()
+            self._follow_cluster()
             pause = self._controllers.retry_delay()
             if self._closed or self._clock.seconds() + pause >= deadline:
-                raise self._controllers.last_error(answer, maybe_executed=False)
+                other = self._describe_other_cluster()
+                raise self._controllers.last_error(NotReached(other) if other else answer, maybe_executed=False)
             await self._controllers.sleep(pause)
 
     # Called by the batchers (Router in batcher.py).
@@ -356,11 +357,16 @@ class Clerk(CoordinationCalls):
         for group in self._groups.values():
             yield from group.leader.endpoints
 
-    @property
-    def _is_replaced(self) -> bool:
-        """Whether all controllers belong to another cluster now."""
-        is_foreign = is_other_cluster(self.cluster, self._controllers.foreign_cluster)
-        return is_foreign and self.cluster != self._own_cluster()
+    def _describe_other_cluster(self) -> str:
+        """Return the reason for failed calls if all controllers belong to another cluster now; else ""."""
+        other = self._controllers.foreign_cluster
+        if not is_other_cluster(self.cluster, other) or self.cluster == self._own_cluster():
+            return ""
+        return (
+            f"the controllers now belong to cluster {other}, and this Clerk uses cluster {self.cluster}: start them "
+            "with their own directories, or restore a backup. To use the other cluster, restart this program, or make "
+            "its Clerk with follow_any_cluster=True"
+        )
 
     @property
     def _is_outdated(self) -> bool:
@@ -389,9 +395,7 @@ class Clerk(CoordinationCalls):
                 self._apply_configuration(answer)
                 if refresh:
                     self._reset_routes()
-            elif self._is_replaced:
-                self._change_cluster()
-            else:
+            elif not self._follow_cluster():
                 await self._controllers.sleep(self._controllers.retry_delay())
             self._retry_waiting(answer)
         self._waiting.clear()
@@ -421,17 +425,26 @@ class Clerk(CoordinationCalls):
         await self._controllers.sleep(min(RETRY_SECONDS, seconds_max))
         return NotReached(reason)
 
-    def _change_cluster(self) -> None:
-        """Switch to the cluster that replaced this one at all controllers, as after a restore.
+    def _follow_cluster(self) -> bool:
+        """Switch to a cluster that has replaced this one at all controllers, if that is allowed; return whether so."""
+        other = self._controllers.foreign_cluster
+        if not self._describe_other_cluster() or not (
+            self._follows_any_cluster or other == self._controllers.successor
+        ):
+            return False
+        text = "The controllers now belong to cluster {now}, not to {before}: continuing with the other cluster"
+        self.log.warn(text, event="cluster_changed", now=other, before=self.cluster)
+        self._forget_cluster()
+        return True
 
-        The cached configuration and all sessions are invalid there; a session number could be that of another client.
-        """
-        self.log.warn(
-            "The controllers now belong to cluster {now}, not to {before}",
-            event="cluster_changed",
-            now=self._controllers.foreign_cluster,
-            before=self.cluster,
-        )
+    def _redirect(self, controllers: Sequence[str]) -> None:
+        """Use other controllers from now on, and their cluster. For tests."""
+        if not self._closed:
+            self._controllers.replace_endpoints(controllers)
+            self._forget_cluster()
+
+    def _forget_cluster(self) -> None:
+        """Forget the configuration and all sessions: in another cluster they could be those of another client."""
         self.cluster, self._configuration = "", None
         self._newest_num_seen = self._queried_num = 0
         queued = [call for group in self._groups.values() for call in group.stop()]

@@ -48,6 +48,7 @@ from twisted_kv.state_machine.controller_commands import (
     QueryConfiguration,
     QueryUsers,
     Readdress,
+    RecordRestore,
     RemoveUser,
     SetUser,
 )
@@ -296,6 +297,15 @@ class ControllerClerk:
         for probe in list(self._probes):
             probe.cancel()
         return succeed(None)
+
+    def _record_restore(self, origin: str, timeout: float) -> Deferred[Configuration]:
+        """Store that a backup of the cluster with this id was restored, so that its running Clerks follow."""
+        return self._change(lambda: RecordRestore(origin), timeout)
+
+    def _redirect(self, controllers: Sequence[str]) -> None:
+        """Use other controllers from now on, and their cluster. For tests."""
+        self._controllers.replace_endpoints(controllers)
+        self._cluster, self._session = "", AdminSession(draw_nonce(self._random))
 
     def _change(self, change: Any, timeout: float | None, claim: NewClaim | None = None) -> Deferred[Configuration]:
         return ensureDeferred(self._execute(change, timeout, claim or NewClaim()))

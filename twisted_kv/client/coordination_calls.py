@@ -7,12 +7,12 @@ from collections.abc import Iterable
 from typing import Any
 from weakref import WeakKeyDictionary
 
-from twisted.internet.defer import Deferred, DeferredList, TimeoutError, ensureDeferred, fail, succeed
+from twisted.internet.defer import Deferred, DeferredList, TimeoutError, ensureDeferred, fail
 
 from twisted_kv.client.bulk_calls import BulkCalls
 from twisted_kv.client.job_queue import JobQueue
 from twisted_kv.client.leader_client import LeaderClient
-from twisted_kv.client.leases import RELEASE_SECONDS, Lease
+from twisted_kv.client.leases import RELEASE_SECONDS, Lease, NewLease
 from twisted_kv.client.live_dict import LiveDict
 from twisted_kv.client.locks import Lock, queue_prefix, read_first
 from twisted_kv.client.once import Once
@@ -59,17 +59,20 @@ class CoordinationCalls(BulkCalls):
         """
         return KeyWatch(self, self._clock, prefix, start, end, after)
 
-    def lease(self, ttl: float) -> Deferred[Lease]:
+    def lease(self, ttl: float) -> NewLease:
         """Return a lease, for ``put(lease=)``. Its keys are deleted when this client stops renewing it.
 
         ``ttl``: seconds that they remain after the last renewal.
         """
+        made = NewLease()
         try:
             lease = Lease(self, self._clock, self._random.getrandbits(62) + 1, ttl)
         except KVError as error:
-            return fail(error)
-        self._leases[lease] = None
-        return succeed(lease)
+            made.errback(error)
+        else:
+            self._leases[lease] = None
+            made.callback(lease)
+        return made
 
     def lock(self, name: str, *, ttl: float = 10.0, wait: float | None = None, timeout: float | None = None) -> Lock:
         """Return a lock, which one client can hold at a time: ``async with clerk.lock("deploy") as lock``.

@@ -20,7 +20,7 @@ from contextlib import suppress
 from typing import Any, Final, Protocol, Self
 from weakref import ref
 
-from twisted.internet.defer import CancelledError, Deferred, ensureDeferred, fail
+from twisted.internet.defer import CancelledError, Deferred, ensureDeferred, fail, succeed
 from twisted.internet.interfaces import IReactorTime
 from twisted.internet.task import deferLater
 
@@ -28,7 +28,17 @@ from twisted_kv.client.leases import RELEASE_SECONDS, Lease, to_ms
 from twisted_kv.client.locks import GUARD_AFTER_SECONDS, Lock, LockRoutes, queue_prefix
 from twisted_kv.client.transactions import Delete, Enqueue, Get, Is, Put
 from twisted_kv.constants import VALUE_BYTES_CEILING
-from twisted_kv.errors import Closed, KVError, LeaseLost, OutcomeUnknown, Overloaded, Unavailable, WrongType, by_name
+from twisted_kv.errors import (
+    BadRequest,
+    Closed,
+    KVError,
+    LeaseLost,
+    OutcomeUnknown,
+    Overloaded,
+    Unavailable,
+    WrongType,
+    by_name,
+)
 from twisted_kv.state_machine.commands import Entry
 from twisted_kv.state_machine.key_ranges import end_of_prefix
 from twisted_kv.state_machine.operations import check_write
@@ -39,7 +49,6 @@ CHOICES_MAX: Final = 64
 ID_SECONDS: Final = 24 * 3600.0
 DELAY_SECONDS_MAX: Final = 60.0
 """After its first error a job is delayed by a second, and after each further one by twice as long, up to this."""
-_DELAY_KEYS: Final = ("worker", "delayed")
 
 
 def steps_to_add(job: Enqueue, draw_number: Callable[[int], int]) -> tuple[Put, Put]:
@@ -78,6 +87,7 @@ class Job:
         self._name = name
         self._lease = lease
         self._may_be_removed = False  # by this worker
+        self._is_given_back = False
         job = ref(self)
         lease.is_dropped = lambda: job() is None
 
@@ -100,16 +110,22 @@ class Job:
 
     def give_back(self, *, delay: float = 0.0) -> Deferred[None]:
         """Let a worker do the job again, after ``delay`` seconds, and after the jobs that wait by then."""
+        if delay != 0:
+            try:
+                to_ms(delay, "a delay")
+            except KVError as error:
+                return fail(error)
+        self._is_given_back = True
         if not delay:
             return self._lease.revoke()
-        try:
-            to_ms(delay)
-        except KVError:
-            return fail(WrongType(f"a delay is a number of seconds, not {delay!r}"))
-        return self._give_back_with(*[Put(self._queue._key(kind, self._name), "", ttl=delay) for kind in _DELAY_KEYS])
+        worker, delayed = (self._queue._key(kind, self._name) for kind in ("worker", "delayed"))
+        # The key of the worker is created anew, so that the token of this one is no longer valid.
+        return self._give_back_with(Delete(worker), Put(worker, "", ttl=delay), Put(delayed, "", ttl=delay))
 
     def _leave(self, error: type[BaseException] | None) -> Deferred[None]:
         """Do what the end of the block does; ``error`` is the class of the exception that has ended it."""
+        if self._is_given_back:
+            return succeed(None)
         if error is None:
             return self.finish()
         if issubclass(error, Exception) and not issubclass(error, CancelledError):
@@ -117,7 +133,7 @@ class Job:
         # The worker was cancelled or interrupted. That says nothing about the job, so the attempt does not count.
         return self._give_back_with(Put(self._queue._key("running", self._name), str(self.attempt - 1)))
 
-    def _give_back_with(self, *steps: Put) -> Deferred[None]:
+    def _give_back_with(self, *steps: Put | Delete) -> Deferred[None]:
         """Execute steps if this worker still has the job, then end the lease. If they fail, the job waits at once."""
 
         async def give_back() -> None:
@@ -170,6 +186,8 @@ class JobQueue:
             return fail(by_name(refused.error, refused.text))
         if not isinstance(id, str | None):
             return fail(WrongType(f"the id of a job is text, not {type(id).__name__}"))  # type: ignore[unreachable]
+        if id == "":
+            return fail(BadRequest("the id of a job is empty: all such jobs would count as one"))
         ids = [] if id is None else [self._key("id", id)]
         steps = [*steps_to_add(Enqueue(self._name, value), self._draw_number)]
         steps += [Put(key, "", ttl=ID_SECONDS) for key in ids]
@@ -307,7 +325,7 @@ class JobQueue:
             await self._remove(job)
         finally:
             # Also after an error or a cancelled wait: the job would stay with this worker as long as its process lives.
-            job.give_back()
+            job._lease.revoke()
 
     async def _remove(self, job: Job) -> None:
         value, worker = self._key("value", job._name), self._key("worker", job._name)

@@ -38,6 +38,7 @@ class PageRequest(msgspec.Struct, frozen=True):
         prefix: all of its keys begin with it.
         is_continued: whether an earlier page was full, so that this one will probably be long, too.
         shard: read only the keys of this shard; None: of all.
+        length_max: values may be cut to this length; 0: not.
     """
 
     bounds: KeyRange
@@ -47,6 +48,7 @@ class PageRequest(msgspec.Struct, frozen=True):
     prefix: str = ""
     is_continued: bool = False
     shard: int | None = None
+    length_max: int = 0
 
     def shards(self, count: int) -> Collection[int]:
         """Return the shards to read, of a cluster with ``count`` shards."""

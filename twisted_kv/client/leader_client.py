@@ -78,6 +78,7 @@ class LeaderClient:
         leader_known: whether the current server executed the latest request.
         latency: recent maximum of the response times in seconds, which decays with each answer.
         foreign_cluster: id of another cluster if every server belongs to that one, by its latest attempt; else "".
+        successor: id of the last other cluster that has answered that it was restored from a backup of the caller's.
     """
 
     def __init__(
@@ -113,6 +114,7 @@ class LeaderClient:
         self._leader_index = NO_INDEX
         self._closed = False
         self._foreign_clusters: dict[int, str] = {}
+        self.successor = ""
         self._gid = gid
         self._cluster = cluster
         # Index → what the server is in place of one of the group.
@@ -319,6 +321,8 @@ class LeaderClient:
             own = answer.asked if isinstance(answer, WrongCluster) else self._cluster()
             if is_other_cluster(own, named):
                 self._foreign_clusters[index] = named
+                if isinstance(answer, WrongCluster) and answer.is_successor:
+                    self.successor = named
                 return NotReached(f"{endpoint} belongs to cluster {named}, not to {own}")
         if isinstance(answer, ConfigurationAnswer):
             self.add_endpoints(answer.controllers)
@@ -336,6 +340,11 @@ class LeaderClient:
     def add_endpoints(self, endpoints: Sequence[str]) -> None:
         """Remember servers that were added. The given ones are kept: they may be proxies."""
         self._endpoints += tuple([endpoint for endpoint in endpoints if endpoint not in self._endpoints])
+
+    def replace_endpoints(self, endpoints: Sequence[str]) -> None:
+        """Use other servers from now on."""
+        self._endpoints, self._current, self.leader_known = tuple(endpoints), 0, False
+        self._tried, self._unreachable, self._index_of_node, self._foreign_clusters = set(), set(), {}, {}
 
     def _set_leader(self, index: int) -> None:
         """This server is the leader: reset all counters of failures."""

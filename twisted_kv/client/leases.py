@@ -39,16 +39,16 @@ class LeaseRoutes(Protocol):
         """Grant, renew or revoke a lease in one shard."""
 
 
-def to_ms(seconds: Any) -> int:
-    """Return a time to live in ms, rounded up.
+def to_ms(seconds: Any, name: str = "a time to live") -> int:
+    """Return a time in ms, rounded up. ``name`` names it in errors.
 
     Raises:
         WrongType, BadRequest: it is none.
     """
     if not isinstance(seconds, int | float) or isinstance(seconds, bool):
-        raise WrongType(f"a time to live is a number of seconds, not {type(seconds).__name__}")
+        raise WrongType(f"{name} is a number of seconds, not {type(seconds).__name__}")
     if not 0 < 1000 * seconds <= TTL_MS_MAX:
-        raise BadRequest("a time to live is above 0 and at most 100 years")
+        raise BadRequest(f"{name} is above 0 and at most 100 years")
     return ceil(1000 * seconds)
 
 
@@ -261,3 +261,14 @@ class Lease:
 def _pass_on(result: Any, waiting: Deferred[Any]) -> None:
     if not waiting.called:
         waiting.callback(result)
+
+
+class NewLease(Deferred[Lease]):
+    """The result of ``clerk.lease``: it can be awaited, or used in ``async with`` at once."""
+
+    async def __aenter__(self) -> Lease:
+        self._entered = await self
+        return self._entered
+
+    async def __aexit__(self, *error: object) -> None:
+        await self._entered.__aexit__(*error)

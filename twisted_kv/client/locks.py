@@ -9,7 +9,7 @@ from __future__ import annotations
 
 from collections.abc import Awaitable, Callable, Collection, Sequence
 from contextlib import suppress
-from typing import Any, Final, NamedTuple, Protocol, Self, TypeVar
+from typing import TYPE_CHECKING, Any, Final, NamedTuple, Protocol, Self, TypeVar
 
 from twisted.internet.defer import CancelledError, Deferred, TimeoutError, ensureDeferred, succeed
 from twisted.internet.interfaces import IReactorTime
@@ -124,7 +124,16 @@ async def read_place(routes: LockRoutes, prefix: str, key: str, token: int, hold
     return Place(0 if found is None else Entry(*found).created, before, result.revision)
 
 
-class Lock:
+class NotAwaitable:
+    """Explains a frequent mistake with locks, which type checkers report by themselves."""
+
+    if not TYPE_CHECKING:
+
+        def __await__(self):
+            raise TypeError("a lock cannot be awaited: write `async with clerk.lock(…)`, or `await lock.acquire()`")
+
+
+class Lock(NotAwaitable):
     """Holds a name from ``acquire`` to ``release``: ``async with clerk.lock("deploy") as lock``.
 
     Args:

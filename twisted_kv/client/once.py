@@ -46,7 +46,7 @@ class Once(Lock):
         timeout: float | None = None,
     ) -> None:
         super().__init__(routes, clock, queue_prefix("once", name), ttl, wait, value, timeout=timeout)
-        to_ms(within)
+        to_ms(within, "the argument within")
         self.done_by: Any = None
         self._within = within
         self._done_key = self._prefix.removesuffix("/")

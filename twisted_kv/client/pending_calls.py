@@ -6,7 +6,7 @@ Unavailable. All calls of a client share one timer.
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Iterator
+from collections.abc import Callable, Iterable, Iterator
 from typing import TYPE_CHECKING, Any, Final, cast
 
 from twisted.internet.defer import Deferred
@@ -15,10 +15,13 @@ from twisted.internet.interfaces import IReactorTime
 from twisted_kv.client.failed_attempts import closed_error, outcome_unknown
 from twisted_kv.client.load_shedding import RETRY_SECONDS_MAX
 from twisted_kv.deadlines import Deadlines
-from twisted_kv.errors import BadRequest, KVError, Overloaded, Unavailable, WrongType
+from twisted_kv.errors import BadRequest, KVError, Overloaded, Unavailable, WrongType, by_name
 from twisted_kv.fast_deferred import FastDeferred
 from twisted_kv.interfaces import Random
+from twisted_kv.state_machine.outcomes import Refused
+from twisted_kv.state_machine.quoting import quote
 from twisted_kv.state_machine.rows import Value
+from twisted_kv.state_machine.transactions import TRANSACT, TRANSACTIONS
 
 if TYPE_CHECKING:
     from twisted_kv.client.load_shedding import QueueEstimator
@@ -167,6 +170,16 @@ class Call:
         self._settle()
         self.deferred.errback(error)
 
+    def refuse(self, outcome: Refused) -> None:
+        """Settle the call with the refusal of a server. Its text has no key, since the server stores it."""
+        text = outcome.text
+        if outcome.error == "NotAuthorized" and "this key" in text:
+            parts = TRANSACTIONS.decode(self.value).parts() if self.verb == TRANSACT else ()
+            keys = [*dict.fromkeys([part.key for part in parts])] or [self.key]
+            named = ", ".join([quote(key) for key in keys[:3]]) + (", …" if len(keys) > 3 else "")
+            text += f" ({'one of ' if len(keys) > 1 else ''}{named})"
+        self.fail(by_name(outcome.error, text))
+
     def give_up(self, why: str) -> None:
         """Settle the call with the error that fits its attempts; the text is ``why`` and the last failure."""
         text = f"{why}; {self.last_failure or 'no server has answered'}"
@@ -222,15 +235,23 @@ def unsettled(calls: Iterable[Call]) -> Iterator[Call]:
 class Calls:
     """The calls of one client.
 
+    Args:
+        common_failure: returns why all calls fail at present; "": each has its own reason.
+
     Attributes:
         count: number of calls so far.
         pending: calls that are not settled.
     """
 
-    def __init__(self, clock: IReactorTime) -> None:
+    def __init__(self, clock: IReactorTime, common_failure: Callable[[], str] = str) -> None:
         self._clock = clock
+        self._common_failure = common_failure
         self.count = 0
-        self.pending: Deadlines[Call] = Deadlines(clock, lambda call: call.give_up("the time is up"))
+        self.pending: Deadlines[Call] = Deadlines(clock, self._on_deadline)
+
+    def _on_deadline(self, call: Call) -> None:
+        call.last_failure = self._common_failure() or call.last_failure
+        call.give_up("the time is up")
 
     def begin(self, verb: str, key: str, value: Value | None, default: Any, timeout: float) -> Call:
         """Create a call that fails after ``timeout`` seconds."""

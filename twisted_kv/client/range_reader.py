@@ -108,7 +108,7 @@ class RangeReader:
         async def ask(leader: LeaderClient, asked: Sequence[int], until: float) -> Covered[RangePage] | None:
             share = min(request.keys_max, request.keys_max * len(asked) // len(wanted) + SPARE_KEYS)
             query = self._query(request, asked, share)
-            if request.is_continued:
+            if request.is_continued or request.length_max:
                 page = await self._read(leader, query, until)
             else:
                 page = await self._batcher.read(leader, query, until)
@@ -159,7 +159,9 @@ class RangeReader:
         names = self._routes.caller, self._routes.cluster
         start, end = bounds or request.bounds
         bytes_max = LONG_PAGES * PAGE_BYTES if request.is_continued else PAGE_BYTES
-        return ReadRange(tuple(shards), start, end, request.reverse, keys_max, bytes_max, what, *names)
+        return ReadRange(
+            tuple(shards), start, end, request.reverse, keys_max, bytes_max, what, *names, length_max=request.length_max
+        )
 
     async def _read(self, leader: LeaderClient, query: ReadRange, until: float) -> RangePage | None:
         if self._followers is not None and (page := await self._followers.read(leader, query, until)) is not None:

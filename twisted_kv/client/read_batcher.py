@@ -7,7 +7,7 @@ from typing import Any
 
 from twisted_kv.client.batcher import Batcher, Request, count_answers
 from twisted_kv.client.pending_calls import ENTRY, READ, Call
-from twisted_kv.errors import Unavailable, by_name
+from twisted_kv.errors import Unavailable
 from twisted_kv.state_machine.commands import READS, Done, Outcome, Read, Refused, WrongGroup
 from twisted_kv.state_machine.transactions import OLD_SERVERS
 from twisted_kv.transport.protocol import KV_READ
@@ -39,7 +39,7 @@ class ReadBatcher(Batcher):
             elif isinstance(outcome, WrongGroup):
                 self._router.on_wrong_group(call, self._gid, outcome)
             elif isinstance(outcome, Refused):
-                call.fail(by_name(outcome.error, outcome.text))
+                call.refuse(outcome)
         count_answers(calls, executed)
 
     def _on_value(self, call: Call, found: Any) -> None:

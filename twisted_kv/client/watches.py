@@ -122,6 +122,12 @@ class KeyWatch:
         """Whether ``close`` was called."""
         return self._is_closed
 
+    async def __aenter__(self) -> KeyWatch:
+        return self
+
+    async def __aexit__(self, *_: object) -> None:
+        self.close()
+
     def __aiter__(self) -> KeyWatch:
         return self
 

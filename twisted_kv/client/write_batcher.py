@@ -92,7 +92,7 @@ class WriteBatcher(Batcher):
                 call.last_failure, call.retry_after = outcome.text, SESSION_FULL_RETRY_SECONDS
                 self._router.retry_later(call)
             else:
-                call.fail(by_name(outcome.error, outcome.text))
+                call.refuse(outcome)
         count_answers(calls, executed)
 
     def _on_expired(self, call: Call) -> None:

@@ -30,6 +30,7 @@ from twisted_kv.etcd.errors import BUG, CANCELLED, DENIED, NO_LEADER, OK, EtcdEr
 from twisted_kv.etcd.gateway import KEEP_ALIVE, VERSION, Asked, Gateway, Stream
 from twisted_kv.etcd.leader_probe import LeaderProbe
 from twisted_kv.etcd.messages import large_to_json, parse, to_json
+from twisted_kv.transport.listener import log_connections_exceeded
 from twisted_kv.transport.rate_limit import client_network
 from twisted_kv.transport.rate_limited_log import RateLimitedLogger
 from twisted_kv.web.restricted_http import (
@@ -180,7 +181,7 @@ class EtcdFactory(BoundedFactory):
 
     def close_excess(self) -> None:
         if len(self.protocols) > self.connections_max:
-            self._logger.connections_exceeded("--etcd", self.connections_max)
+            log_connections_exceeded(self._logger, "--etcd", self.connections_max)
         super().close_excess()
 
     def acceptableProtocols(self) -> list[bytes]:

@@ -54,11 +54,11 @@ class _ResultReader:
         self._after = after
         self._writes: list[Step] = []
 
-    async def complete(self, transaction: Transaction, done: Any) -> tuple[bool, list[Any], int]:
+    async def complete(self, transaction: Transaction, done: Any) -> tuple[bool, tuple[Any, ...], int]:
         """Return the fields of the result of a transaction, given those without entries."""
         succeeded, results, revision = done
         steps = zip(transaction.then if succeeded else transaction.otherwise, results, strict=True)
-        return succeeded, [await self._complete_step(step, result) for step, result in steps], revision
+        return succeeded, tuple([await self._complete_step(step, result) for step, result in steps]), revision
 
     async def _complete_step(self, step: Step, result: Any) -> Any:
         if step.steps is not None:

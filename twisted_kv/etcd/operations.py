@@ -189,7 +189,7 @@ class RangeRequest:
         return Step(READ_STEP, self._key, end=self._end, keys_max=limit, lacks_values=self.lacks_values)
 
     @property
-    def bounds(self) -> KeyRange:
+    def bounds(self) -> tuple[str, str]:
         """The first key, and the key before which the range ends."""
         return self._key, f"{self._key}\0" if self._end is None else self._end
 

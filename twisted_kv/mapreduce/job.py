@@ -92,6 +92,8 @@ def _compute(
     client: Client, store: partitions.Store, source: str, shards: int, functions: Functions, bars: Progress
 ) -> Iterator[tuple[str, Value]]:
     """Yield the keys and values to store."""
+    if not client.nthreads() and sys.stderr is not None:
+        sys.stderr.write("twisted-kv: the scheduler has no workers; the job waits for them\n")
     measuring = _start(client, partitions.measure(store, source, shards))
     found = [partition for task in _finished(measuring, "measure", bars) for partition in task.result()]
     runs = partitions.combine(found, TASKS_PER_THREAD * max(1, sum(client.nthreads().values())))

@@ -13,7 +13,7 @@ INTEGER_MIN: Final = -(2**63)
 NOT_INTEGER: Final = "ERR value is not an integer or out of range"
 
 _INTEGER: Final = re.compile(rb"0|-?[1-9][0-9]{0,18}")
-_DECIMAL: Final = re.compile(rb"[-+]?(?:[0-9]+\.?[0-9]*|\.[0-9]+)(?:[eE][-+]?[0-9]{1,3})?")
+_DECIMAL: Final = re.compile(rb"[-+]?(?:[0-9]+\.?[0-9]*|\.[0-9]+)(?:[eE][-+]?0*[0-9]{1,3})?")
 _INFINITY: Final = re.compile(rb"[-+]?inf(?:inity)?", re.IGNORECASE)
 _DECIMAL_BYTES_MAX: Final = 1024
 _FLOAT_MAX: Final = 10**1000

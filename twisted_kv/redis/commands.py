@@ -70,6 +70,7 @@ COMMANDS: Final[Mapping[bytes, Command]] = {
     b"getrange": Command(strings.getrange, 4),
     b"substr": Command(strings.getrange, 4),
     b"setrange": Command(strings.setrange, 4),
+    b"bitcount": Command(strings.bitcount, -2),
     b"getbit": Command(strings.getbit, 3),
     b"setbit": Command(strings.setbit, 4),
     b"del": Command(keys.delete, -2, ALL_KEYS),

@@ -26,6 +26,7 @@ from twisted_kv.redis.replies import RedisError, Reply, encode
 from twisted_kv.redis.requests import ProtocolError, Request, RequestParser
 from twisted_kv.redis.state import Client, Listener
 from twisted_kv.transport.early_write import writer
+from twisted_kv.transport.listener import log_connections_exceeded
 from twisted_kv.transport.rate_limited_log import RateLimitedLogger
 
 AHEAD_BYTES: Final = 1 * MIB
@@ -262,7 +263,7 @@ class RedisFactory(Factory):
     def add(self, connection: RedisConnection) -> bool:
         """Add a connection; return False if there are too many. It replaces the oldest unauthenticated one."""
         if len(self._connections) >= self.connections_max:
-            self.logger.connections_exceeded("--redis", self.connections_max)
+            log_connections_exceeded(self.logger, "--redis", self.connections_max)
             oldest = next((other for other in self._connections.values() if other.client.login is None), None)
             if oldest is None:
                 return False

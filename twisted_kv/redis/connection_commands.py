@@ -12,9 +12,9 @@ from twisted_kv.redis.access import DEFAULT_USER
 from twisted_kv.redis.arguments import integer
 from twisted_kv.redis.key_commands import database_of
 from twisted_kv.redis.patterns import Pattern
-from twisted_kv.redis.replies import OK, SYNTAX, RedisError, Reply, shown
+from twisted_kv.redis.replies import OK, SYNTAX, RedisError, Reply, Text, shown
 from twisted_kv.redis.state import Client
-from twisted_kv.redis.stored_keys import DATABASES
+from twisted_kv.redis.stored_keys import DATABASES, PREFIXES
 from twisted_kv.transport.rate_limit import client_network
 
 VERSION: Final = "7.0.15"
@@ -110,8 +110,12 @@ def set_info(client: Client, field: bytes, name: bytes) -> Reply:
     return set_name(client, name, field.lower())
 
 
-def describe(client: Client) -> bytes:
+def describe(client: Client) -> Reply:
     """CLIENT INFO"""
+    return Text(_line_of(client))
+
+
+def _line_of(client: Client) -> bytes:
     host, port = _host_and_port(client.peer)
     names = [b"%b=%b" % (field, client.names.get(field, b"")) for field in (b"name", b"lib-name", b"lib-ver")]
     numbers = client.database, client.protocol
@@ -121,7 +125,7 @@ def describe(client: Client) -> bytes:
 def list_clients(client: Client) -> Reply:
     """CLIENT LIST: those of the same user."""
     others = client.listener.clients.values()
-    return b"".join([describe(other) for other in others if other.login and other.caller == client.caller])
+    return Text(b"".join([_line_of(other) for other in others if other.login and other.caller == client.caller]))
 
 
 def get_settings(client: Client, *texts: bytes) -> Reply:
@@ -132,7 +136,7 @@ def get_settings(client: Client, *texts: bytes) -> Reply:
     return {name: value for name, value in SETTINGS.items() if any(pattern.matches(name) for pattern in patterns)}
 
 
-def info(client: Client, *sections: bytes) -> Reply:
+async def info(client: Client, *sections: bytes) -> Reply:
     """INFO [section…]"""
     listener = client.listener
     facts: Mapping[str, Mapping[str, object]] = {
@@ -150,11 +154,22 @@ def info(client: Client, *sections: bytes) -> Reply:
     }
     wanted = {shown(section).title() for section in sections}
     texts = [
-        f"# {title}\r\n" + "".join([f"{name}:{value}\r\n" for name, value in fields.items()])
+        _section(title, fields)
         for title, fields in facts.items()
         if not wanted or wanted & {title, "All", "Default", "Everything"}
     ]
-    return "\r\n".join(texts).encode()
+    # Clients send INFO without sections when they connect. That is answered without the groups.
+    if wanted & {"Keyspace", "All", "Everything"}:
+        with client.using_store() as store:
+            counts = [await store.count(prefix) for prefix in PREFIXES]
+        texts.append(
+            _section("Keyspace", {f"db{number}": f"keys={count}" for number, count in enumerate(counts) if count})
+        )
+    return Text("\r\n".join(texts).encode())
+
+
+def _section(title: str, fields: Mapping[str, object]) -> str:
+    return f"# {title}\r\n" + "".join([f"{name}:{value}\r\n" for name, value in fields.items()])
 
 
 def slots(client: Client) -> Reply:

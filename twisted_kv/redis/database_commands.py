@@ -37,7 +37,7 @@ async def keys(client: Client, text: bytes) -> Reply:
 async def scan(client: Client, cursor: bytes, *words: bytes) -> Reply:
     """SCAN cursor [MATCH pattern] [COUNT number] [TYPE type]"""
     cursors, owner = client.listener.cursors, (client.caller, client.database)
-    number = integer(cursor, "ERR invalid cursor")
+    number = integer(cursor.lstrip(b"0") or cursor[:1], "ERR invalid cursor")
     options = dict(zip(map(bytes.upper, words[::2]), words[1::2], strict=False))
     count = integer(options.get(b"COUNT", b"1"))
     if len(words) % 2 or options.keys() - {b"MATCH", b"COUNT", b"TYPE"} or count < 1:

@@ -1,7 +1,7 @@
 """Replies, and their form in RESP2 and RESP3 (https://redis.io/docs/latest/develop/reference/protocol-spec/).
 
-A reply is None, an int, bytes, a str (a status), a list, a dict, NO_ARRAY or a RedisError. Errors have Redis' texts
-where it has the same error, since clients compare them.
+A reply is None, an int, bytes, a Text, a str (a status), a list, a dict, NO_ARRAY or a RedisError. Errors have Redis'
+texts where it has the same error, since clients compare them.
 """
 
 from __future__ import annotations
@@ -24,6 +24,13 @@ CROSS_SHARD: Final = "CROSSSLOT Keys in request don't hash to the same slot"
 
 class RedisError(Exception):
     """The error of a command. Its text begins with a code, such as ERR."""
+
+
+class Text:
+    """A reply for people, which is a verbatim string in RESP3."""
+
+    def __init__(self, data: bytes) -> None:
+        self.data = data
 
 
 def wrong_arity(name: str) -> RedisError:
@@ -67,6 +74,8 @@ def encode(reply: Reply, protocol: int) -> bytes:
         return b"_\r\n" if protocol == 3 else b"$-1\r\n" if reply is None else b"*-1\r\n"
     if kind is RedisError:
         return b"-%b\r\n" % str(reply).encode("latin-1", "replace").replace(b"\r", b" ").replace(b"\n", b" ")
+    if kind is Text:
+        return b"=%d\r\ntxt:%b\r\n" % (len(reply.data) + 4, reply.data) if protocol == 3 else encode(reply.data, 2)
     if kind is dict:
         head = b"%%%d\r\n" % len(reply) if protocol == 3 else b"*%d\r\n" % (2 * len(reply))
         return head + b"".join([encode(part, protocol) for pair in reply.items() for part in pair])

@@ -11,6 +11,7 @@ from functools import partial
 from itertools import chain
 from typing import Any
 
+from msgspec.structs import replace
 from twisted.internet.defer import Deferred
 from twisted.internet.interfaces import IDelayedCall, IReactorTime
 
@@ -21,7 +22,7 @@ from twisted_kv.redis import key_commands, string_commands
 from twisted_kv.redis.replies import CROSS_SHARD, OK, RedisError, Reply
 from twisted_kv.redis.shard_queue import Job, Replies, ShardQueue
 from twisted_kv.redis.shard_reads import ShardReads
-from twisted_kv.redis.stored_keys import from_stored, values_of
+from twisted_kv.redis.stored_keys import DEADLINE_LENGTH_MAX, from_stored, values_of
 from twisted_kv.redis.view import KEYS_MAX, View
 from twisted_kv.state_machine.key_shards import shard_of, shards_of
 
@@ -105,7 +106,7 @@ class Store:
         request, now = KeyScan("items", prefix, start, None, False, count).request, 0 if with_expired else self._now()
         if request is None:
             return [], None
-        page = await self._clerk._read_page(request)
+        page = await self._clerk._read_page(replace(request, length_max=DEADLINE_LENGTH_MAX))
         expired = [
             key for key, value in zip(page.keys, page.values, strict=True) if from_stored(value).has_expired(now)
         ]

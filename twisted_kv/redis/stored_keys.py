@@ -25,6 +25,8 @@ PREFIXES: Final = ("redis:", *[f"{{redis:{number}}}" for number in range(1, DATA
 
 _MARK: Final = b"\0expires="
 _DEADLINE_LINE: Final = re.compile(_MARK + rb"([0-9]{1,19})\n")
+DEADLINE_LENGTH_MAX: Final = len(_MARK) + 20
+"""Of the line with the deadline."""
 
 
 class Item(msgspec.Struct, frozen=True, gc=False):

@@ -179,6 +179,25 @@ def setbit(view: View, key: str, offset: bytes, wanted: bytes) -> Reply:
     return int(before & bit > 0)
 
 
+def bitcount(view: View, key: str, *words: bytes) -> int:
+    """BITCOUNT key [first last [BYTE | BIT]]"""
+    item = view.get(key)
+    if item is None:
+        return 0
+    if len(words) not in (0, 2, 3):
+        raise RedisError(SYNTAX)
+    first, last = map(integer, words[:2]) if words else (0, -1)
+    if last < first < 0:
+        return 0
+    unit = {b"BYTE": 8, b"BIT": 1}.get(words[2].upper() if words[2:] else b"BYTE")
+    if unit is None:
+        raise RedisError(SYNTAX)
+    bits = 8 * len(item.value)
+    start, end, _ = _slice(first, last, bits // unit).indices(bits // unit)
+    number = int.from_bytes(item.value) >> (bits - end * unit)
+    return (number & ((1 << max(0, end - start) * unit) - 1)).bit_count()
+
+
 def _bit_at(offset: bytes) -> tuple[int, int]:
     """Return the number of a byte, and the mask of the bit in it."""
     number = integer(offset, _BIT_OFFSET)

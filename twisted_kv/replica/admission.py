@@ -3,10 +3,14 @@
 It asks the servers in its options. If all of them wait too, with the same list, the one with the lowest number founds
 the group: it writes the first record, which the others get with their next question. Otherwise the leader of the group
 adds the directory, in place of a lost one or on a command, and sends it the record (replica/member_changes).
+
+The founder of a replica group first asks the controllers. If other servers have claimed its gid, the empty directories
+have probably taken the place of lost ones, and it founds nothing.
 """
 
 from __future__ import annotations
 
+from contextlib import suppress
 from typing import ClassVar, Final
 
 from twisted.internet.defer import CancelledError, Deferred, ensureDeferred
@@ -14,12 +18,14 @@ from twisted.internet.task import deferLater
 from twisted.logger import Logger
 
 from twisted_kv.consensus.types import NodeID, Restored
-from twisted_kv.errors import StartRefused
+from twisted_kv.errors import KVError, StartRefused
+from twisted_kv.replica.committed_report import READ_SECONDS, AskControllers
 from twisted_kv.replica.greetings import Greetings
 from twisted_kv.replica.member_parts import MemberParts
 from twisted_kv.replica.member_record import MemberRecord
+from twisted_kv.state_machine.controller_commands import CONFIGURATION_QUERIES, ConfigurationAnswer, QueryConfiguration
 from twisted_kv.state_machine.members import PAIR, Members, Membership, formed_members
-from twisted_kv.transport.protocol import Hello
+from twisted_kv.transport.protocol import CTL_QUERY, Hello
 
 ASK_SECONDS: Final = 0.1
 MEMBER_ASK_SECONDS: Final = 1.0
@@ -49,6 +55,7 @@ class Admission:
         self._asking: list[Deferred[None]] = []
         self._found: Deferred[Membership] = Deferred()
         self._has_ended = False
+        self._may_found = parts.ask_controllers is None
 
     async def run(self, restored: Restored, applied: int) -> Restored:
         """Return when this directory is a member, with what its core needs. The arguments are those for a core.
@@ -66,6 +73,8 @@ class Admission:
             )
         for node, endpoint in self._peers.items():
             self._asking.append(ensureDeferred(self._keep_asking(node, endpoint)))
+        if parts.ask_controllers is not None and self._founds_with[:1] == (parts.node,):
+            self._asking.append(ensureDeferred(self._wait_until_unclaimed(parts.ask_controllers)))
         self._found_if_all_wait()
         membership = await self._found
         if restored.entries:
@@ -111,6 +120,28 @@ class Admission:
                 has_group = isinstance(answer, Hello) and answer.membership is not None
                 await deferLater(self._parts.clock, MEMBER_ASK_SECONDS if has_group else ASK_SECONDS)
 
+    async def _wait_until_unclaimed(self, ask_controllers: AskControllers) -> None:
+        """Allow the founding unless the controllers say that the gid is claimed. A group can start before them."""
+        parts, is_claimed = self._parts, False
+        query = CONFIGURATION_QUERIES.encode(QueryConfiguration(-1, parts.gid))
+        while True:
+            was_claimed = is_claimed
+            with suppress(KVError):
+                answer = await ask_controllers(CTL_QUERY, query, READ_SECONDS)
+                is_claimed = isinstance(answer, ConfigurationAnswer) and answer.claimed_by != ""
+            if not is_claimed:
+                break
+            if not was_claimed:
+                self.log.warn(
+                    "Group {gid} exists already, so this server does not found it again. It waits until the leader of "
+                    "that group adds it. If the group has lost its majority, put the directories back, or recover it",
+                    event="gid_claimed",
+                    **parts.log_fields,
+                )
+            await deferLater(parts.clock, MEMBER_ASK_SECONDS)
+        self._may_found = True
+        self._found_if_all_wait()
+
     def _on_answer(self, node: NodeID, endpoint: str, answer: Hello | str) -> None:
         self._waiting.pop(node, None)
         self._problems.pop(node, None)
@@ -148,7 +179,7 @@ class Admission:
 
     def _found_if_all_wait(self) -> None:
         node = self._parts.node
-        if (node,) == self._founds_with[:1] and len(self._waiting) == len(self._peers):
+        if self._may_found and (node,) == self._founds_with[:1] and len(self._waiting) == len(self._peers):
             identity = f"{self._parts.random.getrandbits(128):032x}"
             # Without endpoints: each member has its own, which may be those of proxies.
             voters = {**self._waiting, node: self._record.incarnation}

@@ -47,7 +47,9 @@ from twisted_kv.state_machine.controller_commands import (
     QueryAudit,
     QueryConfiguration,
     QueryUsers,
+    RecordRestore,
 )
+from twisted_kv.state_machine.feature_level import RESTORES_LEVEL
 from twisted_kv.transport.protocol import (
     ANSWERS,
     CTL_AUDIT,
@@ -62,6 +64,7 @@ from twisted_kv.transport.protocol import (
     NotLeading,
     Rejected,
     Unsettled,
+    WrongCluster,
     cluster_of,
 )
 
@@ -99,7 +102,7 @@ class ControllerHandlers(Handlers):
         counts: Stats | None = None,
         saved_cluster: Callable[[], str] = str,
     ) -> None:
-        super().__init__(node, replica, counts, self._own_cluster)
+        super().__init__(node, replica, counts)
         self._saved_cluster = saved_cluster
         self._peers = peers
         self._network = network
@@ -127,7 +130,13 @@ class ControllerHandlers(Handlers):
 
     def _if_own_cluster(self, codec: Codec[Any], answering: RequestFunction, body: bytes) -> Deferred[Any]:
         request = codec.decode(body)
-        return self._wrong_cluster(request.cluster) or answering(request)
+        replica, own = self._replica(), request.cluster and self._own_cluster()
+        if not is_other_cluster(own, request.cluster):
+            return answering(request)
+        is_successor = (
+            replica is not None and replica.query(QueryConfiguration(0, cluster=request.cluster)).is_successor
+        )
+        return self._answer(WrongCluster(self._node, own, request.cluster, is_successor))
 
     def _forwarding(self, verb: str, handler: Handler) -> Handler:
         def answer(body: bytes) -> Deferred[bytes]:
@@ -167,6 +176,8 @@ class ControllerHandlers(Handlers):
 
     async def _change(self, command: AdminCommand) -> Any:
         replica = self._replica()
+        if isinstance(command.change, RecordRestore) and (replica is None or replica.level < RESTORES_LEVEL):
+            return await self._reject_level()
         refused = None if replica is None or not replica.is_leader else await self._find_harm(replica, command)
         return refused or await self._submit(CONTROLLER_COMMANDS.encode(command), unchanged)
 

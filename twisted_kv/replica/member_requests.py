@@ -201,7 +201,9 @@ class MemberRequests(Handlers):
         except CallNotAuthorized as error:
             return Refused("BadRequest", f"{endpoint} refuses this server: {error}")
         except (NotSent, LostAnswer, Malformed) as error:
-            return Refused("Unavailable", f"{endpoint} does not answer: start the new server with --join ({error})")
+            return Refused(
+                "Unavailable", f"{endpoint} does not answer: {error}. The new server must run there, with --join"
+            )
         problem = await self._greetings.answer_of(endpoint)
         if not isinstance(problem, str):
             return Refused("Unavailable", f"{endpoint} has only just begun to listen")

@@ -44,8 +44,8 @@ class RedisSetup:
     def __init__(self, settings: Settings, reactor: Any, network: PBNetwork, refusal_counters: RefusalCounters) -> None:
         self._settings = settings
         self._reactor = reactor
-        self._security = network.security
-        self._network: INetwork = network
+        self._network = network
+        self._calls: INetwork = network
         self._refusal_counters = refusal_counters
         self._controllers: Callable[[], Sequence[str]] = tuple
         self._cluster: Callable[[], str] = str
@@ -78,7 +78,7 @@ class RedisSetup:
             users: returns the current table of users.
             cluster: as for ``key_clerk``.
         """
-        self._network, self._controllers, self._users, self._cluster = network, controllers, users, cluster
+        self._calls, self._controllers, self._users, self._cluster = network, controllers, users, cluster
 
     def close(self) -> Deferred[None]:
         """Stop listening, and end all connections and calls; also works after a failed start."""
@@ -94,7 +94,7 @@ class RedisSetup:
         from twisted_kv.redis.state import Listener
 
         reactor = self._reactor
-        security: Any = self._security
+        security: Any = self._network.security
         access = Access(
             None if security is None else security.identity().label,
             lambda: self._users(),
@@ -118,7 +118,7 @@ class RedisSetup:
     def _make_store(self, caller: str) -> Store:
         from twisted_kv.redis.store import Store
 
-        clerk = key_clerk(self._controllers(), self._reactor, self._network, caller, self._cluster)
+        clerk = key_clerk(self._controllers(), self._reactor, self._calls, caller, self._cluster)
         return Store(clerk, self._reactor, lambda: time.time_ns() // 1_000_000, lambda: self._store_of(""))
 
 

@@ -11,11 +11,12 @@ from collections.abc import Callable, Mapping, Sequence
 from functools import partial
 from typing import Any, Final, NamedTuple
 
+from twisted.internet.defer import Deferred, fail
 from twisted.python.failure import Failure
 
 from twisted_kv.client.leader_pool import LeaderPool
 from twisted_kv.consensus.types import NodeID, Restored
-from twisted_kv.errors import StartRefused
+from twisted_kv.errors import StartRefused, Unavailable
 from twisted_kv.interfaces import Handler, ICheckpoint, IConsensus, IMaintenance
 from twisted_kv.replica.consistency_check import ConsistencyCheck
 from twisted_kv.replica.controller_handlers import ControllerHandlers
@@ -229,6 +230,11 @@ class MemberFactory:
             gid, spec.node, peers, controllers, machine, network, clock, pool, stats, check, failed, limits
         )
 
+        def ask_controllers(verb: str, body: bytes, timeout: float) -> Deferred[Any]:
+            if spec.key < 0 and member.record.phase == "waiting":
+                return fail(Unavailable("a rival is founded while it cannot reach the controllers"))
+            return group.ask_controllers(verb, body, timeout)
+
         def make_handlers(replica: Callable[[], Replica | None], long_polls: LongPolls) -> Mapping[str, Handler]:
             if gid:
                 return group.make_handlers(replica, long_polls)
@@ -278,7 +284,7 @@ class MemberFactory:
             consistency_check=check if gid else None,
             raises_level=True,
             joins=spec.joins,
-            ask_controllers=group.ask_controllers if gid else None,
+            ask_controllers=ask_controllers if gid else None,
             election_ticks=self._options.knobs.settings.election_ticks,
             is_spare=spec.is_spare,
             replace_seconds=self._options.replace_seconds,

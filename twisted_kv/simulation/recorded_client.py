@@ -83,7 +83,10 @@ class RecordedHistory:
             Misused: there are fewer calls than ``least``.
         """
         if len(self) < least:
-            raise Misused(f"{len(self)} calls were recorded, {least} are needed: there is nothing to check")
+            raise Misused(
+                f"{len(self)} calls were recorded, {least} are needed: there is nothing to check. Only get, put, "
+                "append, delete and put_hash are recorded; a program with other calls needs its own asserts"
+            )
         for finding in findings(self._history):
             if finding.key not in self.unjudged:
                 calls = "".join([f"\n  {call}" for call in self._history.by_key()[finding.key]])

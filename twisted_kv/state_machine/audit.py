@@ -13,7 +13,16 @@ from typing import Final
 
 import msgspec
 
-from twisted_kv.state_machine.controller_commands import Change, Join, Leave, Move, Readdress, RemoveUser, SetUser
+from twisted_kv.state_machine.controller_commands import (
+    Change,
+    Join,
+    Leave,
+    Move,
+    Readdress,
+    RecordRestore,
+    RemoveUser,
+    SetUser,
+)
 from twisted_kv.state_machine.quoting import quote
 
 RECORDS_MAX: Final = 10_000
@@ -106,6 +115,8 @@ def _describe_change(change: Change, quoted: Callable[[str], str]) -> str:
             return f"move shard {shard} to group {gid}"
         case Readdress(gid=gid, endpoints=endpoints):
             return f"readdress {gid}={','.join(endpoints)}"
+        case RecordRestore(origin=origin):
+            return f"restore a backup of cluster {origin}"
         case SetUser(user=user, keep_secret=keep):
             rights = (
                 "admin"

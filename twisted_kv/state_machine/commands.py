@@ -299,6 +299,7 @@ class ReadRange(msgspec.Struct, frozen=True, array_like=True, tag="rr"):
         caller: the user who reads; keys that this user may not read are left out.
         others: ranges to read at the same moment.
         by_follower: whether a follower may answer, too (replica/follower_reads). Older ones refuse that as any read.
+        length_max: with "items" and without ``others``: values may be cut to this length; 0: not.
     """
 
     shards: Annotated[tuple[int, ...], msgspec.Meta(max_length=SHARDS_MAX)]
@@ -312,6 +313,7 @@ class ReadRange(msgspec.Struct, frozen=True, array_like=True, tag="rr"):
     cluster: str = ""
     others: Annotated[tuple[OtherRange, ...], msgspec.Meta(max_length=RANGES_PER_REQUEST_MAX)] = ()
     by_follower: bool = False
+    length_max: int = 0
 
 
 class RangePage(msgspec.Struct, frozen=True, array_like=True, tag="rp"):

@@ -37,6 +37,7 @@ from twisted_kv.state_machine.controller_commands import (
     QueryConfiguration,
     QueryUsers,
     Readdress,
+    RecordRestore,
     RemoveUser,
     SetUser,
 )
@@ -57,6 +58,7 @@ CLUSTER_SPACE: Final = "cluster"  # "id" → cluster id
 CONFIGURATION_SPACE: Final = "configuration"  # number → Configuration
 SESSION_SPACE: Final = "session"  # see state_machine/sessions
 USERS_SPACE: Final = "users"  # "table" → Users
+ORIGIN_SPACE: Final = "origin"  # id of a cluster whose backup was restored → ""
 AUDIT_SPACE: Final = "audit"  # number → audit record
 
 
@@ -133,6 +135,7 @@ class ControllerMachine:
             lacks_voters=has_claim and (voters.recoveries, voters.epoch) < (recoveries, query.epoch),
             committed=self._claims.committed(claimed_by or query.identity),  # it may have left
             recoveries=recoveries,
+            is_successor=query.cluster in self._origins,
         )
 
     def tasks(self) -> Sequence[InitCluster]:
@@ -167,6 +170,7 @@ class ControllerMachine:
         self._users = Users()
         self._levels = LevelState(self._store)
         self._recoveries = Recoveries()
+        self._origins: set[str] = set()
         self._records: dict[int, str] = {}
         self._changed = {}
         self._loaded = LoadedRows()
@@ -253,6 +257,10 @@ class ControllerMachine:
             return Refused("NotAuthorized", missing_right_text(command.caller, "change the cluster"))
         if isinstance(change, SetUser | RemoveUser):
             return self._change_users(change, command.pepper) or Done(self._newest.num)
+        if isinstance(change, RecordRestore):
+            self._origins.add(change.origin)
+            self._store(ORIGIN_SPACE, change.origin, "")
+            return Done(self._newest.num)
         loss = command.claimant and self._claims.find_loss(command.disclaimed, command.known_epoch, command.known_index)
         if loss:
             return Refused("BadRequest", loss)
@@ -362,6 +370,8 @@ class ControllerMachine:
         for configuration in self._history:
             yield CONFIGURATION_SPACE, _number_name(configuration.num), _to_json(configuration)
         yield from self._levels.rows()
+        for origin in sorted(self._origins):
+            yield ORIGIN_SPACE, origin, ""
         if self._recoveries.count:
             yield RECOVERIES_SPACE, RECOVERIES_ROW, _to_json(self._recoveries)
         if self._users.version:
@@ -385,6 +395,8 @@ class ControllerMachine:
             self._users = _from_json(value, _decode_users, "table of users")
         elif space == LEVEL_SPACE:
             self._levels.load(name, value)
+        elif space == ORIGIN_SPACE:
+            self._origins.add(name)
         elif space == AUDIT_SPACE:
             self._records[int(name)] = value
         else:

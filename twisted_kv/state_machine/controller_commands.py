@@ -71,8 +71,17 @@ class RemoveUser(msgspec.Struct, frozen=True, array_like=True, tag="X"):
     name: str
 
 
+class RecordRestore(msgspec.Struct, frozen=True, array_like=True, tag="B"):
+    """Store that a backup of another cluster was restored into this one. Needs the feature level RESTORES_LEVEL.
+
+    Running clients of that cluster then continue with this one.
+    """
+
+    origin: Annotated[str, msgspec.Meta(pattern=r"\A[!-~]{1,64}\Z")]
+
+
 ConfigurationChange = Join | Leave | Move | Readdress
-Change = ConfigurationChange | SetUser | RemoveUser
+Change = ConfigurationChange | SetUser | RemoveUser | RecordRestore
 
 
 class OpenAdminSession(msgspec.Struct, frozen=True, array_like=True, tag="E"):
@@ -191,6 +200,7 @@ class ConfigurationAnswer(msgspec.Struct, frozen=True, array_like=True, tag="qa"
         lacks_voters: whether the group that asks has the claim, and should report its voters with a Claim.
         committed: (term, index) of the last entry reported by the group with the claim, else by the one that asks.
         recoveries: of the controllers so far.
+        is_successor: whether a backup of the cluster in the query was restored into this one.
     """
 
     cluster: str
@@ -202,6 +212,7 @@ class ConfigurationAnswer(msgspec.Struct, frozen=True, array_like=True, tag="qa"
     lacks_voters: bool = False
     committed: tuple[int, int] = (0, 0)
     recoveries: int = 0
+    is_successor: bool = False
 
 
 class QueryUsers(msgspec.Struct, frozen=True, array_like=True, tag="qu"):

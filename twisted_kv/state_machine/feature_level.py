@@ -5,8 +5,8 @@ differ from the other replicas. So each new command or field belongs to a level.
 raises the level with a command when every member understands the next one, and uses nothing of a level before. A
 version refuses to open a directory whose level it does not understand.
 
-What is new joins the highest level until a release has that, and then begins the next one. Level 0 is in no release
-yet.
+What is new joins the highest level until a release has that, and then begins the next one. Level 0 is that of
+commit c818954e; level 1 is in no release yet.
 """
 
 from __future__ import annotations
@@ -19,8 +19,10 @@ import msgspec
 from twisted_kv._version import __version__
 from twisted_kv.errors import StartRefused
 
-FEATURE_LEVEL: Final = 0
+FEATURE_LEVEL: Final = 1
 """The highest level that this version understands."""
+RESTORES_LEVEL: Final = 1
+"""The controllers store from which clusters backups were restored."""
 
 LEVEL_SPACE: Final = "level"
 LEVEL_ROW: Final = "current"

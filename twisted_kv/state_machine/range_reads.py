@@ -13,7 +13,7 @@ from twisted_kv.state_machine.commands import Entry, OtherRange, PageAt, RangePa
 from twisted_kv.state_machine.key_ranges import rest_after
 from twisted_kv.state_machine.key_shards import shard_of, shards_of
 from twisted_kv.state_machine.key_table import KeyTable
-from twisted_kv.state_machine.records import entry_of, line_length
+from twisted_kv.state_machine.records import entry_of, line_length, value_in
 from twisted_kv.state_machine.shard_table import ShardTable
 
 PAGE_KEYS_MAX: Final = 10_000
@@ -32,7 +32,7 @@ def read_range(
         visible: returns whether the caller may read a key; None: all.
     """
     common = _Reader(query.shards, copies, shards, visible)
-    page = common.page(query, query.bytes_max)
+    page = common.page(query, query.bytes_max, query.length_max)
     if not query.others:
         return page
     others: list[RangePage] = []
@@ -100,7 +100,7 @@ class _Reader:
             self._visible = lambda name: shard_of(name, shards) in served and (visible is None or visible(name))
         self.keys = self.characters = 0
 
-    def page(self, query: ReadRange | OtherRange, bytes_max: int) -> RangePage:
+    def page(self, query: ReadRange | OtherRange, bytes_max: int, length_max: int = 0) -> RangePage:
         """Return the next page of a range."""
         bounds, what = (query.start, query.end), query.what
         self.keys = self.characters = 0
@@ -112,7 +112,7 @@ class _Reader:
         names, last = self._next_names(self._order.range(*bounds, query.reverse), count)
         values: list[Any] = []
         if what == "items" or what == "entries":
-            values = self._values(names, bytes_max, what == "entries")
+            values = self._values(names, bytes_max, what == "entries", length_max)
             if len(values) < len(names):
                 names = names[: len(values)]
                 last = names[-1]
@@ -137,15 +137,17 @@ class _Reader:
                 return names, name
         return names, None
 
-    def _values(self, names: list[str], bytes_max: int, as_entries: bool) -> list[Any]:
+    def _values(self, names: list[str], bytes_max: int, as_entries: bool, length_max: int) -> list[Any]:
         """Return the values of the first names, about ``bytes_max`` but at least one if there are any."""
         values: list[Any] = []
         size = 0
         for name, table in zip(names, self._tables_of(names), strict=False):
             record = table.records.get(name)
+            assert record is not None, "the order contains only keys that exist"
+            if length_max > 0:
+                record = record[: line_length(record) + length_max]
             # Most values are text; the call would take a tenth of the time of a page.
-            value = record.partition("\n")[2] if type(record) is str else table.get(name)
-            assert value is not None, "the order contains only keys that exist"
+            value = record.partition("\n")[2] if type(record) is str else value_in(record)
             size += len(name) + len(value)
             if size > bytes_max and values:
                 break

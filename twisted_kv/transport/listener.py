@@ -58,6 +58,12 @@ class ConnectionLimits(NamedTuple):
 CONNECTION_LIMITS: Final = ConnectionLimits()
 
 
+def log_connections_exceeded(logger: RateLimitedLogger, option: str, limit: int) -> None:
+    """Log that a connection is closed because the port of this option has too many."""
+    text = "Closing a connection: {option} has reached its limit of {limit}; raise --connections-max or ulimit -n"
+    logger.warn(text, event="connections_exceeded", option=option, limit=limit)
+
+
 class ServerFactory(pb.PBServerFactory):
     """The connections of one listening port.
 
@@ -136,7 +142,7 @@ class ServerFactory(pb.PBServerFactory):
         if not is_full and len(self._connections) < self._limits.connections_max:
             return True
         if not is_full:
-            self._limit_logger.connections_exceeded("--listen", self._limits.connections_max)
+            log_connections_exceeded(self._limit_logger, "--listen", self._limits.connections_max)
         leaving, why = self._oldest_unauthenticated(), "it has not said who it is"
         if leaving is None:
             idle = (broker for broker in self._connections if not broker.calls)

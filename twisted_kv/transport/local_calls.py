@@ -42,8 +42,8 @@ class LocalCalls:
         if handler is None or endpoint not in self._own_endpoints():
             return self._network.call(endpoint, verb, body, timeout)
 
-        def give_up() -> None:
-            answer.errback(LostAnswer(f"{endpoint} did not answer in time"))
+        answer: Deferred[bytes] = Deferred(lambda _: timer.cancel())
+        timer = self._clock.callLater(timeout, lambda: answer.errback(LostAnswer(f"{endpoint} did not answer in time")))
 
         def on_result(result: Any) -> None:
             nonlocal timer
@@ -53,8 +53,6 @@ class LocalCalls:
                 timer.cancel()
                 timer = self._clock.callLater(0, answer.callback, result)
 
-        answer: Deferred[bytes] = Deferred(lambda _: timer.cancel())
-        timer = self._clock.callLater(timeout, give_up)
         maybeDeferred(handler, body).addBoth(on_result)
         return answer
 

@@ -114,11 +114,15 @@ class Rejected(msgspec.Struct, frozen=True, array_like=True, tag="rj"):
 
 
 class WrongCluster(msgspec.Struct, frozen=True, array_like=True, tag="wc"):
-    """Not executed: this server belongs to ``cluster``, and the request was for the cluster ``asked``."""
+    """Not executed: this server belongs to ``cluster``, and the request was for the cluster ``asked``.
+
+    ``is_successor``, from a controller: whether a backup of that cluster was restored into this one.
+    """
 
     node: int
     cluster: str
     asked: str
+    is_successor: bool = False
 
 
 class WrongServer(msgspec.Struct, frozen=True, array_like=True, tag="ws"):

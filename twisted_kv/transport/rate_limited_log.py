@@ -44,14 +44,6 @@ class RateLimitedLogger:
         if self._allowed():
             self.log.emit(LogLevel.warn, message, suppressed=self._take_suppressed(), **fields)
 
-    def connections_exceeded(self, option: str, limit: int) -> None:
-        """Log that a connection is closed because the port of this option has too many."""
-        text = (
-            "Closing a connection: {option} has reached its limit of {limit}; raise --connections-max, or the limit "
-            "of open files"
-        )
-        self.warn(text, event="connections_exceeded", option=option, limit=limit)
-
     def failure(self, message: str, failure: Failure, **fields: Any) -> None:
         """Log an unexpected exception with its traceback, or count it."""
         if self._allowed():

@@ -78,7 +78,8 @@ def of_server(
     """
     chain = [each.to_cryptography() for each in connection.get_peer_cert_chain() or ()]
     if isinstance(reason.value, VerificationError):
-        hosts = ", ".join(_hosts(chain[0])[:HOSTS_MAX]) if chain else ""
+        named = _hosts(chain[0]) if chain else []
+        hosts = ", ".join(named[:HOSTS_MAX]) + (f" and {len(named) - HOSTS_MAX} more" if named[HOSTS_MAX:] else "")
         return _failure("its certificate is not for this host", f"it is for {hosts or 'clients'}, not for {host}")
     words = _words(reason)
     if words == VERIFY_FAILED and chain:

@@ -101,7 +101,7 @@ def certs(
         for identity in identities:
             if authority.issue(identity, (*certificates.HOSTS, *hosts), renew):
                 continue
-            unusable, problem = authority.check_certificate(identity)
+            unusable, problem = authority.check_certificate(identity, hosts)
             if unusable:
                 write_error(f"{identity.kind}/{identity.name} is there already, and {problem}: renew it with --renew")
                 status = Status.NO
