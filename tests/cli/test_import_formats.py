@@ -138,7 +138,7 @@ def test_the_first_line_may_be_indented() -> None:
         (b'{"key": "a", "value": "b"}\nnull', 'line 2: it is null, not an object with "key" and "value"'),
         (b'"port","8080"\n', "header key,value; if it is CSV of redis-cli"),
         (b"name,number\nport,8080\n", "line 1: neither a JSON line such as"),
-        (b"key,value,note\n", 'line 1: the columns are "key", "value" and "ttl", each once: remove "note"'),
+        (b"key,value,note\n", 'line 1: the header may have key, value, value_base64, ttl, each once: remove "note"'),
         (b'key,value\na,"b\nc"\n\nd,e,f\n', "line 5: the row has more cells than the header"),
         (b'key,value\na,"b\nc,d\n', "line 2: not CSV (unexpected end of data)"),
         (b"key,value\na\n", 'line 2: no "value"'),

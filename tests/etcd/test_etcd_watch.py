@@ -132,6 +132,23 @@ def test_the_changes_of_a_revision_are_in_one_message(server: EtcdTestServer) ->
     watch.close()
 
 
+def test_a_revision_that_fills_a_page_is_sent_although_only_other_keys_follow(server: EtcdTestServer) -> None:
+    """The watches share a request, whose second page has no change for the first one."""
+    watches = server.watch(key=b64("a"), range_end=b64("b")), server.watch(key=b64("b"))
+    for watch, key in zip(watches, "ab", strict=True):
+        watch.transport.producer.pauseProducing()
+        server.put(key)
+    server.ask(
+        "/v3/kv/txn", success=[{"request_put": {"key": b64(f"a{n}"), "value": b64("x" * 100_000)}} for n in "123"]
+    )
+    server.put("b")
+    for watch in watches:
+        messages(watch)
+        watch.transport.producer.resumeProducing()
+    server.run()
+    assert [[len(each["events"]) for each in messages(watch)] for watch in watches] == [[3], [1]]
+
+
 def test_signs_of_life(server: EtcdTestServer) -> None:
     watch, other = server.watch(**ALL, progress_notify=True), server.watch(**ALL)
     messages(watch), messages(other)

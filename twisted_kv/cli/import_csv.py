@@ -53,9 +53,7 @@ class CsvTable:
                 if "key" in names and {"value", "value_base64"} & {*names}:
                     others = [name for name in names if name not in COLUMNS or names.count(name) > 1]
                     if others:
-                        raise ValueError(
-                            f'the header may have key, value, value_base64 and ttl, each once: remove "{others[0]}"'
-                        )
+                        raise ValueError(f'the header may have {", ".join(COLUMNS)}, each once: remove "{others[0]}"')
                     return cls(line, delimiter, lines)
         return None
 

@@ -80,7 +80,9 @@ class Watch:
             KVError: no server has answered for a while.
         """
         while last is None or self._revision <= last:
-            page = await self._store.next_changes(self._caller, self._bounds, self._revision, self._key, last is None)
+            # The rest of a revision may have no change of these keys, for which the watch would wait.
+            waits = last is None and not self._key
+            page = await self._store.next_changes(self._caller, self._bounds, self._revision, self._key, waits)
             if page.lost:
                 space = await self._store.read_at(ANONYMOUS, ReadAt(self._bounds[0], self._bounds[0]))
                 # Clients continue with this revision.
