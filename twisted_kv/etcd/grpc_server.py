@@ -49,6 +49,7 @@ from twisted_kv.etcd.gateway import WATCH_HEALTH, Asked, Gateway
 from twisted_kv.etcd.grpc_messages import METHODS, Method
 from twisted_kv.etcd.http_server import BODIES_BYTES_MAX, UNAUTHENTICATED_BODY_BYTES_MAX, IListener
 from twisted_kv.etcd.messages import Fields
+from twisted_kv.transport.early_write import writer
 from twisted_kv.transport.rate_limit import client_network
 
 CALLS_MAX: Final = 1000
@@ -78,9 +79,10 @@ class _Frames(H2Connection):
     MAX_CLOSED_STREAMS = 2 * CALLS_MAX  # the default needs megabytes for each connection
 
     def __init__(self) -> None:
-        super().__init__(
-            H2Configuration(client_side=False, validate_outbound_headers=False, normalize_outbound_headers=False)
-        )
+        # A call uses only a few headers, and checks these itself.
+        checks = ("validate_inbound", "normalize_inbound", "validate_outbound", "normalize_outbound")
+        options: dict[str, Any] = {f"{check}_headers": False for check in checks}
+        super().__init__(H2Configuration(client_side=False, **options))
         limits = {
             SettingCodes.MAX_CONCURRENT_STREAMS: CALLS_MAX,
             SettingCodes.MAX_HEADER_LIST_SIZE: HEADERS_BYTES_MAX,
@@ -130,6 +132,7 @@ class GrpcConnection(protocol.Protocol):
 
     def connectionMade(self) -> None:
         self.place = client_network(self.transport.getPeer())
+        self._send = writer(self.transport.transport)
         self.transport.registerProducer(self, True)
         self.write_soon()
 
@@ -210,7 +213,7 @@ class GrpcConnection(protocol.Protocol):
     def _write(self) -> None:
         self._writing = None
         if data := self.frames.data_to_send():
-            self.transport.write(data)
+            self._send(data)
         was_full, self.turn_bytes = self.is_full, 0
         if was_full:
             self._unblock()
