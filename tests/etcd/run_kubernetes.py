@@ -20,6 +20,7 @@ import threading
 import time
 from collections.abc import Callable, Iterator
 from contextlib import closing, contextmanager, suppress
+from itertools import islice
 from pathlib import Path
 from typing import Any
 
@@ -113,6 +114,12 @@ class ApiServer:
             token = page["metadata"].get("continue") or None
         return names
 
+    def names_in_cache(self, path: str, count: int) -> list[str]:
+        """Return none while the cache is not filled. Only the cache answers such a watch, and begins with all it has."""
+        with self.request("GET", f"{path}?watch=1&resourceVersion=0") as events:
+            lines = islice(events, count) if events.status == 200 else ()
+            return [json.loads(line)["object"]["metadata"].get("name", "") for line in lines]
+
 
 def wait_until(is_done: Callable[[], bool]) -> None:
     deadline = time.monotonic() + SECONDS
@@ -165,11 +172,7 @@ def check(kube: ApiServer, run: Run, options: argparse.Namespace) -> None:
         report(f"{options.megabytes} MB are listed in pages")
         check_kinds(kube, options.kinds)
     with kube.running():
-        # A watch from "0" is answered by the cache only, and begins with all its objects.
-        wait_until(lambda: kube.call("GET", f"{SMALL}?watch=1&resourceVersion=0&timeoutSeconds=1")[0] == 200)
-        with kube.request("GET", f"{LARGE}?watch=1&resourceVersion=0") as events:
-            cached = [json.loads(events.readline())["object"]["metadata"]["name"] for _ in large]
-        assert sorted(cached) == large
+        wait_until(lambda: sorted(kube.names_in_cache(LARGE, len(large))) == large)
         report("they fill the cache after a restart")
 
 
