@@ -115,7 +115,7 @@ class ApiServer:
         return names
 
     def names_in_cache(self, path: str, count: int) -> list[str]:
-        """Return none while the cache is not filled. Only the cache answers such a watch, and begins with all it has."""
+        """Return none while the cache is not filled. Only it answers such a watch, and begins with all it has."""
         with self.request("GET", f"{path}?watch=1&resourceVersion=0") as events:
             lines = islice(events, count) if events.status == 200 else ()
             return [json.loads(line)["object"]["metadata"].get("name", "") for line in lines]
