@@ -165,7 +165,7 @@ def test_a_restarted_store_has_its_data_and_its_endpoint() -> None:
 def test_leases_locks_and_watches_in_blocks() -> None:
     async def application(clerk: twisted_kv.asyncio.Clerk) -> None:
         async with clerk, clerk.watch("k") as watch:
-            await watch.started
+            assert watch.started.done()
             async with clerk.lease(60) as lease:
                 await clerk.put("k", "v", lease=lease)
             assert [(await anext(watch)).value for _ in range(2)] == ["v", None]

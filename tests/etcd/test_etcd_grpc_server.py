@@ -267,9 +267,10 @@ def test_clients_that_ask_for_a_leader_are_told_at_once_that_there_is_none(
     watch = asking.begin("Watch").send({"create_request": {"key": b"a"}})
     health = client.begin("/grpc.health.v1.Health/Watch").send({}, ends=True)
     server.group.is_down = True
+    begun = asking.begin("Range").send({"key": b"a"}, ends=True)
     server.run(6)
     watch.take()
-    assert watch.status == asking.ask("Range", key=b"a") == asking.ask("Put", key=b"a") == NO_LEADER
+    assert watch.status == begun.status == asking.ask("Range", key=b"a") == asking.ask("Put", key=b"a") == NO_LEADER
     status = client.ask("Status")
     assert "leader" not in status and status["errors"] == [NO_LEADER[1]]
     assert len(client.ask("MemberList")["members"]) == 1

@@ -2,16 +2,19 @@
 
 from __future__ import annotations
 
+import json
 from base64 import b64decode
 from random import Random
 from typing import Any
 
 import pytest
-from etcd_server import EtcdTestServer, b64
+from etcd_server import Connection, EtcdTestServer, b64
 from grpc_client import GrpcClient
+from twisted.internet.task import deferLater
 
 from twisted_kv.etcd import messages
-from twisted_kv.state_machine import range_reads, transaction_execution
+from twisted_kv.replica.history_limits import HistoryLimits
+from twisted_kv.state_machine import history, range_reads, transaction_execution
 from twisted_kv.state_machine.commands import KeepHistory
 
 ALL = {"key": "AA==", "range_end": "AA=="}
@@ -211,3 +214,28 @@ def test_results_that_are_too_large_for_a_transaction_are_the_same(monkeypatch: 
             answers.append([server.ask(f"/v3/kv/{path}", **fields) for path, fields in calls])
         server.close()
     assert answers[0] == answers[1] and answers[1][2]["deleted"] == "6"
+
+
+@pytest.mark.pure
+def test_a_slow_read_outlasts_the_history(monkeypatch: pytest.MonkeyPatch) -> None:
+    """It returns what a deletion has removed, while another key is written. Afterwards the memory is free."""
+    monkeypatch.setattr(range_reads, "ROWS_CHUNK_BYTES", 1)
+    monkeypatch.setattr(history, "HISTORY_BYTES_MAX", 1)
+    monkeypatch.setattr(transaction_execution, "VALUE_BYTES_CEILING", 150)
+    server = EtcdTestServer(history=HistoryLimits(0, 0))
+    revision, store = fill(server, 9, 100), server.http.gateway._store
+    read_at = store.read_at
+
+    async def read_slowly(caller: str, query: Any) -> Any:
+        await server.clerk_of("").put(f"{store.space.prefix}other", "")
+        await deferLater(server.clock, 0.4)
+        return await read_at(caller, query)
+
+    monkeypatch.setattr(store, "read_at", read_slowly)
+    connection, asked = Connection(server), {"key": b64("a/"), "range_end": b64("a0")}
+    connection.send("/v3/kv/deleterange", json.dumps(asked | {"prev_kv": True}).encode())
+    server.run(15)
+    assert len(json.loads(connection.take().partition(b"\r\n\r\n")[2])["prev_kvs"]) == 9
+    monkeypatch.setattr(store, "read_at", read_at)
+    assert server.post("/v3/kv/range", asked | {"revision": revision})[0] == 400
+    server.close()

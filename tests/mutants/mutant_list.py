@@ -36,15 +36,20 @@ class Change(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
     @property
     def pattern(self) -> re.Pattern[str]:
         """Matches the lines to find; its group is their indentation."""
-        first, *others = textwrap.dedent(self.find).splitlines()
+        first, *others = self._without_margin(self.find)
         lines = [f"^( *){re.escape(first)}", *(line and rf"\1{re.escape(line)}" for line in others)]
         return re.compile("\n".join(lines) + "\n", re.MULTILINE)
 
     @property
     def replacement(self) -> str:
-        """The new lines, without the indentation that all lines to find have."""
-        margin = len(self.find.partition("\n")[0]) - len(textwrap.dedent(self.find).partition("\n")[0])
-        return "".join(line.removeprefix(" " * margin) + "\n" for line in self.replace.splitlines())
+        """The new lines."""
+        return "".join(line + "\n" for line in self._without_margin(self.replace))
+
+    def _without_margin(self, text: str) -> list[str]:
+        """Return the lines of one of the texts, without the indentation that all lines of both have."""
+        lines = [line for line in (*self.find.splitlines(), *self.replace.splitlines()) if line.strip()]
+        margin = min(len(line) - len(line.lstrip()) for line in lines)
+        return [line[margin:] for line in text.splitlines()]
 
 
 class Mutant(msgspec.Struct, frozen=True, forbid_unknown_fields=True):

@@ -74,6 +74,7 @@ async def test_limp(lab: LabCluster) -> None:
     Fails if two of three servers are not a quorum.
     """
     await lab.join(100)
+    await lab.sleep(1.0)  # a group forms only with all its servers, once the controllers have answered
     down = {gid: lab.rng.choice(NODES) for gid in GIDS}
     for gid, node in down.items():
         await lab.stop(gid, node)

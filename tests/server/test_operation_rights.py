@@ -95,7 +95,7 @@ def test_an_operation_tells_and_changes_nothing_without_the_right(clerks: Clerks
         refused = send(clerks.reader, verb, key, is_step)
         assert isinstance(refused, NotAuthorized)
         assert clerks.admin.entry(key, timeout=SECONDS).version == 1
-        told.append(str(send(clerks.writer, verb, key, is_step)))
+        told.append(str(send(clerks.writer, verb, key, is_step)).replace(key, "KEY"))
 
         clerks.admin.put(key, old, timeout=SECONDS)
         new, outcome = independent_rules.execute(old, verb, ARGUMENTS[OPERATIONS[verb].argument], VALUE_BYTES)

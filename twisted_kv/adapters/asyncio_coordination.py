@@ -81,6 +81,7 @@ class Watch(AsyncIterator[Change]):
         self._wrapped.close()
 
     async def __aenter__(self) -> Self:
+        await to_future(Deferred.fromCoroutine(self._wrapped.__aenter__()))
         return self
 
     async def __aexit__(self, *_: object) -> None:

@@ -115,6 +115,7 @@ class Watch(OfClient, Iterator[Change]):
         self._do(self._wrapped.close)
 
     def __enter__(self) -> Self:
+        self._ask(lambda: Deferred.fromCoroutine(self._wrapped.__aenter__()))
         return self
 
     def __exit__(self, *_: object) -> None:

@@ -112,7 +112,7 @@ class Job:
         """Let a worker do the job again, after ``delay`` seconds, and after the jobs that wait by then."""
         if delay != 0:
             try:
-                to_ms(delay, "a delay")
+                to_ms(delay, "a delay other than 0")
             except KVError as error:
                 return fail(error)
         self._is_given_back = True

@@ -123,6 +123,11 @@ class KeyWatch:
         return self._is_closed
 
     async def __aenter__(self) -> KeyWatch:
+        try:
+            await self.started
+        except BaseException:
+            self.close()
+            raise
         return self
 
     async def __aexit__(self, *_: object) -> None:

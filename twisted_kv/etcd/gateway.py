@@ -51,6 +51,7 @@ TTL_SECONDS_MIN: Final = 2
 TTL_SECONDS_MAX: Final = 9_000_000_000
 """Of a request; what is granted can be less."""
 NAME: Final = "twisted-kv"
+RANGE: Final = "/v3/kv/range"
 KEEP_ALIVE: Final = "/v3/lease/keepalive"
 WATCH_HEALTH: Final = "/v3/maintenance/health/watch"
 """A stream that needs no authentication."""
@@ -72,7 +73,7 @@ class Asked(NamedTuple):
     place: str = ""
 
 
-Call = Callable[[Asked], Awaitable[dict[str, Any]]]
+Call = Callable[[Asked], Coroutine[Any, Any, dict[str, Any]]]
 Stream = Callable[[Asked, Send], Coroutine[Any, Any, None]]
 TwoWayStream = Callable[[str, Receive, Send], Coroutine[Any, Any, None]]
 
@@ -100,7 +101,7 @@ class Gateway:
         self._member = member
         self.leader = store.leader
         self.calls: dict[str, Call] = {
-            "/v3/kv/range": self._range,
+            RANGE: self._range,
             "/v3/kv/put": partial(self._execute_keeping, operations.put),
             "/v3/kv/deleterange": partial(self._execute, operations.delete_range),
             "/v3/kv/txn": partial(self._execute_keeping, operations.transact),

@@ -45,7 +45,7 @@ from twisted_kv.etcd.errors import (
     translated,
     unsupported,
 )
-from twisted_kv.etcd.gateway import WATCH_HEALTH, Asked, Gateway
+from twisted_kv.etcd.gateway import RANGE, WATCH_HEALTH, Asked, Gateway
 from twisted_kv.etcd.grpc_messages import METHODS, Method
 from twisted_kv.etcd.http_server import BODIES_BYTES_MAX, UNAUTHENTICATED_BODY_BYTES_MAX, IListener
 from twisted_kv.etcd.messages import Fields
@@ -367,7 +367,9 @@ class GrpcCall:
             asked = asked._replace(fields=await self._receive_only_request())
             if path not in gateway.streams:
                 call = gateway.calls.get(path) or gateway.public_calls[path]
-                await self.send(await self._handle(call(asked)))
+                # A write goes on, since it may take effect.
+                answer = gateway.leader.run_with_leader(call(asked)) if needs_leader and path == RANGE else call(asked)
+                await self.send(await self._handle(answer))
                 return
             stream = gateway.streams[path](asked, self.send)
         await self._handle(gateway.leader.run_with_leader(stream) if needs_leader else stream)

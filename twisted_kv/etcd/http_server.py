@@ -27,7 +27,7 @@ from zope.interface import implementer
 from twisted_kv.constants import COMMAND_BYTES_MAX, KIB, MIB
 from twisted_kv.errors import KVError
 from twisted_kv.etcd.errors import BUG, CANCELLED, DENIED, NO_LEADER, OK, EtcdError, translated, unsupported
-from twisted_kv.etcd.gateway import KEEP_ALIVE, VERSION, Asked, Gateway, Stream
+from twisted_kv.etcd.gateway import KEEP_ALIVE, RANGE, VERSION, Asked, Gateway, Stream
 from twisted_kv.etcd.leader_probe import LeaderProbe
 from twisted_kv.etcd.messages import large_to_json, parse, to_json
 from twisted_kv.transport.listener import log_connections_exceeded
@@ -270,7 +270,9 @@ class Calls(Resource):
             return NOT_FOUND
         asked = asked._replace(caller=_caller_of(self.listener, request))
         if call is not None:
-            answer = await call(asked)
+            answer = await (
+                gateway.leader.run_with_leader(call(asked)) if needs_leader and path == RANGE else call(asked)
+            )
             # It has the form of a stream, since it is one in gRPC.
             return await self._call_answer({"result": answer} if path == KEEP_ALIVE else answer)
         assert stream is not None

@@ -11,8 +11,8 @@ from typing import Any
 
 from msgspec.structs import astuple, replace
 
-from twisted_kv.errors import KVError, OutcomeUnknown, ValueTooLarge
-from twisted_kv.etcd.errors import EtcdError
+from twisted_kv.errors import KVError, ValueTooLarge
+from twisted_kv.etcd.errors import UNKNOWN, EtcdError
 from twisted_kv.etcd.operations import ALL_KEYS, DELETE, PUT, Operation
 from twisted_kv.etcd.ranges import read_pages
 from twisted_kv.etcd.store import Store
@@ -36,7 +36,9 @@ async def execute(store: Store, caller: str, operation: Operation) -> Transactio
         return TransactionResult(*await reader.complete(operation.transaction, astuple(done)))
     except (KVError, EtcdError) as error:
         if has_changed:
-            raise OutcomeUnknown("the request was executed, but its results could not be read") from error
+            # Clients do not repeat a request after this code.
+            text = f"etcdserver: the request was executed, but its results could not be read: {error.text}"
+            raise EtcdError(UNKNOWN, text) from error
         raise
 
 

@@ -7,7 +7,7 @@ watches does not answer any more.
 from __future__ import annotations
 
 from collections.abc import Awaitable, Callable, Coroutine
-from typing import Any, Final
+from typing import Any, Final, TypeVar
 
 from twisted.internet.defer import CancelledError, Deferred
 from twisted.internet.interfaces import IReactorTime
@@ -15,6 +15,8 @@ from twisted.internet.task import deferLater
 
 from twisted_kv.errors import KVError
 from twisted_kv.etcd.errors import NO_LEADER, EtcdError
+
+T = TypeVar("T")
 
 PROBE_SECONDS: Final = 1.0
 NO_LEADER_SECONDS: Final = 3.0
@@ -35,7 +37,7 @@ class LeaderProbe:
         self._read = read
         self._clock = clock
         self._probing: Deferred[None] | None = None
-        self._streams: dict[Deferred[None], None] = {}
+        self._streams: dict[Deferred[Any], None] = {}
         self.is_lost = False
 
     def start(self) -> None:
@@ -56,12 +58,12 @@ class LeaderProbe:
         if self.is_lost:
             raise EtcdError(*NO_LEADER)
 
-    async def run_with_leader(self, stream: Coroutine[Any, Any, None]) -> None:
-        """Run a stream until it ends; raise the error "no leader" as soon as there is none."""
+    async def run_with_leader(self, stream: Coroutine[Any, Any, T]) -> T:
+        """Run a stream or a read until it ends; raise the error "no leader" as soon as there is none."""
         running = Deferred.fromCoroutine(stream)
         self._streams[running] = None
         try:
-            await running
+            return await running
         except CancelledError:
             self.check()
             raise

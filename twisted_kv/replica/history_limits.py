@@ -66,17 +66,19 @@ class HistoryTrimmer:
     def _check(self) -> None:
         self._next = None
         now, histories = self._clock.seconds(), self._histories()
-        if histories:
-            self._samples.append((now, {shard: history.last for shard, history in histories.items()}))
+        # What came after the last check stays until the next one, so that its readers can begin.
+        checked = self._samples[-1][1] if self._samples else {}
         while self._samples and self._samples[0][0] + self._limits.seconds <= now:
             self._too_old = self._samples.popleft()[1]
+        if histories:
+            self._samples.append((now, {shard: history.last for shard, history in histories.items()}))
         share = _share([history.extra_bytes for history in histories.values()], self._limits.bytes_max)
         left = AGED_PER_CHECK
         for shard, history in histories.items():
             left -= history.drop_up_to(self._too_old.get(shard, 0), left)
-            history.reduce_to(share)
-        if any(history.extra_bytes for history in histories.values()):
-            self.check_soon()
+            history.reduce_to(share, checked.get(shard, 0))
+            if history.forget_idle_ranges() or history.extra_bytes:
+                self.check_soon()
 
 
 def _share(sizes: Collection[int], total: int) -> int:

@@ -14,6 +14,7 @@ from __future__ import annotations
 
 import zlib
 from collections.abc import Callable, Iterable, Iterator, Mapping
+from sys import maxsize
 from typing import Any, Final
 
 import msgspec
@@ -33,6 +34,7 @@ ROW_BYTES_MAX: Final = VALUE_BYTES_CEILING
 """A moving shard contains each row in one command, and a restart reads it at once. A larger revision is kept
 in memory only, and the stored history begins after it."""
 PAST_RANGES_MAX: Final = 8
+IDLE_CHECKS_MAX: Final = 10
 _OVERHEAD_BYTES: Final = 200
 
 
@@ -155,13 +157,27 @@ class History:
         dropped = self.dropped_keys(revision + 1)
         return None if dropped is None else [*dropped, *[change.key for _, change in self.after(revision + 1, "")]]
 
-    def past_range(self, revision: int, start: str, end: str) -> PastRange:
-        """Return a range that contains these keys at a revision, which must not be before the beginning."""
-        found = next((each for each in self._past_ranges if each.contains(revision, start, end)), None)
-        past = found or PastRange(revision, start, end)
+    def past_range(self, revision: int, start: str, end: str) -> PastRange | None:
+        """Return a range that contains these keys at a revision; None if the history begins later.
+
+        A range that is being read stays available when its changes are dropped, since it has the old values itself.
+        """
+        past = next((each for each in self._past_ranges if each.contains(revision, start, end)), None)
+        if past is None:
+            if not self.is_kept or revision < self.beginning:
+                return None
+            past = PastRange(revision, start, end)
         self._past_ranges = [past, *[each for each in self._past_ranges if each is not past]][:PAST_RANGES_MAX]
         past.follow(self.after(past.followed + 1, ""))
+        past.idle_checks = 0
         return past
+
+    def forget_idle_ranges(self) -> bool:
+        """Forget the past ranges that were not read during several of these calls; return whether others are left."""
+        for past in self._past_ranges:
+            past.idle_checks += 1
+        self._past_ranges = [past for past in self._past_ranges if past.idle_checks <= IDLE_CHECKS_MAX]
+        return bool(self._past_ranges)
 
     def drop_up_to(self, revision: int, count_max: int) -> int:
         """Drop so many of the oldest revisions up to this one, but none of the common part; return their number."""
@@ -173,13 +189,19 @@ class History:
             self._drop_keys()
         return count
 
-    def reduce_to(self, extra_bytes: int) -> None:
-        """Drop the oldest changes until what is beyond the common part has this size. Keys get up to half of it."""
+    def reduce_to(self, extra_bytes: int, last: int = maxsize) -> None:
+        """Drop the oldest changes until what is beyond the common part has this size. Keys get up to half of it.
+
+        ``last``: later revisions stay in any case.
+        """
         while self.extra_bytes > extra_bytes:
-            if 2 * self._keys_bytes > extra_bytes or self._beginning == self._common_after:
+            has_values = self._beginning < min(self._common_after, last)
+            if has_values and 2 * self._keys_bytes <= extra_bytes:
+                self._drop_values()
+            elif 2 * self._keys_bytes > extra_bytes:
                 self._drop_keys()
             else:
-                self._drop_values()
+                return
 
     def set_listener(self, listener: Callable[[str], None]) -> None:
         """Call ``listener`` when the history starts or stops. The copy records other rows with the keys."""
@@ -196,13 +218,14 @@ class History:
             self._bytes -= _size(changes)
 
     def _drop_values(self) -> None:
-        revision = self._beginning = self._beginning + 1
+        revision = self._beginning + 1
+        for past in self._past_ranges:
+            if past.followed < revision:
+                past.follow(self.after(past.followed + 1, ""))
         keys = self._keys[revision] = tuple([change.key for change in self._changes[revision]])
         self._keys_bytes += _size_of_keys(keys)
         self._forget(revision)
-        self._changed[row_name(revision)] = None
-        if self._past_ranges:
-            self._past_ranges = [past for past in self._past_ranges if past.revision >= revision]
+        self._beginning, self._changed[row_name(revision)] = revision, None
 
     def _drop_keys(self) -> None:
         self._keys_bytes -= _size_of_keys(self._keys.pop(self._beginning - len(self._keys) + 1))

@@ -22,11 +22,13 @@ class PastRange:
     Attributes:
         followed: the revision up to which changes were added.
         first_changes: key → its first change after the revision, which contains its record before.
+        idle_checks: how long nobody has read it, as counted by its history.
     """
 
     def __init__(self, revision: int, start: str, end: str) -> None:
         self.revision = self.followed = revision
         self.first_changes: dict[str, ChangedKey] = {}
+        self.idle_checks = 0
         self._start = start
         self._end = end
         # Keys that exist only in the present, and only in the past.

@@ -51,14 +51,14 @@ def read_at(query: ReadAt, keys: KeyTable) -> PageAt:
     """Return the first keys of a range at a revision. No other values are copied than those of the page."""
     start, end, revision = query.start, query.end, query.revision or keys.revision
     oldest = keys.history.beginning if keys.history.is_kept else keys.revision
-    if not oldest <= revision <= keys.revision:
+    past = keys.history.past_range(revision, start, end) if revision < keys.revision else None
+    if past is None and revision != keys.revision:
         return PageAt((), 0, oldest, keys.revision, keys.bytes)
     names: Iterable[str]
     if end == f"{start}\0":
         count, names = (1, [start]) if start in keys else (0, [])
     else:
         count, names = keys.order.count(start, end), keys.order.range(start, end, query.reverse)
-    past = keys.history.past_range(revision, start, end) if revision < keys.revision else None
     if past is not None:
         count, names = past.count(count, start, end), past.keys(names, start, end, query.reverse)
     entries: list[Entry] = []
@@ -74,7 +74,7 @@ def read_at(query: ReadAt, keys: KeyTable) -> PageAt:
             record = record[: line_length(record)]
         entries.append(entry_of(name, record, None, lease))
         left -= ENTRY_BYTES + len(name) + len(record)
-    return PageAt(tuple(entries), count, oldest, keys.revision, keys.bytes)
+    return PageAt(tuple(entries), count, min(oldest, revision), keys.revision, keys.bytes)
 
 
 class _Reader:
