@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import time
 from collections.abc import Callable, Iterator
 from functools import partial
 
@@ -20,10 +21,19 @@ def clerk(kv_store: RealStore) -> Iterator[Clerk]:
 
 
 @pytest.fixture(scope="module")
-def two_workers(tmp_path_factory: pytest.TempPathFactory) -> Iterator[DaskProcesses]:
-    """For tests that kill none of them."""
+def shared_workers(tmp_path_factory: pytest.TempPathFactory) -> Iterator[DaskProcesses]:
     with DaskProcesses(tmp_path_factory.mktemp("dask"), 2) as processes:
         yield processes
+
+
+@pytest.fixture
+def two_workers(shared_workers: DaskProcesses, kv_store: RealStore) -> Iterator[DaskProcesses]:
+    """For tests that kill none of them."""
+    yield shared_workers
+    # Tasks of a failed job may still run. Without their store they would block a worker for minutes.
+    with shared_workers.client() as client:
+        while any(client.run(lambda dask_worker: bool(dask_worker.state.executing)).values()):
+            time.sleep(0.05)
 
 
 @pytest.fixture
