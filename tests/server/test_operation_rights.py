@@ -93,7 +93,7 @@ def test_an_operation_tells_and_changes_nothing_without_the_right(clerks: Clerks
         key = f"{{rights}}/{verb}/{is_step}/{old}"
         clerks.admin.put(key, old, timeout=SECONDS)
         refused = send(clerks.reader, verb, key, is_step)
-        assert isinstance(refused, NotAuthorized)
+        assert isinstance(refused, NotAuthorized) and repr(key) in refused.text
         assert clerks.admin.entry(key, timeout=SECONDS).version == 1
         told.append(str(send(clerks.writer, verb, key, is_step)).replace(key, "KEY"))
 

@@ -177,7 +177,7 @@ class Call:
             parts = TRANSACTIONS.decode(self.value).parts() if self.verb == TRANSACT else ()
             keys = [*dict.fromkeys([part.key for part in parts])] or [self.key]
             named = ", ".join([quote(key) for key in keys[:3]]) + (", …" if len(keys) > 3 else "")
-            text += f" ({'one of ' if len(keys) > 1 else ''}{named})"
+            text += f" ({'one of the keys' if len(keys) > 1 else 'the key is'} {named})"
         self.fail(by_name(outcome.error, text))
 
     def give_up(self, why: str) -> None:
