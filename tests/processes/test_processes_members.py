@@ -126,6 +126,7 @@ async def test_servers_at_new_addresses_keep_their_numbers(tmp_path, consensus):
     async with ProcessHarness(tmp_path, controllers=3, consensus=consensus) as harness:
         await harness.join(100)
         writers, running = await start_writers(harness)
+        await harness.wait_for_writes(writers)
         cluster = harness.cluster
         for group, servers, nodes in (
             ("100", cluster.groups[100], (1, 2, 3)),

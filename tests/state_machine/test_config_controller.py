@@ -38,6 +38,7 @@ from twisted_kv.state_machine.controller_commands import (
     OpenAdminSession,
     QueryConfiguration,
     Readdress,
+    RecordRestore,
     SetUser,
 )
 from twisted_kv.state_machine.leader_tasks import InitCluster
@@ -159,6 +160,15 @@ def test_historical_queries() -> None:
         for machine in (cluster.machine, cluster.shadow):
             answers = [machine.query(QueryConfiguration(num)) for num in range(len(seen))]
             assert [answer.configuration for answer in answers] == seen
+
+
+def test_a_restore_is_recorded_for_the_id_of_a_cluster_only() -> None:
+    cluster = Cluster()
+    for wrong in ("", "a" * 65, "two\nlines"):
+        cluster.refused(RecordRestore(wrong), "BadRequest")
+    assert cluster.changed(RecordRestore("a" * 32)).num == 0
+    answers = [cluster.shadow.query(QueryConfiguration(-1, cluster=letter * 32)) for letter in "ab"]
+    assert [answer.is_successor for answer in answers] == [True, False]
 
 
 def test_move() -> None:

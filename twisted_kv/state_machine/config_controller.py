@@ -7,6 +7,7 @@ until a leader has created the cluster.
 
 from __future__ import annotations
 
+import re
 import zlib
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from typing import Any, Final, NamedTuple, TypeVar
@@ -41,7 +42,7 @@ from twisted_kv.state_machine.controller_commands import (
     RemoveUser,
     SetUser,
 )
-from twisted_kv.state_machine.feature_level import LEVEL_SPACE, FeatureLevel, LevelState
+from twisted_kv.state_machine.feature_level import LEVEL_SPACE, LevelState
 from twisted_kv.state_machine.leader_tasks import InitCluster
 from twisted_kv.state_machine.members import RECOVERIES_ROW, RECOVERIES_SPACE, Recoveries, parse_recoveries
 from twisted_kv.state_machine.old_commands import OLD_MARK, controller_rules, raise_old_level, unmarked, with_old_former
@@ -59,6 +60,7 @@ CONFIGURATION_SPACE: Final = "configuration"  # number → Configuration
 SESSION_SPACE: Final = "session"  # see state_machine/sessions
 USERS_SPACE: Final = "users"  # "table" → Users
 ORIGIN_SPACE: Final = "origin"  # id of a cluster whose backup was restored → ""
+CLUSTER_ID_PATTERN: Final = re.compile(r"[!-~]{1,64}")
 AUDIT_SPACE: Final = "audit"  # number → audit record
 
 
@@ -101,7 +103,7 @@ class ControllerMachine:
             case RaiseLevel() as raised if is_old:
                 return Done(raise_old_level(self._levels, raised))
             case RaiseLevel(level=level, version=version):
-                return Done(self._levels.raise_to(FeatureLevel(level, version)))
+                return Done(self._levels.raise_to(level, version))
             case SetMembers() as change:
                 return self._set_members(change)
 
@@ -258,6 +260,8 @@ class ControllerMachine:
         if isinstance(change, SetUser | RemoveUser):
             return self._change_users(change, command.pepper) or Done(self._newest.num)
         if isinstance(change, RecordRestore):
+            if CLUSTER_ID_PATTERN.fullmatch(change.origin) is None:
+                return Refused("BadRequest", "the id of a cluster has 1 to 64 printable ASCII characters")
             self._origins.add(change.origin)
             self._store(ORIGIN_SPACE, change.origin, "")
             return Done(self._newest.num)

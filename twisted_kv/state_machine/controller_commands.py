@@ -77,7 +77,7 @@ class RecordRestore(msgspec.Struct, frozen=True, array_like=True, tag="B"):
     Running clients of that cluster then continue with this one.
     """
 
-    origin: Annotated[str, msgspec.Meta(pattern=r"\A[!-~]{1,64}\Z")]
+    origin: str
 
 
 ConfigurationChange = Join | Leave | Move | Readdress

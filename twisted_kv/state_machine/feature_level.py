@@ -29,22 +29,18 @@ LEVEL_ROW: Final = "current"
 
 
 class FeatureLevel(msgspec.Struct, frozen=True, omit_defaults=True):
-    """The feature level of a group, stored as JSON.
-
-    Attributes:
-        version: version of the leader that raised the level.
-    """
+    """The feature level of a group, stored as JSON."""
 
     level: int = 0
-    version: str = ""
 
-    def check(self) -> None:
-        """Raise StartRefused if this version does not understand the level."""
-        if self.level > FEATURE_LEVEL:
-            raise StartRefused(
-                f"this directory has feature level {self.level}, by twisted-kv {self.version}; version {__version__} "
-                f"understands levels up to {FEATURE_LEVEL}: start a newer version"
-            )
+
+def check_level(level: int, source: str = "") -> None:
+    """Raise StartRefused if this version does not understand the level. ``source`` says who raised it, if known."""
+    if level > FEATURE_LEVEL:
+        raise StartRefused(
+            f"this directory has feature level {level}{source}; version {__version__} understands levels up to "
+            f"{FEATURE_LEVEL}: start a newer version"
+        )
 
 
 class LevelState:
@@ -75,16 +71,16 @@ class LevelState:
             self.set_old_fact(name, 0)
         self._set(FeatureLevel())
 
-    def raise_to(self, level: FeatureLevel) -> bool:
-        """Store a level; return False if it was reached before.
+    def raise_to(self, level: int, version: str) -> bool:
+        """Store a level that a leader of this version has raised; return False if it was reached before.
 
         Raises:
-            StartRefused: this version does not understand it.
+            StartRefused: the running version does not understand it.
         """
-        level.check()
-        if level.level <= self.level:
+        check_level(level, f", by twisted-kv {version}")
+        if level <= self.level:
             return False
-        self._set(level)
+        self._set(FeatureLevel(level))
         return True
 
     def set_old_fact(self, name: str, number: int) -> None:
@@ -110,7 +106,7 @@ class LevelState:
         """
         if name == LEVEL_ROW:
             self._current, self.has_begun = msgspec.json.decode(value, type=FeatureLevel), True
-            self._current.check()
+            check_level(self.level)
         else:
             self.old_facts[name] = int(value)
 

@@ -39,7 +39,6 @@ from twisted_kv.state_machine.commands import (
 )
 from twisted_kv.state_machine.configuration import Configuration, GroupEntry, ShardOwner
 from twisted_kv.state_machine.content_hash import ContentHashes
-from twisted_kv.state_machine.feature_level import FeatureLevel
 from twisted_kv.state_machine.group_state import AppliedConfiguration, Controllers, GroupState
 from twisted_kv.state_machine.history import History
 from twisted_kv.state_machine.key_table import KEY_SPACE
@@ -390,4 +389,4 @@ class GroupMachine:
         return command
 
     def _raise_level(self, command: RaiseLevel) -> Done:
-        return Done(self._group_state.levels.raise_to(FeatureLevel(command.level, command.version)))
+        return Done(self._group_state.levels.raise_to(command.level, command.version))
