@@ -17,6 +17,7 @@ from process_harness import (
 )
 from twisted.internet.defer import ensureDeferred
 
+from twisted_kv.cli.local_cluster import free_ports
 from twisted_kv.client.leader_pool import LeaderPool
 from twisted_kv.client.member_admin import MemberAdmin
 from twisted_kv.transport.network import PBNetwork
@@ -151,12 +152,15 @@ async def test_servers_at_new_addresses_keep_their_numbers(tmp_path, consensus):
 
 @process_test
 async def test_a_server_that_leads_a_group_of_its_own_replaces_nobody(tmp_path):
-    """It was started with --peer in place of --join, and answers as the leader of a group with the same gid."""
+    """It was started with --peer in place of --join, and answers as the leader of a group with the same gid.
+
+    It could found that group because it reaches no controller, which would have told it that the gid is claimed.
+    """
     async with ProcessHarness(tmp_path) as harness:
         await harness.join(100)
         wrong = joining_server(harness, "raft", 100, 4)
-        options = [option for option in wrong.arguments if option != "--join"]
-        wrong.arguments = [*options, "--peer", f"4={wrong.endpoint}"]
+        options, [unused] = wrong.arguments[: wrong.arguments.index("--join")], free_ports(1)
+        wrong.arguments = [*options, "--peer", f"4={wrong.endpoint}", "--controller", f"tcp:127.0.0.1:{unused}"]
         harness.cluster.groups[100].append(wrong)
         harness.cluster.spawn(wrong)
 
