@@ -2,6 +2,7 @@
 
 import re
 import shutil
+import signal
 
 import pytest
 from process_harness import (
@@ -112,7 +113,10 @@ async def test_a_server_of_another_group_at_the_address_of_a_dead_member(tmp_pat
 
 @process_test
 async def test_a_member_that_has_founded_a_group_of_its_own(tmp_path):
-    """It has lost its disk, and lists only itself. Clients that asked it first never went on to the others."""
+    """It has lost its disk, and lists only itself. Clients that asked it first never went on to the others.
+
+    It can found that group because the controller, which would say that the gid is claimed, is paused meanwhile.
+    """
     async with ProcessHarness(tmp_path) as harness:
         await harness.join(100)
         first, *others = servers = harness.cluster.groups[100]
@@ -121,7 +125,11 @@ async def test_a_member_that_has_founded_a_group_of_its_own(tmp_path):
         options = ("--gid", "100", "--node", "1", "--peer", f"1={first.endpoint}")
         controllers = [word for at in harness.cluster.controller_endpoints for word in ("--controller", at)]
         servers[0] = alone = server_at(harness, first, "alone", "kv-group", *options, *controllers)
+        [controller] = harness.cluster.controllers
+        controller.kill(signal.SIGSTOP)
         harness.cluster.spawn(alone)
+        await harness.leader()
+        controller.kill(signal.SIGCONT)
 
         async def has_a_configuration():
             return (await harness.status(alone)).get("other_group_joined")

@@ -1,6 +1,7 @@
 """Each server of a cluster is lost and replaced, one after the other, under load."""
 
 import shutil
+import signal
 from random import Random
 
 import pytest
@@ -17,7 +18,6 @@ from process_harness import (
 )
 from twisted.internet.defer import ensureDeferred
 
-from twisted_kv.cli.local_cluster import free_ports
 from twisted_kv.client.leader_pool import LeaderPool
 from twisted_kv.client.member_admin import MemberAdmin
 from twisted_kv.transport.network import PBNetwork
@@ -154,13 +154,16 @@ async def test_servers_at_new_addresses_keep_their_numbers(tmp_path, consensus):
 async def test_a_server_that_leads_a_group_of_its_own_replaces_nobody(tmp_path):
     """It was started with --peer in place of --join, and answers as the leader of a group with the same gid.
 
-    It could found that group because it reaches no controller, which would have told it that the gid is claimed.
+    It can found that group because the controller, which would say that the gid is claimed, is paused meanwhile.
     """
     async with ProcessHarness(tmp_path) as harness:
         await harness.join(100)
+        await harness.clerk.put("key", "value", timeout=TIMEOUT_SECONDS)
+        [controller] = harness.cluster.controllers
+        controller.kill(signal.SIGSTOP)
         wrong = joining_server(harness, "raft", 100, 4)
-        options, [unused] = wrong.arguments[: wrong.arguments.index("--join")], free_ports(1)
-        wrong.arguments = [*options, "--peer", f"4={wrong.endpoint}", "--controller", f"tcp:127.0.0.1:{unused}"]
+        options = [option for option in wrong.arguments if option != "--join"]
+        wrong.arguments = [*options, "--peer", f"4={wrong.endpoint}"]
         harness.cluster.groups[100].append(wrong)
         harness.cluster.spawn(wrong)
 
@@ -168,6 +171,7 @@ async def test_a_server_that_leads_a_group_of_its_own_replaces_nobody(tmp_path):
             return (await harness.status(wrong))["role"] == "leader"
 
         await harness.wait_until(leads)
+        controller.kill(signal.SIGCONT)
         for _ in range(5):  # the servers are asked in any order
             replace = ("member", "replace", "100", "1", f"4={wrong.endpoint}")
             await run_command(harness, *replace, error="needs an empty directory")

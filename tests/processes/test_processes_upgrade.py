@@ -193,9 +193,11 @@ async def test_a_cluster_of_format_3_is_upgraded_server_by_server(tmp_path, monk
     async with ProcessHarness(tmp_path, controllers=3, gids=(100, 101)) as harness:
         await harness.join(100, 101)
         clerk, groups = harness.clerk, harness.cluster.groups
-        watch = clerk.watch("watched")
+        # The tag confines the watch to one shard: an old leader lets a watch start over for the changes of other keys.
+        watch, in_all_shards = clerk.watch("{watched}"), clerk.watch("other")
         await watch.started
-        shard = shard_of("watched", len((await clerk.configuration()).shards))
+        await in_all_shards.started
+        shard = shard_of("{watched}", len((await clerk.configuration()).shards))
         writers, running = await start_writers(harness)
         monkeypatch.delenv("PYTHONPATH")
 
@@ -212,13 +214,14 @@ async def test_a_cluster_of_format_3_is_upgraded_server_by_server(tmp_path, monk
             await harness.wait_until(caught_up, server)
             for number in range(3):
                 value = f"{step} {number} " * 150_000
-                await clerk.put("watched", value, timeout=TIMEOUT_SECONDS)
+                await clerk.put("{watched}", value, timeout=TIMEOUT_SECONDS)
                 change = await watch.next()
                 assert (change.value, change.resync) == (value, False)
             await run_command(harness, "move", str(shard), str(100 + step % 2))
         for server in harness.all_servers():
             await harness.wait_until(has_level, server)
         watch.close()
+        in_all_shards.close()
         await stop_writers(harness, writers, running)
 
 
