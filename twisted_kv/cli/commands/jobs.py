@@ -105,7 +105,8 @@ def load_job(job: str) -> tuple[Any, Any]:
         line = f", line {error.lineno}" if error.lineno else ""
         raise CommandRefused(f"{error.filename or path}{line}: {type(error).__name__}: {error.msg}") from None
     except (Exception, SystemExit) as error:
-        lines = [frame.lineno for frame in traceback.extract_tb(error.__traceback__) if frame.filename == str(path)]
+        frames = traceback.walk_tb(error.__traceback__)
+        lines = [number for frame, number in frames if frame.f_code.co_filename == str(path)]
         line = f", line {lines[-1]}" if lines else ""
         raise CommandRefused(f"{path}{line}: {type(error).__name__}: {error}") from None
     for name, arguments in (("map", "key, value"), ("reduce", "key, values")):
