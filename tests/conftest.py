@@ -60,7 +60,11 @@ def pytest_addoption(parser: pytest.Parser) -> None:
 
 
 def pytest_configure(config: pytest.Config) -> None:
+    from twisted_kv._version import is_compiled
+
     config.pluginmanager.register(tiers.Tiers(config))
+    if is_compiled():  # the code that mypyc generates for `await` uses this signature
+        config.addinivalue_line("filterwarnings", r"ignore:the \(type, exc, tb\) signature of throw:DeprecationWarning")
 
 
 @pytest.hookimpl(tryfirst=True)

@@ -1,4 +1,5 @@
 import sqlite3
+from contextlib import closing
 
 import pytest
 
@@ -6,16 +7,25 @@ from twisted_kv.errors import StartRefused
 from twisted_kv.storage.schema import DATA, LOG, Kind, checksum, empty_file, migrate
 
 
-def open_image(content):
-    connection = sqlite3.connect(":memory:", isolation_level=None)
-    image = bytearray(content)
-    image[18:20] = b"\1\1"  # a database in memory cannot be in WAL mode
-    connection.deserialize(bytes(image))
-    return connection
+@pytest.fixture
+def open_image():
+    opened = []
+
+    def open_image(content):
+        connection = sqlite3.connect(":memory:", isolation_level=None)
+        opened.append(connection)
+        image = bytearray(content)
+        image[18:20] = b"\1\1"  # a database in memory cannot be in WAL mode
+        connection.deserialize(bytes(image))
+        return connection
+
+    yield open_image
+    for connection in opened:
+        connection.close()
 
 
 @pytest.mark.parametrize("kind", [LOG, DATA])
-def test_an_empty_file_is_a_database_in_wal_mode(kind):
+def test_an_empty_file_is_a_database_in_wal_mode(kind, open_image):
     assert empty_file(kind)[18:20] == b"\2\2"
     connection = open_image(empty_file(kind))
     assert connection.execute("PRAGMA integrity_check").fetchone() == ("ok",)
@@ -30,21 +40,21 @@ def test_an_empty_file_is_a_database_in_wal_mode(kind):
     migrate(connection, kind, "here")
 
 
-def test_a_file_of_another_kind_is_refused():
+def test_a_file_of_another_kind_is_refused(open_image):
     with pytest.raises(StartRefused, match=r"is no log\.sqlite3"):
         migrate(open_image(empty_file(DATA)), LOG, "here")
-    with pytest.raises(StartRefused, match=r"is no data\.sqlite3"):
-        migrate(sqlite3.connect(":memory:"), DATA, "here")
+    with closing(sqlite3.connect(":memory:")) as empty, pytest.raises(StartRefused, match=r"is no data\.sqlite3"):
+        migrate(empty, DATA, "here")
 
 
-def test_a_newer_format_is_refused():
+def test_a_newer_format_is_refused(open_image):
     connection = open_image(empty_file(LOG))
     connection.execute(f"PRAGMA user_version = {LOG.format + 1}")
     with pytest.raises(StartRefused, match="newer twisted-kv"):
         migrate(connection, LOG, "here")
 
 
-def test_an_older_format_is_migrated():
+def test_an_older_format_is_migrated(open_image):
     first = Kind("x.sqlite3", 77, ("CREATE TABLE t (n INTEGER) STRICT; INSERT INTO t VALUES (1);",))
     second = Kind("x.sqlite3", 77, (*first.steps, "ALTER TABLE t ADD COLUMN m INTEGER; UPDATE t SET m = n + 1;"))
     connection = open_image(empty_file(first))
@@ -54,7 +64,7 @@ def test_an_older_format_is_migrated():
     migrate(connection, second, "here")
 
 
-def test_a_failed_migration_is_rolled_back():
+def test_a_failed_migration_is_rolled_back(open_image):
     first = Kind("x.sqlite3", 78, ("CREATE TABLE t (n INTEGER) STRICT;",))
     broken = Kind("x.sqlite3", 78, (*first.steps, "CREATE TABLE u (n INTEGER); INSERT INTO nowhere VALUES (1);"))
     connection = open_image(empty_file(first))
@@ -73,7 +83,7 @@ def views_of(connection):
 
 
 @pytest.mark.parametrize("kind", [LOG, DATA])
-def test_missing_views_are_created_without_a_new_format(kind):
+def test_missing_views_are_created_without_a_new_format(kind, open_image):
     """An earlier release must still be able to open it."""
     before = kind._replace(views={})
     connection = open_image(empty_file(before._replace(application_id=kind.application_id + 100)))
@@ -91,7 +101,7 @@ def test_missing_views_are_created_without_a_new_format(kind):
     assert connection.total_changes == changes
 
 
-def test_views_that_do_not_fit_on_a_full_disk_are_ignored():
+def test_views_that_do_not_fit_on_a_full_disk_are_ignored(open_image):
     connection = open_image(empty_file(LOG))
     (pages,) = connection.execute("PRAGMA page_count").fetchone()
     connection.execute(f"PRAGMA max_page_count = {pages}")

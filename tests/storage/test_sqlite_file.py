@@ -216,6 +216,7 @@ def test_invalid_text_is_damage_and_not_quoted():
     connection = sqlite3.connect(":memory:")
     with pytest.raises(Damaged, match="not UTF-8") as caught, reading("here"):
         connection.execute("SELECT CAST(x'53454352ff' AS TEXT)").fetchone()
+    connection.close()
     assert "SECR" not in str(caught.value)
 
 

@@ -14,6 +14,7 @@ def full_error() -> sqlite3.Error:
     connection.execute("CREATE TABLE t (b)")
     with pytest.raises(sqlite3.OperationalError) as caught:
         connection.execute("INSERT INTO t VALUES (?)", (bytes(100_000),))
+    connection.close()
     return caught.value
 
 
