@@ -9,7 +9,8 @@ from __future__ import annotations
 import sys
 import tempfile
 import time
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Iterator, Sequence
+from contextlib import closing, contextmanager
 from itertools import count
 from pathlib import Path
 from random import Random
@@ -91,11 +92,19 @@ def agreement() -> Callable[[], None]:
     return step
 
 
-def save(directory: str) -> Callable[[], None]:
-    """Return a step: save one log entry, without an fsync."""
-    path = Path(directory, LOG.file)
-    path.write_bytes(empty_file(LOG))
-    store, indexes = LogStore(str(path), "OFF"), count(1)
+@contextmanager
+def temporary_log() -> Iterator[LogStore]:
+    """Provide an empty log that does not call fsync."""
+    with tempfile.TemporaryDirectory(prefix="twisted-kv-benchmark-") as directory:
+        path = Path(directory, LOG.file)
+        path.write_bytes(empty_file(LOG))
+        with closing(LogStore(str(path), "OFF")) as store:
+            yield store
+
+
+def save(store: LogStore) -> Callable[[], None]:
+    """Return a step: save one log entry."""
+    indexes = count(1)
 
     def step() -> None:
         store.save(Ready(entries=(Entry(next(indexes), 1, (COMMAND,)),)))
@@ -119,11 +128,11 @@ def microseconds(step: Callable[[], None], others: bytearray, times: int) -> flo
 @click.option("--times", default=300, type=click.IntRange(1), help="Repetitions of each step.")
 def command(mib: Sequence[int], times: int) -> None:
     """Measure the steps of one put with warm caches, and with cold ones."""
-    with tempfile.TemporaryDirectory(prefix="twisted-kv-benchmark-") as directory:
+    with temporary_log() as store:
         steps = {
             "encode and decode a request": request(),
             "commit with three Raft cores": agreement(),
-            "save a log entry without fsync": save(directory),
+            "save a log entry without fsync": save(store),
         }
         lines = []
         for name, step in steps.items():
