@@ -181,7 +181,7 @@ class InvariantChecker:
 
     def on_log_reset(self, name: str, index: int) -> None:
         """Record that the log was reset after a snapshot was installed."""
-        durable = self._durable[name]
+        durable = self._durable.setdefault(name, DurableState())
         durable.boundary = max(durable.boundary, index)
         if self.kind_of(name).chained:
             durable.last, durable.saved = index, set()

@@ -55,8 +55,11 @@ class StorageChecker:
         """Record that the copy has replaced the directory."""
         self._logs[name] = deepcopy(self._copied.get(name, _ExpectedLog()))
 
-    def on_restored(self, name: str, restored: Restored, position: Position) -> None:
-        """Check the log of a member that starts. ``position``: where its rows end."""
+    def on_restored(self, name: str, restored: Restored, position: Position) -> bool:
+        """Check the log of a member that starts. ``position``: where its rows end.
+
+        Returns whether the log was reset with good reason: the member had stopped while it installed a snapshot.
+        """
         entries = {entry.index: entry.term for entry in restored.entries}
         boundary = restored.boundary
         content = _ExpectedLog(boundary, entries, self._chosen_up_to(name, restored.hard_state))
@@ -71,6 +74,7 @@ class StorageChecker:
             saved = _log_text(known.boundary, known.entries)
             self._report(AS_WRITTEN, f"{name} had saved {saved}, and restarted with {_log_text(boundary, entries)}")
         self._logs[name] = content
+        return is_reset
 
     def on_saved(self, name: str, ready: Ready) -> None:
         """Record a save."""
