@@ -218,6 +218,12 @@ async def test_nothing_is_recovered_while_its_majority_answers(tmp_path):
     """Such a directory would take the place of the others when it starts first, after a power failure."""
     async with ProcessHarness(tmp_path, controllers=3) as harness:
         await harness.join(100)
+
+        async def is_member(server):
+            return (await harness.status(server)).get("applied")
+
+        for server in harness.all_servers():
+            await harness.wait_until(is_member, server)
         for *others, stopped in (harness.cluster.groups[100], harness.cluster.controllers):
             await harness.kill(stopped)
             recover = ("recover", str(tmp_path / stopped.name), "--yes")
