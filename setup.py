@@ -17,23 +17,25 @@ IS_REQUIRED = os.environ.get("TWISTED_KV_COMPILED") == "required"
 IS_REQUESTED = IS_REQUIRED or os.environ.get("TWISTED_KV_COMPILED") == "1"
 COMPILED = {
     "twisted_kv": "codec deadlines fast_deferred",
+    "twisted_kv/client": "clerk",
+    "twisted_kv/client/batching": (
+        "batcher group_client load_shedding pending_calls read_batcher sessions write_batcher"
+    ),
+    "twisted_kv/client/routing": "failed_attempts leader_client server_search",
     "twisted_kv/consensus": "core leadership progress quorum read_index roles state",
-    "twisted_kv/consensus/raft": "dispatch election log node progress replication roles snapshots state transfer",
     "twisted_kv/consensus/paxos": (
         "acceptor ballots dispatch election learner node progress promise proposer roles slots state"
     ),
-    "twisted_kv/state_machine": (
-        "change_log client_requests content_hash key_order key_shards key_table operations parted_dict range_reads "
-        "records session_eviction sessions shard shard_group shard_moves shard_table transaction_checks "
-        "transaction_execution"
-    ),
-    "twisted_kv/transport": "banana broker connection dispatcher early_write fast_codec jelly",
-    "twisted_kv/replica": "group_handlers handlers load_shedding log_writer peer_messages pending ready_loop stats",
-    "twisted_kv/client": (
-        "batcher clerk failed_attempts group_client leader_client load_shedding pending_calls read_batcher "
-        "server_search sessions write_batcher"
-    ),
+    "twisted_kv/consensus/raft": "dispatch election log node progress replication roles snapshots state transfer",
     "twisted_kv/redis": "commands connection dispatch replies requests shard_queue shard_reads store view",
+    "twisted_kv/replica": "stats",
+    "twisted_kv/replica/handlers": "base group_handlers load_shedding",
+    "twisted_kv/replica/log": "log_writer peer_messages pending ready_loop",
+    "twisted_kv/state_machine": "key_shards operations parted_dict session_eviction sessions",
+    "twisted_kv/state_machine/group": "client_requests range_reads shard_group shard_moves",
+    "twisted_kv/state_machine/keys": "key_order key_table records transaction_checks transaction_execution",
+    "twisted_kv/state_machine/shards": "change_log content_hash shard shard_table",
+    "twisted_kv/transport": "banana broker connection dispatcher early_write fast_codec jelly",
 }
 """Folder → modules. Others define message types, whose annotations msgspec reads, or are used rarely."""
 TYPE_CHECKER = ["--follow-imports=silent", "--ignore-missing-imports", "--no-warn-unused-ignores"]

@@ -18,9 +18,9 @@ import click
 # Instead of this directory, so that the package is that of this checkout.
 sys.path[0] = str(Path(__file__).resolve().parent.parent)
 
-from twisted_kv.state_machine.content_hash import HashJob  # noqa: E402
-from twisted_kv.state_machine.shard import Shard  # noqa: E402
-from twisted_kv.state_machine.shard_export import ShardExport  # noqa: E402
+from twisted_kv.state_machine.shards.content_hash import HashJob  # noqa: E402
+from twisted_kv.state_machine.shards.shard import Shard  # noqa: E402
+from twisted_kv.state_machine.shards.shard_export import ShardExport  # noqa: E402
 
 T = TypeVar("T")
 PUTS = 100

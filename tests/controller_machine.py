@@ -4,8 +4,8 @@ from __future__ import annotations
 
 from typing import Any
 
-from twisted_kv.state_machine.config_controller import ControllerMachine
 from twisted_kv.state_machine.configuration import Configuration
+from twisted_kv.state_machine.controller.config_controller import ControllerMachine
 from twisted_kv.state_machine.controller_commands import (
     CONTROLLER_COMMANDS,
     AdminCommand,

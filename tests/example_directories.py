@@ -8,12 +8,12 @@ from row_helpers import write_rows
 
 from twisted_kv.consensus.types import Entry, HardState, Ready
 from twisted_kv.state_machine.commands import GROUP_COMMANDS, Configure, Open, Operation, Write
-from twisted_kv.state_machine.config_changes import apply_change
-from twisted_kv.state_machine.config_controller import ControllerMachine
 from twisted_kv.state_machine.configuration import Configuration, GroupEntry, empty_configuration, next_configuration
+from twisted_kv.state_machine.controller.config_changes import apply_change
+from twisted_kv.state_machine.controller.config_controller import ControllerMachine
 from twisted_kv.state_machine.controller_commands import CONTROLLER_COMMANDS, CreateCluster, Join
+from twisted_kv.state_machine.group.shard_group import GroupMachine
 from twisted_kv.state_machine.members import Membership, formed_members
-from twisted_kv.state_machine.shard_group import GroupMachine
 from twisted_kv.storage.directory import ReplicaDirectory, open_directory
 
 SHARDS = 4

@@ -8,7 +8,7 @@ from typing import Any
 
 from twisted_kv.state_machine.rows import Row, batches_of
 from twisted_kv.state_machine.runs import Run, decode_run, encode_batch
-from twisted_kv.state_machine.shard import KEY_SPACE
+from twisted_kv.state_machine.shards.shard import KEY_SPACE
 
 
 def write_rows(checkpoint: Any, rows: Iterable[Row]) -> None:

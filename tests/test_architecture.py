@@ -38,12 +38,10 @@ LAYERS = {
     "simulation": TOP,
     "credentials": TOP,
     "client_environment": TOP,
-    "deferred": TOP,
     "testing": TOP,
     "real_store": TOP,
     "pytest_plugin": TOP,
     "adapters": TOP,
-    "shared_names": TOP,
     "asyncio": TOP,
     "blocking": TOP,
     "mapreduce": TOP,
@@ -72,21 +70,16 @@ WITHIN_A_LAYER = {
     ("redis", "web"),
     ("cli", ""),
     ("", "credentials"),
-    ("", "deferred"),
-    ("deferred", "credentials"),
+    ("", "adapters"),
     ("client_environment", "credentials"),
-    *[(user, "client_environment") for user in ("deferred", "adapters", "cli", "pytest_plugin")],
+    *[(user, "client_environment") for user in ("adapters", "cli", "pytest_plugin")],
     ("cli", "credentials"),
     ("server", "credentials"),
     # The asyncio and blocking clients wrap the public Clerks; their modules only re-export them.
     ("adapters", ""),
     ("adapters", "credentials"),
-    ("adapters", "deferred"),
     ("asyncio", "adapters"),
     ("blocking", "adapters"),
-    ("asyncio", "shared_names"),
-    ("blocking", "shared_names"),
-    ("shared_names", "credentials"),
     # Jobs are programs with a blocking Clerk.
     ("mapreduce", "blocking"),
     ("mapreduce", "credentials"),
@@ -100,6 +93,7 @@ MESSAGES = "twisted_kv.transport.protocol"
 
 FORMER_NAMES = {
     "twisted_kv.admin": "twisted_kv.cli",
+    "twisted_kv.client.watches": "twisted_kv.client.coordination.watches",
     "twisted_kv.machines": "twisted_kv.state_machine",
     "twisted_kv.service": "twisted_kv.server",
     "twisted_kv.transport.wire": MESSAGES,
@@ -109,7 +103,7 @@ FORMER_NAMES = {
 ENTRY_POINTS = (
     "twisted_kv",
     # Imported on first use of a name in ``twisted_kv``.
-    "twisted_kv.deferred",
+    "twisted_kv.adapters.deferred",
     "twisted_kv.cli.__main__",
     "twisted_kv.cli.all_commands",
     "twisted_kv.asyncio",
@@ -302,22 +296,12 @@ def test_secrets_come_from_the_operating_system(module: str) -> None:
 
 
 def test_layers_of_the_simulation() -> None:
-    """Checkers do not import faults, and neither of them the runner. The model checker imports none of the others."""
-    kit = {"cluster", "cluster_state", "replaceable_members", "member_factory", "recorded_client", "address_updates"}
-    kit |= {"authenticated_clients", "stray_servers"}
-    order = ["simulator", "checkers", "nemesis", "core_fuzz", "cluster", "runner"]
-    allowed = {"model_checker": {"model_checker"}} | {part: set(order[: i + 1]) for i, part in enumerate(order)}
-    allowed["core_fuzz"].add("model_checker")
-
-    def part_of(module: str) -> str:
-        name = module.split(".")[2]
-        return name if name in allowed and module.count(".") > 2 else "cluster" if name in kit else "simulator"
-
+    """Checkers do not import faults, and neither of them the runner."""
+    order = ["world", "checkers", "nemesis", "cores", "cluster", "workloads", "runner"]
     for module in (module for module in MODULES if module.startswith("twisted_kv.simulation.")):
-        if module in {f"twisted_kv.simulation.{part}" for part in allowed}:
-            continue
-        imported = {part_of(name) for name in package_imports_of(module) if name.startswith("twisted_kv.simulation.")}
-        assert imported <= allowed[part_of(module)], module
+        for name in package_imports_of(module):
+            if name.startswith("twisted_kv.simulation."):
+                assert order.index(name.split(".")[2]) <= order.index(module.split(".")[2]), f"{module} imports {name}"
 
 
 def test_every_module_is_reachable() -> None:

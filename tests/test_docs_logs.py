@@ -15,7 +15,7 @@ DOCUMENT = (ROOT / "docs" / "logs.md").read_text()
 MEMBER = frozenset({"kind", "gid", "node"})
 """The fields for which ``*member*`` stands in the document."""
 LEVELS = ("debug", "info", "warn", "error", "failure", "critical")
-LOGGERS = re.compile(r"(^|\.)(log|_events|\w*logger|_?complaints|_of_strangers)$")
+LOGGERS = re.compile(r"(^|\.)(_?log|_events|\w*logger|Logger\(.*\))$")
 ELSEWHERE = ("simulation", "cli", "adapters")
 """Packages that are not part of a server."""
 

@@ -41,7 +41,7 @@ def test_importing_installs_no_reactor():
 def test_names_are_imported_on_first_use():
     """Before that, not even Twisted."""
     program = "import sys, twisted_kv; print('twisted' in sys.modules, twisted_kv.Clerk, 'twisted' in sys.modules)"
-    assert run(program) == "False <class 'twisted_kv.deferred.Clerk'> True"
+    assert run(program) == "False <class 'twisted_kv.adapters.deferred.Clerk'> True"
 
 
 def test_submodules_need_no_import_of_their_own():

@@ -1,6 +1,6 @@
 """Classes that are compiled only sometimes can always be inherited from."""
 
-from twisted_kv.replica.handlers import Handlers
+from twisted_kv.replica.handlers.base import Handlers
 from twisted_kv.subclassable import mypyc_attr
 
 

@@ -18,9 +18,9 @@ from twisted.internet.defer import Deferred, fail, succeed
 
 import twisted_kv.asyncio
 from twisted_kv import testing
+from twisted_kv.client.calls.transactions import Put
 from twisted_kv.client.clerk import Clerk
-from twisted_kv.client.coordination_calls import CoordinationCalls
-from twisted_kv.client.transactions import Put
+from twisted_kv.client.coordination.coordination_calls import CoordinationCalls
 from twisted_kv.errors import KVError, Unavailable, WrongType
 from twisted_kv.state_machine.operations import OPERATION_NAMES
 from twisted_kv.testing import Misused, SimulatedCluster, Stuck

@@ -15,15 +15,15 @@ from typing import TYPE_CHECKING, Any, Final
 from twisted_kv._version import __version__, is_compiled
 
 if TYPE_CHECKING:
-    from twisted_kv import shared_names
-    from twisted_kv.client.job_queue import Job, JobQueue
-    from twisted_kv.client.leases import Lease
-    from twisted_kv.client.live_dict import LiveDict
-    from twisted_kv.client.locks import Lock
-    from twisted_kv.client.once import Once
-    from twisted_kv.client.watches import KeyWatch
-    from twisted_kv.deferred import Clerk, ControllerClerk
-    from twisted_kv.shared_names import *  # noqa: F403
+    from twisted_kv.adapters import shared_names
+    from twisted_kv.adapters.deferred import Clerk, ControllerClerk
+    from twisted_kv.adapters.shared_names import *  # noqa: F403
+    from twisted_kv.client.calls.leases import Lease
+    from twisted_kv.client.coordination.job_queue import Job, JobQueue
+    from twisted_kv.client.coordination.live_dict import LiveDict
+    from twisted_kv.client.coordination.locks import Lock
+    from twisted_kv.client.coordination.once import Once
+    from twisted_kv.client.coordination.watches import KeyWatch
 
     __all__ = ["Clerk", "ControllerClerk", "Job", "JobQueue", "KeyWatch", "Lease", "LiveDict", "Lock", "Once"]
     __all__ += ["__version__"]
@@ -34,24 +34,24 @@ if sys.version_info >= (3, 12) and is_compiled():
     warnings.filterwarnings("ignore", r"the \(type, exc, tb\) signature of throw", DeprecationWarning, "twisted")
 
 _MODULES: Final = {
-    "Clerk": "deferred",
-    "ControllerClerk": "deferred",
-    "Job": "client.job_queue",
-    "JobQueue": "client.job_queue",
-    "KeyWatch": "client.watches",
-    "Lease": "client.leases",
-    "LiveDict": "client.live_dict",
-    "Lock": "client.locks",
-    "Once": "client.once",
+    "Clerk": "adapters.deferred",
+    "ControllerClerk": "adapters.deferred",
+    "Job": "client.coordination.job_queue",
+    "JobQueue": "client.coordination.job_queue",
+    "KeyWatch": "client.coordination.watches",
+    "Lease": "client.calls.leases",
+    "LiveDict": "client.coordination.live_dict",
+    "Lock": "client.coordination.locks",
+    "Once": "client.coordination.once",
 }
-"""Public name → its module. The others are in ``shared_names``."""
+"""Public name → its module. The others are in ``adapters.shared_names``."""
 
 
 def __getattr__(name: str) -> Any:
     """Import a public name or a submodule when it is first used, so that commands and servers import only their own."""
     if name not in _MODULES and name != "__all__" and find_spec(f"{__name__}.{name}"):
         return import_module(f"{__name__}.{name}")
-    module = import_module(f"{__name__}.{_MODULES.get(name, 'shared_names')}")
+    module = import_module(f"{__name__}.{_MODULES.get(name, 'adapters.shared_names')}")
     if name == "__all__":
         found = [*_MODULES, "__version__", *module.__all__]
     elif name in _MODULES or name in module.__all__:

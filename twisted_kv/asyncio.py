@@ -19,11 +19,11 @@ if __name__ == "asyncio":
     del sys.modules["asyncio"]
     import_module("asyncio")
 else:
-    from twisted_kv import shared_names
+    from twisted_kv.adapters import shared_names
     from twisted_kv.adapters.asyncio_client import Clerk, ControllerClerk
     from twisted_kv.adapters.asyncio_collections import Job, JobQueue, LiveDict
     from twisted_kv.adapters.asyncio_coordination import Lease, Lock, Once, Watch
-    from twisted_kv.shared_names import *  # noqa: F403
+    from twisted_kv.adapters.shared_names import *  # noqa: F403
 
     __all__ = ["Clerk", "ControllerClerk", "Job", "JobQueue", "Lease", "LiveDict", "Lock", "Once", "Watch"]
     __all__ += shared_names.__all__

@@ -40,11 +40,11 @@ from twisted.python.failure import Failure
 from twisted_kv.client import controller_clerk
 from twisted_kv.constants import SHARDS_DEFAULT, SHARDS_MAX
 from twisted_kv.real_store import RealStore, memory_directory
-from twisted_kv.simulation.cluster import CONTROLLERS, Cluster, ClusterOptions
-from twisted_kv.simulation.links import RELIABLE
-from twisted_kv.simulation.member_factory import CORE_KINDS
-from twisted_kv.simulation.recorded_client import Misused, NotLinearizable, RecordedHistory, SimulatedClerk
-from twisted_kv.simulation.world import Host, World
+from twisted_kv.simulation.cluster.cluster import CONTROLLERS, Cluster, ClusterOptions
+from twisted_kv.simulation.cluster.member_factory import CORE_KINDS
+from twisted_kv.simulation.cluster.recorded_client import Misused, NotLinearizable, RecordedHistory, SimulatedClerk
+from twisted_kv.simulation.world.links import RELIABLE
+from twisted_kv.simulation.world.world import Host, World
 
 __all__ = [
     "Misused",

@@ -13,7 +13,7 @@ from twisted_kv.adapters import asyncio_reactor
 from twisted_kv.adapters.asyncio_client import AsyncioClient, as_coroutine
 from twisted_kv.asyncio import Clerk, ControllerClerk
 from twisted_kv.errors import Closed, KeyTooLong, Unavailable, WrongType
-from twisted_kv.state_machine.leases import LeaseChange
+from twisted_kv.state_machine.keys.leases import LeaseChange
 from twisted_kv.transport.protocol import KV_WRITE
 
 

@@ -13,9 +13,9 @@ from typing import Final
 
 from chaos_servers import Fleet, ProcessRun, Server
 
+from twisted_kv.simulation.checkers.history import History
 from twisted_kv.simulation.checkers.invariants import check_exactly_once
-from twisted_kv.simulation.history import History
-from twisted_kv.simulation.linearizability import Verdict, findings
+from twisted_kv.simulation.checkers.linearizability import Verdict, findings
 
 EXCERPT_CHARACTERS: Final = 2000
 _ROLE_CHANGE: Final = re.compile(r"Standing: (\w+) in term (\d+), leader (-?\d+)\n")

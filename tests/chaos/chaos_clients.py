@@ -16,8 +16,8 @@ from twisted.internet.defer import DeferredList
 from twisted.logger import Logger
 
 from twisted_kv import Clerk, ControllerClerk
-from twisted_kv.simulation.history import Call, History, Verb
-from twisted_kv.simulation.runner.workload import (
+from twisted_kv.simulation.checkers.history import Call, History, Verb
+from twisted_kv.simulation.workloads.workload import (
     CALLS_PER_KEY_MAX,
     FULL_MIX,
     LAB_MIX,
@@ -26,7 +26,7 @@ from twisted_kv.simulation.runner.workload import (
     RandomClient,
     SingleWriterClient,
 )
-from twisted_kv.simulation.world import one_of
+from twisted_kv.simulation.world.world import one_of
 
 SINGLE_WRITERS: Final = 2
 RANDOM_CLIENTS: Final = 4

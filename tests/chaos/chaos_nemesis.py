@@ -17,7 +17,7 @@ from chaos_proxy import BLACK_HOLE, CUT, FROZEN, LinkConditions
 from chaos_servers import CLIENTS, Fleet, Server
 from chaos_status import StatusPoller
 
-from twisted_kv.simulation.world import between, one_of, shuffled, weighted
+from twisted_kv.simulation.world.world import between, one_of, shuffled, weighted
 
 INTERVAL_SECONDS: Final = (0.5, 3.5)
 DURATION_SECONDS: Final = (0.3, 8.0)

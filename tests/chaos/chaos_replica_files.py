@@ -11,9 +11,9 @@ from typing import Any, Final
 
 from twisted_kv.codec import Codec
 from twisted_kv.consensus.types import Entry
-from twisted_kv.state_machine.config_controller import ControllerMachine
+from twisted_kv.state_machine.controller.config_controller import ControllerMachine
+from twisted_kv.state_machine.group.shard_group import GroupMachine
 from twisted_kv.state_machine.rows import batches_of
-from twisted_kv.state_machine.shard_group import GroupMachine
 from twisted_kv.storage.data_store import Snapshot
 from twisted_kv.storage.schema import DATA, LOG
 from twisted_kv.storage.sqlite_file import open_reader

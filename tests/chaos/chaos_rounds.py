@@ -27,7 +27,7 @@ from twisted.internet.threads import deferToThread
 from twisted.logger import globalLogPublisher
 
 from twisted_kv import KVError
-from twisted_kv.simulation.history import History
+from twisted_kv.simulation.checkers.history import History
 
 RECOVERY_SECONDS_MAX: Final = 240.0
 """Limit for the recovery after the last fault; only a cluster that is stuck takes so long, even on a slow machine."""

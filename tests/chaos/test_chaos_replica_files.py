@@ -5,7 +5,7 @@ from chaos_replica_files import digest_at
 from row_helpers import write_rows
 
 from twisted_kv.consensus.types import Entry, Ready
-from twisted_kv.state_machine.config_controller import ControllerMachine
+from twisted_kv.state_machine.controller.config_controller import ControllerMachine
 from twisted_kv.state_machine.controller_commands import CONTROLLER_COMMANDS, CreateCluster, OpenAdminSession
 from twisted_kv.state_machine.rows import Row
 from twisted_kv.storage.directory import open_directory

@@ -28,7 +28,7 @@ from twisted_kv.cli.backup_directory import (
 )
 from twisted_kv.cli.command_runner import CommandRefused
 from twisted_kv.cli.import_formats import parse_line
-from twisted_kv.state_machine.key_value_hash import format_hash
+from twisted_kv.state_machine.keys.key_value_hash import format_hash
 
 CONFIGURATION = {"num": 1, "shards": [100] * 2, "groups": {"100": ["tcp:h:1"]}}
 DATA: dict[str, str | bytes] = {"a": "ä\n", "b": b"\xff\x00", "c": ""}

@@ -7,8 +7,8 @@ from hypothesis import strategies as st
 
 from twisted_kv.cli.backup_sources import FoundCopy, is_complete, parse_copy, select_copies
 from twisted_kv.state_machine.configuration import ShardOwner
-from twisted_kv.state_machine.migration import STATES, Absent, Handing, Leaving, Parked, Pulling, Serving
-from twisted_kv.state_machine.shard_table import HeldShard
+from twisted_kv.state_machine.shards.migration import STATES, Absent, Handing, Leaving, Parked, Pulling, Serving
+from twisted_kv.state_machine.shards.shard_table import HeldShard
 
 ONE, TWO, THREE = ShardOwner(1, 1, 1), ShardOwner(2, 1, 2), ShardOwner(3, 3, 3)
 

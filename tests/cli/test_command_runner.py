@@ -22,7 +22,7 @@ from twisted_kv.cli.command_runner import (
     report_result,
     wait_for_all,
 )
-from twisted_kv.client.failed_attempts import outcome_unknown
+from twisted_kv.client.routing.failed_attempts import outcome_unknown
 from twisted_kv.errors import (
     BadRequest,
     KeyTooLong,

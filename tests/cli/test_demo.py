@@ -19,7 +19,7 @@ from twisted_kv.cli.render import ProgressCallback
 from twisted_kv.errors import OutcomeUnknown, Unavailable
 from twisted_kv.interfaces import NotSent
 from twisted_kv.state_machine.configuration import Configuration, GroupEntry
-from twisted_kv.state_machine.rebalance import rebalance
+from twisted_kv.state_machine.controller.rebalance import rebalance
 
 SHARDS = 16
 WRITE_SECONDS = 0.01

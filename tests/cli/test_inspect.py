@@ -25,8 +25,8 @@ from twisted_kv.cli.inspect import decode_command, find_replicas, inspect_replic
 from twisted_kv.consensus.types import Entry, HardState, Ready
 from twisted_kv.state_machine.commands import GROUP_COMMANDS, Operation, Write
 from twisted_kv.state_machine.controller_commands import CONTROLLER_COMMANDS, OpenAdminSession
+from twisted_kv.state_machine.group.old_commands import OLD_MARK, OldCursor, OldInstall
 from twisted_kv.state_machine.move_commands import Install
-from twisted_kv.state_machine.old_commands import OLD_MARK, OldCursor, OldInstall
 from twisted_kv.state_machine.rows import BEGINNING, Batch, Row
 from twisted_kv.state_machine.runs import encode_batch
 from twisted_kv.state_machine.transactions import TRANSACTIONS, Step, Transaction

@@ -27,7 +27,7 @@ from twisted_kv.cli.restore import RestoreCounts, following_revision, raise_revi
 from twisted_kv.errors import Unavailable
 from twisted_kv.state_machine.commands import Scanned
 from twisted_kv.state_machine.configuration import GroupEntry, empty_configuration, next_configuration, shard_of
-from twisted_kv.state_machine.key_value_hash import MASK, format_hash, hash_item
+from twisted_kv.state_machine.keys.key_value_hash import MASK, format_hash, hash_item
 from twisted_kv.testing import SimulatedCluster
 
 CONFIGURATION = next_configuration(empty_configuration(2), [GroupEntry(1, 1, ("e",))], (1, 1))

@@ -14,10 +14,10 @@ from twisted_kv.cli import render, simulate
 from twisted_kv.cli.all_commands import cli
 from twisted_kv.cli.command_runner import Status
 from twisted_kv.simulation.checkers.checkers import EQUAL_DIGESTS, Violation
-from twisted_kv.simulation.rare_events import PAXOS_EVENTS, RARE_EVENTS, VERY_RARE
 from twisted_kv.simulation.runner import campaign, many_runs
 from twisted_kv.simulation.runner.reports import Report
 from twisted_kv.simulation.runner.summary import Tally
+from twisted_kv.simulation.world.rare_events import PAXOS_EVENTS, RARE_EVENTS, VERY_RARE
 
 BAD = (Violation(EQUAL_DIGESTS, "x differs"),)
 

@@ -4,7 +4,7 @@ from collections.abc import Callable
 
 import pytest
 
-from twisted_kv.state_machine import history
+from twisted_kv.state_machine.keys import history
 
 
 @pytest.fixture

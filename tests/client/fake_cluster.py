@@ -15,8 +15,8 @@ from twisted.internet.task import Clock
 from twisted.python.failure import Failure
 
 from twisted_kv.client.clerk import Clerk
-from twisted_kv.client.cluster_vote import NO_CLUSTER
 from twisted_kv.client.controller_clerk import ControllerClerk
+from twisted_kv.client.routing.cluster_vote import NO_CLUSTER
 from twisted_kv.constants import VALUE_BYTES_DEFAULT
 from twisted_kv.interfaces import LostAnswer, NotSent
 from twisted_kv.simulation.checkers.independent_rules import execute
@@ -320,7 +320,7 @@ class FakeNetwork:
         return sum(each == verb for _, each in self.calls)
 
     def _vote(self, endpoint: str, body: bytes) -> Deferred[bytes]:
-        """Answer a client that looks for its cluster (client/cluster_vote); has no faults, and is not counted."""
+        """Answer a client that looks for its cluster (routing/cluster_vote); has no faults, and is not counted."""
         if endpoint in self.cut or endpoint not in (*CONTROLLERS, *self.cluster.new_controllers):
             return fail(NotSent("cut"))
         return succeed(self.cluster.serve(endpoint, CTL_QUERY, body))

@@ -6,11 +6,11 @@ import fake_cluster as fake
 import pytest
 from fake_cluster import FakeCluster
 
-from twisted_kv.client.batcher import BATCH_BYTES, BATCH_CALLS_MAX, BATCHES_IN_FLIGHT_MAX, REST_CALLS_MAX
+from twisted_kv.client.batching.batcher import BATCH_BYTES, BATCH_CALLS_MAX, BATCHES_IN_FLIGHT_MAX, REST_CALLS_MAX
 from twisted_kv.client.clerk import Clerk
 from twisted_kv.errors import Overloaded
 from twisted_kv.state_machine.commands import GROUP_COMMANDS, READS
-from twisted_kv.state_machine.leases import LeaseChange
+from twisted_kv.state_machine.keys.leases import LeaseChange
 from twisted_kv.transport.protocol import KV_READ, KV_WRITE, Busy
 
 

@@ -8,7 +8,7 @@ from typing import Any
 import pytest
 
 from twisted_kv import BadRequest, KeyTooLong, OutcomeUnknown, WrongType
-from twisted_kv.client import bulk_calls
+from twisted_kv.client.calls import bulk_calls
 from twisted_kv.testing import SimulatedCluster
 
 

@@ -10,10 +10,10 @@ from twisted.internet.defer import Deferred, ensureDeferred, fail, gatherResults
 from twisted.internet.task import Clock
 
 from twisted_kv import BadRequest, Delete, LeaseLost, OutcomeUnknown, Put, Unavailable, WrongType
-from twisted_kv.client.leases import RELEASE_SECONDS, Lease
-from twisted_kv.client.pending_calls import check_timeout
+from twisted_kv.client.batching.pending_calls import check_timeout
+from twisted_kv.client.calls.leases import RELEASE_SECONDS, Lease
 from twisted_kv.state_machine.configuration import shard_of
-from twisted_kv.state_machine.leases import LeaseChange
+from twisted_kv.state_machine.keys.leases import LeaseChange
 from twisted_kv.testing import SimulatedCluster
 
 

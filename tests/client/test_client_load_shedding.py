@@ -3,7 +3,7 @@
 import pytest
 from twisted.internet.task import Clock
 
-from twisted_kv.client.load_shedding import (
+from twisted_kv.client.batching.load_shedding import (
     QUEUE_CALLS_MIN,
     RETRY_SECONDS_MAX,
     SAMPLE_SECONDS_MIN,

@@ -6,7 +6,7 @@ from typing import Any
 
 import pytest
 
-from twisted_kv.client.transactions import (
+from twisted_kv.client.calls.transactions import (
     Append,
     Delete,
     Get,

@@ -8,7 +8,7 @@ import pytest
 from twisted.internet.defer import CancelledError, Deferred, ensureDeferred, fail, succeed
 from twisted.logger import capturedLogs
 
-from twisted_kv.client.cluster_vote import find_cluster
+from twisted_kv.client.routing.cluster_vote import find_cluster
 from twisted_kv.errors import Unavailable
 from twisted_kv.interfaces import LostAnswer, NotSent
 from twisted_kv.state_machine.configuration import empty_configuration

@@ -8,7 +8,7 @@ from typing import Any
 import pytest
 
 from twisted_kv import BadRequest, WrongType
-from twisted_kv.client.leases import Lease
+from twisted_kv.client.calls.leases import Lease
 from twisted_kv.testing import SimulatedCluster
 
 

@@ -2,7 +2,7 @@
 
 import pytest
 
-from twisted_kv.client.failed_attempts import NoAnswer, NotReached, deadline_error
+from twisted_kv.client.routing.failed_attempts import NoAnswer, NotReached, deadline_error
 from twisted_kv.errors import OutcomeUnknown, Overloaded, Unavailable
 from twisted_kv.transport.protocol import Busy, NotLeading, Unsettled
 

@@ -8,7 +8,7 @@ import pytest
 from twisted.internet.defer import CancelledError, Deferred, ensureDeferred
 from twisted.internet.task import Clock
 
-from twisted_kv.client.follower_pages import REFUSED_PAUSE_SECONDS, SILENT_PAUSE_SECONDS, FollowerPages
+from twisted_kv.client.calls.follower_pages import REFUSED_PAUSE_SECONDS, SILENT_PAUSE_SECONDS, FollowerPages
 from twisted_kv.interfaces import LostAnswer, NotSent
 from twisted_kv.state_machine.commands import SCANS, RangePage, ReadRange
 from twisted_kv.transport.protocol import ANSWERS, KV_SCAN, NotLeading

@@ -25,7 +25,7 @@ from twisted_kv import (
     ValueTooLarge,
     WrongType,
 )
-from twisted_kv.client import key_scans
+from twisted_kv.client.calls import key_scans
 from twisted_kv.state_machine.configuration import shard_of
 from twisted_kv.testing import SimulatedClerk, SimulatedCluster
 

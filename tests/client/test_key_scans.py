@@ -10,7 +10,7 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 from twisted.internet.defer import Deferred, ensureDeferred
 
-from twisted_kv.client.key_scans import (
+from twisted_kv.client.calls.key_scans import (
     LONG_PAGES,
     PAGE_KEYS,
     KeyIterator,
@@ -22,10 +22,10 @@ from twisted_kv.client.key_scans import (
 )
 from twisted_kv.errors import BadRequest, WrongType
 from twisted_kv.state_machine.commands import RangePage, ReadRange
+from twisted_kv.state_machine.group.range_reads import read_range
 from twisted_kv.state_machine.key_shards import shard_of
-from twisted_kv.state_machine.migration import Serving
-from twisted_kv.state_machine.range_reads import read_range
-from twisted_kv.state_machine.shard_table import ShardTable
+from twisted_kv.state_machine.shards.migration import Serving
+from twisted_kv.state_machine.shards.shard_table import ShardTable
 
 SHARDS = 4
 KEYS = st.text("ab/", min_size=1, max_size=4)

@@ -9,8 +9,8 @@ import pytest
 from fake_cluster import FakeCluster
 from twisted.internet.defer import CancelledError, ensureDeferred, fail
 
-from twisted_kv.client.failed_attempts import NoAnswer, NotReached
-from twisted_kv.client.leader_client import LeaderClient
+from twisted_kv.client.routing.failed_attempts import NoAnswer, NotReached
+from twisted_kv.client.routing.leader_client import LeaderClient
 from twisted_kv.constants import CONFIGURATION_HELD_SECONDS, MIB
 from twisted_kv.errors import NotAuthorized, OutcomeUnknown, Overloaded, Unavailable
 from twisted_kv.interfaces import CallNotAuthorized

@@ -8,7 +8,7 @@ import fake_cluster as fake
 import pytest
 from fake_cluster import FakeCluster
 
-from twisted_kv.client.leader_pool import CLIENTS_MAX, LeaderPool
+from twisted_kv.client.routing.leader_pool import CLIENTS_MAX, LeaderPool
 from twisted_kv.errors import Unavailable
 from twisted_kv.state_machine.commands import READS, Done, Read
 from twisted_kv.transport.protocol import KV_READ

@@ -8,7 +8,7 @@ from typing import Any
 import pytest
 
 from twisted_kv import BadRequest, Change, Closed, NotAuthorized, Unavailable
-from twisted_kv.client.live_dict import LiveDict
+from twisted_kv.client.coordination.live_dict import LiveDict
 from twisted_kv.testing import SimulatedCluster
 
 

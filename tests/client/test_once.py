@@ -8,7 +8,7 @@ import pytest
 from twisted.internet.defer import gatherResults
 
 from twisted_kv import BadRequest, LeaseLost
-from twisted_kv.client.once import DONE_SECONDS_MIN
+from twisted_kv.client.coordination.once import DONE_SECONDS_MIN
 from twisted_kv.testing import SimulatedCluster
 
 

@@ -9,8 +9,8 @@ import pytest
 from twisted.internet.defer import ensureDeferred
 from twisted.internet.task import Clock
 
-from twisted_kv.client.key_scans import PageRequest
-from twisted_kv.client.range_reader import RangeReader
+from twisted_kv.client.calls.key_scans import PageRequest
+from twisted_kv.client.calls.range_reader import RangeReader
 from twisted_kv.errors import NoSuchShard, NotAuthorized, Unavailable
 from twisted_kv.state_machine.commands import SCANS, RangePage, ReadRange, Scan, Scanned, WrongGroup
 

@@ -7,7 +7,7 @@ from collections.abc import Iterator
 import pytest
 
 from twisted_kv import BadRequest
-from twisted_kv.state_machine.leases import LeaseChange
+from twisted_kv.state_machine.keys.leases import LeaseChange
 from twisted_kv.state_machine.transactions import Step, Transaction
 from twisted_kv.testing import SimulatedCluster
 

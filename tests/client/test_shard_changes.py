@@ -7,8 +7,8 @@ import pytest
 from twisted.internet.defer import CancelledError, Deferred, ensureDeferred, succeed
 from twisted.internet.task import Clock
 
-from twisted_kv.client.failed_attempts import NoAnswer
-from twisted_kv.client.shard_changes import UNAVAILABLE_SECONDS, next_changes
+from twisted_kv.client.coordination.shard_changes import UNAVAILABLE_SECONDS, next_changes
+from twisted_kv.client.routing.failed_attempts import NoAnswer
 from twisted_kv.errors import NotAuthorized, Unavailable
 from twisted_kv.state_machine.commands import WATCHES, ChangesPage, Position
 from twisted_kv.transport.protocol import NotLeading, Rejected

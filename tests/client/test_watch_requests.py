@@ -11,8 +11,8 @@ from twisted.internet.defer import Deferred
 from twisted.internet.task import Clock
 from twisted.python.failure import Failure
 
-from twisted_kv.client import watch_requests
-from twisted_kv.client.watch_requests import Answer, Positions, Waiting, WatchRequests
+from twisted_kv.client.coordination import watch_requests
+from twisted_kv.client.coordination.watch_requests import Answer, Positions, Waiting, WatchRequests
 from twisted_kv.constants import WATCH_HELD_SECONDS
 from twisted_kv.errors import Closed, Unavailable
 from twisted_kv.state_machine.commands import (

@@ -6,7 +6,14 @@ from typing import Any
 
 import pytest
 
-from twisted_kv.client.watched_changes import Change, convert, convert_last, encode_position, highest, parse_position
+from twisted_kv.client.coordination.watched_changes import (
+    Change,
+    convert,
+    convert_last,
+    encode_position,
+    highest,
+    parse_position,
+)
 from twisted_kv.errors import BadRequest, WrongType
 from twisted_kv.state_machine.commands import Entry, Position, ShardChange
 

@@ -12,9 +12,9 @@ from twisted.internet.task import Clock
 from twisted.python.failure import Failure
 
 from twisted_kv import BadRequest, Change, Closed, Delete, NotAuthorized, Put, WrongType
-from twisted_kv.client.watch_requests import WatchRequests
-from twisted_kv.client.watched_changes import encode_position
-from twisted_kv.client.watches import KeyWatch
+from twisted_kv.client.coordination.watch_requests import WatchRequests
+from twisted_kv.client.coordination.watched_changes import encode_position
+from twisted_kv.client.coordination.watches import KeyWatch
 from twisted_kv.constants import WATCH_HELD_SECONDS
 from twisted_kv.state_machine.commands import FROM_NOW_ON, WATCHES, ChangesPage, Entry, Position, RangePage, ShardChange
 from twisted_kv.state_machine.configuration import shard_of

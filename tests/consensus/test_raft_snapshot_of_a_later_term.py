@@ -13,7 +13,7 @@ from twisted_kv.consensus.raft.invariants import Invariants
 from twisted_kv.consensus.raft.messages import Append
 from twisted_kv.consensus.raft.node import RaftNode
 from twisted_kv.consensus.types import InvariantViolated, Restored, Role, SnapshotFailed, SnapshotInstalled
-from twisted_kv.replica.snapshots import is_of_later_term
+from twisted_kv.replica.log.snapshots import is_of_later_term
 
 A, B, C, D, F = VOTERS = (1, 2, 3, 4, 5)
 

@@ -26,10 +26,10 @@ from twisted_kv.interfaces import NotSent
 from twisted_kv.replica.member import Member
 from twisted_kv.server import factory
 from twisted_kv.server.settings import Settings
-from twisted_kv.state_machine.config_controller import ControllerMachine
 from twisted_kv.state_machine.configuration import Configuration
+from twisted_kv.state_machine.controller.config_controller import ControllerMachine
 from twisted_kv.state_machine.controller_commands import ConfigurationAnswer
-from twisted_kv.state_machine.shard_group import GroupMachine
+from twisted_kv.state_machine.group.shard_group import GroupMachine
 from twisted_kv.storage.directory import open_directory
 from twisted_kv.transport.protocol import ANSWERS, CTL_QUERY
 

@@ -23,14 +23,14 @@ from twisted_kv.consensus.raft.messages import (
     MESSAGES,
 )
 from twisted_kv.consensus.raft.node import RaftNode
-from twisted_kv.replica.controller_handlers import ControllerHandlers
-from twisted_kv.replica.group_handlers import GroupHandlers
+from twisted_kv.replica.handlers.controller_handlers import ControllerHandlers
+from twisted_kv.replica.handlers.group_handlers import GroupHandlers
+from twisted_kv.replica.log.pending import LeadershipLost
 from twisted_kv.replica.member import Member
 from twisted_kv.replica.member_parts import MemberParts, Tasks
-from twisted_kv.replica.pending import LeadershipLost
 from twisted_kv.state_machine.commands import GROUP_COMMANDS
-from twisted_kv.state_machine.config_controller import ControllerMachine
-from twisted_kv.state_machine.shard_group import GroupMachine
+from twisted_kv.state_machine.controller.config_controller import ControllerMachine
+from twisted_kv.state_machine.group.shard_group import GroupMachine
 from twisted_kv.storage.disk_executor import DirectDisk
 from twisted_kv.transport.protocol import (
     ANSWERS,

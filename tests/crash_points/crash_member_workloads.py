@@ -29,9 +29,9 @@ from twisted_kv.consensus.raft.messages import (
 )
 from twisted_kv.consensus.types import Entry
 from twisted_kv.state_machine.commands import GROUP_COMMANDS, Configure, Open, Operation, Write
-from twisted_kv.state_machine.config_controller import ControllerMachine
 from twisted_kv.state_machine.configuration import Configuration, empty_configuration, next_configuration, shard_of
 from twisted_kv.state_machine.configuration import GroupEntry as Listed
+from twisted_kv.state_machine.controller.config_controller import ControllerMachine
 from twisted_kv.state_machine.controller_commands import (
     CONTROLLER_COMMANDS,
     AdminCommand,
@@ -44,11 +44,11 @@ from twisted_kv.state_machine.controller_commands import (
     OpenAdminSession,
     Readdress,
 )
+from twisted_kv.state_machine.group.shard_group import GroupMachine
+from twisted_kv.state_machine.keys.records import make_record
 from twisted_kv.state_machine.move_commands import Drop, Freeze, Install
-from twisted_kv.state_machine.records import make_record
 from twisted_kv.state_machine.rows import Batch, Cursor, Row
 from twisted_kv.state_machine.runs import encode_batch
-from twisted_kv.state_machine.shard_group import GroupMachine
 from twisted_kv.transport.protocol import (
     CTL_CHANGE,
     CTL_CLAIM,

@@ -24,14 +24,14 @@ PLANTS: Final = {
     "normal": Plant("twisted_kv.storage.sqlite_file", "wanted = _SYNCHRONOUS[synchronous]", "wanted = 1"),
     # A Ready is sent, applied and answered before it is saved (hazards 1, 16, 17).
     "early": Plant(
-        "twisted_kv.replica.ready_loop",
+        "twisted_kv.replica.log.ready_loop",
         "            self._writer.save(ready)\n        else:",
         "            self._on_saved(ready)\n"
         "            self._writer._disk.run(lambda: self._writer._store.save(ready))\n        else:",
     ),
     # Installing a snapshot empties the log before the rows are durable (hazards 31, 33).
     "log-first": Plant(
-        "twisted_kv.replica.snapshot_installation",
+        "twisted_kv.replica.log.snapshot_installation",
         "        await run(partial(checkpoint.commit, answer.index, answer.term))\n"
         "        await self._log_disk.run(partial(self._log_store.reset, answer.index, answer.term))\n",
         "        await self._log_disk.run(partial(self._log_store.reset, answer.index, answer.term))\n"

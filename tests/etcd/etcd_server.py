@@ -21,14 +21,14 @@ from twisted_kv.client.clerk import Clerk
 from twisted_kv.consensus.types import Role, SoftState
 from twisted_kv.etcd.server import EtcdServer
 from twisted_kv.interfaces import NotSent
-from twisted_kv.replica.group_handlers import GroupHandlers
-from twisted_kv.replica.history_limits import DEFAULT_LIMITS, HistoryLimits
-from twisted_kv.replica.long_poll import LongPolls
-from twisted_kv.replica.watch_handlers import WatchHandlers
+from twisted_kv.replica.handlers.group_handlers import GroupHandlers
+from twisted_kv.replica.handlers.history_limits import DEFAULT_LIMITS, HistoryLimits
+from twisted_kv.replica.handlers.long_poll import LongPolls
+from twisted_kv.replica.handlers.watch_handlers import WatchHandlers
 from twisted_kv.state_machine.commands import GROUP_COMMANDS, SCANS, AdoptUsers, AdvanceClock, Configure, ReadAt
 from twisted_kv.state_machine.configuration import Configuration, GroupEntry, ShardOwner
 from twisted_kv.state_machine.controller_commands import ConfigurationAnswer
-from twisted_kv.state_machine.shard_group import GroupMachine
+from twisted_kv.state_machine.group.shard_group import GroupMachine
 from twisted_kv.state_machine.users import User, Users
 from twisted_kv.transport.protocol import ANSWERS, CTL_QUERY, KV_SCAN
 

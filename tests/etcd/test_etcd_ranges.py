@@ -13,9 +13,10 @@ from grpc_client import GrpcClient
 from twisted.internet.task import deferLater
 
 from twisted_kv.etcd import messages
-from twisted_kv.replica.history_limits import HistoryLimits
-from twisted_kv.state_machine import history, range_reads, transaction_execution
+from twisted_kv.replica.handlers.history_limits import HistoryLimits
 from twisted_kv.state_machine.commands import KeepHistory
+from twisted_kv.state_machine.group import range_reads
+from twisted_kv.state_machine.keys import history, transaction_execution
 
 ALL = {"key": "AA==", "range_end": "AA=="}
 

@@ -10,9 +10,9 @@ import pytest
 from etcd_server import Connection, EtcdTestServer, b64
 
 from twisted_kv.constants import WATCH_HELD_SECONDS
-from twisted_kv.replica.history_limits import HistoryLimits
-from twisted_kv.state_machine import history
+from twisted_kv.replica.handlers.history_limits import HistoryLimits
 from twisted_kv.state_machine.commands import KeepHistory
+from twisted_kv.state_machine.keys import history
 
 ALL = {"key": "AA==", "range_end": "AA=="}
 

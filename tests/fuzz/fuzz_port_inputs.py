@@ -21,7 +21,7 @@ from twisted_kv.codec import Codec
 from twisted_kv.consensus.raft.messages import MESSAGES, Message
 from twisted_kv.credentials import LOGIN, PROVE
 from twisted_kv.errors import WrongType
-from twisted_kv.replica.controller_handlers import FORWARDED
+from twisted_kv.replica.handlers.controller_handlers import FORWARDED
 from twisted_kv.state_machine import commands, controller_commands, move_commands
 from twisted_kv.state_machine.members import Membership, formed_members
 from twisted_kv.state_machine.operations import OPERATION_NAMES

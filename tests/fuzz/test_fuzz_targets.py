@@ -29,7 +29,7 @@ from hypothesis import strategies as st
 
 from twisted_kv.codec import Codec, Malformed
 from twisted_kv.etcd.grpc_server import GrpcCall
-from twisted_kv.replica.group_handlers import GroupHandlers
+from twisted_kv.replica.handlers.group_handlers import GroupHandlers
 from twisted_kv.server.authentication import ConnectionPermissions
 from twisted_kv.state_machine import commands, move_commands
 from twisted_kv.transport import banana, chunks

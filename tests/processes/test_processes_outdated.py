@@ -7,7 +7,7 @@ from process_harness import TIMEOUT_SECONDS, ProcessHarness, process_test, run_c
 from twisted.internet import reactor
 from twisted.internet.task import deferLater
 
-from twisted_kv.replica.reporter import REPORT_SECONDS
+from twisted_kv.replica.tasks.reporter import REPORT_SECONDS
 
 pytestmark = [pytest.mark.process, pytest.mark.long]
 

@@ -13,8 +13,8 @@ from process_harness import (
     start_writers,
 )
 
-from twisted_kv.replica.lost_servers import RIVAL
-from twisted_kv.replica.member_record import EXCLUDED_MESSAGE
+from twisted_kv.replica.membership.lost_servers import RIVAL
+from twisted_kv.replica.membership.member_record import EXCLUDED_MESSAGE
 from twisted_kv.state_machine.commands import GROUP_COMMANDS, Write
 from twisted_kv.storage.directory import open_directory
 

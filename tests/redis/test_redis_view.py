@@ -5,9 +5,9 @@ import pytest
 from twisted_kv.errors import BadRequest, ValueTooLarge
 from twisted_kv.redis.stored_keys import Item
 from twisted_kv.redis.view import CHANGES_MAX, HANDLED_BYTES_MAX, KEYS_MAX, View
-from twisted_kv.state_machine.key_table import KeyTable
-from twisted_kv.state_machine.transaction_checks import check_parts
-from twisted_kv.state_machine.transaction_execution import execute_transaction
+from twisted_kv.state_machine.keys.key_table import KeyTable
+from twisted_kv.state_machine.keys.transaction_checks import check_parts
+from twisted_kv.state_machine.keys.transaction_execution import execute_transaction
 from twisted_kv.state_machine.transactions import TRANSACTIONS
 
 

@@ -16,9 +16,9 @@ from twisted.internet.defer import Deferred, ensureDeferred
 
 from twisted_kv.consensus.types import Restored
 from twisted_kv.interfaces import NotSent
-from twisted_kv.replica.admission import Admission
-from twisted_kv.replica.greetings import Greetings
-from twisted_kv.replica.member_record import MemberRecord
+from twisted_kv.replica.membership.admission import Admission
+from twisted_kv.replica.membership.greetings import Greetings
+from twisted_kv.replica.membership.member_record import MemberRecord
 from twisted_kv.state_machine.members import read_membership
 from twisted_kv.transport.protocol import HELLO
 

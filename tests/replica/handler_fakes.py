@@ -6,7 +6,7 @@ from twisted_kv.consensus.types import Role, SoftState
 from twisted_kv.interfaces import NotSent
 from twisted_kv.state_machine.commands import GROUP_COMMANDS, Operation, Write, WrongGroup
 from twisted_kv.state_machine.configuration import Configuration
-from twisted_kv.state_machine.group_state import Controllers
+from twisted_kv.state_machine.group.group_state import Controllers
 from twisted_kv.state_machine.members import Members
 from twisted_kv.state_machine.move_commands import PullAnswer
 from twisted_kv.transport.protocol import ANSWERS

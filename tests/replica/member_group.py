@@ -13,14 +13,14 @@ from twisted_kv.consensus.raft import messages as raft
 from twisted_kv.consensus.raft.node import RaftNode
 from twisted_kv.errors import StartRefused
 from twisted_kv.interfaces import NotSent
-from twisted_kv.replica.claim_check import ClaimCheck
 from twisted_kv.replica.member import Member
 from twisted_kv.replica.member_parts import ClaimState, MemberParts, Tasks
+from twisted_kv.replica.tasks.claim_check import ClaimCheck
 from twisted_kv.state_machine.commands import GROUP_COMMANDS, Configure, Done, Open, Operation, Write
 from twisted_kv.state_machine.configuration import GroupEntry as Listed
 from twisted_kv.state_machine.configuration import empty_configuration, next_configuration, shard_of
 from twisted_kv.state_machine.feature_level import FEATURE_LEVEL
-from twisted_kv.state_machine.shard_group import GroupMachine
+from twisted_kv.state_machine.group.shard_group import GroupMachine
 from twisted_kv.storage.directory import open_directory
 from twisted_kv.transport.protocol import HELLO, PEER_HELLO
 

@@ -7,13 +7,13 @@ from twisted.internet.defer import Deferred, fail, succeed
 from twisted.internet.task import Clock
 
 from twisted_kv.consensus.types import Role, SoftState
-from twisted_kv.replica.group_tasks import GroupTasks
-from twisted_kv.replica.reconciler import Reconciler
 from twisted_kv.replica.stats import Stats
+from twisted_kv.replica.tasks.group_tasks import GroupTasks
+from twisted_kv.replica.tasks.reconciler import Reconciler
 from twisted_kv.state_machine.commands import GROUP_COMMANDS, Done
 from twisted_kv.state_machine.configuration import Configuration, GroupEntry, ShardOwner
 from twisted_kv.state_machine.controller_commands import ConfigurationAnswer
-from twisted_kv.state_machine.group_state import AppliedConfiguration, Controllers
+from twisted_kv.state_machine.group.group_state import AppliedConfiguration, Controllers
 from twisted_kv.state_machine.leader_tasks import Pull
 from twisted_kv.state_machine.members import Members, Recoveries
 from twisted_kv.state_machine.move_commands import Install, PullAnswer

@@ -9,7 +9,7 @@ import pytest
 from twisted.internet.defer import ensureDeferred
 from twisted.internet.task import Clock
 
-from twisted_kv.replica.addresses import CHECK_SECONDS, Addresses
+from twisted_kv.replica.membership.addresses import CHECK_SECONDS, Addresses
 from twisted_kv.state_machine.members import formed_members
 from twisted_kv.transport.protocol import Hello
 

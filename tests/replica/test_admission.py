@@ -11,8 +11,8 @@ from twisted.internet.defer import Deferred, fail, succeed
 from twisted.logger import capturedLogs
 
 from twisted_kv.errors import StartRefused, Unavailable
-from twisted_kv.replica.admission import WAITING_SECONDS, Admission
-from twisted_kv.replica.member_changes import OTHER_GROUP
+from twisted_kv.replica.membership.admission import WAITING_SECONDS, Admission
+from twisted_kv.replica.membership.member_changes import OTHER_GROUP
 from twisted_kv.state_machine.configuration import empty_configuration
 from twisted_kv.state_machine.controller_commands import ConfigurationAnswer
 from twisted_kv.state_machine.members import Membership, formed_members, read_membership

@@ -15,9 +15,9 @@ from twisted.internet.task import Clock
 from twisted_kv.consensus.types import NotLeader, Role, SoftState
 from twisted_kv.errors import Overloaded
 from twisted_kv.interfaces import SaveRefused
-from twisted_kv.replica.backup_handlers import BACKUP_SECONDS_MAX, BackupHandlers
-from twisted_kv.replica.pending import ReadAbandoned
-from twisted_kv.replica.snapshots import Snapshots
+from twisted_kv.replica.handlers.backup_handlers import BACKUP_SECONDS_MAX, BackupHandlers
+from twisted_kv.replica.log.pending import ReadAbandoned
+from twisted_kv.replica.log.snapshots import Snapshots
 from twisted_kv.state_machine.commands import GROUP_COMMANDS, Done
 from twisted_kv.state_machine.revisions import RAISE_REVISIONS, RaiseRevisions
 from twisted_kv.state_machine.rows import Row

@@ -10,7 +10,7 @@ from twisted.logger import capturedLogs
 from twisted_kv.consensus.types import Entry, HardState, Ready
 from twisted_kv.errors import Overloaded
 from twisted_kv.interfaces import SaveRefused
-from twisted_kv.replica.checkpoints import Checkpoints, merge, slices
+from twisted_kv.replica.log.checkpoints import Checkpoints, merge, slices
 from twisted_kv.replica.stats import Stats
 from twisted_kv.state_machine.rows import BATCH_ROWS, ChangedRows, Changes
 from twisted_kv.storage.directory import open_directory

@@ -6,11 +6,11 @@ from task_fakes import LAST, PULL, Env, FakeLeader, configuration
 from twisted.internet.defer import Deferred
 
 from twisted_kv.replica.member_parts import ClaimState
-from twisted_kv.replica.reconciler import PAUSE_SECONDS
+from twisted_kv.replica.tasks.reconciler import PAUSE_SECONDS
 from twisted_kv.state_machine.commands import Configure, Done
 from twisted_kv.state_machine.configuration import Configuration, GroupEntry, ShardOwner
 from twisted_kv.state_machine.controller_commands import CONFIGURATION_QUERIES, ConfigurationAnswer
-from twisted_kv.state_machine.group_state import AppliedConfiguration
+from twisted_kv.state_machine.group.group_state import AppliedConfiguration
 from twisted_kv.state_machine.leader_tasks import AskDrop, DropTaken, FollowUsers, NextConfiguration
 from twisted_kv.state_machine.members import Members, Recoveries
 from twisted_kv.transport.protocol import CTL_CLAIM, CTL_NEXT, CTL_QUERY, SHARD_DROP, SHARD_PULL

@@ -14,14 +14,14 @@ from twisted.python.failure import Failure
 
 from twisted_kv.errors import StartRefused
 from twisted_kv.interfaces import LostAnswer, NotSent
-from twisted_kv.replica.consistency_check import FIRST_SECONDS, NEVER, ConsistencyCheck
-from twisted_kv.replica.hash_handlers import HashHandlers
-from twisted_kv.replica.long_poll import LongPolls
+from twisted_kv.replica.handlers.hash_handlers import HashHandlers
+from twisted_kv.replica.handlers.long_poll import LongPolls
 from twisted_kv.replica.stats import Stats
+from twisted_kv.replica.tasks.consistency_check import FIRST_SECONDS, NEVER, ConsistencyCheck
 from twisted_kv.state_machine.commands import GROUP_COMMANDS, Configure, Open, Operation, Write
 from twisted_kv.state_machine.configuration import GroupEntry as Listed
 from twisted_kv.state_machine.configuration import empty_configuration, next_configuration, shard_of
-from twisted_kv.state_machine.shard_group import GroupMachine
+from twisted_kv.state_machine.group.shard_group import GroupMachine
 from twisted_kv.transport.protocol import ANSWERS, PEER_DIGESTS, PEER_VERDICT, VERDICT, Rejected, Verdict
 
 GID = 7

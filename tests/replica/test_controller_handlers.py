@@ -8,9 +8,9 @@ from twisted.internet.task import Clock
 from twisted_kv.consensus.types import NOBODY, NotLeader, Role, SoftState
 from twisted_kv.constants import CONFIGURATION_HELD_SECONDS
 from twisted_kv.interfaces import LostAnswer, NotSent
-from twisted_kv.replica.controller_handlers import ControllerHandlers
-from twisted_kv.replica.group_reports import LOST_SECONDS, REPORT_SECONDS
-from twisted_kv.replica.long_poll import LongPolls
+from twisted_kv.replica.handlers.controller_handlers import ControllerHandlers
+from twisted_kv.replica.handlers.group_reports import LOST_SECONDS, REPORT_SECONDS
+from twisted_kv.replica.handlers.long_poll import LongPolls
 from twisted_kv.replica.stats import Stats
 from twisted_kv.state_machine.configuration import Configuration, GroupEntry
 from twisted_kv.state_machine.controller_commands import (

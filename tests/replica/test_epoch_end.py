@@ -3,7 +3,7 @@
 import pytest
 
 from twisted_kv.consensus.types import Entry, HardState, Position, Restored
-from twisted_kv.replica.epoch_end import end_alone
+from twisted_kv.replica.membership.epoch_end import end_alone
 from twisted_kv.state_machine.commands import GROUP_COMMANDS, SetMembers
 from twisted_kv.state_machine.members import GroupMember, formed_members
 

@@ -10,8 +10,8 @@ from twisted.internet.task import Clock
 
 from twisted_kv.consensus.types import NotLeader
 from twisted_kv.errors import Overloaded
-from twisted_kv.replica.expiry_clock import CHECK_SECONDS, LOGGED_MS_MAX, ExpiryClock
-from twisted_kv.replica.pending import LeadershipLost
+from twisted_kv.replica.log.pending import LeadershipLost
+from twisted_kv.replica.tasks.expiry_clock import CHECK_SECONDS, LOGGED_MS_MAX, ExpiryClock
 from twisted_kv.state_machine.commands import GROUP_COMMANDS, AdvanceClock, Done
 
 

@@ -7,7 +7,7 @@ from twisted.internet.task import Clock
 
 from twisted_kv.consensus.types import NotLeader, Role, SoftState
 from twisted_kv.interfaces import LostAnswer
-from twisted_kv.replica.follower_reads import APPLY_SECONDS, FollowerReads
+from twisted_kv.replica.handlers.follower_reads import APPLY_SECONDS, FollowerReads
 from twisted_kv.state_machine.commands import Done
 from twisted_kv.transport.protocol import ANSWERS, INDEX_REQUESTS, PEER_INDEX, IndexRequest, NotLeading, Rejected
 

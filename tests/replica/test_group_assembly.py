@@ -9,15 +9,15 @@ from task_fakes import FakeLeader, configuration
 from twisted.internet.defer import ensureDeferred, succeed
 from twisted.internet.task import Clock
 
-from twisted_kv.client.leader_pool import LeaderPool
+from twisted_kv.client.routing.leader_pool import LeaderPool
 from twisted_kv.errors import Unavailable
 from twisted_kv.replica.group_assembly import GroupAssembly
 from twisted_kv.replica.stats import Stats
 from twisted_kv.state_machine.commands import GROUP_COMMANDS, AdoptUsers, Configure
 from twisted_kv.state_machine.configuration import empty_configuration
 from twisted_kv.state_machine.controller_commands import ConfigurationAnswer
+from twisted_kv.state_machine.group.shard_group import GroupMachine
 from twisted_kv.state_machine.leader_tasks import FollowUsers, NextConfiguration
-from twisted_kv.state_machine.shard_group import GroupMachine
 from twisted_kv.state_machine.users import User, Users
 from twisted_kv.transport.protocol import ANSWERS, WrongCluster
 

@@ -9,9 +9,9 @@ from twisted.internet.task import Clock
 
 from twisted_kv.codec import Codec
 from twisted_kv.consensus.types import NotLeader
-from twisted_kv.replica.group_handlers import GroupHandlers
-from twisted_kv.replica.load_shedding import QUEUE_SECONDS
-from twisted_kv.replica.pending import LeadershipLost
+from twisted_kv.replica.handlers.group_handlers import GroupHandlers
+from twisted_kv.replica.handlers.load_shedding import QUEUE_SECONDS
+from twisted_kv.replica.log.pending import LeadershipLost
 from twisted_kv.replica.stats import Stats
 from twisted_kv.state_machine.commands import (
     GROUP_COMMANDS,

@@ -3,7 +3,7 @@ from __future__ import annotations
 from twisted.internet.task import Clock
 
 from twisted_kv.constants import CONFIGURATION_HELD_SECONDS
-from twisted_kv.replica.group_reports import LOST_SECONDS, NO_CONFIGURATION, REPORT_SECONDS, GroupReports
+from twisted_kv.replica.handlers.group_reports import LOST_SECONDS, NO_CONFIGURATION, REPORT_SECONDS, GroupReports
 from twisted_kv.state_machine.configuration import Configuration
 from twisted_kv.state_machine.controller_commands import ConfigurationAnswer, QueryConfiguration
 

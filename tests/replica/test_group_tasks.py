@@ -8,9 +8,9 @@ from task_fakes import INSTALL, LAST, PULL, Env, FakeLeader, chunk_at, configura
 from twisted.internet.defer import Deferred, succeed
 from twisted.internet.task import deferLater
 
-from twisted_kv.replica.group_tasks import NEW_OWNER_TIMEOUT_SECONDS
-from twisted_kv.replica.reconciler import PAUSE_SECONDS, TASKS_AT_ONCE
-from twisted_kv.replica.recovered_shards import NO_ROWS
+from twisted_kv.replica.tasks.group_tasks import NEW_OWNER_TIMEOUT_SECONDS
+from twisted_kv.replica.tasks.reconciler import PAUSE_SECONDS, TASKS_AT_ONCE
+from twisted_kv.replica.tasks.recovered_shards import NO_ROWS
 from twisted_kv.state_machine.claims import GroupVoters
 from twisted_kv.state_machine.commands import (
     GROUP_COMMANDS,
@@ -29,13 +29,13 @@ from twisted_kv.state_machine.controller_commands import (
     ConfigurationAnswer,
     QueryConfiguration,
 )
-from twisted_kv.state_machine.group_state import AppliedConfiguration, Controllers
+from twisted_kv.state_machine.group.group_state import AppliedConfiguration, Controllers
+from twisted_kv.state_machine.group.shard_group import GroupMachine
 from twisted_kv.state_machine.leader_tasks import AskDrop, FollowUsers, HandOver, NextConfiguration
 from twisted_kv.state_machine.members import formed_members
 from twisted_kv.state_machine.move_commands import PULLS, Drop, Dropped, Freeze, PullAnswer, PullRows
 from twisted_kv.state_machine.rows import Batch, Cursor
 from twisted_kv.state_machine.runs import encode_batch
-from twisted_kv.state_machine.shard_group import GroupMachine
 from twisted_kv.state_machine.users import User, Users
 from twisted_kv.transport.protocol import CTL_CLAIM, CTL_NEXT, CTL_QUERY, SHARD_DROP, SHARD_PULL
 

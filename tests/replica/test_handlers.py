@@ -10,10 +10,10 @@ from twisted_kv.codec import FORMAT_VERSION, Codec
 from twisted_kv.consensus.types import NotLeader
 from twisted_kv.constants import SHARDS_MAX
 from twisted_kv.errors import Overloaded
-from twisted_kv.replica.controller_handlers import ControllerHandlers
-from twisted_kv.replica.group_handlers import GroupHandlers
-from twisted_kv.replica.long_poll import LongPolls
-from twisted_kv.replica.pending import LeadershipLost, Overwritten, ReadAbandoned
+from twisted_kv.replica.handlers.controller_handlers import ControllerHandlers
+from twisted_kv.replica.handlers.group_handlers import GroupHandlers
+from twisted_kv.replica.handlers.long_poll import LongPolls
+from twisted_kv.replica.log.pending import LeadershipLost, Overwritten, ReadAbandoned
 from twisted_kv.replica.stats import Stats
 from twisted_kv.state_machine.commands import (
     GROUP_COMMANDS,

@@ -9,9 +9,15 @@ from replica_fakes import one_turn
 from twisted.internet.defer import Deferred
 from twisted.internet.task import Clock
 
-from twisted_kv.replica.hash_handlers import COUNT_SECONDS, PACE_SECONDS, SLICE_KEYS, WAIT_SECONDS, HashHandlers
-from twisted_kv.replica.long_poll import LongPolls
-from twisted_kv.state_machine.content_hash import ContentHash
+from twisted_kv.replica.handlers.hash_handlers import (
+    COUNT_SECONDS,
+    PACE_SECONDS,
+    SLICE_KEYS,
+    WAIT_SECONDS,
+    HashHandlers,
+)
+from twisted_kv.replica.handlers.long_poll import LongPolls
+from twisted_kv.state_machine.shards.content_hash import ContentHash
 from twisted_kv.transport.protocol import (
     ADM_DIGESTS,
     ANSWERS,

@@ -2,8 +2,8 @@
 
 from types import SimpleNamespace
 
-from twisted_kv.replica.known_controllers import KnownControllers
-from twisted_kv.state_machine.group_state import Controllers
+from twisted_kv.replica.tasks.known_controllers import KnownControllers
+from twisted_kv.state_machine.group.group_state import Controllers
 
 
 def test_endpoints_that_the_group_has_received_come_first():

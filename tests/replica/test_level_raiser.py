@@ -6,8 +6,8 @@ from twisted.internet.defer import Deferred, succeed
 from twisted.internet.task import Clock
 
 from twisted_kv.consensus.types import NotLeader
-from twisted_kv.replica.level_raiser import CHECK_SECONDS, LevelRaiser
-from twisted_kv.replica.pending import LeadershipLost
+from twisted_kv.replica.log.pending import LeadershipLost
+from twisted_kv.replica.tasks.level_raiser import CHECK_SECONDS, LevelRaiser
 from twisted_kv.state_machine import feature_level
 from twisted_kv.state_machine.commands import GROUP_COMMANDS, Done, RaiseLevel
 

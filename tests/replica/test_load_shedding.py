@@ -3,7 +3,7 @@
 import pytest
 from twisted.internet.task import Clock
 
-from twisted_kv.replica.load_shedding import BYTES_MIN, QUEUE_SECONDS, SAMPLE_SECONDS, SAMPLES_MAX, LoadLimiter
+from twisted_kv.replica.handlers.load_shedding import BYTES_MIN, QUEUE_SECONDS, SAMPLE_SECONDS, SAMPLES_MAX, LoadLimiter
 
 
 @pytest.fixture

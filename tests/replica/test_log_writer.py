@@ -7,7 +7,7 @@ from twisted.internet.task import Clock
 
 from twisted_kv.consensus.types import DiskFull, Entry, Ready, SaveResumed, SaveStalled
 from twisted_kv.interfaces import SaveRefused
-from twisted_kv.replica.log_writer import SAVE_RETRY_SECONDS, STALL_SECONDS, LogWriter
+from twisted_kv.replica.log.log_writer import SAVE_RETRY_SECONDS, STALL_SECONDS, LogWriter
 from twisted_kv.replica.stats import Stats
 
 READY = Ready(entries=(Entry(1, 1, (b"a",)),))

@@ -2,8 +2,8 @@
 
 from twisted.internet.task import Clock
 
-from twisted_kv.replica import long_poll
-from twisted_kv.replica.long_poll import LongPolls
+from twisted_kv.replica.handlers import long_poll
+from twisted_kv.replica.handlers.long_poll import LongPolls
 
 
 def test_conditions_are_checked_when_the_state_has_changed():

@@ -6,7 +6,7 @@ from test_recovery import recover_from
 from twisted.internet.defer import ensureDeferred, succeed
 
 from twisted_kv.errors import StartRefused
-from twisted_kv.replica.lost_servers import RIVAL, check_recovery, lost_endpoints
+from twisted_kv.replica.membership.lost_servers import RIVAL, check_recovery, lost_endpoints
 from twisted_kv.state_machine.members import Membership
 from twisted_kv.transport.protocol import HELLO, PEER_HELLO
 

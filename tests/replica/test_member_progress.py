@@ -3,7 +3,7 @@
 import pytest
 
 from twisted_kv.consensus.types import PeerStatus, Role, Status
-from twisted_kv.replica.member_progress import MemberProgress
+from twisted_kv.replica.membership.member_progress import MemberProgress
 from twisted_kv.state_machine.members import GroupMember, formed_members
 
 MEMBERS = formed_members({1: "a", 2: "b", 3: "c"}, {})

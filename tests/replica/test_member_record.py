@@ -4,7 +4,7 @@ import pytest
 from changing_group import ChangingGroup
 
 from twisted_kv.errors import StartRefused
-from twisted_kv.replica.member_record import OUTDATED
+from twisted_kv.replica.membership.member_record import OUTDATED
 from twisted_kv.state_machine.members import read_membership
 
 

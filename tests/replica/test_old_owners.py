@@ -5,8 +5,7 @@ from task_fakes import INSTALL, LAST, PULL, Env, chunk_at, old_owner_at
 from twisted.logger import Logger
 
 from twisted_kv.errors import BadRequest, Unavailable
-from twisted_kv.replica.old_owners import OlderGroups
-from twisted_kv.replica.reconciler import PAUSE_SECONDS
+from twisted_kv.replica.tasks.reconciler import PAUSE_SECONDS
 from twisted_kv.state_machine.commands import Done
 from twisted_kv.state_machine.configuration import Configuration, GroupEntry, ShardOwner
 from twisted_kv.state_machine.controller_commands import (
@@ -117,7 +116,7 @@ def test_an_old_owner_of_an_older_version_is_named_once_in_the_log(monkeypatch):
     """Its rows have another form."""
     answer = ANSWERS.decode(ANSWERS.encode(("pa", "rows", (), (None, True, 0, True), True, True, 10, ())))
     env, events = Env([PULL], **{SHARD_PULL: answer}), []
-    monkeypatch.setattr(OlderGroups, "log", Logger(observer=events.append))
+    monkeypatch.setattr("twisted_kv.replica.tasks.old_owners._log", Logger(observer=events.append))
     env.reconciler.start()
     env.clock.pump([0.1] * 5)
     assert len(env.client.requests) > 1 and env.logged() == []

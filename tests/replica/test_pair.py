@@ -16,7 +16,7 @@ from twisted.internet.defer import succeed
 
 from twisted_kv.cli.check_joining_servers import verify_readdress
 from twisted_kv.errors import BadRequest
-from twisted_kv.replica.reporter import Reporter
+from twisted_kv.replica.tasks.reporter import Reporter
 from twisted_kv.state_machine.members import CONTROLLERS
 from twisted_kv.transport.protocol import ADM_CUT, ANSWERS, CTL_END_EPOCH, CUT_REQUEST, Busy, CutRequest
 

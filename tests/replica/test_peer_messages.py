@@ -5,7 +5,7 @@ import pytest
 from replica_fakes import RecordingNetwork
 
 from twisted_kv.codec import Codec, Malformed
-from twisted_kv.replica.peer_messages import PeerMessenger
+from twisted_kv.replica.log.peer_messages import PeerMessenger
 
 
 class Note(msgspec.Struct, frozen=True, tag="n", array_like=True):

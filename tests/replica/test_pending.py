@@ -4,7 +4,7 @@ import pytest
 
 from twisted_kv.consensus.types import Ticket
 from twisted_kv.errors import Overloaded
-from twisted_kv.replica.pending import (
+from twisted_kv.replica.log.pending import (
     COMMAND_BYTES_WAITING_MAX,
     LeadershipLost,
     PendingCommands,

@@ -32,9 +32,9 @@ from twisted_kv.consensus.types import (
 )
 from twisted_kv.constants import APPLY_BYTES_MAX
 from twisted_kv.interfaces import SaveRefused
-from twisted_kv.replica.log_writer import STALL_SECONDS
-from twisted_kv.replica.pending import LeadershipLost, Overwritten, ReadAbandoned
-from twisted_kv.replica.ready_loop import Replica
+from twisted_kv.replica.log.log_writer import STALL_SECONDS
+from twisted_kv.replica.log.pending import LeadershipLost, Overwritten, ReadAbandoned
+from twisted_kv.replica.log.ready_loop import Replica
 from twisted_kv.replica.stats import Stats
 
 

@@ -6,7 +6,7 @@ from twisted.internet.defer import Deferred
 from twisted.internet.task import Clock, deferLater
 
 from twisted_kv.errors import Unavailable
-from twisted_kv.replica.reconciler import TASKS_AT_ONCE, Reconciler
+from twisted_kv.replica.tasks.reconciler import TASKS_AT_ONCE, Reconciler
 from twisted_kv.state_machine.leader_tasks import FollowUsers, Pull
 from twisted_kv.transport.protocol import SHARD_PULL
 

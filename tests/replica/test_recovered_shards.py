@@ -5,19 +5,19 @@ import pytest
 from task_fakes import INSTALL, LAST, PULL, Env, configuration, old_owner_at
 
 from twisted_kv.errors import Unavailable
-from twisted_kv.replica.reconciler import PAUSE_SECONDS
-from twisted_kv.replica.recovered_shards import LOST_SHARD_SECONDS, TAKEN_SECONDS
+from twisted_kv.replica.tasks.reconciler import PAUSE_SECONDS
+from twisted_kv.replica.tasks.recovered_shards import LOST_SHARD_SECONDS, TAKEN_SECONDS
 from twisted_kv.state_machine.commands import Refused
 from twisted_kv.state_machine.configuration import Configuration, GroupEntry, ShardOwner
 from twisted_kv.state_machine.controller_commands import CONFIGURATION_QUERIES, ConfigurationAnswer
-from twisted_kv.state_machine.group_state import AppliedConfiguration
+from twisted_kv.state_machine.group.group_state import AppliedConfiguration
 from twisted_kv.state_machine.leader_tasks import DropTaken, TakenCopy
 from twisted_kv.state_machine.members import Recoveries
 from twisted_kv.state_machine.move_commands import Drop, PullAnswer
 from twisted_kv.state_machine.rows import Batch
 from twisted_kv.state_machine.runs import decode_run, encode_batch
 from twisted_kv.state_machine.sessions import COUNTER_ROW, counters_after_loss
-from twisted_kv.state_machine.shard import SESSION_SPACE, Shard
+from twisted_kv.state_machine.shards.shard import SESSION_SPACE, Shard
 from twisted_kv.transport.protocol import CTL_QUERY, SHARD_PULL
 
 GONE = PullAnswer("gone", identity="nine")

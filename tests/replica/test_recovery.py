@@ -9,7 +9,7 @@ from msgspec.structs import replace
 
 from twisted_kv.consensus.types import Entry, HardState, Position, Restored
 from twisted_kv.errors import StartRefused
-from twisted_kv.replica.recovery import Survivor, check_survivors, read_survivor, recover, save_recovery
+from twisted_kv.replica.membership.recovery import Survivor, check_survivors, read_survivor, recover, save_recovery
 from twisted_kv.state_machine.commands import GROUP_COMMANDS, Configure, Done, Operation, SetMembers, Write
 from twisted_kv.state_machine.configuration import shard_of
 from twisted_kv.state_machine.members import RECOVERY_EPOCHS, GroupMember, Membership, formed_members, read_membership

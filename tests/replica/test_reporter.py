@@ -10,7 +10,7 @@ from twisted.internet.task import Clock
 
 from twisted_kv.consensus.types import PeerStatus, Role, SoftState
 from twisted_kv.errors import Unavailable
-from twisted_kv.replica.reporter import REPORT_SECONDS, STALLED_SECONDS, Reporter
+from twisted_kv.replica.tasks.reporter import REPORT_SECONDS, STALLED_SECONDS, Reporter
 from twisted_kv.state_machine.commands import Done
 from twisted_kv.state_machine.controller_commands import CONTROLLER_COMMANDS, ConfigurationAnswer
 from twisted_kv.state_machine.members import GroupMember, formed_members

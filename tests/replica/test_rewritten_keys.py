@@ -10,9 +10,9 @@ from twisted.internet.task import Clock
 
 from twisted_kv.consensus.types import Entry
 from twisted_kv.interfaces import SaveRefused
-from twisted_kv.replica import checkpoints
-from twisted_kv.replica.checkpoints import Checkpoints
-from twisted_kv.state_machine.key_table import KeyTable
+from twisted_kv.replica.log import checkpoints
+from twisted_kv.replica.log.checkpoints import Checkpoints
+from twisted_kv.state_machine.keys.key_table import KeyTable
 from twisted_kv.state_machine.rows import ChangedRows, Changes
 from twisted_kv.storage.directory import open_directory
 

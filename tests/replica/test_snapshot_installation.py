@@ -21,8 +21,8 @@ from twisted_kv.consensus.types import (
     SoftState,
 )
 from twisted_kv.interfaces import LostAnswer, SaveRefused
-from twisted_kv.replica.checkpoints import NEVER, Checkpoints
-from twisted_kv.replica.snapshot_installation import BATCHES_PER_TURN
+from twisted_kv.replica.log.checkpoints import NEVER, Checkpoints
+from twisted_kv.replica.log.snapshot_installation import BATCHES_PER_TURN
 from twisted_kv.replica.stats import Stats
 from twisted_kv.state_machine.rows import Batch, Row
 from twisted_kv.storage.directory import open_directory

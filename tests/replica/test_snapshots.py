@@ -9,7 +9,7 @@ from twisted.internet.defer import Deferred, ensureDeferred, execute
 from twisted.internet.task import Clock
 
 from twisted_kv.errors import Overloaded
-from twisted_kv.replica.snapshots import SNAPSHOT_SECONDS_MAX, SNAPSHOTS_MAX, Snapshots
+from twisted_kv.replica.log.snapshots import SNAPSHOT_SECONDS_MAX, SNAPSHOTS_MAX, Snapshots
 from twisted_kv.state_machine.rows import Row, RowKey
 from twisted_kv.state_machine.runs import decode_run
 from twisted_kv.storage.directory import open_directory

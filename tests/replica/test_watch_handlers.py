@@ -12,11 +12,11 @@ from twisted.internet.task import Clock
 
 from twisted_kv.consensus.types import NotLeader
 from twisted_kv.constants import WATCH_HELD_SECONDS
-from twisted_kv.replica.history_limits import CHECK_SECONDS
-from twisted_kv.replica.long_poll import LongPolls
+from twisted_kv.replica.handlers.history_limits import CHECK_SECONDS
+from twisted_kv.replica.handlers.long_poll import LongPolls
+from twisted_kv.replica.handlers.watch_handlers import WatchHandlers
+from twisted_kv.replica.handlers.watch_polls import ANSWERS_PER_TURN
 from twisted_kv.replica.stats import Stats
-from twisted_kv.replica.watch_handlers import WatchHandlers
-from twisted_kv.replica.watch_polls import ANSWERS_PER_TURN
 from twisted_kv.state_machine.commands import (
     FROM_NOW_ON,
     GROUP_COMMANDS,
@@ -27,7 +27,7 @@ from twisted_kv.state_machine.commands import (
     Position,
     Watch,
 )
-from twisted_kv.state_machine.history import History
+from twisted_kv.state_machine.keys.history import History
 from twisted_kv.transport.protocol import KV_WATCH, NotLeading, Rejected, WrongCluster
 
 

@@ -9,9 +9,9 @@ from typing import Any
 from twisted.internet.defer import Deferred
 from twisted.python.failure import Failure
 
-from twisted_kv.simulation.cluster import Cluster, ClusterOptions
+from twisted_kv.simulation.cluster.cluster import Cluster, ClusterOptions
 from twisted_kv.simulation.nemesis.random_limits import DEFAULT_KNOBS, Knobs
-from twisted_kv.simulation.world import World
+from twisted_kv.simulation.world.world import World
 from twisted_kv.transport.protocol import ANSWERS
 
 TIMEOUT_SECONDS = 60.0

@@ -18,12 +18,12 @@ from twisted.internet.defer import Deferred, ensureDeferred
 
 from twisted_kv.client.clerk import Clerk
 from twisted_kv.errors import KVError
-from twisted_kv.simulation.cluster import Cluster, ClusterOptions
-from twisted_kv.simulation.history import Call, History, Verb
-from twisted_kv.simulation.linearizability import findings
-from twisted_kv.simulation.network import Traffic
-from twisted_kv.simulation.runner.workload import LAB_MIX, Client
-from twisted_kv.simulation.world import World, between, one_of, weighted
+from twisted_kv.simulation.checkers.history import Call, History, Verb
+from twisted_kv.simulation.checkers.linearizability import findings
+from twisted_kv.simulation.cluster.cluster import Cluster, ClusterOptions
+from twisted_kv.simulation.workloads.workload import LAB_MIX, Client
+from twisted_kv.simulation.world.network import Traffic
+from twisted_kv.simulation.world.world import World, between, one_of, weighted
 from twisted_kv.transport.protocol import PEER_ROWS
 
 GID = 100

@@ -26,10 +26,10 @@ from twisted.python.failure import Failure
 from twisted_kv.client.clerk import Clerk
 from twisted_kv.client.controller_clerk import ControllerClerk
 from twisted_kv.consensus.types import TransferLeadership
-from twisted_kv.simulation.cluster import CONTROLLERS, Cluster, ClusterOptions
-from twisted_kv.simulation.links import RELIABLE, UNRELIABLE
-from twisted_kv.simulation.network import SimulatedNetwork
-from twisted_kv.simulation.world import World
+from twisted_kv.simulation.cluster.cluster import CONTROLLERS, Cluster, ClusterOptions
+from twisted_kv.simulation.world.links import RELIABLE, UNRELIABLE
+from twisted_kv.simulation.world.network import SimulatedNetwork
+from twisted_kv.simulation.world.world import World
 from twisted_kv.state_machine.configuration import Configuration, shard_of
 from twisted_kv.storage.schema import DATA, LOG
 from twisted_kv.storage.sqlite_file import open_reader

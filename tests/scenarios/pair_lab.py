@@ -13,10 +13,10 @@ from typing import Any, NamedTuple
 from kv_lab import GID, KvLab
 from lab_cluster import TIMEOUT_SECONDS
 
-from twisted_kv.client.leader_pool import LeaderPool
 from twisted_kv.client.member_admin import MemberAdmin
-from twisted_kv.simulation.cluster import CONTROLLERS, Cluster, ClusterOptions
-from twisted_kv.simulation.world import World
+from twisted_kv.client.routing.leader_pool import LeaderPool
+from twisted_kv.simulation.cluster.cluster import CONTROLLERS, Cluster, ClusterOptions
+from twisted_kv.simulation.world.world import World
 
 DEAD_SECONDS = 0.5
 """After so long the courses take a silent server for dead."""

@@ -5,10 +5,10 @@ from __future__ import annotations
 from typing import Any
 
 from twisted_kv.cli.check_joining_servers import verify_readdress
-from twisted_kv.client.leader_pool import LeaderPool
 from twisted_kv.client.member_admin import MemberAdmin
+from twisted_kv.client.routing.leader_pool import LeaderPool
 from twisted_kv.errors import BadRequest
-from twisted_kv.simulation.lost_majority import recover_alone
+from twisted_kv.simulation.cluster.lost_majority import recover_alone
 from twisted_kv.state_machine.configuration import shard_of
 from twisted_kv.testing import SimulatedCluster
 

@@ -27,28 +27,28 @@ from twisted.python.failure import Failure
 
 from twisted_kv.client.clerk import Clerk
 from twisted_kv.client.controller_clerk import ControllerClerk
-from twisted_kv.client.leader_pool import LeaderPool
+from twisted_kv.client.routing.leader_pool import LeaderPool
 from twisted_kv.consensus.types import NodeID, Restored
 from twisted_kv.interfaces import Handler, IConsensus, INetwork, LostAnswer
-from twisted_kv.replica.consistency_check import ConsistencyCheck
-from twisted_kv.replica.controller_handlers import ControllerHandlers
-from twisted_kv.replica.controller_tasks import ControllerTasks
 from twisted_kv.replica.group_assembly import GroupAssembly
-from twisted_kv.replica.long_poll import LongPolls
+from twisted_kv.replica.handlers.controller_handlers import ControllerHandlers
+from twisted_kv.replica.handlers.long_poll import LongPolls
+from twisted_kv.replica.log.ready_loop import Replica
 from twisted_kv.replica.member import Member
 from twisted_kv.replica.member_parts import MemberParts, Tasks
-from twisted_kv.replica.ready_loop import Replica
 from twisted_kv.replica.stats import Stats
+from twisted_kv.replica.tasks.consistency_check import ConsistencyCheck
+from twisted_kv.replica.tasks.controller_tasks import ControllerTasks
 from twisted_kv.server.factory import CORES, fresh_random
 from twisted_kv.server.server import ListeningServer, ServerParts
 from twisted_kv.simulation.checkers.event_coverage import Coverage
 from twisted_kv.simulation.checkers.invariants import InvariantChecker
-from twisted_kv.simulation.cluster import CONTROLLERS
-from twisted_kv.simulation.member_factory import CORE_KINDS, SimulatedDirectory
+from twisted_kv.simulation.cluster.cluster import CONTROLLERS
+from twisted_kv.simulation.cluster.member_factory import CORE_KINDS, SimulatedDirectory
 from twisted_kv.simulation.nemesis.observed_member import ObservedCore, ObservedMachine, ObservedMember, ObservedNetwork
-from twisted_kv.simulation.world import World
-from twisted_kv.state_machine.config_controller import ControllerMachine
-from twisted_kv.state_machine.shard_group import GroupMachine
+from twisted_kv.simulation.world.world import World
+from twisted_kv.state_machine.controller.config_controller import ControllerMachine
+from twisted_kv.state_machine.group.shard_group import GroupMachine
 from twisted_kv.state_machine.users import Users
 from twisted_kv.storage.directory import open_directory
 from twisted_kv.storage.disk_executor import DirectDisk

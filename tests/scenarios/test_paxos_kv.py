@@ -18,7 +18,7 @@ from lab_cluster import TIMEOUT_SECONDS, gather, hashed
 from test_kv_3a import no_progress_in_minority, progress_in_majority
 from twisted.internet.defer import ensureDeferred
 
-from twisted_kv.simulation.world import between, one_of
+from twisted_kv.simulation.world.world import between, one_of
 
 PAXOS = "paxos"
 ROUNDS = 20

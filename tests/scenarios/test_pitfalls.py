@@ -13,8 +13,8 @@ from cluster_harness import SHARDS, TIMEOUT_SECONDS
 from raft_single_node import Node, restored
 from twisted.internet.defer import ensureDeferred
 
-from twisted_kv.simulation.cluster import CONTROLLERS
-from twisted_kv.simulation.world import between, one_of
+from twisted_kv.simulation.cluster.cluster import CONTROLLERS
+from twisted_kv.simulation.world.world import between, one_of
 from twisted_kv.state_machine.commands import READS, Read
 from twisted_kv.state_machine.configuration import shard_of
 from twisted_kv.state_machine.controller_commands import CONFIGURATION_QUERIES, ConfigurationAnswer, QueryConfiguration

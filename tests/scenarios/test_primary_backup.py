@@ -11,7 +11,7 @@ from lab_cluster import TIMEOUT_SECONDS, gather, hashed
 from pair_lab import pair_test
 from twisted.internet.defer import CancelledError, ensureDeferred
 
-from twisted_kv.simulation.world import one_of
+from twisted_kv.simulation.world.world import one_of
 from twisted_kv.state_machine.commands import READS, Read
 from twisted_kv.state_machine.members import CONTROLLERS
 from twisted_kv.transport.protocol import ANSWERS, CTL_END_EPOCH, KV_READ, NotLeading

@@ -30,8 +30,8 @@ from lab_cluster import (
 )
 
 from twisted_kv.client.clerk import Clerk
-from twisted_kv.simulation.history import Call, History
-from twisted_kv.simulation.linearizability import findings
+from twisted_kv.simulation.checkers.history import Call, History
+from twisted_kv.simulation.checkers.linearizability import findings
 from twisted_kv.state_machine.configuration import shard_of
 
 REPLICAS = [(gid, node) for gid in GIDS for node in NODES]

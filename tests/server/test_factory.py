@@ -11,7 +11,7 @@ from twisted.python.failure import Failure
 
 from twisted_kv.errors import StartRefused
 from twisted_kv.interfaces import NotSent
-from twisted_kv.replica.controller_handlers import FORWARDED
+from twisted_kv.replica.handlers.controller_handlers import FORWARDED
 from twisted_kv.server import factory
 from twisted_kv.server.factory import CORES, assemble_controller, assemble_group, fresh_random
 from twisted_kv.server.settings import Settings

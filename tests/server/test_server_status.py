@@ -8,7 +8,7 @@ from twisted_kv._version import __version__, is_compiled
 from twisted_kv.server.status import controller_status, group_loads, group_status
 from twisted_kv.state_machine.commands import Read
 from twisted_kv.state_machine.configuration import Configuration, GroupEntry, ShardOwner
-from twisted_kv.state_machine.shard_group import GroupMachine, ShardStats
+from twisted_kv.state_machine.group.shard_group import GroupMachine, ShardStats
 
 HERE = GroupEntry(100, 2, ("tcp:a:1",))
 LEFT = GroupEntry(101, 1, ("tcp:b:1",))

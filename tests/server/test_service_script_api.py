@@ -8,8 +8,8 @@ import pytest
 from twisted.internet.defer import Deferred, fail, gatherResults, succeed
 from twisted.python.failure import Failure
 
-from twisted_kv.client.transactions import Get, Increment, Transacted
-from twisted_kv.client.watched_changes import Change
+from twisted_kv.client.calls.transactions import Get, Increment, Transacted
+from twisted_kv.client.coordination.watched_changes import Change
 from twisted_kv.errors import OutcomeUnknown, Unavailable, ValueTooLarge
 from twisted_kv.server import script_api
 from twisted_kv.server.script_api import (

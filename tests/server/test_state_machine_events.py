@@ -7,8 +7,8 @@ from twisted.logger import formatEvent, globalLogPublisher
 
 from twisted_kv.server.auth_stats import RefusalCounters
 from twisted_kv.server.state_machine_events import event_logger
-from twisted_kv.state_machine.config_controller import ConfigurationCreated
-from twisted_kv.state_machine.status import AccessDenied, ConfigurationApplied, PhaseChanged
+from twisted_kv.state_machine.controller.config_controller import ConfigurationCreated
+from twisted_kv.state_machine.shards.status import AccessDenied, ConfigurationApplied, PhaseChanged
 
 OF = {"kind": "group", "gid": 100, "node": 2}
 

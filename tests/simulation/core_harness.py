@@ -10,7 +10,7 @@ from twisted_kv.simulation.checkers.invariants import InvariantChecker
 from twisted_kv.simulation.checkers.paxos_kind import PAXOS
 from twisted_kv.simulation.checkers.raft_kind import RAFT
 from twisted_kv.simulation.nemesis.observed_member import ObservedCore, ObservedMachine, ObservedMember
-from twisted_kv.simulation.world import World
+from twisted_kv.simulation.world.world import World
 
 
 def observed(checker, name="g1-1", gid=1, node=1, world=None):

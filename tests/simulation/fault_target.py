@@ -15,9 +15,9 @@ from twisted_kv.consensus.raft.messages import (
     VoteRequest,
 )
 from twisted_kv.simulation.checkers.raft_kind import RAFT
-from twisted_kv.simulation.disk import NORMAL_SECONDS, SimulatedDisk
-from twisted_kv.simulation.links import RELIABLE
-from twisted_kv.simulation.network import Hub
+from twisted_kv.simulation.world.disk import NORMAL_SECONDS, SimulatedDisk
+from twisted_kv.simulation.world.links import RELIABLE
+from twisted_kv.simulation.world.network import Hub
 from twisted_kv.state_machine.members import formed_members
 from twisted_kv.transport.protocol import STEP, Step
 

@@ -9,10 +9,10 @@ from pathlib import Path
 from typing import Any
 
 from twisted_kv.client.clerk import Clerk
-from twisted_kv.simulation.cluster import Cluster, ClusterOptions
-from twisted_kv.simulation.history import History
+from twisted_kv.simulation.checkers.history import History
+from twisted_kv.simulation.cluster.cluster import Cluster, ClusterOptions
 from twisted_kv.simulation.runner.recovery import Recovery
-from twisted_kv.simulation.world import World
+from twisted_kv.simulation.world.world import World
 
 SHARDS = 10
 

@@ -16,20 +16,20 @@ from twisted_kv.consensus.raft.node import RaftNode
 from twisted_kv.consensus.types import HardState, Restored
 from twisted_kv.errors import BadRequest
 from twisted_kv.interfaces import LostAnswer
-from twisted_kv.replica.controller_handlers import FORWARDED
-from twisted_kv.replica.pending import PendingReads
+from twisted_kv.replica.handlers.controller_handlers import FORWARDED
+from twisted_kv.replica.log.pending import PendingReads
 from twisted_kv.simulation.checkers import checkers
 from twisted_kv.simulation.checkers.availability import LEADERLESS_SECONDS, AvailabilityChecker
 from twisted_kv.simulation.checkers.behaviour_during_faults import ForwardingChecker, SaveCheckedDisk, check_stopped
 from twisted_kv.simulation.checkers.checkers import Violation
 from twisted_kv.simulation.checkers.invariants import InvariantChecker
-from twisted_kv.simulation.disk import SimulatedDisk
-from twisted_kv.simulation.links import Conditions
 from twisted_kv.simulation.nemesis.observed_member import ObservedCore, ObservedData
-from twisted_kv.simulation.network import Hub
-from twisted_kv.simulation.runner.hostile_clients import HostileClient
-from twisted_kv.simulation.tcp_network import TcpHub
-from twisted_kv.simulation.world import World
+from twisted_kv.simulation.workloads.hostile_clients import HostileClient
+from twisted_kv.simulation.world.disk import SimulatedDisk
+from twisted_kv.simulation.world.links import Conditions
+from twisted_kv.simulation.world.network import Hub
+from twisted_kv.simulation.world.tcp_network import TcpHub
+from twisted_kv.simulation.world.world import World
 from twisted_kv.transport import broker
 from twisted_kv.transport.chunks import Uploads
 from twisted_kv.transport.protocol import ANSWERS, CTL_CHANGE, NotLeading, Unsettled

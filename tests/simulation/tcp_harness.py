@@ -3,10 +3,10 @@
 from twisted.internet.endpoints import clientFromString, serverFromString
 from twisted.internet.protocol import Factory, Protocol
 
-from twisted_kv.simulation.links import Conditions
-from twisted_kv.simulation.network import Hub
-from twisted_kv.simulation.tcp_reactor import TcpConnections
-from twisted_kv.simulation.world import World
+from twisted_kv.simulation.world.links import Conditions
+from twisted_kv.simulation.world.network import Hub
+from twisted_kv.simulation.world.tcp_reactor import TcpConnections
+from twisted_kv.simulation.world.world import World
 
 LARGE = bytes(range(256)) * 4_000
 

@@ -14,12 +14,12 @@ from twisted_kv.consensus.raft.state import State
 from twisted_kv.consensus.settings import CoreSettings
 from twisted_kv.consensus.types import Entry, Position
 from twisted_kv.simulation.checkers import checkers
-from twisted_kv.simulation.core_fuzz.checks import CoreClusterChecker
-from twisted_kv.simulation.core_fuzz.cluster import ClusterSettings, CoreCluster, RequestRates
-from twisted_kv.simulation.core_fuzz.node import CoreMember, MachineState
-from twisted_kv.simulation.model_checker.core_adapters import RaftAdapter
-from twisted_kv.simulation.model_checker.node import CoreView, Disk
-from twisted_kv.simulation.world import World
+from twisted_kv.simulation.cores.fuzzer.checks import CoreClusterChecker
+from twisted_kv.simulation.cores.fuzzer.cluster import ClusterSettings, CoreCluster, RequestRates
+from twisted_kv.simulation.cores.fuzzer.node import CoreMember, MachineState
+from twisted_kv.simulation.cores.model_checker.core_adapters import RaftAdapter
+from twisted_kv.simulation.cores.model_checker.node import CoreView, Disk
+from twisted_kv.simulation.world.world import World
 
 ONE, TWO = Entry(1, 1), Entry(2, 1, (b"1",))
 VOTERS = frozenset({1, 2, 3})

@@ -9,8 +9,8 @@ from twisted_kv.consensus.types import Role
 from twisted_kv.simulation.checkers.core_kinds import CoreKind
 from twisted_kv.simulation.checkers.paxos_kind import PAXOS
 from twisted_kv.simulation.checkers.raft_kind import RAFT
-from twisted_kv.simulation.core_fuzz.cluster import ClusterSettings, CoreCluster, RequestRates
-from twisted_kv.simulation.world import World
+from twisted_kv.simulation.cores.fuzzer.cluster import ClusterSettings, CoreCluster, RequestRates
+from twisted_kv.simulation.world.world import World
 
 
 @pytest.fixture(params=[RAFT, PAXOS], ids=lambda kind: kind.name)

@@ -7,9 +7,9 @@ from collections import Counter
 import pytest
 
 from twisted_kv.consensus.settings import CoreSettings
-from twisted_kv.simulation.core_fuzz import faults
-from twisted_kv.simulation.core_fuzz.cluster import ClusterSettings, CoreCluster
-from twisted_kv.simulation.core_fuzz.faults import (
+from twisted_kv.simulation.cores.fuzzer import faults
+from twisted_kv.simulation.cores.fuzzer.cluster import ClusterSettings, CoreCluster
+from twisted_kv.simulation.cores.fuzzer.faults import (
     CHECKPOINT_POINTS,
     CLOCK_FAULTS,
     CRASH_FAULTS,
@@ -19,7 +19,7 @@ from twisted_kv.simulation.core_fuzz.faults import (
     RandomFaults,
 )
 from twisted_kv.simulation.nemesis.crash_points import CRASH_POINTS
-from twisted_kv.simulation.world import World
+from twisted_kv.simulation.world.world import World
 
 
 def make_cluster(seed: int, size: int = 3) -> CoreCluster:

@@ -5,7 +5,7 @@ from __future__ import annotations
 from random import Random
 
 from twisted_kv.consensus.raft.messages import AppendAck, Heartbeat, HeartbeatAck
-from twisted_kv.simulation.core_fuzz.network import CoreNetwork
+from twisted_kv.simulation.cores.fuzzer.network import CoreNetwork
 
 
 def heartbeat(round: int, to: int = 2, term: int = 1) -> Heartbeat:

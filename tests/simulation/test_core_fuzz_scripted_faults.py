@@ -11,14 +11,14 @@ from twisted_kv.simulation.checkers import checkers
 from twisted_kv.simulation.checkers.core_kinds import CoreKind
 from twisted_kv.simulation.checkers.paxos_kind import PAXOS
 from twisted_kv.simulation.checkers.raft_kind import RAFT
-from twisted_kv.simulation.core_fuzz.cluster import ClusterSettings, CoreCluster
-from twisted_kv.simulation.core_fuzz.scripted_faults import (
+from twisted_kv.simulation.cores.fuzzer.cluster import ClusterSettings, CoreCluster
+from twisted_kv.simulation.cores.fuzzer.scripted_faults import (
     OneFollowerAhead,
     SlowIsolatedLeader,
     SlowSavingLeader,
     TransferWithoutVotes,
 )
-from twisted_kv.simulation.world import World
+from twisted_kv.simulation.world.world import World
 
 
 @pytest.fixture(params=[RAFT, PAXOS], ids=lambda kind: kind.name)

@@ -9,11 +9,16 @@ import pytest
 from twisted_kv.consensus.paxos.messages import Accept, Accepted, Prepare, PrePromiseRequest, Promise
 from twisted_kv.consensus.raft.node import RaftNode
 from twisted_kv.consensus.types import Entry, HardState, Position, Restored, Role
-from twisted_kv.simulation.model_checker.core_adapters import CORE_ADAPTERS, ELECTION_TICKS, PaxosAdapter, RaftAdapter
-from twisted_kv.simulation.model_checker.engine import exhaust
-from twisted_kv.simulation.model_checker.freeze import freeze, thaw
-from twisted_kv.simulation.model_checker.model import ClusterModel
-from twisted_kv.simulation.model_checker.node import CoreView, Disk, EventRunner, ICoreAdapter, Node, Reaction
+from twisted_kv.simulation.cores.model_checker.core_adapters import (
+    CORE_ADAPTERS,
+    ELECTION_TICKS,
+    PaxosAdapter,
+    RaftAdapter,
+)
+from twisted_kv.simulation.cores.model_checker.engine import exhaust
+from twisted_kv.simulation.cores.model_checker.freeze import freeze, thaw
+from twisted_kv.simulation.cores.model_checker.model import ClusterModel
+from twisted_kv.simulation.cores.model_checker.node import CoreView, Disk, EventRunner, ICoreAdapter, Node, Reaction
 
 pytestmark = pytest.mark.pure
 

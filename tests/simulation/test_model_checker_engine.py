@@ -10,7 +10,7 @@ from typing import NamedTuple
 
 import pytest
 
-from twisted_kv.simulation.model_checker.engine import exhaust, explore, replay, walk
+from twisted_kv.simulation.cores.model_checker.engine import exhaust, explore, replay, walk
 
 GOAL = 5
 

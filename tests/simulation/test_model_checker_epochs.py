@@ -6,12 +6,12 @@ import time
 
 import pytest
 
-from twisted_kv.simulation.model_checker import model as model_module
-from twisted_kv.simulation.model_checker.core_adapters import CORE_ADAPTERS, RaftAdapter
-from twisted_kv.simulation.model_checker.engine import exhaust, explore
-from twisted_kv.simulation.model_checker.epochs import EpochRunner, Later
-from twisted_kv.simulation.model_checker.model import ClusterModel, Step
-from twisted_kv.simulation.model_checker.run import PLANS
+from twisted_kv.simulation.cores.model_checker import model as model_module
+from twisted_kv.simulation.cores.model_checker.core_adapters import CORE_ADAPTERS, RaftAdapter
+from twisted_kv.simulation.cores.model_checker.engine import exhaust, explore
+from twisted_kv.simulation.cores.model_checker.epochs import EpochRunner, Later
+from twisted_kv.simulation.cores.model_checker.model import ClusterModel, Step
+from twisted_kv.simulation.cores.model_checker.run import PLANS
 
 pytestmark = pytest.mark.pure
 

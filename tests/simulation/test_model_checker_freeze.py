@@ -11,7 +11,7 @@ from twisted_kv.consensus.raft.messages import VoteRequest
 from twisted_kv.consensus.raft.node import RaftNode
 from twisted_kv.consensus.raft.roles import Candidate
 from twisted_kv.consensus.types import Restored
-from twisted_kv.simulation.model_checker.freeze import LARGEST_RANDOM, freeze, rename, thaw
+from twisted_kv.simulation.cores.model_checker.freeze import LARGEST_RANDOM, freeze, rename, thaw
 
 pytestmark = pytest.mark.pure
 

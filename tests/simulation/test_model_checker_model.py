@@ -9,12 +9,12 @@ from random import Random
 import msgspec
 import pytest
 
-from twisted_kv.simulation.model_checker.core_adapters import CORE_ADAPTERS, RaftAdapter
-from twisted_kv.simulation.model_checker.engine import exhaust, explore, walk
-from twisted_kv.simulation.model_checker.epochs import CHANGES
-from twisted_kv.simulation.model_checker.model import ClusterModel
-from twisted_kv.simulation.model_checker.reactions import EVENT_KINDS
-from twisted_kv.simulation.model_checker.run import PLANS
+from twisted_kv.simulation.cores.model_checker.core_adapters import CORE_ADAPTERS, RaftAdapter
+from twisted_kv.simulation.cores.model_checker.engine import exhaust, explore, walk
+from twisted_kv.simulation.cores.model_checker.epochs import CHANGES
+from twisted_kv.simulation.cores.model_checker.model import ClusterModel
+from twisted_kv.simulation.cores.model_checker.reactions import EVENT_KINDS
+from twisted_kv.simulation.cores.model_checker.run import PLANS
 
 pytestmark = pytest.mark.pure
 

@@ -17,10 +17,10 @@ import pytest
 from twisted_kv.consensus.paxos.ballots import owner_of
 from twisted_kv.consensus.paxos.messages import Accept, Accepted, BallotRefused, Prepare, PrePromiseRequest, Promise
 from twisted_kv.consensus.types import Entry, HardState
-from twisted_kv.simulation.model_checker.core_adapters import PaxosAdapter
-from twisted_kv.simulation.model_checker.engine import Path, explore, walk
-from twisted_kv.simulation.model_checker.model import ClusterModel, Step
-from twisted_kv.simulation.model_checker.node import Disk
+from twisted_kv.simulation.cores.model_checker.core_adapters import PaxosAdapter
+from twisted_kv.simulation.cores.model_checker.engine import Path, explore, walk
+from twisted_kv.simulation.cores.model_checker.model import ClusterModel, Step
+from twisted_kv.simulation.cores.model_checker.node import Disk
 
 pytestmark = pytest.mark.pure
 

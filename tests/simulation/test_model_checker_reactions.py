@@ -2,9 +2,9 @@
 
 import pytest
 
-from twisted_kv.simulation.model_checker.core_adapters import CORE_ADAPTERS
-from twisted_kv.simulation.model_checker.node import Disk
-from twisted_kv.simulation.model_checker.reactions import NodeReactions
+from twisted_kv.simulation.cores.model_checker.core_adapters import CORE_ADAPTERS
+from twisted_kv.simulation.cores.model_checker.node import Disk
+from twisted_kv.simulation.cores.model_checker.reactions import NodeReactions
 
 pytestmark = pytest.mark.pure
 

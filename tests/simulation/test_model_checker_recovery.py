@@ -1,4 +1,4 @@
-"""The model checker recovers a group from the disks of every state, and finds seeded errors in replica/recovery."""
+"""The model checker recovers a group from the disks of every state, and finds seeded errors in membership/recovery."""
 
 from __future__ import annotations
 
@@ -7,12 +7,12 @@ import time
 import pytest
 
 from twisted_kv.consensus.types import Entry, HardState
-from twisted_kv.replica import recovery
-from twisted_kv.simulation.model_checker import recovery as checker
-from twisted_kv.simulation.model_checker.core_adapters import CORE_ADAPTERS
-from twisted_kv.simulation.model_checker.engine import exhaust
-from twisted_kv.simulation.model_checker.model import ClusterModel
-from twisted_kv.simulation.model_checker.node import Disk
+from twisted_kv.replica.membership import recovery
+from twisted_kv.simulation.cores.model_checker import recovery as checker
+from twisted_kv.simulation.cores.model_checker.core_adapters import CORE_ADAPTERS
+from twisted_kv.simulation.cores.model_checker.engine import exhaust
+from twisted_kv.simulation.cores.model_checker.model import ClusterModel
+from twisted_kv.simulation.cores.model_checker.node import Disk
 
 pytestmark = pytest.mark.pure
 

@@ -7,9 +7,9 @@ from click.testing import CliRunner
 
 from twisted_kv.cli.all_commands import cli
 from twisted_kv.consensus.raft import election
-from twisted_kv.simulation.model_checker.core_adapters import CORE_ADAPTERS
-from twisted_kv.simulation.model_checker.model import ClusterModel
-from twisted_kv.simulation.model_checker.run import PLANS, budgets_from
+from twisted_kv.simulation.cores.model_checker.core_adapters import CORE_ADAPTERS
+from twisted_kv.simulation.cores.model_checker.model import ClusterModel
+from twisted_kv.simulation.cores.model_checker.run import PLANS, budgets_from
 
 pytestmark = pytest.mark.pure
 

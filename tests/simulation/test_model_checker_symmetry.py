@@ -2,8 +2,8 @@
 
 from __future__ import annotations
 
-from twisted_kv.simulation.model_checker.freeze import rename
-from twisted_kv.simulation.model_checker.symmetry import Renamings, ValueNumbers
+from twisted_kv.simulation.cores.model_checker.freeze import rename
+from twisted_kv.simulation.cores.model_checker.symmetry import Renamings, ValueNumbers
 
 
 def make_renamings() -> Renamings:

@@ -4,8 +4,8 @@ import pytest
 from seeded_errors import LeaderlessCluster, check_availability
 
 from twisted_kv.simulation.checkers.checkers import MAJORITY_HAS_LEADER
-from twisted_kv.simulation.links import UNRELIABLE
 from twisted_kv.simulation.nemesis.plans import STORM
+from twisted_kv.simulation.world.links import UNRELIABLE
 
 
 @pytest.fixture

@@ -13,37 +13,35 @@ from seeded_errors import SEEDED_ERRORS
 from small_runs import SHORT
 from twisted.internet.defer import fail
 
-from twisted_kv.client import locks
+from twisted_kv.client.calls.leases import Lease
 from twisted_kv.client.clerk import Clerk
 from twisted_kv.client.controller_clerk import ControllerClerk
-from twisted_kv.client.leases import Lease
+from twisted_kv.client.coordination import locks
+from twisted_kv.client.coordination.watches import KeyWatch
 from twisted_kv.client.member_admin import MemberAdmin
-from twisted_kv.client.watches import KeyWatch
 from twisted_kv.consensus.raft import replication
 from twisted_kv.consensus.raft.node import RaftNode
 from twisted_kv.consensus.types import Entry, HardState, Restored, TransferLeadership
 from twisted_kv.errors import Unavailable
-from twisted_kv.replica import checkpoints
-from twisted_kv.replica.group_handlers import GroupHandlers
-from twisted_kv.replica.group_tasks import GroupTasks
-from twisted_kv.replica.peer_messages import PeerMessenger
-from twisted_kv.replica.ready_loop import Replica
-from twisted_kv.replica.reconciler import NotReady
+from twisted_kv.replica.handlers.group_handlers import GroupHandlers
+from twisted_kv.replica.log import checkpoints
+from twisted_kv.replica.log.peer_messages import PeerMessenger
+from twisted_kv.replica.log.ready_loop import Replica
+from twisted_kv.replica.tasks.group_tasks import GroupTasks
+from twisted_kv.replica.tasks.reconciler import NotReady
 from twisted_kv.simulation.checkers import checkers
 from twisted_kv.simulation.checkers.checkers import CHECKERS, Violation
+from twisted_kv.simulation.checkers.history import History
 from twisted_kv.simulation.checkers.invariants import InvariantChecker, check_exactly_once
-from twisted_kv.simulation.history import History
 from twisted_kv.simulation.nemesis.nemesis import Nemesis
 from twisted_kv.simulation.nemesis.plans import PLANS
 from twisted_kv.simulation.nemesis.random_limits import Knobs
 from twisted_kv.simulation.runner import recovery, single_run
 from twisted_kv.simulation.runner.core_run import CorePlan, run_cores
 from twisted_kv.simulation.runner.single_run import run_seed
-from twisted_kv.state_machine import config_changes as changes
-from twisted_kv.state_machine import expiry, migration
 from twisted_kv.state_machine.claims import Claims
-from twisted_kv.state_machine.client_requests import ClientRequests
-from twisted_kv.state_machine.config_controller import ControllerMachine
+from twisted_kv.state_machine.controller import config_changes as changes
+from twisted_kv.state_machine.controller.config_controller import ControllerMachine
 from twisted_kv.state_machine.controller_commands import (
     CONTROLLER_COMMANDS,
     AdminCommand,
@@ -52,11 +50,14 @@ from twisted_kv.state_machine.controller_commands import (
     Join,
     OpenAdminSession,
 )
-from twisted_kv.state_machine.migration import ChunkReceived, Leaving, Pulling
+from twisted_kv.state_machine.group.client_requests import ClientRequests
+from twisted_kv.state_machine.group.shard_group import GroupMachine
+from twisted_kv.state_machine.keys import expiry
 from twisted_kv.state_machine.sessions import Sessions
-from twisted_kv.state_machine.shard import Shard
-from twisted_kv.state_machine.shard_group import GroupMachine
-from twisted_kv.state_machine.shard_table import ShardTable
+from twisted_kv.state_machine.shards import migration
+from twisted_kv.state_machine.shards.migration import ChunkReceived, Leaving, Pulling
+from twisted_kv.state_machine.shards.shard import Shard
+from twisted_kv.state_machine.shards.shard_table import ShardTable
 from twisted_kv.state_machine.users import Users
 from twisted_kv.storage import data_store
 from twisted_kv.storage.log_store import LogStore

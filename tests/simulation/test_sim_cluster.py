@@ -4,9 +4,9 @@ import pytest
 
 from twisted_kv.errors import StartRefused
 from twisted_kv.simulation.checkers.checkers import ONE_WRITER
-from twisted_kv.simulation.cluster import CONTROLLERS, SUPERVISOR_SECONDS, Cluster, ClusterOptions
+from twisted_kv.simulation.cluster.cluster import CONTROLLERS, SUPERVISOR_SECONDS, Cluster, ClusterOptions
 from twisted_kv.simulation.nemesis.random_limits import Knobs
-from twisted_kv.simulation.world import World
+from twisted_kv.simulation.world.world import World
 from twisted_kv.state_machine.commands import READS, Done, Read
 from twisted_kv.storage import directory
 from twisted_kv.transport.protocol import ANSWERS, KV_READ, PEER_STEP, Outcomes

@@ -3,8 +3,8 @@
 from types import SimpleNamespace
 
 from twisted_kv.simulation.checkers.invariants import InvariantChecker
-from twisted_kv.simulation.cluster_state import CONTROLLERS, ClusterState
-from twisted_kv.simulation.world import World
+from twisted_kv.simulation.cluster.cluster_state import CONTROLLERS, ClusterState
+from twisted_kv.simulation.world.world import World
 
 
 class SettledCluster(ClusterState):

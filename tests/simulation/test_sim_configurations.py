@@ -11,9 +11,7 @@ from row_helpers import load_rows
 from twisted_kv.simulation.checkers.checkers import CHANGED_ONCE, CONFIGURATIONS, FIRST_CLAIM, NEWEST_CONFIGURATION
 from twisted_kv.simulation.checkers.configurations import ConfigurationChecker, find_error, shards_per_group
 from twisted_kv.simulation.checkers.invariants import InvariantChecker
-from twisted_kv.state_machine import config_controller
 from twisted_kv.state_machine.claims import Claims
-from twisted_kv.state_machine.config_controller import ControllerMachine
 from twisted_kv.state_machine.configuration import (
     Configuration,
     GroupEntry,
@@ -21,6 +19,9 @@ from twisted_kv.state_machine.configuration import (
     next_configuration,
     with_endpoints,
 )
+from twisted_kv.state_machine.controller import config_controller
+from twisted_kv.state_machine.controller.config_controller import ControllerMachine
+from twisted_kv.state_machine.controller.rebalance import rebalance
 from twisted_kv.state_machine.controller_commands import (
     CONTROLLER_COMMANDS,
     AdminCommand,
@@ -33,7 +34,6 @@ from twisted_kv.state_machine.controller_commands import (
     QueryConfiguration,
     Readdress,
 )
-from twisted_kv.state_machine.rebalance import rebalance
 from twisted_kv.state_machine.rows import Row
 
 SHARDS = 7

@@ -9,7 +9,7 @@ from typing import Any
 import msgspec
 import pytest
 
-from twisted_kv.replica import consistency_check
+from twisted_kv.replica.tasks import consistency_check
 from twisted_kv.simulation.nemesis.plans import PLANS
 from twisted_kv.simulation.runner import single_run
 from twisted_kv.simulation.runner.single_run import run_seed

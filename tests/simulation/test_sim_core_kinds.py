@@ -8,7 +8,7 @@ import pytest
 
 from twisted_kv.simulation.checkers.checkers import CHECKERS
 from twisted_kv.simulation.checkers.core_kinds import MESSAGE_PURPOSES, DurableState
-from twisted_kv.simulation.member_factory import CORE_KINDS
+from twisted_kv.simulation.cluster.member_factory import CORE_KINDS
 
 
 @pytest.mark.parametrize("kind", CORE_KINDS.values(), ids=CORE_KINDS)

@@ -13,14 +13,14 @@ from twisted_kv.consensus.raft.dispatch import EVENT_HANDLERS
 from twisted_kv.consensus.raft.state import State
 from twisted_kv.consensus.types import SnapshotFailed, SnapshotInstalled, TransferLeadership
 from twisted_kv.simulation.checkers import checkers
-from twisted_kv.simulation.core_fuzz.cluster import CoreCluster
-from twisted_kv.simulation.model_checker.core_adapters import PaxosAdapter, RaftAdapter
-from twisted_kv.simulation.rare_events import RARE_EVENTS
+from twisted_kv.simulation.cores.fuzzer.cluster import CoreCluster
+from twisted_kv.simulation.cores.model_checker.core_adapters import PaxosAdapter, RaftAdapter
 from twisted_kv.simulation.runner import core_run
 from twisted_kv.simulation.runner.core_run import CORES_PLAN, ENDINGS, CorePlan, draw_settings, run_cores
 from twisted_kv.simulation.runner.reports import VOID, Report
 from twisted_kv.simulation.runner.summary import Tally
-from twisted_kv.simulation.world import Event, World
+from twisted_kv.simulation.world.rare_events import RARE_EVENTS
+from twisted_kv.simulation.world.world import Event, World
 
 SHORT = CorePlan("cores", turns=(200,), times=(1,))
 BY_PAXOS = CorePlan("cores/paxos", consensus="paxos")

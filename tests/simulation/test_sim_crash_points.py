@@ -13,7 +13,7 @@ from twisted_kv.simulation.nemesis.crash_points import (
 )
 from twisted_kv.simulation.nemesis.nemesis import Nemesis
 from twisted_kv.simulation.nemesis.plans import Plan
-from twisted_kv.simulation.world import World
+from twisted_kv.simulation.world.world import World
 from twisted_kv.state_machine.commands import GROUP_COMMANDS, Configure, Open, Write
 from twisted_kv.state_machine.configuration import Configuration
 from twisted_kv.state_machine.move_commands import Drop, Dropped, Freeze, Install

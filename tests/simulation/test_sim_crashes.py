@@ -5,7 +5,7 @@ from fault_target import FakeCluster
 
 from twisted_kv.simulation.nemesis.nemesis import Nemesis
 from twisted_kv.simulation.nemesis.plans import Plan
-from twisted_kv.simulation.world import World
+from twisted_kv.simulation.world.world import World
 
 
 def test_only_a_minority_is_ever_wiped():

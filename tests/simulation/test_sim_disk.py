@@ -3,8 +3,8 @@
 import sqlite3
 
 from twisted_kv.interfaces import SaveRefused
-from twisted_kv.simulation.disk import NO_LATENCY, SimulatedDisk
-from twisted_kv.simulation.world import World
+from twisted_kv.simulation.world.disk import NO_LATENCY, SimulatedDisk
+from twisted_kv.simulation.world.world import World
 
 
 class DiskSetup:

@@ -9,10 +9,10 @@ from row_helpers import read_rows, write_rows
 
 from twisted_kv.consensus.types import Entry, HardState, Ready
 from twisted_kv.errors import StartRefused
-from twisted_kv.simulation import disk_corruption
 from twisted_kv.simulation.checkers.invariants import InvariantChecker
-from twisted_kv.simulation.member_factory import SimulatedDirectory
-from twisted_kv.simulation.world import World
+from twisted_kv.simulation.cluster.member_factory import SimulatedDirectory
+from twisted_kv.simulation.world import disk_corruption
+from twisted_kv.simulation.world.world import World
 from twisted_kv.state_machine.rows import Row
 from twisted_kv.storage.directory import open_directory
 

@@ -5,8 +5,8 @@ import pytest
 from test_sim_cluster import ClusterSetup
 
 from twisted_kv.consensus.settings import DEFAULTS, settings_for
-from twisted_kv.simulation.links import Conditions
 from twisted_kv.simulation.nemesis.random_limits import DEFAULT_KNOBS
+from twisted_kv.simulation.world.links import Conditions
 
 FAR = Conditions(request_seconds=(0.2, 0.22), reply_seconds=(0.2, 0.22))
 

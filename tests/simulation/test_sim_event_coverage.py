@@ -10,7 +10,7 @@ from twisted.internet.defer import succeed
 from twisted_kv.simulation.checkers.event_coverage import Coverage
 from twisted_kv.simulation.checkers.invariants import InvariantChecker
 from twisted_kv.simulation.nemesis.observed_member import ObservedMember, ObservedNetwork
-from twisted_kv.simulation.world import World
+from twisted_kv.simulation.world.world import World
 from twisted_kv.state_machine.commands import GROUP_COMMANDS, Done, Expired, Operation, Write, WrongGroup
 from twisted_kv.state_machine.configuration import empty_configuration
 from twisted_kv.state_machine.controller_commands import CONTROLLER_COMMANDS, AdminCommand, Configured, Join

@@ -4,7 +4,7 @@ from fault_target import FakeCluster
 
 from twisted_kv.simulation.nemesis.nemesis import Nemesis
 from twisted_kv.simulation.nemesis.plans import Plan
-from twisted_kv.simulation.world import World
+from twisted_kv.simulation.world.world import World
 
 
 def test_a_fault_is_undone_within_the_time_of_the_plan():

@@ -5,7 +5,6 @@ from random import Random
 import pytest
 from twisted.internet.defer import Deferred
 
-from twisted_kv.simulation.disk import InjectedError, SimulatedDisk
 from twisted_kv.simulation.nemesis.fault_sequences import (
     ISOLATED_SECONDS,
     LEADER_CHANGE_SECONDS,
@@ -14,8 +13,9 @@ from twisted_kv.simulation.nemesis.fault_sequences import (
     fail_once,
     request_snapshot_of_later_term,
 )
-from twisted_kv.simulation.network import Hub
-from twisted_kv.simulation.world import World
+from twisted_kv.simulation.world.disk import InjectedError, SimulatedDisk
+from twisted_kv.simulation.world.network import Hub
+from twisted_kv.simulation.world.world import World
 
 
 @pytest.fixture

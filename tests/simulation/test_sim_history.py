@@ -1,6 +1,6 @@
 """The record of client calls."""
 
-from twisted_kv.simulation.history import NEVER, History
+from twisted_kv.simulation.checkers.history import NEVER, History
 
 
 def test_events_are_numbered_in_the_order_of_real_time():

@@ -9,13 +9,13 @@ from twisted_kv.consensus.raft.invariants import Invariants, InvariantViolated
 from twisted_kv.consensus.raft.messages import MESSAGES, AppendAck, HeartbeatAck, VoteAnswer, VoteRequest
 from twisted_kv.consensus.types import Entry, HardState, Position, Ready, Restored, Role, SoftState
 from twisted_kv.simulation.checkers.checkers import LOG_MATCHING, ONE_OWNER, Violation
+from twisted_kv.simulation.checkers.history import History
 from twisted_kv.simulation.checkers.invariants import (
     DIGEST_INTERVAL,
     VIOLATIONS_MAX,
     InvariantChecker,
     check_exactly_once,
 )
-from twisted_kv.simulation.history import History
 from twisted_kv.simulation.nemesis.observed_member import ObservedNetwork
 from twisted_kv.transport.protocol import PEER_STEP, STEP, Step
 

@@ -6,8 +6,15 @@ import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from twisted_kv.simulation.history import Call, History
-from twisted_kv.simulation.linearizability import Verdict, check_key, findings, fnv1a, step, without_unobserved_writes
+from twisted_kv.simulation.checkers.history import Call, History
+from twisted_kv.simulation.checkers.linearizability import (
+    Verdict,
+    check_key,
+    findings,
+    fnv1a,
+    step,
+    without_unobserved_writes,
+)
 
 UNKNOWN = object()
 

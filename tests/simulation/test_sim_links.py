@@ -1,6 +1,6 @@
 """Links between hosts can be cut and restored."""
 
-from twisted_kv.simulation.links import Links
+from twisted_kv.simulation.world.links import Links
 
 
 def test_only_the_host_on_a_bridge_reaches_both_sides():

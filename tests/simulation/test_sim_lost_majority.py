@@ -9,7 +9,7 @@ from random import Random
 import pytest
 
 from twisted_kv.consensus.types import Entry, Position, Ready
-from twisted_kv.simulation.lost_majority import entry_checksum, recover_group
+from twisted_kv.simulation.cluster.lost_majority import entry_checksum, recover_group
 from twisted_kv.storage.directory import open_directory
 
 VOTERS = {"a": 1, "b": 2, "c": 3}

@@ -5,10 +5,10 @@ from core_harness import observed
 
 from twisted_kv.simulation.checkers.event_coverage import Coverage
 from twisted_kv.simulation.checkers.invariants import InvariantChecker
-from twisted_kv.simulation.member_factory import DEFAULT_OPTIONS, MemberFactory, MemberSpec, SimulatedDirectory
+from twisted_kv.simulation.cluster.member_factory import DEFAULT_OPTIONS, MemberFactory, MemberSpec, SimulatedDirectory
 from twisted_kv.simulation.nemesis.replayed_commands import ReplayedCommands
-from twisted_kv.simulation.network import Hub
-from twisted_kv.simulation.world import World
+from twisted_kv.simulation.world.network import Hub
+from twisted_kv.simulation.world.world import World
 from twisted_kv.storage.directory import open_directory
 
 

@@ -28,12 +28,12 @@ from twisted_kv.state_machine.commands import (
     WrongGroup,
 )
 from twisted_kv.state_machine.configuration import GroupEntry, empty_configuration, next_configuration
+from twisted_kv.state_machine.group.shard_group import GroupMachine
+from twisted_kv.state_machine.group.shard_moves import ShardMoves
 from twisted_kv.state_machine.leader_tasks import AskDrop, NextConfiguration, Pull
 from twisted_kv.state_machine.members import GroupMember, Members
 from twisted_kv.state_machine.move_commands import Drop, Dropped, Freeze, Install, PullRows
 from twisted_kv.state_machine.rows import Row
-from twisted_kv.state_machine.shard_group import GroupMachine
-from twisted_kv.state_machine.shard_moves import ShardMoves
 
 SHARDS = 2
 MEMBERS = [GroupEntry(1, 1, ("sim:1",)), GroupEntry(2, 1, ("sim:2",))]

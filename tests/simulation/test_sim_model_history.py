@@ -9,7 +9,6 @@ import pytest
 
 from twisted_kv.simulation.checkers.checkers import MATCHES_MODEL
 from twisted_kv.simulation.checkers.reference_model import ReferenceModel
-from twisted_kv.state_machine import history
 from twisted_kv.state_machine.commands import (
     FROM_NOW_ON,
     GROUP_COMMANDS,
@@ -24,7 +23,8 @@ from twisted_kv.state_machine.commands import (
     Write,
 )
 from twisted_kv.state_machine.configuration import GroupEntry, empty_configuration, next_configuration
-from twisted_kv.state_machine.shard_group import GroupMachine
+from twisted_kv.state_machine.group.shard_group import GroupMachine
+from twisted_kv.state_machine.keys import history
 
 QUERY = Watch((Position(0, 2),), "", None)
 

@@ -8,11 +8,11 @@ from typing import Any
 import pytest
 
 from twisted_kv.simulation.checkers.model_keys import ModelKeys
-from twisted_kv.simulation.world import chance, one_of
+from twisted_kv.simulation.world.world import chance, one_of
 from twisted_kv.state_machine.commands import Operation, Refused
-from twisted_kv.state_machine.leases import LEASE_CHANGES, LeaseChange
+from twisted_kv.state_machine.keys.leases import LEASE_CHANGES, LeaseChange
 from twisted_kv.state_machine.operations import OPERATIONS
-from twisted_kv.state_machine.shard import Shard
+from twisted_kv.state_machine.shards.shard import Shard
 from twisted_kv.state_machine.transactions import TRANSACTIONS, Condition, Step, Transaction
 
 LIMIT = 20

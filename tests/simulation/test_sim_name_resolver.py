@@ -4,8 +4,8 @@ import pytest
 from twisted.internet.defer import succeed
 
 from twisted_kv.interfaces import NotSent
-from twisted_kv.simulation.tcp_network import TcpHub
-from twisted_kv.simulation.world import World
+from twisted_kv.simulation.world.tcp_network import TcpHub
+from twisted_kv.simulation.world.world import World
 
 
 @pytest.fixture

@@ -7,7 +7,7 @@ from twisted_kv.simulation.nemesis.crash_points import CRASH_POINTS
 from twisted_kv.simulation.nemesis.fault_sequences import SEQUENCE_SECONDS
 from twisted_kv.simulation.nemesis.nemesis import Nemesis
 from twisted_kv.simulation.nemesis.plans import PLANS, Plan
-from twisted_kv.simulation.world import World
+from twisted_kv.simulation.world.world import World
 
 EVERY_FAULT = sorted({fault for plan in PLANS.values() for fault in plan.faults})
 RECORDED_FAULTS = {

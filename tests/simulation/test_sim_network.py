@@ -4,9 +4,9 @@ import pytest
 from twisted.internet.defer import CancelledError, Deferred, fail, succeed
 
 from twisted_kv.interfaces import LostAnswer, NotSent
-from twisted_kv.simulation.links import LONG_REORDERING, RELIABLE, UNRELIABLE, Conditions
-from twisted_kv.simulation.network import PING_SECONDS, Hub
-from twisted_kv.simulation.world import World
+from twisted_kv.simulation.world.links import LONG_REORDERING, RELIABLE, UNRELIABLE, Conditions
+from twisted_kv.simulation.world.network import PING_SECONDS, Hub
+from twisted_kv.simulation.world.world import World
 
 
 class NetworkSetup:

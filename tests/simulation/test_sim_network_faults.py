@@ -5,7 +5,7 @@ from twisted.internet.defer import succeed
 
 from twisted_kv.simulation.nemesis.nemesis import Nemesis
 from twisted_kv.simulation.nemesis.plans import Plan
-from twisted_kv.simulation.world import World
+from twisted_kv.simulation.world.world import World
 
 
 def test_a_minority_is_cut_off_only_from_its_own_group():

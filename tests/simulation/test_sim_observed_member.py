@@ -5,11 +5,11 @@ from core_harness import observed
 
 from twisted_kv.consensus.types import HardState, Ready, Restored
 from twisted_kv.simulation.checkers.invariants import InvariantChecker
-from twisted_kv.simulation.cluster import CONTROLLERS, Cluster, ClusterOptions
+from twisted_kv.simulation.cluster.cluster import CONTROLLERS, Cluster, ClusterOptions
 from twisted_kv.simulation.nemesis.crash_points import CRASH_POINTS
 from twisted_kv.simulation.nemesis.observed_member import ObservedLog
 from twisted_kv.simulation.nemesis.random_limits import Knobs
-from twisted_kv.simulation.world import World
+from twisted_kv.simulation.world.world import World
 
 
 @pytest.fixture(scope="module")

@@ -18,8 +18,8 @@ from twisted_kv.state_machine.commands import (
     Refused,
     Write,
 )
-from twisted_kv.state_machine.config_controller import ControllerMachine
 from twisted_kv.state_machine.configuration import shard_of
+from twisted_kv.state_machine.controller.config_controller import ControllerMachine
 from twisted_kv.state_machine.controller_commands import (
     CONTROLLER_COMMANDS,
     AdminCommand,
@@ -30,7 +30,7 @@ from twisted_kv.state_machine.controller_commands import (
     RemoveUser,
     SetUser,
 )
-from twisted_kv.state_machine.shard_group import GroupMachine
+from twisted_kv.state_machine.group.shard_group import GroupMachine
 from twisted_kv.state_machine.users import PEPPER_BYTES, User, Users
 
 SHARDS = 2

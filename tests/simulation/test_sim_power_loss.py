@@ -8,7 +8,7 @@ import pytest
 
 from twisted_kv.consensus.types import Entry, HardState, Ready
 from twisted_kv.errors import StartRefused
-from twisted_kv.simulation.power_loss import SYNCS_MAX, fail_while_opening
+from twisted_kv.simulation.world.power_loss import SYNCS_MAX, fail_while_opening
 from twisted_kv.storage import directory
 from twisted_kv.storage.directory import open_directory
 

@@ -4,12 +4,12 @@ from twisted.internet.defer import succeed
 
 from twisted_kv.constants import ROWS_CHUNK_BYTES
 from twisted_kv.simulation.nemesis.random_limits import DEFAULT_KNOBS, Knobs, draw_knobs
-from twisted_kv.simulation.world import World
+from twisted_kv.simulation.world.world import World
 from twisted_kv.state_machine.commands import Done
 from twisted_kv.state_machine.move_commands import PULLS, PullRows
 from twisted_kv.state_machine.rows import BEGINNING
 from twisted_kv.state_machine.sessions import Sessions
-from twisted_kv.state_machine.shard import Shard
+from twisted_kv.state_machine.shards.shard import Shard
 from twisted_kv.storage import run_table
 from twisted_kv.transport.protocol import PEER_ROWS, ROWS_REQUEST, SHARD_PULL, RowsRequest
 

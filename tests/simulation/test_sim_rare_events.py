@@ -5,12 +5,12 @@ from pathlib import Path
 
 import pytest
 
-from twisted_kv.simulation import rare_events
-from twisted_kv.simulation.disk import InjectedError
 from twisted_kv.simulation.nemesis.plans import PLANS
-from twisted_kv.simulation.rare_events import LIKELY_PLANS, MISTAKE_EVENTS, PAXOS_EVENTS, RAFT_EVENTS, RARE_EVENTS
 from twisted_kv.simulation.runner import many_runs
 from twisted_kv.simulation.runner.single_run import run_seed
+from twisted_kv.simulation.world import rare_events
+from twisted_kv.simulation.world.disk import InjectedError
+from twisted_kv.simulation.world.rare_events import LIKELY_PLANS, MISTAKE_EVENTS, PAXOS_EVENTS, RAFT_EVENTS, RARE_EVENTS
 
 PACKAGE = Path(rare_events.__file__).parent.parent
 

@@ -4,11 +4,11 @@ import pytest
 
 from twisted_kv.consensus.types import TransferLeadership
 from twisted_kv.simulation.checkers.checkers import EQUAL_DIGESTS, LITTLE_IDLE_TRAFFIC, ONE_ELECTION, SETTLES
-from twisted_kv.simulation.cluster import Cluster, ClusterOptions
-from twisted_kv.simulation.history import History
+from twisted_kv.simulation.checkers.history import History
+from twisted_kv.simulation.cluster.cluster import Cluster, ClusterOptions
 from twisted_kv.simulation.runner import recovery
 from twisted_kv.simulation.runner.recovery import GRACE_SECONDS, Recovery, RecoveryTimeout
-from twisted_kv.simulation.world import World
+from twisted_kv.simulation.world.world import World
 from twisted_kv.transport.protocol import PEER_STEP
 
 

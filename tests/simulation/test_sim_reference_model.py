@@ -9,7 +9,6 @@ import pytest
 from twisted_kv.simulation.checkers.checkers import MATCHES_MODEL
 from twisted_kv.simulation.checkers.independent_rules import shard_of_key
 from twisted_kv.simulation.checkers.reference_model import ReferenceModel
-from twisted_kv.state_machine import shard
 from twisted_kv.state_machine.commands import (
     GROUP_COMMANDS,
     AdoptUsers,
@@ -26,9 +25,10 @@ from twisted_kv.state_machine.commands import (
     WrongGroup,
 )
 from twisted_kv.state_machine.configuration import GroupEntry, empty_configuration, next_configuration, shard_of
+from twisted_kv.state_machine.group.shard_group import GroupMachine
 from twisted_kv.state_machine.move_commands import PullAnswer, PullRows
 from twisted_kv.state_machine.rows import BEGINNING
-from twisted_kv.state_machine.shard_group import GroupMachine
+from twisted_kv.state_machine.shards import shard
 from twisted_kv.state_machine.users import User, Users
 
 SHARDS = 2

@@ -3,7 +3,7 @@
 import pytest
 
 from twisted_kv.simulation.nemesis.replayed_commands import ReplayedCommands
-from twisted_kv.simulation.world import World
+from twisted_kv.simulation.world.world import World
 from twisted_kv.state_machine.commands import (
     GROUP_COMMANDS,
     Configure,

@@ -4,7 +4,7 @@ import pytest
 
 from twisted_kv.simulation.checkers.checkers import EQUAL_DIGESTS, ONE_LEADER, Violation
 from twisted_kv.simulation.runner.reports import CHECKER, EVENT_LINES_MAX, RUN, Report, shorten_events
-from twisted_kv.simulation.world import Event
+from twisted_kv.simulation.world.world import Event
 
 
 def event(at, actor, what, **facts):

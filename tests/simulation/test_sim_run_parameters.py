@@ -3,7 +3,7 @@
 from twisted_kv.simulation.nemesis.plans import MIXED, PLANS, Plan, ShapeHints
 from twisted_kv.simulation.nemesis.random_limits import DEFAULT_KNOBS
 from twisted_kv.simulation.runner.run_parameters import ENDINGS, draw_consensus, draw_shape
-from twisted_kv.simulation.world import World
+from twisted_kv.simulation.world.world import World
 
 
 def test_the_cores_of_mixed_plans_are_drawn_for_each_group():

@@ -13,14 +13,14 @@ from twisted.internet.task import deferLater
 from twisted.logger import LogLevel
 from twisted.python.failure import Failure
 
-from twisted_kv.replica.checkpoints import Checkpoints
+from twisted_kv.replica.log.checkpoints import Checkpoints
 from twisted_kv.simulation.nemesis.plans import PLANS
 from twisted_kv.simulation.runner import single_run
 from twisted_kv.simulation.runner.many_runs import plan_of
 from twisted_kv.simulation.runner.run_parameters import ENDINGS
 from twisted_kv.simulation.runner.single_run import Run, run_seed
-from twisted_kv.simulation.runner.workload import Administrator
-from twisted_kv.simulation.world import World
+from twisted_kv.simulation.workloads.workload import Administrator
+from twisted_kv.simulation.world.world import World
 from twisted_kv.storage.log_store import LogStore
 
 

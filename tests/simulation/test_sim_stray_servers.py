@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from twisted_kv.simulation.cluster import CONTROLLERS
+from twisted_kv.simulation.cluster.cluster import CONTROLLERS
 from twisted_kv.testing import SimulatedCluster
 
 

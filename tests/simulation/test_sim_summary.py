@@ -3,9 +3,9 @@
 import pytest
 
 from twisted_kv.simulation.checkers.checkers import EQUAL_DIGESTS, ONE_OWNER, Violation
-from twisted_kv.simulation.rare_events import PAXOS_EVENTS, RAFT_EVENTS, RARE_EVENTS, VERY_RARE
 from twisted_kv.simulation.runner.reports import Report
 from twisted_kv.simulation.runner.summary import FAILED_SHOWN_MAX, VOID_ONE_IN, Tally
+from twisted_kv.simulation.world.rare_events import PAXOS_EVENTS, RAFT_EVENTS, RARE_EVENTS, VERY_RARE
 
 RARE_1, RARE_2 = list(RARE_EVENTS)[:2]
 

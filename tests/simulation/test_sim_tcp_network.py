@@ -8,14 +8,14 @@ from twisted.internet.defer import Deferred, fail, succeed
 from twisted_kv.constants import WIRE_PART_BYTES
 from twisted_kv.errors import Overloaded
 from twisted_kv.interfaces import LostAnswer, NotSent
-from twisted_kv.simulation.cluster import CONTROLLERS, Cluster, ClusterOptions
-from twisted_kv.simulation.links import Conditions
+from twisted_kv.simulation.cluster.cluster import CONTROLLERS, Cluster, ClusterOptions
 from twisted_kv.simulation.nemesis.plans import PLANS, Plan, ShapeHints
 from twisted_kv.simulation.nemesis.random_limits import Knobs
 from twisted_kv.simulation.runner.run_parameters import draw_shape
 from twisted_kv.simulation.runner.single_run import run_seed
-from twisted_kv.simulation.tcp_network import TcpHub
-from twisted_kv.simulation.world import World
+from twisted_kv.simulation.world.links import Conditions
+from twisted_kv.simulation.world.tcp_network import TcpHub
+from twisted_kv.simulation.world.world import World
 from twisted_kv.transport import chunks, connection
 
 ENDPOINT = "tcp:s:7001"

@@ -6,7 +6,7 @@ from collections.abc import Callable
 
 import pytest
 
-from twisted_kv.client.watched_changes import Change
+from twisted_kv.client.coordination.watched_changes import Change
 from twisted_kv.simulation.checkers.reference_model import ReferenceModel
 from twisted_kv.simulation.checkers.watched_changes import WatchedChanges
 

@@ -2,8 +2,8 @@
 
 import pytest
 
-from twisted_kv.simulation.rare_events import RARE_EVENTS
-from twisted_kv.simulation.world import World, between, one_of, shuffled
+from twisted_kv.simulation.world.rare_events import RARE_EVENTS
+from twisted_kv.simulation.world.world import World, between, one_of, shuffled
 
 
 def test_random_numbers_depend_only_on_seed_and_actor():

@@ -7,7 +7,7 @@ from unittest.mock import patch
 
 import pytest
 
-from twisted_kv.state_machine import key_table
+from twisted_kv.state_machine.keys import key_table
 
 
 @pytest.fixture(scope="module")

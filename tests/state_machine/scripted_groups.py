@@ -18,11 +18,11 @@ from twisted_kv.state_machine.commands import (
     Write,
 )
 from twisted_kv.state_machine.configuration import Configuration, GroupEntry, ShardOwner, empty_configuration, shard_of
+from twisted_kv.state_machine.group.shard_group import GroupMachine
 from twisted_kv.state_machine.leader_tasks import AskDrop, HandOver, NextConfiguration, Pull
 from twisted_kv.state_machine.move_commands import Drop, Dropped, Freeze, Install, PullAnswer, PullRows
 from twisted_kv.state_machine.rows import BEGINNING, Cursor, Row
-from twisted_kv.state_machine.shard import Shard
-from twisted_kv.state_machine.shard_group import GroupMachine
+from twisted_kv.state_machine.shards.shard import Shard
 from twisted_kv.state_machine.transactions import TRANSACTIONS, Step, Transaction
 
 CLUSTER = "cluster-a"

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from twisted_kv.state_machine.shard import Shard
+from twisted_kv.state_machine.shards.shard import Shard
 
 
 def shard_with(*keys: str) -> Shard:

@@ -5,7 +5,7 @@ from __future__ import annotations
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from twisted_kv.state_machine.change_log import _SUPERSEDED_MAX, ChangeLog
+from twisted_kv.state_machine.shards.change_log import _SUPERSEDED_MAX, ChangeLog
 
 NAMES = st.lists(st.sampled_from("abcdefg"), max_size=60)
 

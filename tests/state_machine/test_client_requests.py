@@ -19,9 +19,9 @@ from twisted_kv.state_machine.commands import (
     Write,
     WrongGroup,
 )
+from twisted_kv.state_machine.group.shard_group import GroupMachine
 from twisted_kv.state_machine.move_commands import Freeze, PullAnswer
-from twisted_kv.state_machine.shard_group import GroupMachine
-from twisted_kv.state_machine.status import AccessDenied
+from twisted_kv.state_machine.shards.status import AccessDenied
 from twisted_kv.state_machine.users import User, Users
 
 

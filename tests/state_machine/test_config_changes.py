@@ -5,8 +5,8 @@ from __future__ import annotations
 import pytest
 
 from twisted_kv.state_machine.commands import Refused
-from twisted_kv.state_machine.config_changes import apply_change
 from twisted_kv.state_machine.configuration import Configuration, empty_configuration
+from twisted_kv.state_machine.controller.config_changes import apply_change
 from twisted_kv.state_machine.controller_commands import Join, Leave, Move, Readdress
 
 EMPTY = empty_configuration(4)

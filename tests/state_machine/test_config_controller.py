@@ -22,8 +22,9 @@ from twisted_kv.state_machine.commands import (
     Refused,
     SetMembers,
 )
-from twisted_kv.state_machine.config_controller import ConfigurationCreated, ControllerMachine
 from twisted_kv.state_machine.configuration import Configuration, GroupEntry, ShardOwner, empty_configuration
+from twisted_kv.state_machine.controller.config_controller import ConfigurationCreated, ControllerMachine
+from twisted_kv.state_machine.controller.rebalance import rebalance
 from twisted_kv.state_machine.controller_commands import (
     CONTROLLER_COMMANDS,
     AdminCommand,
@@ -41,11 +42,10 @@ from twisted_kv.state_machine.controller_commands import (
     RecordRestore,
     SetUser,
 )
+from twisted_kv.state_machine.group.shard_group import GroupMachine
 from twisted_kv.state_machine.leader_tasks import InitCluster
 from twisted_kv.state_machine.members import GroupMember, formed_members
-from twisted_kv.state_machine.rebalance import rebalance
 from twisted_kv.state_machine.rows import MACHINE_SHARD, Row, batches_of
-from twisted_kv.state_machine.shard_group import GroupMachine
 from twisted_kv.state_machine.users import User
 
 SERVERS = {gid: tuple(f"tcp:10.0.{gid}.{node}:7000" for node in (1, 2, 3)) for gid in range(1, 30)}

@@ -10,12 +10,12 @@ from hypothesis import strategies as st
 
 from twisted_kv.state_machine.commands import GROUP_COMMANDS, Configure, Open, Operation, Write
 from twisted_kv.state_machine.configuration import GroupEntry, empty_configuration, next_configuration, shard_of
-from twisted_kv.state_machine.content_hash import IDLE_TICKS_MAX, REQUESTS_MAX, HashJob
-from twisted_kv.state_machine.key_table import KeyTable
-from twisted_kv.state_machine.key_value_hash import MASK, hash_item
+from twisted_kv.state_machine.group.shard_group import GroupMachine
+from twisted_kv.state_machine.keys.key_table import KeyTable
+from twisted_kv.state_machine.keys.key_value_hash import MASK, hash_item
 from twisted_kv.state_machine.rows import Batch
-from twisted_kv.state_machine.shard import Shard
-from twisted_kv.state_machine.shard_group import GroupMachine
+from twisted_kv.state_machine.shards.content_hash import IDLE_TICKS_MAX, REQUESTS_MAX, HashJob
+from twisted_kv.state_machine.shards.shard import Shard
 
 pytestmark = pytest.mark.usefixtures("stored_in_parts")
 

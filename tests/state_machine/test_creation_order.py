@@ -5,10 +5,10 @@ from __future__ import annotations
 from hypothesis import given
 from hypothesis import strategies as st
 
-from twisted_kv.state_machine.creation_order import RANGES_MAX
-from twisted_kv.state_machine.key_table import KEY_SPACE, KeyTable
-from twisted_kv.state_machine.transaction_checks import check_parts
-from twisted_kv.state_machine.transaction_execution import execute_transaction
+from twisted_kv.state_machine.keys.creation_order import RANGES_MAX
+from twisted_kv.state_machine.keys.key_table import KEY_SPACE, KeyTable
+from twisted_kv.state_machine.keys.transaction_checks import check_parts
+from twisted_kv.state_machine.keys.transaction_execution import execute_transaction
 from twisted_kv.state_machine.transactions import TRANSACTION_RESULTS, ByAge, Step, Transaction
 
 KEYS = st.sampled_from(["a", "b1", "b2", "b3", "c"])

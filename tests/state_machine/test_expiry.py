@@ -10,8 +10,8 @@ from scripted_groups import VALUE_BYTES_MAX, Group, History, append, put, put_st
 
 from twisted_kv.simulation.checkers.model_keys import ModelKeys
 from twisted_kv.state_machine.commands import AdvanceClock, Done, Entry, Read, Refused
-from twisted_kv.state_machine.expiry import EXPIRED_AT_ONCE, ExpiryTable
-from twisted_kv.state_machine.transaction_checks import check_request
+from twisted_kv.state_machine.keys.expiry import EXPIRED_AT_ONCE, ExpiryTable
+from twisted_kv.state_machine.keys.transaction_checks import check_request
 from twisted_kv.state_machine.transactions import STEPS_MAX, Step
 
 

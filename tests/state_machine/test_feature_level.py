@@ -5,11 +5,11 @@ from row_helpers import load_rows
 
 from twisted_kv.errors import StartRefused
 from twisted_kv.state_machine.commands import GROUP_COMMANDS, Done, RaiseLevel
-from twisted_kv.state_machine.config_controller import ControllerMachine
+from twisted_kv.state_machine.controller.config_controller import ControllerMachine
 from twisted_kv.state_machine.controller_commands import CONTROLLER_COMMANDS
 from twisted_kv.state_machine.feature_level import LEVEL_SPACE
+from twisted_kv.state_machine.group.shard_group import GroupMachine
 from twisted_kv.state_machine.rows import Row
-from twisted_kv.state_machine.shard_group import GroupMachine
 
 MACHINES = pytest.mark.parametrize("make", [lambda: GroupMachine(7), ControllerMachine], ids=["group", "controller"])
 

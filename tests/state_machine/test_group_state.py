@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Callable
 
 from twisted_kv.state_machine.configuration import Configuration, GroupEntry, ShardOwner
-from twisted_kv.state_machine.group_state import AppliedConfiguration, Controllers, GroupState, PendingDrop
+from twisted_kv.state_machine.group.group_state import AppliedConfiguration, Controllers, GroupState, PendingDrop
 from twisted_kv.state_machine.rows import MACHINE_SHARD, Row
 from twisted_kv.state_machine.users import User, Users
 

@@ -9,7 +9,6 @@ from group_examples import K0, serving_both
 from scripted_groups import Group, settle
 from scripted_groups import History as Configurations
 
-from twisted_kv.state_machine import history
 from twisted_kv.state_machine.commands import (
     FROM_NOW_ON,
     AdoptUsers,
@@ -19,7 +18,8 @@ from twisted_kv.state_machine.commands import (
     Position,
     Watch,
 )
-from twisted_kv.state_machine.history import ChangedKey, History, row_name
+from twisted_kv.state_machine.keys import history
+from twisted_kv.state_machine.keys.history import ChangedKey, History, row_name
 from twisted_kv.state_machine.transactions import TRANSACTIONS, Step, Transaction
 from twisted_kv.state_machine.users import User, Users
 
@@ -255,7 +255,7 @@ def test_changes_of_keys_that_the_caller_may_not_read_are_left_out() -> None:
 @pytest.mark.pure
 @pytest.mark.parametrize("seed", range(5))
 def test_pages_are_limited_and_complete(seed: int, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr("twisted_kv.state_machine.client_requests.ROWS_CHUNK_BYTES", 30)
+    monkeypatch.setattr("twisted_kv.state_machine.group.client_requests.ROWS_CHUNK_BYTES", 30)
     random, group = Random(seed), ready()[1][1]
     for sequence in range(2, 30):
         write(group, sequence, *[Step("p", f"{TAG}{int(random.random() * 9)}", "x" * 9) for _ in range(4)])

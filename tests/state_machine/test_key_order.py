@@ -11,8 +11,8 @@ import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from twisted_kv.state_machine import key_order
-from twisted_kv.state_machine.key_order import CHANGES_MIN, RUN_KEYS, STEP_KEYS, KeyOrder
+from twisted_kv.state_machine.keys import key_order
+from twisted_kv.state_machine.keys.key_order import CHANGES_MIN, RUN_KEYS, STEP_KEYS, KeyOrder
 
 KEYS = st.sampled_from(["", "a", "ab", "b", "é", "\ud7ff", "\ue000", "\U0010ffff", "z"])
 

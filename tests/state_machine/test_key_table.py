@@ -8,9 +8,9 @@ import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from twisted_kv.state_machine import key_table
 from twisted_kv.state_machine.commands import Entry
-from twisted_kv.state_machine.key_table import (
+from twisted_kv.state_machine.keys import key_table
+from twisted_kv.state_machine.keys.key_table import (
     KEY_SPACE,
     REVISION_ROW,
     REVISION_SPACE,

@@ -7,7 +7,7 @@ import random
 from hypothesis import given
 from hypothesis import strategies as st
 
-from twisted_kv.state_machine.key_value_hash import MASK, format_hash, hash_item
+from twisted_kv.state_machine.keys.key_value_hash import MASK, format_hash, hash_item
 
 VALUES = st.text() | st.binary()
 

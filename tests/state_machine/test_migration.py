@@ -10,7 +10,8 @@ import pytest
 
 from twisted_kv.constants import ROWS_CHUNK_BYTES
 from twisted_kv.state_machine.configuration import Configuration, GroupEntry, ShardOwner
-from twisted_kv.state_machine.migration import (
+from twisted_kv.state_machine.rows import Cursor
+from twisted_kv.state_machine.shards.migration import (
     BLOCKING_STATES,
     EVENTS,
     ROUNDS_MAX,
@@ -38,7 +39,6 @@ from twisted_kv.state_machine.migration import (
     event_for,
     next_state,
 )
-from twisted_kv.state_machine.rows import Cursor
 
 A, B = ShardOwner(1, 1, 1), ShardOwner(2, 1, 2)
 HALF, MORE = Cursor(("key", "k"), False, 0), Cursor(("key", "m"), False, 0)

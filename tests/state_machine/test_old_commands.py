@@ -22,8 +22,8 @@ from row_helpers import read_rows
 from scripted_groups import Group, History, carry_out, key_in, put
 
 from twisted_kv.state_machine.commands import GROUP_COMMANDS, Configure, Done, Entry, Open, Read, Write
-from twisted_kv.state_machine.config_controller import ControllerMachine
 from twisted_kv.state_machine.configuration import shard_of
+from twisted_kv.state_machine.controller.config_controller import ControllerMachine
 from twisted_kv.state_machine.controller_commands import (
     AdminCommand,
     CreateCluster,
@@ -33,11 +33,11 @@ from twisted_kv.state_machine.controller_commands import (
     QueryAudit,
     QueryConfiguration,
 )
+from twisted_kv.state_machine.group.old_commands import OLD_MARK, OldCursor, OldInstall
+from twisted_kv.state_machine.group.shard_group import GroupMachine
 from twisted_kv.state_machine.leader_tasks import AskDrop, NextConfiguration, Pull
 from twisted_kv.state_machine.move_commands import PullRows
-from twisted_kv.state_machine.old_commands import OLD_MARK, OldCursor, OldInstall
 from twisted_kv.state_machine.rows import BEGINNING, Row
-from twisted_kv.state_machine.shard_group import GroupMachine
 from twisted_kv.storage.directory import open_directory
 
 HISTORIES = int(os.environ.get("OLD_HISTORIES", "30"))

@@ -5,7 +5,7 @@ from __future__ import annotations
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from twisted_kv.state_machine.key_table import SPLIT_KEYS, KeyTable
+from twisted_kv.state_machine.keys.key_table import SPLIT_KEYS, KeyTable
 from twisted_kv.state_machine.parted_dict import PARTS, PartedDict, UnchangedRows
 from twisted_kv.state_machine.rows import Value
 

@@ -4,7 +4,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from twisted_kv.state_machine.key_ranges import end_of_prefix
-from twisted_kv.state_machine.range_index import RangeIndex
+from twisted_kv.state_machine.keys.range_index import RangeIndex
 
 TEXT = st.text("abc", max_size=3)
 BOUNDS = st.one_of(

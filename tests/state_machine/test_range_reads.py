@@ -12,10 +12,10 @@ from hypothesis import strategies as st
 
 from twisted_kv.state_machine.commands import OtherRange, RangePage, ReadRange
 from twisted_kv.state_machine.configuration import shard_of
-from twisted_kv.state_machine.key_order import RUN_KEYS, STEP_KEYS
-from twisted_kv.state_machine.migration import Serving
-from twisted_kv.state_machine.range_reads import PAGE_KEYS_MAX, read_range
-from twisted_kv.state_machine.shard_table import ShardTable
+from twisted_kv.state_machine.group.range_reads import PAGE_KEYS_MAX, read_range
+from twisted_kv.state_machine.keys.key_order import RUN_KEYS, STEP_KEYS
+from twisted_kv.state_machine.shards.migration import Serving
+from twisted_kv.state_machine.shards.shard_table import ShardTable
 
 pytestmark = pytest.mark.usefixtures("stored_in_parts")
 
@@ -143,7 +143,9 @@ def test_each_value_is_read_once(monkeypatch: pytest.MonkeyPatch) -> None:
     copies, read = shards_with(()), []
     for key in [f"{number:03}" for number in range(200)]:
         copies.serving[shard_of(key, SHARDS)].contents.keys.change(key, b"x")
-    monkeypatch.setattr("twisted_kv.state_machine.range_reads.value_in", lambda record: read.append(record) or b"x")
+    monkeypatch.setattr(
+        "twisted_kv.state_machine.group.range_reads.value_in", lambda record: read.append(record) or b"x"
+    )
     page = read_range(ReadRange(tuple(range(SHARDS)), "", None, False, 200, 10_000, "items"), copies, SHARDS)
     assert page.count == 200 and len(read) == 200
 

@@ -10,7 +10,7 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 
 from twisted_kv.state_machine.configuration import NO_GROUP
-from twisted_kv.state_machine.rebalance import rebalance
+from twisted_kv.state_machine.controller.rebalance import rebalance
 
 
 def moves(before: Sequence[int], after: Sequence[int]) -> int:

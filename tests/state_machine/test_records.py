@@ -6,7 +6,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from twisted_kv.state_machine.commands import Entry
-from twisted_kv.state_machine.records import (
+from twisted_kv.state_machine.keys.records import (
     entry_of,
     line_length,
     make_record,

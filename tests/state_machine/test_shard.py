@@ -9,11 +9,11 @@ from scripted_groups import filled, opened
 
 from twisted_kv.constants import SESSION_RESULT_BYTES_MAX
 from twisted_kv.state_machine.commands import Done, Expired, Operation, Refused
-from twisted_kv.state_machine.key_table import REVISION_SPACE
-from twisted_kv.state_machine.records import make_record
+from twisted_kv.state_machine.keys.key_table import REVISION_SPACE
+from twisted_kv.state_machine.keys.records import make_record
 from twisted_kv.state_machine.rows import BEGINNING, Row
-from twisted_kv.state_machine.shard import KEY_SPACE, SESSION_SPACE, Shard
-from twisted_kv.state_machine.shard_export import ShardExport
+from twisted_kv.state_machine.shards.shard import KEY_SPACE, SESSION_SPACE, Shard
+from twisted_kv.state_machine.shards.shard_export import ShardExport
 
 LIMIT = 1000
 

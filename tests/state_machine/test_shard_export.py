@@ -10,14 +10,14 @@ from hypothesis import strategies as st
 from scripted_groups import filled
 
 from twisted_kv.constants import MIB, ROWS_CHUNK_BYTES
-from twisted_kv.state_machine import shard_export
 from twisted_kv.state_machine.commands import GROUP_COMMANDS, Done, Operation, Refused
-from twisted_kv.state_machine.expiry import EXPIRY_SPACE
+from twisted_kv.state_machine.keys.expiry import EXPIRY_SPACE
 from twisted_kv.state_machine.move_commands import Install
 from twisted_kv.state_machine.rows import BEGINNING
 from twisted_kv.state_machine.runs import decode_run, encode_batch
-from twisted_kv.state_machine.shard import KEY_SPACE, Shard
-from twisted_kv.state_machine.shard_export import RUN_KEYS, ShardExport
+from twisted_kv.state_machine.shards import shard_export
+from twisted_kv.state_machine.shards.shard import KEY_SPACE, Shard
+from twisted_kv.state_machine.shards.shard_export import RUN_KEYS, ShardExport
 from twisted_kv.state_machine.transactions import TRANSACTIONS, Step, Transaction
 
 pytestmark = pytest.mark.usefixtures("stored_in_parts")

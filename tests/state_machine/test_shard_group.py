@@ -21,13 +21,13 @@ from twisted_kv.state_machine.commands import (
     WrongGroup,
 )
 from twisted_kv.state_machine.configuration import Configuration, GroupEntry, ShardOwner
+from twisted_kv.state_machine.group.shard_group import GroupMachine
 from twisted_kv.state_machine.leader_tasks import AskDrop, DropTaken, FollowUsers, HandOver, NextConfiguration, Pull
 from twisted_kv.state_machine.members import GroupMember, Members
 from twisted_kv.state_machine.move_commands import Drop, Dropped, Freeze, Install, PullAnswer, PullRows
 from twisted_kv.state_machine.rows import BEGINNING, Cursor, Row
-from twisted_kv.state_machine.shard_group import GroupMachine
-from twisted_kv.state_machine.shard_table import KEYS_FREED_AT_ONCE
-from twisted_kv.state_machine.status import PENDING_TOLD_MAX, ConfigurationApplied, PhaseChanged
+from twisted_kv.state_machine.shards.shard_table import KEYS_FREED_AT_ONCE
+from twisted_kv.state_machine.shards.status import PENDING_TOLD_MAX, ConfigurationApplied, PhaseChanged
 
 # ── served shards ──────────────────────────────────────────────────────────────────────────────────
 
@@ -664,7 +664,7 @@ def test_discarded_keys_are_freed_in_steps():
 
 
 def recovered(group):
-    """Apply the command at the end of the log of a recovered directory (replica/recovery)."""
+    """Apply the command at the end of the log of a recovered directory (replica/membership/recovery)."""
     before = group.machine.recoveries
     members = Members(identity=before.identity or "founded", former_identities=before.former_identities)
     recovery = SetMembers(members.recovered(GroupMember(3, "new", ""), f"recovery {before.count}"))
@@ -759,7 +759,7 @@ def test_a_recovered_group_uses_no_number_again():
 
 def test_the_destination_of_a_shard_uses_no_number_of_lost_servers_again(monkeypatch):
     """They had sent it changes that the recovered directory lacks, so it asks only for later ones."""
-    monkeypatch.setattr("twisted_kv.state_machine.shard.SESSIONS_MAX", 2)
+    monkeypatch.setattr("twisted_kv.state_machine.shards.shard.SESSIONS_MAX", 2)
     _, groups = moving("v" * 500)
     lost, survivor, destination = groups[1], Group(1), groups[2]
     for command in lost.log:

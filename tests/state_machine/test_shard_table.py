@@ -6,9 +6,9 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 
 from twisted_kv.state_machine.configuration import ShardOwner, shard_of
-from twisted_kv.state_machine.migration import Absent, Handing, Leaving, Parked, Serving
 from twisted_kv.state_machine.rows import ChangedRows
-from twisted_kv.state_machine.shard_table import ShardTable
+from twisted_kv.state_machine.shards.migration import Absent, Handing, Leaving, Parked, Serving
+from twisted_kv.state_machine.shards.shard_table import ShardTable
 
 NEW_OWNER = ShardOwner(2, 2, 2)
 

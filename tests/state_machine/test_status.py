@@ -2,8 +2,8 @@
 
 from scripted_groups import Group, History, settle
 
-from twisted_kv.state_machine.shard_table import ShardTable
-from twisted_kv.state_machine.status import group_status, shard_statuses
+from twisted_kv.state_machine.shards.shard_table import ShardTable
+from twisted_kv.state_machine.shards.status import group_status, shard_statuses
 
 
 def test_a_moving_shard_is_counted_in_both_groups() -> None:

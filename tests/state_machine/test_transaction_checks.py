@@ -4,11 +4,11 @@ from __future__ import annotations
 
 import pytest
 
-from twisted_kv.state_machine import transaction_checks
 from twisted_kv.state_machine.commands import Operation
 from twisted_kv.state_machine.configuration import shard_of
+from twisted_kv.state_machine.keys import transaction_checks
+from twisted_kv.state_machine.keys.transaction_checks import check_request, check_transaction
 from twisted_kv.state_machine.operations import LEVELS
-from twisted_kv.state_machine.transaction_checks import check_request, check_transaction
 from twisted_kv.state_machine.transactions import (
     DEPTH_MAX,
     STEPS_MAX,

@@ -7,10 +7,10 @@ from typing import Any
 import pytest
 
 from twisted_kv.state_machine.commands import Done, Entry
-from twisted_kv.state_machine.key_order import RUN_KEYS
-from twisted_kv.state_machine.key_table import KEY_SPACE, KeyTable
-from twisted_kv.state_machine.transaction_checks import check_parts
-from twisted_kv.state_machine.transaction_execution import execute_transaction
+from twisted_kv.state_machine.keys.key_order import RUN_KEYS
+from twisted_kv.state_machine.keys.key_table import KEY_SPACE, KeyTable
+from twisted_kv.state_machine.keys.transaction_checks import check_parts
+from twisted_kv.state_machine.keys.transaction_execution import execute_transaction
 from twisted_kv.state_machine.transactions import TRANSACTION_RESULTS, Condition, Step, Transaction
 
 

@@ -6,11 +6,11 @@ from typing import Any
 
 import pytest
 
-from twisted_kv.state_machine import transaction_execution
 from twisted_kv.state_machine.commands import Done, Entry, Operation, Refused
-from twisted_kv.state_machine.key_table import KeyTable
+from twisted_kv.state_machine.keys import transaction_execution
+from twisted_kv.state_machine.keys.key_table import KeyTable
+from twisted_kv.state_machine.keys.transaction_execution import execute_transaction
 from twisted_kv.state_machine.operations import fnv1a
-from twisted_kv.state_machine.transaction_execution import execute_transaction
 from twisted_kv.state_machine.transactions import (
     TRANSACTION_RESULTS,
     TRANSACTIONS,

@@ -9,7 +9,6 @@ from hypothesis import strategies as st
 from scripted_groups import CLUSTER, Group, History, settle
 from test_config_controller import Cluster, join
 
-from twisted_kv.state_machine import config_changes, config_controller
 from twisted_kv.state_machine.commands import (
     AdoptUsers,
     Done,
@@ -21,6 +20,7 @@ from twisted_kv.state_machine.commands import (
     Scanned,
     Write,
 )
+from twisted_kv.state_machine.controller import config_changes, config_controller
 from twisted_kv.state_machine.controller_commands import (
     AdminCommand,
     Configured,

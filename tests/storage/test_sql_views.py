@@ -25,7 +25,7 @@ from twisted_kv.consensus.types import Entry, Ready
 from twisted_kv.state_machine.commands import GroupCommand
 from twisted_kv.state_machine.configuration import shard_of
 from twisted_kv.state_machine.controller_commands import CONTROLLER_COMMANDS, ControllerCommand, OpenAdminSession
-from twisted_kv.state_machine.records import make_record
+from twisted_kv.state_machine.keys.records import make_record
 from twisted_kv.state_machine.rows import Row
 from twisted_kv.storage.directory import open_directory
 from twisted_kv.storage.schema import DATA, LOG

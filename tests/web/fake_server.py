@@ -13,7 +13,7 @@ from twisted.internet.task import Clock
 from twisted_kv.consensus.types import PeerStatus, Role, SoftState, Status
 from twisted_kv.interfaces import NotSent
 from twisted_kv.replica.stats import Stats
-from twisted_kv.state_machine.status import ShardStats
+from twisted_kv.state_machine.shards.status import ShardStats
 from twisted_kv.transport.protocol import KV_READ, KV_WRITE, PEER_STEP
 from twisted_kv.web.peer_probes import Probes
 from twisted_kv.web.server_interfaces import MemberView, ServerView

@@ -20,9 +20,9 @@ from twisted_kv.adapters.asyncio_coordination import Lock, NewLease, Once, Watch
 from twisted_kv.adapters.asyncio_reactor import C_co, LoopClient
 from twisted_kv.adapters.client_base import ClientBase
 from twisted_kv.adapters.signatures import ClerkOptions, Options, copied_from, copy_signature
-from twisted_kv.client import locks
-from twisted_kv.client.failed_attempts import closed_error
-from twisted_kv.client.key_scans import KeyIterator
+from twisted_kv.client.calls.key_scans import KeyIterator
+from twisted_kv.client.coordination import locks
+from twisted_kv.client.routing.failed_attempts import closed_error
 from twisted_kv.transport.endpoints import Endpoints
 
 P = ParamSpec("P")

@@ -7,7 +7,7 @@ from collections.abc import AsyncIterator, Callable, Mapping
 from typing import Any, Self
 
 from twisted_kv.adapters.asyncio_coordination import keep_in, to_future
-from twisted_kv.client import job_queue, live_dict
+from twisted_kv.client.coordination import job_queue, live_dict
 
 
 class LiveDict(live_dict.LiveMapping):

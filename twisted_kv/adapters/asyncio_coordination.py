@@ -10,9 +10,10 @@ from typing import Any, Self, TypeVar, cast
 from twisted.internet.defer import Deferred
 from twisted.python.failure import Failure
 
-from twisted_kv.client import leases, locks, once
-from twisted_kv.client.watched_changes import Change
-from twisted_kv.client.watches import KeyWatch
+from twisted_kv.client.calls import leases
+from twisted_kv.client.coordination import locks, once
+from twisted_kv.client.coordination.watched_changes import Change
+from twisted_kv.client.coordination.watches import KeyWatch
 from twisted_kv.errors import Closed
 
 T = TypeVar("T")

@@ -27,11 +27,11 @@ from twisted_kv.adapters.blocking_collections import JobQueue, LiveDict
 from twisted_kv.adapters.blocking_coordination import Lease, Lock, Once, Watch
 from twisted_kv.adapters.client_base import ClientBase
 from twisted_kv.adapters.signatures import ClerkOptions, Options, copied_from, copy_signature
-from twisted_kv.client import locks
-from twisted_kv.client.failed_attempts import closed_error
-from twisted_kv.client.key_scans import KeyIterator
-from twisted_kv.client.leases import SECONDS_LEFT_MIN
-from twisted_kv.client.pending_calls import check_timeout
+from twisted_kv.client.batching.pending_calls import check_timeout
+from twisted_kv.client.calls.key_scans import KeyIterator
+from twisted_kv.client.calls.leases import SECONDS_LEFT_MIN
+from twisted_kv.client.coordination import locks
+from twisted_kv.client.routing.failed_attempts import closed_error
 from twisted_kv.errors import Closed, Conflict, Unavailable
 from twisted_kv.state_machine.rows import Value
 from twisted_kv.transport.endpoints import Endpoints

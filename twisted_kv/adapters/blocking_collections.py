@@ -11,7 +11,7 @@ from twisted.internet.defer import succeed
 
 from twisted_kv.adapters.asyncio_coordination import keep_in
 from twisted_kv.adapters.blocking_coordination import Background, OfClient, set_when
-from twisted_kv.client import job_queue, live_dict
+from twisted_kv.client.coordination import job_queue, live_dict
 
 
 class LiveDict(OfClient, live_dict.LiveMapping):

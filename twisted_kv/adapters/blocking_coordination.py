@@ -12,9 +12,10 @@ from typing import Any, Protocol, Self, TypeVar, cast
 from twisted.internet.defer import Deferred, maybeDeferred, succeed
 
 from twisted_kv.adapters.asyncio_coordination import keep_in
-from twisted_kv.client import leases, locks, once
-from twisted_kv.client.watched_changes import Change
-from twisted_kv.client.watches import KeyWatch
+from twisted_kv.client.calls import leases
+from twisted_kv.client.coordination import locks, once
+from twisted_kv.client.coordination.watched_changes import Change
+from twisted_kv.client.coordination.watches import KeyWatch
 from twisted_kv.errors import BadRequest, Closed, KVError
 
 T = TypeVar("T")

@@ -27,8 +27,8 @@ from twisted_kv.cli.backup_sources import FoundCopy, is_complete, is_of_old_serv
 from twisted_kv.cli.command_runner import CommandRefused, Status, wait_for_all, write_error
 from twisted_kv.cli.import_export import leased_text
 from twisted_kv.cli.options import ConnectionOptions, PathParameter, pass_connection_options, with_network
-from twisted_kv.client.cluster_vote import query_newest
-from twisted_kv.client.leader_pool import LeaderPool
+from twisted_kv.client.routing.cluster_vote import query_newest
+from twisted_kv.client.routing.leader_pool import LeaderPool
 from twisted_kv.cluster_status.number_ranges import format_ranges
 from twisted_kv.codec import Malformed
 from twisted_kv.constants import ROWS_CHUNK_BYTES
@@ -36,8 +36,8 @@ from twisted_kv.errors import NotAuthorized, Unavailable
 from twisted_kv.interfaces import CallNotAuthorized, INetwork, LostAnswer, NotSent
 from twisted_kv.state_machine.configuration import Configuration, GroupEntry, is_other_cluster
 from twisted_kv.state_machine.controller_commands import ConfigurationAnswer
-from twisted_kv.state_machine.expiry import EXPIRY_SPACE
-from twisted_kv.state_machine.key_value_hash import format_hash
+from twisted_kv.state_machine.keys.expiry import EXPIRY_SPACE
+from twisted_kv.state_machine.keys.key_value_hash import format_hash
 from twisted_kv.state_machine.rows import MACHINE_SHARD, RowKey
 from twisted_kv.transport.protocol import (
     ADM_CUT,

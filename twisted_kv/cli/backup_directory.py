@@ -25,8 +25,8 @@ from twisted_kv.cli.command_runner import CommandRefused
 from twisted_kv.cli.import_export import format_line, to_seconds
 from twisted_kv.cli.import_formats import StoredKey, parse_line
 from twisted_kv.constants import KIB
-from twisted_kv.state_machine.expiry import ExpiryTable
-from twisted_kv.state_machine.key_value_hash import MASK, format_hash, hash_item
+from twisted_kv.state_machine.keys.expiry import ExpiryTable
+from twisted_kv.state_machine.keys.key_value_hash import MASK, format_hash, hash_item
 from twisted_kv.state_machine.rows import Value
 
 FORMAT: Final = 2

@@ -16,7 +16,7 @@ from typing import Final, NamedTuple
 
 import msgspec
 
-from twisted_kv.state_machine.migration import COPY_ROWS, Handing, Leaving, Parked, Pulling, Serving, State
+from twisted_kv.state_machine.shards.migration import COPY_ROWS, Handing, Leaving, Parked, Pulling, Serving, State
 
 COMPLETE_STATES: Final = (Serving, Handing, Leaving, Parked)
 """States in which a copy has all rows."""
@@ -39,7 +39,7 @@ class FoundCopy(NamedTuple):
 
 
 def parse_copy(shard: int, row_value: str | bytes, snapshot: int) -> FoundCopy:
-    """Parse the value of a row in the space "copy" (state_machine/shard_table).
+    """Parse the value of a row in the space "copy" (state_machine/shards/shard_table).
 
     Raises:
         ValueError: the value is not the state of a copy.

@@ -17,8 +17,8 @@ from twisted_kv.cluster_status.removed_groups import NEEDED
 from twisted_kv.codec import Malformed
 from twisted_kv.consensus.quorum import is_quorum
 from twisted_kv.interfaces import LostAnswer, NotSent
-from twisted_kv.state_machine.config_changes import NOT_LOST_ADVICE, lost_configurations_text
 from twisted_kv.state_machine.configuration import NO_GROUP, is_other_cluster
+from twisted_kv.state_machine.controller.config_changes import NOT_LOST_ADVICE, lost_configurations_text
 from twisted_kv.transport.protocol import IAM, WHO, WHO_REQUEST, Iam, Who
 
 CONFIGURED_SECONDS: Final = 5.0

@@ -18,14 +18,14 @@ from twisted_kv.cli import render
 from twisted_kv.cli.backup import groups_with_data
 from twisted_kv.cli.command_runner import Status, wait_for_all
 from twisted_kv.cli.options import ConnectionOptions, pass_connection_options, with_network
-from twisted_kv.client.cluster_vote import query_newest
-from twisted_kv.client.leader_pool import LeaderPool
+from twisted_kv.client.routing.cluster_vote import query_newest
+from twisted_kv.client.routing.leader_pool import LeaderPool
 from twisted_kv.cluster_status.number_ranges import format_ranges
 from twisted_kv.codec import Malformed
 from twisted_kv.errors import NotAuthorized
 from twisted_kv.interfaces import CallNotAuthorized, INetwork, LostAnswer, NotSent
 from twisted_kv.state_machine.configuration import Configuration, GroupEntry
-from twisted_kv.state_machine.key_value_hash import MASK, format_hash
+from twisted_kv.state_machine.keys.key_value_hash import MASK, format_hash
 from twisted_kv.transport.protocol import ADM_DIGESTS, ANSWERS, DIGESTS_REQUEST, Digests, DigestsRequest
 
 ENTRIES_AHEAD_MIN: Final = 8

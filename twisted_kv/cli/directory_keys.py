@@ -13,8 +13,8 @@ from twisted_kv.cli.command_runner import CommandRefused
 from twisted_kv.cli.import_export import to_seconds
 from twisted_kv.cli.import_formats import StoredKey
 from twisted_kv.errors import StartRefused
-from twisted_kv.replica.recovery import read_survivor
-from twisted_kv.state_machine.shard_group import GroupMachine
+from twisted_kv.replica.membership.recovery import read_survivor
+from twisted_kv.state_machine.group.shard_group import GroupMachine
 from twisted_kv.storage.directory import open_directory
 
 

@@ -19,7 +19,7 @@ from typing import Any, BinaryIO, Final, NamedTuple
 from twisted_kv.cli.command_runner import CommandRefused, call_interruptibly
 from twisted_kv.cli.import_csv import CsvTable
 from twisted_kv.constants import KIB, MIB
-from twisted_kv.state_machine.leases import TTL_MS_MAX
+from twisted_kv.state_machine.keys.leases import TTL_MS_MAX
 from twisted_kv.state_machine.rows import Value
 from twisted_kv.storage.text_files import CUT_SHORT, first_invalid_byte, not_utf8_message, open_lines
 

@@ -27,8 +27,8 @@ from twisted_kv.consensus.types import Entry, Position
 from twisted_kv.errors import StartRefused
 from twisted_kv.state_machine.commands import GROUP_COMMANDS, Write
 from twisted_kv.state_machine.controller_commands import CONTROLLER_COMMANDS
-from twisted_kv.state_machine.leases import CHANGE_LEASE, LEASE_CHANGES
-from twisted_kv.state_machine.old_commands import OLD_MARK, decode_old, unmarked
+from twisted_kv.state_machine.group.old_commands import OLD_MARK, decode_old, unmarked
+from twisted_kv.state_machine.keys.leases import CHANGE_LEASE, LEASE_CHANGES
 from twisted_kv.state_machine.operations import OPERATION_NAMES
 from twisted_kv.state_machine.transactions import TRANSACT, TRANSACTIONS
 from twisted_kv.storage.directory import disagreement

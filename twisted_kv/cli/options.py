@@ -20,7 +20,7 @@ from twisted_kv import Clerk, ControllerClerk, Credentials, client_environment
 from twisted_kv.cli import render
 from twisted_kv.cli.command_runner import Command, CommandRefused, Status, run
 from twisted_kv.cli.unreachable import START_ADVICE, run_checked
-from twisted_kv.client.pending_calls import SECONDS_MAX
+from twisted_kv.client.batching.pending_calls import SECONDS_MAX
 from twisted_kv.constants import (
     CALL_TIMEOUT_SECONDS,
     CONTROLLERS_VARIABLE,

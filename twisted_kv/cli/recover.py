@@ -1,4 +1,4 @@
-"""``twisted-kv recover``: makes a group of one voter from the directories that are left of it (replica/recovery).
+"""``twisted-kv recover``: makes a group of one voter from the directories that are left of it (membership/recovery).
 
 The directories are opened as by a server, so none of them can be in use, and one transaction in the log of the chosen
 one makes the recovery.
@@ -22,8 +22,8 @@ from twisted_kv.cli.command_runner import CommandRefused, Status, ask_for, write
 from twisted_kv.cli.options import ConnectionOptions, PathParameter, pass_connection_options, with_reactor
 from twisted_kv.errors import KVError, StartRefused
 from twisted_kv.interfaces import SaveRefused
-from twisted_kv.replica.member_record import EXCLUDED
-from twisted_kv.replica.recovery import Survivor, check_survivors, read_survivor, recover, save_recovery
+from twisted_kv.replica.membership.member_record import EXCLUDED
+from twisted_kv.replica.membership.recovery import Survivor, check_survivors, read_survivor, recover, save_recovery
 from twisted_kv.storage.directory import ReplicaDirectory, open_directory
 from twisted_kv.storage.schema import DATA, LOG
 

@@ -27,11 +27,11 @@ from twisted_kv.cli.import_export import BYTES_IN_FLIGHT_MAX, PUTS_IN_FLIGHT_MAX
 from twisted_kv.cli.import_formats import StoredKey
 from twisted_kv.cli.options import ConnectionOptions, PathParameter, pass_connection_options, with_clerk_and_network
 from twisted_kv.client.controller_clerk import ControllerClerk
-from twisted_kv.client.leader_pool import LeaderPool
+from twisted_kv.client.routing.leader_pool import LeaderPool
 from twisted_kv.constants import UNKNOWN_NAME
 from twisted_kv.errors import BadRequest, KVError, Unavailable
 from twisted_kv.state_machine.configuration import Configuration
-from twisted_kv.state_machine.key_value_hash import hash_item
+from twisted_kv.state_machine.keys.key_value_hash import hash_item
 from twisted_kv.state_machine.revisions import RAISE_REVISIONS, RaiseRevisions
 from twisted_kv.state_machine.rows import Value
 from twisted_kv.state_machine.transactions import OLD_SERVERS

@@ -20,8 +20,8 @@ from twisted.python.failure import Failure
 
 from twisted_kv.cli import process_group
 from twisted_kv.cli.command_runner import CommandRefused, Status, last_interrupt, write_error
-from twisted_kv.client.locks import Lock
-from twisted_kv.client.once import Once
+from twisted_kv.client.coordination.locks import Lock
+from twisted_kv.client.coordination.once import Once
 
 TOKEN_VARIABLE: Final = "TWISTED_KV_TOKEN"
 KILL_SECONDS: Final = 5.0

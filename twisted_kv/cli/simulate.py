@@ -21,7 +21,6 @@ import click
 
 from twisted_kv.cli import render
 from twisted_kv.cli.command_runner import Status
-from twisted_kv.simulation.rare_events import likely_plans
 from twisted_kv.simulation.runner.campaign import Campaign, CampaignError, by_program, program_digest, read
 from twisted_kv.simulation.runner.many_runs import (
     ALL,
@@ -35,6 +34,7 @@ from twisted_kv.simulation.runner.many_runs import (
 )
 from twisted_kv.simulation.runner.reports import OK, Report
 from twisted_kv.simulation.runner.summary import Tally
+from twisted_kv.simulation.world.rare_events import likely_plans
 
 SEEDS: Final = 20
 PLAN: Final = "everything"

@@ -11,18 +11,18 @@ from typing import Any, Final
 import msgspec
 
 from twisted_kv.cli.import_export import to_seconds
-from twisted_kv.state_machine.config_controller import CLUSTER_SPACE, CONFIGURATION_SPACE
 from twisted_kv.state_machine.configuration import Configuration
-from twisted_kv.state_machine.expiry import EXPIRY_SPACE, ExpiryTable
-from twisted_kv.state_machine.group_state import AppliedConfiguration
-from twisted_kv.state_machine.key_table import KEY_SPACE
-from twisted_kv.state_machine.migration import COPY_ROWS
+from twisted_kv.state_machine.controller.config_controller import CLUSTER_SPACE, CONFIGURATION_SPACE
+from twisted_kv.state_machine.group.group_state import AppliedConfiguration
+from twisted_kv.state_machine.keys.expiry import EXPIRY_SPACE, ExpiryTable
+from twisted_kv.state_machine.keys.key_table import KEY_SPACE
+from twisted_kv.state_machine.keys.records import numbers_of, value_in
 from twisted_kv.state_machine.operations import size_of
-from twisted_kv.state_machine.records import numbers_of, value_in
 from twisted_kv.state_machine.rows import MACHINE_SHARD, Row, RowKey
 from twisted_kv.state_machine.sessions import COUNTER_ROW, describe_row
-from twisted_kv.state_machine.shard import SESSION_SPACE
-from twisted_kv.state_machine.shard_table import COPY_SPACE
+from twisted_kv.state_machine.shards.migration import COPY_ROWS
+from twisted_kv.state_machine.shards.shard import SESSION_SPACE
+from twisted_kv.state_machine.shards.shard_table import COPY_SPACE
 from twisted_kv.storage.data_store import make_reader
 
 Report = dict[str, Any]

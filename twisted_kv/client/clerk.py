@@ -2,7 +2,7 @@
 
 The shard table comes from a cached configuration, which is fetched again when a group answers that it does not serve a
 shard. If no group serves a shard at the moment, its calls wait until their timeouts. Sessions and batches are in
-client/sessions.py and client/batcher.py, timeouts in client/pending_calls.py.
+client/batching/sessions.py and client/batching/batcher.py, timeouts in client/batching/pending_calls.py.
 """
 
 from __future__ import annotations
@@ -17,14 +17,8 @@ from twisted.internet.interfaces import IReactorTime
 from twisted.logger import Logger
 from twisted.python.failure import Failure
 
-from twisted_kv.client.coordination_calls import CoordinationCalls
-from twisted_kv.client.failed_attempts import NotReached, closed_error, failure_text, outcome_unknown
-from twisted_kv.client.follower_pages import FollowerPages
-from twisted_kv.client.group_client import GroupClient
-from twisted_kv.client.leader_client import LeaderClient
-from twisted_kv.client.leases import RELEASE_SECONDS
-from twisted_kv.client.occurrence import Occurrence
-from twisted_kv.client.pending_calls import (
+from twisted_kv.client.batching.group_client import GroupClient
+from twisted_kv.client.batching.pending_calls import (
     CONFIGURATION,
     READ_VERBS,
     Call,
@@ -34,17 +28,23 @@ from twisted_kv.client.pending_calls import (
     draw_nonce,
     unsettled,
 )
-from twisted_kv.client.range_reader import RangeReader
-from twisted_kv.client.server_search import ServerSearch
-from twisted_kv.client.sessions import Session
-from twisted_kv.client.watch_requests import WatchRequests
+from twisted_kv.client.batching.sessions import Session
+from twisted_kv.client.calls.follower_pages import FollowerPages
+from twisted_kv.client.calls.leases import RELEASE_SECONDS
+from twisted_kv.client.calls.range_reader import RangeReader
+from twisted_kv.client.coordination.coordination_calls import CoordinationCalls
+from twisted_kv.client.coordination.watch_requests import WatchRequests
+from twisted_kv.client.occurrence import Occurrence
+from twisted_kv.client.routing.failed_attempts import NotReached, closed_error, failure_text, outcome_unknown
+from twisted_kv.client.routing.leader_client import LeaderClient
+from twisted_kv.client.routing.server_search import ServerSearch
 from twisted_kv.constants import VALUE_BYTES_CEILING, VALUE_BYTES_DEFAULT
 from twisted_kv.errors import Unavailable, by_name
 from twisted_kv.interfaces import INetwork, Random
 from twisted_kv.state_machine.commands import Refused, WrongGroup
 from twisted_kv.state_machine.configuration import Configuration, is_other_cluster, shard_of
 from twisted_kv.state_machine.controller_commands import ConfigurationAnswer
-from twisted_kv.state_machine.leases import CHANGE_LEASE
+from twisted_kv.state_machine.keys.leases import CHANGE_LEASE
 from twisted_kv.state_machine.operations import check_key, check_write
 from twisted_kv.state_machine.transactions import TRANSACT
 from twisted_kv.subclassable import mypyc_attr

@@ -25,9 +25,9 @@ from twisted_kv.client.admin_arguments import (
     leave_command,
     move_command,
 )
-from twisted_kv.client.failed_attempts import closed_error, outcome_unknown
-from twisted_kv.client.leader_client import LeaderClient
-from twisted_kv.client.pending_calls import check_timeout, deadline_after, draw_nonce
+from twisted_kv.client.batching.pending_calls import check_timeout, deadline_after, draw_nonce
+from twisted_kv.client.routing.failed_attempts import closed_error, outcome_unknown
+from twisted_kv.client.routing.leader_client import LeaderClient
 from twisted_kv.codec import Codec, Malformed
 from twisted_kv.constants import CALL_TIMEOUT_SECONDS
 from twisted_kv.errors import NotAuthorized, by_name
@@ -432,7 +432,7 @@ class ControllerClerk:
 
 
 class AdminSession:
-    """Session of an administrator. The number of changes in flight is not limited, unlike in client/sessions."""
+    """Session of an administrator. The number of changes in flight is not limited, unlike in batching/sessions."""
 
     def __init__(self, nonce: bytes) -> None:
         self.nonce = nonce

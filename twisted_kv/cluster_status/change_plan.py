@@ -1,7 +1,7 @@
 """Computes what a join, leave or move would change, without doing it.
 
-The next configuration comes from the function that the controllers use (state_machine/config_changes). The bytes to be
-moved are estimated: the mean size of the group's shards, or the exact size if the status contains it.
+The next configuration comes from the function that the controllers use (state_machine/controller/config_changes). The
+bytes to be moved are estimated: the mean size of the group's shards, or the exact size if the status contains it.
 """
 
 from __future__ import annotations
@@ -14,8 +14,8 @@ from twisted_kv.cluster_status.fields import Groups, representative_member
 from twisted_kv.cluster_status.number_ranges import format_ranges
 from twisted_kv.errors import by_name
 from twisted_kv.state_machine.commands import Refused
-from twisted_kv.state_machine.config_changes import apply_change
 from twisted_kv.state_machine.configuration import NO_GROUP, Configuration
+from twisted_kv.state_machine.controller.config_changes import apply_change
 from twisted_kv.state_machine.controller_commands import ConfigurationChange
 
 

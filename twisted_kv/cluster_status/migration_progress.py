@@ -10,7 +10,7 @@ def with_rates(first: Mapping[str, Any], second: Mapping[str, Any], seconds: flo
     """Return the second status of a member, with the rate of each shard that was arriving in both.
 
     Args:
-        first, second: status of the same member (state_machine/shard_group, ``status``).
+        first, second: status of the same member (state_machine/group/shard_group, ``status``).
         seconds: between the two.
     Returns:
         the second status; each entry of ``arriving`` has ``bytes_per_second`` and ``seconds_left``, None if unknown.

@@ -8,8 +8,8 @@ from typing import Any, Final
 from twisted_kv.cluster_status import availability, removed_groups
 from twisted_kv.cluster_status.fields import is_ready_spare
 from twisted_kv.cluster_status.number_ranges import format_ranges
-from twisted_kv.state_machine.config_changes import lost_configurations_text
 from twisted_kv.state_machine.configuration import NO_GROUP
+from twisted_kv.state_machine.controller.config_changes import lost_configurations_text
 
 OPTIONAL_FIELDS: Final = (
     *(

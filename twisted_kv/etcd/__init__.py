@@ -1,1 +1,4 @@
-"""The listener of ``--etcd``: etcd's API by gRPC and as JSON, for programs written for etcd (docs/etcd.md)."""
+"""The listener of ``--etcd``: etcd's API by gRPC and as JSON, for programs written for etcd (docs/etcd.md).
+
+Begin with ``gateway``, which executes each call for both protocols. ``store`` maps etcd's keys to those of one shard.
+"""

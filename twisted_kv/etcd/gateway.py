@@ -41,7 +41,7 @@ from twisted_kv.etcd.store import Store
 from twisted_kv.etcd.user_calls import UserCalls
 from twisted_kv.etcd.watch import WatchStream, serve_watch
 from twisted_kv.state_machine.commands import Entry, ReadAt
-from twisted_kv.state_machine.leases import ANOTHER_OWNER, NUMBER_IN_USE, TTL_MS_MAX, LeaseChange
+from twisted_kv.state_machine.keys.leases import ANOTHER_OWNER, NUMBER_IN_USE, TTL_MS_MAX, LeaseChange
 from twisted_kv.state_machine.transactions import READ_LEASE, READ_STEP, STEPS_MAX, LeaseFacts, Step, TransactionResult
 
 VERSION: Final = "3.5.13"

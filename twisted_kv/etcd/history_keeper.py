@@ -1,6 +1,6 @@
 """Lets the servers keep the history of a space, so that its clients can watch from any revision that they have seen.
 
-Servers record the changes of a shard only while it is watched (replica/watch_polls). So each listener that is
+Servers record the changes of a shard only while it is watched (replica/handlers/watch_polls). So each listener that is
 used watches a key that never changes.
 """
 
@@ -14,8 +14,8 @@ from twisted.internet.interfaces import IReactorTime
 from twisted.logger import Logger
 from twisted.python.failure import Failure
 
-from twisted_kv.client.range_reader import Routes
-from twisted_kv.client.shard_changes import next_changes
+from twisted_kv.client.calls.range_reader import Routes
+from twisted_kv.client.coordination.shard_changes import next_changes
 from twisted_kv.client.shared_work import SharedWork
 from twisted_kv.constants import CALL_TIMEOUT_SECONDS
 from twisted_kv.errors import KVError

@@ -17,7 +17,7 @@ from twisted_kv.etcd.operations import ALL_KEYS, DELETE, PUT, Operation
 from twisted_kv.etcd.ranges import read_pages
 from twisted_kv.etcd.store import Store
 from twisted_kv.state_machine.commands import ReadAt
-from twisted_kv.state_machine.transaction_execution import RESULTS_TOO_LARGE
+from twisted_kv.state_machine.keys.transaction_execution import RESULTS_TOO_LARGE
 from twisted_kv.state_machine.transactions import READ_STEP, Step, Transaction, TransactionResult
 
 

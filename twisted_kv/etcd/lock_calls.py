@@ -30,7 +30,7 @@ from twisted_kv.etcd.messages import Fields, Send, key_value, message
 from twisted_kv.etcd.operations import DELETE, PUT, Operation, text_or_data
 from twisted_kv.etcd.store import Store
 from twisted_kv.state_machine.commands import Entry, KeyRange
-from twisted_kv.state_machine.leases import LeaseChange
+from twisted_kv.state_machine.keys.leases import LeaseChange
 from twisted_kv.state_machine.transactions import (
     READ_STEP,
     TRANSACT,

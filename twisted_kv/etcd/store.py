@@ -9,9 +9,9 @@ from twisted.internet.defer import Deferred, TimeoutError
 from twisted.internet.interfaces import IReactorTime
 from twisted.internet.task import deferLater
 
+from twisted_kv.client.calls.transactions import check_size
 from twisted_kv.client.clerk import Clerk
-from twisted_kv.client.shard_changes import next_changes
-from twisted_kv.client.transactions import check_size
+from twisted_kv.client.coordination.shard_changes import next_changes
 from twisted_kv.constants import CALL_TIMEOUT_SECONDS, KIB
 from twisted_kv.errors import BadRequest, Closed, Unavailable, by_name
 from twisted_kv.etcd.history_keeper import HistoryKeeper
@@ -20,8 +20,8 @@ from twisted_kv.etcd.operations import Operation
 from twisted_kv.etcd.space import Space
 from twisted_kv.state_machine.commands import FROM_NOW_ON, ChangesPage, Entry, KeyRange, PageAt, Position, ReadAt
 from twisted_kv.state_machine.configuration import shard_of
-from twisted_kv.state_machine.leases import LeaseChange
-from twisted_kv.state_machine.transaction_checks import check_parts
+from twisted_kv.state_machine.keys.leases import LeaseChange
+from twisted_kv.state_machine.keys.transaction_checks import check_parts
 from twisted_kv.state_machine.transactions import READ_STEP, TRANSACTIONS, Step, Transaction, TransactionResult
 from twisted_kv.state_machine.users import ANONYMOUS, Users
 

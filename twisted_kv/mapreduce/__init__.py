@@ -1,6 +1,6 @@
-"""MapReduce over the keys of the store, on Dask. See docs/mapreduce.md.
+"""MapReduce over the keys of the store, on Dask (docs/mapreduce.md).
 
-run("tcp:127.0.0.1:7000", words, total, source="text/", into="count/")
+Begin with ``job``, which has ``run``. ``partitions`` reads the input, and ``output`` writes the results.
 """
 
 from importlib.util import find_spec

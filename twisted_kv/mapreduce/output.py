@@ -18,7 +18,7 @@ from itertools import count
 from typing import Final, NamedTuple
 
 from twisted_kv.blocking import Clerk, Lease
-from twisted_kv.client.transactions import Delete, Is, Put, Transacted
+from twisted_kv.client.calls.transactions import Delete, Is, Put, Transacted
 from twisted_kv.constants import KIB
 from twisted_kv.errors import BadRequest, KVError, LeaseLost, NotAuthorized, OutcomeUnknown, Unavailable
 from twisted_kv.state_machine.configuration import shard_of

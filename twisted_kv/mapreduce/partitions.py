@@ -16,7 +16,7 @@ from dask.delayed import delayed
 from msgspec.structs import replace
 
 from twisted_kv.blocking import Clerk
-from twisted_kv.client.key_scans import KeyScan, shards_of_prefix
+from twisted_kv.client.calls.key_scans import KeyScan, shards_of_prefix
 from twisted_kv.client_environment import find_controllers
 from twisted_kv.constants import MIB
 from twisted_kv.credentials import Credentials

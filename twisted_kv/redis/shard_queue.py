@@ -18,8 +18,8 @@ from twisted.internet.defer import CancelledError, Deferred, DeferredList, ensur
 from twisted.internet.interfaces import IReactorTime
 from twisted.python.failure import Failure
 
+from twisted_kv.client.calls.transactions import check_size
 from twisted_kv.client.clerk import Clerk
-from twisted_kv.client.transactions import check_size
 from twisted_kv.constants import CALL_TIMEOUT_SECONDS, ENTRY_BYTES_MAX
 from twisted_kv.errors import BadRequest, NotAuthorized, OutcomeUnknown, Unavailable, ValueTooLarge
 from twisted_kv.redis.replies import RedisError, Reply, translated

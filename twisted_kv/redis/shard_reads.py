@@ -13,9 +13,9 @@ from typing import Any, Final
 from twisted.internet.defer import Deferred, gatherResults, succeed
 from twisted.internet.interfaces import IDelayedCall, IReactorTime
 
+from twisted_kv.client.calls.range_reader import ATTEMPT_SECONDS
 from twisted_kv.client.clerk import Clerk
-from twisted_kv.client.leader_client import LeaderClient
-from twisted_kv.client.range_reader import ATTEMPT_SECONDS
+from twisted_kv.client.routing.leader_client import LeaderClient
 from twisted_kv.state_machine.commands import READS, Done, Read
 from twisted_kv.transport.protocol import KV_READ, Outcomes
 

@@ -15,8 +15,8 @@ from msgspec.structs import replace
 from twisted.internet.defer import Deferred
 from twisted.internet.interfaces import IDelayedCall, IReactorTime
 
+from twisted_kv.client.calls.key_scans import KeyScan
 from twisted_kv.client.clerk import Clerk
-from twisted_kv.client.key_scans import KeyScan
 from twisted_kv.constants import CALL_TIMEOUT_SECONDS
 from twisted_kv.redis import key_commands, string_commands
 from twisted_kv.redis.replies import CROSS_SHARD, OK, RedisError, Reply

@@ -12,7 +12,7 @@ from typing import Any, Final
 from twisted_kv.constants import MIB
 from twisted_kv.errors import BadRequest, ValueTooLarge
 from twisted_kv.redis.stored_keys import Item, to_stored
-from twisted_kv.state_machine.leases import TTL_MS_MAX
+from twisted_kv.state_machine.keys.leases import TTL_MS_MAX
 from twisted_kv.state_machine.transactions import (
     DEPTH_MAX,
     STEPS_MAX,

@@ -11,19 +11,19 @@ from twisted.python.failure import Failure
 
 from twisted_kv.errors import StartRefused
 from twisted_kv.interfaces import Handler, INetwork, LeaderCall
-from twisted_kv.replica.committed_report import AskControllers
-from twisted_kv.replica.consistency_check import ConsistencyCheck
-from twisted_kv.replica.follower_reads import FollowerReads
-from twisted_kv.replica.group_handlers import GroupHandlers
-from twisted_kv.replica.group_tasks import GroupTasks
-from twisted_kv.replica.hash_handlers import HashHandlers
-from twisted_kv.replica.history_limits import DEFAULT_LIMITS, HistoryLimits
-from twisted_kv.replica.known_controllers import KnownControllers
-from twisted_kv.replica.long_poll import LongPolls
-from twisted_kv.replica.ready_loop import Replica
+from twisted_kv.replica.handlers.follower_reads import FollowerReads
+from twisted_kv.replica.handlers.group_handlers import GroupHandlers
+from twisted_kv.replica.handlers.hash_handlers import HashHandlers
+from twisted_kv.replica.handlers.history_limits import DEFAULT_LIMITS, HistoryLimits
+from twisted_kv.replica.handlers.long_poll import LongPolls
+from twisted_kv.replica.handlers.watch_handlers import WatchHandlers
+from twisted_kv.replica.log.ready_loop import Replica
+from twisted_kv.replica.membership.committed_report import AskControllers
 from twisted_kv.replica.stats import Stats
-from twisted_kv.replica.watch_handlers import WatchHandlers
-from twisted_kv.state_machine.shard_group import GroupMachine
+from twisted_kv.replica.tasks.consistency_check import ConsistencyCheck
+from twisted_kv.replica.tasks.group_tasks import GroupTasks
+from twisted_kv.replica.tasks.known_controllers import KnownControllers
+from twisted_kv.state_machine.group.shard_group import GroupMachine
 
 
 @dataclass(frozen=True)
@@ -32,7 +32,7 @@ class GroupAssembly:
 
     Attributes:
         controllers: endpoints given to this server.
-        make_leader_call: takes the last two arguments of client/leader_pool, or none.
+        make_leader_call: takes the last two arguments of client/routing/leader_pool, or none.
         failed: called if the server must stop: all controllers belong to another cluster, or the group was recovered
             without it.
     """

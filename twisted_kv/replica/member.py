@@ -21,19 +21,19 @@ from twisted_kv.consensus.types import NodeID
 from twisted_kv.constants import ROWS_CHUNK_BYTES
 from twisted_kv.errors import BadRequest, StartRefused
 from twisted_kv.interfaces import Handler, IStateMachine
-from twisted_kv.replica.admission import Admission
-from twisted_kv.replica.backup_handlers import BACKUP_SECONDS_MAX, BackupHandlers
-from twisted_kv.replica.committed_report import ReportCheck
-from twisted_kv.replica.greetings import Greetings
-from twisted_kv.replica.long_poll import LongPolls
-from twisted_kv.replica.lost_servers import check_recovery
+from twisted_kv.replica.handlers.backup_handlers import BACKUP_SECONDS_MAX, BackupHandlers
+from twisted_kv.replica.handlers.long_poll import LongPolls
+from twisted_kv.replica.log.ready_loop import Replica
+from twisted_kv.replica.log.snapshots import Snapshots
 from twisted_kv.replica.member_parts import MemberParts, Tasks
-from twisted_kv.replica.member_record import MemberRecord
-from twisted_kv.replica.member_requests import MemberRequests
-from twisted_kv.replica.ready_loop import Replica
-from twisted_kv.replica.removal import REMOVED, Removal
+from twisted_kv.replica.membership.admission import Admission
+from twisted_kv.replica.membership.committed_report import ReportCheck
+from twisted_kv.replica.membership.greetings import Greetings
+from twisted_kv.replica.membership.lost_servers import check_recovery
+from twisted_kv.replica.membership.member_record import MemberRecord
+from twisted_kv.replica.membership.member_requests import MemberRequests
+from twisted_kv.replica.membership.removal import REMOVED, Removal
 from twisted_kv.replica.running_member import RunningMember
-from twisted_kv.replica.snapshots import Snapshots
 from twisted_kv.replica.stats import Stats
 from twisted_kv.state_machine.members import Members
 from twisted_kv.state_machine.rows import take_batches
@@ -54,8 +54,8 @@ class Member:
     """One replica, which is started once and stopped once.
 
     Args:
-        make_handlers: makes the request handlers of the state machine (replica/handlers), from a function that returns
-            the running replica and from the held requests.
+        make_handlers: makes the request handlers of the state machine (replica/handlers/base), from a function that
+            returns the running replica and from the held requests.
         make_tasks: makes what executes background tasks, from the running replica.
         failed: called when the member has stopped after an error; the process should end.
 
@@ -264,7 +264,8 @@ class Member:
         answer = self.greetings.own() if hello is None or self._phase is None else self._phase.answer(hello)
         asking = None if hello is None else hello.membership
         if self.parts.kind == "controller" and asking is not None and self.record.members.is_rival(asking.members):
-            # Also while this one starts: of two that start together, at least one is refused (replica/lost_servers).
+            # Also while this one starts: of two that start together, at least one is refused
+            # (replica/membership/lost_servers).
             answer = self.greetings.own(membership=self.record.membership)
         return succeed(HELLO.encode(answer))
 

@@ -15,8 +15,8 @@ from twisted_kv.codec import Codec
 from twisted_kv.consensus.types import NodeID, Restored
 from twisted_kv.constants import ELECTION_TICKS, REPLACE_SECONDS_DEFAULT
 from twisted_kv.interfaces import IConsensus, IDataStore, IDisk, ILogStore, INetwork, IStateMachine
-from twisted_kv.replica.committed_report import AskControllers
-from twisted_kv.replica.ready_loop import Replica
+from twisted_kv.replica.log.ready_loop import Replica
+from twisted_kv.replica.membership.committed_report import AskControllers
 from twisted_kv.replica.stats import Stats
 from twisted_kv.state_machine.feature_level import FEATURE_LEVEL
 
@@ -46,7 +46,7 @@ class IDirectory(Protocol):
 
 
 class ClaimState(Enum):
-    """What a server knows of the claim of its group's gid (replica/claim_check).
+    """What a server knows of the claim of its group's gid (replica/tasks/claim_check).
 
     Attributes:
         CONFIRMED: no other group has it. Always so for the controllers, which need none.
@@ -60,7 +60,7 @@ class ClaimState(Enum):
 
 
 class Tasks:
-    """Executes the background tasks of a state machine (replica/reconciler). This base class has none."""
+    """Executes the background tasks of a state machine (replica/tasks/reconciler). This base class has none."""
 
     @property
     def work(self) -> Mapping[type, Callable[[Any], Any]]:
@@ -84,7 +84,7 @@ class Tasks:
 
 
 class IConsistencyCheck(Protocol):
-    """Compares the data of this replica with that of its peers (replica/consistency_check)."""
+    """Compares the data of this replica with that of its peers (replica/tasks/consistency_check)."""
 
     def start(self, replica: Replica, voters: frozenset[NodeID], failed: Callable[[Failure], None]) -> None:
         """Start, once the group has formed. ``on_failed`` is called if this replica has wrong data and must stop."""

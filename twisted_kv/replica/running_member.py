@@ -23,20 +23,20 @@ from twisted_kv.consensus.types import (
 from twisted_kv.constants import MIB
 from twisted_kv.errors import Overloaded, StartRefused
 from twisted_kv.interfaces import SaveRefused
-from twisted_kv.replica.checkpoints import Checkpoints
-from twisted_kv.replica.epochs import Epochs
-from twisted_kv.replica.expiry_clock import Clocked, ExpiryClock
-from twisted_kv.replica.greetings import Greetings
-from twisted_kv.replica.level_raiser import LevelRaiser
-from twisted_kv.replica.long_poll import LongPolls
-from twisted_kv.replica.member_changes import MemberChanges
+from twisted_kv.replica.handlers.long_poll import LongPolls
+from twisted_kv.replica.log.checkpoints import Checkpoints
+from twisted_kv.replica.log.ready_loop import Replica
 from twisted_kv.replica.member_parts import ClaimState, MemberParts, Tasks
-from twisted_kv.replica.member_record import OUTDATED, MemberRecord, outdated_message
-from twisted_kv.replica.pair import Pair
-from twisted_kv.replica.ready_loop import Replica
-from twisted_kv.replica.reconciler import Reconciler
+from twisted_kv.replica.membership.epochs import Epochs
+from twisted_kv.replica.membership.greetings import Greetings
+from twisted_kv.replica.membership.member_changes import MemberChanges
+from twisted_kv.replica.membership.member_record import OUTDATED, MemberRecord, outdated_message
+from twisted_kv.replica.membership.pair import Pair
+from twisted_kv.replica.tasks.expiry_clock import Clocked, ExpiryClock
+from twisted_kv.replica.tasks.level_raiser import LevelRaiser
+from twisted_kv.replica.tasks.reconciler import Reconciler
+from twisted_kv.state_machine.group.shard_group import GroupMachine
 from twisted_kv.state_machine.members import PAIR, Members
-from twisted_kv.state_machine.shard_group import GroupMachine
 from twisted_kv.transport.protocol import Hello
 
 CLAIM_SECONDS: Final = 1.0

@@ -18,7 +18,7 @@ from twisted.internet.defer import Deferred
 from twisted_kv.codec import Codec, Malformed
 from twisted_kv.errors import BadRequest, NotAuthorized
 from twisted_kv.interfaces import Handler
-from twisted_kv.replica.controller_handlers import FORWARDED
+from twisted_kv.replica.handlers.controller_handlers import FORWARDED
 from twisted_kv.state_machine.commands import CLOSE_SESSIONS, OPENS, READS, SCANS, WATCHES, WRITES
 from twisted_kv.state_machine.controller_commands import (
     ADMIN_COMMANDS,

@@ -16,7 +16,7 @@ from twisted.python.failure import Failure
 
 from twisted_kv.client.clerk import Clerk
 from twisted_kv.client.controller_clerk import ControllerClerk
-from twisted_kv.client.leader_pool import LeaderPool
+from twisted_kv.client.routing.leader_pool import LeaderPool
 from twisted_kv.codec import Codec
 from twisted_kv.consensus.paxos.messages import MESSAGES as PAXOS_MESSAGES
 from twisted_kv.consensus.paxos.node import PaxosNode
@@ -28,25 +28,25 @@ from twisted_kv.constants import SHARDS_DEFAULT, VALUE_BYTES_DEFAULT
 from twisted_kv.credentials import load_security
 from twisted_kv.errors import BadRequest, StartRefused, Unavailable
 from twisted_kv.interfaces import Handler, IConsensus, INetwork, IStateMachine
-from twisted_kv.replica.committed_report import AskControllers
-from twisted_kv.replica.consistency_check import ConsistencyCheck
-from twisted_kv.replica.controller_handlers import ControllerHandlers
-from twisted_kv.replica.controller_tasks import ControllerTasks
 from twisted_kv.replica.group_assembly import GroupAssembly
-from twisted_kv.replica.history_limits import HistoryLimits
-from twisted_kv.replica.long_poll import LongPolls
+from twisted_kv.replica.handlers.controller_handlers import ControllerHandlers
+from twisted_kv.replica.handlers.history_limits import HistoryLimits
+from twisted_kv.replica.handlers.long_poll import LongPolls
+from twisted_kv.replica.log.ready_loop import Replica
 from twisted_kv.replica.member import Member
 from twisted_kv.replica.member_parts import IConsistencyCheck, MemberParts, Tasks
-from twisted_kv.replica.ready_loop import Replica
+from twisted_kv.replica.membership.committed_report import AskControllers
 from twisted_kv.replica.stats import Stats
+from twisted_kv.replica.tasks.consistency_check import ConsistencyCheck
+from twisted_kv.replica.tasks.controller_tasks import ControllerTasks
 from twisted_kv.server.auth_stats import RefusalCounters
 from twisted_kv.server.ineffective_options import warn_about_ineffective_options
 from twisted_kv.server.open_files import connections_max
 from twisted_kv.server.settings import Settings
 from twisted_kv.server.state_machine_events import event_logger
 from twisted_kv.server.user_table import UserTable
-from twisted_kv.state_machine.config_controller import ControllerMachine
-from twisted_kv.state_machine.shard_group import GroupMachine
+from twisted_kv.state_machine.controller.config_controller import ControllerMachine
+from twisted_kv.state_machine.group.shard_group import GroupMachine
 from twisted_kv.state_machine.users import Users
 from twisted_kv.storage.directory import ReplicaDirectory, open_directory
 from twisted_kv.storage.disk_executor import choose_disks, disk_for_long_work

@@ -9,7 +9,7 @@ from typing import Any, ClassVar
 
 from twisted.python.failure import Failure
 
-from twisted_kv.replica.known_controllers import KnownControllers
+from twisted_kv.replica.tasks.known_controllers import KnownControllers
 from twisted_kv.server.client_cache import ClientCache
 from twisted_kv.server.directories import Directories
 from twisted_kv.server.etcd_setup import EtcdSetup, HttpListeners

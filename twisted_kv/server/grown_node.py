@@ -15,8 +15,8 @@ from twisted.python.failure import Failure
 from twisted_kv.codec import Malformed
 from twisted_kv.errors import StartRefused
 from twisted_kv.interfaces import Handler, ILogStore
-from twisted_kv.replica.greetings import Greetings
-from twisted_kv.replica.member_record import MemberRecord
+from twisted_kv.replica.membership.greetings import Greetings
+from twisted_kv.replica.membership.member_record import MemberRecord
 from twisted_kv.state_machine.members import Relation
 from twisted_kv.transport.protocol import HELLO, Hello
 

@@ -9,9 +9,9 @@ from typing import Final
 
 from twisted.logger import Logger
 
-from twisted_kv.replica.long_poll import LongPolls
+from twisted_kv.replica.handlers.long_poll import LongPolls
 from twisted_kv.server.settings import Settings
-from twisted_kv.state_machine.config_controller import ControllerMachine
+from twisted_kv.state_machine.controller.config_controller import ControllerMachine
 from twisted_kv.state_machine.controller_commands import ConfigurationAnswer, QueryConfiguration
 
 _FIRST_CONFIGURATION: Final = QueryConfiguration(0)

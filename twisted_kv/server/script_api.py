@@ -12,11 +12,11 @@ from typing import Any, Final, Protocol
 
 from twisted.internet.defer import Deferred, ensureDeferred
 
-from twisted_kv.client.key_calls import KeyCalls
-from twisted_kv.client.plain_transactions import parse_transaction, plain_entry, plain_result
-from twisted_kv.client.transactions import AnyStep, Get, Is, Transacted
-from twisted_kv.client.watched_changes import Change
-from twisted_kv.client.watches import KeyWatch
+from twisted_kv.client.calls.key_calls import KeyCalls
+from twisted_kv.client.calls.plain_transactions import parse_transaction, plain_entry, plain_result
+from twisted_kv.client.calls.transactions import AnyStep, Get, Is, Transacted
+from twisted_kv.client.coordination.watched_changes import Change
+from twisted_kv.client.coordination.watches import KeyWatch
 from twisted_kv.constants import KIB, MIB
 from twisted_kv.errors import OutcomeUnknown, ValueTooLarge
 from twisted_kv.state_machine.commands import Entry

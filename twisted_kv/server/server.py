@@ -24,7 +24,7 @@ MakeAuthenticator = Callable[
 
 
 class IReplica(Protocol):
-    """A running replica (replica/ready_loop)."""
+    """A running replica (replica/log/ready_loop)."""
 
     def transfer_leadership(self) -> Deferred[None]: ...
 

@@ -86,8 +86,9 @@ class Settings:
         joins: whether this replica waits to be added to an existing group.
         is_spare: whether it is added as a spare.
         replace_seconds: a spare takes the place of a server that is silent for so long; -1: never.
-        history_seconds, history_bytes: limits of the changes that are kept for watches (replica/history_limits).
-        connections_max: of each port for clients; None: as the limit of open files allows.
+        history_seconds, history_bytes: limits of the changes that are kept for watches
+        (replica/handlers/history_limits). connections_max: of each port for clients; None: as the limit of open files
+        allows.
     """
 
     kind: Kind

@@ -11,8 +11,8 @@ from typing import Any, Final
 from twisted.logger import Logger
 
 from twisted_kv.server.auth_stats import RIGHTS, RefusalCounters
-from twisted_kv.state_machine.config_controller import ConfigurationCreated
-from twisted_kv.state_machine.status import AccessDenied, ConfigurationApplied, PhaseChanged
+from twisted_kv.state_machine.controller.config_controller import ConfigurationCreated
+from twisted_kv.state_machine.shards.status import AccessDenied, ConfigurationApplied, PhaseChanged
 from twisted_kv.transport.rate_limited_log import RateLimitedLogger
 
 SHARDS_SHOWN_MAX: Final = 8

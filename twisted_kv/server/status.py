@@ -14,7 +14,7 @@ from twisted_kv.interfaces import IStateMachine
 from twisted_kv.server.script_api import plain_configuration
 from twisted_kv.state_machine.configuration import NO_GROUP
 from twisted_kv.state_machine.controller_commands import QueryConfiguration
-from twisted_kv.state_machine.shard_group import GroupMachine
+from twisted_kv.state_machine.group.shard_group import GroupMachine
 
 _BUILD: Final = {"version": __version__, "compiled": is_compiled()}
 

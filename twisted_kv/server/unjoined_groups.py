@@ -15,7 +15,7 @@ from twisted_kv.codec import Malformed
 from twisted_kv.errors import BadRequest
 from twisted_kv.interfaces import Handler, INetwork
 from twisted_kv.server.settings import Settings
-from twisted_kv.state_machine.shard_group import GroupMachine
+from twisted_kv.state_machine.group.shard_group import GroupMachine
 from twisted_kv.transport.protocol import WAITS, WHO_WAITS, Waits
 
 ANNOUNCE_SECONDS: Final = 2.0

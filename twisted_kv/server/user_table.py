@@ -8,7 +8,7 @@ import msgspec
 
 from twisted_kv.consensus.types import NOBODY
 from twisted_kv.replica.member import Member
-from twisted_kv.state_machine.shard_group import GroupMachine
+from twisted_kv.state_machine.group.shard_group import GroupMachine
 from twisted_kv.state_machine.users import OutdatedUsers, Users
 
 

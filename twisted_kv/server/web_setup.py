@@ -16,8 +16,8 @@ from twisted_kv.client.clerk import Clerk
 from twisted_kv.client.controller_clerk import ControllerClerk
 from twisted_kv.errors import StartRefused
 from twisted_kv.interfaces import Handler
-from twisted_kv.replica.known_controllers import KnownControllers
 from twisted_kv.replica.member import Member
+from twisted_kv.replica.tasks.known_controllers import KnownControllers
 from twisted_kv.server.auth_stats import RefusalCounters
 from twisted_kv.server.client_cache import ClientCache, IClosable
 from twisted_kv.server.factory import controller_clerk, key_clerk, users_of
@@ -25,8 +25,8 @@ from twisted_kv.server.reactor_lag import ReactorLag
 from twisted_kv.server.server import IMember, IReplica, close_in_order
 from twisted_kv.server.server_changes import ServerChanges
 from twisted_kv.server.settings import Settings
-from twisted_kv.state_machine.shard_group import GroupMachine
-from twisted_kv.state_machine.status import ShardStats
+from twisted_kv.state_machine.group.shard_group import GroupMachine
+from twisted_kv.state_machine.shards.status import ShardStats
 from twisted_kv.transport.endpoints import loopback_only
 from twisted_kv.transport.network import ITlsContext, PBNetwork
 

@@ -1,11 +1,12 @@
 """The claims of gids, as the controllers store them: which replica group owns a gid, its voters, and how far it is.
 
-A group reports its voters, so that a group recovered from an older directory can be refused (replica/recovery): the
-directory of a server that was replaced does not contain that, and lacks all writes since then. It also reports an entry
-that it has committed, so that older copies of its directories are noticed (replica/committed_report), also after a
-recovery.
+A group reports its voters, so that a group recovered from an older directory can be refused
+(replica/membership/recovery): the directory of a server that was replaced does not contain that, and lacks all writes
+since then. It also reports an entry that it has committed, so that older copies of its directories are noticed
+(replica/membership/committed_report), also after a recovery.
 
-For groups of two the controllers are the view service: they decide which server may end an epoch alone (replica/pair).
+For groups of two the controllers are the view service: they decide which server may end an epoch alone
+(replica/membership/pair).
 """
 
 from __future__ import annotations

@@ -149,7 +149,7 @@ class AdvanceClock(msgspec.Struct, frozen=True, array_like=True, tag="k"):
 
 
 class KeepHistory(msgspec.Struct, frozen=True, array_like=True, tag="h"):
-    """Record the changes of these shards from now on, for those who watch them (state_machine/history), or stop it.
+    """Record the changes of these shards from now on, for those who watch them (keys/history), or stop it.
 
     Result: Done(True). Shards that are not served here are left out.
     """
@@ -161,8 +161,8 @@ class KeepHistory(msgspec.Struct, frozen=True, array_like=True, tag="h"):
 class SetMembers(msgspec.Struct, frozen=True, array_like=True, tag="m"):
     """Change the servers of this group. The same command is used by groups and controllers.
 
-    The state machine returns it to the replica, which keeps the members (replica/epochs). Result: Done(True), or
-    Done(False) if ``members`` do not follow the present ones.
+    The state machine returns it to the replica, which keeps the members (replica/membership/epochs). Result:
+    Done(True), or Done(False) if ``members`` do not follow the present ones.
     """
 
     members: Members
@@ -204,7 +204,7 @@ GROUP_COMMANDS: Codec[GroupCommand] = Codec(GroupCommand, COMMAND_BYTES_MAX)
 class Read(msgspec.Struct, frozen=True, array_like=True, tag="r"):
     """Read keys. Result: a tuple with Done(value or None), WrongGroup or Refused for each key.
 
-    ``entries``: return the Entry of each key (state_machine/records) in place of its value.
+    ``entries``: return the Entry of each key (state_machine/keys/records) in place of its value.
     """
 
     keys: Annotated[tuple[str, ...], msgspec.Meta(max_length=OPERATIONS_PER_REQUEST_MAX)]
@@ -298,7 +298,8 @@ class ReadRange(msgspec.Struct, frozen=True, array_like=True, tag="rr"):
             number.
         caller: the user who reads; keys that this user may not read are left out.
         others: ranges to read at the same moment.
-        by_follower: whether a follower may answer, too (replica/follower_reads). Older ones refuse that as any read.
+        by_follower: whether a follower may answer, too (replica/handlers/follower_reads). Older ones refuse that as any
+            read.
         length_max: with "items" and without ``others``: values may be cut to this length; 0: not.
     """
 

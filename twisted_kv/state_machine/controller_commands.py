@@ -146,7 +146,7 @@ class Claim(msgspec.Struct, frozen=True, array_like=True, tag="C"):
 
 
 class EndEpoch(msgspec.Struct, frozen=True, array_like=True, tag="V"):
-    """Let one voter of two end their epoch alone (replica/pair). The first request for an epoch wins.
+    """Let one voter of two end their epoch alone (replica/membership/pair). The first request for an epoch wins.
 
     Result: Done(the last such decision about this epoch or a later one: a Membership as JSON), or Refused.
 

@@ -1,4 +1,4 @@
-"""Background tasks that a state machine requests from its leader (replica/reconciler).
+"""Background tasks that a state machine requests from its leader (replica/tasks/reconciler).
 
 Tasks are derived from the state. A task is done when its result is applied from the log; then the state no longer
 requests it. Repeating a task does no harm.

@@ -1,9 +1,9 @@
 """The servers of a group, or of the controllers. Commands in the log change them, and each member keeps the result in
-one record (replica/member_record); the state machine has no copy.
+one record (replica/membership/member_record); the state machine has no copy.
 
 The log consists of *epochs*, each with fixed voters. The command that changes the voters is the last one of its epoch
-that takes effect; then every member starts a new consensus core with the new voters (replica/epochs). So the cores
-need no rules for changes, and Raft and Paxos change their voters in the same way.
+that takes effect; then every member starts a new consensus core with the new voters (replica/membership/epochs). So the
+cores need no rules for changes, and Raft and Paxos change their voters in the same way.
 
 Voters change one at a time: each majority of an epoch then has a member in each majority of the next one. A server is
 added as a learner, which has no vote, and becomes a voter when it has caught up.
@@ -29,7 +29,7 @@ REMOVED_FACT: Final = "removed"
 CONTROLLERS: Final = 0
 """Number of the controllers, in place of a gid."""
 PAIR: Final = 2
-"""``Members.replicas`` of a group whose servers may go on alone (replica/pair)."""
+"""``Members.replicas`` of a group whose servers may go on alone (replica/membership/pair)."""
 ADDRESS_IN_USE: Final = "is the address of another member"
 RECOVERY_EPOCHS: Final = 1_000_000
 """A recovery begins the next epoch that is a multiple of this."""
@@ -70,7 +70,7 @@ class Members(msgspec.Struct, frozen=True):
         epoch: number of changes of the voters so far.
         voters, learners: in ascending order of their numbers.
         last_node: the highest number that was ever used.
-        identity: random id of the group, made when it was founded or recovered (replica/recovery).
+        identity: random id of the group, made when it was founded or recovered (replica/membership/recovery).
         former_identities: those before; each recovery adds one.
         former_epochs: for each of these the last epoch whose beginning the recovered directory had in its log.
         promoted: the server that the last change has made a voter; 0: the last change was another one.
@@ -299,7 +299,7 @@ class Membership(msgspec.Struct, frozen=True):
         start: index and term of the entry that began the epoch of the members.
         previous_start: of the entry that began the epoch before; ``start`` if the server was not in that, or if no
             majority has committed its end.
-        ended_by: the directory that has ended the epoch before alone (replica/pair); "": a majority has.
+        ended_by: the directory that has ended the epoch before alone (replica/membership/pair); "": a majority has.
     """
 
     members: Members

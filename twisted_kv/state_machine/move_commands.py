@@ -1,4 +1,4 @@
-"""Commands and queries that move a shard to another group (state_machine/migration)."""
+"""Commands and queries that move a shard to another group (state_machine/shards/migration)."""
 
 from __future__ import annotations
 

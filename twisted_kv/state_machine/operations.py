@@ -117,7 +117,7 @@ OPERATION_NAMES: Final = {verb: rules.execute.__name__ for verb, rules in OPERAT
 TRANSACT: Final = "t"
 """The verb of a transaction (state_machine/transactions), also as a step of another one."""
 CHANGE_LEASE: Final = "l"
-"""The verb of a LeaseChange (state_machine/leases)."""
+"""The verb of a LeaseChange (state_machine/keys/leases)."""
 
 LEVELS: Final[Mapping[str, int]] = {
     **{verb: rules.level for verb, rules in OPERATIONS.items()},

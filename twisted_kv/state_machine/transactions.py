@@ -2,7 +2,7 @@
 
 A transaction is an operation whose value is the encoded ``Transaction``. So sessions, retries and moving shards treat
 it like any other write. All of its changes have one revision, and none is made if a step is refused
-(state_machine/transaction_execution).
+(state_machine/keys/transaction_execution).
 
 A condition or a step can be about a range of keys, and a step can be a transaction itself.
 """

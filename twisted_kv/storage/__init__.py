@@ -1,1 +1,4 @@
-"""The files of one replica: a log and the applied state, both in SQLite. All calls block; an IDisk runs them."""
+"""The files of one member: a log and the applied state, both in SQLite. All calls block; an IDisk runs them.
+
+Begin with ``directory``, which opens a ``log_store`` and a ``data_store``. docs/storage.md describes the format.
+"""

@@ -22,9 +22,7 @@ from twisted_kv.codec import Codec
 from twisted_kv.consensus.types import Entry, Position
 from twisted_kv.errors import StartRefused
 from twisted_kv.state_machine.feature_level import LEVEL_ROW, LEVEL_SPACE
-from twisted_kv.state_machine.key_table import KEY_SPACE
-from twisted_kv.state_machine.migration import CopyRow, Pulling, Serving, State
-from twisted_kv.state_machine.old_commands import (
+from twisted_kv.state_machine.group.old_commands import (
     OLD_ENTRY_SPACE,
     OLD_LEVEL,
     OLD_MARK,
@@ -33,11 +31,13 @@ from twisted_kv.state_machine.old_commands import (
     first_revision,
     uncounted_record,
 )
-from twisted_kv.state_machine.records import FIRST_REVISION
+from twisted_kv.state_machine.keys.key_table import KEY_SPACE
+from twisted_kv.state_machine.keys.records import FIRST_REVISION
 from twisted_kv.state_machine.rows import BATCH_BYTES, BATCH_ROWS, MACHINE_SHARD, Batch, Value
 from twisted_kv.state_machine.runs import encode_batch
-from twisted_kv.state_machine.shard import CHANGE_LOG_SPACE
-from twisted_kv.state_machine.shard_table import COPY_SPACE
+from twisted_kv.state_machine.shards.migration import CopyRow, Pulling, Serving, State
+from twisted_kv.state_machine.shards.shard import CHANGE_LOG_SPACE
+from twisted_kv.state_machine.shards.shard_table import COPY_SPACE
 from twisted_kv.storage.errors import is_disk_full
 from twisted_kv.storage.log_store import LogReader
 from twisted_kv.storage.position import DataState, Totals, read_state, write_state

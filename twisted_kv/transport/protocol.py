@@ -173,7 +173,7 @@ Phase = Literal["waiting", "member", "removed"]
 
 
 class Hello(msgspec.Struct, frozen=True, array_like=True):
-    """What a server tells the others of its group about itself, as request and as answer (replica/greetings).
+    """What a server tells the others of its group about itself, as request and as answer (membership/greetings).
 
     Attributes:
         kind: "controller" or "group".
@@ -187,8 +187,8 @@ class Hello(msgspec.Struct, frozen=True, array_like=True):
         endpoint: by its options; "" if they do not contain it.
         fetched_bytes: received so far, while it replaces its data by that of another server.
         is_spare: whether it was started to become a spare.
-        reported: (index, term) of the last committed entry that it knows (replica/committed_report); None: it does not
-            run yet.
+        reported: (index, term) of the last committed entry that it knows (replica/membership/committed_report); None:
+            it does not run yet.
         started_at: by its clock. Two servers with copies of one directory differ in this.
     """
 
@@ -318,7 +318,7 @@ class Digests(msgspec.Struct, frozen=True, array_like=True, tag="dg"):
 
 
 class Verdict(msgspec.Struct, frozen=True, array_like=True):
-    """The hashes of a majority of the voters as of the entry at ``at`` (replica/consistency_check).
+    """The hashes of a majority of the voters as of the entry at ``at`` (replica/tasks/consistency_check).
 
     Attributes:
         sender: the leader, which has compared them.

@@ -13,7 +13,7 @@ from typing import Any, Final
 import msgspec
 from twisted.internet.defer import Deferred
 
-from twisted_kv.client.key_scans import KeyScan
+from twisted_kv.client.calls.key_scans import KeyScan
 from twisted_kv.constants import MIB
 from twisted_kv.errors import BadRequest, NotAuthorized
 from twisted_kv.state_machine.commands import Entry

@@ -12,11 +12,11 @@ from twisted.internet.defer import Deferred
 from twisted_kv.consensus.types import SoftState, Status
 from twisted_kv.interfaces import Handler, INetwork, IStateMachine
 from twisted_kv.replica.stats import Stats
-from twisted_kv.state_machine.status import ShardStats
+from twisted_kv.state_machine.shards.status import ShardStats
 
 
 class IRunningReplica(Protocol):
-    """A running replica (replica/ready_loop)."""
+    """A running replica (replica/log/ready_loop)."""
 
     @property
     def standing(self) -> SoftState: ...

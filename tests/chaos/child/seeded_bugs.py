@@ -27,7 +27,7 @@ def reads_unconfirmed():
 
     from twisted_kv.consensus.raft import election
     from twisted_kv.consensus.types import NotLeader
-    from twisted_kv.replica.ready_loop import Replica
+    from twisted_kv.replica.log.ready_loop import Replica
 
     def read(self, query):
         if not self.is_leader:

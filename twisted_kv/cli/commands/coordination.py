@@ -13,8 +13,8 @@ from twisted_kv.cli.command_groups import cli
 from twisted_kv.cli.command_runner import CommandRefused, Status
 from twisted_kv.cli.options import ConnectionOptions, NumberRange, pass_connection_options, with_clerk
 from twisted_kv.cli.run_under_lock import find_program, run_once, run_under_lock
-from twisted_kv.client.pending_calls import SECONDS_MAX
-from twisted_kv.client.watched_changes import Change
+from twisted_kv.client.batching.pending_calls import SECONDS_MAX
+from twisted_kv.client.coordination.watched_changes import Change
 
 COORDINATION = cli.add_section("Coordination")
 TTL_SECONDS: Final = 15.0

@@ -24,7 +24,7 @@ from twisted_kv.cli.options import (
     with_reactor,
 )
 from twisted_kv.cli.restore import restore_command
-from twisted_kv.client.plain_transactions import parse_transaction
+from twisted_kv.client.calls.plain_transactions import parse_transaction
 from twisted_kv.errors import BadRequest
 from twisted_kv.state_machine.commands import Entry
 

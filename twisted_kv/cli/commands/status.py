@@ -24,7 +24,7 @@ from twisted_kv.cli.options import (
     with_network,
 )
 from twisted_kv.cli.probe import probe_command
-from twisted_kv.client.pending_calls import SECONDS_MAX
+from twisted_kv.client.batching.pending_calls import SECONDS_MAX
 from twisted_kv.cluster_status import collector, poll, top
 from twisted_kv.errors import Overloaded, Unavailable
 

@@ -143,8 +143,8 @@ def explore_command(
     twisted-kv explore --minutes 2
     twisted-kv explore --budget elections=2,crashes=1 --minutes 5
     """
-    from twisted_kv.simulation.model_checker import run as explorer_run
-    from twisted_kv.simulation.model_checker.core_adapters import CORE_ADAPTERS
+    from twisted_kv.simulation.cores.model_checker import run as explorer_run
+    from twisted_kv.simulation.cores.model_checker.core_adapters import CORE_ADAPTERS
 
     if is_compiled():
         raise CommandRefused("explore needs twisted-kv in pure Python: install it without TWISTED_KV_COMPILED")

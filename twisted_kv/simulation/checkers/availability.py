@@ -13,9 +13,9 @@ from typing import Any, Final, Protocol
 
 from twisted_kv.constants import ELECTION_TICKS, TICK_SECONDS
 from twisted_kv.simulation.checkers.checkers import MAJORITY_HAS_LEADER, ReportViolation
-from twisted_kv.simulation.disk import NORMAL_SECONDS, SimulatedDisk
-from twisted_kv.simulation.links import RELIABLE, UNRELIABLE
-from twisted_kv.simulation.network import Hub
+from twisted_kv.simulation.world.disk import NORMAL_SECONDS, SimulatedDisk
+from twisted_kv.simulation.world.links import RELIABLE, UNRELIABLE
+from twisted_kv.simulation.world.network import Hub
 
 CHECK_SECONDS: Final = 0.1
 LEADERLESS_SECONDS: Final = 20 * ELECTION_TICKS * TICK_SECONDS

@@ -4,7 +4,7 @@ What must hold after the faults is in runner/recovery.py. These checks run at ev
 own host, with limits that a correct member never reaches:
 
 - A leader gets answers from a majority, or steps down after a few election timeouts (Raft thesis §6.2).
-- A leader's disk saves, or the leader steps down after three times the limit in replica/ready_loop.py.
+- A leader's disk saves, or the leader steps down after three times the limit in replica/log/ready_loop.py.
 - Calls at a member that is not the leader, or has stopped, get an answer.
 - A member that receives nothing keeps its term, so it deposes no leader when it returns (Raft thesis §9.6).
 - A failed save has an unknown outcome, so the process never saves again.
@@ -24,9 +24,9 @@ from twisted_kv.consensus.quorum import is_quorum
 from twisted_kv.consensus.types import Ready, Role
 from twisted_kv.constants import ELECTION_TICKS
 from twisted_kv.interfaces import Handler, IDisk, INetwork, LostAnswer, SaveRefused
-from twisted_kv.replica.controller_handlers import FORWARDED
-from twisted_kv.replica.log_writer import STALL_SECONDS
-from twisted_kv.replica.ready_loop import Replica
+from twisted_kv.replica.handlers.controller_handlers import FORWARDED
+from twisted_kv.replica.log.log_writer import STALL_SECONDS
+from twisted_kv.replica.log.ready_loop import Replica
 from twisted_kv.simulation.checkers.checkers import (
     LEADER_HAS_DISK,
     LEADER_HAS_MAJORITY,
@@ -38,7 +38,7 @@ from twisted_kv.simulation.checkers.checkers import (
 )
 from twisted_kv.simulation.checkers.core_kinds import CoreKind
 from twisted_kv.simulation.checkers.raft_kind import RAFT
-from twisted_kv.simulation.disk import method_name
+from twisted_kv.simulation.world.disk import method_name
 from twisted_kv.transport.protocol import ANSWERS, CTL_CHANGE, CTL_QUERY, Unsettled
 
 LIMIT_FACTOR: Final = 3

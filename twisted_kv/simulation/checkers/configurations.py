@@ -6,7 +6,7 @@
 - A change reported as done was made once, and one reported as refused never. The newest configuration is never older
   than one that any administrator received before the query.
 
-The expected number of shards per group is computed here, independently of state_machine/rebalance.py.
+The expected number of shards per group is computed here, independently of state_machine/controller/rebalance.py.
 """
 
 from __future__ import annotations

@@ -1,4 +1,4 @@
-"""Counts rare events of a single consensus core (simulation/rare_events.py), as far as all kinds of cores have them.
+"""Counts rare events of a single consensus core (world/rare_events.py), as far as all kinds of cores have them.
 
 Observes the messages and local events of a core, each Ready, and the core's state, without changing anything. Events of
 one kind of core are in raft_kind.py and paxos_kind.py, and events of several members in event_coverage.py.

@@ -1,4 +1,4 @@
-"""Counts the rare events of a cluster (simulation/rare_events.py), each where it certainly happened.
+"""Counts the rare events of a cluster (simulation/world/rare_events.py), each where it certainly happened.
 
 Observes what passes the wrappers of nemesis/observed_member.py and the state of the cores, without changing anything.
 Events of a group are counted at the first replica that applies an entry.
@@ -11,8 +11,8 @@ from typing import Any
 
 from twisted_kv.simulation.checkers.checkers import LogPosition
 from twisted_kv.simulation.checkers.independent_rules import may_execute
-from twisted_kv.simulation.disk import method_name
-from twisted_kv.simulation.world import World
+from twisted_kv.simulation.world.disk import method_name
+from twisted_kv.simulation.world.world import World
 from twisted_kv.state_machine.commands import (
     GROUP_COMMANDS,
     AdoptUsers,

@@ -7,7 +7,7 @@ import zlib
 from collections.abc import Iterable, Iterator
 from typing import Any, Final
 
-from twisted_kv.simulation.linearizability import fnv1a
+from twisted_kv.simulation.checkers.linearizability import fnv1a
 from twisted_kv.state_machine.commands import Done, Operation, Refused
 from twisted_kv.state_machine.transactions import TRANSACTIONS, Transaction
 from twisted_kv.state_machine.users import Users

@@ -32,11 +32,11 @@ from twisted_kv.simulation.checkers.checkers import (
 )
 from twisted_kv.simulation.checkers.configurations import ConfigurationChecker
 from twisted_kv.simulation.checkers.core_kinds import CoreKind, DurableState, IInvariants
+from twisted_kv.simulation.checkers.history import Call, History
 from twisted_kv.simulation.checkers.migrations import LostWrites, MigrationChecker
 from twisted_kv.simulation.checkers.permissions import PermissionChecker
 from twisted_kv.simulation.checkers.raft_kind import RAFT
 from twisted_kv.simulation.checkers.storage import StorageChecker
-from twisted_kv.simulation.history import Call, History
 
 DIGEST_INTERVAL: Final = 16
 VIOLATIONS_MAX: Final = 20

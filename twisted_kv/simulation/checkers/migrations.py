@@ -38,12 +38,12 @@ from twisted_kv.state_machine.commands import (
     Write,
 )
 from twisted_kv.state_machine.configuration import Configuration
-from twisted_kv.state_machine.key_table import KEY_SPACE
-from twisted_kv.state_machine.migration import Leaving, Pulling
+from twisted_kv.state_machine.keys.key_table import KEY_SPACE
 from twisted_kv.state_machine.move_commands import Drop, Freeze, Install
 from twisted_kv.state_machine.revisions import RaiseRevisions
 from twisted_kv.state_machine.sessions import COUNTER_ROW
-from twisted_kv.state_machine.shard import SESSION_SPACE, Shard
+from twisted_kv.state_machine.shards.migration import Leaving, Pulling
+from twisted_kv.state_machine.shards.shard import SESSION_SPACE, Shard
 
 
 class LostWrites(NamedTuple):

@@ -7,8 +7,8 @@ from collections.abc import Callable, Iterator, Sequence
 from typing import Any, Final, NamedTuple
 
 from twisted_kv.simulation.checkers.independent_rules import is_permitted
-from twisted_kv.state_machine import history
 from twisted_kv.state_machine.commands import FROM_NOW_ON, ChangesPage, Entry, Position, Watch
+from twisted_kv.state_machine.keys import history
 
 CHANGE_BYTES_MAX: Final = 500
 """A change takes at most so many bytes of a group's history, besides its key and values."""

@@ -8,7 +8,7 @@ from __future__ import annotations
 
 from typing import Final
 
-from twisted_kv.client.watched_changes import Change
+from twisted_kv.client.coordination.watched_changes import Change
 from twisted_kv.simulation.checkers.independent_rules import shard_of_key
 from twisted_kv.simulation.checkers.model_history import Place
 from twisted_kv.simulation.checkers.reference_model import ReferenceModel

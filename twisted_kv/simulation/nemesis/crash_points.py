@@ -11,7 +11,7 @@ from typing import Final
 
 from twisted_kv.simulation.nemesis.fault_base import Faults, TargetCluster
 from twisted_kv.simulation.nemesis.plans import Plan
-from twisted_kv.simulation.world import World, one_of
+from twisted_kv.simulation.world.world import World, one_of
 
 SLOW_SECONDS: Final = (0.02, 0.2)
 

@@ -7,7 +7,7 @@ from typing import Final
 
 from twisted_kv.simulation.nemesis.fault_base import Faults, TargetCluster
 from twisted_kv.simulation.nemesis.plans import Plan
-from twisted_kv.simulation.world import World, one_of
+from twisted_kv.simulation.world.world import World, one_of
 
 RESTART_SECONDS: Final = 0.1
 COPY_AGE_SECONDS: Final = 1.0

@@ -6,11 +6,11 @@ from collections.abc import Callable, Mapping, Sequence
 from typing import Any, Protocol
 
 from twisted_kv.simulation.checkers.core_kinds import CoreKind
-from twisted_kv.simulation.disk import NORMAL_SECONDS, SimulatedDisk
 from twisted_kv.simulation.nemesis.plans import Plan
 from twisted_kv.simulation.nemesis.replayed_commands import ReplayedCommands
-from twisted_kv.simulation.network import Hub
-from twisted_kv.simulation.world import World, between, one_of
+from twisted_kv.simulation.world.disk import NORMAL_SECONDS, SimulatedDisk
+from twisted_kv.simulation.world.network import Hub
+from twisted_kv.simulation.world.world import World, between, one_of
 
 
 class TargetCluster(Protocol):

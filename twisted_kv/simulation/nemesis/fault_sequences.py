@@ -8,8 +8,8 @@ from __future__ import annotations
 from collections.abc import Callable, Sequence
 from typing import TYPE_CHECKING, Final
 
-from twisted_kv.simulation.disk import SimulatedDisk
-from twisted_kv.simulation.world import World
+from twisted_kv.simulation.world.disk import SimulatedDisk
+from twisted_kv.simulation.world.world import World
 
 if TYPE_CHECKING:
     from twisted_kv.simulation.nemesis.fault_base import TargetCluster

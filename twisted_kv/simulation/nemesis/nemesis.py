@@ -8,14 +8,14 @@ from __future__ import annotations
 
 from typing import Any
 
-from twisted_kv.simulation.links import RELIABLE
 from twisted_kv.simulation.nemesis.crash_points import CrashPoints
 from twisted_kv.simulation.nemesis.crashes import Crashes
 from twisted_kv.simulation.nemesis.fault_base import TargetCluster
 from twisted_kv.simulation.nemesis.network_faults import NetworkFaults
 from twisted_kv.simulation.nemesis.plans import Plan
 from twisted_kv.simulation.nemesis.process_faults import ProcessFaults
-from twisted_kv.simulation.world import World, between, one_of, weighted
+from twisted_kv.simulation.world.links import RELIABLE
+from twisted_kv.simulation.world.world import World, between, one_of, weighted
 
 
 class Nemesis(Crashes, CrashPoints, NetworkFaults, ProcessFaults):

@@ -10,12 +10,12 @@ from functools import partial
 from typing import Final
 
 from twisted_kv.simulation.checkers.core_kinds import MESSAGE_PURPOSES
-from twisted_kv.simulation.links import UNRELIABLE, Conditions
-from twisted_kv.simulation.name_resolver import LookupFault
 from twisted_kv.simulation.nemesis.fault_base import Faults, TargetCluster
 from twisted_kv.simulation.nemesis.fault_sequences import SEQUENCE_SECONDS, request_snapshot_of_later_term
 from twisted_kv.simulation.nemesis.plans import STORM, WITHHOLDING, Plan
-from twisted_kv.simulation.world import World, between, one_of, shuffled
+from twisted_kv.simulation.world.links import UNRELIABLE, Conditions
+from twisted_kv.simulation.world.name_resolver import LookupFault
+from twisted_kv.simulation.world.world import World, between, one_of, shuffled
 from twisted_kv.transport.protocol import STEP
 
 _WITHHELD_PURPOSES: Final = tuple(what for what in MESSAGE_PURPOSES if what != "heartbeats")

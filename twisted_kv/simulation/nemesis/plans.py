@@ -12,7 +12,7 @@ from typing import Final
 import msgspec
 
 from twisted_kv.constants import ROWS_CHUNK_BYTES
-from twisted_kv.simulation.links import RELIABLE, UNRELIABLE, Conditions
+from twisted_kv.simulation.world.links import RELIABLE, UNRELIABLE, Conditions
 
 STORM: Final = Conditions(
     request_seconds=(0.0, 0.06),

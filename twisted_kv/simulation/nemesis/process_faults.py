@@ -4,10 +4,10 @@ from __future__ import annotations
 
 from collections.abc import Callable
 
-from twisted_kv.simulation.disk import SimulatedDisk
 from twisted_kv.simulation.nemesis.fault_base import Faults
 from twisted_kv.simulation.nemesis.fault_sequences import fail_once
-from twisted_kv.simulation.world import between
+from twisted_kv.simulation.world.disk import SimulatedDisk
+from twisted_kv.simulation.world.world import between
 
 
 class ProcessFaults(Faults):

@@ -25,13 +25,16 @@ from twisted_kv.constants import (
     WIRE_PART_BYTES,
 )
 from twisted_kv.interfaces import INetwork
-from twisted_kv.replica import controller_handlers, reporter, watch_polls
-from twisted_kv.replica.consistency_check import NEVER
-from twisted_kv.replica.history_limits import DEFAULT_LIMITS, HistoryLimits
-from twisted_kv.simulation.world import between, one_of
-from twisted_kv.state_machine import history, key_table, sessions, shard
+from twisted_kv.replica.handlers import controller_handlers, watch_polls
+from twisted_kv.replica.handlers.history_limits import DEFAULT_LIMITS, HistoryLimits
+from twisted_kv.replica.tasks import reporter
+from twisted_kv.replica.tasks.consistency_check import NEVER
+from twisted_kv.simulation.world.world import between, one_of
+from twisted_kv.state_machine import sessions
+from twisted_kv.state_machine.keys import history, key_table
 from twisted_kv.state_machine.move_commands import PULLS
 from twisted_kv.state_machine.sessions import RESULT_INLINE_BYTES
+from twisted_kv.state_machine.shards import shard
 from twisted_kv.storage import run_table
 from twisted_kv.transport import chunks
 from twisted_kv.transport.protocol import HELD_SECONDS, KV_WATCH, PEER_ROWS, ROWS_REQUEST, SHARD_PULL

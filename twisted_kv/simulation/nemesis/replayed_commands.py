@@ -23,7 +23,7 @@ from typing import Any, Final
 
 import msgspec
 
-from twisted_kv.simulation.world import World, one_of, weighted
+from twisted_kv.simulation.world.world import World, one_of, weighted
 from twisted_kv.state_machine.commands import (
     GROUP_COMMANDS,
     AdoptUsers,

@@ -1,1 +1,4 @@
-"""Complete runs: workloads, recovery after faults, reports, and series of many runs."""
+"""Complete runs: setup, recovery after the faults, reports, and series of many runs.
+
+Begin with ``single_run``.
+"""

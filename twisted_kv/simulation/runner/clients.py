@@ -9,24 +9,24 @@ from math import inf
 from typing import Any, Final
 
 from twisted_kv.client.clerk import Clerk
-from twisted_kv.simulation.authenticated_clients import ANONYMOUS, ClientIdentity, authenticated_admin
 from twisted_kv.simulation.checkers.checkers import KEYS_EXPIRE, LEASES, LOCKS, READ_YOUR_WRITES, WATCHES
+from twisted_kv.simulation.checkers.history import History
 from twisted_kv.simulation.checkers.watched_changes import WatchedChanges
-from twisted_kv.simulation.cluster import Cluster
-from twisted_kv.simulation.history import History
+from twisted_kv.simulation.cluster.authenticated_clients import ANONYMOUS, ClientIdentity, authenticated_admin
+from twisted_kv.simulation.cluster.cluster import Cluster
 from twisted_kv.simulation.nemesis.plans import Plan
-from twisted_kv.simulation.runner.admin_workload import CheckedControllerClerk
-from twisted_kv.simulation.runner.expiring_keys_workload import ExpiringKeyClient
-from twisted_kv.simulation.runner.large_values_workload import LargeValueClient
-from twisted_kv.simulation.runner.lease_workload import LeaseClient
-from twisted_kv.simulation.runner.lock_workload import TTL_SECONDS, LockClient, ProtectedResource
 from twisted_kv.simulation.runner.run_parameters import TIMEOUT_SECONDS_MAX, Shape
-from twisted_kv.simulation.runner.scan_workload import ScanningClient
-from twisted_kv.simulation.runner.short_lived_keys_workload import ShortLivedKeyClient
-from twisted_kv.simulation.runner.transaction_workload import TransactionClient
-from twisted_kv.simulation.runner.user_workload import UserWorkload
-from twisted_kv.simulation.runner.watch_workload import WatchingClient
-from twisted_kv.simulation.runner.workload import (
+from twisted_kv.simulation.workloads.admin_workload import CheckedControllerClerk
+from twisted_kv.simulation.workloads.expiring_keys_workload import ExpiringKeyClient
+from twisted_kv.simulation.workloads.large_values_workload import LargeValueClient
+from twisted_kv.simulation.workloads.lease_workload import LeaseClient
+from twisted_kv.simulation.workloads.lock_workload import TTL_SECONDS, LockClient, ProtectedResource
+from twisted_kv.simulation.workloads.scan_workload import ScanningClient
+from twisted_kv.simulation.workloads.short_lived_keys_workload import ShortLivedKeyClient
+from twisted_kv.simulation.workloads.transaction_workload import TransactionClient
+from twisted_kv.simulation.workloads.user_workload import UserWorkload
+from twisted_kv.simulation.workloads.watch_workload import WatchingClient
+from twisted_kv.simulation.workloads.workload import (
     FULL_MIX,
     LAB_MIX,
     Actor,
@@ -39,7 +39,7 @@ from twisted_kv.simulation.runner.workload import (
     SingleWriterClient,
     with_reads,
 )
-from twisted_kv.simulation.world import World, between, chance, one_of
+from twisted_kv.simulation.world.world import World, between, chance, one_of
 from twisted_kv.state_machine.configuration import shard_of
 
 SHARDS: Final = 10

@@ -18,11 +18,11 @@ from twisted_kv.consensus.settings import CoreSettings
 from twisted_kv.constants import ELECTION_TICKS
 from twisted_kv.simulation.checkers.checkers import CALLS_RETURN, ONE_ELECTION, RUN_COMPLETED, SETTLES
 from twisted_kv.simulation.checkers.core_kinds import CoreKind
-from twisted_kv.simulation.core_fuzz.cluster import ClusterSettings, CoreCluster, RequestRates
-from twisted_kv.simulation.core_fuzz.faults import RandomFaults
-from twisted_kv.simulation.member_factory import CORE_KINDS
+from twisted_kv.simulation.cluster.member_factory import CORE_KINDS
+from twisted_kv.simulation.cores.fuzzer.cluster import ClusterSettings, CoreCluster, RequestRates
+from twisted_kv.simulation.cores.fuzzer.faults import RandomFaults
 from twisted_kv.simulation.runner.reports import Report, shorten_events
-from twisted_kv.simulation.world import Event, World, chance, one_of, shuffled
+from twisted_kv.simulation.world.world import Event, World, chance, one_of, shuffled
 
 ALL_HEALS: Final = "all heals"
 POWER_FAILS: Final = "the power fails"

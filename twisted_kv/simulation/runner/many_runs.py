@@ -24,7 +24,7 @@ from twisted_kv.simulation.nemesis.plans import MIXED, Plan
 from twisted_kv.simulation.runner import single_run
 from twisted_kv.simulation.runner.core_run import CORES_PLAN, CorePlan, run_cores
 from twisted_kv.simulation.runner.reports import Report
-from twisted_kv.simulation.world import Event
+from twisted_kv.simulation.world.world import Event
 
 ALL: Final = "all"
 """In place of a plan's name: all plans in turn, one for each seed."""

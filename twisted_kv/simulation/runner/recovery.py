@@ -38,12 +38,12 @@ from twisted_kv.simulation.checkers.checkers import (
     WATCHES,
     Violation,
 )
+from twisted_kv.simulation.checkers.history import History
 from twisted_kv.simulation.checkers.independent_rules import shard_of_key
-from twisted_kv.simulation.cluster import CONTROLLERS, Cluster
-from twisted_kv.simulation.history import History
-from twisted_kv.simulation.runner.admin_workload import CheckedControllerClerk
-from twisted_kv.simulation.runner.watch_workload import WatchingClient
-from twisted_kv.simulation.world import World, one_of, shuffled
+from twisted_kv.simulation.cluster.cluster import CONTROLLERS, Cluster
+from twisted_kv.simulation.workloads.admin_workload import CheckedControllerClerk
+from twisted_kv.simulation.workloads.watch_workload import WatchingClient
+from twisted_kv.simulation.world.world import World, one_of, shuffled
 from twisted_kv.transport.protocol import PEER_STEP
 
 FORM_SECONDS: Final = 30.0

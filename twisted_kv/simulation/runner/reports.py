@@ -10,7 +10,7 @@ from typing import Final
 import msgspec
 
 from twisted_kv.simulation.checkers.checkers import Violation
-from twisted_kv.simulation.world import Event
+from twisted_kv.simulation.world.world import Event
 
 EVENT_LINES_MAX: Final = 40
 PER_CHECKER_MAX: Final = 3
@@ -40,7 +40,7 @@ class Report(msgspec.Struct, frozen=True):
         notable_events: the notable events, shortened.
         digest: of the whole trace; always the same for the same seed, plan and program version.
         figures: how much was done.
-        reached: rare event (simulation/rare_events.py) → how often it happened.
+        reached: rare event (simulation/world/rare_events.py) → how often it happened.
         void: why a run without violations proves nothing, or "".
     """
 

@@ -8,10 +8,10 @@ from typing import Final, Literal
 
 import msgspec
 
-from twisted_kv.simulation.member_factory import CORE_KINDS
+from twisted_kv.simulation.cluster.member_factory import CORE_KINDS
 from twisted_kv.simulation.nemesis.plans import MIXED, Plan, ShapeHints
 from twisted_kv.simulation.nemesis.random_limits import DEFAULT_KNOBS, Knobs, draw_knobs
-from twisted_kv.simulation.world import one_of
+from twisted_kv.simulation.world.world import one_of
 
 TIMEOUT_SECONDS_MAX: Final = 10.0
 CLOSING_SECONDS: Final = (0.3, 2.0)

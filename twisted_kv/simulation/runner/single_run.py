@@ -34,25 +34,25 @@ from twisted_kv.simulation.checkers.checkers import (
     UNKNOWN_ERROR_UNKNOWN,
     Violation,
 )
+from twisted_kv.simulation.checkers.history import History
 from twisted_kv.simulation.checkers.invariants import check_exactly_once
+from twisted_kv.simulation.checkers.linearizability import Verdict, findings
 from twisted_kv.simulation.checkers.raft_kind import RAFT
-from twisted_kv.simulation.cluster import CONTROLLERS, Cluster, ClusterOptions
-from twisted_kv.simulation.disk import InjectedDiskFull, InjectedError
-from twisted_kv.simulation.history import History
-from twisted_kv.simulation.linearizability import Verdict, findings
+from twisted_kv.simulation.cluster.cluster import CONTROLLERS, Cluster, ClusterOptions
 from twisted_kv.simulation.nemesis.nemesis import Nemesis
 from twisted_kv.simulation.nemesis.plans import DISK_LOSSES, LOSING_DISKS, Plan
 from twisted_kv.simulation.runner.clients import SHARDS, SHORT_RUN_SHARE, RunClients, checker_of
-from twisted_kv.simulation.runner.hostile_clients import HostileClient
-from twisted_kv.simulation.runner.member_workload import Operator, ServerReplacer
-from twisted_kv.simulation.runner.mistake_workload import MISTAKES, wipe_founder
 from twisted_kv.simulation.runner.recovery import RECOVERY_SECONDS, SETTLE_SECONDS, Recovery, RecoveryTimeout
-from twisted_kv.simulation.runner.recovery_workload import GroupRecoverer
 from twisted_kv.simulation.runner.reports import CHECKER, RUN, Report, shorten_events
 from twisted_kv.simulation.runner.run_parameters import Shape, draw_consensus, draw_shape
-from twisted_kv.simulation.runner.user_workload import UserWorkload
-from twisted_kv.simulation.tcp_network import TcpHub
-from twisted_kv.simulation.world import Event, World, chance
+from twisted_kv.simulation.workloads.hostile_clients import HostileClient
+from twisted_kv.simulation.workloads.member_workload import Operator, ServerReplacer
+from twisted_kv.simulation.workloads.mistake_workload import MISTAKES, wipe_founder
+from twisted_kv.simulation.workloads.recovery_workload import GroupRecoverer
+from twisted_kv.simulation.workloads.user_workload import UserWorkload
+from twisted_kv.simulation.world.disk import InjectedDiskFull, InjectedError
+from twisted_kv.simulation.world.tcp_network import TcpHub
+from twisted_kv.simulation.world.world import Event, World, chance
 
 WARMUP_SECONDS: Final = 0.5
 """Virtual time in which clients call before the faults begin."""

@@ -11,8 +11,8 @@ from typing import Final
 
 import msgspec
 
-from twisted_kv.simulation.rare_events import PAXOS_EVENTS, RAFT_EVENTS, RARE_EVENTS, VERY_RARE
 from twisted_kv.simulation.runner.reports import OK, VIOLATED, VOID, Report, replay_command
+from twisted_kv.simulation.world.rare_events import PAXOS_EVENTS, RAFT_EVENTS, RARE_EVENTS, VERY_RARE
 
 VOID_ONE_IN: Final = 50
 FAILED_SHOWN_MAX: Final = 50

@@ -1,0 +1,182 @@
+"""The clients for Twisted programs: ``twisted_kv.Clerk`` and ``twisted_kv.ControllerClerk``."""
+
+from __future__ import annotations
+
+import atexit
+import logging
+import os
+import sys
+import warnings
+from asyncio import _get_running_loop
+from collections.abc import Sequence
+from random import Random
+from typing import Any, Final
+from weakref import ref
+
+from twisted.internet.defer import Deferred
+from twisted.logger import LogEvent, formatEvent, globalLogBeginner, globalLogPublisher
+
+from twisted_kv.client import clerk, controller_clerk
+from twisted_kv.client.batching.pending_calls import check_timeout
+from twisted_kv.client_environment import clients_without_controllers, find_controllers, find_credentials
+from twisted_kv.constants import CALL_TIMEOUT_SECONDS
+from twisted_kv.credentials import Credentials, load_security, make_login
+from twisted_kv.errors import BadRequest
+from twisted_kv.transport.endpoints import Endpoints, check_endpoint, check_secured
+from twisted_kv.transport.network import PBNetwork
+
+GUARANTEES_GIVEN_UP: Final = ("cluster_changed", "cluster_unconfirmed")
+"""Events of the log."""
+
+
+class Clerk(clerk.Clerk):
+    """Client of one cluster; any number of calls can be in flight.
+
+    Args:
+        controllers: Twisted client endpoint strings of controllers, in a sequence or in one text with commas. None:
+            from the environment variable TWISTED_KV_CONTROLLERS, else a ``kv-node`` on this machine.
+        reactor: makes connections and schedules timeouts; None: the installed one.
+        credentials: for servers that require authentication. None: with ``tls:`` endpoints, from the same environment
+            variables as for ``twisted-kv``.
+        timeout: of calls for which none is given, in seconds.
+        follow_any_cluster: whether to continue with an unrelated cluster that has taken the addresses of all
+            controllers. Otherwise calls fail, unless a backup of the first cluster was restored into the other one.
+
+    Raises:
+        WrongType: ``controllers`` are not strings.
+        BadRequest: ``controllers`` is empty, an endpoint is invalid, or the credentials cannot be used.
+        RuntimeError: an asyncio program needs the client of ``twisted_kv.asyncio``.
+
+    Every call returns a Deferred. If it is cancelled, the call is not sent again, but an attempt that was already sent
+    may still take effect, once. Every call can fail with
+
+    - BadRequest or a subclass: the request is invalid; nothing happened;
+    - OutcomeUnknown (never a get): the write took effect once or never, or will later;
+    - Unavailable, Overloaded: it did not and will not take effect;
+    - NotAuthorized: the user lacks the right; nothing happened.
+    """
+
+    def __init__(
+        self,
+        controllers: Endpoints | None = None,
+        reactor: Any = None,
+        *,
+        credentials: Credentials | None = None,
+        timeout: float = CALL_TIMEOUT_SECONDS,
+        follow_any_cluster: bool = False,
+    ) -> None:
+        parts = _make_parts(controllers, reactor, credentials, timeout)
+        super().__init__(*parts)
+        self._own_network, self.timeout, self._follows_any_cluster = parts[-1], timeout, follow_any_cluster
+        if controllers is None:
+            clients_without_controllers[self] = None
+
+    def close(self) -> Deferred[None]:
+        """End every call and close every connection. Fires when the client has left nothing in the reactor."""
+        return super().close().addCallback(lambda _: self._own_network.close())
+
+
+class ControllerClerk(controller_clerk.ControllerClerk):
+    """Administration client of one cluster; calls in flight are independent changes.
+
+    Args:
+        controllers: Twisted client endpoint strings of controllers, in a sequence or in one text with commas. None:
+            from the environment variable TWISTED_KV_CONTROLLERS, else a ``kv-node`` on this machine.
+        reactor: makes connections and schedules timeouts; None: the installed one.
+        credentials: for servers that require authentication. None: with ``tls:`` endpoints, from the same environment
+            variables as for ``twisted-kv``.
+        timeout: of calls for which none is given, in seconds.
+
+    Raises:
+        WrongType: ``controllers`` are not strings.
+        BadRequest: ``controllers`` is empty, an endpoint is invalid, or the credentials cannot be used.
+        RuntimeError: an asyncio program needs the client of ``twisted_kv.asyncio``.
+
+    Changes fire with the Configuration that they created, or with the newest one if there was nothing to change. A
+    change that had to be sent several times creates one configuration. Calls fail like those of a Clerk, and with
+    NoSuchGroup, NoSuchShard and GroupExists.
+    """
+
+    def __init__(
+        self,
+        controllers: Endpoints | None = None,
+        reactor: Any = None,
+        *,
+        credentials: Credentials | None = None,
+        timeout: float = CALL_TIMEOUT_SECONDS,
+    ) -> None:
+        parts = _make_parts(controllers, reactor, credentials, timeout)
+        super().__init__(*parts, check_endpoint if parts[-1].security is None else check_secured)
+        self._own_network, self.timeout = parts[-1], timeout
+        if controllers is None:
+            clients_without_controllers[self] = None
+
+    def close(self) -> Deferred[None]:
+        """End every call and close every connection. Fires when the client has left nothing in the reactor."""
+        return super().close().addCallback(lambda _: self._own_network.close())
+
+
+def _make_parts(
+    controllers: Endpoints | None, reactor: Any, credentials: Credentials | None, timeout: float
+) -> tuple[Sequence[str], Any, Random, PBNetwork]:
+    """Check the arguments of a client; return those of its base class."""
+    reactor, endpoints = reactor or _installed_reactor(), find_controllers(controllers)
+    credentials = credentials or find_credentials(endpoints)
+    security = load_security(credentials)
+    check = check_endpoint if security is None else check_secured
+    try:
+        for endpoint in endpoints:
+            check(endpoint)
+    except ValueError as error:
+        raise BadRequest(str(error)) from None
+    invalid = check_timeout(timeout)
+    if invalid is not None:
+        raise invalid
+    network = PBNetwork(reactor, security=security, login=make_login(credentials))
+    if _must_be_started(reactor):
+        _warn_unless_started(reactor, network)
+    observer: Any = _show_unless_logged
+    globalLogPublisher.addObserver(observer)  # adds it once
+    return endpoints, reactor, Random(os.urandom(32)), network
+
+
+def _installed_reactor() -> Any:
+    from twisted.internet import reactor
+
+    if _get_running_loop() is not None and _must_be_started(reactor):
+        raise RuntimeError("this client is for Twisted's reactor, which does not run: use twisted_kv.asyncio")
+    return reactor
+
+
+def _must_be_started(reactor: Any) -> bool:
+    """Return whether the reactor does nothing yet. That of asyncio works without being started, and a Clock, too."""
+    if getattr(reactor, "running", True) is not False:
+        return False
+    from twisted.internet.asyncioreactor import AsyncioSelectorReactor
+
+    return not isinstance(reactor, AsyncioSelectorReactor)
+
+
+def _warn_unless_started(reactor: Any, network: PBNetwork) -> None:
+    """Warn at the end of a program that made calls and never started the reactor: it looks as if they had succeeded."""
+    made = ref(network)
+
+    def warn() -> None:
+        if (used := made()) is not None and used.is_connecting:
+            text = "the reactor never ran, so no call was sent: programs without Twisted use twisted_kv.blocking"
+            warnings.warn(text, RuntimeWarning, stacklevel=1)
+
+    atexit.register(warn)
+    reactor.callWhenRunning(atexit.unregister, warn)
+
+
+def _show_unless_logged(event: LogEvent) -> None:
+    """Write a warning that a guarantee is given up to standard error, if the program has not set up logging."""
+    # The attribute is private to Twisted: it is None as soon as the program has begun Twisted's log.
+    if event.get("event") not in GUARANTEES_GIVEN_UP or getattr(globalLogBeginner, "_temporaryObserver", None) is None:
+        return
+    # Events of asyncio and blocking clients are passed to this logger (adapters/client_log).
+    handlers = [*logging.getLogger("twisted_kv").handlers, *logging.getLogger().handlers]
+    is_logged = _get_running_loop() and any(not isinstance(each, logging.NullHandler) for each in handlers)
+    if not is_logged and sys.stderr is not None:
+        sys.stderr.write(f"twisted-kv: {formatEvent(event)}\n")

@@ -1,0 +1,56 @@
+"""The public names that ``twisted_kv``, ``twisted_kv.asyncio`` and ``twisted_kv.blocking`` have in common."""
+
+from twisted_kv.client.calls.transactions import Append, Delete, Enqueue, Get, Increment, Is, Put, Transacted
+from twisted_kv.client.coordination.watched_changes import Change
+from twisted_kv.credentials import Credentials
+from twisted_kv.errors import (
+    BadRequest,
+    Closed,
+    Conflict,
+    GroupExists,
+    KeyTooLong,
+    KVError,
+    LeaseLost,
+    NoSuchGroup,
+    NoSuchShard,
+    NotAuthorized,
+    OutcomeUnknown,
+    Overloaded,
+    StartRefused,
+    Unavailable,
+    ValueTooLarge,
+    WrongType,
+)
+from twisted_kv.state_machine.commands import Entry
+from twisted_kv.state_machine.configuration import Configuration
+
+__all__ = [
+    "Append",
+    "BadRequest",
+    "Change",
+    "Closed",
+    "Configuration",
+    "Conflict",
+    "Credentials",
+    "Delete",
+    "Enqueue",
+    "Entry",
+    "Get",
+    "GroupExists",
+    "Increment",
+    "Is",
+    "KVError",
+    "KeyTooLong",
+    "LeaseLost",
+    "NoSuchGroup",
+    "NoSuchShard",
+    "NotAuthorized",
+    "OutcomeUnknown",
+    "Overloaded",
+    "Put",
+    "StartRefused",
+    "Transacted",
+    "Unavailable",
+    "ValueTooLarge",
+    "WrongType",
+]

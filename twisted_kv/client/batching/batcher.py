@@ -1,0 +1,329 @@
+"""Sends the calls to one group in batches.
+
+All calls queued in a reactor turn are sent together, in their order; those that follow the answer of the only batch in
+flight are sent at once. While several batches are in flight, further calls wait until they form one of the same size.
+Each attempt forms its batches anew, so a cancelled or timed-out call is not sent again. According to its answer a call
+is settled, sent again with the same ids, or returned to the Clerk, which finds the right group.
+"""
+
+from __future__ import annotations
+
+from abc import ABC, abstractmethod
+from collections import deque
+from collections.abc import Callable, Sequence
+from operator import attrgetter
+from typing import Any, ClassVar, Final, Protocol
+
+import msgspec
+from twisted.internet.interfaces import IDelayedCall, IReactorTime
+from twisted.logger import Logger
+from twisted.python.failure import Failure
+
+from twisted_kv.client.batching.pending_calls import Call
+from twisted_kv.client.batching.sessions import Session
+from twisted_kv.client.routing.failed_attempts import MAYBE_EXECUTED, busy_retry_after, failure_text, outcome_unknown
+from twisted_kv.client.routing.leader_client import LeaderClient
+from twisted_kv.constants import KIB
+from twisted_kv.errors import by_name
+from twisted_kv.state_machine.commands import Outcome, WrongGroup
+from twisted_kv.state_machine.keys.leases import CHANGE_LEASE
+from twisted_kv.state_machine.transactions import NEW_VERBS, OLD_SERVERS
+from twisted_kv.transport.protocol import Busy, Outcomes, Rejected
+
+BATCH_CALLS_MAX: Final = 128
+"""Several smaller batches keep client, leader and followers busy at the same time."""
+REST_CALLS_MAX: Final = BATCH_CALLS_MAX // 2
+"""If so few calls would be left, they go with the others: a batch of their own would have to wait."""
+BATCH_BYTES: Final = 512 * KIB
+BATCHES_IN_FLIGHT_MAX: Final = 6
+DEADLINE_MARGIN_SECONDS: Final = 0.01
+"""An attempt ends so long before the deadline of its call, since its answer decides which error the call gets."""
+RETRY_MARGIN_SECONDS: Final = 0.05
+"""While the leader is unknown, a call with less time left than this is not retried."""
+_BY_NUMBER: Final = attrgetter("number")
+
+
+class Router(Protocol):
+    """What the batchers need from the Clerk.
+
+    Attributes:
+        caller: user on whose behalf the calls are made; a server replaces it in requests of clients.
+        cluster: id of the cluster of the controllers.
+    """
+
+    caller: str
+    cluster: str
+
+    def route(self, call: Call) -> None:
+        """Queue the call for the group that serves its key."""
+
+    def on_wrong_group(self, call: Call, gid: int, answer: WrongGroup) -> None:
+        """Handle the answer that group ``gid`` does not serve the call's shard."""
+
+    def retry_later(self, call: Call) -> None:
+        """Retry the call a little later."""
+
+    def session_of(self, shard: int) -> Session:
+        """Return the session of a shard, which may not be open yet."""
+
+    def unopened_sessions(self, gid: int, count: int) -> list[Session]:
+        """Return up to ``count`` unopened sessions of shards that this group probably serves."""
+
+    def on_session_lost(self, session: Session) -> None:
+        """Handle the answer that the servers do not know the session."""
+
+    def refresh_configuration(self) -> None:
+        """Look for a newer configuration, since a group cannot be reached: its servers may have new endpoints."""
+
+    def on_servers_changed(self) -> None:
+        """A group has learned of a new configuration or of other controllers."""
+
+
+class Request(msgspec.Struct, frozen=True):
+    """One attempt: the request, and the functions that handle its results, a rejection, or any other answer.
+
+    ``call_count``: number of calls in it.
+    """
+
+    verb: str
+    body: bytes
+    seconds_max: float
+    on_results: Callable[[Sequence[Outcome]], None]
+    on_rejected: Callable[[Rejected], None]
+    on_retry: Callable[[Any], None]
+    call_count: int = 0
+
+
+def is_too_new(verb: str, answer: Rejected) -> bool:
+    """Return whether a call was rejected because some server of the group has a version that does not know it."""
+    # The first release says that the verb is no valid one.
+    return answer.error == "Unavailable" or (verb in NEW_VERBS and answer.text.startswith("Invalid enum value"))
+
+
+class Batcher(ABC):
+    """Queue of calls of one kind to one group.
+
+    Args:
+        leader: client of the group's leader, shared by both queues.
+
+    Attributes:
+        level: as in Outcomes, known once a session was opened.
+    """
+
+    log_system: ClassVar[str]
+
+    def __init__(self, router: Router, gid: int, leader: LeaderClient, clock: IReactorTime) -> None:
+        self._router = router
+        self._gid = gid
+        self._leader = leader
+        self._clock = clock
+        self._queue: deque[Call] = deque()
+        # They are put before the queue when a batch is formed, also before calls that were retried meanwhile.
+        self._lease_changes: list[Call] = []
+        self._in_flight = 0
+        self._calls_in_flight = 0
+        self._in_answer = False
+        self._timer: IDelayedCall | None = None
+        self._stopped = False
+        self._servers_num = 0
+        self.level = 0
+
+    def submit(self, call: Call) -> None:
+        """Queue a call, to be sent at the end of this reactor turn. Changes of leases go first, then retried calls."""
+        if call.verb == CHANGE_LEASE:
+            self._lease_changes.append(call)
+        else:
+            (self._queue.appendleft if call.last_failure else self._queue.append)(call)
+        if self._timer is None and not self._in_answer:
+            self._timer = self._clock.callLater(0, self._flush)
+
+    def take_queued(self) -> list[Call]:
+        """Remove and return the queued calls. Calls in flight are routed again if their attempt fails."""
+        queued = [call for call in (*self._lease_changes, *self._queue) if not call.settled]
+        self._lease_changes.clear()
+        self._queue.clear()
+        return queued
+
+    def stop(self) -> list[Call]:
+        """Send nothing more; return the queued calls."""
+        self._stopped = True
+        if self._timer is not None:
+            self._timer.cancel()
+            self._timer = None
+        return self.take_queued()
+
+    # Implemented by the subclasses for reads and for writes.
+
+    @abstractmethod
+    def _next_request(self) -> Request | None:
+        """Return the next request to send, or None if no call waits."""
+
+    @abstractmethod
+    def _can_send(self, call: Call) -> bool:
+        """Return whether the call can be sent now. If not, this method has queued it elsewhere."""
+
+    @abstractmethod
+    def _on_results(self, calls: Sequence[Call], outcomes: Sequence[Outcome]) -> None:
+        """Handle the results of the calls; there may be fewer results than calls."""
+
+    def _flush(self) -> None:
+        self._timer = None
+        pause = self._leader.retry_delay()
+        if pause > 0:
+            self._flush_in(pause)
+            return
+        # Until the leader is known send one batch at a time: a wrong server would refuse them all.
+        while self._in_flight < (BATCHES_IN_FLIGHT_MAX if self._leader.leader_known else 1):
+            request = self._next_request()
+            if request is None:
+                return
+            self._in_flight += 1
+            self._calls_in_flight += request.call_count
+            attempt = self._leader.attempt(request.verb, request.body, request.seconds_max)
+            attempt.addCallbacks(self._on_answer, self._log_bug, (request,))
+
+    def _flush_in(self, seconds: float) -> None:
+        if self._timer is None and not self._stopped:
+            self._timer = self._clock.callLater(seconds, self._flush)
+
+    def _on_answer(self, answer: Any, request: Request) -> None:
+        self._in_flight -= 1
+        self._calls_in_flight -= request.call_count
+        self._in_answer = True
+        try:
+            self._handle_answer(answer, request)
+        except Exception:
+            self._log_bug(Failure())
+        self._in_answer = False
+        if self._in_flight or self._timer is not None or self._stopped or type(answer) is not Outcomes:
+            self._flush_in(0)
+        else:
+            # No other answer can add calls to the next batch in this turn, so it need not wait for the end of it.
+            self._flush()
+
+    def _handle_answer(self, answer: Any, request: Request) -> None:
+        kind = type(answer)
+        if kind is Outcomes:
+            self.level = answer.level or self.level
+            if answer.servers_num > self._servers_num:
+                if self._servers_num:
+                    self._router.on_servers_changed()
+                self._servers_num = answer.servers_num
+            request.on_results(answer.outcomes)
+        elif kind is Rejected:
+            request.on_rejected(answer)
+        else:
+            request.on_retry(answer)
+            if kind is not Busy and self._leader.retry_delay() > 0:
+                self._router.refresh_configuration()
+
+    def _log_bug(self, failure: Failure) -> None:
+        Logger(self.log_system).failure(
+            "Bug: an answer of group {gid} could not be handled", failure, event="answer_broke", gid=self._gid
+        )
+
+    def _take_batch(self) -> list[Call]:
+        """Remove the calls of the next batch from the queue and return them."""
+        calls: list[Call] = []
+        queue = self._queue
+        if self._lease_changes:
+            queue.extendleft(self._lease_changes)
+            self._lease_changes.clear()
+        elif not queue or self._is_too_small(len(queue)):
+            return calls
+        size, calls_max = 0, BATCH_CALLS_MAX
+        if len(queue) <= BATCH_CALLS_MAX + REST_CALLS_MAX:
+            calls_max += REST_CALLS_MAX
+        now = self._clock.seconds()
+        deadline_min = now + DEADLINE_MARGIN_SECONDS
+        retry_deadline_min = deadline_min if self._leader.leader_known else now + RETRY_MARGIN_SECONDS
+        if (estimator := queue[0].estimator) is not None and estimator.wait_seconds is not None:
+            # The queue is long. Drop calls that could not be answered in time, so their outcome is certain.
+            deadline_min = retry_deadline_min = now + max(self._leader.latency, RETRY_MARGIN_SECONDS)
+        while queue:
+            call = queue[0]
+            in_time = call.deadline > (retry_deadline_min if call.last_failure else deadline_min)
+            if in_time and not call.settled and self._can_send(call):
+                if call.batch_calls_max < calls_max:
+                    calls_max = call.batch_calls_max
+                if calls and (len(calls) >= calls_max or size + call.size > BATCH_BYTES):
+                    break
+                calls.append(call)
+                size += call.size
+                call.in_flight = True
+            queue.popleft()
+        # Retries and sessions that were opened late have changed the order.
+        calls.sort(key=_BY_NUMBER)
+        return calls
+
+    def _is_too_small(self, count: int) -> bool:
+        """Return whether a batch of so many calls, smaller than those in flight, waits for more.
+
+        Few large batches cost a server less. The calls that follow an answer may go to several groups, so batches would
+        otherwise become ever smaller.
+        """
+        return count < BATCH_CALLS_MAX and count * self._in_flight < self._calls_in_flight
+
+    def _make_request(self, verb: str, body: bytes, calls: list[Call]) -> Request:
+        """Return a request for these calls."""
+
+        def on_results(outcomes: Sequence[Outcome]) -> None:
+            self._on_results(calls, outcomes)
+            # Calls without a result in the answer were executed, too: a retry with the same ids returns it.
+            self._retry(calls[len(outcomes) :], "the answer was too long", maybe_executed=True)
+
+        def on_rejected(answer: Rejected) -> None:
+            self._on_rejected(calls, answer)
+
+        def on_retry(answer: Any) -> None:
+            self._retry(calls, failure_text(answer), isinstance(answer, MAYBE_EXECUTED), busy_retry_after(answer))
+
+        return Request(verb, body, self._timeout_seconds(calls), on_results, on_rejected, on_retry, len(calls))
+
+    def _timeout_seconds(self, calls: Sequence[Call]) -> float:
+        """Return the timeout of an attempt.
+
+        It ends with the last deadline of the calls, or with the first one while the leader is unknown.
+        """
+        start = self._clock.seconds() + DEADLINE_MARGIN_SECONDS
+        latest = max([call.deadline for call in calls]) - start
+        if self._leader.leader_known:
+            return latest
+        return min(
+            latest, max(min([call.deadline for call in calls]) - start, RETRY_MARGIN_SECONDS - DEADLINE_MARGIN_SECONDS)
+        )
+
+    def _retry(
+        self, calls: Sequence[Call], failure: str, maybe_executed: bool = False, retry_after: float | None = None
+    ) -> None:
+        for call in reversed(calls):
+            if call.settled:
+                continue
+            call.in_flight = False
+            call.maybe_executed = call.maybe_executed or maybe_executed
+            call.last_failure = failure
+            call.retry_after = retry_after
+            self._router.route(call)
+
+    def _on_rejected(self, calls: Sequence[Call], answer: Rejected) -> None:
+        """Find the call that made the server reject the batch, by halving the batches until it is alone."""
+        if len(calls) > 1:
+            for call in calls:
+                call.batch_calls_max = (len(calls) + 1) // 2
+            self._retry(calls, failure_text(answer))
+        elif not calls[0].settled and is_too_new(calls[0].verb, answer):
+            # A group that has just formed, or whose servers are being upgraded, soon knows the call.
+            calls[0].in_flight, calls[0].last_failure = False, OLD_SERVERS
+            self._router.retry_later(calls[0])
+        elif not calls[0].settled:
+            maybe_executed = calls[0].sequence and calls[0].maybe_executed
+            calls[0].fail(
+                outcome_unknown(failure_text(answer)) if maybe_executed else by_name(answer.error, answer.text)
+            )
+
+
+def count_answers(calls: Sequence[Call], executed: int) -> None:
+    """Tell the queue estimator of these calls how many of them were executed."""
+    estimator = calls[0].estimator
+    if estimator is not None:
+        estimator.count_answers(executed)

@@ -1,0 +1,65 @@
+"""Sends the calls of one client to one group; refuses calls that could not be answered in time."""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+
+from twisted.internet.interfaces import IReactorTime
+
+from twisted_kv.client.batching.batcher import Router
+from twisted_kv.client.batching.load_shedding import QueueEstimator
+from twisted_kv.client.batching.pending_calls import READ_VERBS, Call
+from twisted_kv.client.batching.read_batcher import ReadBatcher
+from twisted_kv.client.batching.sessions import Session
+from twisted_kv.client.batching.write_batcher import WriteBatcher
+from twisted_kv.client.routing.leader_client import LeaderClient
+from twisted_kv.errors import Overloaded
+from twisted_kv.state_machine.commands import CLOSE_SESSIONS, CloseSessions
+from twisted_kv.state_machine.keys.leases import CHANGE_LEASE
+from twisted_kv.transport.protocol import KV_CLOSE
+
+
+class GroupClient:
+    """Separate queues for reads and writes to one group: reads need no disk and should not wait for one."""
+
+    def __init__(self, router: Router, gid: int, leader: LeaderClient, clock: IReactorTime) -> None:
+        self.leader = leader
+        self.reads = ReadBatcher(router, gid, leader, clock)
+        self.writes = WriteBatcher(router, gid, leader, clock)
+        self._read_estimator, self._write_estimator = QueueEstimator(clock), QueueEstimator(clock)
+
+    def submit(self, call: Call) -> None:
+        """Queue a call. A new call that could not be answered in time fails with Overloaded.
+
+        Changes of leases need not wait for the others, so that a busy program keeps its locks.
+        """
+        estimator = self._read_estimator if call.verb in READ_VERBS else self._write_estimator
+        if call.estimator is not estimator:
+            if call.estimator is not None:
+                call.estimator.waiting -= 1
+            elif call.verb != CHANGE_LEASE and (retry_after := estimator.retry_after(call.deadline)) is not None:
+                call.fail(Overloaded(f"{estimator.waiting} calls are already waiting for this group", retry_after))
+                return
+            call.estimator = estimator
+            estimator.waiting += 1
+        (self.reads if call.verb in READ_VERBS else self.writes).submit(call)
+
+    def take_queued(self) -> list[Call]:
+        """Remove and return the queued calls."""
+        return self.reads.take_queued() + self.writes.take_queued()
+
+    def stop(self) -> list[Call]:
+        """Send nothing more; return the queued calls."""
+        return self.reads.stop() + self.writes.stop()
+
+    def close_sessions(self, sessions: Sequence[Session], caller: str, cluster: str) -> None:
+        """Tell the leader that these sessions are no longer needed. Does not wait for an answer."""
+        # Older servers do not know the command and would stop at it in their logs.
+        if sessions and self.writes.level >= 1:
+            numbers = tuple((session.shard, session.number) for session in sessions)
+            self.leader.send(KV_CLOSE, CLOSE_SESSIONS.encode(CloseSessions(numbers, caller, cluster)))
+
+    def close(self) -> None:
+        """Send nothing more and end all attempts."""
+        self.stop()
+        self.leader.close()

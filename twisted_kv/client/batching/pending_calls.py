@@ -1,0 +1,283 @@
+"""Calls of a client until they are settled, and the error of those that time out.
+
+A write that times out fails with OutcomeUnknown if some attempt may have been executed, else with Overloaded or
+Unavailable. All calls of a client share one timer.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterable, Iterator
+from typing import TYPE_CHECKING, Any, Final, cast
+
+from twisted.internet.defer import Deferred
+from twisted.internet.interfaces import IReactorTime
+
+from twisted_kv.client.batching.load_shedding import RETRY_SECONDS_MAX
+from twisted_kv.client.routing.failed_attempts import closed_error, outcome_unknown
+from twisted_kv.deadlines import Deadlines
+from twisted_kv.errors import BadRequest, KVError, Overloaded, Unavailable, WrongType, by_name
+from twisted_kv.fast_deferred import FastDeferred
+from twisted_kv.interfaces import Random
+from twisted_kv.state_machine.outcomes import Refused
+from twisted_kv.state_machine.quoting import quote
+from twisted_kv.state_machine.rows import Value
+from twisted_kv.state_machine.transactions import TRANSACT, TRANSACTIONS
+
+if TYPE_CHECKING:
+    from twisted_kv.client.batching.load_shedding import QueueEstimator
+    from twisted_kv.client.batching.sessions import Session
+
+READ: Final = "r"
+ENTRY: Final = "e"
+"""A read of a value with its revision and other numbers."""
+READ_VERBS: Final = frozenset({READ, ENTRY})
+CONFIGURATION: Final = "configuration"
+"""Waits until the Clerk has any configuration. It is not sent to a group."""
+SECONDS_MAX: Final = 1e9
+_NO_BATCH_LIMIT: Final = 1 << 30
+
+
+def check_timeout(seconds: Any) -> BadRequest | None:
+    """Return the error for an invalid timeout, or None. It must be a number above 0; infinity and NaN are invalid.
+
+    >>> check_timeout(0.5), check_timeout("5")
+    (None, WrongType('a timeout is a number of seconds, not str'))
+    """
+    if type(seconds) is not float and (not isinstance(seconds, int | float) or isinstance(seconds, bool)):
+        return WrongType(f"a timeout is a number of seconds, not {type(seconds).__name__}")
+    if not 0 < seconds < SECONDS_MAX:
+        return BadRequest(f"a timeout is above 0 and below {SECONDS_MAX:,.0f} seconds")
+    return None
+
+
+def deadline_after(clock: IReactorTime, timeout: Any, default: float) -> float:
+    """Return when a call ends, in seconds of the clock; raise the error for an invalid timeout. None: the default."""
+    if timeout is None:
+        return clock.seconds() + default
+    invalid = check_timeout(timeout)
+    if invalid is not None:
+        raise invalid
+    return clock.seconds() + cast(float, timeout)
+
+
+def plain_text(text: Any) -> Any:
+    """Reduce a subclass of str, such as an enumeration, to its content: only that can be sent."""
+    return str.__str__(text) if isinstance(text, str) else text
+
+
+def draw_nonce(random: Random) -> bytes:
+    """Return 16 random bytes that identify a request to open sessions."""
+    return random.getrandbits(128).to_bytes(16, "big")
+
+
+def check_scan(scan: Any) -> BadRequest | None:
+    """Return the error for a ``Scan`` with invalid arguments, or None."""
+    for what, number in (("shard", scan.shard), ("number of bytes", scan.bytes_max)):
+        if not isinstance(number, int) or isinstance(number, bool):
+            return WrongType(f"a {what} is a whole number, not {type(number).__name__}")
+        if not -(2**63) <= number < 2**63:
+            return BadRequest(f"the {what} is out of range")
+    after: Any = scan.after
+    if after is None:
+        return None
+    if not isinstance(after, str):
+        return WrongType(f"a scan continues after a key, which is text, not {type(after).__name__}")
+    try:
+        after.encode()
+    except UnicodeEncodeError:
+        return WrongType("a scan continues after a key, which is text without lone surrogates")
+    return None
+
+
+class Call:
+    """One call of a user.
+
+    Attributes:
+        number: position in the order of the calls.
+        verb: as in ``commands.Operation``, or one of READ_VERBS.
+        size: approximate bytes in a batch.
+        shard: shard of the key.
+        session, sequence: ids by which servers recognise a repeated write; None and 0 until assigned, and for reads.
+        in_flight: whether an attempt is in flight.
+        maybe_executed: whether an attempt with these ids may have been executed, or may be later.
+        is_withdrawn: whether it ends in place of another attempt, unless it may have been executed.
+        last_failure: why the last attempt failed.
+        retry_after: ``retry_after`` of the last answer if a server was overloaded, else None.
+        redirected: whether the call follows a hint of the previous group.
+        batch_calls_max: largest number of calls in its batch, itself included.
+        estimator: queue estimator of the group for which it waits.
+    """
+
+    __slots__ = (
+        "_calls",
+        "batch_calls_max",
+        "deadline",
+        "default",
+        "deferred",
+        "estimator",
+        "in_flight",
+        "is_withdrawn",
+        "key",
+        "last_failure",
+        "maybe_executed",
+        "number",
+        "redirected",
+        "retry_after",
+        "sequence",
+        "session",
+        "settled",
+        "shard",
+        "size",
+        "value",
+        "verb",
+    )
+
+    def __init__(self, calls: Calls, verb: str, key: str, value: Value | None, default: Any, deadline: float) -> None:
+        self._calls = calls
+        self.number = calls.count
+        self.verb = verb
+        self.key = key
+        self.value = value
+        self.default = default
+        self.deadline = deadline
+        self.size = len(key) + 40 + (len(value) if value else 0)
+        self.shard = 0
+        self.session: Session | None = None
+        self.sequence = 0
+        self.in_flight = False
+        self.maybe_executed = False
+        self.is_withdrawn = False
+        self.settled = False
+        self.last_failure = ""
+        self.retry_after: float | None = None
+        self.redirected = False
+        self.batch_calls_max = _NO_BATCH_LIMIT
+        self.estimator: QueueEstimator | None = None
+        self.deferred: Deferred[Any] = FastDeferred(self._cancelled)
+
+    @property
+    def is_outcome_unknown(self) -> bool:
+        """Whether it is a write that may have been executed, or may be later."""
+        return bool(self.sequence) and (self.in_flight or self.maybe_executed)
+
+    def succeed(self, result: Any) -> None:
+        """Settle the call with its result."""
+        self._settle()
+        self.deferred.callback(result)
+
+    def fail(self, error: KVError) -> None:
+        """Settle the call with an error."""
+        self._settle()
+        self.deferred.errback(error)
+
+    def refuse(self, outcome: Refused) -> None:
+        """Settle the call with the refusal of a server. Its text has no key, since the server stores it."""
+        text = outcome.text
+        if outcome.error == "NotAuthorized" and "this key" in text:
+            parts = TRANSACTIONS.decode(self.value).parts() if self.verb == TRANSACT else ()
+            keys = [*dict.fromkeys([part.key for part in parts])] or [self.key]
+            named = ", ".join([quote(key) for key in keys[:3]]) + (", …" if len(keys) > 3 else "")
+            text += f" ({'one of the keys' if len(keys) > 1 else 'the key is'} {named})"
+        self.fail(by_name(outcome.error, text))
+
+    def give_up(self, why: str) -> None:
+        """Settle the call with the error that fits its attempts; the text is ``why`` and the last failure."""
+        text = f"{why}; {self.last_failure or 'no server has answered'}"
+        retry_after = self.retry_after
+        if retry_after is None and self.estimator is not None:
+            retry_after = (
+                None if self.estimator.wait_seconds is None else min(self.estimator.wait_seconds, RETRY_SECONDS_MAX)
+            )
+        if self.is_outcome_unknown:
+            self.fail(outcome_unknown(text))
+        elif retry_after is not None:
+            self.fail(Overloaded(text, retry_after))
+        else:
+            self.fail(Unavailable(text))
+
+    def withdraw(self) -> None:
+        """Fail with a definite error as soon as it is certain that the call was not executed.
+
+        A call that may have been executed continues, so that its outcome becomes known.
+        """
+        self.is_withdrawn = True
+        if not self.is_outcome_unknown:
+            self.give_up("the call was withdrawn")
+
+    def clear_ids(self) -> None:
+        """Remove session and sequence number. Only allowed if no attempt with them can have been executed."""
+        assert not self.maybe_executed
+        session, self.session = self.session, None
+        if session is not None:
+            session.remove(self)
+        self.sequence = 0
+
+    def _settle(self) -> None:
+        assert not self.settled
+        self.settled = True
+        self._calls.pending.drop(self)
+        if self.session is not None:
+            self.session.remove(self)
+        if self.estimator is not None:
+            self.estimator.waiting -= 1
+
+    def _cancelled(self, _: Deferred[Any]) -> None:
+        self._settle()
+
+
+def unsettled(calls: Iterable[Call]) -> Iterator[Call]:
+    """Yield the calls that are not settled when it is their turn: the program may cancel some when others fail."""
+    for call in calls:
+        if not call.settled:
+            yield call
+
+
+class Calls:
+    """The calls of one client.
+
+    Args:
+        common_failure: returns why all calls fail at present; "": each has its own reason.
+
+    Attributes:
+        count: number of calls so far.
+        pending: calls that are not settled.
+    """
+
+    def __init__(self, clock: IReactorTime, common_failure: Callable[[], str] = str) -> None:
+        self._clock = clock
+        self._common_failure = common_failure
+        self.count = 0
+        self.pending: Deadlines[Call] = Deadlines(clock, self._on_deadline)
+
+    def _on_deadline(self, call: Call) -> None:
+        call.last_failure = self._common_failure() or call.last_failure
+        call.give_up("the time is up")
+
+    def begin(self, verb: str, key: str, value: Value | None, default: Any, timeout: float) -> Call:
+        """Create a call that fails after ``timeout`` seconds."""
+        deadline = self._clock.seconds() + timeout
+        self.count += 1
+        call = Call(self, verb, key, value, default, deadline)
+        self.pending.add(call, deadline)
+        return call
+
+    def withdraw(self, deferred: Deferred[Any]) -> None:
+        """Withdraw the call that has this Deferred, if it is pending."""
+        for call in [call for call in self.pending.waiting if call.deferred is deferred]:
+            call.withdraw()
+
+    def end_all(self, but: str = "") -> None:
+        """End the pending calls, except those with the verb ``but``.
+
+        They fail with Closed, or with OutcomeUnknown if an attempt may have been executed.
+        """
+        for call in unsettled([call for call in self.pending.waiting if call.verb != but]):
+            if call.is_outcome_unknown:
+                call.give_up("this Clerk was closed")
+            else:
+                call.fail(closed_error())
+
+    def close(self) -> None:
+        """End every pending call, and leave nothing in the reactor."""
+        self.pending.stop()
+        self.end_all()

@@ -1,0 +1,57 @@
+"""Sends the reads of one group in batches, without sessions."""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from typing import Any, ClassVar
+
+from twisted_kv.client.batching.batcher import Batcher, Request, count_answers
+from twisted_kv.client.batching.pending_calls import ENTRY, READ, Call
+from twisted_kv.errors import Unavailable
+from twisted_kv.state_machine.commands import READS, Done, Outcome, Read, Refused, WrongGroup
+from twisted_kv.state_machine.transactions import OLD_SERVERS
+from twisted_kv.transport.protocol import KV_READ
+
+
+class ReadBatcher(Batcher):
+    """Queue of reads, which need no session and can be repeated."""
+
+    log_system: ClassVar[str] = "twisted_kv.client.read_batcher.ReadBatcher"
+
+    def _next_request(self) -> Request | None:
+        calls = self._take_batch()
+        if not calls:
+            return None
+        entries = any(call.verb == ENTRY for call in calls)
+        query = Read(tuple([call.key for call in calls]), self._router.caller, self._router.cluster, entries)
+        return self._make_request(KV_READ, READS.encode(query), calls)
+
+    def _can_send(self, call: Call) -> bool:
+        return True
+
+    def _on_results(self, calls: Sequence[Call], outcomes: Sequence[Outcome]) -> None:
+        executed = 0
+        for call, outcome in zip(calls, outcomes, strict=False):
+            if call.settled:
+                continue
+            call.in_flight = False
+            if isinstance(outcome, Done):
+                executed += 1
+                self._on_value(call, outcome.value)
+            elif isinstance(outcome, WrongGroup):
+                self._router.on_wrong_group(call, self._gid, outcome)
+            elif isinstance(outcome, Refused):
+                call.refuse(outcome)
+        count_answers(calls, executed)
+
+    def _on_value(self, call: Call, found: Any) -> None:
+        """Settle a call with what was read: a value, or the fields of an Entry if one call of the batch needs them."""
+        is_entry = isinstance(found, list)
+        if found is None:
+            call.succeed(call.default)
+        elif call.verb == READ:
+            call.succeed(found[1] if is_entry else found)
+        elif is_entry:
+            call.succeed(found)
+        else:
+            call.fail(Unavailable(OLD_SERVERS))

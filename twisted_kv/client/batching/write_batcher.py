@@ -1,0 +1,162 @@
+"""Sends the writes of one group in batches, and opens the sessions that they need."""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from typing import Any, ClassVar, Final
+
+from twisted.internet.interfaces import IReactorTime
+
+from twisted_kv.client.batching.batcher import Batcher, Request, Router, count_answers
+from twisted_kv.client.batching.pending_calls import Call, unsettled
+from twisted_kv.client.batching.sessions import Session
+from twisted_kv.client.routing.failed_attempts import busy_retry_after, failure_text, outcome_unknown
+from twisted_kv.client.routing.leader_client import LeaderClient
+from twisted_kv.errors import by_name
+from twisted_kv.state_machine.commands import (
+    GROUP_COMMANDS,
+    Done,
+    Expired,
+    Open,
+    Operation,
+    Outcome,
+    Refused,
+    Write,
+    WrongGroup,
+)
+from twisted_kv.state_machine.keys.leases import CHANGE_LEASE
+from twisted_kv.transport.protocol import KV_OPEN, KV_WRITE, Rejected
+
+SESSION_FULL_RETRY_SECONDS: Final = 0.1
+
+
+class WriteBatcher(Batcher):
+    """Queue of writes, each in the session of its shard. Sessions are opened when first needed.
+
+    A client that writes to several shards will probably write to others. Whenever sessions must be opened, as many
+    again are opened in advance as were opened so far. This takes few round trips and at most twice the needed sessions.
+    """
+
+    log_system: ClassVar[str] = "twisted_kv.client.write_batcher.WriteBatcher"
+
+    def __init__(self, router: Router, gid: int, leader: LeaderClient, clock: IReactorTime) -> None:
+        super().__init__(router, gid, leader, clock)
+        self._sessions_to_open: list[Session] = []
+        self._opened_count = 0
+
+    def take_queued(self) -> list[Call]:
+        queued = super().take_queued()
+        for session in self._sessions_to_open:
+            session.opening = False
+            queued += session.take_waiting()
+        self._sessions_to_open.clear()
+        return queued
+
+    def _next_request(self) -> Request | None:
+        calls = [] if self._sessions_to_open else self._take_batch()
+        if calls:
+            operations = [
+                Operation(call.verb, call.key, call.value, session.number, call.sequence, session.floor)
+                for call in calls
+                if (session := call.session) is not None
+            ]
+            command = Write(tuple(operations), self._router.caller, self._router.cluster)
+            return self._make_request(KV_WRITE, GROUP_COMMANDS.encode(command), calls)
+        return self._open_request() if self._sessions_to_open else None
+
+    def _can_send(self, call: Call) -> bool:
+        if call.sequence:
+            return True
+        session = self._router.session_of(call.shard)
+        if session.assign_sequence(call):
+            return True
+        (session.waiting.appendleft if call.verb == CHANGE_LEASE else session.waiting.append)(call)
+        if not session.number and not session.opening:
+            session.opening = True
+            self._sessions_to_open.append(session)
+        return False
+
+    def _on_results(self, calls: Sequence[Call], outcomes: Sequence[Outcome]) -> None:
+        executed = 0
+        for call, outcome in zip(calls, outcomes, strict=False):
+            if call.settled:
+                continue
+            call.in_flight = False
+            if isinstance(outcome, Done):
+                executed += 1
+                call.succeed(outcome.value)
+            elif isinstance(outcome, WrongGroup):
+                self._router.on_wrong_group(call, self._gid, outcome)
+            elif isinstance(outcome, Expired):
+                self._on_expired(call)
+            elif outcome.error == "Overloaded":
+                # Servers do not store this refusal as a result, so the same ids can be used again.
+                call.last_failure, call.retry_after = outcome.text, SESSION_FULL_RETRY_SECONDS
+                self._router.retry_later(call)
+            else:
+                call.refuse(outcome)
+        count_answers(calls, executed)
+
+    def _on_expired(self, call: Call) -> None:
+        """Handle a lost session: the call continues in a new one, unless an earlier attempt may have been executed."""
+        assert call.session is not None
+        self._router.on_session_lost(call.session)
+        if call.maybe_executed:
+            call.fail(outcome_unknown("the servers have forgotten the session"))
+        else:
+            call.clear_ids()
+            self._router.route(call)
+
+    def _open_request(self) -> Request:
+        """Return a request that opens sessions of all shards with the same nonce."""
+        nonce = self._sessions_to_open[0].nonce
+        sessions = [session for session in self._sessions_to_open if session.nonce == nonce]
+        self._sessions_to_open = [session for session in self._sessions_to_open if session.nonce != nonce]
+        in_advance = [
+            session
+            for session in self._router.unopened_sessions(self._gid, self._opened_count)
+            if session.nonce == nonce
+        ]
+        for session in in_advance:
+            session.opening = True
+        sessions += in_advance
+
+        def on_results(outcomes: Sequence[Outcome]) -> None:
+            self._on_opened(sessions, outcomes)
+
+        def on_rejected(answer: Rejected) -> None:
+            for call in unsettled(self._take_waiting(sessions)):
+                call.fail(by_name(answer.error, answer.text))
+
+        def on_retry(answer: Any) -> None:
+            for call in unsettled(self._take_waiting(sessions)):
+                call.last_failure = failure_text(answer)
+                call.retry_after = busy_retry_after(answer)
+                self._router.route(call)
+
+        shards = tuple(session.shard for session in sessions)
+        body = GROUP_COMMANDS.encode(Open(shards, nonce, self._router.caller, self._router.cluster))
+        seconds_max = max(call.deadline for session in sessions for call in session.waiting) - self._clock.seconds()
+        return Request(KV_OPEN, body, seconds_max, on_results, on_rejected, on_retry)
+
+    def _on_opened(self, sessions: Sequence[Session], outcomes: Sequence[Outcome]) -> None:
+        for session, outcome in zip(sessions, outcomes, strict=False):
+            if isinstance(outcome, Done):
+                self._opened_count += 1
+                session.set_number(outcome.value)
+        for session, outcome in zip(sessions, outcomes, strict=False):
+            if isinstance(outcome, Done):
+                continue
+            for call in unsettled(self._take_waiting([session])):
+                if isinstance(outcome, WrongGroup):
+                    self._router.on_wrong_group(call, self._gid, outcome)
+                elif isinstance(outcome, Refused):
+                    call.fail(by_name(outcome.error, outcome.text))
+
+    def _take_waiting(self, sessions: Sequence[Session]) -> list[Call]:
+        """Return the calls that waited for these sessions, which could not be opened."""
+        calls = []
+        for session in sessions:
+            session.opening = False
+            calls += session.take_waiting()
+        return calls

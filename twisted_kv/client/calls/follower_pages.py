@@ -1,0 +1,81 @@
+"""Reads pages of long scans from the followers of a group by turns, so that the leader need not answer all."""
+
+from __future__ import annotations
+
+from typing import Any, Final
+
+import msgspec
+from twisted.internet.defer import CancelledError, Deferred
+from twisted.internet.interfaces import IReactorTime
+
+from twisted_kv.client.routing.leader_client import LeaderClient
+from twisted_kv.codec import Malformed
+from twisted_kv.interfaces import INetwork, LostAnswer, NotSent
+from twisted_kv.state_machine.commands import SCANS, RangePage, ReadRange
+from twisted_kv.transport.protocol import ANSWERS, KV_SCAN
+
+ANSWER_SECONDS: Final = 1.0
+REFUSED_PAUSE_SECONDS: Final = 5.0
+"""A server that refuses may be a learner, without a leader, or of an earlier version."""
+SILENT_PAUSE_SECONDS: Final = 30.0
+"""Each attempt at a silent server delays a scan."""
+
+
+class FollowerPages:
+    """Requests pages from followers. A server that does not answer with one is not asked again for some time."""
+
+    def __init__(self, network: INetwork, clock: IReactorTime) -> None:
+        self._network = network
+        self._clock = clock
+        self._turns = 0
+        self._retry_at: dict[str, float] = {}
+        self._in_flight: dict[Deferred[bytes], None] = {}
+        self._is_closed = False
+
+    async def read(self, leader: LeaderClient, query: ReadRange, until: float) -> RangePage | None:
+        """Read a page from one of the servers other than the leader; None: the leader must be asked.
+
+        Args:
+            until: time at which the attempt ends.
+        """
+        endpoint = None if self._is_closed else self._choose(leader)
+        if endpoint is None:
+            return None
+        body = SCANS.encode(msgspec.structs.replace(query, by_follower=True))
+        seconds = min(ANSWER_SECONDS, until - self._clock.seconds())
+        request = self._network.call(endpoint, KV_SCAN, body, max(0.0, seconds))
+        self._in_flight[request] = None
+        pause = REFUSED_PAUSE_SECONDS
+        try:
+            answer: Any = ANSWERS.decode(await request)
+        except (LostAnswer, NotSent):
+            answer, pause = None, SILENT_PAUSE_SECONDS
+        except Malformed:
+            answer = None
+        except CancelledError:
+            if not self._is_closed:
+                raise
+            return None
+        finally:
+            del self._in_flight[request]
+        if isinstance(answer, RangePage):
+            return answer
+        self._retry_at[endpoint] = self._clock.seconds() + pause
+        return None
+
+    def close(self) -> None:
+        """End all requests, and send no more."""
+        self._is_closed = True
+        for request in list(self._in_flight):
+            request.cancel()
+
+    def _choose(self, leader: LeaderClient) -> str | None:
+        """Return the endpoint of the next follower; None if none can be asked now."""
+        now, retry_at = self._clock.seconds(), self._retry_at
+        followers = [
+            endpoint
+            for endpoint in leader.endpoints
+            if endpoint != leader.server and retry_at.get(endpoint, now) <= now
+        ]
+        self._turns += 1
+        return followers[self._turns % len(followers)] if followers else None

@@ -1,0 +1,274 @@
+"""Leases of a client: keys that are deleted when the client stops renewing the lease.
+
+The keys can be in several shards; each of these has the lease under the same number. The client decides by its own
+clock whether it can rely on the lease: a shard keeps it for at least its time to live after a renewal was sent.
+"""
+
+from __future__ import annotations
+
+from collections import defaultdict
+from collections.abc import Callable
+from math import ceil, inf
+from typing import Any, Final, Protocol
+
+from twisted.internet.defer import Deferred, DeferredList, ensureDeferred, succeed
+from twisted.internet.interfaces import IDelayedCall, IReactorTime
+
+from twisted_kv.client.occurrence import Occurrence
+from twisted_kv.client.shared_work import SharedWork
+from twisted_kv.errors import BadRequest, KVError, LeaseLost, WrongType
+from twisted_kv.state_machine.configuration import shard_of
+from twisted_kv.state_machine.keys.leases import TTL_MS_MAX, LeaseChange
+
+RELEASE_SECONDS: Final = 2.0
+"""A client that ends waits so long for the servers to delete the keys of its leases."""
+RENEWALS: Final = 4
+"""In each time to live."""
+SECONDS_LEFT_MIN: Final = 1e-3
+CALL_SECONDS_MAX: Final = 1e8
+"""A time to live can be longer than any timeout."""
+
+
+class LeaseRoutes(Protocol):
+    """What is needed from the Clerk."""
+
+    async def count_shards(self, deadline: float) -> int:
+        """Return the number of shards of the cluster."""
+
+    def _change_lease(self, key: str, change: LeaseChange, timeout: float = ...) -> Deferred[int | bool | None]:
+        """Grant, renew or revoke a lease in one shard."""
+
+
+def to_ms(seconds: Any, name: str = "a time to live") -> int:
+    """Return a time in ms, rounded up. ``name`` names it in errors.
+
+    Raises:
+        WrongType, BadRequest: it is none.
+    """
+    if not isinstance(seconds, int | float) or isinstance(seconds, bool):
+        raise WrongType(f"{name} is a number of seconds, not {type(seconds).__name__}")
+    if not 0 < 1000 * seconds <= TTL_MS_MAX:
+        raise BadRequest(f"{name} is above 0 and at most 100 years")
+    return ceil(1000 * seconds)
+
+
+class AnyLease(Protocol):
+    """The lease of any Clerk: with Deferreds, for asyncio, or blocking."""
+
+    @property
+    def wrapped(self) -> Lease: ...
+
+
+class _Part:
+    """The lease in one shard.
+
+    Attributes:
+        key: any key of the shard.
+        renewed_at: when the last successful renewal was sent.
+        is_renewing: whether a renewal is under way.
+    """
+
+    def __init__(self, key: str, renewed_at: float) -> None:
+        self.key = key
+        self.renewed_at = renewed_at
+        self.is_renewing = False
+
+
+class Lease:
+    """A lease, which is renewed until it is revoked, or its Clerk is closed.
+
+    Attributes:
+        number: the same in all shards.
+        ttl: seconds after which its keys are deleted if it is not renewed.
+        is_lost: whether it cannot be relied on any more, although it was not revoked.
+        is_dropped: asked before each renewal; if it returns True, the lease is revoked.
+    """
+
+    def __init__(self, routes: LeaseRoutes, clock: IReactorTime, number: int, ttl: float) -> None:
+        self.number = number
+        self.ttl = ttl
+        self.is_dropped: Callable[[], bool] = lambda: False
+        self._is_lost = self._is_ended = False
+        self._ttl_ms = to_ms(ttl)
+        self._routes = routes
+        self._clock = clock
+        self._parts: dict[int, _Part] = {}
+        # One for each shard: a group that does not answer delays no keys of others.
+        self._granting: defaultdict[int, SharedWork] = defaultdict(lambda: SharedWork(clock))
+        self._next: IDelayedCall | None = None
+        self._loss = Occurrence()
+        self._revoked: Deferred[None] | None = None
+
+    @property
+    def is_lost(self) -> bool:
+        # The program can ask before the next check: that is late if the process was suspended or has computed for long.
+        # Then the lease stays lost, also if an answer to a renewal arrives only now.
+        if not self._is_ended and self._clock.seconds() >= self._ends_at():
+            self._is_lost = True
+        return self._is_lost
+
+    @property
+    def seconds_left(self) -> float:
+        """For how long it can be relied on if it cannot be renewed any more."""
+        if self.is_lost or self._is_ended:
+            return 0.0
+        return min(self.ttl, self._ends_at() - self._clock.seconds())
+
+    @property
+    def is_ended(self) -> bool:
+        """Whether it was lost or revoked."""
+        return self._is_ended
+
+    @property
+    def wrapped(self) -> Lease:
+        """This object. The leases of other interfaces return theirs here."""
+        return self
+
+    @property
+    def lost(self) -> Deferred[None]:
+        """Fires when the lease cannot be relied on any more, except after ``revoke``. Each use returns a new one."""
+        return succeed(None) if self.is_lost else self._loss.wait()
+
+    async def __aenter__(self) -> Lease:
+        return self
+
+    async def __aexit__(self, *_: object) -> None:
+        await self.revoke()
+
+    def revoke(self) -> Deferred[None]:
+        """End the lease, which deletes its keys. Cancelling this ends only the waiting; a further call waits again."""
+        if self._revoked is None:
+            self._revoked = ensureDeferred(self._revoke())
+        waiting: Deferred[None] = Deferred()
+        self._revoked.addBoth(_pass_on, waiting)
+        return waiting
+
+    def close(self) -> None:
+        """Stop renewing the lease: it is lost."""
+        if not self._is_ended:
+            self._is_lost = self._is_ended = True
+            self._stop()
+            self._loss.happen()
+
+    def give_back(self) -> Deferred[None]:
+        """End the lease since its Clerk is being closed: it is lost for the program, and its keys are deleted."""
+        if self._revoked is None and not self.is_lost:
+            self.close()
+            self._revoked = self._delete_keys()
+        return self.revoke()
+
+    async def include(self, key: str, deadline: float) -> None:
+        """Grant the lease in the shard of a key, unless it is there already.
+
+        Raises:
+            LeaseLost: the lease has ended.
+        """
+        shard = shard_of(key, await self._routes.count_shards(deadline))
+
+        def is_decided() -> bool:
+            return self._is_ended or shard in self._parts
+
+        await self._granting[shard].run(is_decided, lambda: self._grant(shard, key, deadline), deadline)
+        if self._is_ended:
+            raise LeaseLost("the lease has ended")
+
+    async def _grant(self, shard: int, key: str, deadline: float) -> None:
+        sent_at = await self._request(key, deadline)
+        while self._parts and not self._is_ended and self._clock.seconds() >= sent_at + self.ttl:
+            # The answer came too late to rely on it. The other shards must not lose the lease because of that.
+            sent_at = await self._request(key, deadline)
+        part = self._parts[shard] = _Part(key, sent_at)
+        if not self._is_ended and (self._next is None or self._is_due(part)):
+            self._stop()
+            self._check()
+        if self._is_ended:
+            # Meanwhile. A key with this lease would stay for its whole time to live.
+            revoked = self._routes._change_lease(key, LeaseChange("revoke", self.number))
+            revoked.addErrback(lambda failure: failure.trap(KVError))
+            raise LeaseLost("the lease has ended")
+
+    async def _request(self, key: str, deadline: float) -> float:
+        """Grant the lease in the shard of a key, or renew it there; return when the request was sent."""
+        sent_at = self._clock.seconds()
+        timeout = max(SECONDS_LEFT_MIN, deadline - sent_at)
+        try:
+            await self._routes._change_lease(key, LeaseChange("grant", self.number, self._ttl_ms), timeout)
+        except BadRequest:
+            # An earlier call may have granted it, and its answer was lost.
+            if await self._routes._change_lease(key, LeaseChange("renew", self.number), timeout) is None:
+                raise
+        return sent_at
+
+    def _ends_at(self) -> float:
+        """Return the time until which the client can rely on the lease."""
+        parts = [*self._parts.values()]  # at once: the threads of blocking clients ask, too
+        return min([part.renewed_at for part in parts], default=inf) + self.ttl
+
+    def _is_due(self, part: _Part) -> bool:
+        """Return whether it is time to renew the lease in a shard."""
+        return self._clock.seconds() >= part.renewed_at + self.ttl / RENEWALS / 2
+
+    def _check(self) -> None:
+        """Renew the lease, or find that it is lost."""
+        now, ends_at = self._clock.seconds(), self._ends_at()
+        if self._is_lost or now >= ends_at:
+            self._next = None
+            self.close()
+            return
+        if self.is_dropped():
+            self._next = None
+            self.revoke()
+            return
+        self._next = self._clock.callLater(min(self.ttl / RENEWALS, ends_at - now), self._check)
+        for part in self._parts.values():
+            if not part.is_renewing and self._is_due(part):
+                part.is_renewing = True
+                ensureDeferred(self._renew(part, now))
+
+    async def _renew(self, part: _Part, now: float) -> None:
+        try:
+            timeout = min(max(SECONDS_LEFT_MIN, part.renewed_at + self.ttl - now), CALL_SECONDS_MAX)
+            renewed = await self._routes._change_lease(part.key, LeaseChange("renew", self.number), timeout)
+        except KVError:
+            return  # The next check tries it again, until the time is over.
+        finally:
+            part.is_renewing = False
+        if renewed is None or self._is_lost:
+            self.close()
+        part.renewed_at = now
+
+    async def _revoke(self) -> None:
+        self._stop()
+        self._is_ended = True
+        deleted = self._delete_keys()
+        # If a shard does not answer, the keys expire there. Often that is why the lease is lost.
+        if not self._is_lost:
+            await deleted
+
+    def _delete_keys(self) -> Deferred[None]:
+        parts, self._parts = self._parts, {}
+        change = LeaseChange("revoke", self.number)
+        timeout = min(self.ttl, CALL_SECONDS_MAX)
+        requests = [self._routes._change_lease(part.key, change, timeout) for part in parts.values()]
+        return DeferredList(requests, consumeErrors=True).addCallback(lambda _: None)
+
+    def _stop(self) -> None:
+        if self._next is not None:
+            self._next.cancel()
+            self._next = None
+
+
+def _pass_on(result: Any, waiting: Deferred[Any]) -> None:
+    if not waiting.called:
+        waiting.callback(result)
+
+
+class NewLease(Deferred[Lease]):
+    """The result of ``clerk.lease``: it can be awaited, or used in ``async with`` at once."""
+
+    async def __aenter__(self) -> Lease:
+        self._entered = await self
+        return self._entered
+
+    async def __aexit__(self, *error: object) -> None:
+        await self._entered.__aexit__(*error)

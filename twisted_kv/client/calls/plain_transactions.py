@@ -1,0 +1,102 @@
+"""Transactions as plain values: of a JSON file for ``twisted-kv txn``, and of scripts that have only Twisted.
+
+{"when": [{"key": "a", "revision": 17}], "then": [{"put": "a", "value": "9"}], "otherwise": [{"get": "a"}]}
+"""
+
+from __future__ import annotations
+
+import base64
+from collections.abc import Mapping, Sequence
+from typing import Any, Final
+
+from twisted_kv.client.calls.transactions import AnyStep, Append, Delete, Get, Increment, Is, Put, Transacted
+from twisted_kv.errors import BadRequest
+from twisted_kv.state_machine.commands import Entry
+
+_PARTS: Final = ("when", "then", "otherwise")
+_ENTRY_FIELDS: Final = ("key", "value", "revision", "created", "version", "ttl")
+_FACTS: Final = ("revision", "created", "version", "value", "exists")
+_STEPS: Final[Mapping[str, type[AnyStep]]] = {
+    "put": Put,
+    "append": Append,
+    "delete": Delete,
+    "increment": Increment,
+    "get": Get,
+}
+
+
+def parse_transaction(plain: Any) -> tuple[list[Is], list[AnyStep], list[AnyStep]]:
+    """Return the arguments of ``Clerk.transact``.
+
+    Raises:
+        BadRequest: it is not a transaction; the text names the part.
+    """
+    expected = f"a transaction is an object with {', '.join(_PARTS)}"
+    if not isinstance(plain, Mapping):
+        raise BadRequest(expected)
+    if unknown := plain.keys() - set(_PARTS):
+        raise BadRequest(f"{expected}; it cannot have {min(map(str, unknown))!r}")
+    when, then, otherwise = (_list(plain.get(part, ()), part) for part in _PARTS)
+    return (
+        [_condition(part, f"when[{number}]") for number, part in enumerate(when)],
+        [_step(part, f"then[{number}]") for number, part in enumerate(then)],
+        [_step(part, f"otherwise[{number}]") for number, part in enumerate(otherwise)],
+    )
+
+
+def plain_result(done: Transacted) -> dict[str, Any]:
+    """Return the result of a transaction; an entry becomes a dictionary."""
+    results = [plain_entry(result) if isinstance(result, Entry) else result for result in done.results]
+    return {"succeeded": done.succeeded, "results": results, "revision": done.revision}
+
+
+def plain_entry(entry: Entry | None) -> dict[str, Any] | None:
+    """Return an entry as a dictionary: key value revision created version ttl."""
+    return None if entry is None else {name: getattr(entry, name) for name in _ENTRY_FIELDS}
+
+
+def _list(parts: Any, name: str) -> Sequence[Any]:
+    if not isinstance(parts, list | tuple) or not all(isinstance(part, Mapping) for part in parts):
+        raise BadRequest(f"{name} is a list of objects")
+    return parts
+
+
+def _condition(part: Mapping[str, Any], place: str) -> Is:
+    facts = _with_value(part, place)
+    _check_fields(facts, {"key"}, set(_FACTS), place)
+    return Is(**facts)
+
+
+def _step(part: Mapping[str, Any], place: str) -> AnyStep:
+    names = [name for name in _STEPS if name in part]
+    if len(names) != 1:
+        raise BadRequest(f"{place} needs one of {', '.join(_STEPS)}, with a key")
+    if "key" in part:
+        raise BadRequest(f"{place} cannot have 'key': {names[0]} has it")
+    kind = _STEPS[names[0]]
+    fields = _with_value({"key": part[names[0]]} | {name: part[name] for name in part if name != names[0]}, place)
+    needed = {"key", "value"} if kind in (Put, Append) else {"key"}
+    _check_fields(fields, needed, {Increment: {"by"}, Put: {"ttl"}}.get(kind, set()), place)
+    return kind(**fields)
+
+
+def _with_value(part: Mapping[str, Any], place: str) -> dict[str, Any]:
+    """Decode ``value_base64``, the form of bytes in JSON."""
+    fields = dict(part)
+    if "value_base64" in fields:
+        if "value" in fields:
+            raise BadRequest(f"{place} has both value and value_base64")
+        try:
+            fields["value"] = base64.b64decode(fields.pop("value_base64"), validate=True)
+        except (ValueError, TypeError):
+            raise BadRequest(f"{place}: value_base64 is not base64") from None
+    return fields
+
+
+def _check_fields(fields: Mapping[str, Any], needed: set[str], optional: set[str], place: str) -> None:
+    if missing := needed - fields.keys():
+        raise BadRequest(f"{place} has no {min(missing)}")
+    if unknown := fields.keys() - needed - optional:
+        raise BadRequest(f"{place} cannot have {min(map(str, unknown))!r}")
+    if not isinstance(fields["key"], str):
+        raise BadRequest(f"{place}: a key is text")

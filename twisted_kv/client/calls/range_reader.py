@@ -1,0 +1,221 @@
+"""Asks the groups that serve some shards, until each shard is covered by one answer, also while shards move."""
+
+from __future__ import annotations
+
+from collections.abc import Awaitable, Callable, Collection, Coroutine, Iterable, Mapping, Sequence
+from typing import Any, Final, Protocol, TypeVar
+
+from msgspec.structs import replace
+from twisted.internet.defer import DeferredList, ensureDeferred
+from twisted.internet.interfaces import IReactorTime
+
+from twisted_kv.client.calls.follower_pages import FollowerPages
+from twisted_kv.client.calls.key_scans import LONG_PAGES, PAGE_BYTES, PageRequest, merge_pages
+from twisted_kv.client.calls.range_batcher import RangeBatcher
+from twisted_kv.client.routing.leader_client import LeaderClient
+from twisted_kv.errors import Closed, NoSuchShard, Unavailable, by_name
+from twisted_kv.state_machine.commands import (
+    SCANS,
+    Done,
+    PageAt,
+    RangePage,
+    ReadAt,
+    ReadRange,
+    ReadSteps,
+    Refused,
+    Scan,
+    Scanned,
+)
+from twisted_kv.state_machine.configuration import shard_of
+from twisted_kv.transport.protocol import KV_SCAN
+
+RETRY_SECONDS: Final = 0.1
+ATTEMPT_SECONDS: Final = 2.0
+"""An attempt ends before the deadline: the shard may move, or the group get new endpoints."""
+SPARE_KEYS: Final = 16
+"""So many more keys than its share of a page are requested from each group, since shards are not equally large."""
+
+T = TypeVar("T")
+Covered = tuple[T, Collection[int]]
+"""A result, and the shards that it covers."""
+
+
+class Routes(Protocol):
+    """What is needed from the Clerk. ``caller`` and ``cluster`` as there."""
+
+    caller: str
+    cluster: str
+
+    def leader_of(self, shard: int) -> LeaderClient | None:
+        """Return the client of the group that probably serves a shard."""
+
+    async def count_shards(self, deadline: float) -> int:
+        """Return the number of shards of the cluster."""
+
+    async def find_again(self, shards: Iterable[int], deadline: float) -> None:
+        """Wait a little, then ask the controllers which groups serve these shards."""
+
+
+class ScanRoutes(Routes, Protocol):
+    """The same for several shards at once."""
+
+    def leaders_of(self, shards: Collection[int]) -> Mapping[LeaderClient, tuple[int, ...]]:
+        """Return the client of each group that probably serves some of these shards, with these in ascending order."""
+
+
+class RangeReader:
+    """Reads from all groups of a cluster.
+
+    Args:
+        followers: read the later pages of long scans; None: the leaders answer all.
+    """
+
+    def __init__(self, routes: ScanRoutes, clock: IReactorTime, followers: FollowerPages | None = None) -> None:
+        self._routes = routes
+        self._followers = followers
+        self._clock = clock
+        self._batcher = RangeBatcher(clock)
+
+    def close(self) -> None:
+        """Send nothing that waits for the end of this reactor turn."""
+        self._batcher.close()
+
+    async def scan(self, scan: Scan, deadline: float) -> Scanned:
+        """Read the next keys of one shard."""
+        shards = await self._routes.count_shards(deadline)
+        if not 0 <= scan.shard < shards:
+            raise NoSuchShard(f"shard {scan.shard}: there are {shards}")
+
+        return await self._read_shard(scan.shard, scan, Scanned, deadline)
+
+    async def read_steps(self, key: str, transaction: bytes, deadline: float) -> bytes:
+        """Execute a transaction that only reads, in the shard of a key; return its encoded result."""
+        shard = shard_of(key, await self._routes.count_shards(deadline))
+        query = ReadSteps(key, transaction, self._routes.caller, self._routes.cluster)
+        encoded: bytes = (await self._read_shard(shard, query, Done, deadline)).value
+        return encoded
+
+    async def read_at(self, query: ReadAt, deadline: float) -> PageAt:
+        """Read keys of one shard at a revision. An older server refuses this with BadRequest."""
+        shard = shard_of(query.start, await self._routes.count_shards(deadline))
+        query = replace(query, caller=self._routes.caller, cluster=self._routes.cluster)
+        return await self._read_shard(shard, query, PageAt, deadline)
+
+    async def page(self, request: PageRequest, deadline: float) -> RangePage:
+        """Read the next page of a scan."""
+        wanted = request.shards(await self._routes.count_shards(deadline))
+
+        async def ask(leader: LeaderClient, asked: Sequence[int], until: float) -> Covered[RangePage] | None:
+            share = min(request.keys_max, request.keys_max * len(asked) // len(wanted) + SPARE_KEYS)
+            query = self._query(request, asked, share)
+            if request.is_continued or request.length_max:
+                page = await self._read(leader, query, until)
+            else:
+                page = await self._batcher.read(leader, query, until)
+            return None if page is None else (page, set(asked).difference(page.missing) if page.missing else asked)
+
+        return merge_pages(await self._ask_all(wanted, ask, deadline), request)
+
+    async def count(self, request: PageRequest, deadline: float) -> int:
+        """Count the keys of a range."""
+        wanted = request.shards(await self._routes.count_shards(deadline))
+
+        async def ask(leader: LeaderClient, asked: Sequence[int], until: float) -> Covered[int] | None:
+            query, count = self._query(request, asked, request.keys_max, counted=True), 0
+            while (page := await self._batcher.read(leader, query, until)) is not None:
+                until = self._end_of_attempt(deadline)
+                count += page.count
+                if page.missing:
+                    # What was counted of these shards is not known separately.
+                    asked = [shard for shard in asked if shard not in page.missing]
+                    query, count = self._query(request, asked, request.keys_max, counted=True), 0
+                elif page.rest is None:
+                    return count, asked
+                else:
+                    query = self._query(request, asked, request.keys_max, counted=True, bounds=page.rest)
+            return None
+
+        return sum(await self._ask_all(wanted, ask, deadline))
+
+    async def _read_shard(self, shard: int, query: Scan | ReadSteps | ReadAt, kind: type[T], deadline: float) -> T:
+        async def ask(leader: LeaderClient, asked: Sequence[int], until: float) -> Covered[T] | None:
+            answer, _ = await leader.call(KV_SCAN, SCANS.encode(query), until, is_write=False)
+            if isinstance(answer, Refused):
+                raise by_name(answer.error, answer.text)
+            return (answer, asked) if isinstance(answer, kind) else None
+
+        (found,) = await self._ask_all([shard], ask, deadline)
+        return found
+
+    def _query(
+        self,
+        request: PageRequest,
+        shards: Sequence[int],
+        keys_max: int,
+        counted: bool = False,
+        bounds: tuple[str, str | None] | None = None,
+    ) -> ReadRange:
+        what = "count" if counted else request.what
+        names = self._routes.caller, self._routes.cluster
+        start, end = bounds or request.bounds
+        bytes_max = LONG_PAGES * PAGE_BYTES if request.is_continued else PAGE_BYTES
+        return ReadRange(
+            tuple(shards), start, end, request.reverse, keys_max, bytes_max, what, *names, length_max=request.length_max
+        )
+
+    async def _read(self, leader: LeaderClient, query: ReadRange, until: float) -> RangePage | None:
+        if self._followers is not None and (page := await self._followers.read(leader, query, until)) is not None:
+            return page
+        answer, _ = await leader.call(KV_SCAN, SCANS.encode(query), until, is_write=False)
+        return answer if isinstance(answer, RangePage) else None
+
+    def _end_of_attempt(self, deadline: float) -> float:
+        return min(deadline, self._clock.seconds() + ATTEMPT_SECONDS)
+
+    async def _ask_all(
+        self,
+        wanted: Collection[int],
+        ask: Callable[[LeaderClient, Sequence[int], float], Awaitable[Covered[T] | None]],
+        deadline: float,
+    ) -> list[T]:
+        """Ask for these shards until each is covered by one of the results."""
+        results: list[T] = []
+        missing = wanted
+        cluster = self._routes.cluster
+        reason = ""
+        while True:
+            until = self._end_of_attempt(deadline)
+            leaders = self._routes.leaders_of(missing)
+            for covered in await _gather([_try(ask(leader, some, until)) for leader, some in leaders.items()]):
+                if isinstance(covered, Unavailable):
+                    reason = f": {covered.text}"
+                elif covered is not None:
+                    results.append(covered[0])
+                    missing = () if len(covered[1]) == len(missing) else set(missing).difference(covered[1])
+            if not missing:
+                return results
+            if self._clock.seconds() + RETRY_SECONDS >= deadline:
+                raise Unavailable(f"no group served shard {min(missing)}{reason}")
+            await self._routes.find_again(missing, deadline)
+            if cluster not in ("", self._routes.cluster):
+                raise Unavailable("another cluster has replaced this one")
+
+
+async def _try(answer: Awaitable[T]) -> T | Unavailable:
+    try:
+        return await answer
+    except Closed:
+        raise
+    except Unavailable as error:
+        return error
+
+
+async def _gather(answers: Sequence[Coroutine[Any, Any, T]]) -> list[T]:
+    """Wait for all answers at the same time; if one fails, raise its error after the last one."""
+    if len(answers) == 1:
+        return [await answers[0]]
+    ended: list[tuple[bool, Any]] = await DeferredList(map(ensureDeferred, answers), consumeErrors=True)
+    for succeeded, result in ended:
+        if not succeeded:
+            result.raiseException()
+    return [result for _, result in ended]

@@ -1,0 +1,236 @@
+"""What ``Clerk.transact`` takes and returns, and its form in a request (state_machine/transactions)."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Sequence
+from typing import Any, Final
+
+import msgspec
+
+from twisted_kv.client.batching.pending_calls import plain_text
+from twisted_kv.client.calls.leases import AnyLease, Lease, to_ms
+from twisted_kv.codec import Malformed
+from twisted_kv.constants import VALUE_BYTES_CEILING
+from twisted_kv.errors import BadRequest, KVError, ValueTooLarge, WrongType, by_name
+from twisted_kv.state_machine.commands import Entry
+from twisted_kv.state_machine.keys.transaction_checks import check_part
+from twisted_kv.state_machine.rows import Value
+from twisted_kv.state_machine.transactions import (
+    STEPS_MAX,
+    TRANSACTION_RESULTS,
+    TRANSACTIONS,
+    Condition,
+    Step,
+    Transaction,
+)
+
+
+class Is(msgspec.Struct, frozen=True):
+    """A condition of a transaction: every argument that is given must be true of the key.
+
+    Attributes:
+        revision, created, version: as in Entry; 0 if there is no such key.
+        value: str or bytes.
+        exists: whether there is such a key.
+    """
+
+    key: str
+    revision: int | None = None
+    created: int | None = None
+    version: int | None = None
+    value: Any = None
+    exists: bool | None = None
+
+
+class Put(msgspec.Struct, frozen=True):
+    """A step of a transaction: store a value. Its result is None.
+
+    ``ttl``, ``lease``: the key is deleted after so many seconds, or when this lease ends. ``keep_ttl``: both stay as
+    they are.
+    """
+
+    key: str
+    value: Any
+    ttl: float | None = None
+    lease: AnyLease | None = None
+    keep_ttl: bool = False
+
+
+class Append(msgspec.Struct, frozen=True):
+    """A step of a transaction: append to a value. Its result is None."""
+
+    key: str
+    value: Any
+
+
+class Delete(msgspec.Struct, frozen=True):
+    """A step of a transaction: delete a key. Its result is True if it existed."""
+
+    key: str
+
+
+class Increment(msgspec.Struct, frozen=True):
+    """A step of a transaction: add to a number. Its result is the sum."""
+
+    key: str
+    by: int = 1
+
+
+class Get(msgspec.Struct, frozen=True):
+    """A step of a transaction: read a key. Its result is an Entry, None if there is no such key."""
+
+    key: str
+
+
+class Enqueue(msgspec.Struct, frozen=True):
+    """A step of a transaction: add a job to a queue. Its result is None.
+
+    The name of the queue is the tag of its keys. It counts as two steps.
+    """
+
+    queue: str
+    value: Any
+
+
+class Transacted(msgspec.Struct, frozen=True):
+    """The result of a transaction. It is true if the conditions held.
+
+    Attributes:
+        succeeded: whether the conditions held.
+        results: of the steps that were executed, ``then`` or ``otherwise``.
+        revision: of the shard of these keys afterwards.
+    """
+
+    succeeded: bool
+    results: tuple[Any, ...]
+    revision: int
+
+    def __bool__(self) -> bool:
+        return self.succeeded
+
+
+AnyStep = Put | Append | Delete | Increment | Get
+"""A step on one key."""
+
+_VERBS: Final[dict[type, str]] = {Put: "p", Append: "a", Delete: "d", Increment: "i", Get: "g"}
+
+
+def encode_transaction(
+    when: Sequence[Is], then: Sequence[AnyStep], otherwise: Sequence[AnyStep], value_bytes_max: int
+) -> tuple[str, bytes]:
+    """Return one of the keys of a transaction, and its form in a request.
+
+    Raises:
+        BadRequest, or a subclass: some part of it is invalid. If there are several, the text names it.
+    """
+
+    converters: tuple[tuple[str, Sequence[Any], Callable[[Any], Sequence[Any]]], ...] = (
+        ("when", when, _conditions),
+        ("then", then, _steps),
+        ("otherwise", otherwise, _steps),
+    )
+    several = max(len(when), len(then), len(otherwise)) > 1
+    lists: list[tuple[Any, ...]] = []
+    for name, given, convert in converters:
+        converted: list[Any] = []
+        for number, each in enumerate(given):
+            try:
+                for part in convert(each):
+                    if (refused := check_part(part, value_bytes_max)) is not None:
+                        raise by_name(refused.error, refused.text)
+                    converted.append(part)
+            except KVError as error:
+                raise type(error)(f"{name}[{number}]: {error.text}" if several else error.text) from None
+            if len(converted) > STEPS_MAX:
+                raise BadRequest(f"a transaction has at most {STEPS_MAX} conditions and as many steps")
+        lists.append(tuple(converted))
+    transaction = Transaction(*lists)
+    for part in transaction.parts():
+        try:
+            encoded = TRANSACTIONS.encode(transaction)
+        except Malformed:  # all other text was checked
+            raise WrongType("a condition has a value with a lone surrogate, which UTF-8 cannot encode") from None
+        check_size(len(encoded))
+        return part.key, encoded
+    raise BadRequest("a transaction needs at least one condition or step")
+
+
+def check_size(size: int) -> None:
+    """Raise ValueTooLarge if no server would accept a transaction of this size."""
+    if size > VALUE_BYTES_CEILING:
+        raise ValueTooLarge(f"the transaction has {size} bytes, the limit is {VALUE_BYTES_CEILING}")
+
+
+def decode_result(encoded: bytes, then: Sequence[AnyStep], otherwise: Sequence[AnyStep]) -> Transacted:
+    """Return the result of a transaction with these steps."""
+    answer = TRANSACTION_RESULTS.decode(encoded)
+    steps = then if answer.succeeded else otherwise
+    results = [_result(step, result) for step, result in zip(steps, answer.results, strict=True)]
+    return Transacted(answer.succeeded, tuple(results), answer.revision)
+
+
+def _conditions(part: Is) -> Sequence[Condition]:
+    if not isinstance(part, Is):
+        raise WrongType(f"a condition is an Is, not {type(part).__name__}")
+    key, found = plain_text(part.key), []
+    for fact in ("revision", "created", "version"):
+        number = getattr(part, fact)
+        if number is not None:
+            found.append(Condition(key, fact, "=", _whole(number)))
+    if part.value is not None:
+        found.append(Condition(key, "value", "=", 0, *_text_or_data(part.value)))
+    if not isinstance(part.exists, bool | None):
+        raise WrongType(f"exists is True or False, not {type(part.exists).__name__}")
+    if part.exists is not None:
+        found.append(Condition(key, "revision", ">" if part.exists else "=", 0))
+    if not found:
+        raise BadRequest(f"the condition on {part.key!r} says nothing: give revision, value, exists or another one")
+    return found
+
+
+def _steps(step: AnyStep) -> Sequence[Step]:
+    return (_step(step),)
+
+
+def _step(step: AnyStep) -> Step:
+    verb = _VERBS.get(type(step))
+    if verb is None:
+        raise WrongType(f"a step is a Put, Append, Delete, Increment, Get or Enqueue, not {type(step).__name__}")
+    key = plain_text(step.key)
+    if isinstance(step, Increment):
+        return Step(verb, key, str(_whole(step.by)))
+    if isinstance(step, Put):
+        if step.keep_ttl and step.ttl is None and step.lease is None:
+            return Step(verb, key, *_text_or_data(step.value), keeps_end=True)
+        if step.keep_ttl:
+            raise BadRequest("a put keeps the time to live, or sets a new one")
+        if step.lease is None:
+            return Step(verb, key, *_text_or_data(step.value), 0 if step.ttl is None else to_ms(step.ttl))
+        if not isinstance(getattr(step.lease, "wrapped", None), Lease):
+            raise WrongType(f"a lease is what Clerk.lease returned, not {type(step.lease).__name__}")
+        if step.ttl is not None:
+            raise BadRequest("a key has a time to live or a lease, not both")
+        return Step(verb, key, *_text_or_data(step.value), 0, step.lease.wrapped.number)
+    return Step(verb, key, *_text_or_data(step.value) if isinstance(step, Append) else ())
+
+
+def _text_or_data(value: Value) -> tuple[str | None, bytes | None]:
+    if isinstance(value, str):
+        return str.__str__(value), None
+    if isinstance(value, bytes | bytearray | memoryview):
+        return None, bytes(value)
+    raise WrongType(f"a value is text or bytes, not {type(value).__name__}")
+
+
+def _whole(number: Any) -> int:
+    if not isinstance(number, int) or isinstance(number, bool):
+        raise WrongType(f"{number!r} is not a whole number")
+    if not -(2**63) <= number < 2**63:
+        raise BadRequest("a number has more than 64 bits")
+    return int(number)
+
+
+def _result(step: AnyStep, result: Any) -> Any:
+    if isinstance(step, Get):
+        return None if result is None else Entry(*result)
+    return int(result) if isinstance(step, Increment) else result

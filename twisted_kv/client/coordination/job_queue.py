@@ -1,0 +1,351 @@
+"""A queue of jobs for many workers: ordinary keys with one tag, so they are in one shard.
+
+=============  =================================================================================
+ value/JOB      what the program has put into the queue; deleted when the job is done
+ waiting/JOB    how often the job has begun; the oldest of these keys is the next job
+ running/JOB    the same, while a worker does the job
+ worker/JOB     ends with the lease of this worker, or after the delay of a failed job; then the job waits again
+ delayed/JOB    exists during this delay, so that the key above is not counted as a busy worker
+ id/ID          a job with this id was added; it expires after ID_SECONDS
+=============  =================================================================================
+
+Only one idle worker watches for new jobs: the holder of a lock, for which the others wait. So idle workers add nothing
+to the cost of a job. When many jobs wait, several workers can choose the same one; all but one of them then try again.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Sequence
+from contextlib import suppress
+from typing import Any, Final, Protocol, Self
+from weakref import ref
+
+from twisted.internet.defer import CancelledError, Deferred, ensureDeferred, fail, succeed
+from twisted.internet.interfaces import IReactorTime
+from twisted.internet.task import deferLater
+
+from twisted_kv.client.calls.leases import RELEASE_SECONDS, Lease, to_ms
+from twisted_kv.client.calls.transactions import Delete, Enqueue, Get, Is, Put
+from twisted_kv.client.coordination.locks import GUARD_AFTER_SECONDS, Lock, LockRoutes, queue_prefix
+from twisted_kv.constants import VALUE_BYTES_CEILING
+from twisted_kv.errors import (
+    BadRequest,
+    Closed,
+    KVError,
+    LeaseLost,
+    OutcomeUnknown,
+    Overloaded,
+    Unavailable,
+    WrongType,
+    by_name,
+)
+from twisted_kv.state_machine.commands import Entry
+from twisted_kv.state_machine.key_ranges import end_of_prefix
+from twisted_kv.state_machine.operations import check_write
+from twisted_kv.state_machine.transactions import READ_STEP, ByAge, Step, Transaction
+
+CHOICES_MAX: Final = 64
+"""Workers that want a job at the same moment choose among so many at most."""
+ID_SECONDS: Final = 24 * 3600.0
+DELAY_SECONDS_MAX: Final = 60.0
+"""After its first error a job is delayed by a second, and after each further one by twice as long, up to this."""
+
+
+def steps_to_add(job: Enqueue, draw_number: Callable[[int], int]) -> tuple[Put, Put]:
+    """Return the steps that add a job to its queue.
+
+    Raises:
+        WrongType, BadRequest: the name of the queue is invalid.
+    """
+    prefix, name = queue_prefix("queue", job.queue), f"{draw_number(64):016x}"
+    return Put(f"{prefix}value/{name}", job.value), Put(f"{prefix}waiting/{name}", "0")
+
+
+class QueueRoutes(LockRoutes, Protocol):
+    """What is needed from the Clerk."""
+
+    def count(self, prefix: str = ..., *, timeout: float | None = ...) -> Deferred[int]:
+        """Count keys."""
+
+
+class Job:
+    """A job that this worker does: ``async with job``. At its end the job is done; after an error it waits again.
+
+    A job that the program drops without finishing it is given back.
+
+    Attributes:
+        value: what was put into the queue.
+        attempt: 1; more if the job has begun before, and its worker failed or died, perhaps after the work.
+        token: grows from worker to worker, so that a resource can refuse an earlier one.
+    """
+
+    def __init__(self, queue: JobQueue, name: str, value: Any, attempt: int, token: int, lease: Lease) -> None:
+        self.value = value
+        self.attempt = attempt
+        self.token = token
+        self._queue = queue
+        self._name = name
+        self._lease = lease
+        self._may_be_removed = False  # by this worker
+        self._is_given_back = False
+        job = ref(self)
+        lease.is_dropped = lambda: job() is None
+
+    @property
+    def is_lost(self) -> bool:
+        """Whether another worker may do the job, since this one could not renew its lease."""
+        return self._lease.is_lost
+
+    @property
+    def lost(self) -> Deferred[None]:
+        """Fires when another worker may do the job. Each use returns a new one."""
+        return self._lease.lost
+
+    def finish(self) -> Deferred[None]:
+        """Remove the job from the queue. Fails with LeaseLost if another worker may do it.
+
+        If this is cancelled, the job is given back, unless it was removed at the same moment.
+        """
+        return ensureDeferred(self._queue._finish(self))
+
+    def give_back(self, *, delay: float = 0.0) -> Deferred[None]:
+        """Let a worker do the job again, after ``delay`` seconds, and after the jobs that wait by then."""
+        if delay != 0:
+            try:
+                to_ms(delay, "a delay other than 0")
+            except KVError as error:
+                return fail(error)
+        self._is_given_back = True
+        if not delay:
+            return self._lease.revoke()
+        worker, delayed = (self._queue._key(kind, self._name) for kind in ("worker", "delayed"))
+        # The key of the worker is created anew, so that the token of this one is no longer valid.
+        return self._give_back_with(Delete(worker), Put(worker, "", ttl=delay), Put(delayed, "", ttl=delay))
+
+    def _leave(self, error: type[BaseException] | None) -> Deferred[None]:
+        """Do what the end of the block does; ``error`` is the class of the exception that has ended it."""
+        if self._is_given_back:
+            return succeed(None)
+        if error is None:
+            return self.finish()
+        if issubclass(error, Exception) and not issubclass(error, CancelledError):
+            return self.give_back(delay=min(2.0 ** min(self.attempt - 1, 30), DELAY_SECONDS_MAX))
+        # The worker was cancelled or interrupted. That says nothing about the job, so the attempt does not count.
+        return self._give_back_with(Put(self._queue._key("running", self._name), str(self.attempt - 1)))
+
+    def _give_back_with(self, *steps: Put | Delete) -> Deferred[None]:
+        """Execute steps if this worker still has the job, then end the lease. If they fail, the job waits at once."""
+
+        async def give_back() -> None:
+            try:
+                with suppress(KVError):
+                    own = Is(self._queue._key("worker", self._name), created=self.token)
+                    await self._queue._routes.transact([own], steps, timeout=RELEASE_SECONDS)
+            finally:
+                revoked = self._lease.revoke()
+            await revoked
+
+        return self._lease.revoke() if self._lease.is_ended or self.is_lost else ensureDeferred(give_back())
+
+    async def __aenter__(self) -> Self:
+        return self
+
+    async def __aexit__(self, error: type[BaseException] | None, *_: object) -> None:
+        await self._leave(error)
+
+
+class JobQueue:
+    """A queue of jobs: ``await queue.put("…")``, and ``async for job in queue`` in any number of workers.
+
+    Args:
+        ttl: seconds after which another worker gets the job of one that has died.
+        draw_number: returns a random number of so many bits.
+
+    Each job is done at least once: a worker can die after the work, and before the job is removed.
+    """
+
+    def __init__(
+        self, routes: QueueRoutes, clock: IReactorTime, name: str, ttl: float, draw_number: Callable[[int], int]
+    ) -> None:
+        self._routes = routes
+        self._clock = clock
+        self._name = name
+        self._prefix = queue_prefix("queue", name)
+        self._ttl = ttl
+        self._draw_number = draw_number
+        self._make_turn()  # checks the time to live
+
+    def put(self, value: str | bytes, *, id: str | None = None, timeout: float | None = None) -> Deferred[None]:
+        """Add a job. The value is stored when this fires.
+
+        Args:
+            id: if a job with this id was added within the last 24 hours, none is added. So the call can be repeated.
+        """
+        refused = check_write("p", self._prefix, value, VALUE_BYTES_CEILING)
+        if refused is not None:
+            return fail(by_name(refused.error, refused.text))
+        if not isinstance(id, str | None):
+            return fail(WrongType(f"the id of a job is text, not {type(id).__name__}"))  # type: ignore[unreachable]
+        if id == "":
+            return fail(BadRequest("the id of a job is empty: all such jobs would count as one"))
+        ids = [] if id is None else [self._key("id", id)]
+        steps = [*steps_to_add(Enqueue(self._name, value), self._draw_number)]
+        steps += [Put(key, "", ttl=ID_SECONDS) for key in ids]
+        added = self._routes.transact([Is(key, exists=False) for key in ids], steps, timeout=timeout)
+        return added.addCallback(lambda _: None)
+
+    def count(self) -> Deferred[int]:
+        """Fire with the number of jobs that are not done, also of those that have begun."""
+        return self._routes.count(self._key("value", ""))
+
+    def next(self) -> Deferred[Job]:
+        """Wait for a job, also while the servers do not answer. Cancelling this loses no job."""
+        return ensureDeferred(self._next())
+
+    def __aiter__(self) -> Self:
+        return self
+
+    async def __anext__(self) -> Job:
+        return await self.next()
+
+    def _key(self, kind: str, name: str) -> str:
+        return f"{self._prefix}{kind}/{name}"
+
+    def _make_turn(self) -> Lock:
+        return Lock(self._routes, self._clock, self._key("turn", ""), self._ttl, None)
+
+    async def _next(self) -> Job:
+        while True:
+            job: Job | None = None
+            try:
+                job, _ = await self._take_waiting()
+                if job is None:
+                    async with self._make_turn() as turn:
+                        job = await self._wait_for_job(turn)
+            except BaseException as error:
+                if job is not None:
+                    job.give_back()
+                if isinstance(error, Closed) or not isinstance(
+                    error, LeaseLost | OutcomeUnknown | Overloaded | Unavailable
+                ):
+                    raise
+            else:
+                return job
+            await deferLater(self._clock, GUARD_AFTER_SECONDS)
+
+    async def _wait_for_job(self, turn: Lock) -> Job:
+        while True:
+            job, revision = await self._take_waiting()
+            if job is not None:
+                return job
+            await self._wait_for_change(turn, revision)
+
+    async def _take_waiting(self) -> tuple[Job | None, int]:
+        """Take the oldest waiting job, or a later one if others are faster; None: there is none at this revision."""
+        while True:
+            waiting, is_abandoned, revision = await self._read_state()
+            if is_abandoned:
+                await self._let_abandoned_wait()
+                continue
+            if not waiting:
+                return None, revision
+            job = await self._begin(waiting[self._draw_number(32) % len(waiting)])
+            if job is not None:
+                return job, revision
+
+    async def _read_state(self) -> tuple[Sequence[Entry], bool, int]:
+        """Return some waiting jobs, whether running ones have no worker, and the revision of the shard.
+
+        With one worker it is the oldest job. Several workers may want one at the same moment, so there are more.
+        """
+        waiting, *counted = (self._key(kind, "") for kind in ("waiting", "running", "worker", "delayed"))
+        steps = (
+            Step(READ_STEP, waiting, end=end_of_prefix(waiting), by_age=ByAge(CHOICES_MAX)),
+            *[Step(READ_STEP, prefix, end=end_of_prefix(prefix), keys_max=0) for prefix in counted],
+        )
+        result = await self._routes._read_steps(self._prefix, Transaction((), steps))
+        found, (running_count, _), (worker_count, _), (delayed_count, _) = result.results
+        oldest_first = sorted([Entry(*stored) for stored in found], key=lambda entry: entry.created)
+        choices = min(CHOICES_MAX, 1 + 4 * max(0, worker_count - delayed_count))
+        return oldest_first[:choices], running_count != worker_count, result.revision
+
+    async def _begin(self, waiting: Entry) -> Job | None:
+        """Take a waiting job; return None if another worker has it."""
+        name = waiting.key.rpartition("/")[2]
+        attempt = int(waiting.value) + 1
+        lease = await self._routes.lease(self._ttl)
+        try:
+            done = await self._routes.transact(
+                when=[Is(waiting.key, created=waiting.created)],
+                then=[
+                    Delete(waiting.key),
+                    Put(self._key("running", name), str(attempt)),
+                    Put(self._key("worker", name), "", lease=lease),
+                    Get(self._key("value", name)),
+                    Get(self._key("worker", name)),
+                ],
+            )
+        except BaseException:
+            lease.revoke()
+            raise
+        if not done.succeeded:
+            lease.revoke()
+            return None
+        value, worker = done.results[-2:]
+        return Job(self, name, value.value, attempt, worker.created, lease)
+
+    async def _let_abandoned_wait(self) -> None:
+        """Let the running jobs wait again whose workers are gone."""
+        running, workers = self._key("running", ""), self._key("worker", "")
+        steps = tuple(Step(READ_STEP, prefix, end=end_of_prefix(prefix)) for prefix in (running, workers))
+        found = await self._routes._read_steps(self._prefix, Transaction((), steps))
+        jobs, alive = ([Entry(*stored) for stored in entries] for entries in found.results)
+        names = {entry.key.removeprefix(workers) for entry in alive}
+        for job in jobs:
+            name = job.key.removeprefix(running)
+            if name not in names:
+                await self._routes.transact(
+                    when=[Is(job.key, revision=job.revision), Is(self._key("worker", name), exists=False)],
+                    then=[Delete(job.key), Put(self._key("waiting", name), job.value)],
+                )
+
+    async def _wait_for_change(self, turn: Lock, revision: int) -> None:
+        """Wait until a job is added, or a worker has ended."""
+        own = self._key("turn", "")
+        watch = await turn._watch(self._prefix, revision)
+        try:
+            async for change in watch:
+                if not change.key.startswith(own):
+                    return
+        finally:
+            watch.close()
+
+    async def _finish(self, job: Job) -> None:
+        try:
+            await self._remove(job)
+        finally:
+            # Also after an error or a cancelled wait: the job would stay with this worker as long as its process lives.
+            job._lease.revoke()
+
+    async def _remove(self, job: Job) -> None:
+        value, worker = self._key("value", job._name), self._key("worker", job._name)
+        while True:
+            may_be_removed, job._may_be_removed = job._may_be_removed, True
+            try:
+                done = await self._routes.transact(
+                    when=[Is(worker, created=job.token)],
+                    then=[Delete(value), Delete(self._key("running", job._name)), Delete(worker)],
+                    otherwise=[Get(value)],
+                )
+            except Closed:
+                raise
+            except (OutcomeUnknown, Overloaded, Unavailable) as error:
+                job._may_be_removed = may_be_removed or not error.definite
+                if job._lease.is_ended:
+                    raise
+                await deferLater(self._clock, GUARD_AFTER_SECONDS)
+                continue
+            job._may_be_removed = done.succeeded or (may_be_removed and done.results[0] is None)
+            if not job._may_be_removed:
+                raise LeaseLost("the lease of this job has ended, so another worker may do it, or has done it")
+            return

@@ -1,0 +1,160 @@
+"""The present keys with a prefix as a dictionary, which a watch keeps up to date."""
+
+from __future__ import annotations
+
+from abc import abstractmethod
+from collections.abc import ItemsView, Iterator, KeysView, Mapping, ValuesView
+from typing import Any, Self
+from weakref import WeakKeyDictionary
+
+from twisted.internet.defer import Deferred, ensureDeferred, fail, succeed
+
+from twisted_kv.client.coordination.watched_changes import Change
+from twisted_kv.client.coordination.watches import KeyWatch
+from twisted_kv.client.occurrence import Occurrence
+from twisted_kv.errors import BadRequest, Closed
+
+
+class LiveMapping(Mapping[str, Any]):
+    """A mapping that changes while it is used. Each loop sees the keys of one moment, also in other threads."""
+
+    @abstractmethod
+    def read(self) -> Mapping[str, Any]:
+        """Return the present keys and values; raise the error that has ended the watch.
+
+        What is returned is changed later.
+        """
+
+    def copy(self) -> dict[str, Any]:
+        """Return the keys and values of this moment."""
+        return {**self.read()}
+
+    def __getitem__(self, key: str) -> Any:
+        return self.read()[key]
+
+    def __len__(self) -> int:
+        return len(self.read())
+
+    def __iter__(self) -> Iterator[str]:
+        return iter([*self.read()])
+
+    def __repr__(self) -> str:
+        return f"{type(self).__name__}({self.copy()!r})"
+
+    def keys(self) -> KeysView[str]:
+        return self.copy().keys()
+
+    def items(self) -> ItemsView[str, Any]:
+        return self.copy().items()
+
+    def values(self) -> ValuesView[Any]:
+        return self.copy().values()
+
+
+class LiveDict(LiveMapping):
+    """The present keys with a prefix: ``async with clerk.live_dict("config/") as settings``.
+
+    Args:
+        watch: begins with the present keys.
+        seconds: within which a server must answer first.
+
+    While the servers do not answer, it stays as it was. After an error that a repetition cannot help, such as a lost
+    right, each use raises it. After ``close`` it stays as it is.
+    """
+
+    def __init__(self, watch: KeyWatch, seconds: float) -> None:
+        self._watch = watch
+        self._seconds = seconds
+        self._present: dict[str, Any] = {}
+        self._next: dict[str, Any] = {}
+        self._is_complete = False
+        self._changes = 0
+        self._changes_seen: WeakKeyDictionary[object, int] = WeakKeyDictionary()
+        self._error: BaseException | None = None
+        self._change = Occurrence()
+        ensureDeferred(self._follow()).addErrback(lambda failure: self._end(failure.value))
+
+    def read(self) -> Mapping[str, Any]:
+        if self._error is not None and not self.is_closed:
+            raise self._error
+        if not self._is_complete:
+            raise BadRequest("the keys are not there yet: use a live dictionary within its with block")
+        return self._present
+
+    @property
+    def complete(self) -> Deferred[None]:
+        """Fires when all keys are there; fails if they cannot be read. Each use returns a new one."""
+        return ensureDeferred(self._wait_until_complete())
+
+    @property
+    def is_closed(self) -> bool:
+        """Whether it, or its Clerk, was closed."""
+        return isinstance(self._error, Closed)
+
+    def changed(self, observer: object = None) -> Deferred[None]:
+        """Fire if a key has changed since this fired before, at first since all keys were there, else after a change.
+
+        So a loop that reads, and then waits for this, misses no change. Fails if there will be none, since the watch
+        has ended.
+
+        Args:
+            observer: a task or thread for which this is true, also if others wait.
+        """
+        observer = observer or self._change  # this object has no hash
+        if self._error is not None:
+            return fail(self._error)
+        waiting = self._change.wait() if self._changes == self._changes_seen.get(observer, 0) else succeed(None)
+        return waiting.addCallback(self._check).addCallback(self._see_changes, observer)
+
+    def close(self) -> None:
+        """Follow the keys no longer."""
+        self._watch.close()
+        self._end(Closed("this dictionary is closed"))
+
+    async def __aenter__(self) -> Self:
+        await self.complete
+        return self
+
+    async def __aexit__(self, *_: object) -> None:
+        self.close()
+
+    async def _wait_until_complete(self) -> None:
+        if not self._is_complete and self._error is None:
+            await self._watch.wait_until_started(self._seconds)
+        while not self._is_complete and self._error is None:
+            await self._change.wait()
+        self._check(None)
+
+    def _check(self, _: None) -> None:
+        if self._error is not None:
+            raise self._error
+
+    def _see_changes(self, _: None, observer: object) -> None:
+        self._changes_seen[observer] = self._changes
+
+    async def _follow(self) -> None:
+        async for change in self._watch:
+            if self._apply(change):
+                self._changes += self._is_complete
+                self._is_complete = True
+                self._change.happen()
+
+    def _apply(self, change: Change) -> bool:
+        """Apply a change; return whether the program can see it."""
+        if change.resync:  # all present keys follow: nobody sees a part of them
+            if change.key:
+                self._next[change.key] = change.value
+            else:
+                self._next = {}
+            if change.complete:
+                self._present, self._next = self._next, {}
+            return change.complete
+        if change.value is None:
+            self._present.pop(change.key, None)
+        else:
+            self._present[change.key] = change.value
+        return True
+
+    def _end(self, error: BaseException | None) -> None:
+        self._error = self._error or error
+        self._change.happen()

@@ -1,0 +1,423 @@
+"""Locks, semaphores and elections: ordinary keys in a queue. Servers know nothing of them.
+
+Each client that wants to hold a name puts a key of its own, with a lease. Those whose keys were created first are the
+holders. The others wait until a key before theirs is deleted. The revision at which a key was created grows from holder
+to holder, so it is the fencing token.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Awaitable, Callable, Collection, Sequence
+from contextlib import suppress
+from typing import TYPE_CHECKING, Any, Final, NamedTuple, Protocol, Self, TypeVar
+
+from twisted.internet.defer import CancelledError, Deferred, TimeoutError, ensureDeferred, succeed
+from twisted.internet.interfaces import IReactorTime
+from twisted.internet.task import deferLater
+from twisted.python.failure import Failure
+
+from twisted_kv.client.batching.pending_calls import SECONDS_MAX, check_timeout
+from twisted_kv.client.calls.leases import RELEASE_SECONDS, Lease, to_ms
+from twisted_kv.client.calls.transactions import AnyStep, Delete, Get, Is, Put, Transacted
+from twisted_kv.client.coordination.watched_changes import encode_position
+from twisted_kv.client.coordination.watches import KeyWatch, WatchRoutes
+from twisted_kv.client.occurrence import Occurrence
+from twisted_kv.errors import (
+    BadRequest,
+    KVError,
+    LeaseLost,
+    OutcomeUnknown,
+    Overloaded,
+    Unavailable,
+    WrongType,
+    by_name,
+)
+from twisted_kv.state_machine.commands import Entry, Position
+from twisted_kv.state_machine.configuration import shard_of
+from twisted_kv.state_machine.key_ranges import end_of_prefix
+from twisted_kv.state_machine.operations import check_key
+from twisted_kv.state_machine.transactions import READ_STEP, ByAge, Step, Transaction, TransactionResult
+
+T = TypeVar("T")
+
+GUARD_AFTER_SECONDS: Final = 1.0
+"""A lock that is held for longer watches its key. Short ones need no further requests."""
+REPEAT_SECONDS: Final = 0.1
+"""Pause after the lease has ended before the lock was reached."""
+
+
+class LockRoutes(WatchRoutes, Protocol):
+    """What is needed from the Clerk."""
+
+    timeout: float
+
+    def lease(self, ttl: float) -> Deferred[Lease]:
+        """Return a new lease."""
+
+    def transact(
+        self,
+        when: Sequence[Is] = ...,
+        then: Sequence[AnyStep] = ...,
+        otherwise: Sequence[AnyStep] = ...,
+        *,
+        timeout: float | None = ...,
+    ) -> Deferred[Transacted]:
+        """Execute steps on keys of one shard."""
+
+    def _read_steps(
+        self, key: str, transaction: Transaction, timeout: float | None = ...
+    ) -> Deferred[TransactionResult]:
+        """Read several keys of one shard."""
+
+
+def queue_prefix(kind: str, name: str) -> str:
+    """Return the beginning of all keys of a lock.
+
+    Raises:
+        WrongType, BadRequest: the name is invalid.
+
+    >>> queue_prefix("lock", "deploy")
+    'lock/{deploy}/'
+    """
+    if not isinstance(name, str):
+        raise WrongType(f"a name is text, not {type(name).__name__}")
+    if not name or "{" in name or "}" in name:
+        raise BadRequest("a name has at least one character, and no braces")
+    refused = check_key(name)
+    if refused is not None:
+        raise by_name(refused.error, refused.text)
+    return f"{kind}/{{{str.__str__(name)}}}/"
+
+
+async def read_first(routes: LockRoutes, prefix: str, timeout: float | None) -> Entry | None:
+    """Return the key of the holder, None if there is none."""
+    read = Step(READ_STEP, prefix, end=end_of_prefix(prefix), by_age=ByAge(keys_max=1))
+    result = await routes._read_steps(prefix, Transaction((), (read,)), timeout)
+    entries = [Entry(*stored) for stored in result.results[0]]
+    return min(entries, key=lambda entry: entry.created, default=None)
+
+
+class Place(NamedTuple):
+    """The place of a client in the queue.
+
+    Attributes:
+        token: revision at which its key was created; 0: the key is gone.
+        before: the last keys before its own, as many as there can be holders; fewer: it is one of the holders.
+        revision: of the shard.
+    """
+
+    token: int
+    before: Sequence[str]
+    revision: int
+
+
+async def read_place(routes: LockRoutes, prefix: str, key: str, token: int, holders_max: int, timeout: float) -> Place:
+    """Return the place of a key in the queue."""
+    by_age = ByAge(holders_max, created_below=token)
+    others = Step(READ_STEP, prefix, end=end_of_prefix(prefix), lacks_values=True, by_age=by_age)
+    own = Step(READ_STEP, key, lacks_values=True)
+    result = await routes._read_steps(prefix, Transaction((), (own, others)), timeout)
+    found, others_found = result.results
+    # Servers that do not know ByAge return all keys.
+    created = sorted([(entry.created, entry.key) for entry in (Entry(*stored) for stored in others_found)])
+    before = [key for number, key in created if number < token][-holders_max:]
+    return Place(0 if found is None else Entry(*found).created, before, result.revision)
+
+
+class NotAwaitable:
+    """Explains a frequent mistake with locks, which type checkers report by themselves."""
+
+    if not TYPE_CHECKING:
+
+        def __await__(self):
+            raise TypeError("a lock cannot be awaited: write `async with clerk.lock(…)`, or `await lock.acquire()`")
+
+
+class Lock(NotAwaitable):
+    """Holds a name from ``acquire`` to ``release``: ``async with clerk.lock("deploy") as lock``.
+
+    Args:
+        ttl: seconds after which others get the lock if this client has died.
+        wait: seconds to wait for the others; None: without a limit.
+        value: what others can read of the holder.
+        holders_max: so many clients can hold the name at the same time.
+        timeout: of each call to the servers, in seconds; None: that of the Clerk.
+
+    Raises:
+        WrongType, BadRequest: ``ttl``, ``wait`` or ``timeout`` is invalid.
+
+    Attributes:
+        token: grows from holder to holder, so that a resource can refuse an earlier one; 0: not held.
+        ttl: as given.
+    """
+
+    def __init__(
+        self,
+        routes: LockRoutes,
+        clock: IReactorTime,
+        prefix: str,
+        ttl: float,
+        wait: float | None,
+        value: Any = "",
+        holders_max: int = 1,
+        timeout: float | None = None,
+    ) -> None:
+        to_ms(ttl)
+        _check_wait(wait)
+        if timeout is None:
+            timeout = routes.timeout
+        invalid = check_timeout(timeout)
+        if invalid is not None:
+            raise invalid
+        self.token = 0
+        self._routes = routes
+        self._clock = clock
+        self._prefix = prefix
+        self.ttl = ttl
+        self._wait = wait
+        self._value = value
+        self._holders_max = holders_max
+        self._timeout = timeout
+        self._guard: Deferred[None] | None = None
+        self._loss = Occurrence()
+        # Fires if the lock is released while it waits for others.
+        self._ending: Deferred[None] | None = None
+        self._lease: Lease | None = None
+        self._released: Lease | None = None
+        self._former_key = ""
+
+    @property
+    def is_lost(self) -> bool:
+        """Whether somebody else may hold the lock, although it was not released."""
+        return self.token != 0 and self._lease is not None and self._lease.is_lost
+
+    @property
+    def seconds_left(self) -> float:
+        """For how long nobody else can hold the lock if it cannot be renewed any more; 0: it is not held."""
+        return 0.0 if not self.token or self._lease is None else self._lease.seconds_left
+
+    @property
+    def lost(self) -> Deferred[None]:
+        """Fires when somebody else may hold the lock, although it was not released. Each use returns a new one.
+
+        If the lock is not held yet, this is about the next time that it is.
+        """
+        return succeed(None) if self.is_lost else self._loss.wait()
+
+    async def __aenter__(self) -> Self:
+        await self.acquire()
+        return self
+
+    async def __aexit__(self, *_: object) -> None:
+        await self.release()
+
+    def acquire(self) -> Deferred[None]:
+        """Wait for the lock. Fails with Unavailable when the time to wait is over, with LeaseLost after ``release``."""
+        return ensureDeferred(self._acquire())
+
+    def release(self) -> Deferred[None]:
+        """Let the next client have the lock. If the waiting for this was cancelled, a further call waits again.
+
+        If no server answers within the timeout, this fires, too; the release goes on until the time to live is over.
+        """
+        if self._guard is not None:
+            self._guard.cancel()
+            self._guard = None
+        self._released, self._lease, self.token = self._lease or self._released, None, 0
+        if self._ending is not None:
+            self._ending.callback(None)
+        if self._released is None:
+            return succeed(None)
+        return self._released.revoke().addTimeout(self._timeout, self._clock).addErrback(_ignore_timeout)
+
+    async def _acquire(self) -> None:
+        if self.is_lost:
+            raise BadRequest("this lock was lost: release it before you request it again")
+        if self._lease is not None:
+            raise BadRequest("this lock is held, or requested already: make one for each holder")
+        ends_at = None if self._wait is None else self._clock.seconds() + self._wait
+        token = revision = 0
+        has_waited = False
+        while not token:
+            lease = self._lease = await self._routes.lease(self.ttl)
+            try:
+                if has_waited:
+                    await deferLater(self._clock, REPEAT_SECONDS)
+                    if ends_at is not None and self._clock.seconds() >= ends_at:
+                        raise Unavailable(
+                            f"could not get {self._prefix!r}, waited for {self._wait:g} s: the lease of {self.ttl:g} s "
+                            "ended before the store answered; choose a longer ttl, or try again"
+                        )
+                token, revision = await self._queue(lease, ends_at, has_waited)
+            except LeaseLost:
+                # The servers were out of reach for longer than the time to live, or somebody deleted the key.
+                lease.revoke()
+                self._former_key = self._key_of(lease)
+                has_waited = True
+            except Exception:
+                # Others wait until its key is deleted. If this Clerk were closed before, that would be after the ttl.
+                leaving = self.release() if self._lease is lease else lease.revoke()
+                with suppress(CancelledError, TimeoutError):
+                    await leaving.addTimeout(RELEASE_SECONDS, self._clock)
+                raise
+            if self._lease is not lease:
+                raise LeaseLost("this lock was released while it was requested")
+        self.token = token
+        guard = self._guard = ensureDeferred(self._wait_for_deletion(lease, token, revision))
+        guard.addCallbacks(lambda _: lease.close(), lambda failure: failure.trap(CancelledError, KVError))
+        lease.lost.addCallback(self._on_lost, lease, guard)
+
+    def _on_lost(self, _: None, lease: Lease, guard: Deferred[None]) -> None:
+        guard.cancel()
+        if self._lease is lease:
+            self._loss.happen()
+
+    async def _wait_for_deletion(self, lease: Lease, token: int, revision: int) -> None:
+        """Wait until somebody deletes the key of this holder: then others get the lock."""
+        await deferLater(self._clock, GUARD_AFTER_SECONDS)
+        watch = await self._watch(self._key_of(lease), revision)
+        try:
+            async for change in watch:
+                is_deleted = change.value is None
+                # A change without a key says that some may have been missed.
+                if is_deleted and (change.key or not await self._is_queued(lease, token)):
+                    break
+        except GeneratorExit:
+            raise  # Python deletes a lock that is still held, and the watch with it: its end would resume this
+        except BaseException:
+            watch.close()
+            raise
+        watch.close()
+
+    async def _is_queued(self, lease: Lease, token: int) -> bool:
+        while True:
+            try:
+                return (await self._read_place(lease, token)).token == token
+            except KVError as error:
+                if not error.retryable:
+                    raise
+            await deferLater(self._clock, GUARD_AFTER_SECONDS)
+
+    async def _read_place(self, lease: Lease, token: int) -> Place:
+        key = self._key_of(lease)
+        return await read_place(self._routes, self._prefix, key, token, self._holders_max, self._timeout)
+
+    def _key_of(self, lease: Lease) -> str:
+        return f"{self._prefix}{lease.number:016x}"
+
+    async def _repeat(
+        self, call: Callable[[], Awaitable[T]], lease: Lease, ends_at: float | None, has_waited: bool
+    ) -> T:
+        """Make a call. If this client has been in the queue before, repeat it until the servers are back."""
+        while True:
+            try:
+                return await call()
+            except (Unavailable, Overloaded, OutcomeUnknown):
+                is_over = ends_at is not None and self._clock.seconds() >= ends_at
+                if not has_waited or is_over or self._routes.is_closed:
+                    raise
+            await deferLater(self._clock, GUARD_AFTER_SECONDS)
+            if lease.is_ended:
+                raise LeaseLost("the lease has ended")
+
+    async def _enter(self, lease: Lease, ends_at: float | None, has_waited: bool) -> int:
+        """Put a key into the queue; return its token."""
+        key = self._key_of(lease)
+        # After an outage, servers keep the key of the former lease for some time, and this client would wait for it.
+        former: list[AnyStep] = [Delete(self._former_key)] if self._former_key else []
+        steps = (*former, Put(key, self._value, lease=lease), Get(key))
+
+        def put() -> Awaitable[Transacted]:
+            # The lease also limits how long this may take.
+            return self._routes.transact(then=steps, timeout=self._timeout)
+
+        try:
+            done = await self._repeat(put, lease, ends_at, has_waited)
+        except OutcomeUnknown as error:  # The lock is not held: the lease of the key ends now.
+            raise Unavailable(f"no answer to the request for {self._prefix!r}: try again") from error
+        token: int = done.results[-1].created
+        return token
+
+    async def _queue(self, lease: Lease, ends_at: float | None, has_waited: bool) -> tuple[int, int]:
+        """Wait in the queue; return the token, and a revision at which the lock was held."""
+        token = await self._enter(lease, ends_at, has_waited)
+
+        def read() -> Awaitable[Place]:
+            return self._read_place(lease, token)
+
+        while True:
+            place = await self._repeat(read, lease, ends_at, has_waited=True)
+            if lease.is_ended or place.token != token:
+                raise LeaseLost("the lease has ended")
+            if len(place.before) < self._holders_max:
+                return token, place.revision
+            await self._wait_for_change(place, lease, ends_at)
+
+    async def _wait_for_change(self, place: Place, lease: Lease, ends_at: float | None) -> None:
+        """Wait until it can be the turn of this client: for a lock, until the last key before its own is deleted."""
+        watch = await self._watch(place.before[-1] if self._holders_max == 1 else self._prefix, place.revision)
+        ending: Deferred[None] = Deferred()
+        self._ending = ending
+        deletions = ensureDeferred(self._wait_for_deletion_of(watch, {*place.before, self._key_of(lease)}))
+        waits: list[Deferred[Any]] = [deletions, lease.lost, ending]
+        if ends_at is not None:
+            waits.append(deferLater(self._clock, max(0.0, ends_at - self._clock.seconds()), bool))
+        try:
+            first = await first_of(waits)
+        finally:
+            watch.close()
+            if self._ending is ending:
+                self._ending = None
+        if first in (1, 2):
+            raise LeaseLost("the lease has ended")
+        if first == 3:
+            raise self._waited_too_long()
+
+    def _waited_too_long(self) -> Unavailable:
+        return Unavailable(f"others hold {self._prefix!r}, waited for {self._wait:g} s: try again")
+
+    async def _wait_for_deletion_of(self, watch: KeyWatch, keys: Collection[str]) -> None:
+        """Wait until one of these keys is deleted. A change without a key says that some may have been missed."""
+        async for change in watch:
+            if change.value is None and (not change.key or change.key in keys):
+                return
+
+    async def _watch(self, prefix: str, revision: int) -> KeyWatch:
+        """Watch the keys with a prefix after a revision."""
+        shards = await self._routes.count_shards(self._clock.seconds() + self._timeout)
+        after = encode_position(self._routes.cluster, [Position(shard_of(self._prefix, shards), revision + 1)])
+        return KeyWatch(self._routes, self._clock, prefix, after=after)
+
+
+def _check_wait(wait: Any) -> None:
+    if wait is None:
+        return
+    if not isinstance(wait, int | float) or isinstance(wait, bool):
+        raise WrongType(f"wait is a number of seconds, not {type(wait).__name__}")
+    if not 0 <= wait < SECONDS_MAX:
+        raise BadRequest(f"wait is at least 0 and below {SECONDS_MAX:,.0f} seconds; None: without a limit")
+
+
+def _ignore_timeout(failure: Failure) -> None:
+    failure.trap(TimeoutError)
+
+
+def first_of(waits: Sequence[Deferred[Any]]) -> Deferred[int]:
+    """Fire with the place of the first that fires, or fail with the first that fails; then cancel the others."""
+
+    def end(result: Any, place: int) -> None:
+        if not done.called:
+            if isinstance(result, Failure):
+                done.errback(result)
+            else:
+                done.callback(place)
+            cancel(done)
+
+    def cancel(_: Deferred[int]) -> None:
+        for wait in waits:
+            wait.cancel()
+
+    done: Deferred[int] = Deferred(cancel)
+    for place, wait in enumerate(waits):
+        wait.addBoth(end, place)
+    return done

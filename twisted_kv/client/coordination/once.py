@@ -1,0 +1,106 @@
+"""Work that only one of many clients does within some time, such as a nightly job that cron starts on every machine.
+
+A lock excludes others only while it is held, and those that come later would do the work again. So the client that has
+done it leaves a key with a time to live. If it fails, or dies, there is none, and the next client does the work.
+"""
+
+from __future__ import annotations
+
+from contextlib import suppress
+from typing import Any, Final, Self
+
+from twisted.internet.defer import Deferred, ensureDeferred
+from twisted.internet.interfaces import IReactorTime
+
+from twisted_kv.client.calls.leases import to_ms
+from twisted_kv.client.calls.transactions import Is, Put, Transacted
+from twisted_kv.client.coordination.locks import Lock, LockRoutes, queue_prefix
+from twisted_kv.errors import LeaseLost
+from twisted_kv.state_machine.commands import Entry
+from twisted_kv.state_machine.transactions import READ_STEP, Step, Transaction
+
+DONE_SECONDS_MIN: Final = 10.0
+"""If the work took longer than the time within which it is done once, those who waited for it still see that it is."""
+
+
+class Once(Lock):
+    """Lets one client do something: ``async with clerk.once("nightly", 43200, "web-1") as job``.
+
+    Args:
+        within: seconds from the beginning of the work, in which nobody does it again.
+        value: what others can read of the client that did it.
+
+    Attributes:
+        done_by: the value of the client that did it; None: this client has to do it now.
+    """
+
+    def __init__(
+        self,
+        routes: LockRoutes,
+        clock: IReactorTime,
+        name: str,
+        within: float,
+        value: Any,
+        ttl: float,
+        wait: float | None,
+        timeout: float | None = None,
+    ) -> None:
+        super().__init__(routes, clock, queue_prefix("once", name), ttl, wait, value, timeout=timeout)
+        to_ms(within, "the argument within")
+        self.done_by: Any = None
+        self._within = within
+        self._done_key = self._prefix.removesuffix("/")
+        self._begun_at = 0.0
+
+    async def __aenter__(self) -> Self:
+        await self.acquire()
+        return self
+
+    async def __aexit__(self, *error: object) -> None:
+        try:
+            if error[0] is None:
+                await self.finish()
+        finally:
+            await self.release()
+
+    def finish(self) -> Deferred[None]:
+        """Let nobody do it again within the time. Nothing happens if another client did it.
+
+        Fails with LeaseLost if the next client may have begun, since this one could not renew its lock.
+        """
+        return ensureDeferred(self._finish())
+
+    async def _acquire(self) -> None:
+        self.done_by = await self._read_done_by()
+        if self.done_by is not None:
+            return
+        await super()._acquire()
+        self._begun_at = self._clock.seconds()
+        try:
+            self.done_by = await self._read_done_by()
+        except BaseException:
+            self.release()
+            raise
+        if self.done_by is not None:
+            await self.release()
+
+    async def _finish(self) -> None:
+        if not self.token or self._lease is None:
+            return
+        held = Is(self._key_of(self._lease), created=self.token)
+
+        def put() -> Deferred[Transacted]:
+            left = max(DONE_SECONDS_MIN, self._within - (self._clock.seconds() - self._begun_at))
+            return self._routes.transact([held], [Put(self._done_key, self._value, left)], timeout=self._timeout)
+
+        with suppress(LeaseLost):
+            # During an outage the work must not be lost as long as nobody else can begin it.
+            done = await self._repeat(put, self._lease, ends_at=None, has_waited=True)
+            if done.succeeded:
+                return
+        raise LeaseLost("the lock was lost before the work was stored as done, so another client may do it again")
+
+    async def _read_done_by(self) -> Any:
+        read = Transaction((), (Step(READ_STEP, self._done_key),))
+        (found,) = (await self._routes._read_steps(self._prefix, read, self._timeout)).results
+        return None if found is None else Entry(*found).value

@@ -1,0 +1,59 @@
+"""Asks the servers for the changes of a range of keys, in pages as they send them: whole entries, and revisions.
+
+``KeyWatch`` is for programs; this is for interfaces that have revisions of their own, like that of etcd.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from typing import Final
+
+from twisted.internet.interfaces import IReactorTime
+
+from twisted_kv.client.calls.range_reader import Routes
+from twisted_kv.errors import Unavailable, by_name
+from twisted_kv.state_machine.commands import WATCHES, ChangesPage, KeyRange, Position, Watch
+from twisted_kv.transport.protocol import KV_WATCH, Rejected
+
+UNAVAILABLE_SECONDS: Final = 10.0
+HELD_SECONDS_MIN: Final = 1.0
+"""A request that was answered later than this was held by a leader."""
+NO_LIMIT_SECONDS: Final = 1e9
+
+
+async def next_changes(
+    routes: Routes,
+    clock: IReactorTime,
+    bounds: KeyRange,
+    positions: Sequence[Position],
+    ranges: Sequence[KeyRange] = (),
+    seconds: float = 0.0,
+) -> ChangesPage:
+    """Return the next changes after these positions; there are none if nothing has changed for a while.
+
+    Args:
+        positions: of shards that probably belong to one group. If one has the revision FROM_NOW_ON, the answer comes at
+            once, with or without changes.
+        ranges, seconds: as in Watch.
+    Returns:
+        a page that contains at least one of the shards.
+    Raises:
+        Unavailable: no group has served the first shard for UNAVAILABLE_SECONDS, or another cluster has replaced this
+            one.
+    """
+    cluster = routes.cluster
+    failing_since: float | None = None
+    while cluster in ("", routes.cluster):
+        asked_at = clock.seconds()
+        leader = routes.leader_of(positions[0].shard)
+        query = Watch(tuple(positions), *bounds, routes.caller, routes.cluster, tuple(ranges), seconds)
+        answer = None if leader is None else await leader.attempt(KV_WATCH, WATCHES.encode(query), NO_LIMIT_SECONDS)
+        if isinstance(answer, Rejected) and not isinstance(error := by_name(answer.error, answer.text), Unavailable):
+            raise error
+        if isinstance(answer, ChangesPage) and (answer.positions or answer.lost):
+            return answer
+        now = clock.seconds()
+        if failing_since is None or now - asked_at > HELD_SECONDS_MIN:
+            failing_since = now
+        await routes.find_again([position.shard for position in positions], failing_since + UNAVAILABLE_SECONDS)
+    raise Unavailable("another cluster has replaced this one")

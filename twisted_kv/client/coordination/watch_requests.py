@@ -1,0 +1,374 @@
+"""Sends one request for all watches of a Clerk that wait for changes of the same shards, and shares its answer.
+
+A request names the ranges of all these watches, and an index finds those that the answer concerns. The others wait for
+the next request, which continues where the answer ended.
+
+A watch that begins to wait while a request is under way needs another one, unless the first covers its keys. All
+requests of a Clerk end at about the same time, and then become one.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Collection, Mapping, Sequence
+from dataclasses import dataclass
+from typing import Any, Final
+
+from twisted.internet.defer import CancelledError, Deferred, ensureDeferred
+from twisted.internet.interfaces import IDelayedCall, IReactorTime
+from twisted.python.failure import Failure
+
+from twisted_kv.client.calls.range_reader import Routes
+from twisted_kv.client.coordination.shard_changes import next_changes
+from twisted_kv.client.routing.failed_attempts import closed_error
+from twisted_kv.constants import WATCH_HELD_SECONDS
+from twisted_kv.state_machine.commands import FROM_NOW_ON, ChangesPage, KeyRange, Position, ShardChange
+from twisted_kv.state_machine.key_ranges import merge_ranges, range_of
+from twisted_kv.state_machine.keys.range_index import RangeIndex
+
+HELD_SECONDS_MIN: Final = 1.0
+JOINING_SECONDS: Final = 0.02
+"""So long a request waits for others that end at the same time."""
+REVISIONS_APART_MAX: Final = 1000
+"""A watch that is further behind has its own requests: with a common one, the others would get new changes late."""
+RANGES_CHARACTERS_MAX: Final = 1 << 17
+"""A request with longer ranges asks for all keys from the first to the last one."""
+
+Positions = Mapping[int, Position]
+"""Shard → position."""
+
+
+@dataclass(slots=True)
+class Answer:
+    """What some watches have waited for.
+
+    Attributes:
+        known: the positions that all of them had reached.
+        changes: in their range, after these positions; those of a shard are in order. There may be none.
+        positions: after these changes, of the shards that the group serves.
+        revisions: present revisions of these shards, as in ChangesPage.
+        lost, missing: as in ChangesPage.
+        converted: the changes as the watches return them, if one of them has converted them for all.
+    """
+
+    known: Positions
+    changes: Sequence[ShardChange]
+    positions: Positions
+    revisions: Sequence[int]
+    lost: Collection[int] = ()
+    missing: Collection[int] = ()
+    converted: Sequence[Any] | None = None
+
+
+Receive = Callable[[Answer | Failure], bool]
+"""Returns whether the watch waits for the next changes, too; not after a Failure, or if shards are lost or missing."""
+
+
+class Waiting:
+    """A watch that waits for changes.
+
+    Attributes:
+        known: the positions up to which it had all changes when it began to wait, or with the last answer.
+        receive: is called with each answer.
+        request: the one that is sent for it; None: it does not wait any more.
+    """
+
+    __slots__ = ("bounds", "known", "receive", "request")
+
+    def __init__(self, bounds: KeyRange, known: Positions, receive: Receive) -> None:
+        self.bounds = bounds
+        self.known = known
+        self.receive = receive
+        self.request: _Request | None = None
+
+    def cancel(self) -> None:
+        """Wait no longer."""
+        self.receive = _ignore
+        if self.request is not None:
+            self.request.leave(self)
+
+
+def _ignore(_: Answer | Failure) -> bool:
+    return False
+
+
+class WatchRequests:
+    """The requests of one Clerk.
+
+    Attributes:
+        awaited: watches for whose next change the program waits. It may have no other reference to them.
+    """
+
+    def __init__(self, routes: Routes, clock: IReactorTime) -> None:
+        self.awaited: set[object] = set()
+        self.routes = routes
+        self.clock = clock
+        self._requests: dict[tuple[int, ...], list[_Request]] = {}
+        self._ends_at = 0.0
+
+    @property
+    def is_waiting(self) -> bool:
+        """Whether a watch waits for changes."""
+        return bool(self._requests)
+
+    def wait(self, positions: Positions, bounds: KeyRange, receive: Receive) -> Waiting:
+        """Wait for the next changes after these positions.
+
+        Args:
+            positions: of shards that probably belong to one group. If all revisions are FROM_NOW_ON, the answer has the
+                present positions, and no changes.
+            receive: called also if nothing has changed for a while; or with a Failure, as of ``next_changes``.
+        """
+        waiting = Waiting(bounds, positions, receive)
+        self.add(waiting)
+        return waiting
+
+    async def next(self, positions: Positions, bounds: KeyRange) -> Answer:
+        """Return the next answer for a watch, as ``wait`` does. Can be cancelled; raises the error of a Failure."""
+        answered: Deferred[Any] = Deferred(lambda _: waiting.cancel())
+
+        def receive(answer: Answer | Failure) -> bool:
+            # If the program closes the Clerk because of the first answer, there is another one.
+            if not answered.called:
+                answered.callback(answer)
+            return False
+
+        waiting = self.wait(positions, bounds, receive)
+        answer: Answer = await answered
+        return answer
+
+    def add(self, waiting: Waiting) -> None:
+        """Let a watch wait for the answer to some request."""
+        requests = self._requests.setdefault(tuple(waiting.known), [])
+        for request in requests:
+            if request.accepts(waiting):
+                break
+        else:
+            request = _Request(self, waiting.known)
+            requests.append(request)
+        request.join(waiting)
+
+    def close(self) -> None:
+        """End all requests. The watches get Closed."""
+        closed = Failure(closed_error())
+        for requests in [*self._requests.values()]:
+            for request in [*requests]:
+                request.end()
+                request.fail(closed)
+
+    def forget(self, request: _Request) -> None:
+        """Forget a request that has ended."""
+        requests = self._requests.get(request.shards, [])
+        if request in requests:
+            requests.remove(request)
+        if not requests:
+            self._requests.pop(request.shards, None)
+
+    def requests_with(self, request: _Request) -> Sequence[_Request]:
+        """Return the other requests for the same shards."""
+        return [other for other in self._requests.get(request.shards, ()) if other is not request]
+
+    def is_ending(self) -> bool:
+        """Whether the requests that are under way will end soon."""
+        return self.clock.seconds() > self._ends_at - HELD_SECONDS_MIN
+
+    def held_seconds(self) -> float:
+        """Return how long the server may delay the answer to a request that is sent now."""
+        now = self.clock.seconds()
+        if self.is_ending():
+            self._ends_at = now + WATCH_HELD_SECONDS
+        return self._ends_at - now
+
+
+class _Request:
+    """A request for the changes of some shards, which is repeated while there are watches that wait for them.
+
+    Attributes:
+        positions: those after which it asks for changes.
+    """
+
+    def __init__(self, owner: WatchRequests, positions: Positions) -> None:
+        self.shards = tuple(positions)
+        self.positions = positions
+        self._owner = owner
+        self._waiting: dict[KeyRange, dict[Waiting, None]] = {}
+        self._index: RangeIndex[KeyRange] = RangeIndex()
+        self._timer: IDelayedCall | None = None
+        self._answered_all_at = owner.clock.seconds()
+        # While it is under way.
+        self._ranges: Sequence[KeyRange] = ()
+        self._page: Deferred[ChangesPage] | None = None
+
+    @property
+    def is_under_way(self) -> bool:
+        """Whether it was sent, and is not answered."""
+        return self._page is not None
+
+    def accepts(self, waiting: Waiting) -> bool:
+        """Return whether the answer will contain what this watch waits for."""
+        if self._page is None:
+            return waiting.known is self.positions or _are_near(waiting.known, self.positions)
+        if _is_start(waiting.known) or _is_start(self.positions):
+            return False  # the present positions must not be older than the watch
+        start, end = waiting.bounds
+        covering = waiting.bounds if waiting.bounds in self._waiting else range_of(self._ranges, start)
+        if covering is None or (covering[1] is not None and (end is None or end > covering[1])):
+            return False
+        return waiting.known is self.positions or _later(waiting.known, self.positions) == waiting.known
+
+    def join(self, waiting: Waiting) -> None:
+        """Add a watch. The request is sent at the end of this turn of the reactor, unless it is under way."""
+        waiting.request = self
+        same = self._waiting.get(waiting.bounds)
+        if same is None:
+            same = self._waiting[waiting.bounds] = {}
+            self._index.add(waiting.bounds, waiting.bounds)
+        same[waiting] = None
+        if self._page is None:
+            if waiting.known is not self.positions and waiting.known != self.positions:
+                self.positions = _earlier(waiting.known, self.positions)
+            self._send_soon()
+
+    def leave(self, waiting: Waiting) -> None:
+        """Remove a watch."""
+        waiting.request = None
+        same = self._waiting[waiting.bounds]
+        del same[waiting]
+        if not same:
+            del self._waiting[waiting.bounds]
+            self._index.remove(waiting.bounds, waiting.bounds)
+        if not self._waiting:
+            self.end()
+
+    def end(self) -> None:
+        """End the request, without an answer."""
+        self._owner.forget(self)
+        page, self._page = self._page, None
+        if page is not None:
+            page.cancel()
+        if self._timer is not None:
+            self._timer.cancel()
+            self._timer = None
+
+    def _send_soon(self) -> None:
+        if self._timer is None:
+            others_end = self._owner.is_ending() and any(
+                other.is_under_way for other in self._owner.requests_with(self)
+            )
+            self._timer = self._owner.clock.callLater(JOINING_SECONDS if others_end else 0.0, self._send)
+
+    def _send(self) -> None:
+        self._timer = None
+        ranges: Sequence[KeyRange] = merge_ranges(self._waiting)
+        bounds = ranges[0][0], ranges[-1][1]
+        if sum(len(start) + len(end or "") for start, end in ranges) > RANGES_CHARACTERS_MAX:
+            ranges = (bounds,)
+        self._ranges = ranges
+        needed = ranges if len(ranges) > 1 and not _is_start(self.positions) else ()
+        owner, positions = self._owner, [*self.positions.values()]
+        page = next_changes(owner.routes, owner.clock, bounds, positions, needed, owner.held_seconds())
+        self._page = ensureDeferred(page)
+        self._page.addCallbacks(self._on_page, self._on_failed)
+
+    def _on_failed(self, failure: Failure) -> None:
+        if self._page is None:
+            failure.trap(CancelledError)
+            return
+        self._page = None
+        self._owner.forget(self)
+        self.fail(failure)
+
+    def fail(self, failure: Failure) -> None:
+        """Answer all watches with a failure."""
+        for waiting in self._take_all():
+            waiting.receive(failure)
+
+    def _on_page(self, page: ChangesPage) -> None:
+        asked, self._page = self.positions, None
+        reached = {position.shard: position for position in page.positions}
+        changed: dict[KeyRange, list[ShardChange]] = {}
+        for change in page.changes:
+            for bounds in self._index.items_at(change.key):
+                changed.setdefault(bounds, []).append(change)
+        now = self._owner.clock.seconds()
+        if not page.changes or page.lost or page.missing or now - self._answered_all_at > WATCH_HELD_SECONDS:
+            # Each watch needs a recent position, in case that its next request is sent to another group.
+            self._answered_all_at = now
+            changed = {bounds: changed.get(bounds, []) for bounds in self._waiting}
+        answers = {
+            bounds: Answer(asked, some, reached, page.revisions, page.lost, page.missing)
+            for bounds, some in changed.items()
+        }
+        if page.lost or page.missing:
+            self._owner.forget(self)
+            for waiting in self._take_all():
+                answer = _unknown_of(answers[waiting.bounds], waiting, asked)
+                if answer.lost or answer.missing:
+                    waiting.receive(answer)
+                elif waiting.receive is not _ignore:
+                    # Only changes that it has got before are lost.
+                    self._owner.add(waiting)
+            return
+        self.positions = reached
+        # A program can begin to watch when it gets an answer. This one may not reach back far enough for the new watch.
+        answered = [(waiting, for_all) for bounds, for_all in answers.items() for waiting in self._waiting[bounds]]
+        for waiting, for_all in answered:
+            answer = for_all if waiting.known is asked else _unknown_of(for_all, waiting, asked)
+            waiting.known = answer.positions
+            if not waiting.receive(answer) and waiting.request is self:
+                self.leave(waiting)
+        if self._waiting:
+            self._continue()
+
+    def _continue(self) -> None:
+        """Ask for the next changes, in one request with others that have not been sent."""
+        for other in self._owner.requests_with(self):
+            if not other.is_under_way and _are_near(self.positions, other.positions):
+                for waiting in self._take_all():
+                    # It has got all changes until here.
+                    waiting.known = _later(waiting.known, self.positions)
+                    other.join(waiting)
+                self.end()
+                return
+        self._send_soon()
+
+    def _take_all(self) -> Sequence[Waiting]:
+        """Remove and return all watches."""
+        taken = [waiting for same in self._waiting.values() for waiting in same]
+        self._waiting, self._index = {}, RangeIndex()
+        for waiting in taken:
+            waiting.request = None
+        return taken
+
+
+def _unknown_of(answer: Answer, waiting: Waiting, asked: Positions) -> Answer:
+    """Return what a watch did not know of an answer. The request began at the earliest position of all watches."""
+    known = waiting.known
+    changes = [change for change in answer.changes if (change.revision, change.key) > _order(known[change.shard])]
+    lost = [shard for shard in answer.lost if _order(known[shard]) <= _order(asked[shard])]
+    positions = _later(answer.positions, known)
+    # The watches that have come equally far share this object, and are compared faster.
+    reached = answer.positions if positions == answer.positions else positions
+    return Answer(known, changes, reached, answer.revisions, lost, answer.missing)
+
+
+def _order(position: Position) -> tuple[int, str]:
+    return position.revision, position.key
+
+
+def _is_start(positions: Positions) -> bool:
+    return next(iter(positions.values())).revision == FROM_NOW_ON
+
+
+def _are_near(some: Positions, others: Positions) -> bool:
+    if _is_start(some) or _is_start(others):
+        return _is_start(some) and _is_start(others)
+    apart = [abs(position.revision - others[shard].revision) for shard, position in some.items()]
+    return max(apart) <= REVISIONS_APART_MAX
+
+
+def _earlier(some: Positions, others: Positions) -> Positions:
+    return {shard: min(position, others[shard], key=_order) for shard, position in some.items()}
+
+
+def _later(some: Positions, others: Positions) -> Positions:
+    return {shard: max(position, others[shard], key=_order) for shard, position in some.items()}

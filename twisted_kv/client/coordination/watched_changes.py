@@ -1,0 +1,141 @@
+"""Changes as a watch returns them, and the positions from which another watch can continue."""
+
+from __future__ import annotations
+
+from collections.abc import Iterable, Mapping, Sequence
+from dataclasses import dataclass, field, replace
+from typing import Any
+
+import msgspec
+
+from twisted_kv.client.coordination.watch_requests import Positions
+from twisted_kv.errors import BadRequest, WrongType
+from twisted_kv.state_machine.commands import Entry, Position, ShardChange
+
+
+class _Positions(msgspec.Struct, frozen=True, array_like=True):
+    """How far a watch has come. ``Change.position`` is its JSON."""
+
+    cluster: str
+    shards: tuple[Position, ...]
+
+
+class _Page:
+    """Changes that came together, and the positions before them.
+
+    Args:
+        known: as ``KeyWatch._known_positions``.
+    """
+
+    def __init__(self, cluster: str, known: Sequence[Positions], changes: Sequence[ShardChange]) -> None:
+        self._cluster = cluster
+        self._known = known
+        self._changes = changes
+        # The latest result of position_after: number of changes, and the positions after them. Several threads can ask.
+        self._reached: tuple[int, Mapping[int, Position]] | None = None
+
+    def position_after(self, count: int) -> str:
+        """Return the position after the first changes."""
+        latest = self._reached
+        known, positions = (0, highest(self._known)) if latest is None or latest[0] > count else latest
+        reached = dict(positions)
+        for change in self._changes[known:count]:
+            reached[change.shard] = Position(change.shard, change.revision, change.key)
+        self._reached = count, reached
+        return encode_position(self._cluster, reached.values())
+
+
+class _PresentState:
+    """What begins with all present keys. Only after its last change can another watch continue."""
+
+    def __init__(self, position: str) -> None:
+        self._position = position
+
+    def position_after(self, count: int) -> str:
+        """Return the position after the last change, whose number is 1."""
+        return self._position if count else ""
+
+
+@dataclass(frozen=True, slots=True)
+class Change:
+    """A change of a key that is watched.
+
+    Attributes:
+        value: str or bytes; None: the key was deleted.
+        revision: as in Entry.
+        previous: the value before; None: there was none.
+        resync: changes may have been missed: forget what you know. First comes a change without a key, then every
+            present key as a change.
+        complete: True with the last of these changes: now all present keys are known.
+    """
+
+    key: str
+    value: Any
+    revision: int
+    previous: Any = None
+    resync: bool = False
+    complete: bool = False
+    _page: _Page | _PresentState | None = field(default=None, repr=False, compare=False)
+    _count: int = field(default=0, repr=False, compare=False)
+
+    @property
+    def position(self) -> str:
+        """Continue after this change with ``watch(after=position)``, also in another process.
+
+        "": the other watch begins with the present state, since this one has not yet returned all of it.
+        """
+        return "" if self._page is None else self._page.position_after(self._count)
+
+
+def convert(cluster: str, known: Sequence[Positions], changes: Sequence[ShardChange]) -> Sequence[Change]:
+    """Return changes for the program."""
+    page = _Page(cluster, known, changes)
+    return [
+        Change(change.key, _value(change.new), change.revision, _value(change.old), False, False, page, count)
+        for count, change in enumerate(changes, 1)
+    ]
+
+
+def convert_last(present: Iterable[Change], changes: Iterable[ShardChange], position: str) -> Sequence[Change]:
+    """Return the end of the present state, and changes since then; ``position`` is that after all of them."""
+    *found, last = (
+        *present,
+        *(Change(change.key, _value(change.new), change.revision, _value(change.old)) for change in changes),
+    )
+    return [*found, replace(last, _page=_PresentState(position), _count=1)]
+
+
+def highest(known: Iterable[Positions]) -> dict[int, Position]:
+    """Return the highest position of each shard."""
+    highest: dict[int, Position] = {}
+    for positions in known:
+        for shard, position in positions.items():
+            if shard not in highest or _order(position) > _order(highest[shard]):
+                highest[shard] = position
+    return highest
+
+
+def _order(position: Position) -> tuple[int, str]:
+    return position.revision, position.key
+
+
+def encode_position(cluster: str, shards: Iterable[Position]) -> str:
+    """Return the text for ``watch(after=)``."""
+    return msgspec.json.encode(_Positions(cluster, tuple(shards))).decode()
+
+
+def parse_position(after: Any) -> tuple[str, dict[int, Position]]:
+    """Return the cluster and the positions of the shards in the text for ``watch(after=)``; none for "" and None."""
+    if after in (None, ""):
+        return "", {}
+    if not isinstance(after, str):
+        raise WrongType(f"a position is text, not {type(after).__name__}")
+    try:
+        position = msgspec.json.decode(str.__str__(after), type=_Positions)
+    except (msgspec.DecodeError, UnicodeEncodeError):
+        raise BadRequest("this is not the position of a change") from None
+    return position.cluster, {each.shard: each for each in position.shards}
+
+
+def _value(entry: Entry | None) -> Any:
+    return None if entry is None else entry.value

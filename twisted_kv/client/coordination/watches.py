@@ -1,0 +1,434 @@
+"""Watches keys: returns the changes after those already known, of every group that serves a part of the range.
+
+The positions belong to the watch, not to a connection, so it continues with another leader or after a move of a shard.
+It asks for changes only while the program waits for one, so what the program does not read uses little memory here. A
+server keeps a limited history; if that does not reach back far enough, the watch reads the present state.
+"""
+
+from __future__ import annotations
+
+from collections import deque
+from collections.abc import Callable, Collection, Coroutine, Iterable, Sequence
+from functools import partial
+from typing import Any, Final, Protocol
+from weakref import ref
+
+from twisted.internet.defer import Deferred, FirstError, TimeoutError, ensureDeferred, fail, gatherResults, succeed
+from twisted.internet.interfaces import IReactorTime
+from twisted.python.failure import Failure
+
+from twisted_kv.client.calls.key_scans import KeyScan, PageRequest, shards_of_prefix
+from twisted_kv.client.calls.range_reader import Routes
+from twisted_kv.client.coordination.present_keys import PresentKeys
+from twisted_kv.client.coordination.shard_changes import next_changes
+from twisted_kv.client.coordination.watch_requests import Answer, Positions, Receive, Waiting, WatchRequests
+from twisted_kv.client.coordination.watched_changes import Change, convert, encode_position, highest, parse_position
+from twisted_kv.client.routing.failed_attempts import closed_error
+from twisted_kv.client.routing.leader_client import LeaderClient
+from twisted_kv.errors import BadRequest, Closed, Unavailable
+from twisted_kv.state_machine.commands import FROM_NOW_ON, Position, RangePage
+
+PAGE_SECONDS: Final = 10.0
+AT_ONCE_SECONDS: Final = 0.001
+"""So long a server waits for a change if there is none."""
+
+
+class WatchRoutes(Routes, Protocol):
+    """What is needed from the Clerk."""
+
+    _watch_requests: WatchRequests
+
+    @property
+    def is_closed(self) -> bool:
+        """Whether the Clerk was closed."""
+
+    def _read_page(self, request: PageRequest, *, timeout: float = ...) -> Deferred[RangePage]:
+        """Read a page of a scan."""
+
+
+class KeyWatch:
+    """Returns the changes of keys: ``async for change in clerk.watch("jobs/")``.
+
+    Args:
+        after: a ``Change.position``; "": begin with the present state; None: with what changes from now on.
+    """
+
+    def __init__(
+        self,
+        routes: WatchRoutes,
+        clock: IReactorTime,
+        prefix: str,
+        start: str | None = None,
+        end: str | None = None,
+        after: str | None = None,
+    ) -> None:
+        self._is_started = False
+        self._refusal: BaseException | None = None
+        self._observers: list[Deferred[None]] = []
+        self._routes = routes
+        self._clock = clock
+        self._prefix = prefix
+        self._start_and_end = start, end
+        request = self._new_scan().request
+        if request is None:
+            raise BadRequest("there can be no key in this range")
+        self._bounds = request.bounds
+        self._is_outdated = after == ""
+        self._present: PresentKeys | None = None
+        self._found: deque[Change] = deque()
+        # The positions of the shards of each group, and what waits for their changes.
+        self._cluster, known = parse_position(after)
+        self._positions: dict[tuple[int, ...], Positions] = {}
+        self._unwatched: Positions = known
+        self._waits: dict[tuple[int, ...], Waiting] = {}
+        # Whether these are the groups that serve the shards, and all changes after the positions are still to come.
+        self._is_ready = False
+        self._missing: Collection[int] = ()
+        self._preparing: Deferred[None] | None = None
+        self._is_preparing = self._is_closed = False
+        self._waiting: Deferred[Change] | None = None
+        self._ask()
+
+    @property
+    def started(self) -> Deferred[None]:
+        """Fires when no later change can be missed; fails if the watch is refused. Each use returns a new one."""
+        if self._is_started:
+            return succeed(None)
+        if self._refusal is not None:
+            return fail(self._refusal)
+        observer: Deferred[None] = Deferred(self._observers.remove)
+        self._observers.append(observer)
+        return observer
+
+    async def wait_until_started(self, seconds: float) -> None:
+        """Return when ``started`` fires. Raises Unavailable if that takes longer than so many seconds."""
+        try:
+            await self.started.addTimeout(seconds, self._clock)
+        except TimeoutError:
+            raise Unavailable(f"no server has answered within {seconds:g} s") from None
+
+    @property
+    def position(self) -> str:
+        """Continue with ``watch(after=position)`` after what was returned so far."""
+        if self._found:
+            page, count = self._found[0]._page, self._found[0]._count
+            return "" if page is None else page.position_after(count - 1)
+        if self._present is not None or self._is_outdated:
+            return ""
+        return self._last_position()
+
+    @property
+    def is_closed(self) -> bool:
+        """Whether ``close`` was called."""
+        return self._is_closed
+
+    async def __aenter__(self) -> KeyWatch:
+        try:
+            await self.started
+        except BaseException:
+            self.close()
+            raise
+        return self
+
+    async def __aexit__(self, *_: object) -> None:
+        self.close()
+
+    def __aiter__(self) -> KeyWatch:
+        return self
+
+    async def __anext__(self) -> Change:
+        try:
+            return await self.next()
+        except Closed:
+            if self._is_closed:
+                raise StopAsyncIteration from None
+            raise
+        except GeneratorExit:
+            self._take_waiting()  # Python deletes the coroutine that waits: a change must not resume it
+            raise
+
+    def next(self) -> Deferred[Change]:
+        """Fire with the next change. If it is cancelled, no change is lost."""
+        if self._waiting is not None:
+            return fail(BadRequest("this watch is waiting for a change already"))
+        if self._is_closed:
+            return fail(Closed("this watch is closed"))
+        if self._found:
+            found = succeed(self._found.popleft())
+        else:
+            found = self._waiting = Deferred(self._on_cancelled)
+            self._routes._watch_requests.awaited.add(self)
+        if not self._found:
+            self._ask()
+        return found
+
+    def give_back(self, changes: Iterable[Change]) -> None:
+        """Return the last change once more, since the program has not got it."""
+        self._found.extendleft(changes)
+        self._return_found()
+
+    async def page(self, seconds: float, changes_max: int) -> list[Change]:
+        """Return the next changes; none if there was none for so many seconds."""
+        try:
+            page = [await self.next().addTimeout(seconds, self._clock)]
+        except TimeoutError:
+            return []
+        while self._found and len(page) < changes_max:
+            page.append(await self.next())
+        return page
+
+    def close(self) -> None:
+        """End the watch."""
+        self._is_closed = True
+        self._stop_waiting()
+        if self._preparing is not None:
+            self._preparing.cancel()
+        self._fail(Closed("this watch is closed"))
+
+    def _on_cancelled(self, _: Deferred[Change]) -> None:
+        self._take_waiting()
+
+    def _take_waiting(self) -> Deferred[Change] | None:
+        waiting, self._waiting = self._waiting, None
+        self._routes._watch_requests.awaited.discard(self)
+        return waiting
+
+    def _return_found(self) -> None:
+        if self._found and (waiting := self._take_waiting()) is not None:
+            waiting.callback(self._found.popleft())
+
+    def _fail(self, error: BaseException | None) -> None:
+        waiting = self._take_waiting()
+        if not self._is_started:
+            self._end_start(error)
+        if waiting is not None:
+            waiting.errback(error)
+
+    def _end_start(self, refusal: BaseException | None) -> None:
+        self._is_started, self._refusal = refusal is None, refusal
+        while self._observers:
+            self._observers.pop(0).callback(None if refusal is None else Failure(refusal))
+
+    # ── changes: one answer of each group at a time, so what the program does not read uses little memory ──
+
+    def _ask(self) -> None:
+        """Wait for the next changes of each group, unless that has begun."""
+        if self._is_preparing or self._is_closed or (self._is_ready and len(self._waits) == len(self._positions)):
+            return
+        if not self._is_ready or self._cluster != self._routes.cluster or self._routes.is_closed:
+            self._prepare()
+            return
+        for shards, positions in self._positions.items():
+            if shards not in self._waits:
+                receive = _receiver(ref(self), shards)
+                self._waits[shards] = self._routes._watch_requests.wait(positions, self._bounds, receive)
+
+    def _on_answer(self, shards: tuple[int, ...], answer: Answer | Failure) -> bool:
+        """Take an answer; return whether the next one is wanted already."""
+        if isinstance(answer, Failure) or answer.lost or answer.missing:
+            self._on_interrupted(shards, answer)
+            return False
+        waiting = self._waits[shards]
+        if answer.changes:
+            self._take(shards, answer)
+        self._positions[shards] = answer.positions
+        if self._found:
+            self._return_found()
+        if self._waits.get(shards) is not waiting:
+            return False  # the program has closed the watch
+        if self._found:
+            del self._waits[shards]
+        return not self._found
+
+    def _on_interrupted(self, shards: tuple[int, ...], answer: Answer | Failure) -> None:
+        """Prepare again, as soon as the program waits for a change."""
+        del self._waits[shards]
+        self._is_ready = False
+        if isinstance(answer, Failure):
+            if answer.check(Closed) or not answer.check(Unavailable):
+                self._fail(answer.value)
+        elif answer.lost:
+            self._is_outdated = True
+        else:
+            self._take(shards, answer)
+            self._positions[shards] = {**self._positions[shards], **answer.positions}
+            self._missing = answer.missing
+            self._return_found()
+        if self._waiting is not None:
+            self._ask()
+
+    def _take(self, shards: tuple[int, ...], answer: Answer) -> None:
+        known = self._positions[shards]
+        if known is not answer.known or self._unwatched or len(self._positions) > 1:
+            self._found += convert(self._cluster, self._known_positions(), answer.changes)
+            return
+        if answer.converted is None:
+            answer.converted = convert(self._cluster, [known], answer.changes)
+        self._found += answer.converted
+
+    def _known_positions(self) -> list[Positions]:
+        """Return the positions of all shards, in parts."""
+        return [self._unwatched, *self._positions.values()]
+
+    def _last_position(self) -> str:
+        """Return the position after all changes that were found."""
+        return encode_position(self._cluster or self._routes.cluster, highest(self._known_positions()).values())
+
+    def _stop_waiting(self) -> None:
+        waits, self._waits = self._waits, {}
+        for waiting in waits.values():
+            waiting.cancel()
+
+    # ── preparation: which group serves which shard, and from where on its changes are wanted ──────
+
+    def _prepare(self) -> None:
+        self._is_preparing = True
+        self._preparing = ensureDeferred(self._prepare_until_ready())
+        self._preparing.addBoth(self._on_prepared)
+
+    def _on_prepared(self, result: Failure | None) -> None:
+        self._is_preparing, self._preparing = False, None
+        if self._is_closed:
+            return
+        if isinstance(result, Failure):
+            self._fail(result.value)
+        elif self._found:
+            self._return_found()
+        elif self._is_ready or self._waiting is not None:
+            self._ask()
+
+    async def _prepare_until_ready(self) -> None:
+        """Prepare until somebody answers, or as long as the program waits."""
+        while not self._is_closed:
+            if self._routes.is_closed:
+                raise closed_error()
+            try:
+                await self._prepare_once(self._clock.seconds() + PAGE_SECONDS)
+                return
+            except Closed:
+                raise
+            except Unavailable:
+                if self._is_started and self._waiting is None:
+                    return
+
+    async def _prepare_once(self, deadline: float) -> None:
+        if self._missing:
+            await self._routes.find_again(self._missing, deadline)
+            self._missing = ()
+        shards = await self._routes.count_shards(deadline)
+        if self._is_outdated or self._cluster not in ("", self._routes.cluster):
+            self._begin_again()
+        self._cluster = self._routes.cluster
+        watched = [*shards_of_prefix(self._prefix, shards)]
+        known = self._gather_positions()
+        # Until all shards have a position, no changes are requested: they would come before the present state, and
+        # could not be continued in another process.
+        if new := [shard for shard in watched if shard not in known]:
+            await self._ask_groups(new, self._find_positions)
+            known = self._gather_positions()
+        if not self._is_started:
+            self._end_start(None)
+        if self._is_closed:
+            return  # the program has closed it at once
+        if self._present is not None:
+            await self._read_present(self._present, watched)
+            return
+        groups = self._by_leader(watched)
+        self._positions = {tuple(some): {shard: known[shard] for shard in some} for some in groups}
+        self._unwatched = {shard: position for shard, position in known.items() if shard not in watched}
+        self._is_ready = True
+
+    def _gather_positions(self) -> Positions:
+        """End all waiting, and put the positions of all groups together."""
+        known = highest(self._known_positions())
+        self._stop_waiting()
+        self._positions, self._unwatched = {}, known
+        return known
+
+    def _by_leader(self, shards: Iterable[int]) -> Collection[Sequence[int]]:
+        leaders: dict[LeaderClient | None, list[int]] = {}
+        for shard in shards:
+            leaders.setdefault(self._routes.leader_of(shard), []).append(shard)
+        return leaders.values()
+
+    async def _ask_groups(
+        self, shards: Iterable[int], ask: Callable[[Sequence[int]], Coroutine[Any, Any, None]]
+    ) -> None:
+        """Call ``ask`` with the shards of each group. Raises Unavailable if some have moved."""
+        answers = [ensureDeferred(ask(some)) for some in self._by_leader(shards)]
+        try:
+            await gatherResults(answers, consumeErrors=True)
+        except FirstError as error:
+            for answer in answers:
+                answer.cancel()
+            error.subFailure.raiseException()
+        if self._missing:
+            raise Unavailable("some shards have moved")
+
+    async def _find_positions(self, shards: Sequence[int]) -> None:
+        """Ask a group for the present positions of its shards."""
+        self._positions[tuple(shards)] = await self._present_positions(shards)
+
+    async def _present_positions(self, shards: Sequence[int]) -> Positions:
+        if self._routes.is_closed:
+            raise closed_error()
+        from_now_on = {shard: Position(shard, FROM_NOW_ON) for shard in shards}
+        answer = await self._routes._watch_requests.next(from_now_on, self._bounds)
+        self._missing = (*self._missing, *answer.missing)
+        return answer.positions
+
+    # ── the present state, if changes may have been missed ─────────────────────────────────────────
+
+    def _begin_again(self) -> None:
+        """Ask for new positions; then all keys are read."""
+        self._is_outdated = False
+        self._stop_waiting()
+        self._positions, self._unwatched = {}, {}
+        self._found.clear()
+        self._present = PresentKeys(self._new_scan())
+
+    async def _read_present(self, present: PresentKeys, shards: Sequence[int]) -> None:
+        """Read what has changed since the last page of keys, then the next page. The first change says so."""
+        if present.has_begun:
+            await self._ask_groups(shards, partial(self._read_meanwhile, present))
+            if self._is_outdated:
+                return
+        if present.scan.request is not None:
+            self._found += present.take(await self._routes._read_page(present.scan.request, timeout=PAGE_SECONDS))
+        else:
+            self._found += present.finish(self._last_position())
+            self._present = None
+
+    async def _read_meanwhile(self, present: PresentKeys, shards: Sequence[int]) -> None:
+        """Read what has changed in the shards of a group, up to the last page of keys at least.
+
+        That page may come from a follower that has applied more than the leader, which sends the changes.
+        """
+        newest = await self._present_positions(shards)
+        if self._missing:
+            return
+        positions = [self._unwatched[shard] for shard in shards]
+        while True:
+            page = await next_changes(self._routes, self._clock, self._bounds, positions, (), AT_ONCE_SECONDS)
+            if page.lost:
+                self._is_outdated = True
+                return
+            present.add(page.changes)
+            positions = [*page.positions]
+            self._unwatched = {**self._unwatched, **{position.shard: position for position in positions}}
+            self._missing = (*self._missing, *page.missing)
+            if page.missing or all(position.revision >= newest[position.shard].revision for position in positions):
+                return
+
+    def _new_scan(self) -> KeyScan:
+        return KeyScan("entries", self._prefix, *self._start_and_end, False, None)
+
+
+def _receiver(watch: ref[KeyWatch], shards: tuple[int, ...]) -> Receive:
+    """Return what takes the answers for a watch, until the program has dropped it without closing it."""
+
+    def receive(answer: Answer | Failure) -> bool:
+        found = watch()
+        return found is not None and found._on_answer(shards, answer)
+
+    return receive

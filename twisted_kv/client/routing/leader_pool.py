@@ -1,0 +1,73 @@
+"""Sends requests of a server to the leaders of other groups, and remembers each leader.
+
+Only for queries and for commands that can be repeated: it does not report whether an unanswered request was executed.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Sequence
+from random import Random
+from typing import Any, Final
+
+from twisted.internet.defer import Deferred, ensureDeferred
+from twisted.internet.interfaces import IReactorTime
+
+from twisted_kv.client.routing.leader_client import LeaderClient
+from twisted_kv.errors import Unavailable
+from twisted_kv.interfaces import INetwork
+
+CLIENTS_MAX: Final = 256
+
+
+class LeaderPool:
+    """Cache of leader clients; the least recently used one is evicted when it is full.
+
+    Args:
+        cluster: as for ``LeaderClient``.
+        on_other_cluster: called with the id of another cluster if all servers of a request belong to that one.
+    """
+
+    def __init__(
+        self,
+        clock: IReactorTime,
+        random: Random,
+        network: INetwork,
+        cluster: Callable[[], str] = str,
+        on_other_cluster: Callable[[str], object] = str,
+    ) -> None:
+        self._clock = clock
+        self._random = random
+        self._network = network
+        self._cluster = cluster
+        self._on_other_cluster = on_other_cluster
+        self._clients: dict[tuple[str, ...], LeaderClient] = {}
+
+    def __call__(self, endpoints: Sequence[str], verb: str, body: bytes, timeout: float) -> Deferred[Any]:
+        """Send a request to the leader of these servers. Can be cancelled.
+
+        Fires with the answer, a value of transport/protocol; fails with a KVError.
+        """
+        return ensureDeferred(self._call(tuple(endpoints), verb, body, timeout))
+
+    async def _call(self, endpoints: tuple[str, ...], verb: str, body: bytes, timeout: float) -> Any:
+        if not endpoints:
+            raise Unavailable("no server is known for this request")
+        client = self._clients.pop(endpoints, None)
+        if client is None:
+            client = LeaderClient(endpoints, self._clock, self._random, self._network, cluster=self._cluster)
+            self._evict_idle()
+        self._clients[endpoints] = client
+        try:
+            answer, _ = await client.call(verb, body, self._clock.seconds() + timeout, is_write=False)
+        except Unavailable:
+            if client.foreign_cluster:
+                self._on_other_cluster(client.foreign_cluster)
+            raise
+        return answer
+
+    def _evict_idle(self) -> None:
+        while len(self._clients) >= CLIENTS_MAX:
+            oldest = next((endpoints for endpoints, client in self._clients.items() if client.idle), None)
+            if oldest is None:
+                return
+            del self._clients[oldest]

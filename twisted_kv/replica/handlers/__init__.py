@@ -1,0 +1,5 @@
+"""The handlers of the requests that a member receives: reads, writes, watches, backups and administration.
+
+Begin with ``base``, which runs a write through the log and a read through a quorum. ``group_handlers`` and
+``controller_handlers`` build on it.
+"""

@@ -1,0 +1,234 @@
+"""Base of all request handlers: runs writes through the log and reads through a quorum, then encodes the answers.
+
+A request that cannot be executed gets an answer that says why (Rejected, NotLeading, Busy …), never an exception.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from typing import Any, Final, Protocol
+
+from twisted.internet.defer import Deferred, succeed
+from twisted.python.failure import Failure
+
+from twisted_kv.codec import Malformed
+from twisted_kv.consensus.types import NotLeader, SoftState, Status
+from twisted_kv.constants import MIB, VALUE_BYTES_CEILING, WIRE_BODY_BYTES_MAX
+from twisted_kv.errors import Overloaded
+from twisted_kv.interfaces import Handler
+from twisted_kv.replica.handlers.load_shedding import LoadLimiter
+from twisted_kv.replica.log.pending import LeadershipLost, Overwritten, ReadAbandoned
+from twisted_kv.replica.stats import Stats
+from twisted_kv.state_machine.commands import Done, Entry, Outcome, WrongGroup
+from twisted_kv.state_machine.configuration import is_other_cluster
+from twisted_kv.state_machine.members import Members
+from twisted_kv.state_machine.transactions import OLD_SERVERS
+from twisted_kv.subclassable import mypyc_attr
+from twisted_kv.transport.protocol import (
+    ANSWERS,
+    Busy,
+    NotLeading,
+    Outcomes,
+    Rejected,
+    Unsettled,
+    WrongCluster,
+    WrongServer,
+)
+
+NOT_READY_SECONDS: Final = 0.1
+OUTCOMES_CHARACTERS_MAX: Final = 4 * MIB  # a character may take four bytes on the wire
+
+assert 4 * OUTCOMES_CHARACTERS_MAX <= VALUE_BYTES_CEILING < WIRE_BODY_BYTES_MAX
+
+AnswerFunction = Callable[[bytes], "Deferred[Any]"]
+"""A handler that returns its answer as a value. It may raise Malformed, and nothing else."""
+
+
+class IRequestReplica(Protocol):
+    """A running replica (replica/log/ready_loop), as request handlers use it."""
+
+    @property
+    def identity(self) -> str: ...
+
+    @property
+    def members(self) -> Members: ...
+
+    @property
+    def standing(self) -> SoftState: ...
+
+    @property
+    def is_leader(self) -> bool: ...
+
+    @property
+    def applied(self) -> int: ...
+
+    @property
+    def level(self) -> int: ...
+
+    @property
+    def is_replaced(self) -> bool: ...
+
+    def status(self) -> Status: ...
+
+    def submit(self, command: bytes) -> Deferred[Any]: ...
+
+    def read(self, query: Any) -> Deferred[Any]: ...
+
+    def read_at(self, index: int, query: Any) -> Deferred[Any]: ...
+
+    def query(self, query: Any) -> Any: ...
+
+
+@mypyc_attr(allow_interpreted_subclasses=True)
+class Handlers:
+    """Request handlers of one replica.
+
+    Args:
+        node: number of this replica, for answers.
+        replica: returns the running replica; None until the group has formed.
+        counts: receives the number of answers.
+        cluster: returns the id of this server's cluster; "" if it does not know it yet.
+    """
+
+    def __init__(
+        self,
+        node: int,
+        replica: Callable[[], IRequestReplica | None],
+        counts: Stats | None = None,
+        cluster: Callable[[], str] = str,
+    ) -> None:
+        self._node = node
+        self._replica = replica
+        self._cluster = cluster
+        self._stats = counts or Stats()
+
+    def _handler(self, verb: str, answering: AnswerFunction, limiter: LoadLimiter | None = None) -> Handler:
+        """Return a handler that encodes and counts the answers of another one.
+
+        Args:
+            limiter: refuses requests while the leader is overloaded, before they are decoded.
+        """
+        answered = self._stats.count_answer
+
+        def seal(answer: Any, accepted: int) -> bytes:
+            if limiter is not None and accepted:
+                limiter.finish(accepted)
+            kind = type(answer)
+            if kind is Outcomes and answer.outcomes:
+                first = type(answer.outcomes[0])
+                kind = first if first is WrongGroup else kind
+            answered(verb, kind)
+            return ANSWERS.encode(answer)
+
+        def broke(failure: Failure, accepted: int) -> Failure:
+            assert failure.type is not None
+            if limiter is not None:
+                limiter.finish(accepted)
+            answered(verb, failure.type)
+            return failure
+
+        def handler(body: bytes) -> Deferred[bytes]:
+            accepted = len(body)
+            if limiter is not None:
+                retry_after = limiter.retry_after(accepted)
+                if retry_after is not None:
+                    return succeed(seal(Busy(self._node, retry_after, leads=True), 0))
+                limiter.start(accepted)
+            try:
+                answer = answering(body)
+            except Malformed as malformed:
+                answer = self._reject(str(malformed))
+            except Exception as error:
+                answered(verb, type(error))
+                raise
+            return answer.addCallbacks(seal, broke, (accepted,), errbackArgs=(accepted,))
+
+        return handler
+
+    def _wrong_cluster(self, asked: str) -> Deferred[Any] | None:
+        """Return the answer to a request for another cluster; None if it is for this one."""
+        own = asked and self._cluster()
+        return self._answer(WrongCluster(self._node, own, asked)) if is_other_cluster(own, asked) else None
+
+    def _wrong_server(self, gid: int, asked: int) -> Deferred[Any] | None:
+        """Return the answer to a request for another group than this one, ``gid``; None if it is for this one."""
+        return None if asked == gid else self._answer(WrongServer(self._node, gid, asked))
+
+    def _submit(self, command: bytes, make_answer: Callable[[Any], Any]) -> Deferred[Any]:
+        """Append a command to the log; ``make_answer`` makes the answer from the state machine's reply."""
+        replica = self._replica()
+        if replica is None:
+            return self._answer(Busy(self._node, NOT_READY_SECONDS))
+        try:
+            done = replica.submit(command)
+        except (NotLeader, Overloaded) as error:
+            return self._answer(self._refusal(error, replica))
+        return done.addCallbacks(make_answer, self._on_failed, errbackArgs=(replica,))
+
+    def _read(self, query: Any, make_answer: Callable[[Any], Any]) -> Deferred[Any]:
+        """Execute a linearizable read; ``make_answer`` makes the answer from the state machine's reply."""
+        replica = self._replica()
+        if replica is None:
+            return self._answer(Busy(self._node, NOT_READY_SECONDS))
+        try:
+            done = replica.read(query)
+        except NotLeader as error:
+            return self._answer(self._refusal(error, replica))
+        return done.addCallbacks(make_answer, self._on_failed, errbackArgs=(replica,))
+
+    def _refusal(self, error: Exception, replica: IRequestReplica) -> Any:
+        if isinstance(error, Overloaded):
+            return Busy(self._node, error.retry_after, replica.is_leader)
+        return NotLeading(self._node, replica.standing.leader)
+
+    def _on_failed(self, failure: Failure, replica: IRequestReplica) -> Any:
+        """Return the answer to a request that was accepted, and then failed."""
+        if failure.check(LeadershipLost):
+            return Unsettled(self._node, replica.standing.leader)
+        if failure.check(ReadAbandoned, Overwritten):
+            return NotLeading(self._node, replica.standing.leader)
+        return failure
+
+    def _reject(self, text: str, error: str = "BadRequest") -> Deferred[Any]:
+        return self._answer(Rejected(self._node, error, text))
+
+    def _refer_to_leader(self) -> Deferred[Any] | None:
+        """Return the answer of a member that does not lead; None if it does.
+
+        Such a member may not know the present level, configuration and shards, above all if its disk is empty. Clients
+        stay with a server that refuses a request, and ask another one if it does not lead.
+        """
+        replica = self._replica()
+        if replica is None:
+            return self._answer(Busy(self._node, NOT_READY_SECONDS))
+        return None if replica.is_leader else self._answer(NotLeading(self._node, replica.standing.leader))
+
+    def _reject_level(self) -> Deferred[Any]:
+        """Answer a request that needs a higher feature level."""
+        return self._refer_to_leader() or self._reject(OLD_SERVERS, "Unavailable")
+
+    def _outcomes(self, outcomes: tuple[Outcome, ...]) -> Outcomes:
+        """Return an answer with as many outcomes as fit, at least one; the client asks again for the others."""
+        size = 0
+        for place, outcome in enumerate(outcomes):
+            value = outcome.value if type(outcome) is Done else None
+            if type(value) is Entry:
+                value = value.value
+            if type(value) is str or type(value) is bytes:
+                size += len(value)
+                if size > OUTCOMES_CHARACTERS_MAX and place:
+                    return Outcomes(self._node, outcomes[:place], 0, self._servers_num())
+        return Outcomes(self._node, outcomes, 0, self._servers_num())
+
+    def _servers_num(self) -> int:
+        """Return the field of ``Outcomes``."""
+        return 0
+
+    @staticmethod
+    def _answer(answer: Any) -> Deferred[Any]:
+        return succeed(answer)
+
+
+def unchanged(answer: Any) -> Any:
+    """Return the reply of the state machine as the answer."""
+    return answer

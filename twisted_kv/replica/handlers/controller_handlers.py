@@ -1,0 +1,276 @@
+"""Handles the requests to a controller: queries and changes of the configuration, of users and of the audit log.
+
+A client may know only one controller, which need not be the leader. Then the request is forwarded to the leader, once,
+with the same body, so that it is executed only once.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Mapping
+from contextlib import suppress
+from functools import partial
+from typing import Any, Final
+
+import msgspec
+from twisted.internet.defer import Deferred, ensureDeferred
+from twisted.python.failure import Failure
+
+from twisted_kv.codec import Codec, Malformed
+from twisted_kv.consensus.types import NOBODY
+from twisted_kv.constants import CONFIGURATION_HELD_SECONDS
+from twisted_kv.interfaces import Handler, INetwork, LostAnswer, NotSent
+from twisted_kv.replica.handlers.base import NOT_READY_SECONDS, Handlers, IRequestReplica, unchanged
+from twisted_kv.replica.handlers.group_reports import GroupReports
+from twisted_kv.replica.handlers.long_poll import LongPolls
+from twisted_kv.replica.log.ready_loop import Replica
+from twisted_kv.replica.stats import Stats
+from twisted_kv.state_machine.commands import Refused
+from twisted_kv.state_machine.configuration import Configuration, is_other_cluster
+from twisted_kv.state_machine.controller.config_changes import NOT_LOST_ADVICE, lost_configurations_text
+from twisted_kv.state_machine.controller_commands import (
+    ADMIN_COMMANDS,
+    AUDIT_QUERIES,
+    CLAIMS,
+    CONFIGURATION_QUERIES,
+    CONTROLLER_COMMANDS,
+    END_EPOCHS,
+    OPEN_ADMIN_SESSIONS,
+    USER_QUERIES,
+    AdminCommand,
+    Claim,
+    ConfigurationAnswer,
+    EndEpoch,
+    Join,
+    Leave,
+    Move,
+    OpenAdminSession,
+    QueryAudit,
+    QueryConfiguration,
+    QueryUsers,
+    RecordRestore,
+)
+from twisted_kv.state_machine.feature_level import RESTORES_LEVEL
+from twisted_kv.transport.protocol import (
+    ANSWERS,
+    CTL_AUDIT,
+    CTL_CHANGE,
+    CTL_CLAIM,
+    CTL_END_EPOCH,
+    CTL_ENROLL,
+    CTL_NEXT,
+    CTL_QUERY,
+    CTL_USERS,
+    Busy,
+    NotLeading,
+    Rejected,
+    Unsettled,
+    WrongCluster,
+    cluster_of,
+)
+
+LEADER_SECONDS: Final = 2.0
+WAIT_SECONDS: Final = 0.2
+MAJORITY_RUNS: Final = (
+    "the group has not lost its majority: its servers still ask for configurations, with writes that the recovered one "
+    f"may lack. {NOT_LOST_ADVICE}"
+)
+FORWARDED: Final = "peer_"
+"""Prefix of verbs for forwarded requests, which are not forwarded again."""
+
+RequestFunction = Callable[[Any], "Deferred[Any]"]
+"""Decoded request → answer."""
+
+
+class ControllerHandlers(Handlers):
+    """Request handlers of one controller.
+
+    Args:
+        peers: node → endpoint of every controller.
+        waits: holds requests for a future configuration.
+        wall: returns the seconds since 1970, for the audit log.
+        saved_cluster: returns the id of the cluster while the log is not applied; "" if the directory has none.
+    """
+
+    def __init__(
+        self,
+        node: int,
+        replica: Callable[[], Replica | None],
+        peers: Mapping[int, str],
+        network: INetwork,
+        waits: LongPolls,
+        wall: Callable[[], float],
+        counts: Stats | None = None,
+        saved_cluster: Callable[[], str] = str,
+    ) -> None:
+        super().__init__(node, replica, counts)
+        self._saved_cluster = saved_cluster
+        self._peers = peers
+        self._network = network
+        self._long_polls = waits
+        self._wall = wall
+        self._reports = GroupReports(waits.clock.seconds)
+
+    @property
+    def handlers(self) -> Mapping[str, Handler]:
+        """Verb → request handler, for clients and, with the prefix FORWARDED, for other controllers."""
+        requests: dict[str, tuple[Codec[Any], RequestFunction]] = {
+            CTL_ENROLL: (OPEN_ADMIN_SESSIONS, self.enroll),
+            CTL_CHANGE: (ADMIN_COMMANDS, self.change),
+            CTL_CLAIM: (CLAIMS, self.claim),
+            CTL_END_EPOCH: (END_EPOCHS, self.end_epoch),
+            CTL_QUERY: (CONFIGURATION_QUERIES, self.query),
+            CTL_NEXT: (CONFIGURATION_QUERIES, self._query_with_users),
+            CTL_USERS: (USER_QUERIES, self.read),
+            CTL_AUDIT: (AUDIT_QUERIES, self.read),
+        }
+        own = {verb: self._handler(verb, partial(self._if_own_cluster, *how)) for verb, how in requests.items()}
+        passed_on = {verb: self._forwarding(verb, handler) for verb, handler in own.items()}
+        passed_on[CTL_NEXT] = partial(self._when_changed, passed_on[CTL_NEXT])
+        return passed_on | {FORWARDED + verb: handler for verb, handler in own.items()}
+
+    def _if_own_cluster(self, codec: Codec[Any], answering: RequestFunction, body: bytes) -> Deferred[Any]:
+        request = codec.decode(body)
+        replica, own = self._replica(), request.cluster and self._own_cluster()
+        if not is_other_cluster(own, request.cluster):
+            return answering(request)
+        is_successor = (
+            replica is not None and replica.query(QueryConfiguration(0, cluster=request.cluster)).is_successor
+        )
+        return self._answer(WrongCluster(self._node, own, request.cluster, is_successor))
+
+    def _forwarding(self, verb: str, handler: Handler) -> Handler:
+        def answer(body: bytes) -> Deferred[bytes]:
+            return handler(body).addCallback(self._forward, verb, body)
+
+        return answer
+
+    def _forward(self, answer: bytes, verb: str, body: bytes) -> bytes | Deferred[bytes]:
+        """Replace the answer NotLeading by that of the leader."""
+        turned = ANSWERS.decode(answer)
+        # While another epoch begins, the last leader may belong to the controllers no more.
+        if not isinstance(turned, NotLeading) or turned.leader == self._node or turned.leader not in self._peers:
+            return answer
+        asked = self._network.call(self._peers[turned.leader], FORWARDED + verb, body, LEADER_SECONDS)
+        return asked.addCallbacks(self._on_forwarded, self._on_forward_failed, (answer,), errbackArgs=(answer, turned))
+
+    def _on_forwarded(self, forwarded: bytes, answer: bytes) -> bytes:
+        """Return the leader's answer, unless a controller of another cluster has its address now."""
+        with suppress(Malformed):
+            if is_other_cluster(self._own_cluster(), cluster_of(ANSWERS.decode(forwarded))):
+                return answer
+        return forwarded
+
+    def _on_forward_failed(self, failure: Failure, answer: bytes, turned: NotLeading) -> bytes:
+        if failure.check(NotSent):
+            return answer
+        failure.trap(LostAnswer)
+        return ANSWERS.encode(Unsettled(self._node, turned.leader))
+
+    def enroll(self, command: OpenAdminSession) -> Deferred[Any]:
+        """Handle CTL_ENROLL."""
+        return self._submit(CONTROLLER_COMMANDS.encode(command), lambda outcome: self._outcomes((outcome,)))
+
+    def change(self, command: AdminCommand) -> Deferred[Any]:
+        """Handle CTL_CHANGE; the leader adds the time of the request."""
+        return ensureDeferred(self._change(msgspec.structs.replace(command, at=self._wall())))
+
+    async def _change(self, command: AdminCommand) -> Any:
+        replica = self._replica()
+        if isinstance(command.change, RecordRestore) and (replica is None or replica.level < RESTORES_LEVEL):
+            return await self._reject_level()
+        refused = None if replica is None or not replica.is_leader else await self._find_harm(replica, command)
+        return refused or await self._submit(CONTROLLER_COMMANDS.encode(command), unchanged)
+
+    async def _find_harm(self, replica: IRequestReplica, command: AdminCommand) -> Rejected | Busy | None:
+        """Return the refusal of a change that would harm a group."""
+        not_yet, reports = Busy(self._node, WAIT_SECONDS, leads=True), self._reports
+        reports.lead(replica.standing.term)
+        if command.claimant:
+            runs = reports.is_running(command.disclaimed)
+            return not_yet if runs is None else Rejected(self._node, "BadRequest", MAJORITY_RUNS) if runs else None
+        newest = QueryConfiguration(-1)
+        known: Configuration = replica.query(newest).configuration
+        if not isinstance(command.change, Join | Leave | Move) or not known.num:
+            return None
+        if not reports.are_complete(known.groups.keys()):
+            return not_yet
+        gid, applied = max(sorted(reports.applied.items()), key=lambda report: report[1], default=(0, 0))
+        if applied <= known.num:
+            return None
+        # This controller may not have applied its whole log yet.
+        present = await self._read(newest, unchanged)
+        if not isinstance(present, ConfigurationAnswer) or applied <= present.configuration.num:
+            return None
+        return Rejected(self._node, "BadRequest", lost_configurations_text(gid, applied))
+
+    def claim(self, command: Claim) -> Deferred[Any]:
+        """Handle CTL_CLAIM."""
+        return self._submit(CONTROLLER_COMMANDS.encode(command), unchanged)
+
+    def end_epoch(self, request: EndEpoch) -> Deferred[Any]:
+        """Handle CTL_END_EPOCH."""
+        return self.read(request) if request.is_query else self._submit(CONTROLLER_COMMANDS.encode(request), unchanged)
+
+    def query(self, query: QueryConfiguration) -> Deferred[Any]:
+        """Handle CTL_QUERY: linearizable, so that it reflects every change completed before."""
+        if query.users is not None:
+            return self._reject("users are no part of a configuration")
+        return self._read(query, self._with_controllers)
+
+    def read(self, query: QueryUsers | QueryAudit | EndEpoch) -> Deferred[Any]:
+        """Handle CTL_USERS, whose answer contains no secrets, and CTL_AUDIT."""
+        return self._read(query, unchanged)
+
+    def _when_changed(self, ask: Handler, body: bytes) -> Deferred[bytes]:
+        """Handle CTL_NEXT: as CTL_QUERY, but the answer waits for that configuration, newer users or other controllers.
+
+        It also comes if the controllers lack the voters of the group.
+
+        It waits at most CONFIGURATION_HELD_SECONDS, and not at all on a controller that knows no leader: another one
+        may have the answer.
+        """
+        try:
+            query = CONFIGURATION_QUERIES.decode(body)
+        except Malformed:
+            return ask(body)
+
+        def come() -> bool:
+            replica = self._replica()
+            if replica is None or replica.standing.leader == NOBODY:
+                return True
+            newest: ConfigurationAnswer = replica.query(msgspec.structs.replace(query, num=-1))
+            has_changed = query.controllers is not None and replica.members.told_num > query.controllers
+            is_newer = newest.configuration.num >= query.num or newest.users is not None
+            return is_newer or has_changed or newest.lacks_voters or is_other_cluster(newest.cluster, query.cluster)
+
+        nobody = self._handler(CTL_NEXT, lambda _: self._answer(NotLeading(self._node, NOBODY)))
+        waited = self._long_polls.wait_until(come, CONFIGURATION_HELD_SECONDS)
+        return waited.addCallback(lambda goes_on: ask(body) if goes_on else nobody(body))
+
+    def _query_with_users(self, query: QueryConfiguration) -> Deferred[Any]:
+        """Answer with a configuration and the table of users; only servers may ask for both."""
+        return self._read(query, lambda answer: self._answer_group(query, answer))
+
+    def _answer_group(self, query: QueryConfiguration, answer: ConfigurationAnswer | Refused) -> Any:
+        replica = self._replica()
+        if replica is not None and isinstance(answer, ConfigurationAnswer):
+            self._reports.lead(replica.standing.term)
+            self._reports.add(query, answer)
+        return self._with_controllers(answer)
+
+    def _with_controllers(self, answer: ConfigurationAnswer | Refused) -> Any:
+        """Return an answer with the present controllers, if these have ever changed."""
+        replica = self._replica()
+        if not isinstance(answer, ConfigurationAnswer):
+            return answer
+        if replica is None or not answer.cluster:
+            return Busy(self._node, NOT_READY_SECONDS)
+        members = replica.members
+        # A server that was recovered may not know its own endpoint.
+        endpoints = tuple([voter.endpoint for voter in members.voters if voter.endpoint and members.num])
+        return msgspec.structs.replace(answer, controllers=endpoints, controllers_num=members.told_num)
+
+    def _own_cluster(self) -> str:
+        replica = self._replica()
+        applied: str = "" if replica is None else replica.query(QueryConfiguration(0)).cluster
+        return applied or self._saved_cluster()

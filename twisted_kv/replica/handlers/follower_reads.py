@@ -1,0 +1,120 @@
+"""Lets followers answer reads linearizably (ReadIndex for followers, Ongaro's thesis §6.4).
+
+The follower asks the leader for an index, which a quorum confirms as for the leader's own reads, and answers when it
+has applied the entries up to there. Its state then also shows which shards the group serves, and the rights of users.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Mapping
+from typing import Any, Final
+
+from twisted.internet.defer import Deferred, TimeoutError, ensureDeferred
+from twisted.internet.interfaces import IReactorTime
+
+from twisted_kv.codec import Malformed
+from twisted_kv.consensus.types import NodeID, NotLeader, Role
+from twisted_kv.errors import KVError
+from twisted_kv.interfaces import Handler, INetwork, LostAnswer, NotSent
+from twisted_kv.replica.handlers.base import Handlers, IRequestReplica
+from twisted_kv.replica.log.pending import ReadAbandoned
+from twisted_kv.replica.stats import Stats
+from twisted_kv.state_machine.commands import Done, Read
+from twisted_kv.transport.protocol import ANSWERS, INDEX_REQUESTS, PEER_INDEX, IndexRequest, NotLeading
+
+INDEX_SECONDS: Final = 0.5
+APPLY_SECONDS: Final = 0.3
+"""A follower that lags behind for longer does not answer: the client asks the leader."""
+_NO_KEYS: Final = Read(())
+
+
+class FollowerReads(Handlers):
+    """Answers reads at a follower, and confirms their indexes at the leader.
+
+    Args:
+        peers: node → endpoint of every member.
+    """
+
+    def __init__(
+        self,
+        node: NodeID,
+        gid: int,
+        replica: Callable[[], IRequestReplica | None],
+        peers: Mapping[NodeID, str],
+        network: INetwork,
+        clock: IReactorTime,
+        counts: Stats | None = None,
+    ) -> None:
+        super().__init__(node, replica, counts)
+        self._gid = gid
+        self._peers = peers
+        self._network = network
+        self._clock = clock
+        # Reads that wait until the present request to the leader has ended: its index may be too old for them.
+        self._waiting: list[Deferred[int | None]] = []
+        self._is_asking = False
+
+    @property
+    def handlers(self) -> Mapping[str, Handler]:
+        """Verb → request handler."""
+        return {PEER_INDEX: self._handler(PEER_INDEX, self.index)}
+
+    def index(self, body: bytes) -> Deferred[Any]:
+        """Handle PEER_INDEX."""
+        request, replica = INDEX_REQUESTS.decode(body), self._replica()
+        if request.gid != self._gid or (replica is not None and request.identity != replica.identity):
+            return self._reject(f"this is a server of another group than {request.gid}")
+        return self._read(_NO_KEYS, lambda _: Done(0 if replica is None else replica.applied))
+
+    def can_read(self) -> bool:
+        """Return whether this member follows a leader and is not behind by a snapshot."""
+        replica = self._replica()
+        if replica is None or replica.is_replaced:
+            return False
+        return replica.standing.role is Role.FOLLOWER and replica.standing.leader in self._peers
+
+    async def read(self, query: Any) -> Any:
+        """Return the answer of the state machine to a query, or NotLeading if the leader must be asked."""
+        index, replica = await self._confirmed_index(), self._replica()
+        if index is not None and replica is not None:
+            try:
+                return await replica.read_at(index, query).addTimeout(APPLY_SECONDS, self._clock)
+            except (NotLeader, ReadAbandoned, TimeoutError):
+                pass
+        return NotLeading(self._node, 0 if replica is None else replica.standing.leader)
+
+    def _confirmed_index(self) -> Deferred[int | None]:
+        """Fire with an index that the leader has confirmed since this call; None: it has not.
+
+        All reads that arrive during a request share the next one.
+        """
+        index: Deferred[int | None] = Deferred()
+        self._waiting.append(index)
+        if not self._is_asking:
+            self._is_asking = True
+            ensureDeferred(self._ask_for_all())
+        return index
+
+    async def _ask_for_all(self) -> None:
+        while self._waiting:
+            served, self._waiting = self._waiting, []
+            index = await self._ask_leader()
+            if index is None:
+                # The leader has not answered these in time, and would not answer the others sooner.
+                served, self._waiting = served + self._waiting, []
+            for waiting in served:
+                # Later, so that the next request is on its way while these pages are read.
+                self._clock.callLater(0, waiting.callback, index)
+        self._is_asking = False
+
+    async def _ask_leader(self) -> int | None:
+        replica = self._replica()
+        endpoint = None if replica is None else self._peers.get(replica.standing.leader)
+        if replica is None or endpoint is None:
+            return None
+        body = INDEX_REQUESTS.encode(IndexRequest(self._gid, replica.identity))
+        try:
+            answer = ANSWERS.decode(await self._network.call(endpoint, PEER_INDEX, body, INDEX_SECONDS))
+        except (NotSent, LostAnswer, KVError, Malformed):  # a leader of an earlier version does not know the call
+            return None
+        return answer.value if isinstance(answer, Done) else None

@@ -1,0 +1,121 @@
+"""Handles requests for the hashes of a member's shards, by which the members of a group are compared.
+
+Every member answers with its own state, without a quorum. The keys are hashed in slices, so that the reactor is not
+blocked; until that is done the answer is "counting", and the request has to be repeated.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Mapping
+from functools import partial
+from typing import Any, Final
+
+from twisted.internet.defer import Deferred, ensureDeferred
+from twisted.internet.interfaces import IReactorTime
+
+from twisted_kv.interfaces import Handler
+from twisted_kv.replica.handlers.base import NOT_READY_SECONDS, Handlers, IRequestReplica
+from twisted_kv.replica.handlers.long_poll import LongPolls
+from twisted_kv.replica.stats import Stats
+from twisted_kv.state_machine.group.shard_group import GroupMachine
+from twisted_kv.state_machine.shards.content_hash import ContentHash
+from twisted_kv.transport.protocol import (
+    ADM_DIGESTS,
+    DIGESTS_REQUEST,
+    PEER_DIGESTS,
+    Busy,
+    CopyDigest,
+    Digests,
+)
+
+SLICE_KEYS: Final = 2000
+"""Keys hashed per turn, which takes some milliseconds."""
+PACE_SECONDS: Final = 0.02
+"""Pause between two slices when only peers wait, so that requests of clients have most of the processor."""
+COUNT_SECONDS: Final = 0.5
+WAIT_SECONDS: Final = 1.0
+
+
+class HashHandlers(Handlers):
+    """Request handlers for hashes of one member of a group.
+
+    Args:
+        waits: holds requests for an entry that is not applied yet.
+    """
+
+    def __init__(
+        self,
+        node: int,
+        gid: int,
+        replica: Callable[[], IRequestReplica | None],
+        machine: GroupMachine,
+        clock: IReactorTime,
+        waits: LongPolls,
+        counts: Stats | None = None,
+    ) -> None:
+        super().__init__(node, replica, counts, lambda: machine.cluster)
+        self._gid = gid
+        self._machine = machine
+        self._clock = clock
+        self._long_polls = waits
+
+    @property
+    def handlers(self) -> Mapping[str, Handler]:
+        """Verb → request handler."""
+        return {
+            ADM_DIGESTS: self._handler(ADM_DIGESTS, partial(self.digests, pause=0.0)),
+            PEER_DIGESTS: self._handler(PEER_DIGESTS, partial(self.digests, pause=PACE_SECONDS)),
+        }
+
+    def digests(self, body: bytes, pause: float) -> Deferred[Any]:
+        """Handle ADM_DIGESTS and PEER_DIGESTS."""
+        request = DIGESTS_REQUEST.decode(body)
+        if request.gid != self._gid or request.at < 0:
+            return self._reject(f"this is a server of group {self._gid}")
+        return self._wrong_cluster(request.cluster) or self.hashes(request.at, pause)
+
+    def hashes(self, at: int, pause: float = PACE_SECONDS) -> Deferred[Any]:
+        """Return the hashes as of the entry at index ``at``; 0: the present ones.
+
+        Fires with Digests, or with Busy until the group has formed.
+
+        Args:
+            pause: seconds between two slices.
+        """
+        return ensureDeferred(self._digests(at, pause))
+
+    async def _digests(self, at: int, pause: float) -> Any:
+        replica = self._replica()
+        if replica is None:
+            return Busy(self._node, NOT_READY_SECONDS)
+        deadline = self._clock.seconds() + COUNT_SECONDS
+        # While a snapshot is being installed, the state is incomplete.
+        while replica.is_replaced or not self._machine.content_hashes.advance(SLICE_KEYS):
+            over = replica.is_replaced or self._clock.seconds() >= deadline
+            if over or not await self._long_polls.wait_until(_never, pause):
+                return Digests(self._node, replica.applied, "counting")
+        return await self._as_of(replica, at) if at else self._now(replica)
+
+    def _now(self, replica: IRequestReplica) -> Digests:
+        return self._answer_with(replica, replica.applied, self._machine.content_hashes.current())
+
+    async def _as_of(self, replica: IRequestReplica, at: int) -> Digests:
+        contents = self._machine.content_hashes
+        if replica.applied <= at:
+            contents.request_at(at)
+        await self._long_polls.wait_until(lambda: replica.applied >= at, WAIT_SECONDS)
+        if replica.applied < at:
+            return Digests(self._node, replica.applied, "behind", at)
+        if at not in contents.requests:  # requested too late, or a snapshot was installed meanwhile
+            return Digests(self._node, replica.applied, "passed", at)
+        return self._answer_with(replica, at, contents.hashes_at(at))
+
+    def _answer_with(self, replica: IRequestReplica, at: int, copies: tuple[ContentHash, ...] | None) -> Digests:
+        if copies is None:
+            return Digests(self._node, replica.applied, "counting", at)
+        digests = tuple([CopyDigest(*copy) for copy in copies])
+        return Digests(self._node, replica.applied, "told", at, digests, replica.status().voter)
+
+
+def _never() -> bool:
+    return False

@@ -1,0 +1,94 @@
+"""Limits the histories of one member's shards by age and by size (state_machine/keys/history).
+
+Each member does this by its own clock and options, without an entry in the log. After a restart it counts the age of
+the stored changes from then on.
+"""
+
+from __future__ import annotations
+
+from collections import deque
+from collections.abc import Callable, Collection, Mapping
+from typing import Final, NamedTuple
+
+from twisted.internet.interfaces import IDelayedCall, IReactorTime
+
+from twisted_kv.constants import HISTORY_BYTES_DEFAULT, HISTORY_SECONDS_DEFAULT
+from twisted_kv.state_machine.keys.history import History
+
+CHECK_SECONDS: Final = 0.5
+AGED_PER_CHECK: Final = 20_000
+"""After a restart all revisions become too old at the same time. To drop them at once would block the reactor."""
+
+
+class HistoryLimits(NamedTuple):
+    """What a member keeps in addition to the common part of each history.
+
+    Attributes:
+        seconds: the changes of this time.
+        bytes_max: but no more than this for all shards together.
+    """
+
+    seconds: float = HISTORY_SECONDS_DEFAULT
+    bytes_max: int = HISTORY_BYTES_DEFAULT
+
+
+DEFAULT_LIMITS: Final = HistoryLimits()
+
+
+class HistoryTrimmer:
+    """Drops what exceeds the limits.
+
+    Args:
+        histories: returns shard → history, of the served shards that have one.
+    """
+
+    def __init__(
+        self, histories: Callable[[], Mapping[int, History]], clock: IReactorTime, limits: HistoryLimits
+    ) -> None:
+        self._histories = histories
+        self._clock = clock
+        self._limits = limits
+        # A time, and shard → the revision that it had reached by then. The oldest come first.
+        self._samples: deque[tuple[float, dict[int, int]]] = deque()
+        self._too_old: dict[int, int] = {}
+        self._next: IDelayedCall | None = None
+
+    def check_soon(self) -> None:
+        """To be called when the state has changed."""
+        if self._next is None:
+            self._next = self._clock.callLater(CHECK_SECONDS, self._check)
+
+    def stop(self) -> None:
+        """Stop checking."""
+        if self._next is not None and self._next.active():
+            self._next.cancel()
+
+    def _check(self) -> None:
+        self._next = None
+        now, histories = self._clock.seconds(), self._histories()
+        # What came after the last check stays until the next one, so that its readers can begin.
+        checked = self._samples[-1][1] if self._samples else {}
+        while self._samples and self._samples[0][0] + self._limits.seconds <= now:
+            self._too_old = self._samples.popleft()[1]
+        if histories:
+            self._samples.append((now, {shard: history.last for shard, history in histories.items()}))
+        share = _share([history.extra_bytes for history in histories.values()], self._limits.bytes_max)
+        left = AGED_PER_CHECK
+        for shard, history in histories.items():
+            left -= history.drop_up_to(self._too_old.get(shard, 0), left)
+            history.reduce_to(share, checked.get(shard, 0))
+            if history.forget_idle_ranges() or history.extra_bytes:
+                self.check_soon()
+
+
+def _share(sizes: Collection[int], total: int) -> int:
+    """Return the size to which the largest ones must be reduced, so that all fit into the total.
+
+    >>> _share([10, 500, 900], 1000)
+    495
+    """
+    for place, size in enumerate(sorted(sizes)):
+        if size * (len(sizes) - place) > total:
+            return total // (len(sizes) - place)
+        total -= size
+    return max(sizes, default=0)

@@ -1,0 +1,400 @@
+"""Writes checkpoints of the state machine and compacts the log behind them.
+
+A checkpoint contains the rows that changed, as of one index, and counts as a whole or not at all. It is written in
+slices, so that the reactor is never blocked for long. The log is compacted only after its commit, and only up to the
+checkpoint before, so that a follower which is slightly behind needs no snapshot. Then the store may merge what it has
+written before.
+"""
+
+from __future__ import annotations
+
+from collections import deque
+from collections.abc import Callable, Iterable, Iterator, Mapping, Sized
+from contextlib import suppress
+from functools import partial
+from itertools import chain
+from typing import Any, Final
+
+from twisted.internet.defer import CancelledError, Deferred, ensureDeferred, succeed
+from twisted.internet.interfaces import IReactorTime
+from twisted.internet.task import deferLater
+from twisted.logger import Logger
+from twisted.python.failure import Failure
+
+from twisted_kv.consensus.types import Entry, SnapshotSource
+from twisted_kv.errors import Overloaded
+from twisted_kv.interfaces import (
+    ICheckpoint,
+    IDataStore,
+    IDisk,
+    ILogStore,
+    IMaintenance,
+    INetwork,
+    IStateMachine,
+    SaveRefused,
+)
+from twisted_kv.replica.log.ready_loop import Replica
+from twisted_kv.replica.log.snapshot_installation import NEEDED, VOTERS_CHANGED, SnapshotInstaller
+from twisted_kv.replica.stats import Stats
+from twisted_kv.state_machine.rows import BATCH_BYTES, BATCH_ROWS, Batch, ChangedRows, Changes
+
+_log: Final = Logger("twisted_kv.replica.checkpoints.Checkpoints")
+ENTRY_OVERHEAD_BYTES = 32
+TRIMMED_AT_ONCE = 500
+LOG_KEPT_TIMES_MAX = 4
+"""Up to so many times ``log_bytes_max`` of the log are kept for followers that are slightly behind."""
+NEVER = -1
+STOPPING_SECONDS = 1.0
+
+
+class Checkpoints:
+    """Reads and writes ``data.sqlite3`` after the start, one operation at a time.
+
+    Args:
+        log_bytes_max: write a checkpoint when this many bytes were applied since the last one; NEVER: write none.
+        failed: called after a write of unknown outcome: the replica must stop.
+        counts: receives the statistics.
+        of: fields that name this member in log messages.
+        identity: of the group; it goes with the request for a snapshot.
+        first_bytes: count as applied already, so that the members of a group do not write at the same time.
+    """
+
+    def __init__(
+        self,
+        gid: int,
+        replica: Replica,
+        machine: IStateMachine,
+        log_store: ILogStore,
+        data_store: IDataStore,
+        log_disk: IDisk,
+        data_disk: IDisk,
+        network: INetwork,
+        clock: IReactorTime,
+        log_bytes_max: int,
+        compact: Callable[[int], None],
+        failed: Callable[[Failure], None],
+        counts: Stats | None = None,
+        of: Mapping[str, Any] | None = None,
+        identity: str = "",
+        first_bytes: int = 0,
+    ) -> None:
+        self._log_fields = dict(of or {})
+        self._stats = counts or Stats()
+        self._replica = replica
+        self._machine = machine
+        self._log_store = log_store
+        self._data_store = data_store
+        self._log_disk = log_disk
+        self._data_disk = data_disk
+        self._clock = clock
+        self._log_bytes_max = log_bytes_max
+        self._compact = compact
+        self._failed = failed
+        self._bytes = first_bytes
+        self._last: tuple[int, int] = (0, 0)
+        self._unwritten = Changes([], ChangedRows())
+        self._checkpoint_positions: deque[tuple[int, int]] = deque()
+        self._kept_bytes = 0
+        self._busy: Deferred[None] | None = None
+        self._is_maintaining = False
+        self._next_snapshot: tuple[SnapshotSource, str] | None = None
+        self._stopped = False
+        self._disk_full_logged = False
+        self._written = 0
+        self._written_rows = 0
+        self._written_seconds = 0.0
+        self._installer = SnapshotInstaller(
+            gid,
+            replica,
+            machine,
+            log_store,
+            data_store,
+            log_disk,
+            data_disk,
+            network,
+            clock,
+            self._on_installed,
+            self._abort,
+            self._stats,
+            self._log_fields,
+            identity,
+        )
+
+    @property
+    def busy(self) -> bool:
+        """Whether a transaction is open."""
+        return self._busy is not None
+
+    @property
+    def fetched_bytes(self) -> int:
+        """Bytes received of a snapshot that is being installed."""
+        return self._installer.fetched_bytes
+
+    def status(self) -> Mapping[str, Any]:
+        """Return the fields of ``status``: checkpoints since the start, size and duration of the last one, and the
+        bytes received of a snapshot that is being installed."""
+        return {
+            "checkpoints": self._written,
+            "checkpoint_rows": self._written_rows,
+            "checkpoint_ms": round(1000 * self._written_seconds, 1),
+            "fetched_bytes": self.fetched_bytes,
+        }
+
+    def on_applied(self, entries: tuple[Entry, ...]) -> None:
+        """Count the size of applied entries, and start a checkpoint when it is due."""
+        self._last = (entries[-1].index, entries[-1].term)
+        if self._log_bytes_max == NEVER:
+            return
+        for entry in entries:
+            self._bytes += ENTRY_OVERHEAD_BYTES + sum(map(len, entry.commands))
+        if self._bytes > self._log_bytes_max:
+            self._begin_checkpoint()
+
+    def install_snapshot(self, source: SnapshotSource, endpoint: str) -> None:
+        """Install the snapshot of a peer, as soon as no checkpoint is being written."""
+        if self._busy is None:
+            self._run(self._install(source, endpoint))
+        else:
+            self._next_snapshot = (source, endpoint)
+
+    def free_disk_space(self) -> Deferred[None]:
+        """The disk is full: write a checkpoint and compact the log up to it. Fires when that has succeeded or failed.
+
+        A snapshot that is being installed is cancelled, since it would wait for the very save that waits for space. So
+        is the maintenance of the file, which needs space. One that waits for its turn begins after this.
+        """
+        waiting, self._next_snapshot = self._next_snapshot, None
+        must_cancel = self._installer.give_way(NEEDED)
+        if self._busy is not None and (self._is_maintaining or must_cancel):
+            self._busy.cancel()
+        if self._busy is None and self._last != (0, 0):
+            self._checkpoint_positions.clear()
+            self._checkpoint_positions.append(self._last)
+            self._begin_checkpoint()
+        idle = self._wait_until_idle()
+        if waiting is not None and not self._stopped:
+            self.install_snapshot(*waiting)
+        return idle
+
+    def cancel_snapshot(self) -> Deferred[None]:
+        """The voters change: cancel the installation of a snapshot, if there is one; fires when it has ended."""
+        self._next_snapshot = None
+        if self._installer.give_way(VOTERS_CHANGED) and self._busy is not None:
+            self._busy.cancel()
+        return self._wait_until_idle() if self._installer.is_installing else succeed(None)
+
+    async def write_up_to(self, index: int) -> None:
+        """Return when the data on disk contain this applied index; start a checkpoint if they do not yet.
+
+        Raises:
+            SaveRefused: the disk is full.
+            Overloaded: this replica is stopping.
+        """
+        begun = False
+        while not self._stopped:
+            stored, _ = await self._data_disk.run(self._data_store.position)
+            if stored >= index:
+                return
+            if self._busy is None:
+                if begun:
+                    raise SaveRefused("the checkpoint found no room")
+                begun = True
+                self._begin_checkpoint()
+            await self._wait_until_idle()
+        raise Overloaded("this replica stops", STOPPING_SECONDS)
+
+    def stop(self) -> Deferred[None]:
+        """Cancel the running operation; fires when it has ended."""
+        self._stopped = True
+        self._installer.stop()
+        done = self._wait_until_idle()
+        if self._busy is not None:
+            self._busy.cancel()
+        return done
+
+    # ── checkpoints ────────────────────────────────────────────────────────────────────────────────
+
+    def _begin_checkpoint(self) -> None:
+        if self._busy is not None or self._stopped:
+            return
+        self._kept_bytes += self._bytes
+        self._bytes = 0
+        self._run(self._write())
+
+    async def _write(self) -> None:
+        """Write a checkpoint and compact the log; if the disk is full, the next one contains the changes."""
+        begun = self._clock.seconds()
+        try:
+            index, term = await self._write_all()
+            changes = self._unwritten
+            self._disk_full_logged = False
+            self._unwritten = Changes([], ChangedRows())
+            self._written += 1
+            self._written_rows, self._written_seconds = len(changes.rows), self._clock.seconds() - begun
+            self._stats.checkpoints.observe(self._written_seconds)
+            self._stats.checkpoint_rows += self._written_rows
+            _log.debug(
+                "Checkpoint at {index}: {rows} rows",
+                event="checkpoint_written",
+                index=index,
+                rows=self._written_rows,
+                seconds=round(self._written_seconds, 3),
+                **self._log_fields,
+            )
+            await self._compact_log(index, term)
+            await self._maintain()
+        except SaveRefused:
+            if not self._disk_full_logged:  # logged once: it is tried again twice a second
+                _log.error(
+                    "The disk is full: the checkpoint at {index} waits for room",
+                    event="checkpoint_waits",
+                    index=self._last[0],
+                    **self._log_fields,
+                )
+            self._disk_full_logged = True
+            self._bytes += self._log_bytes_max // 2
+
+    async def _write_all(self) -> tuple[int, int]:
+        """Write a checkpoint; return its index and term."""
+        run, keys = self._data_disk.run, self._machine.unchanged_keys()
+        checkpoint = await run(partial(self._data_store.checkpoint, key_counts=count_keys(keys)))
+        try:
+            # The state may change meanwhile: what changes is written again, as it is after this.
+            unchanged = (Batch(*place, rows).parts() for place in checkpoint.replaced for rows in keys[place])
+            for batches in slices(chain.from_iterable(unchanged)):
+                await run(partial(checkpoint.write, batches, unchanged=True))
+                await self._next_turn()
+            changes = self._unwritten = merge(self._unwritten, self._machine.take_changes())
+            index, term = self._last
+            for shard, num in changes.dropped:
+                await run(partial(checkpoint.drop, shard, num))
+            for _ in changes.rows.sort_in_steps():
+                await self._next_turn()
+            for batches in slices(changes.rows.batches()):
+                await run(partial(checkpoint.write, batches))
+                await self._next_turn()
+            await self._replica.wait_for_members()
+        except BaseException:
+            self._abort(checkpoint)
+            raise
+        await run(partial(checkpoint.commit, index, term))
+        return index, term
+
+    async def _maintain(self) -> None:
+        """Let the store merge what it has written. If the disk is full, the next checkpoint tries again."""
+        run, key_counts = self._data_disk.run, count_keys(self._machine.unchanged_keys())
+        work = await run(partial(self._data_store.maintenance, key_counts))
+        if work is None:
+            return
+        self._is_maintaining = True
+        try:
+            while await run(work.step):
+                await self._next_turn()
+        except (SaveRefused, CancelledError):
+            self._abort(work)
+            if self._stopped:
+                raise
+        except BaseException:
+            self._abort(work)
+            raise
+        finally:
+            self._is_maintaining = False
+
+    async def _compact_log(self, index: int, term: int) -> None:
+        """Compact the log up to the previous checkpoint; up to this one if too much would be kept otherwise."""
+        if self._log_bytes_max == NEVER and not self._checkpoint_positions:
+            return  # the checkpoint was for a backup: the log is never compacted
+        self._checkpoint_positions.append((index, term))
+        if self._kept_bytes > LOG_KEPT_TIMES_MAX * self._log_bytes_max:
+            self._checkpoint_positions = deque([(index, term)])
+            await self._next_turn()  # with an inline disk, the core has not yet advanced to this index
+        elif len(self._checkpoint_positions) < 2:
+            return
+        self._kept_bytes = 0
+        old_index, old_term = self._checkpoint_positions.popleft()
+        self._compact(old_index)
+        await self._trim_log(old_index, old_term)
+
+    async def _trim_log(self, index: int, term: int) -> None:
+        while not await self._log_disk.run(partial(self._log_store.trim, index, term, TRIMMED_AT_ONCE)):
+            await self._next_turn()
+
+    async def _install(self, source: SnapshotSource, endpoint: str) -> None:
+        """Install a snapshot, and delete the entries that it replaces: an idle group writes no checkpoint."""
+        if (installed := await self._installer.install(source, endpoint)) is not None:
+            with suppress(SaveRefused):
+                await self._trim_log(*installed)
+
+    def _on_installed(self, index: int, term: int) -> None:
+        """A snapshot has replaced data and log."""
+        self._bytes = 0
+        self._unwritten = Changes([], ChangedRows())
+        self._checkpoint_positions = deque([(index, term)])
+        self._last = (index, term)
+
+    # ── one operation at a time ────────────────────────────────────────────────────────────────────
+
+    def _run(self, work: object) -> None:
+        assert self._busy is None
+        running: Deferred[None] = ensureDeferred(work)  # type: ignore[arg-type]
+        self._busy = running
+        running.addErrback(self._on_error)
+        running.addCallback(self._on_ended)
+
+    def _on_error(self, failure: Failure) -> None:
+        if not self._stopped:
+            self._failed(failure)
+
+    def _on_ended(self, _: None) -> None:
+        self._busy = None
+        if self._stopped:
+            return
+        if self._next_snapshot is not None:
+            (source, endpoint), self._next_snapshot = self._next_snapshot, None
+            self._run(self._install(source, endpoint))
+        elif self._log_bytes_max != NEVER and self._bytes > self._log_bytes_max:
+            self._begin_checkpoint()
+
+    def _wait_until_idle(self) -> Deferred[None]:
+        """Return a Deferred that fires when the running operation has ended."""
+        done: Deferred[None] = Deferred()
+        if self._busy is None:
+            done.callback(None)
+        else:
+            self._busy.addBoth(lambda _: done.callback(None))
+        return done
+
+    def _abort(self, transaction: ICheckpoint | IMaintenance) -> None:
+        """Roll back, after all writes that are already queued on this disk."""
+        aborted = self._data_disk.run(transaction.abort)
+        aborted.addErrback(
+            lambda failure: _log.failure("A transaction could not be rolled back", failure, event="rollback_failed")
+        )
+
+    def _next_turn(self) -> Deferred[None]:
+        return deferLater(self._clock, 0)
+
+
+def merge(older: Changes, newer: Changes) -> Changes:
+    """Combine two sets of changes: newer rows replace older ones, and a dropped shard removes its older rows."""
+    return Changes(older.dropped + newer.dropped, newer.rows.add_older(older.rows, set(newer.dropped)))
+
+
+def count_keys(tables: Mapping[tuple[int, int, str], Sized]) -> Mapping[tuple[int, int, str], int]:
+    """Return the number of rows of each table."""
+    return {place: len(rows) for place, rows in tables.items()}
+
+
+def slices(source: Iterable[Batch]) -> Iterator[list[Batch]]:
+    """Group batches into slices of about BATCH_ROWS rows or BATCH_BYTES."""
+    batches: list[Batch] = []
+    rows = size = 0
+    for batch in source:
+        batches.append(batch)
+        rows += len(batch.values)
+        size += batch.size
+        if rows >= BATCH_ROWS or size >= BATCH_BYTES:
+            yield batches
+            batches, rows, size = [], 0, 0
+    if batches:
+        yield batches

@@ -1,0 +1,116 @@
+"""Saves each ``Ready`` of a replica in its log, and notices a disk that hangs or is full."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Mapping
+from functools import partial
+from typing import Any, Final
+
+from twisted.internet.defer import Deferred
+from twisted.internet.interfaces import IDelayedCall, IReactorTime
+from twisted.logger import Logger
+from twisted.python.failure import Failure
+
+from twisted_kv.consensus.types import DiskFull, Ready, SaveResumed, SaveStalled
+from twisted_kv.constants import ELECTION_TICKS, TICK_SECONDS
+from twisted_kv.interfaces import IDisk, ILogStore, SaveRefused
+from twisted_kv.replica.stats import Stats
+
+_log: Final = Logger("twisted_kv.replica.log_writer.LogWriter")
+STALL_SECONDS = ELECTION_TICKS * TICK_SECONDS
+SAVE_RETRY_SECONDS = 0.5
+
+
+class LogWriter:
+    """Saves one ``Ready`` at a time.
+
+    Args:
+        free_disk_space: called before a save is repeated.
+        on_saved: called with each ``Ready`` that is on disk.
+        on_event: called with the event for the core when a problem begins or ends.
+        on_failed: called after any other error than a full disk.
+
+    Attributes:
+        problem: why the present save does not finish; None: the disk keeps up.
+    """
+
+    def __init__(
+        self,
+        store: ILogStore,
+        disk: IDisk,
+        clock: IReactorTime,
+        stats: Stats,
+        log_fields: Mapping[str, Any],
+        free_disk_space: Callable[[], Deferred[None]],
+        on_saved: Callable[[Ready], None],
+        on_event: Callable[[DiskFull | SaveStalled | SaveResumed], None],
+        on_failed: Callable[[Failure], None],
+    ) -> None:
+        self._store = store
+        self._disk = disk
+        self._clock = clock
+        self._stats = stats
+        self._log_fields = log_fields
+        self._free_disk_space = free_disk_space
+        self._on_saved = on_saved
+        self._on_event = on_event
+        self._on_failed = on_failed
+        self._begun_at: float | None = None
+        self._retry: IDelayedCall | None = None
+        self.problem: DiskFull | SaveStalled | None = None
+
+    def save(self, ready: Ready) -> None:
+        """Begin to save; repeat it as long as the disk is full."""
+        self._begun_at = self._clock.seconds()
+        self._attempt(ready)
+
+    def check(self) -> None:
+        """Report a save that takes too long. Called at each tick."""
+        seconds = 0.0 if self._begun_at is None else self._clock.seconds() - self._begun_at
+        if self.problem is None and seconds > STALL_SECONDS:
+            _log.error(
+                "A save has not finished for {seconds:.1f} s", event="save_stalled", **self._log_fields, seconds=seconds
+            )
+            self.problem = SaveStalled()
+            self._on_event(self.problem)
+
+    def abandon(self) -> None:
+        """Report nothing more about the present save."""
+        self._begun_at = None
+        if self._retry is not None and self._retry.active():
+            self._retry.cancel()
+
+    def _attempt(self, ready: Ready) -> None:
+        saving = self._disk.run(partial(self._store.save, ready))
+        saving.addCallbacks(self._on_done, self._on_refused, (ready,), errbackArgs=(ready,))
+        saving.addErrback(self._on_failed)
+
+    def _on_done(self, _: None, ready: Ready) -> None:
+        if self._begun_at is None:
+            return
+        self._stats.saves.observe(self._clock.seconds() - self._begun_at)
+        self._begun_at = None
+        if self.problem is not None:
+            self.problem = None
+            _log.info("Saves finish again", event="saves_resumed", **self._log_fields)
+            self._on_event(SaveResumed())
+        self._on_saved(ready)
+
+    def _on_refused(self, failure: Failure, ready: Ready) -> None:
+        """The disk is full and nothing was saved."""
+        failure.trap(SaveRefused)
+        if self._begun_at is None:
+            return
+        before, self.problem = self.problem, DiskFull()
+        if before is None:
+            _log.error(
+                "The disk is full: this replica neither leads nor votes until there is room",
+                event="disk_full",
+                **self._log_fields,
+            )
+            self._on_event(DiskFull())
+        self._free_disk_space().addCallback(self._retry_later, ready).addErrback(self._on_failed)
+
+    def _retry_later(self, _: None, ready: Ready) -> None:
+        if self._begun_at is not None:
+            self._retry = self._clock.callLater(SAVE_RETRY_SECONDS, self._attempt, ready)

@@ -1,0 +1,528 @@
+"""Drives the consensus core of one replica: saves, sends and applies each ``Ready``, then answers those who wait.
+
+The loop runs at most once per reactor turn, after all messages of that turn were stepped. So a turn costs one
+transaction, one append per peer and one answer per batch, however many commands arrived in it.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+from enum import Enum
+from typing import Any, Final
+
+from twisted.internet.defer import Deferred, succeed
+from twisted.internet.interfaces import IDelayedCall, IReactorTime
+from twisted.internet.task import deferLater
+from twisted.logger import Logger
+from twisted.python.failure import Failure
+
+from twisted_kv.consensus.types import (
+    NOBODY,
+    DiskFull,
+    Entry,
+    NotLeader,
+    Position,
+    Ready,
+    Restored,
+    Role,
+    SaveResumed,
+    SaveStalled,
+    SoftState,
+    Status,
+    TransferLeadership,
+)
+from twisted_kv.constants import APPLY_BYTES_MAX, HEARTBEAT_TICKS, TICK_SECONDS
+from twisted_kv.errors import StartRefused
+from twisted_kv.interfaces import IConsensus, IDisk, ILogStore, IStateMachine
+from twisted_kv.replica.log.log_writer import LogWriter
+from twisted_kv.replica.log.loop_interfaces import IMessenger, IReplicaListener
+from twisted_kv.replica.log.pending import PendingCommands, PendingReads
+from twisted_kv.replica.stats import Stats
+from twisted_kv.state_machine.commands import Done, SetMembers
+from twisted_kv.state_machine.members import Members
+
+_log: Final = Logger("twisted_kv.replica.ready_loop.Replica")
+TRANSFER_SECONDS_MAX = 2.0
+LAST_ENTRY_SECONDS = 0.4
+
+
+class Phase(Enum):
+    """What a replica does with its core."""
+
+    RUNNING = "running"
+    BETWEEN_EPOCHS = "the core has ended, because the voters were changed, and the next one does not run yet"
+    STOPPED = "stopped for good"
+
+
+class Replica:
+    """Runs one consensus core with its log, its state machine and its network.
+
+    Args:
+        applied: index of the last entry that ``machine`` contains.
+        listener: is notified.
+        counts: receives the statistics.
+        of: fields that name this member in log messages.
+
+    Attributes:
+        members: of its group; the listener keeps them up to date.
+    """
+
+    def __init__(
+        self,
+        core: IConsensus,
+        machine: IStateMachine,
+        log_store: ILogStore,
+        disk: IDisk,
+        messenger: IMessenger,
+        clock: IReactorTime,
+        applied: int,
+        listener: IReplicaListener,
+        counts: Stats | None = None,
+        of: Mapping[str, Any] | None = None,
+    ) -> None:
+        self.members = Members()
+        self._log_fields = dict(of or {})
+        self._stats = counts = counts or Stats()
+        self._core = core
+        self._machine = machine
+        self._messenger = messenger
+        self._clock = clock
+        self._listener = listener
+        self._commands = PendingCommands(counts)
+        self._reads = PendingReads()
+        self._standing = SoftState(Role.FOLLOWER, 0, NOBODY)
+        self._applied = applied
+        self._next_run: IDelayedCall | None = None
+        self._next_tick: IDelayedCall | None = None
+        self._phase = Phase.RUNNING
+        # The one that is being saved or applied, and who waits for the end of that.
+        self._ready: Ready | None = None
+        self._waiting_until_idle: list[Deferred[None]] = []
+        # In any phase, a snapshot can replace the state machine.
+        self._paused = False
+        self._writer: LogWriter = LogWriter(
+            log_store,
+            disk,
+            clock,
+            counts,
+            self._log_fields,
+            listener.free_disk_space,
+            self._on_saved,
+            self._on_disk_event,
+            self._fail,
+        )
+
+    # ── requests ───────────────────────────────────────────────────────────────────────────────────
+
+    @property
+    def identity(self) -> str:
+        """Identity of its group; tells it from another group with the same gid."""
+        return self.members.identity
+
+    @property
+    def standing(self) -> SoftState:
+        """Role, term and leader as the core last reported them."""
+        return self._standing
+
+    @property
+    def applied(self) -> int:
+        """Index of the last entry applied."""
+        return self._applied
+
+    @property
+    def level(self) -> int:
+        """Feature level of the group as of the last applied entry (state_machine/feature_level)."""
+        return int(self._machine.status()["level"])
+
+    @property
+    def is_leader(self) -> bool:
+        """Whether this replica is leader, as far as it knows, and its disk keeps up."""
+        return self._standing.role is Role.LEADER and not self._is_passive
+
+    @property
+    def has_epoch_ended(self) -> bool:
+        """Whether it waits for the core of the next epoch."""
+        return self._phase is Phase.BETWEEN_EPOCHS
+
+    @property
+    def is_stopped(self) -> bool:
+        """Whether it has stopped for good."""
+        return self._phase is Phase.STOPPED
+
+    @property
+    def _is_passive(self) -> bool:
+        return self._phase is not Phase.RUNNING or self._writer.problem is not None
+
+    @property
+    def _takes_ready(self) -> bool:
+        return self._phase is Phase.RUNNING and self._ready is None and not self._paused
+
+    @property
+    def disk_full(self) -> bool:
+        """Whether the replica is passive because its disk is full."""
+        return isinstance(self._writer.problem, DiskFull)
+
+    @property
+    def stalled(self) -> bool:
+        """Whether the replica is passive because a save hangs or the disk is full."""
+        return self._writer.problem is not None
+
+    @property
+    def is_replaced(self) -> bool:
+        """Whether the state machine is being replaced by a snapshot, so that its content belongs to no index."""
+        return self._paused
+
+    @property
+    def commands_waiting(self) -> int:
+        """Number of commands that are in the log and not answered."""
+        return len(self._commands)
+
+    @property
+    def reads_waiting(self) -> int:
+        """Number of reads that are not answered."""
+        return len(self._reads)
+
+    def status(self) -> Status:
+        """Return the status of the core."""
+        status: Status = self._core.status()
+        return status
+
+    def start(self) -> None:
+        """Start the clock of the core."""
+        self._tick()
+
+    def stop(self) -> None:
+        """Stop for good: fail all waiting calls and accept no new ones."""
+        self._phase = Phase.STOPPED
+        self._writer.abandon()
+        for call in (self._next_run, self._next_tick):
+            if call is not None and call.active():
+                call.cancel()
+        self._fail_waiting()
+
+    def _enter(self, phase: Phase) -> None:
+        if not self.is_stopped:
+            self._phase = phase
+
+    def _fail_waiting(self) -> None:
+        self._commands.abandon(NOBODY)
+        self._reads.fail_all()
+
+    def submit(self, command: bytes) -> Deferred[Any]:
+        """Append a command to the log.
+
+        Returns:
+            a Deferred with the machine's reply; fails with Overwritten or LeadershipLost (replica/log/pending).
+        Raises:
+            NotLeader: nothing was appended.
+            Overloaded: nothing was appended, because too many commands wait.
+        """
+        if self._is_passive:
+            raise NotLeader
+        self._commands.check_capacity(len(command))
+        ticket = self._core.propose(command)
+        self._stats.proposed += 1
+        self.wake()
+        return self._commands.add(ticket, len(command))
+
+    def read(self, query: Any) -> Deferred[Any]:
+        """Answer a query linearizably: with the state at some moment after this call.
+
+        Returns:
+            a Deferred with the machine's answer; fails with ReadAbandoned.
+        Raises:
+            NotLeader: another node has to be asked.
+        """
+        if self._is_passive:
+            raise NotLeader
+        token = self._reads.next_token()
+        self._core.read(token)
+        self.wake()
+        return self._reads.add(token, query)
+
+    def read_at(self, index: int, query: Any) -> Deferred[Any]:
+        """Answer a query with the state after entry ``index`` or a later one, also if this replica does not lead.
+
+        This is linearizable if the leader has confirmed the index since the query arrived.
+
+        Returns:
+            a Deferred as from ``read``.
+        Raises:
+            NotLeader: another node has to be asked.
+        """
+        if self._is_passive or self._paused:
+            raise NotLeader
+        if self._applied >= index:
+            self._stats.reads += 1
+            return succeed(self._machine.query(query))
+        token = self._reads.next_token()
+        done = self._reads.add(token, query)
+        self._reads.confirm(token, index)
+        return done
+
+    def query(self, query: Any) -> Any:
+        """Answer from the local state, which may be old: for frozen shards and for status."""
+        return self._machine.query(query)
+
+    def receive(self, body: bytes) -> None:
+        """Process messages of a peer.
+
+        Raises:
+            Malformed: they cannot be decoded; nothing was done.
+        """
+        if self.is_stopped or self.stalled:
+            return
+        for message in self._messenger.decode(body):
+            self.step(message)
+
+    def step(self, message: Any) -> None:
+        """Pass a message or a local event to the core."""
+        self._core.step(message)
+        self.wake()
+
+    def wake(self) -> None:
+        """Run the loop in the next reactor turn, once."""
+        if self._next_run is None and self._takes_ready:
+            self._next_run = self._clock.callLater(0, self._run_loop)
+
+    def transfer_leadership(self) -> Deferred[None]:
+        """Transfer the leadership to another replica; fires when that is done, or after TRANSFER_SECONDS_MAX."""
+        done: Deferred[None] = Deferred()
+        deadline = self._clock.seconds() + TRANSFER_SECONDS_MAX
+        if self.is_leader and any(peer.voter and peer.active for peer in self.status().peers):
+            self.step(TransferLeadership())
+
+        def look() -> None:
+            leading = self.is_leader and any(peer.voter and peer.active for peer in self.status().peers)
+            if leading and self._clock.seconds() < deadline:
+                self._clock.callLater(TICK_SECONDS, look)
+            else:
+                done.callback(None)
+
+        look()
+        return done
+
+    def wait_for_members(self) -> Deferred[None]:
+        """Fire when all applied changes of the members are on disk: a checkpoint does not contain them."""
+        return self._listener.wait_for_members()
+
+    def learn_members(self, endpoint: str) -> Deferred[bool]:
+        """Save the members that a peer knows, since its snapshot does not contain them; False if that is impossible."""
+        return self._listener.learn_members(endpoint)
+
+    def compact(self, index: int) -> None:
+        """Delete the entries up to this applied index from the memory of the core."""
+        self._core.compact(index)
+
+    def restored(self, index: int) -> Restored:
+        """Return what another core needs to continue with the entries up to this index."""
+        return self._core.restored(index)
+
+    async def end_epoch(self) -> None:
+        """Stop this core when no ``Ready`` is being processed; ``start_epoch`` continues with another one."""
+        # Not a pause: a snapshot may be complete meanwhile, and pauses the loop itself.
+        await self._wait_until_idle()
+        self._end_epoch()
+
+    async def leave_epoch(self) -> None:
+        """As ``end_epoch``, but the next one may be long in coming: report that there is no leader."""
+        await self.end_epoch()
+        self._on_soft_state(SoftState(Role.FOLLOWER, self._standing.term, NOBODY))
+
+    def start_epoch(self, core: IConsensus, messenger: IMessenger) -> None:
+        """Continue with another core."""
+        campaigns = self._standing.role is Role.LEADER
+        self._core, self._messenger = core, messenger
+        self._on_soft_state(SoftState(Role.FOLLOWER, self._standing.term, NOBODY))
+        self._enter(Phase.RUNNING)
+        if campaigns:
+            # The others have no leader either, and would wait for their timeouts.
+            core.campaign_soon()
+        self.wake()
+
+    # ── the loop ───────────────────────────────────────────────────────────────────────────────────
+
+    def pause(self) -> Deferred[None]:
+        """Pause the loop, because the state is being replaced; fires when no ``Ready`` is being processed."""
+        assert not self._paused
+        self._paused = True
+        return self._wait_until_idle()
+
+    def _wait_until_idle(self) -> Deferred[None]:
+        """Return a Deferred that fires when no ``Ready`` is being processed, and before the next one is."""
+        idle: Deferred[None] = Deferred()
+        if self._ready is not None:
+            self._waiting_until_idle.append(idle)
+        else:
+            idle.callback(None)
+        return idle
+
+    def resume(self, applied: int) -> None:
+        """Resume the loop; the state machine now contains all entries up to ``applied``."""
+        self._paused = False
+        self._applied = applied
+        self.wake()
+
+    def _run_loop(self) -> None:
+        enough = False
+        try:
+            while self._takes_ready and not enough:
+                ready = self._core.ready()
+                if ready is None:
+                    break
+                self._process(ready)
+                enough = _is_enough_for_a_turn(ready.committed)
+        except Exception:
+            self._fail(Failure())
+        finally:
+            self._next_run = None  # only now, so that nothing wakes the loop while it runs
+        if enough:
+            self.wake()
+
+    def _process(self, ready: Ready) -> None:
+        self._ready = ready
+        if ready.lost_index:
+            self._listener.on_directory_outdated(ready.lost_index)
+            return
+        if ready.standing is not None:
+            self._on_soft_state(ready.standing)
+        self._messenger.send(ready.early)
+        if ready.must_save:
+            self._writer.save(ready)
+        else:
+            self._on_saved(ready)
+
+    def _on_saved(self, ready: Ready) -> None:
+        """The ``Ready`` is on disk: do what depends on that, in this order."""
+        if self.is_stopped:
+            return
+        self._messenger.send(ready.messages)
+        if ready.committed:
+            self._apply(ready.committed)
+            if self.has_epoch_ended:
+                self._core.advance(ready)
+                self._ready = None
+                self._end_epoch()
+                return
+        for confirmed in ready.reads:
+            self._reads.confirm(confirmed.token, confirmed.index)
+        for query, done in self._reads.take_ready(self._applied):
+            if not done.called:  # the answer to another one may have cancelled it
+                self._stats.reads += 1
+                done.callback(self._machine.query(query))
+        self._core.advance(ready)
+        self._ready = None
+        if ready.fetch is not None:
+            self._listener.on_fetch_requested(ready.fetch)
+        self._report_idle()
+        self.wake()
+
+    def _report_idle(self) -> None:
+        waiting, self._waiting_until_idle = self._waiting_until_idle, []
+        for idle in waiting:
+            idle.callback(None)
+
+    def _apply(self, entries: tuple[Entry, ...]) -> None:
+        """Apply entries, then answer: after an exception none of them has been answered.
+
+        What follows the end of an epoch is not applied: it belongs to a log that nobody continues.
+        """
+        begun, counts = self._clock.seconds(), self._stats
+        settled = []
+        for entry in entries:
+            assert entry.index == self._applied + 1, "entries are applied without gaps"
+            replies = [self._machine.apply(entry.index, command) for command in entry.commands]
+            self._applied = entry.index
+            counts.applied += len(replies)
+            for place, reply in enumerate(replies):
+                if type(reply) is SetMembers:
+                    replies[place] = self._change_members(reply.members, entry)
+            settled.append((entry.index, entry.term, replies))
+            if self._phase is not Phase.RUNNING:
+                break
+        for index, term, replies in settled:
+            self._commands.settle(index, term, replies)
+        counts.applies.observe(self._clock.seconds() - begun)
+        self._listener.on_applied(entries[: len(settled)])
+
+    def _change_members(self, proposed: Members, entry: Entry) -> Done:
+        epoch = self.members.epoch
+        has_effect = self._listener.change_members(proposed, Position(entry.index, entry.term))
+        if has_effect and proposed.epoch > epoch:
+            self._enter(Phase.BETWEEN_EPOCHS)
+        return Done(has_effect)
+
+    async def tell_last_index(self, index: int) -> None:
+        """Let the others know that the last entry of this epoch is committed, as far as they answer soon.
+
+        Else they would have to ask later, and be missing in the next epoch meanwhile. A leader that has learned of the
+        end from them tells nothing. What it sends here is never saved.
+        """
+        deadline = self._clock.seconds() + LAST_ENTRY_SECONDS
+        has_all = False
+        while self._applied >= index and self._core.status().role is Role.LEADER and not self.is_stopped:
+            # Heartbeats contain the commit index, as far as the receiver has acknowledged the entries.
+            for _ in range(HEARTBEAT_TICKS):
+                self._core.tick()
+            ready = self._core.ready()
+            if ready is not None:
+                self._messenger.send(ready.early)
+                self._core.advance(ready)
+            if has_all or self._clock.seconds() >= deadline:
+                return
+            has_all = all(peer.matched >= index for peer in self._core.status().peers if peer.active)
+            if not has_all:
+                await deferLater(self._clock, LAST_ENTRY_SECONDS / 20)
+
+    def _end_epoch(self) -> None:
+        """Apply nothing more with this core."""
+        self._enter(Phase.BETWEEN_EPOCHS)
+        self._fail_waiting()
+        self._report_idle()
+
+    # ── role, clock and errors ─────────────────────────────────────────────────────────────────────
+
+    def _on_soft_state(self, standing: SoftState) -> None:
+        _log.info(
+            "Standing: {role} in term {term}, leader {leader}",
+            event="role_changed",
+            **self._log_fields,
+            role=standing.role.value,
+            term=standing.term,
+            leader=standing.leader,
+        )
+        counts, before = self._stats, self._standing
+        counts.elections += standing.role is Role.CANDIDATE is not before.role
+        counts.leader_changes += standing.leader not in (NOBODY, before.leader)
+        self._standing = standing
+        if standing.role is not Role.LEADER:
+            self._commands.abandon(standing.leader)
+            self._reads.abandon(standing.leader)
+        self._listener.on_soft_state(standing)
+
+    def _tick(self) -> None:
+        self._next_tick = self._clock.callLater(TICK_SECONDS, self._tick)
+        self._writer.check()
+        self._core.tick()
+        self._machine.free_memory()
+        self.wake()
+
+    def _on_disk_event(self, event: DiskFull | SaveStalled | SaveResumed) -> None:
+        """Neither lead nor vote until the save has finished."""
+        self._core.step(event)
+        if self.stalled:
+            self._fail_waiting()
+
+    def _fail(self, failure: Failure) -> None:
+        """Stop and answer nothing more: after a failed fsync, or any unexpected error, the state cannot be trusted."""
+        if self.is_stopped:
+            return
+        if not failure.check(StartRefused):  # its text alone says what to do
+            _log.failure("This replica stops", failure, event="replica_stopped", **self._log_fields)
+        self.stop()
+        self._listener.on_failed(failure)
+
+
+def _is_enough_for_a_turn(entries: tuple[Entry, ...]) -> bool:
+    """Whether these entries use up most of what may be applied in one reactor turn."""
+    return 2 * sum([len(command) for entry in entries for command in entry.commands]) >= APPLY_BYTES_MAX

@@ -1,0 +1,282 @@
+"""Replaces the state of a replica by the snapshot of a peer, whose log no longer has the entries that are missing here.
+
+First the data are replaced, then the log: after a crash in between the data are ahead of the log, which a start can
+mend.
+"""
+
+from __future__ import annotations
+
+from collections import deque
+from collections.abc import Callable, Mapping, Sequence
+from functools import partial
+from typing import Any, Final
+
+from twisted.internet.defer import CancelledError, Deferred, succeed
+from twisted.internet.interfaces import IReactorTime
+from twisted.internet.task import deferLater
+from twisted.logger import Logger
+
+from twisted_kv.codec import Malformed
+from twisted_kv.consensus.types import SnapshotFailed, SnapshotInstalled, SnapshotSource
+from twisted_kv.constants import STREAM_CHUNK_BYTES
+from twisted_kv.interfaces import (
+    ICheckpoint,
+    IDataStore,
+    IDisk,
+    ILogStore,
+    INetwork,
+    IStateMachine,
+    LostAnswer,
+    NotSent,
+    SaveRefused,
+)
+from twisted_kv.replica.log.ready_loop import Replica
+from twisted_kv.replica.log.snapshots import is_of_later_term
+from twisted_kv.replica.stats import Stats
+from twisted_kv.state_machine.rows import Batch
+from twisted_kv.state_machine.runs import decode_run
+from twisted_kv.transport.protocol import PEER_ROWS, ROWS_ANSWER, ROWS_REQUEST, RowsAnswer, RowsRequest
+
+_log: Final = Logger("twisted_kv.replica.snapshot_installation.SnapshotInstaller")
+ROWS_TIMEOUT_SECONDS = 5.0
+DISK_FULL_PAUSE_SECONDS = 2.0
+"""Pause before a snapshot that did not fit on the disk is requested again."""
+BATCHES_PER_TURN = 4
+"""Batches that are decoded, loaded or freed in one reactor turn; a chunk has about twelve."""
+NEEDED = "a save needs the room"
+VOTERS_CHANGED = "the voters of the group were changed meanwhile"
+MEMBERS_UNKNOWN = "the peer does not name the members of this epoch"
+
+
+class SnapshotUnusable(Exception):
+    """The snapshot of a peer is incomplete, or not newer than the own state."""
+
+
+class SnapshotInstaller:
+    """Installs one snapshot at a time, while no checkpoint is written.
+
+    Args:
+        installed: called with index and term when data, log and state machine are those of the snapshot.
+        abort: rolls back a transaction of the data file.
+        counts: receives the statistics.
+        of: fields that name this member in log messages.
+        identity: of the group; it goes with the request for a snapshot.
+
+    Attributes:
+        fetched_bytes: received of the snapshot that is being installed.
+    """
+
+    def __init__(
+        self,
+        gid: int,
+        replica: Replica,
+        machine: IStateMachine,
+        log_store: ILogStore,
+        data_store: IDataStore,
+        log_disk: IDisk,
+        data_disk: IDisk,
+        network: INetwork,
+        clock: IReactorTime,
+        installed: Callable[[int, int], None],
+        abort: Callable[[ICheckpoint], None],
+        counts: Stats,
+        of: Mapping[str, Any],
+        identity: str,
+    ) -> None:
+        self._gid = gid
+        self._replica = replica
+        self._machine = machine
+        self._log_store = log_store
+        self._data_store = data_store
+        self._log_disk = log_disk
+        self._data_disk = data_disk
+        self._network = network
+        self._clock = clock
+        self._installed = installed
+        self._abort = abort
+        self._stats = counts
+        self._log_fields = of
+        self._identity = identity
+        # A snapshot is being installed; its transaction is open; it must be cancelled.
+        self._installing = self._transaction_open = self._cancelled = False
+        self._reason = ""
+        self._stopped = False
+        self.fetched_bytes = 0
+
+    @property
+    def is_installing(self) -> bool:
+        """Whether a snapshot is being installed."""
+        return self._installing
+
+    def give_way(self, reason: str) -> bool:
+        """Give up the snapshot, for this reason. Return whether the caller must cancel ``install`` now."""
+        self._reason = reason
+        self._cancelled = self._installing
+        return self._installing and self._transaction_open
+
+    def stop(self) -> None:
+        """The replica stops: a cancelled installation ends without a report."""
+        self._stopped = True
+
+    async def install(self, source: SnapshotSource, endpoint: str) -> tuple[int, int] | None:
+        """Fetch and install the snapshot of a peer, and report the result to the core. Return its index and term."""
+        self._installing = True
+        try:
+            try:
+                return await self._fetch_and_replace(source, endpoint)
+            except SaveRefused as refused:
+                await self._wait_for_room(source, refused)
+        except (SnapshotUnusable, NotSent, LostAnswer, Malformed, CancelledError) as error:
+            if self._stopped:
+                raise
+            reason = self._reason if isinstance(error, CancelledError) else str(error)
+            self._stats.snapshots_failed += 1
+            _log.info(
+                "Rows of node {source} did not arrive: {error}",
+                event="snapshot_failed",
+                **self._log_fields,
+                source=source.peer,
+                error=reason,
+            )
+            self._replica.step(SnapshotFailed())
+        finally:
+            self._installing = self._transaction_open = self._cancelled = False
+            self.fetched_bytes = 0
+        return None
+
+    async def _wait_for_room(self, source: SnapshotSource, refused: SaveRefused) -> None:
+        """The disk is full: keep the old state and ask again later, unless the data are replaced already."""
+        index, _ = await self._data_disk.run(self._data_store.position)
+        if index > self._replica.applied:
+            raise refused  # memory and log are not replaced yet: a restart completes that, in the reserved space
+        _log.error(
+            "The disk is full: the rows of node {source} wait for room",
+            event="snapshot_waits",
+            source=source.peer,
+            **self._log_fields,
+        )
+        self._replica.resume(self._replica.applied)
+        await deferLater(self._clock, DISK_FULL_PAUSE_SECONDS)
+        self._replica.step(SnapshotFailed())
+
+    async def _fetch_and_replace(self, source: SnapshotSource, endpoint: str) -> tuple[int, int]:
+        run = self._data_disk.run
+        checkpoint = await run(partial(self._data_store.checkpoint, True))
+        received: deque[Batch] = deque()
+        held = False
+        self._transaction_open = True  # cancelled before, the transaction would stay open
+        try:
+            if self._cancelled:
+                raise SnapshotUnusable(self._reason)
+            answer = await self._receive(checkpoint, endpoint, received)
+            if not await self._replica.learn_members(endpoint):
+                raise SnapshotUnusable(MEMBERS_UNKNOWN)
+            idle = self._replica.pause()
+            held = True
+            await idle
+            if self._replica.has_epoch_ended:
+                raise SnapshotUnusable(VOTERS_CHANGED)
+            if answer.index <= self._replica.applied:
+                raise SnapshotUnusable(f"they stand at {answer.index}, and {self._replica.applied} is applied here")
+        except BaseException:
+            self._abort(checkpoint)
+            self._discard(received)
+            if held:
+                self._replica.resume(self._replica.applied)
+            raise
+        # Until the release no entry is applied: the two files and the memory change together. Nothing may cancel that.
+        self._transaction_open = False
+        await run(partial(checkpoint.commit, answer.index, answer.term))
+        await self._log_disk.run(partial(self._log_store.reset, answer.index, answer.term))
+        await self._replace(received)
+        self._installed(answer.index, answer.term)
+        self._stats.snapshots_installed += 1
+        _log.info(
+            "Rows of node {source} installed at {index}",
+            event="snapshot_installed",
+            source=source.peer,
+            index=answer.index,
+            **self._log_fields,
+        )
+        self._replica.resume(answer.index)
+        self._replica.step(SnapshotInstalled(answer.index, answer.term))
+        return answer.index, answer.term
+
+    async def _receive(self, checkpoint: ICheckpoint, endpoint: str, received: deque[Batch]) -> RowsAnswer:
+        """Receive the peer's snapshot; each chunk is decoded and written while the peer sends the next one."""
+        first_run = 0
+        first = None
+        request = self._request_rows(endpoint, 0, first_run)
+        written: Deferred[None] = succeed(None)
+        try:
+            while True:
+                body = await request
+                answer = ROWS_ANSWER.decode(body)
+                first = first or answer
+                self._check_term(answer)
+                if answer.snapshot == 0 or (answer.index, answer.term) != (first.index, first.term):
+                    raise SnapshotUnusable("the peer's snapshot has expired")
+                if not answer.last:
+                    first_run += len(answer.runs)
+                    request = self._request_rows(endpoint, answer.snapshot, first_run)
+                runs, batches = answer.runs, await self._decode(answer)
+                before, written = written, succeed(None)  # its error cannot be raised a second time
+                await before
+                if batches:
+                    written = self._data_disk.run(partial(checkpoint.append, runs))
+                    received += batches
+                self.fetched_bytes += len(body)
+                if answer.last:
+                    return answer
+        except CancelledError:
+            written.addErrback(lambda _: None)  # this write may be what was cancelled
+            raise
+        except Exception:
+            await written  # if a write failed too, report that
+            raise
+        except GeneratorExit:
+            # Python frees a simulated server that was killed. To cancel the request would resume this coroutine.
+            request = succeed(b"")
+            raise
+        finally:
+            request.addErrback(lambda _: None)
+            request.cancel()
+
+    async def _decode(self, answer: RowsAnswer) -> Sequence[Batch]:
+        batches: list[Batch] = []
+        for run in answer.runs:
+            if batches and len(batches) % BATCHES_PER_TURN == 0:
+                await deferLater(self._clock, 0)
+            batches.append(decode_run(run))
+        return batches
+
+    def _request_rows(self, endpoint: str, snapshot: int, first_run: int) -> Deferred[bytes]:
+        request = RowsRequest(self._gid, snapshot, None, STREAM_CHUNK_BYTES, self._identity, first_run)
+        return self._network.call(endpoint, PEER_ROWS, ROWS_REQUEST.encode(request), ROWS_TIMEOUT_SECONDS)
+
+    def _check_term(self, answer: RowsAnswer) -> None:
+        known = self._replica.standing.term
+        if is_of_later_term(known, answer.term, answer.sender_term):
+            raise SnapshotUnusable(
+                f"they are of term {max(answer.term, answer.sender_term)}, and {known} is known here"
+            )
+
+    async def _replace(self, received: deque[Batch]) -> None:
+        """Load the state machine with the received rows."""
+        self._machine.clear()
+        while received:
+            self._machine.load(_take_some(received))
+            await deferLater(self._clock, 0)
+        for _ in self._machine.finish_loading():
+            await deferLater(self._clock, 0)
+        self._machine.take_changes()
+
+    def _discard(self, received: deque[Batch]) -> None:
+        """Free unused rows, some per turn: to free a million at once would block the reactor."""
+        if received and not self._stopped:
+            _take_some(received)
+            self._clock.callLater(0, self._discard, received)
+
+
+def _take_some(batches: deque[Batch]) -> list[Batch]:
+    return [batches.popleft() for _ in range(min(BATCHES_PER_TURN, len(batches)))]

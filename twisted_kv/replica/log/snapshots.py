@@ -1,0 +1,221 @@
+"""Sends the newest checkpoint in chunks: to a peer that is too far behind for the log, or to a backup.
+
+A peer gets runs (state_machine/runs) as they are on disk, a backup single rows. A snapshot is
+a read-only transaction of SQLite. It is closed when nobody asks for more, or when the disk is full, since the
+write-ahead log cannot be truncated meanwhile. The next chunk is read while one is being sent.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Sequence
+from functools import partial
+from typing import Any, Final, NamedTuple, Protocol
+
+from twisted.internet.defer import Deferred, ensureDeferred, succeed
+from twisted.internet.interfaces import IDelayedCall, IReactorTime
+from twisted.logger import Logger
+
+from twisted_kv.codec import Malformed
+from twisted_kv.constants import STREAM_CHUNK_BYTES
+from twisted_kv.errors import Overloaded
+from twisted_kv.interfaces import IDisk, ISnapshot
+from twisted_kv.state_machine.rows import Row, RowKey
+from twisted_kv.state_machine.runs import Run
+from twisted_kv.transport.protocol import ROWS_ANSWER, ROWS_REQUEST, RowsAnswer, RowsRequest
+
+_log: Final = Logger("twisted_kv.replica.snapshots.Snapshots")
+SNAPSHOT_SECONDS_MAX = 120.0
+SNAPSHOTS_MAX = 4
+
+At = RowKey | int | None
+"""Where a chunk begins: after this row, None: with the first one; or with the run of this number."""
+Chunk = Sequence[Row] | Sequence[Run]
+
+
+class Page(NamedTuple):
+    """Rows or runs of a snapshot; none at its end. The other fields as in RowsAnswer."""
+
+    snapshot: int
+    position: tuple[int, int] = (0, 0)
+    sender_term: int = 0
+    chunk: tuple[Any, ...] = ()
+
+
+EXPIRED = Page(0)
+
+
+def is_of_later_term(known: int, rows_term: int, sender_term: int) -> bool:
+    """Return whether a snapshot is of a later term than ``known``, the replica's own, and must not be installed yet.
+
+    Entries that were committed in a later term may be missing in the log of the leader that the replica knows; after
+    the installation that leader would take the two logs for equal. In Raft, InstallSnapshot carries its sender's term
+    for this reason (Figure 13). Here the replica waits until it has learned of that term.
+    """
+    return max(rows_term, sender_term) > known
+
+
+class SnapshotSource(Protocol):
+    """What is needed of a data store."""
+
+    def snapshot(self) -> ISnapshot:
+        """Return a view of the last checkpoint."""
+
+
+class Snapshots:
+    """The open snapshots of one replica, and the handler of PEER_ROWS.
+
+    Args:
+        seconds_max: how long a snapshot stays open without a request.
+        identity: returns the identity of the group; only its members get rows.
+        term: returns the current term, which is sent along.
+    """
+
+    def __init__(
+        self,
+        gid: int,
+        data_store: SnapshotSource,
+        disk: IDisk,
+        clock: IReactorTime,
+        seconds_max: float = SNAPSHOT_SECONDS_MAX,
+        identity: Callable[[], str] = str,
+        term: Callable[[], int] = int,
+    ) -> None:
+        self._gid = gid
+        self._seconds_max = seconds_max
+        self._data_store = data_store
+        self._disk = disk
+        self._clock = clock
+        self._identity = identity
+        self._term = term
+        self._count = 0
+        # The most recently used ones are at the end: the first is closed when there are too many.
+        self._open: dict[int, _OpenSnapshot] = {}
+        self._stopped = False
+
+    def handle_rows(self, body: bytes) -> Deferred[bytes]:
+        """Handle PEER_ROWS: send one chunk. If the request names no snapshot, open one."""
+        try:
+            request = ROWS_REQUEST.decode(body)
+        except Malformed:
+            return succeed(_encode_runs(EXPIRED))
+        return ensureDeferred(self.page(request, request.first_run)).addCallback(_encode_runs)
+
+    async def open(self) -> Page:
+        """Open a snapshot and return its number, index and term, without rows."""
+        number = await self._begin()
+        snapshot = self._open[number].snapshot
+        return Page(number, (snapshot.index, snapshot.term))
+
+    def stop(self) -> None:
+        """Close all snapshots, also one that is being opened."""
+        self._stopped = True
+        self.close_all()
+
+    def close_all(self) -> None:
+        """Close all snapshots; who reads one has to begin again."""
+        for number in list(self._open):
+            self._close(number)
+
+    async def page(self, request: RowsRequest, at: At) -> Page:
+        """Return the next rows or runs; EXPIRED if the request is not valid or the snapshot is closed."""
+        if request.gid != self._gid or request.identity not in ("", self._identity()):
+            return EXPIRED
+        if not _is_valid(at):
+            return EXPIRED
+        number = request.snapshot or await self._begin()
+        opened = self._open.get(number)
+        if opened is None:
+            return EXPIRED
+        self._open[number] = self._open.pop(number)
+        opened.expiry.reset(self._seconds_max)
+        snapshot = opened.snapshot
+        size = min(request.bytes_max, STREAM_CHUNK_BYTES)
+        chunk: Any = await (opened.take(at, size) or self._read(opened, at, size))
+        if not chunk:
+            self._close(number)
+        elif number in self._open:
+            # Read the next chunk while this one is being sent.
+            following = at + len(chunk) if isinstance(at, int) else chunk[-1].key
+            opened.next_read = self._clock.callLater(0, self._read_ahead, opened, following, size)
+        return Page(number, (snapshot.index, snapshot.term), opened.sender_term, tuple(chunk))
+
+    def _read(self, opened: _OpenSnapshot, at: At, size: int) -> Deferred[Chunk]:
+        read: Callable[[Any, int], Chunk] = opened.snapshot.runs if isinstance(at, int) else opened.snapshot.rows
+        return self._disk.run(partial(read, at, size))
+
+    def _read_ahead(self, opened: _OpenSnapshot, at: At, size: int) -> None:
+        opened.next_chunk = (at, size, self._read(opened, at, size))
+
+    async def _begin(self) -> int:
+        while len(self._open) >= SNAPSHOTS_MAX:
+            self._close(next(iter(self._open)))
+        snapshot = await self._disk.run(self._data_store.snapshot)
+        if self._stopped:
+            snapshot.close()
+            raise Overloaded("this replica stops")
+        self._count += 1
+        number = self._count
+        expiry = self._clock.callLater(self._seconds_max, self._close, number)
+        self._open[number] = _OpenSnapshot(snapshot, expiry, self._term())
+        return number
+
+    def _close(self, number: int) -> None:
+        opened = self._open.pop(number, None)
+        if opened is not None:
+            opened.discard()
+            # After all reads that are already queued on this disk: on a closed snapshot they would fail as if damaged.
+            closed = self._disk.run(opened.snapshot.close)
+            closed.addErrback(
+                lambda failure: _log.failure("A snapshot could not be closed", failure, event="snapshot_close_failed")
+            )
+
+
+class _OpenSnapshot:
+    """An open snapshot with its next chunk, read in advance.
+
+    Attributes:
+        sender_term: term of this replica when it was opened.
+        next_read: the scheduled start of reading in advance.
+        next_chunk: where the chunk begins, its maximum size, and its content.
+    """
+
+    def __init__(self, snapshot: ISnapshot, expiry: IDelayedCall, sender_term: int) -> None:
+        self.snapshot = snapshot
+        self.expiry = expiry
+        self.sender_term = sender_term
+        self.next_read: IDelayedCall | None = None
+        self.next_chunk: tuple[At, int, Deferred[Chunk]] | None = None
+
+    def take(self, at: At, size: int) -> Deferred[Chunk] | None:
+        """Return the chunk that was read in advance if it is the requested one; else discard it and return None."""
+        ahead = self.next_chunk
+        if ahead is not None and ahead[:2] == (at, size):
+            self.next_chunk = None
+            return ahead[2]
+        self._discard_next()
+        return None
+
+    def discard(self) -> None:
+        """Cancel all timers and discard what was read in advance."""
+        if self.expiry.active():
+            self.expiry.cancel()
+        self._discard_next()
+
+    def _discard_next(self) -> None:
+        if self.next_read is not None and self.next_read.active():
+            self.next_read.cancel()
+        if self.next_chunk is not None:
+            _, _, chunk = self.next_chunk
+            chunk.addErrback(lambda _: None)  # the error comes again when the chunk is requested
+            self.next_chunk = None
+
+
+def _encode_runs(page: Page) -> bytes:
+    return ROWS_ANSWER.encode(RowsAnswer(page.snapshot, *page.position, not page.chunk, page.chunk, page.sender_term))
+
+
+def _is_valid(at: At) -> bool:
+    """Return False for a negative number of a run, and for integers that SQLite cannot store."""
+    if isinstance(at, int):
+        return at >= 0
+    return at is None or max(at.shard, at.num) < 1 << 63

@@ -1,0 +1,203 @@
+"""The one way into a group: a directory waits until a record of the members names it, and saves that.
+
+It asks the servers in its options. If all of them wait too, with the same list, the one with the lowest number founds
+the group: it writes the first record, which the others get with their next question. Otherwise the leader of the group
+adds the directory, in place of a lost one or on a command, and sends it the record (replica/membership/member_changes).
+
+The founder of a replica group first asks the controllers. If other servers have claimed its gid, the empty directories
+have probably taken the place of lost ones, and it founds nothing.
+"""
+
+from __future__ import annotations
+
+from contextlib import suppress
+from typing import Final
+
+from twisted.internet.defer import CancelledError, Deferred, ensureDeferred
+from twisted.internet.task import deferLater
+from twisted.logger import Logger
+
+from twisted_kv.consensus.types import NodeID, Restored
+from twisted_kv.errors import KVError, StartRefused
+from twisted_kv.replica.member_parts import MemberParts
+from twisted_kv.replica.membership.committed_report import READ_SECONDS, AskControllers
+from twisted_kv.replica.membership.greetings import Greetings
+from twisted_kv.replica.membership.member_record import MemberRecord
+from twisted_kv.state_machine.controller_commands import CONFIGURATION_QUERIES, ConfigurationAnswer, QueryConfiguration
+from twisted_kv.state_machine.members import PAIR, Members, Membership, formed_members
+from twisted_kv.transport.protocol import CTL_QUERY, Hello
+
+_log: Final = Logger("twisted_kv.replica.admission.Admission")
+ASK_SECONDS: Final = 0.1
+MEMBER_ASK_SECONDS: Final = 1.0
+"""A server that has a group without this directory is asked less often."""
+WAITING_SECONDS: Final = 3.0
+"""After so long the missing peers are logged, and again each time after ten times as long."""
+
+
+class Admission:
+    """The phase of a server whose directory has never been a member."""
+
+    def __init__(self, parts: MemberParts, record: MemberRecord, greetings: Greetings) -> None:
+        self._parts = parts
+        self._record = record
+        self._greetings = greetings
+        self._peers = {node: endpoint for node, endpoint in record.listed.items() if node != parts.node}
+        # A directory that has copied the data of a group can only join that one.
+        self._founds_with = tuple(sorted(record.listed)) if record.membership is None else ()
+        self._waiting: dict[NodeID, str] = {}
+        self._founder = ""
+        self._asked_since_founder: set[NodeID] = set()
+        self._problems: dict[NodeID, str] = {}
+        self._begun_at = parts.clock.seconds()
+        self._report_seconds = WAITING_SECONDS
+        self._asking: list[Deferred[None]] = []
+        self._found: Deferred[Membership] = Deferred()
+        self._has_ended = False
+        self._may_found = parts.ask_controllers is None
+
+    async def run(self, restored: Restored, applied: int) -> Restored:
+        """Return when this directory is a member, with what its core needs. The arguments are those for a core.
+
+        Raises:
+            StartRefused: it can never be one with its number.
+        """
+        parts = self._parts
+        if parts.joins:
+            _log.info(
+                "This server waits until it is added to its group with twisted-kv member add. If it has only lost its "
+                "disk, the leader adds it by itself, provided that the others are a majority",
+                event="joining",
+                **parts.log_fields,
+            )
+        for node, endpoint in self._peers.items():
+            self._asking.append(ensureDeferred(self._keep_asking(node, endpoint)))
+        if parts.ask_controllers is not None and self._founds_with[:1] == (parts.node,):
+            self._asking.append(ensureDeferred(self._wait_until_unclaimed(parts.ask_controllers)))
+        self._found_if_all_wait()
+        membership = await self._found
+        if restored.entries:
+            core = parts.make_core(-parts.node, frozenset(membership.members.incarnations), restored, applied)
+            restored = core.restored(max(applied, membership.start[0]))
+        await self._record.begin_epoch(membership, restored)
+        _log.info(
+            "The group has formed: node {node}, copy: {copy}",
+            event="group_formed",
+            **parts.log_fields,
+            copy=self._record.core_id < 0,
+        )
+        return restored
+
+    def answer(self, hello: Hello) -> Hello:
+        """Return the answer to a greeting."""
+        # A first record may be that of a founder which was started twice. A later one was committed by a majority.
+        if hello.membership is not None and hello.membership.members.num:
+            self._accept(hello.membership)
+        if self._has_ended:
+            return self._greetings.own()
+        if (hello.node,) == self._founds_with[:1] and hello.incarnation != self._founder:
+            self._founder = hello.incarnation
+            self._asked_since_founder.clear()
+        return self._greetings.own(founds_with=self._founds_with)
+
+    def stop(self) -> None:
+        """Stop asking."""
+        self._has_ended = True
+        for asking in self._asking:
+            asking.addErrback(lambda failure: failure.trap(CancelledError)).cancel()
+
+    async def _keep_asking(self, node: NodeID, endpoint: str) -> None:
+        await deferLater(self._parts.clock, 0)
+        while not self._has_ended:
+            self._asked_since_founder.add(node)
+            answer = await self._greetings.answer_of(endpoint)
+            # Otherwise this server has told another founder meanwhile that it waits, and may be a voter of that one.
+            # Equal founders before and after would not show that: the greeting of a lost one can arrive late.
+            if node in self._asked_since_founder:
+                self._on_answer(node, endpoint, answer)
+            if not self._has_ended:
+                has_group = isinstance(answer, Hello) and answer.membership is not None
+                await deferLater(self._parts.clock, MEMBER_ASK_SECONDS if has_group else ASK_SECONDS)
+
+    async def _wait_until_unclaimed(self, ask_controllers: AskControllers) -> None:
+        """Allow the founding unless the controllers say that the gid is claimed. A group can start before them."""
+        parts, is_claimed = self._parts, False
+        query = CONFIGURATION_QUERIES.encode(QueryConfiguration(-1, parts.gid))
+        while True:
+            was_claimed = is_claimed
+            with suppress(KVError):
+                answer = await ask_controllers(CTL_QUERY, query, READ_SECONDS)
+                is_claimed = isinstance(answer, ConfigurationAnswer) and answer.claimed_by != ""
+            if not is_claimed:
+                break
+            if not was_claimed:
+                _log.warn(
+                    "Group {gid} exists already, so this server does not found it again. It waits until the leader of "
+                    "that group adds it. If the group has lost its majority, put the directories back, or recover it",
+                    event="gid_claimed",
+                    **parts.log_fields,
+                )
+            await deferLater(parts.clock, MEMBER_ASK_SECONDS)
+        self._may_found = True
+        self._found_if_all_wait()
+
+    def _on_answer(self, node: NodeID, endpoint: str, answer: Hello | str) -> None:
+        self._waiting.pop(node, None)
+        self._problems.pop(node, None)
+        if isinstance(answer, str):
+            self._problems[node] = answer
+        elif answer.node != node:
+            self._problems[node] = f"{endpoint} is node {answer.node}"
+        elif answer.membership is not None:
+            self._problems[node] = self._describe_group(answer.membership)
+            self._accept(answer.membership)
+            self._check_number(answer.membership.members)
+        elif answer.founds_with and answer.founds_with == self._founds_with:
+            self._waiting[node] = answer.incarnation
+            self._found_if_all_wait()
+        else:
+            listed = ", ".join(map(str, answer.founds_with))
+            reason = "is not ready" if answer.phase != "waiting" else "starts, or has --join in place of --peer"
+            self._problems[node] = f"{endpoint} lists the nodes {listed}" if listed else f"{endpoint} {reason}"
+        self._report_problems()
+
+    def _describe_group(self, membership: Membership) -> str:
+        node = self._parts.node
+        lost = membership.members.find(node)
+        if lost is None:
+            return f"has a group without node {node}, which needs twisted-kv member add"
+        address = f" at {lost.endpoint}; at another address it needs twisted-kv member replace" if lost.endpoint else ""
+        return f"has a group with another directory of node {node}, whose leader has to find this one{address}"
+
+    def _check_number(self, members: Members) -> None:
+        node = self._parts.node
+        if members.num and node <= members.last_node and members.find(node) is None and not self._has_ended:
+            self._has_ended = True
+            advice = f"start this server with an empty directory, --join and --node {members.last_node + 1}"
+            self._found.errback(StartRefused(f"node {node} was removed from its group: {advice}"))
+
+    def _found_if_all_wait(self) -> None:
+        node = self._parts.node
+        if self._may_found and (node,) == self._founds_with[:1] and len(self._waiting) == len(self._peers):
+            identity = f"{self._parts.random.getrandbits(128):032x}"
+            # Without endpoints: each member has its own, which may be those of proxies.
+            voters = {**self._waiting, node: self._record.incarnation}
+            replicas = PAIR if len(voters) == PAIR and self._parts.kind == "group" else 0
+            self._accept(Membership(formed_members(voters, {}, identity, replicas)))
+
+    def _accept(self, membership: Membership) -> None:
+        is_same_group = self._record.members.identity in ("", membership.members.identity)
+        if not self._has_ended and is_same_group and self._record.is_in(membership.members):
+            self._has_ended = True
+            self._found.callback(membership)
+
+    def _report_problems(self) -> None:
+        lasted = self._parts.clock.seconds() - self._begun_at
+        if lasted >= self._report_seconds and self._problems and not self._has_ended:
+            self._report_seconds = 10 * lasted
+            _log.warn(
+                "The group has not formed: it waits for {peers}",
+                event="peers_missing",
+                **self._parts.log_fields,
+                peers="; ".join(f"node {node}: {why}" for node, why in sorted(self._problems.items())),
+            )

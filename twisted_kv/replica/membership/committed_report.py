@@ -1,0 +1,126 @@
+"""What the controllers know of the entries that a group has committed.
+
+The leader of a group reports its last committed entry (replica/tasks/reporter). A server reads the report when it
+starts, since its directory may have been set back to an older copy: without that entry it does not lead
+(consensus/types.Restored). While the controllers are away, it asks the leader of its group. If there is none, it waits.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from contextlib import suppress
+from typing import TYPE_CHECKING, Any, Final
+
+from twisted.internet.defer import Deferred
+from twisted.internet.task import deferLater
+from twisted.logger import Logger
+
+from twisted_kv.codec import Malformed
+from twisted_kv.consensus.types import Position, Restored
+from twisted_kv.constants import TICK_SECONDS
+from twisted_kv.errors import KVError, StartRefused
+from twisted_kv.interfaces import LostAnswer, NotSent
+from twisted_kv.state_machine.commands import Done
+from twisted_kv.state_machine.controller_commands import CONFIGURATION_QUERIES, ConfigurationAnswer, QueryConfiguration
+from twisted_kv.transport.protocol import ANSWERS, CTL_QUERY, INDEX_REQUESTS, PEER_INDEX, Hello, IndexRequest
+
+if TYPE_CHECKING:
+    from twisted_kv.replica.member_parts import MemberParts
+    from twisted_kv.replica.membership.greetings import Greetings
+    from twisted_kv.replica.membership.member_record import MemberRecord
+
+log: Final = Logger("twisted_kv.replica.committed_report")
+READ_SECONDS: Final = 2.0
+"""Long enough for an election of the controllers: all machines may have started at once."""
+
+AskControllers = Callable[[str, bytes, float], Deferred[Any]]
+"""(verb, body, timeout) → answer of the leading controller."""
+
+
+class ReportCheck:
+    """The phase of a member before it runs: it reads what its group has reported, and waits until somebody answers.
+
+    Args:
+        restored: the log of its directory.
+    """
+
+    def __init__(self, parts: MemberParts, record: MemberRecord, greetings: Greetings, restored: Restored) -> None:
+        self._parts = parts
+        self._record = record
+        self._greetings = greetings
+        self._restored = restored
+        self._attempts = 0
+        self._stopped = False
+
+    async def run(self) -> Position | None:
+        """Return the last entry that the group has reported; Position() if there is none, None after ``stop``.
+
+        Raises:
+            StartRefused: a copy of the directory of the only voter runs where clients look for it.
+        """
+        parts, restored = self._parts, self._restored
+        if parts.ask_controllers is None or not restored.hard_state.term:  # nothing can be missing in a new directory
+            return Position()
+        while (reported := await self._read(parts.ask_controllers)) is None and not self._stopped:
+            if not self._attempts:
+                log.warn(
+                    "This server waits for the controllers: its group has no leader, and its directory may be an "
+                    "older copy",
+                    event="controllers_missing",
+                    **parts.log_fields,
+                )
+            self._attempts += 1
+            await deferLater(parts.clock, TICK_SECONDS)
+        if reported is None or self._stopped:
+            return None
+        last = restored.entries[-1].index if restored.entries else restored.boundary.index
+        if last < reported.index:
+            log.warn(
+                "The log ends at entry {last}, but the group had committed entry {committed}: this server does not "
+                "lead until it has copied that",
+                event="entries_missing",
+                **parts.log_fields,
+                last=last,
+                committed=reported.index,
+            )
+        return reported
+
+    def answer(self, hello: Hello) -> Hello:
+        """Return the answer to a greeting."""
+        return self._greetings.own()
+
+    def status(self) -> dict[str, Any]:
+        """Return the fields of ``twisted-kv status``."""
+        return {"unchecked": True} if self._attempts else {}
+
+    def stop(self) -> None:
+        """Stop asking."""
+        self._stopped = True
+
+    async def _read(self, ask_controllers: AskControllers) -> Position | None:
+        parts, identity = self._parts, self._record.members.identity
+        query = QueryConfiguration(-1, parts.gid, cluster=self._record.cluster, identity=identity)
+        answer = None
+        with suppress(KVError):
+            answer = await ask_controllers(CTL_QUERY, CONFIGURATION_QUERIES.encode(query), READ_SECONDS)
+        if isinstance(answer, ConfigurationAnswer):
+            # No other member could tell the only voter where it has moved.
+            expected = answer.configuration.groups.get(parts.gid, ())
+            if len(self._record.members.voters) == 1 and (reason := await self._greetings.find_copy(expected)):
+                raise StartRefused(reason)
+            term, index = answer.committed
+            return Position(index, term) if answer.claimed_by in ("", identity) else Position()
+        for endpoint in sorted({*parts.peers.values(), *self._record.listed.values()}):
+            hello = await self._greetings.ask(endpoint) if await self._is_leader(endpoint) else None
+            if hello is not None and hello.reported is not None:
+                return Position(*hello.reported)
+        return None
+
+    async def _is_leader(self, endpoint: str) -> bool:
+        """Return whether a majority confirms that a server leads this group; any other may have been paused."""
+        body = INDEX_REQUESTS.encode(IndexRequest(self._parts.gid, self._record.members.identity))
+        try:
+            answer = await self._parts.network.call(endpoint, PEER_INDEX, body, READ_SECONDS)
+            return isinstance(ANSWERS.decode(answer), Done)
+        except (NotSent, LostAnswer, KVError, Malformed):
+            return False

@@ -1,0 +1,128 @@
+"""The one question that servers ask each other about their group: PEER_HELLO, which returns the record of the members.
+
+Only answers count, since they come from an address that the server has chosen. A request is a reason to ask.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Collection, Iterable
+from typing import Any, Final
+
+import msgspec
+from twisted.internet.defer import Deferred, FirstError, ensureDeferred, gatherResults
+from twisted.logger import Logger
+from twisted.python.failure import Failure
+
+from twisted_kv.codec import Malformed
+from twisted_kv.interfaces import LostAnswer, NotSent
+from twisted_kv.replica.member_parts import MemberParts
+from twisted_kv.replica.membership.member_record import MemberRecord
+from twisted_kv.state_machine.members import CONTROLLERS
+from twisted_kv.transport.protocol import HELLO, PEER_HELLO, Hello
+
+_log: Final = Logger("twisted_kv.replica.greetings.Greetings")
+CALL_SECONDS: Final = 1.0
+OTHER_VERSION: Final = "runs a version of twisted-kv that cannot be in a group with this one: upgrade it"
+COPIED: Final = (
+    "this member already runs at {}, with a copy of this directory. If it was moved there, delete this directory; to "
+    "move it here, stop that server, and copy its directory again"
+)
+
+
+def group_name(gid: int) -> str:
+    """Return the name of a group for messages.
+
+    >>> group_name(7), group_name(0)
+    ('group 7', 'the controllers')
+    """
+    return "the controllers" if gid == CONTROLLERS else f"group {gid}"
+
+
+class Greetings:
+    """Sends and reads the greetings of one server."""
+
+    def __init__(self, parts: MemberParts, record: MemberRecord) -> None:
+        self._parts = parts
+        self._record = record
+        self._started_at = parts.clock.seconds()
+        self._has_logged_other_group = False
+        self._other_versions: set[str] = set()
+
+    def own(self, **fields: Any) -> Hello:
+        """Return the greeting of this server, with these further fields."""
+        parts, record = self._parts, self._record
+        sender = (parts.kind, parts.gid, parts.node, record.incarnation, parts.consensus)
+        options = {"endpoint": record.listed.get(parts.node, ""), "is_spare": parts.is_spare}
+        return msgspec.structs.replace(Hello(*sender, record.phase, started_at=self._started_at), **options, **fields)
+
+    def read(self, body: bytes) -> Hello | None:
+        """Return the greeting in a request; None if it is not that of a server for this group."""
+        try:
+            hello = HELLO.decode(body)
+        except Malformed:
+            return None
+        if self._is_for_this_group(hello):
+            return hello
+        if not self._has_logged_other_group:  # only once: anybody can send such a greeting
+            self._has_logged_other_group = True
+            _log.error(
+                "Node {node} is of {kind} {gid} with {consensus}, not of this group; it is not listened to",
+                event="stranger_heard",
+                node=hello.node,
+                kind=hello.kind,
+                gid=hello.gid,
+                consensus=hello.consensus,
+            )
+        return None
+
+    async def answer_of(self, endpoint: str) -> Hello | str:
+        """Return the greeting of the server at an endpoint, or why there is none for this group."""
+        body = HELLO.encode(self.own(membership=self._record.membership))
+        try:
+            hello = HELLO.decode(await self._parts.network.call(endpoint, PEER_HELLO, body, CALL_SECONDS))
+        except (NotSent, LostAnswer) as error:
+            return str(error)
+        except Malformed:
+            problem = f"{endpoint} {OTHER_VERSION}"
+            if endpoint not in self._other_versions:
+                self._other_versions.add(endpoint)
+                _log.error("{error}", event="hello_unreadable", error=problem)
+            return problem
+        if self._is_for_this_group(hello):
+            return hello
+        core = (
+            f" with {hello.consensus}, not {self._parts.consensus}" if hello.consensus != self._parts.consensus else ""
+        )
+        return f"{endpoint} is node {hello.node} of {group_name(hello.gid)}{core}"
+
+    async def ask(self, endpoint: str) -> Hello | None:
+        """Return the greeting of the server at an endpoint; None if there is none for this group."""
+        answer = await self.answer_of(endpoint) if endpoint else None
+        return answer if isinstance(answer, Hello) else None
+
+    def ask_all(self, endpoints: Iterable[str]) -> Deferred[list[Hello | None]]:
+        """Ask several servers at the same time."""
+        asked = gatherResults([ensureDeferred(self.ask(endpoint)) for endpoint in endpoints], consumeErrors=True)
+        return asked.addErrback(_first_error)
+
+    async def find_copy(self, endpoints: Collection[str]) -> str | None:
+        """Return why this server must stop, if another one has its directory at an address where it is expected.
+
+        Args:
+            endpoints: those addresses. None is asked if the options of this server have one of them as its own.
+        """
+        own = self.own()
+        for endpoint in () if own.endpoint in endpoints else endpoints:
+            hello = await self.ask(endpoint)
+            if hello is not None and hello.incarnation == own.incarnation and hello.started_at != own.started_at:
+                return COPIED.format(endpoint)
+        return None
+
+    def _is_for_this_group(self, hello: Hello) -> bool:
+        parts = self._parts
+        return (hello.kind, hello.gid, hello.consensus) == (parts.kind, parts.gid, parts.consensus)
+
+
+def _first_error(failure: Failure) -> Failure:
+    assert isinstance(failure.value, FirstError)
+    return failure.value.subFailure

@@ -1,0 +1,223 @@
+"""The regular checks of a running member about the others.
+
+A member without a leader asks the others for their records: it may have been cut off while the voters changed, or
+removed. The leader asks the silent members, which so get its record. If a new directory answers at the address of one,
+the leader gives it that place as a learner, and the vote when it has caught up. The place of one that stays silent
+goes to a spare. Each step follows from the record, so a new leader continues.
+"""
+
+from __future__ import annotations
+
+from collections import Counter
+from collections.abc import Callable, Collection, Coroutine, Mapping
+from contextlib import suppress
+from typing import Any, Final
+
+from twisted.internet.defer import ensureDeferred, gatherResults
+from twisted.internet.interfaces import IDelayedCall
+from twisted.python.failure import Failure
+
+from twisted_kv.consensus.types import NOBODY, LearnerSeen, NodeID, NotLeader
+from twisted_kv.constants import TICK_SECONDS
+from twisted_kv.errors import KVError, Overloaded
+from twisted_kv.replica.member_parts import MemberParts
+from twisted_kv.replica.membership.addresses import Addresses
+from twisted_kv.replica.membership.committed_report import READ_SECONDS
+from twisted_kv.replica.membership.epochs import Epochs
+from twisted_kv.replica.membership.greetings import Greetings
+from twisted_kv.replica.membership.lost_servers import lost_endpoints
+from twisted_kv.replica.membership.member_progress import MemberProgress
+from twisted_kv.replica.membership.member_record import EXCLUDED, EXCLUDED_MESSAGE, MemberRecord
+from twisted_kv.state_machine.commands import GROUP_COMMANDS, SetMembers
+from twisted_kv.state_machine.controller_commands import CONFIGURATION_QUERIES, ConfigurationAnswer, QueryConfiguration
+from twisted_kv.state_machine.members import Members, Relation
+from twisted_kv.transport.protocol import CTL_QUERY, Hello
+
+CHECK_SECONDS: Final = 0.5
+LEADERLESS_SECONDS: Final = 1.5
+"""A member without a leader for so long asks the others."""
+LOST_SECONDS: Final = 10.0
+"""A recovered server greets the lost ones so often, in case they come back."""
+OTHER_GROUP: Final = (
+    "this directory belongs to another group of the same gid than its peers'. Keep it until you know which of them has "
+    "the data. If the peers were started with empty directories, stop them, and start this server again"
+)
+
+
+class MemberChanges:
+    """The part of one running member in changes of the members.
+
+    Args:
+        may_act: returns False while the group was recovered, and has not got the claim of its gid.
+        stop_server: stops this server for a reason, and marks its directory with facts.
+    """
+
+    def __init__(
+        self,
+        parts: MemberParts,
+        record: MemberRecord,
+        greetings: Greetings,
+        epochs: Epochs,
+        may_act: Callable[[], bool],
+        stop_server: Callable[[str, Mapping[str, str]], None],
+    ) -> None:
+        self._parts = parts
+        self._record = record
+        self._greetings = greetings
+        self._epochs = epochs
+        self._replica = epochs.replica
+        self._may_act = may_act
+        self._stop_server = stop_server
+        self._addresses = Addresses(parts, record, greetings.ask)
+        self._lost = lost_endpoints(parts, record)
+        self._tells_lost_at = 0.0
+        self._led_at = parts.clock.seconds()
+        self._silent_since: dict[NodeID, float] = {}
+        self._next: IDelayedCall | None = None
+        self._busy: set[object] = set()
+        self._stopped = False
+
+    def start(self) -> None:
+        """Check regularly, and ask at once whether the group was recovered: a lost majority may come back."""
+        self._next = self._parts.clock.callLater(CHECK_SECONDS, self._check)
+        self._run(self._ask_members)
+
+    def stop(self) -> None:
+        """Stop checking."""
+        self._stopped = True
+        if self._next is not None and self._next.active():
+            self._next.cancel()
+
+    def on_hello(self, hello: Hello) -> None:
+        """Another server has greeted this one, perhaps from a new address or with a later record."""
+        ensureDeferred(self._addresses.check(hello.node, hello.endpoint))
+        members = None if hello.membership is None else hello.membership.members
+        if members is not None and members.epoch > self._record.members.epoch:
+            # All members that this one knows may have been replaced.
+            self._run(self._ask_members, members.endpoints.get(hello.node, "") if self._record.is_in(members) else "")
+
+    def on_later_epoch(self) -> None:
+        """A message names a later epoch."""
+        self._run(self._ask_members)
+
+    async def ask(self, endpoint: str) -> Hello | None:
+        """Ask a member, and use its record if that is later. Return its answer."""
+        hello = await self._greetings.ask(endpoint)
+        if hello is not None and hello.membership is not None and not self._stopped:
+            relation = self._record.members.relation_of(hello.membership.members)
+            if relation is Relation.SAME:
+                self._epochs.learn(hello.membership)
+            elif relation is Relation.SUCCESSOR:
+                self._stop_server(EXCLUDED_MESSAGE, {EXCLUDED: hello.membership.members.identity})
+        return hello
+
+    def _check(self) -> None:
+        replica, now = self._replica, self._parts.clock.seconds()
+        self._next = self._parts.clock.callLater(CHECK_SECONDS, self._check)
+        self._run(self._addresses.check_listed)
+        if self._lost and now >= self._tells_lost_at and self._may_act():
+            self._tells_lost_at = now + LOST_SECONDS
+            self._greetings.ask_all(each for each in self._lost if each not in self._parts.peers.values())
+        if replica.is_leader:
+            self._lead()
+        elif replica.standing.leader != NOBODY:
+            self._silent_since.clear()
+        # A learner keeps its leader when that is silent, since it cannot elect another one.
+        if replica.standing.leader != NOBODY and replica.status().silent_ticks * TICK_SECONDS < LEADERLESS_SECONDS:
+            self._led_at = now
+        elif now - self._led_at >= LEADERLESS_SECONDS:
+            self._led_at = now
+            self._run(self._ask_members)
+
+    def _run(self, work: Callable[..., Coroutine[Any, Any, None]], *arguments: Any, key: object = None) -> None:
+        """Start some work, unless it is still running with this key."""
+        if (work, key) not in self._busy and not self._stopped:
+            self._busy.add((work, key))
+            ensureDeferred(work(*arguments)).addBoth(self._on_done, (work, key))
+
+    def _on_done(self, result: Failure | None, running: object) -> Failure | None:
+        self._busy.discard(running)
+        return result
+
+    async def _ask_members(self, further: str = "") -> None:
+        others = [endpoint for node, endpoint in self._parts.peers.items() if node != self._parts.node]
+        answers = await gatherResults([ensureDeferred(self.ask(each)) for each in dict.fromkeys([further, *others])])
+        members = self._record.members
+        voters = [hello.membership for hello in answers if hello is not None and hello.node in members.incarnations]
+        groups = [membership.members for membership in voters if membership is not None]
+        foreign = Counter(group.identity for group in groups if members.relation_of(group) is Relation.OTHER)
+        # A copy would miss the later reports to the controllers, and help a member that is behind to lead.
+        reason = await self._greetings.find_copy([members.endpoints.get(self._parts.node, "")])
+        if 2 * max(foreign.values(), default=0) > len(members.voters) and not await self._may_have_claim():
+            reason = OTHER_GROUP
+        if reason is not None and not self._stopped:
+            self._stop_server(reason, {})
+
+    async def _may_have_claim(self) -> bool:
+        """Return whether the controllers may count on the data of this group. Then it yields to no other one."""
+        parts, answer = self._parts, None
+        if parts.ask_controllers is None:
+            return False
+        query = CONFIGURATION_QUERIES.encode(QueryConfiguration(-1, parts.gid, cluster=self._record.cluster))
+        with suppress(KVError):
+            answer = await parts.ask_controllers(CTL_QUERY, query, READ_SECONDS)
+        if not isinstance(answer, ConfigurationAnswer):
+            return True
+        has_left = any(member.gid == parts.gid for member in answer.configuration.former)
+        return answer.claimed_by == self._record.members.identity if answer.claimed_by else has_left
+
+    def _lead(self) -> None:
+        members, progress = self._record.members, self._progress()
+        silent = [node for node in members.endpoints if node != self._parts.node and not progress.of(node).answers]
+        # A learner that greets counts as answering for a moment, also if it gets no entries.
+        still = {node: since for node, since in self._silent_since.items() if progress.of(node).behind is None}
+        self._silent_since = dict.fromkeys(silent, self._parts.clock.seconds()) | still
+        for node in silent:
+            self._run(self._ask_silent, node, key=node)
+        self._propose(self._next_change(members, silent))
+
+    async def _ask_silent(self, node: NodeID) -> None:
+        """Send entries to a learner that greets, and give the place of a member to a new directory at its address."""
+        members = self._record.members
+        hello = await self.ask(self._parts.peers.get(node, ""))
+        if hello is None or hello.node != node or self._record.members is not members or self._stopped:
+            return
+        if members.has_directory(node, hello.incarnation):
+            if node not in members.incarnations:
+                self._replica.step(LearnerSeen(-node))
+        elif hello.phase == "waiting":
+            following = members.with_new_directory(node, hello.incarnation)
+            self._propose(None if self._progress().refuse_removal(node, following) else following)
+
+    def _propose(self, following: Members | None) -> None:
+        if following is not None:
+            with suppress(NotLeader, Overloaded):
+                self._replica.submit(GROUP_COMMANDS.encode(SetMembers(following))).addErrback(lambda _: None)
+
+    def _next_change(self, members: Members, silent: Collection[NodeID]) -> Members | None:
+        """Return the members after the next change that needs no command; None if there is none."""
+        if (moved := members.moved_to(self._parts.peers)) is not members:
+            return moved
+        progress = self._progress()
+        for learner in members.learners:
+            if learner.returns and progress.is_near(learner.node):
+                following = members.with_voter(learner.node)
+                if progress.refuse_promotion(following) is None:
+                    return following
+        spare = next((each.node for each in members.spares if progress.is_near(each.node)), None)
+        if spare is None:
+            return None
+        for member in members.places:
+            if member.node in silent and self._is_overdue(member.node):
+                following = members.with_spare_for(member.node, spare)
+                if progress.refuse_removal(member.node, following) is None:
+                    return following
+        return members.with_missing_voter(spare)
+
+    def _is_overdue(self, node: NodeID) -> bool:
+        now = self._parts.clock.seconds()
+        return 0 <= self._parts.replace_seconds <= now - self._silent_since.get(node, now)
+
+    def _progress(self) -> MemberProgress:
+        record = self._record
+        return MemberProgress(self._parts.node, self._replica.status(), record.members, record.start.index)

@@ -1,0 +1,204 @@
+"""What a directory stores about its member: its number, its random id, and the one record of the members of its group.
+
+All of it is in the log file, as *facts* beside the entries.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Mapping
+from contextlib import suppress
+from functools import partial
+from typing import Final
+
+from twisted.internet.task import deferLater
+from twisted.logger import Logger
+
+from twisted_kv.consensus.types import NodeID, Position, Restored
+from twisted_kv.errors import StartRefused
+from twisted_kv.interfaces import SaveRefused
+from twisted_kv.replica.log.log_writer import SAVE_RETRY_SECONDS
+from twisted_kv.replica.member_parts import MemberParts
+from twisted_kv.state_machine.members import REMOVED_FACT, Members, Membership, read_membership
+from twisted_kv.transport.protocol import Phase
+
+_log: Final = Logger("twisted_kv.replica.member_record.MemberRecord")
+OUTDATED: Final = "outdated"
+"""Name of the fact that marks a directory as unusable; its value is the index up to which entries are missing."""
+EXCLUDED: Final = "excluded"
+"""Name of the fact that marks a directory of a group that was recovered without it; "": this was undone."""
+LEFT: Final = "left"
+"""Name of the fact with the last epoch that this directory has left, to end it alone (replica/membership/pair)."""
+CLUSTER: Final = "cluster"
+"""Name of the fact with the id of the cluster: a restarted server needs it before it applies its log."""
+EXCLUDED_MESSAGE: Final = (
+    "this group was recovered without this server (twisted-kv recover), so it cannot come back with this directory. To "
+    "add it again, start it with an empty directory, --join and a new --node. If this directory has later writes, keep "
+    "it for recover --again"
+)
+
+
+def outdated_message(index: str) -> str:
+    """Return the error message for a directory with the fact OUTDATED."""
+    return (
+        f"this directory is an older copy: it lacks entries up to {index} that this member had acknowledged. Move it "
+        "away and start with an empty one; the member then comes back as a copy of the others"
+    )
+
+
+class MemberRecord:
+    """The record of one directory. A new directory is bound to its member first.
+
+    Attributes:
+        incarnation: random id of the directory.
+        listed: node → endpoint, by the options of this server.
+        membership: the record; None if the directory has none yet.
+        members: of the record, with the listed endpoints where it has none.
+
+    Raises:
+        StartRefused: the directory cannot be used with these options, or the disk is full.
+    """
+
+    def __init__(self, parts: MemberParts) -> None:
+        self._parts = parts
+        facts = _bind(parts)
+        self.incarnation = facts["incarnation"]
+        self.listed = dict(parts.peers)
+        self.membership: Membership | None = None
+        self.members = Members()
+        self._was_member = REMOVED_FACT in facts
+        self._left = facts.get(LEFT)
+        self._saved_cluster = facts.get(CLUSTER, "")
+        if (stored := read_membership(facts)) is not None:
+            voters = stored.members.incarnations
+            # The record of a group that has never changed contains no endpoints.
+            if self.listed and not stored.members.num and self.listed.keys() != voters.keys():
+                nodes = ", ".join(map(str, voters))
+                raise StartRefused(f"this directory belongs to a group of nodes {nodes}; the peers listed are others")
+            self.use(stored)
+
+    @property
+    def phase(self) -> Phase:
+        """Whether this directory is a member."""
+        return "member" if self.is_in(self.members) else "removed" if self._was_member else "waiting"
+
+    @property
+    def cluster(self) -> str:
+        """The id of the cluster; "" until this directory has been told."""
+        return self._saved_cluster or str(self._parts.machine.status().get("cluster", ""))
+
+    @property
+    def has_left(self) -> bool:
+        """Whether this directory takes no more part in the present epoch."""
+        return self._left == str(self.members.epoch)
+
+    @property
+    def core_id(self) -> NodeID:
+        """The id of this member for its core: negative for a learner."""
+        node = self._parts.node
+        return node if self.members.incarnations.get(node) == self.incarnation else -node
+
+    @property
+    def start(self) -> Position:
+        """The entry that began the present epoch."""
+        return Position() if self.membership is None else Position(*self.membership.start)
+
+    def is_in(self, members: Members) -> bool:
+        """Return whether this directory is one of these members."""
+        return members.has_directory(self._parts.node, self.incarnation)
+
+    def use(self, membership: Membership) -> None:
+        """Replace the record in memory. The endpoints are updated in place: all who send have the same mapping."""
+        self.membership, self.members = membership, membership.members.with_endpoints(self.listed)
+        self._was_member |= self.is_in(self.members)
+        self._parts.peers.clear()
+        self._parts.peers.update({node: endpoint for node, endpoint in self.members.endpoints.items() if endpoint})
+
+    async def save(self) -> None:
+        """Save the record that is in memory."""
+        assert self.membership is not None
+        await self._save_when_there_is_room(partial(self._parts.directory.log.bind, self._facts(self.membership)))
+
+    async def save_cluster(self, cluster: str) -> None:
+        """Save the id of the cluster, unless the directory has it."""
+        if not self._saved_cluster:
+            self._saved_cluster = cluster
+            await self._save_when_there_is_room(partial(self._parts.directory.log.bind, {CLUSTER: cluster}))
+
+    async def begin_epoch(self, membership: Membership, restored: Restored) -> None:
+        """Save the record of a later epoch, then use it: others rely on what a server says about its epoch.
+
+        Args:
+            restored: what the log is to contain. Later entries belong to the epoch before, where they were never
+                committed. The file may also lack what the last messages of that epoch have changed.
+        """
+        membership = membership.entered_from(self.membership if self.phase == "member" else None)
+        await self._save_with_log(self._facts(membership), restored)
+        self.use(membership)
+
+    async def leave_epoch(self, restored: Restored) -> None:
+        """Save that this directory has left the present epoch, with a log that does not change until the next one."""
+        epoch = str(self.members.epoch)
+        await self._save_with_log({LEFT: epoch}, restored)
+        self._left = epoch
+
+    async def _save_with_log(self, facts: Mapping[str, str], restored: Restored) -> None:
+        last = restored.entries[-1].index if restored.entries else restored.boundary.index
+        first = restored.unsaved_from or last + 1
+        unsaved = [entry for entry in restored.entries if entry.index >= first]
+        save = self._parts.directory.log.begin_epoch
+        await self._save_when_there_is_room(partial(save, facts, restored.hard_state, first, unsaved))
+
+    async def mark(self, facts: Mapping[str, str]) -> None:
+        """Try to save why this server stops. If the disk is full or broken, it finds that out again at its start."""
+        with suppress(Exception):
+            await self._parts.log_disk.run(partial(self._parts.directory.log.bind, facts))
+
+    def _facts(self, membership: Membership) -> Mapping[str, str]:
+        return membership.facts | ({} if self.is_in(membership.members) else {REMOVED_FACT: "yes"})
+
+    async def _save_when_there_is_room(self, save: Callable[[], None]) -> None:
+        """Save to the log. On a full disk, use the reserved space, or wait for more."""
+        directory, run = self._parts.directory, self._parts.log_disk.run
+        refused = 0
+        while True:
+            try:
+                await run(save)
+                break
+            except SaveRefused:
+                refused += 1
+            if refused == 1:
+                await run(directory.release_ballast)
+                continue
+            if refused == 2:
+                _log.error(
+                    "The disk is full: this replica saves its members when there is room",
+                    event="disk_full",
+                    **self._parts.log_fields,
+                )
+            await deferLater(self._parts.clock, SAVE_RETRY_SECONDS)
+        if refused:
+            await run(directory.reserve_ballast)
+        if refused > 1:
+            _log.info("Saves finish again", event="saves_resumed", **self._parts.log_fields)
+
+
+def _bind(parts: MemberParts) -> Mapping[str, str]:
+    """Return the facts of a directory, if it belongs to this member or to none yet."""
+    log = parts.directory.log
+    facts = dict(log.identity())
+    if OUTDATED in facts:
+        raise StartRefused(outdated_message(facts[OUTDATED]))
+    if facts.get(EXCLUDED):
+        raise StartRefused(EXCLUDED_MESSAGE)
+    wanted = {"kind": parts.kind, "gid": str(parts.gid), "node": str(parts.node), "consensus": parts.consensus}
+    if "incarnation" not in facts:
+        wanted["incarnation"] = f"{parts.random.getrandbits(128):032x}"
+        try:
+            log.bind(wanted)
+        except SaveRefused as error:
+            raise StartRefused(f"{error}: make room on the disk, then start again") from error
+        facts |= wanted
+    for name, value in wanted.items():
+        if facts[name] != value:
+            raise StartRefused(f"the directory belongs to {name} {facts[name]}, not {value}")
+    return facts

@@ -1,0 +1,240 @@
+"""Executes the requests of administrators to change the members of a group; only the leader does.
+
+A change that would leave the group without a reachable majority is refused, with the reason.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Mapping
+from typing import Any, Final
+
+import msgspec
+from twisted.internet.defer import Deferred, ensureDeferred, gatherResults
+from twisted.internet.task import deferLater
+
+from twisted_kv.codec import Malformed
+from twisted_kv.consensus.types import NOBODY, NodeID, TransferLeadership
+from twisted_kv.constants import ELECTION_TICKS, TICK_SECONDS
+from twisted_kv.interfaces import CallNotAuthorized, Handler, LostAnswer, NotSent
+from twisted_kv.replica.handlers.base import Handlers, unchanged
+from twisted_kv.replica.log.ready_loop import Replica
+from twisted_kv.replica.member_parts import MemberParts
+from twisted_kv.replica.membership.greetings import CALL_SECONDS, Greetings, group_name
+from twisted_kv.replica.membership.member_progress import MemberProgress
+from twisted_kv.replica.membership.member_record import MemberRecord
+from twisted_kv.state_machine.commands import GROUP_COMMANDS, Done, Refused, SetMembers
+from twisted_kv.state_machine.member_report import ServerProgress, encode_report, report_of
+from twisted_kv.state_machine.members import GroupMember, Members
+from twisted_kv.transport.protocol import (
+    ADM_MEMBERS,
+    CHANGE_MEMBERS,
+    IAM,
+    WHO,
+    WHO_REQUEST,
+    ChangeMember,
+    NotLeading,
+    Who,
+)
+
+ANSWERS_SECONDS_MAX: Final = 2 * ELECTION_TICKS * TICK_SECONDS
+"""A voter that has not answered a new leader for so long is inactive, or copies the data."""
+OUTDATED_ADDRESS: Final = (
+    "node {0} does not know its present address, so a new server could not answer it: start it with --peer "
+    "{0}=ADDRESS in place of --join, then give this command again"
+)
+
+
+class MemberRequests(Handlers):
+    """The handler of ADM_MEMBERS.
+
+    Args:
+        replica: returns the running replica; None until this directory is a member.
+    """
+
+    def __init__(
+        self,
+        parts: MemberParts,
+        record: MemberRecord,
+        greetings: Greetings,
+        replica: Callable[[], Replica | None],
+    ) -> None:
+        super().__init__(parts.node, replica, parts.stats, lambda: record.cluster)
+        self._parts = parts
+        self._record = record
+        self._greetings = greetings
+        self._running = replica
+
+    @property
+    def handlers(self) -> Mapping[str, Handler]:
+        """Verb → request handler."""
+        return {ADM_MEMBERS: self._handler(ADM_MEMBERS, self.change)}
+
+    def learners(self) -> list[dict[str, Any]]:
+        """Return the servers that are being added, and the spares, as plain values; [] if not leading."""
+        replica = self._running()
+        if replica is None or not replica.is_leader:
+            return []
+        found = [(learner, self._seen(replica).of(learner.node)) for learner in replica.members.learners]
+        return [
+            {"node": node.node, "endpoint": node.endpoint, "answers": seen.answers, "behind": seen.behind}
+            | ({"spare": True} if node.is_spare else {"returns": True} if node.returns else {})
+            for node, seen in found
+        ]
+
+    def change(self, body: bytes) -> Deferred[Any]:
+        """Handle ADM_MEMBERS. A repeated request has no further effect."""
+        request = CHANGE_MEMBERS.decode(body)
+        wrong = self._wrong_server(self._parts.gid, request.gid) or self._wrong_cluster(request.cluster)
+        return wrong or ensureDeferred(self._change(request))
+
+    async def _change(self, request: ChangeMember) -> Any:
+        replica = self._running()
+        if replica is None or not replica.is_leader:
+            return NotLeading(self._node, NOBODY if replica is None else replica.standing.leader)
+        members = replica.members
+        if request.identity not in ("", members.identity, *members.former_identities):
+            return NotLeading(self._node, NOBODY)
+        try:
+            if request.action == "lead":
+                self._transfer(replica, members, request.node)
+            if request.action in ("show", "lead", "lost"):
+                return await self._report(replica, members)
+            if request.action in ("add", "replace"):
+                following = await self._with_learner(members, request)
+            elif request.action == "set":
+                following = self._with_replicas(members, request.replicas)
+            elif request.action in ("check", "promote"):
+                following = await self._with_voter(replica, members, request.node)
+                if request.action == "check" and not isinstance(following, Refused):
+                    following = members
+            else:
+                was_removed = members.find(request.node) is None and request.node <= members.last_node
+                following = members if was_removed else members.without(request.node)
+        except ValueError as error:
+            return Refused("BadRequest", str(error))
+        if isinstance(following, Refused):
+            return following
+        if len(following.voters) < len(members.voters) and (
+            turned := await self._check_removal(replica, request.node, following)
+        ):
+            return turned
+        if following is not members:
+            answer = await self._submit(GROUP_COMMANDS.encode(SetMembers(following)), unchanged)
+            if answer == Done(False):
+                return Refused("Unavailable", "the members were changed by somebody else meanwhile: try again")
+            if not isinstance(answer, Done):
+                return answer
+        return Done(encode_report(report_of(following)))
+
+    def _transfer(self, replica: Replica, members: Members, node: NodeID) -> None:
+        if node not in members.incarnations:
+            raise ValueError(f"node {node} is no voter")
+        if node != self._node:
+            replica.step(TransferLeadership(node))
+
+    # ── progress ───────────────────────────────────────────────────────────────────────────────────
+
+    def _seen(self, replica: Replica) -> MemberProgress:
+        return MemberProgress(self._node, replica.status(), replica.members, self._record.start.index)
+
+    async def _report(self, replica: Replica, members: Members) -> Done:
+        others = [node for node in members.endpoints if node != self._node]
+        found = [ensureDeferred(self._progress(replica, members, node)) for node in others]
+        return Done(encode_report(report_of(members, self._node, tuple(await gatherResults(found)))))
+
+    async def _progress(self, replica: Replica, members: Members, node: NodeID) -> ServerProgress:
+        """Return how far another member is. A learner that lacks many entries says how much it has copied."""
+        seen = self._seen(replica)
+        progress = seen.of(node)
+        if not progress.answers or seen.is_near(node) or node in members.incarnations:
+            return progress
+        hello = await self._greetings.ask(members.endpoints[node])
+        if hello is None:
+            return msgspec.structs.replace(progress, answers=False)
+        total = int(self._parts.machine.status().get("bytes", 0)) if hello.fetched_bytes else 0
+        return msgspec.structs.replace(progress, fetched_bytes=hello.fetched_bytes, total_bytes=total)
+
+    # ── changes ────────────────────────────────────────────────────────────────────────────────────
+
+    async def _with_learner(self, members: Members, request: ChangeMember) -> Members | Refused:
+        present = members.find(request.node)
+        if present is None:
+            members.check_number(request.node)
+        elif present.endpoint == request.endpoint:
+            return members
+        hello = await self._greetings.answer_of(request.endpoint)
+        if isinstance(hello, str):
+            return await self._refuse_silent(request.endpoint)
+        if hello.node != request.node:
+            return Refused("BadRequest", f"{request.endpoint} is node {hello.node}, not {request.node}")
+        if hello.phase != "waiting":
+            return Refused("BadRequest", f"{request.endpoint} belongs to a group already: it needs an empty directory")
+        if await self._has_outdated_address(members):
+            return Refused("BadRequest", OUTDATED_ADDRESS.format(self._node))
+        is_spare = hello.is_spare or request.is_spare
+        learner = GroupMember(request.node, hello.incarnation, request.endpoint, is_spare=is_spare)
+        return (
+            members.with_successor(learner)
+            if request.action == "replace" and present
+            else members.with_learner(learner)
+        )
+
+    async def _has_outdated_address(self, members: Members) -> bool:
+        """Return whether this server is not at its recorded address, and nothing else shows that it can be reached."""
+        if len(members.voters) > 1 or self._node in self._record.listed:
+            return False
+        hello = await self._greetings.ask(members.endpoints[self._node])
+        return hello is None or hello.incarnation != self._record.incarnation
+
+    def _with_replicas(self, members: Members, replicas: int) -> Members:
+        if self._parts.kind == "controller":
+            raise ValueError("the controllers always need a majority: nobody could decide which of two goes on")
+        if replicas < 1:
+            raise ValueError("a group has at least one replica")
+        return members.with_replicas(replicas)
+
+    async def _refuse_silent(self, endpoint: str) -> Refused:
+        """Return why a server does not greet. With certificates, only servers of the same group may ask for that."""
+        try:
+            answer = await self._parts.network.call(endpoint, WHO, WHO_REQUEST.encode(Who()), CALL_SECONDS)
+            server = IAM.decode(answer)
+        except CallNotAuthorized as error:
+            return Refused("BadRequest", f"{endpoint} refuses this server: {error}")
+        except (NotSent, LostAnswer, Malformed) as error:
+            return Refused(
+                "Unavailable", f"{endpoint} does not answer: {error}. The new server must run there, with --join"
+            )
+        problem = await self._greetings.answer_of(endpoint)
+        if not isinstance(problem, str):
+            return Refused("Unavailable", f"{endpoint} has only just begun to listen")
+        if (server.gid, server.node) == (self._parts.gid, self._node):
+            return Refused("BadRequest", f"{endpoint} is the server that leads this group")
+        if server.gid != self._parts.gid:
+            problem = f"{endpoint} is node {server.node} of {group_name(server.gid)}"
+        return Refused("BadRequest", f"{problem}: it cannot join {group_name(self._parts.gid)}")
+
+    async def _with_voter(self, replica: Replica, members: Members, node: NodeID) -> Members | Refused:
+        if node in members.incarnations:
+            return members
+        following = members.with_voter(node)
+        if not self._seen(replica).is_near(node):
+            progress = await self._progress(replica, members, node)
+            if progress.answers and (progress.behind is not None or progress.fetched_bytes):
+                return Refused("Unavailable", f"node {node}: {progress.text}")
+            leader = members.endpoints[self._node]
+            return Refused("Unavailable", f"node {node} does not answer: it must run, and reach the leader at {leader}")
+        return self._seen(replica).refuse_promotion(following) or following
+
+    async def _check_removal(self, replica: Replica, node: NodeID, following: Members) -> Refused | NotLeading | None:
+        """Return why this leader does not take the vote of a server, once it is known which voters answer."""
+        clock = self._parts.clock
+        deadline = clock.seconds() + ANSWERS_SECONDS_MAX
+        while clock.seconds() < deadline and not self._seen(replica).are_voters_known:
+            await deferLater(clock, TICK_SECONDS)
+        if replica.is_leader:
+            refused = self._seen(replica).refuse_removal(node, following)
+            if refused or node != self._node:
+                return refused
+            # Who leads the next epoch must have the entry that begins it.
+            await replica.transfer_leadership()
+        return NotLeading(self._node, replica.standing.leader)

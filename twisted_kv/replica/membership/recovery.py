@@ -1,0 +1,287 @@
+"""Computes how a group of one voter continues the log of a group that has lost its majority.
+
+With Raft, the log with the highest last term, then index, contains each entry that any of the directories knows to be
+committed (Raft §5.4.1). With Paxos, each slot may have been decided by a server that is left and others that are lost.
+So the directories are combined like the promises of phase 1: the accepted value with the highest ballot is the only one
+that can have been decided (Lamport, Paxos Made Simple §2.2).
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterator, Mapping, Sequence
+from contextlib import suppress
+from typing import NamedTuple
+
+import msgspec
+
+from twisted_kv.codec import Codec, Malformed
+from twisted_kv.consensus.paxos.ballots import next_ballot
+from twisted_kv.consensus.quorum import is_quorum
+from twisted_kv.consensus.types import NOBODY, Entry, HardState, NodeID, Position, Restored
+from twisted_kv.errors import StartRefused
+from twisted_kv.interfaces import IDataStore, ILogStore
+from twisted_kv.replica.membership.lost_servers import LOST_FACT
+from twisted_kv.replica.membership.member_record import EXCLUDED, OUTDATED
+from twisted_kv.state_machine.commands import GROUP_COMMANDS, SetMembers
+from twisted_kv.state_machine.group.old_commands import unmarked
+from twisted_kv.state_machine.members import GroupMember, Members, Membership, Relation, read_membership
+
+_MEMBERS: Codec[SetMembers] = Codec(SetMembers)
+
+
+class Survivor:
+    """The content of one directory.
+
+    Args:
+        path: for messages.
+        facts: the identity of the directory.
+        restored: its log.
+        position: up to which its data contain the log.
+
+    Attributes:
+        node, hard_state: from the log.
+        epoch, start: the last epoch that it has entered, and the entry that began it.
+        starts: epoch → the entry that began it, as far as the record says.
+        entries: those after ``position`` that count in this epoch, ascending.
+        last: index and term of the last one.
+        members: after these entries.
+
+    Raises:
+        StartRefused: no group can continue with this directory.
+    """
+
+    def __init__(self, path: str, facts: Mapping[str, str], restored: Restored, position: Position) -> None:
+        membership = read_membership(facts)
+        if membership is None:
+            raise StartRefused(f"{path} never belonged to a group: leave it out")
+        if OUTDATED in facts:
+            raise StartRefused(f"{path} cannot be used any more: a server that starts with it says why")
+        self.path, self.facts, self.position, self.hard_state = path, facts, position, restored.hard_state
+        self.node: NodeID = int(facts["node"])
+        self._recorded, self.start = membership.members, Position(*membership.start)
+        self.epoch = self._recorded.epoch
+        self.starts = {self.epoch: self.start}
+        if membership.previous_start != membership.start:
+            self.starts[self.epoch - 1] = Position(*membership.previous_start)
+        self.entries, self.members = self.end_epoch([each for each in restored.entries if each.index > position.index])
+        self.last = Position(self.entries[-1].index, self.entries[-1].term) if self.entries else position
+
+    def has_entry(self, start: Position) -> bool:
+        """Return whether it has the entry that began an epoch; else it lacks entries that others have.
+
+        With Raft, an entry of a former leader, which was never committed, can be in its place.
+        """
+        is_raft = self.facts["consensus"] == "raft"
+        is_other = any(entry.index == start.index and entry.term != start.term for entry in self.entries)
+        return self.last.index >= start.index and not (is_raft and is_other)
+
+    def log_epoch(self, survivors: Sequence[Survivor]) -> int:
+        """Return the epoch of its last entry, as far as these directories show: it may have only heard of its own."""
+        starts = {epoch: start for each in survivors for epoch, start in each.starts.items() if epoch <= self.epoch}
+        begun = [epoch for epoch, start in starts.items() if self.has_entry(start)]
+        logged = [members.epoch for entry in self.entries[:-1] for members in _members_in(entry)]
+        return min(self.epoch, max([0, *begun, *logged]))
+
+    def end_epoch(self, entries: Sequence[Entry]) -> tuple[list[Entry], Members]:
+        """Return the entries after the data without those that follow the end of the epoch, and the members then."""
+        return until_epoch_ends(entries, self._recorded, self.start)
+
+
+def until_epoch_ends(entries: Sequence[Entry], recorded: Members, start: Position) -> tuple[list[Entry], Members]:
+    """Return the entries without those that follow the end of an epoch, and the members after them.
+
+    Args:
+        recorded, start: members of this epoch, and the entry that began it.
+    """
+    members = recorded
+    for place, entry in enumerate(entries):
+        for proposed in _members_in(entry) if entry.index > start.index else ():
+            members = members.followed_by(proposed) or members
+        if members.epoch > recorded.epoch:
+            return list(entries[: place + 1]), members
+    return list(entries), members
+
+
+def read_survivor(path: str, log: ILogStore, data: IDataStore) -> Survivor:
+    """Read what recovery needs of an open directory. Raises StartRefused."""
+    return Survivor(path, log.identity(), log.restore(), Position(*data.position()))
+
+
+class Recovery(NamedTuple):
+    """What has to be saved in the log of a directory, in one transaction.
+
+    Attributes:
+        survivor: the directory.
+        facts, hard_state: for its log.
+        entries: to be stored in place of all from the index of the first one on.
+        empty_slots: slots that were in none of the directories; only with Paxos.
+        identity: of the recovered group.
+    """
+
+    survivor: Survivor
+    facts: Mapping[str, str]
+    hard_state: HardState
+    entries: tuple[Entry, ...]
+    empty_slots: tuple[int, ...]
+    identity: str
+
+
+def check_survivors(survivors: Sequence[Survivor], again: bool = False) -> None:
+    """Check that the directories belong to one group, and that it has lost its majority.
+
+    Args:
+        again: the group was recovered from another directory before. So these may be a majority, and their servers may
+            have stopped for good.
+    Raises:
+        StartRefused: one line that says why not.
+    """
+    first = survivors[0]
+    for other in survivors[1:]:
+        same = [other.facts[name] == first.facts[name] for name in ("kind", "gid", "consensus")]
+        relation = first.members.relation_of(other.members)
+        if not all(same) or relation is Relation.OTHER:
+            raise StartRefused(f"{first.path} and {other.path} belong to different groups")
+        if relation is not Relation.SAME:
+            later = other if relation is Relation.SUCCESSOR else first
+            raise StartRefused(f"{later.path} was recovered already: start its server, or leave it out and add --again")
+        if other.node == first.node:
+            raise StartRefused(f"{first.path} and {other.path} both belong to node {first.node}")
+    excluded = [each.path for each in survivors if each.facts.get(EXCLUDED)]
+    if excluded and not again:
+        raise StartRefused(
+            f"the group was recovered without {excluded[0]}: if this is the better directory, stop the recovered "
+            "servers, and add --again"
+        )
+    members = _most_advanced(survivors).members
+    for each in survivors:
+        if members.find(each.node) is None:
+            raise StartRefused(
+                f"{each.path} belongs to node {each.node}, which was removed from the group: leave it out"
+            )
+    voters = members.incarnations
+    found = {each.node for each in survivors if voters.get(each.node) == each.facts["incarnation"]}
+    if is_quorum(found, frozenset(voters)) and not again:
+        if members.former_identities and len(voters) == 1:
+            raise StartRefused(
+                f"{_most_advanced(survivors).path} was recovered already: start its server; a group then needs "
+                "twisted-kv readdress. If this is an older copy, add --again"
+            )
+        named = f"node {min(found)} is" if len(found) == 1 else f"nodes {', '.join(map(str, sorted(found)))} are"
+        raise StartRefused(
+            f"{named} a majority of the voters: if these directories are as the servers have left them, start the "
+            "servers, and the group serves again. If they are older copies, or the group was recovered from another "
+            "directory since, stop its servers, and add --again"
+        )
+
+
+def recover(survivors: Sequence[Survivor], incarnation: str, identity: str) -> Recovery:
+    """Return how the group continues with the most advanced directory.
+
+    Args:
+        survivors: the directories of one group.
+        incarnation: new random id of this directory.
+        identity: new random id of the group.
+    """
+    chosen = _most_advanced(survivors)
+    is_paxos, term = chosen.facts["consensus"] == "paxos", max(each.hard_state.term for each in survivors)
+    entries, members = chosen.entries, chosen.members
+    replaced: tuple[Entry, ...] = ()
+    empty: tuple[int, ...] = ()
+    if is_paxos:
+        term = next_ballot(chosen.node, term)
+        combined, empty = _combine_slots(chosen, survivors, term)
+        entries, members = chosen.end_epoch(combined)
+        replaced = tuple(entries)
+    else:
+        term += 1
+    index = (entries[-1].index if entries else chosen.position.index) + 1
+    known = members.find(chosen.node)
+    voter = GroupMember(chosen.node, incarnation, known.endpoint if known else "")
+    following = members.recovered(voter, identity, index - 1)
+    start = chosen.start
+    if index <= start.index or any(entry.index == start.index and entry.term < start.term for entry in entries):
+        # It has only heard of its epoch, like the server of two without which the other one has gone on.
+        following = msgspec.structs.replace(following, former_epochs=(*members.former_epochs, chosen.epoch - 1))
+    facts = {
+        **Membership(following, (index, term), (index, term)).facts,
+        "incarnation": incarnation,
+        EXCLUDED: "",
+        LOST_FACT: msgspec.json.encode([each.endpoint for each in members.voters if each != known]).decode(),
+    }
+    hard_state, end = last_entry(following, Position(index, term), is_paxos)
+    return Recovery(chosen, facts, hard_state, (*replaced, end), empty, identity)
+
+
+def last_entry(following: Members, start: Position, is_paxos: bool) -> tuple[HardState, Entry]:
+    """Return hard state and entry with which one server ends an epoch, in a term of its own."""
+    # With Paxos, it counts the decided slots, and a member leads only with those up to the start of its epoch.
+    hard_state = HardState(start.term, start.index if is_paxos else NOBODY)
+    return hard_state, Entry(start.index, start.term, (GROUP_COMMANDS.encode(SetMembers(following)),))
+
+
+def save_recovery(log: ILogStore, recovery: Recovery) -> None:
+    """Save a recovery in the log of its directory: all of it, or nothing."""
+    log.begin_epoch(recovery.facts, recovery.hard_state, recovery.entries[0].index, recovery.entries)
+
+
+def _most_advanced(survivors: Sequence[Survivor]) -> Survivor:
+    """Return the directory with which the group continues.
+
+    With Paxos, a server can have late slots before it has copied the data of all earlier ones. Its directory cannot be
+    used if only the data of another one contain these.
+    """
+    usable = survivors
+    if survivors[0].facts["consensus"] == "paxos":
+        covered = max(each.position.index for each in survivors)
+        usable = [each for each in survivors if _has_slots_up_to(covered, each, survivors)]
+    return max(usable, key=lambda each: (each.log_epoch(survivors), *_rank(each)))
+
+
+def _has_slots_up_to(last: int, chosen: Survivor, survivors: Sequence[Survivor]) -> bool:
+    """Return whether the slots that the data of ``chosen`` lack up to this one are entries of some directory."""
+    found = {entry.index for each in _with_slots_for(chosen, survivors) for entry in each.entries}
+    return found.issuperset(range(chosen.position.index + 1, last + 1))
+
+
+def _with_slots_for(chosen: Survivor, survivors: Sequence[Survivor]) -> Sequence[Survivor]:
+    """Return the directories whose slots count if the group continues with this one.
+
+    A server may begin an epoch without all slots of the one before, so a directory of that one counts.
+    """
+    epoch = chosen.log_epoch(survivors)
+    return [each for each in survivors if epoch - each.log_epoch(survivors) <= 1]
+
+
+def _rank(survivor: Survivor) -> tuple[int, int]:
+    """Return a key by which the most advanced directory of an epoch is the greatest."""
+    last = survivor.last
+    if survivor.facts["consensus"] == "paxos":
+        # Ballots of single slots say nothing about the others.
+        return survivor.position.index, last.index
+    return last.term, last.index
+
+
+def _combine_slots(chosen: Survivor, survivors: Sequence[Survivor], ballot: int) -> tuple[list[Entry], tuple[int, ...]]:
+    """Return the entries after the data of ``chosen``, without gaps, and the slots that no directory has."""
+    accepted: dict[int, Entry] = {}
+    decided: set[int] = set()
+    for survivor in _with_slots_for(chosen, survivors):
+        for entry in survivor.entries:
+            known = accepted.get(entry.index)
+            if survivor.epoch < chosen.epoch and entry.index > chosen.start.index:
+                break  # what follows the end of an epoch is void
+            if entry.index <= survivor.hard_state.vote:
+                accepted[entry.index] = entry
+                decided.add(entry.index)
+            elif entry.index not in decided and (known is None or known.term < entry.term):
+                accepted[entry.index] = entry
+    first, last = chosen.position.index + 1, max(accepted, default=chosen.position.index)
+    empty = tuple([index for index in range(first, last + 1) if index not in accepted])
+    return [accepted.get(index) or Entry(index, ballot) for index in range(first, last + 1)], empty
+
+
+def _members_in(entry: Entry) -> Iterator[Members]:
+    """Yield the members that the commands of an entry set."""
+    for command in entry.commands:
+        with suppress(Malformed):  # it is another command
+            yield _MEMBERS.decode(unmarked(command)).members

@@ -1,0 +1,87 @@
+"""The last phase of a server that was removed from its group.
+
+It answers with its record until a majority of the remaining voters has begun the epoch without it. The first server of
+that epoch may be lost, and then no other one knows of it.
+"""
+
+from __future__ import annotations
+
+from typing import Final
+
+from twisted.internet.defer import CancelledError, Deferred, ensureDeferred, succeed
+from twisted.internet.task import deferLater
+from twisted.logger import Logger
+
+from twisted_kv.consensus.quorum import is_quorum
+from twisted_kv.replica.member_parts import MemberParts
+from twisted_kv.replica.membership.greetings import Greetings
+from twisted_kv.replica.membership.member_record import MemberRecord
+from twisted_kv.state_machine.members import REMOVED_FACT, Relation
+from twisted_kv.transport.protocol import Hello
+
+_log: Final = Logger("twisted_kv.replica.removal.Removal")
+ASK_SECONDS: Final = 0.5
+KNOWN: Final = "known"
+"""Value of REMOVED_FACT when the others know of the removal."""
+REMOVED: Final = (
+    "this server was removed from its group, or a newer directory has its place; it cannot serve with this directory. "
+    "To add it, start it with an empty directory and --join, and with a new --node if it was removed"
+)
+
+
+class Removal:
+    """The phase of a server whose directory is no member any more."""
+
+    def __init__(self, parts: MemberParts, record: MemberRecord, greetings: Greetings) -> None:
+        self._parts = parts
+        self._record = record
+        self._greetings = greetings
+        self._telling: Deferred[None] = succeed(None)
+        self._stopped = False
+
+    def run(self) -> Deferred[None]:
+        """Fire when the server can stop, or was stopped."""
+        if self._parts.directory.log.identity().get(REMOVED_FACT) != KNOWN:
+            self._telling = ensureDeferred(self._tell_remaining())
+            self._telling.addErrback(lambda failure: failure.trap(CancelledError))
+        return self._telling
+
+    def answer(self, hello: Hello) -> Hello:
+        """Return the answer to a greeting."""
+        remains = self._record.members.find(hello.node) is not None
+        return self._greetings.own(membership=self._record.membership if remains else None)
+
+    def stop(self) -> None:
+        """Stop asking."""
+        self._stopped = True
+        self._telling.cancel()
+
+    async def _tell_remaining(self) -> None:
+        has_logged = False
+        while not await self._is_known():
+            if self._stopped:
+                return
+            if not has_logged:
+                has_logged = True
+                _log.info(
+                    "Removed from the group: stops when most of nodes {voters} know that",
+                    event="removal_waits",
+                    **self._parts.log_fields,
+                    voters=", ".join(map(str, self._record.members.incarnations)),
+                )
+            await deferLater(self._parts.clock, ASK_SECONDS)
+        assert self._record.membership is not None
+        await self._record.mark(self._record.membership.facts | {REMOVED_FACT: KNOWN})
+
+    async def _is_known(self) -> bool:
+        """Ask the voters of the epoch that began without this server; the question makes them ask back."""
+        members = self._record.members
+        epochs = {
+            answer.node: answer.membership.members.epoch
+            for answer in await self._greetings.ask_all(voter.endpoint for voter in members.voters)
+            if answer is not None and answer.membership is not None
+            if members.relation_of(answer.membership.members) is not Relation.OTHER
+        }
+        begun = {node for node, epoch in epochs.items() if epoch == members.epoch}
+        # An epoch cannot end before a majority has begun it.
+        return max(epochs.values(), default=0) > members.epoch or is_quorum(begun, frozenset(members.incarnations))

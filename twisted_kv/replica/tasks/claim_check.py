@@ -1,0 +1,144 @@
+"""Checks whether a group has the claim of its gid (state_machine/claims).
+
+A group that was recovered (replica/membership/recovery) may lack writes that other servers still have. So it does
+nothing for clients and other groups before an administrator has given it the claim of the former group. From then on,
+servers of the former group that come back must stop, and learn it here.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Awaitable, Callable
+from typing import Final, Protocol
+
+from twisted.logger import Logger
+
+from twisted_kv.errors import StartRefused
+from twisted_kv.replica.member_parts import ClaimState
+from twisted_kv.replica.membership.member_record import EXCLUDED_MESSAGE
+from twisted_kv.replica.tasks.reconciler import NotReady
+from twisted_kv.state_machine.configuration import NO_GROUP, GroupEntry
+from twisted_kv.state_machine.controller_commands import ConfigurationAnswer
+from twisted_kv.state_machine.group.group_state import AppliedConfiguration
+from twisted_kv.state_machine.members import Members, Recoveries
+
+_log: Final = Logger("twisted_kv.replica.claim_check.ClaimCheck")
+
+
+class IClaimant(Protocol):
+    """The state of a group (state_machine/group/shard_group), as far as its claim depends on it."""
+
+    @property
+    def applied(self) -> AppliedConfiguration: ...
+    @property
+    def recoveries(self) -> Recoveries: ...
+    @property
+    def needs_claim(self) -> bool: ...
+    @property
+    def claimed_identity(self) -> str: ...
+    def has_shards_of(self, member: GroupEntry) -> bool: ...
+
+
+class ClaimCheck:
+    """Compares the claims that the controllers have with the identity of this group.
+
+    Args:
+        members: of this group, by the record of this server. It knows of a recovery before the log is applied.
+        fetch: returns the configuration with this number, -1: the newest one, and who has the claim in it.
+        claim: claims the gid for this group, as this member of a cluster; returns the identity of the one that has it.
+        on_failed: called if the server must stop, because the group was recovered without it.
+    """
+
+    def __init__(
+        self,
+        gid: int,
+        members: Members,
+        machine: IClaimant,
+        fetch: Callable[[int], Awaitable[ConfigurationAnswer]],
+        claim: Callable[[GroupEntry, str], Awaitable[str]],
+        on_failed: Callable[[StartRefused], None],
+    ) -> None:
+        self._gid = gid
+        self._identity = members.identity
+        self._recovered_identity = members.recoveries.identity
+        self._machine = machine
+        self._fetch = fetch
+        self._claim = claim
+        self._on_failed = on_failed
+        self._has_reported = False
+        self._is_confirmed = False
+
+    @property
+    def state(self) -> ClaimState:
+        """What this server knows of the claim."""
+        if self._is_confirmed:
+            return ClaimState.CONFIRMED
+        identity = self._recovered_identity or self._machine.recoveries.identity
+        return ClaimState.ASSUMED if identity == self._machine.claimed_identity else ClaimState.MISSING
+
+    def status(self) -> dict[str, bool]:
+        """Return why the group serves nothing, for ``twisted-kv status``."""
+        applied, needs_claim = self._machine.applied, self._machine.needs_claim
+        is_joined = self._gid in applied.configuration.groups
+        if is_joined and (not applied.mine or (needs_claim and self.state is ClaimState.MISSING)):
+            return {"other_group_joined": True}
+        return {"recovering": True} if needs_claim and self.state is not ClaimState.MISSING else {}
+
+    async def is_mine(self, answer: ConfigurationAnswer) -> bool:
+        """Return whether the group of this gid in a configuration is this one. If nobody has the claim, this group
+        gets it.
+
+        Raises:
+            NotReady: as ``confirm``.
+        """
+        member = answer.configuration.member(self._gid)
+        if member is None or self._gid == NO_GROUP:
+            return False
+        claimed_by = answer.claimed_by or await self._claim(member, answer.cluster)
+        self._compare(member, claimed_by)
+        if claimed_by != self._identity:
+            _log.warn(
+                "Group {gid} of configuration {num} is another group",
+                event="group_claimed",
+                gid=self._gid,
+                num=answer.configuration.num,
+            )
+        return claimed_by == self._identity
+
+    async def confirm(self) -> None:
+        """Check that no other group has a claim under which this one has served.
+
+        Raises:
+            NotReady: the former group still has it, or this server must stop.
+        """
+        known = [self._machine.applied.configuration, (await self._fetch(-1)).configuration]
+        members = {each.joined: each for one in known for each in one.former + one.members if each.gid == self._gid}
+        for joined, member in members.items():
+            answer = await self._fetch(joined)
+            if answer.configuration.num == joined:  # else the controllers have lost it
+                self._compare(member, answer.claimed_by)
+        self._is_confirmed = True
+
+    def _compare(self, member: GroupEntry, claimed_by: str) -> None:
+        is_mine = claimed_by in ("", self._identity)
+        has_served = not is_mine and self._has_served_as(member)
+        # It can also belong to a group that was recovered from another directory of the same group.
+        if claimed_by in self._machine.recoveries.former_identities or (has_served and self._machine.needs_claim):
+            if not self._has_reported:
+                self._has_reported = True
+                _log.warn(
+                    "Group {gid} was recovered, and serves nothing yet: complete this with twisted-kv readdress "
+                    "{gid}=…",
+                    event="claim_missing",
+                    gid=self._gid,
+                )
+            raise NotReady
+        if has_served:
+            self._on_failed(StartRefused(EXCLUDED_MESSAGE))
+            raise NotReady
+
+    def _has_served_as(self, member: GroupEntry) -> bool:
+        """Return whether this group had the claim of a member."""
+        applied = self._machine.applied
+        present = applied.configuration.member(member.gid)
+        is_present = applied.mine and present is not None and present.joined == member.joined
+        return is_present or self._machine.has_shards_of(member)  # it may have left

@@ -1,0 +1,284 @@
+"""Compares the data of a group's members regularly; a member that differs from a majority stops.
+
+The leader asks all members for their hashes as of the same entry, finds those of a majority and sends them to all. Each
+member, the leader included, compares them with its own and stops if they differ. Without a majority that agrees, none
+stops. See "Comparing replicas" in docs/design.md.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Mapping
+from random import Random
+from typing import Any, Final
+
+from twisted.internet.defer import Deferred, ensureDeferred, gatherResults
+from twisted.internet.interfaces import IDelayedCall, IReactorTime
+from twisted.internet.task import deferLater
+from twisted.logger import Logger
+from twisted.python.failure import Failure
+
+from twisted_kv.codec import Malformed
+from twisted_kv.consensus.types import NodeID
+from twisted_kv.errors import StartRefused
+from twisted_kv.interfaces import Handler, INetwork, LostAnswer, NotSent
+from twisted_kv.replica.handlers.base import Handlers
+from twisted_kv.replica.handlers.hash_handlers import HashHandlers
+from twisted_kv.replica.log.ready_loop import Replica
+from twisted_kv.replica.stats import Stats
+from twisted_kv.replica.tasks.compare_hashes import Comparison, compare, differing_shards, must_stop, next_index
+from twisted_kv.state_machine.commands import Done
+from twisted_kv.state_machine.group.shard_group import GroupMachine
+from twisted_kv.transport.protocol import (
+    ANSWERS,
+    DIGESTS_REQUEST,
+    PEER_DIGESTS,
+    PEER_VERDICT,
+    VERDICT,
+    CopyDigest,
+    Digests,
+    DigestsRequest,
+    Verdict,
+)
+
+_log: Final = Logger("twisted_kv.replica.consistency_check.ConsistencyCheck")
+NEVER: Final = -1
+FIRST_SECONDS: Final = 60.0
+"""A new leader compares within about this time: it may have been stopped for wrong data, and restarted with them."""
+AGAIN_SECONDS: Final = 0.1
+ANSWER_SECONDS: Final = 5.0
+COUNTING_SECONDS_MAX: Final = 300.0
+ATTEMPTS: Final = 12
+
+
+class ConsistencyCheck(Handlers):
+    """The part of one member in the comparisons.
+
+    Args:
+        peers: node → endpoint of every member.
+        random: spreads the comparisons of different groups over time.
+        seconds: approximate time between two comparisons; NEVER: this member starts none, but answers those of others.
+    """
+
+    def __init__(
+        self,
+        gid: int,
+        node: NodeID,
+        peers: Mapping[NodeID, str],
+        machine: GroupMachine,
+        network: INetwork,
+        clock: IReactorTime,
+        random: Random,
+        seconds: float,
+        counts: Stats | None = None,
+    ) -> None:
+        super().__init__(node, lambda: self._running_replica, counts)
+        self._log_fields: Mapping[str, Any] = {"kind": "group", "gid": gid, "node": node}
+        self._gid = gid
+        self._peers = peers
+        self._machine = machine
+        self._network = network
+        self._clock = clock
+        self._random = random
+        self._seconds = seconds
+        self._hashes: HashHandlers | None = None
+        self._running_replica: Replica | None = None
+        self._voters: frozenset[NodeID] = frozenset()
+        self._fail: Callable[[Failure], None] = lambda failure: None
+        self._next: IDelayedCall | None = None
+        self._running: Deferred[Any] | None = None
+        self._was_leader = False
+        self._stopped = False
+
+    def handlers(self, digesting: HashHandlers) -> Mapping[str, Handler]:
+        """Return verb → request handler.
+
+        Args:
+            digesting: computes the hashes of this member.
+        """
+        self._hashes = digesting
+        return {PEER_VERDICT: self._handler(PEER_VERDICT, self.verdict)}
+
+    def start(self, replica: Replica, voters: frozenset[NodeID], failed: Callable[[Failure], None]) -> None:
+        """Start, once the group has formed.
+
+        Args:
+            failed: called with the reason if this member must stop.
+        """
+        self._running_replica, self._voters, self._fail = replica, voters, failed
+        self._wait(self._seconds)
+
+    def set_voters(self, voters: frozenset[NodeID]) -> None:
+        """Compare with these voters from now on."""
+        self._voters = voters
+        if self._running is None and (self._next is None or not self._next.active()):
+            self._wait(self._seconds)  # this was the only member before
+
+    def stop(self) -> None:
+        """Stop comparing."""
+        self._stopped = True
+        if self._next is not None and self._next.active():
+            self._next.cancel()
+        if self._running is not None:
+            self._running.cancel()
+
+    def on_role_change(self) -> None:
+        """The role of this member may have changed."""
+        assert self._running_replica is not None
+        before, self._was_leader = self._was_leader, self._running_replica.is_leader
+        if self._was_leader and not before and self._next is not None and self._next.active():
+            left = self._next.getTime() - self._clock.seconds()
+            if left > FIRST_SECONDS:
+                self._wait(FIRST_SECONDS)
+
+    # ── the leader ─────────────────────────────────────────────────────────────────────────────────
+
+    def _wait(self, seconds: float) -> None:
+        if self._seconds == NEVER or self._stopped or len(self._peers) == 1:
+            return
+        if self._next is not None and self._next.active():
+            self._next.cancel()
+        self._next = self._clock.callLater(seconds * (0.75 + 0.5 * self._random.random()), self._begin)
+
+    def _begin(self) -> None:
+        assert self._running_replica is not None
+        if not self._running_replica.is_leader:
+            self._wait(self._seconds)
+            return
+        self._running = ensureDeferred(self.compare())
+        self._running.addErrback(self._on_error).addCallback(self._on_compared)
+
+    def _on_error(self, failure: Failure) -> None:
+        if not self._stopped:
+            _log.failure("A comparison broke", failure, event="comparison_broke", **self._log_fields)
+
+    def _on_compared(self, verdict: Verdict | None) -> None:
+        self._running = None
+        if verdict is not None:
+            self._check_own(verdict)
+        self._wait(self._seconds)
+
+    async def compare(self) -> Verdict | None:
+        """Compare all members once, and send the result to the others; return it if a majority agrees."""
+        at, comparable = await self._collect_hashes()
+        finding = compare(comparable, self._voters)
+        self._stats.comparisons[finding.result] += 1
+        self._log_result(at, finding)
+        if not finding.agreed:
+            return None
+        assert self._running_replica is not None
+        verdict = Verdict(self._gid, self._node, at, finding.agreed, finding.copies, self._running_replica.identity)
+        for node, endpoint in self._peers.items():
+            if node in comparable and node != self._node:
+                call = self._network.call(endpoint, PEER_VERDICT, VERDICT.encode(verdict), ANSWER_SECONDS)
+                call.addErrback(_ignore)
+        return verdict
+
+    def _log_result(self, at: int, finding: Comparison) -> None:
+        differ = list(finding.differ)
+        if finding.result == "differ":
+            _log.error(
+                "Members {differ} hold something else than {agreed} behind entry {index}, and are to stop",
+                event="replicas_differ",
+                **self._log_fields,
+                index=at,
+                agreed=list(finding.agreed),
+                differ=differ,
+            )
+        elif finding.result == "undecided":
+            _log.error(
+                "Members {differ} do not hold the same behind entry {index}, and no majority does: nobody stops",
+                event="replicas_undecided",
+                **self._log_fields,
+                index=at,
+                differ=differ,
+            )
+
+    async def _collect_hashes(self) -> tuple[int, dict[NodeID, Digests]]:
+        """Return an index and the hashes as of that entry, from as many members as possible."""
+        answers = await self._wait_until_hashed()
+        best: tuple[int, dict[NodeID, Digests]] = (0, {})
+        for attempt in range(ATTEMPTS):
+            if not answers:
+                break
+            at = next_index({node: answer.applied for node, answer in answers.items()}, attempt)
+            answers = await self._ask_all(at)
+            comparable = {node: answer for node, answer in answers.items() if (answer.state, answer.at) == ("told", at)}
+            if len(comparable) > len(best[1]):
+                best = at, comparable
+            if len(comparable) == len(answers):
+                break
+            await deferLater(self._clock, AGAIN_SECONDS)
+        return best
+
+    async def _wait_until_hashed(self) -> dict[NodeID, Digests]:
+        """Return the answers of all members when they have hashed all keys, or after COUNTING_SECONDS_MAX."""
+        deadline = self._clock.seconds() + COUNTING_SECONDS_MAX
+        while True:
+            answers = await self._ask_all(0)
+            counting = any(answer.state == "counting" for answer in answers.values())
+            if not counting or self._clock.seconds() >= deadline:
+                return answers
+            await deferLater(self._clock, AGAIN_SECONDS)
+
+    async def _ask_all(self, at: int) -> dict[NodeID, Digests]:
+        """Return node → hashes of every member that answers."""
+        assert self._hashes is not None
+        body = DIGESTS_REQUEST.encode(DigestsRequest(self._gid, at, self._machine.cluster))
+        peers = dict(self._peers)  # the members may change before all have answered
+        asked = [
+            self._hashes.hashes(at) if node == self._node else self._ask(endpoint, body)
+            for node, endpoint in peers.items()
+        ]
+        answers = await gatherResults(asked, consumeErrors=True)
+        found = zip(peers, answers, strict=True)
+        return {node: answer for node, answer in found if isinstance(answer, Digests) and answer.node == node}
+
+    def _ask(self, endpoint: str, body: bytes) -> Deferred[Any]:
+        answer = self._network.call(endpoint, PEER_DIGESTS, body, ANSWER_SECONDS)
+        return answer.addCallback(ANSWERS.decode).addErrback(_ignore)
+
+    # ── every member ───────────────────────────────────────────────────────────────────────────────
+
+    def verdict(self, body: bytes) -> Deferred[Any]:
+        """Handle PEER_VERDICT."""
+        verdict = VERDICT.decode(body)
+        if verdict.gid != self._gid or verdict.sender not in self._peers:
+            return self._reject(f"this is a server of group {self._gid}, and nobody here is asked by that one")
+        if self._running_replica is not None and verdict.identity not in ("", self._running_replica.identity):
+            return self._reject(f"this is a server of another group {self._gid}")
+        self._check_own(verdict)
+        return self._answer(Done(True))
+
+    def _check_own(self, verdict: Verdict) -> None:
+        own = self._own_hashes(verdict.at)
+        if own is None or self._stopped:
+            return
+        # Hash all keys again next time: hashes that are only updated with each write would miss damaged memory.
+        self._machine.content_hashes.forget()
+        if must_stop(verdict, own, self._node, self._voters):
+            self._fail(Failure(StartRefused(_message(verdict, own))))
+
+    def _own_hashes(self, at: int) -> tuple[CopyDigest, ...] | None:
+        """Return the hashes of this member as of an entry; None if they are not known."""
+        contents, replica = self._machine.content_hashes, self._running_replica
+        if replica is None or replica.is_replaced or replica.applied < at or at not in contents.requests:
+            return None
+        noted = contents.hashes_at(at)
+        return None if noted is None else tuple([CopyDigest(*copy) for copy in noted])
+
+
+def _ignore(failure: Failure) -> None:
+    """Ignore members that do not answer."""
+    failure.trap(NotSent, LostAnswer, Malformed)
+
+
+def _message(verdict: Verdict, own: tuple[CopyDigest, ...]) -> str:
+    """Return the error message of a member that must stop."""
+    shards = differing_shards(own, verdict.copies)
+    named = ", ".join(map(str, shards[:8])) + (" and others" if len(shards) > 8 else "")
+    return (
+        f"what this replica holds is not what most of its group hold (members {', '.join(map(str, verdict.agreed))}, "
+        f"behind entry {verdict.at}): shards {named}. Start it again; if it stops for this once more, move its "
+        "directory away, and it comes back as a copy of the others. But if these were started with older copies of "
+        "their directories, only this one is complete: keep it"
+    )

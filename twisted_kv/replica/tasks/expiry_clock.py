@@ -1,0 +1,109 @@
+"""Advances the clock of a group while it has keys that expire (state_machine/keys/expiry).
+
+The leader logs how far the clock should be: its last time, and what has passed since that was logged, as far as this
+member knows. So a new leader counts the time before its election too, and between two entries the clock never advances
+by more than the time between them.
+"""
+
+from __future__ import annotations
+
+from typing import Any, Final, Protocol
+
+from twisted.internet.defer import Deferred
+from twisted.internet.interfaces import IDelayedCall, IReactorTime
+
+from twisted_kv.consensus.types import NotLeader
+from twisted_kv.errors import Overloaded
+from twisted_kv.replica.log.pending import LeadershipLost, Overwritten
+from twisted_kv.state_machine.commands import GROUP_COMMANDS, AdvanceClock
+
+CHECK_SECONDS: Final = 0.5
+SHARE_LOGGED: Final = 8
+"""The clock advances at the next deadline, and before that after this share of the time until then, but not more often
+than every LOGGED_MS_MIN and at least every LOGGED_MS_MAX: what is not logged is lost if all members restart. A new
+leader begins with LOGGED_MS_MIN and doubles it, so keys expire even if the group never runs for long."""
+LOGGED_MS_MIN: Final = 1000
+LOGGED_MS_MAX: Final = 60_000
+
+
+class Clocked(Protocol):
+    """What is needed of the state machine."""
+
+    @property
+    def clock(self) -> int:
+        """The last logged time, in ms."""
+
+    def next_deadline(self) -> int | None:
+        """Return the time at which the clock should advance next; None: never. 0: at once."""
+
+
+class Leading(Protocol):
+    """What is needed of the replica."""
+
+    @property
+    def is_leader(self) -> bool:
+        """Whether this member leads."""
+
+    def submit(self, command: bytes) -> Deferred[Any]:
+        """Append a command to the log."""
+
+
+class ExpiryClock:
+    """The clock of one member."""
+
+    def __init__(self, replica: Leading, machine: Clocked, clock: IReactorTime) -> None:
+        self._replica = replica
+        self._machine = machine
+        self._clock = clock
+        self._time = machine.clock
+        self._reached = clock.seconds()
+        self._next: IDelayedCall | None = None
+        self._is_logging = False
+        self._interval = LOGGED_MS_MIN
+
+    def start(self) -> None:
+        """Check regularly."""
+        self._next = self._clock.callLater(CHECK_SECONDS, self._check)
+
+    def stop(self) -> None:
+        """Stop checking."""
+        if self._next is not None and self._next.active():
+            self._next.cancel()
+
+    def _check(self) -> None:
+        self.start()
+        if self._machine.clock != self._time:
+            self._time, self._reached = self._machine.clock, self._clock.seconds()
+        if not self._replica.is_leader:
+            self._interval = LOGGED_MS_MIN
+            return
+        deadline = None if self._is_logging else self._machine.next_deadline()
+        if deadline is None:
+            return
+        now = self._time + int(1000 * (self._clock.seconds() - self._reached))
+        interval = min(self._interval, max(LOGGED_MS_MIN, (deadline - self._time) // SHARE_LOGGED))
+        if now >= min(deadline, self._time + interval):
+            self._log(now)
+
+    def _log(self, now: int) -> None:
+        began = self._clock.seconds()
+        try:
+            logged = self._replica.submit(GROUP_COMMANDS.encode(AdvanceClock(self._time, now)))
+        except (NotLeader, Overloaded):
+            return
+        self._is_logging = True
+        self._interval = min(2 * self._interval, LOGGED_MS_MAX)
+        logged.addCallbacks(self._advanced, self._failed, callbackArgs=(now, began))
+
+    def _advanced(self, _: object, now: int, began: float) -> None:
+        self._is_logging = False
+        if self._machine.clock == now:
+            self._time, self._reached = now, began
+            deadline = self._machine.next_deadline()
+            if deadline is not None and 0 < deadline <= now:
+                # Only some of the keys that are due were deleted.
+                self._log(now)
+
+    def _failed(self, failure: Any) -> None:
+        self._is_logging = False
+        failure.trap(LeadershipLost, Overwritten)

@@ -1,0 +1,347 @@
+"""Background tasks of a group's leader: apply configurations, update the table of users, and move shards."""
+
+from __future__ import annotations
+
+from collections.abc import Awaitable, Callable, Mapping
+from functools import partial
+from typing import Any, Final
+
+import msgspec
+from twisted.internet.defer import Deferred, DeferredList, ensureDeferred, succeed
+from twisted.internet.interfaces import IReactorTime
+from twisted.internet.task import deferLater
+from twisted.logger import Logger
+
+from twisted_kv.constants import CONFIGURATION_HELD_SECONDS, COPY_CHUNK_BYTES
+from twisted_kv.errors import StartRefused
+from twisted_kv.interfaces import LeaderCall
+from twisted_kv.replica.handlers.group_reports import NO_CONFIGURATION
+from twisted_kv.replica.log.ready_loop import Replica
+from twisted_kv.replica.member_parts import ClaimState, Tasks
+from twisted_kv.replica.membership.committed_report import AskControllers
+from twisted_kv.replica.stats import Stats
+from twisted_kv.replica.tasks.claim_check import ClaimCheck
+from twisted_kv.replica.tasks.old_owners import ASK_SECONDS, OldOwners
+from twisted_kv.replica.tasks.reconciler import NotReady, task_key
+from twisted_kv.replica.tasks.recovered_shards import NO_ROWS, RecoveredShards
+from twisted_kv.replica.tasks.reporter import Reporter
+from twisted_kv.state_machine.commands import (
+    GROUP_COMMANDS,
+    AdoptControllers,
+    AdoptUsers,
+    Configure,
+    Done,
+    Read,
+    Refused,
+)
+from twisted_kv.state_machine.configuration import Configuration, GroupEntry
+from twisted_kv.state_machine.controller_commands import (
+    CONFIGURATION_QUERIES,
+    CONTROLLER_COMMANDS,
+    Claim,
+    ConfigurationAnswer,
+    QueryConfiguration,
+)
+from twisted_kv.state_machine.group.shard_group import GroupMachine
+from twisted_kv.state_machine.leader_tasks import AskDrop, DropTaken, FollowUsers, HandOver, NextConfiguration, Pull
+from twisted_kv.state_machine.move_commands import PULLS, Drop, Dropped, Freeze, Install, PullAnswer, PullRows
+from twisted_kv.transport.protocol import CTL_CLAIM, CTL_NEXT, CTL_QUERY, SHARD_DROP, SHARD_PULL
+
+_log: Final = Logger("twisted_kv.replica.group_tasks.GroupTasks")
+NEW_OWNER_TIMEOUT_SECONDS = 10.0
+"""Long enough for the new owner to elect a leader. A shard that is frozen early is unavailable until it is copied."""
+WAITING_SECONDS = 3.0
+"""While shards of other groups are copied, the old owners of the waiting ones get a request so often: after
+NEW_OWNER_TIMEOUT_SECONDS without one they would freeze them."""
+CUT_OFF_SECONDS = 10.0
+"""The status of a leader says so if the controllers have not answered it for so long."""
+
+
+class GroupTasks(Tasks):
+    """The tasks of a group: apply configurations, copy shards from other groups, and have the old copies deleted.
+
+    Args:
+        ask_controllers: sends a request to the leading controller.
+        ask: sends a request to the leader among some endpoints.
+        asked_at: gid of a group that gets shards of this one → when it last asked for one. The request handlers update
+            it.
+        on_failed: called if the server must stop, because the group was recovered without it.
+        counts: receives the statistics.
+    """
+
+    def __init__(
+        self,
+        gid: int,
+        replica: Replica,
+        ask_controllers: AskControllers,
+        ask: LeaderCall,
+        clock: IReactorTime,
+        machine: GroupMachine,
+        asked_at: dict[int, float],
+        on_failed: Callable[[StartRefused], None],
+        counts: Stats | None = None,
+    ) -> None:
+        self._stats = counts or Stats()
+        # (shard, configuration number) → when the first chunk after its freeze was requested.
+        self._frozen_at: dict[tuple[int, int], float] = {}
+        self._gid = gid
+        self._identity = replica.members.identity
+        self._replica = replica
+        self._ask_controllers = ask_controllers
+        self._ask = ask
+        self._clock = clock
+        self._machine = machine
+        self._asked_at = asked_at
+        self._old_owners = OldOwners(ask, clock, self._configuration)
+        self._recovered_shards = RecoveredShards(gid, replica, machine, ask, clock, self._configuration)
+        self._claim = ClaimCheck(
+            gid, replica.members, machine, partial(self._configuration, gid=gid), self._get_claim, on_failed
+        )
+        self._reporter = Reporter(gid, replica, ask_controllers, partial(self._configuration, -1, gid), clock)
+        # (gid, joined) of the old owner of each shard that is being copied, and of those that waited at the last check.
+        self._copying: list[tuple[int, int]] = []
+        self._waiting: set[tuple[int, int]] = set()
+        self._next_check = 0.0
+        self._controllers_answered_at = 0.0
+        self._is_contradicted = False
+        self._announcements: Deferred[Any] = succeed(None)
+
+    @property
+    def work(self) -> Mapping[type, Callable[[Any], Any]]:
+        functions: Mapping[type, Callable[[Any], Awaitable[None]]] = {
+            NextConfiguration: self.next_configuration,
+            FollowUsers: self.follow_users,
+            Pull: self.pull,
+            HandOver: self.freeze_abandoned,
+            AskDrop: self.delete_at_source,
+            DropTaken: self._recovered_shards.delete_taken,
+        }
+        return {kind: partial(self._with_claim, function) for kind, function in functions.items()}
+
+    def start(self) -> None:
+        self._reporter.start()
+
+    def stop(self) -> None:
+        self._reporter.stop()
+
+    @property
+    def claim(self) -> ClaimState:
+        return self._claim.state
+
+    def status(self, role_since: float) -> dict[str, Any]:
+        found: dict[str, Any] = self._claim.status()
+        if self._replica.is_leader:
+            silent_seconds = self._clock.seconds() - max(role_since, self._controllers_answered_at)
+            found["cut_off"] = silent_seconds > CUT_OFF_SECONDS
+            found |= {"gone": self._recovered_shards.gone, "contradicted": self._is_contradicted}
+        return {name: value for name, value in found.items() if value}
+
+    async def _with_claim(self, function: Callable[[Any], Awaitable[None]], task: Any) -> None:
+        """Execute a task. A recovered group executes none before it has the claim of its gid."""
+        if self.claim is ClaimState.MISSING:
+            await self._replica.read(Read(()))
+            await self._claim.confirm()
+        await function(task)
+
+    async def next_configuration(self, task: NextConfiguration) -> None:
+        """Fetch the next configuration, check that its group of this gid is this one, and append it to the log."""
+        if self.claim is not ClaimState.CONFIRMED:
+            await self._replica.read(Read(()))
+            await self._claim.confirm()
+        answer = await self._fetch_configuration(task.num, task.users)
+        await self._check_not_lost(answer.configuration)
+        if answer.configuration.num != task.num:
+            raise NotReady
+        # A new leader may not have applied its whole log, which can end with a recovery of the group.
+        await self._replica.read(Read(()))
+        mine = await self._claim.is_mine(answer)
+        is_outdated = mine and self._machine.needs_claim and not await self._is_newest(task.num)
+        configure = Configure(answer.cluster, answer.configuration, mine, is_outdated)
+        reply = await self._replica.submit(GROUP_COMMANDS.encode(configure))
+        self._is_contradicted = isinstance(reply, Refused)
+        if not isinstance(reply, Done):
+            self._log_refusal(task.num, reply)
+            raise NotReady
+
+    async def _check_not_lost(self, fetched: Configuration) -> None:
+        """Raise NotReady if the controllers have lost the applied configuration, and made another one with its number.
+
+        Later ones could take shards from this group for one that has already handed them over.
+        """
+        applied = self._machine.applied.configuration
+        if not applied.num or fetched.num < applied.num:
+            return
+        is_newest = fetched.num == applied.num
+        known = fetched if is_newest else (await self._configuration(applied.num, self._gid)).configuration
+        if known.num == applied.num and not known.has_owners_of(applied):
+            if not self._is_contradicted:
+                self._log_refusal(applied.num + 1, "the controllers have lost the one before it")
+            self._is_contradicted = True
+            raise NotReady
+        if is_newest:
+            self._is_contradicted = False
+
+    def _log_refusal(self, num: int, reply: object) -> None:
+        _log.error("Configuration {num} was refused: {reply}", event="configuration_refused", num=num, reply=reply)
+
+    async def follow_users(self, task: FollowUsers) -> None:
+        """Fetch a newer table of users, and append it to the log.
+
+        This group applies no configuration meanwhile, so only this shows that it was recovered without its servers.
+        """
+        await self._replica.read(Read(()))
+        await self._claim.confirm()
+        await self._fetch_configuration(NO_CONFIGURATION, task.users)
+
+    async def _fetch_configuration(self, num: int, users: int) -> ConfigurationAnswer:
+        """Wait for configuration ``num``, or for a newer table than version ``users``, which is appended to the log."""
+        known = self._machine.controllers.num
+        group = (self._identity, self._replica.members.epoch)
+        query = QueryConfiguration(num, self._gid, users, self._machine.cluster, known, *group)
+        answer = await self._query(CTL_NEXT, query, CONFIGURATION_HELD_SECONDS + ASK_SECONDS)
+        if answer.users is not None:
+            await self._replica.submit(GROUP_COMMANDS.encode(AdoptUsers(answer.cluster, answer.users)))
+        if answer.controllers_num > known:
+            adopt = AdoptControllers(answer.cluster, answer.controllers_num, answer.controllers)
+            await self._replica.submit(GROUP_COMMANDS.encode(adopt))
+        await self._reporter.report(answer)
+        return answer
+
+    async def _is_newest(self, num: int) -> bool:
+        """Return whether there is no later configuration."""
+        return num >= (await self._configuration(-1, self._gid)).configuration.num
+
+    async def _get_claim(self, member: GroupEntry, cluster: str) -> str:
+        """Claim the gid; return the identity of the group that has the claim."""
+        claim = CONTROLLER_COMMANDS.encode(Claim(self._gid, member.joined, self._identity, cluster))
+        granted = await self._ask_controllers(CTL_CLAIM, claim, ASK_SECONDS)
+        if not isinstance(granted, Done):
+            raise NotReady
+        return str(granted.value)
+
+    async def pull(self, task: Pull) -> None:
+        """Copy a shard: fetch its chunks and append them to the log. While one is logged, the next one is requested.
+
+        This ends when the freeze has to be requested, or when the state did not expect a chunk.
+        """
+        logged: Deferred[bool] = succeed(True)
+        owner = (task.source.gid, task.source.joined)
+        self._copying.append(owner)
+        try:
+            while True:
+                begun = self._clock.seconds()
+                if begun >= self._next_check:
+                    self._next_check = begun + WAITING_SECONDS
+                    self._announce_waiting()
+                answer = await self._check_chunk(task, await self._request_chunk(task))
+                # Another leader may have logged a chunk of the same number that ends elsewhere: this one would leave a
+                # gap after it.
+                if not await logged or (answer.state == "ahead" and self._needs_freeze(task)):
+                    return
+                if answer.state == "rows":
+                    self._frozen_at.setdefault((task.shard, task.num), begun)
+                logged = ensureDeferred(self._log_chunk(task, answer))
+                if answer.level:
+                    await logged
+                    return
+                task = msgspec.structs.replace(task, chunk=task.chunk + 1, cursor=answer.cursor)
+        finally:
+            logged.addErrback(lambda _: None)
+            self._copying.remove(owner)
+            if not self._copying:
+                self._announcements.cancel()
+
+    def _announce_waiting(self) -> None:
+        """Send a request without effect to old owners that have waited since the last check."""
+        pulls = [task for task in self._machine.tasks() if isinstance(task, Pull)]
+        one_of_each = {(task.source.gid, task.source.joined): task for task in pulls}
+        before, self._waiting = self._waiting, one_of_each.keys() - self._copying
+        requests = [self._announce(one_of_each[owner]) for owner in sorted(self._waiting & before)]
+        self._announcements = DeferredList(requests, consumeErrors=True)
+
+    def _announce(self, task: Pull) -> Deferred[Any]:
+        whose = task.source.gid, self._gid, self._machine.cluster
+        request = PullRows(task.shard, task.source.num, NO_ROWS, 0, False, *whose)
+        return self._ask(self._old_owners.endpoints(task), SHARD_PULL, PULLS.encode(request), ASK_SECONDS)
+
+    def _needs_freeze(self, task: Pull) -> bool:
+        """Return whether the state says now that a shard must be frozen, because changes come too fast."""
+        present = [
+            each for each in self._machine.tasks() if isinstance(each, Pull) and task_key(each) == task_key(task)
+        ]
+        return any(each.freeze for each in present)
+
+    async def _log_chunk(self, task: Pull, answer: PullAnswer) -> bool:
+        """Append a chunk to the log; return whether it was the next one of the state."""
+        facts = (answer.runs, answer.cursor, answer.level, answer.last, answer.total_bytes)
+        install = GROUP_COMMANDS.encode(Install(task.shard, task.num, task.chunk, *facts))
+        reply = await self._replica.submit(install)
+        self._count_chunk((task.shard, task.num), len(install), answer.last)
+        return bool(reply == Done(True))
+
+    async def _request_chunk(self, task: Pull) -> Any:
+        whose = task.source.gid, self._gid, self._machine.cluster
+        request = PullRows(task.shard, task.source.num, task.cursor, COPY_CHUNK_BYTES, task.freeze, *whose)
+        return await self._old_owners.ask(task, SHARD_PULL, PULLS.encode(request))
+
+    async def _check_chunk(self, task: Pull, answer: Any) -> PullAnswer:
+        """Return an answer that contains a chunk.
+
+        Raises:
+            NotReady: the source has none yet.
+            Malformed: a run was changed.
+        """
+        if isinstance(answer, PullAnswer) and answer.state != "gone":
+            self._recovered_shards.on_found(task)
+        if not isinstance(answer, PullAnswer) or answer.state not in ("rows", "ahead", "gone"):
+            raise NotReady
+        if answer.state == "gone":
+            # A new leader may not have applied its whole log: after a linearizable read the shard may be complete here.
+            await self._replica.read(Read(()))
+            return await self._recovered_shards.on_gone(task, answer)
+        for run in answer.runs:
+            run.check()
+        return answer
+
+    def _count_chunk(self, copy: tuple[int, int], size: int, last: bool) -> None:
+        """Update the statistics for a chunk; the last one makes the shard available again."""
+        self._stats.shard_bytes_received += size
+        if last:
+            self._stats.shards_received += 1
+            self._stats.move_pauses.observe(self._clock.seconds() - self._frozen_at.pop(copy, self._clock.seconds()))
+
+    async def _configuration(self, num: int, gid: int) -> ConfigurationAnswer:
+        return await self._query(CTL_QUERY, QueryConfiguration(num, gid, cluster=self._machine.cluster), ASK_SECONDS)
+
+    async def _query(self, verb: str, query: QueryConfiguration, seconds: float) -> ConfigurationAnswer:
+        answer = await self._ask_controllers(verb, CONFIGURATION_QUERIES.encode(query), seconds)
+        if not isinstance(answer, ConfigurationAnswer):
+            raise NotReady
+        self._controllers_answered_at = self._clock.seconds()
+        return answer
+
+    async def freeze_abandoned(self, task: HandOver) -> None:
+        """Freeze all shards for a new owner that has asked for none of them for long.
+
+        Otherwise no later configuration could be applied.
+        """
+        gid, now = task.taker.gid, self._clock.seconds
+        self._asked_at[gid] = now()
+        try:
+            while (patience := self._asked_at[gid] + NEW_OWNER_TIMEOUT_SECONDS - now()) > 0:
+                await deferLater(self._clock, patience)
+        finally:
+            del self._asked_at[gid]
+        for each in self._machine.tasks():
+            if isinstance(each, HandOver) and each.taker.gid == gid:
+                await self._replica.submit(GROUP_COMMANDS.encode(Freeze(each.shard, each.num)))
+
+    async def delete_at_source(self, task: AskDrop) -> None:
+        """Have the old owner delete a shard that was taken over, and record that in the log."""
+        if task.endpoints:
+            whose = task.source.gid, self._gid, self._machine.cluster
+            drop = GROUP_COMMANDS.encode(Drop(task.shard, task.source.num, *whose))
+            answer = await self._old_owners.ask(task, SHARD_DROP, drop)
+            if not (isinstance(answer, Done) and answer.value is True):
+                raise NotReady
+        await self._replica.submit(GROUP_COMMANDS.encode(Dropped(task.shard, task.source.num)))

@@ -1,0 +1,44 @@
+"""The endpoints of the controllers, as a group knows them."""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from typing import Protocol, overload
+
+from twisted_kv.state_machine.group.group_state import Controllers
+
+
+class IKnowsControllers(Protocol):
+    """A state machine that has received the endpoints of changed controllers."""
+
+    @property
+    def controllers(self) -> Controllers: ...
+
+
+class KnownControllers(Sequence[str]):
+    """The endpoints that the group has received, then those given to this server. Changes with the state machine.
+
+    The latter may be proxies, or of servers that were replaced.
+
+    Args:
+        machine: of the group.
+        given: endpoints given to this server.
+    """
+
+    def __init__(self, machine: IKnowsControllers, given: Sequence[str]) -> None:
+        self._machine = machine
+        self._given = given
+
+    @property
+    def _present(self) -> tuple[str, ...]:
+        return tuple(dict.fromkeys((*self._machine.controllers.endpoints, *self._given)))
+
+    def __len__(self) -> int:
+        return len(self._present)
+
+    @overload
+    def __getitem__(self, index: int) -> str: ...
+    @overload
+    def __getitem__(self, index: slice) -> tuple[str, ...]: ...
+    def __getitem__(self, index: int | slice) -> str | tuple[str, ...]:
+        return self._present[index]

@@ -1,0 +1,92 @@
+"""Raises the feature level of a group when all its members support the next one (state_machine/feature_level).
+
+The leader checks that often. A member that has not sent a message since this process started counts as one with
+level 0. So a group with a dead member keeps its level until that member, or a learner in its place, is back, or until
+an administrator replaces it.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Collection, Mapping
+from typing import Any, Final
+
+from twisted.internet.interfaces import IDelayedCall, IReactorTime
+from twisted.logger import Logger
+from twisted.python.failure import Failure
+
+from twisted_kv._version import __version__
+from twisted_kv.consensus.types import NodeID, NotLeader
+from twisted_kv.errors import Overloaded
+from twisted_kv.replica.log.pending import LeadershipLost, Overwritten
+from twisted_kv.replica.log.ready_loop import Replica
+from twisted_kv.state_machine.commands import GROUP_COMMANDS, Done, RaiseLevel
+from twisted_kv.state_machine.feature_level import FEATURE_LEVEL
+
+_log: Final = Logger("twisted_kv.replica.level_raiser.LevelRaiser")
+CHECK_SECONDS: Final = 0.2
+
+
+class LevelRaiser:
+    """Raises the level while its replica is leader.
+
+    Args:
+        level: returns the present level of the group.
+        peer_levels: returns node → feature level that its program supports.
+        others: returns the other nodes of the group.
+        of: fields that name this member in log messages.
+        understood: the level that this program supports.
+    """
+
+    def __init__(
+        self,
+        replica: Replica,
+        level: Callable[[], int],
+        peer_levels: Callable[[], Mapping[NodeID, int]],
+        others: Callable[[], Collection[NodeID]],
+        clock: IReactorTime,
+        of: Mapping[str, Any],
+        understood: int = FEATURE_LEVEL,
+    ) -> None:
+        self._replica = replica
+        self._level = level
+        self._peer_levels = peer_levels
+        self._others = others
+        self._clock = clock
+        self._log_fields = of
+        self._supported = understood
+        self._stopped = False
+        self._next: IDelayedCall | None = None
+
+    def start(self) -> None:
+        """Check regularly until the group has the level of this program."""
+        self._next = None
+        if not self._stopped and self._level() < self._supported:
+            self._next = self._clock.callLater(CHECK_SECONDS, self._check)
+
+    def stop(self) -> None:
+        """Stop checking, also when a pending command ends."""
+        self._stopped = True
+        if self._next is not None and self._next.active():
+            self._next.cancel()
+
+    def _check(self) -> None:
+        understood = min([self._supported, *(self._peer_levels().get(node, 0) for node in self._others())])
+        if not self._replica.is_leader or understood <= self._level():
+            self.start()
+            return
+        try:
+            # This command is encoded in the same way for controllers.
+            raised = self._replica.submit(GROUP_COMMANDS.encode(RaiseLevel(understood, __version__)))
+        except (NotLeader, Overloaded):
+            self.start()
+            return
+        raised.addCallbacks(self._on_raised, self._on_failed, callbackArgs=(understood,))
+
+    def _on_raised(self, reply: Any, level: int) -> None:
+        if reply == Done(True):
+            _log.info("Feature level {feature_level}", event="level_raised", **self._log_fields, feature_level=level)
+        self.start()
+
+    def _on_failed(self, failure: Failure) -> None:
+        failure.trap(LeadershipLost, Overwritten)
+        self.start()

@@ -1,0 +1,135 @@
+"""Sends requests to the groups that have the data of moving shards, also if they have other addresses than before.
+
+A shard that is being copied blocks the configuration that would contain the new address of its old owner.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Awaitable, Callable, Sequence
+from typing import Any, Final
+
+from twisted.internet.interfaces import IReactorTime
+from twisted.logger import Logger
+
+from twisted_kv.errors import KVError, Unavailable
+from twisted_kv.interfaces import LeaderCall
+from twisted_kv.state_machine.commands import Done
+from twisted_kv.state_machine.configuration import Configuration, GroupEntry
+from twisted_kv.state_machine.controller_commands import ConfigurationAnswer
+from twisted_kv.state_machine.leader_tasks import AskDrop, Pull
+from twisted_kv.state_machine.move_commands import OTHER_FORMAT, OldPullAnswer, PullAnswer
+
+_log: Final = Logger("twisted_kv.replica.old_owners.OlderGroups")
+ASK_SECONDS = 2.0
+SOURCE_TIMEOUT_SECONDS = 1.0
+"""If the old owner sends nothing for so long, another group may listen at its address: look for a newer address."""
+
+
+FetchConfiguration = Callable[[int, int], Awaitable[ConfigurationAnswer]]
+"""Returns a configuration by its number, -1: the newest one, and who has claimed a gid in it."""
+
+
+class OlderGroups:
+    """Logs once for each group that no shards move to or from it, because it has another format."""
+
+    def __init__(self) -> None:
+        self._logged: set[int] = set()
+
+    def report(self, gid: int) -> str:
+        """Return the reason for a refusal."""
+        reason = OTHER_FORMAT.format(gid)
+        if gid not in self._logged:
+            self._logged.add(gid)
+            _log.warn("Shards wait: {reason}", event="older_group", gid=gid, reason=reason)
+        return reason
+
+
+class OldOwners:
+    """The old owners of all shards that a group receives.
+
+    Args:
+        ask: sends a request to the leader among some endpoints.
+    """
+
+    def __init__(self, ask: LeaderCall, clock: IReactorTime, configuration: FetchConfiguration) -> None:
+        self._ask = ask
+        self._clock = clock
+        self._configuration = configuration
+        self._older_groups = OlderGroups()
+        self._refused_since: dict[tuple[int, int], float] = {}
+        # (gid, joined) of an old owner → endpoints at which it was found, after those of the task were asked in vain.
+        self._found_at: dict[tuple[int, int], tuple[str, ...]] = {}
+
+    def endpoints(self, task: Pull | AskDrop) -> tuple[str, ...]:
+        """Return where the old owner of a shard was last found."""
+        return self._found_at.get((task.source.gid, task.source.joined), task.endpoints)
+
+    async def ask(self, task: Pull | AskDrop, verb: str, request: bytes) -> Any:
+        """Ask the old owner of a shard at its known endpoints, then at newer ones.
+
+        Raises:
+            KVError: it does not answer, or runs an older version.
+        """
+        answer = await self._ask_anywhere(task, verb, request)
+        if isinstance(answer, OldPullAnswer):
+            raise Unavailable(self._older_groups.report(task.source.gid))
+        return answer
+
+    async def _ask_anywhere(self, task: Pull | AskDrop, verb: str, request: bytes) -> Any:
+        owner, asked = (task.source.gid, task.source.joined), self.endpoints(task)
+        try:
+            answer = await self._ask(asked, verb, request, ASK_SECONDS)
+        except KVError:
+            self._found_at.pop(owner, None)
+            others = await self._other_endpoints(task, asked)
+            if not others:
+                raise
+        else:
+            others = await self._other_endpoints(task, asked) if self._is_suspect(task, answer) else []
+            if not others:
+                return answer
+        *outdated, last = others
+        for endpoints in outdated:
+            try:
+                return await self._ask_at(owner, endpoints, verb, request)
+            except KVError:
+                continue
+        return await self._ask_at(owner, last, verb, request)
+
+    async def _ask_at(self, owner: tuple[int, int], endpoints: tuple[str, ...], verb: str, request: bytes) -> Any:
+        answer = await self._ask(endpoints, verb, request, ASK_SECONDS)
+        # Otherwise each chunk of a shard would first be requested in vain, which takes a second.
+        self._found_at[owner] = endpoints
+        return answer
+
+    def _is_suspect(self, task: Pull | AskDrop, answer: Any) -> bool:
+        """Return whether the old owner has refused this shard for so long that it may have another address."""
+        copy, now = (task.shard, task.num), self._clock.seconds()
+        in_vain = answer == Done(False) or (isinstance(answer, PullAnswer) and answer.state in ("wait", "gone"))
+        if not in_vain:
+            self._refused_since.pop(copy, None)
+            return False
+        if now - self._refused_since.setdefault(copy, now) < SOURCE_TIMEOUT_SECONDS:
+            return False
+        self._refused_since[copy] = now
+        return True
+
+    async def _other_endpoints(self, task: Pull | AskDrop, asked: tuple[str, ...]) -> Sequence[tuple[str, ...]]:
+        """Return where the old owner may be by the newest configuration, without the endpoints that were asked."""
+        source = task.source
+        newest = (await self._configuration(-1, source.gid)).configuration
+        found = [newest.endpoints_of(source)]
+        # A group that left and joined again has a new entry, and only that one gets new addresses. Ask there, too,
+        # unless another group has claimed the gid. (shard, num) names the copy unambiguously.
+        again = newest_member(newest, source.gid)
+        if again is not None and again.endpoints not in (asked, *found):
+            before, now = [await self._configuration(joined, source.gid) for joined in (source.joined, again.joined)]
+            if now.claimed_by in ("", before.claimed_by):
+                found.append(again.endpoints)
+        return [endpoints for endpoints in found if endpoints not in ((), asked)]
+
+
+def newest_member(configuration: Configuration, gid: int) -> GroupEntry | None:
+    """Return the last group with this gid; it may have left."""
+    known = configuration.members + configuration.former[::-1]
+    return next((member for member in known if member.gid == gid), None)

@@ -1,0 +1,137 @@
+"""Runs the background tasks of a state machine while this replica is leader, and repeats those that fail.
+
+The tasks are derived from the state (state_machine/leader_tasks) and stored nowhere, so a crash or a new leader needs
+no recovery. Two leaders at a time do no harm: every decision is a log command that names its configuration.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Mapping, Sequence
+from typing import Any, Final
+
+from twisted.internet.defer import CancelledError, Deferred, ensureDeferred
+from twisted.internet.interfaces import IDelayedCall, IReactorTime
+from twisted.logger import Logger
+from twisted.python.failure import Failure
+
+from twisted_kv.codec import Malformed
+from twisted_kv.consensus.types import NotLeader
+from twisted_kv.errors import KVError
+from twisted_kv.replica.log.pending import LeadershipLost, Overwritten, ReadAbandoned
+from twisted_kv.replica.log.ready_loop import Replica
+from twisted_kv.state_machine.leader_tasks import AskDrop, HandOver, Pull
+
+_log: Final = Logger("twisted_kv.replica.reconciler.Reconciler")
+ROUND_SECONDS = 0.1
+PAUSE_SECONDS = 0.1
+TASKS_AT_ONCE = 8
+
+
+class NotReady(Exception):
+    """The other side is not ready; repeat the task after a pause."""
+
+
+_WAITS: Final = (NotReady, NotLeader, LeadershipLost, ReadAbandoned, Overwritten)
+_FAILED_CALLS: Final = (KVError, Malformed)
+REPEATED_ERRORS: Final = _WAITS + _FAILED_CALLS
+"""After one of these, the work of a leader can succeed later."""
+
+
+class Reconciler:
+    """Runs the tasks of one state machine.
+
+    Args:
+        tasks: returns the tasks of the present state (interfaces.IStateMachine); the same object until they change.
+        work: type of a task → coroutine function that executes it; it fails if it should be repeated.
+    """
+
+    def __init__(
+        self,
+        replica: Replica,
+        tasks: Callable[[], Sequence[Any]],
+        work: Mapping[type, Callable[[Any], Any]],
+        clock: IReactorTime,
+    ) -> None:
+        self._replica = replica
+        self._tasks = tasks
+        self._functions = work
+        self._clock = clock
+        self._running: dict[Any, Deferred[None]] = {}
+        self._paused_until: dict[Any, float] = {}
+        self._logged: set[Any] = set()
+        self._last_tasks: Sequence[Any] = ()
+        self._round: IDelayedCall | None = None
+        self._stopped = False
+
+    def start(self) -> None:
+        """Check for tasks every ROUND_SECONDS, and after each ``poke``."""
+        self._round = self._clock.callLater(ROUND_SECONDS, self._next_round)
+
+    def stop(self) -> None:
+        """Cancel all tasks."""
+        self._stopped = True
+        if self._round is not None and self._round.active():
+            self._round.cancel()
+        self._cancel(list(self._running))
+
+    def poke(self) -> None:
+        """The state has changed: start new tasks, and cancel those that are no longer needed."""
+        if self._stopped:
+            return
+        before, self._last_tasks = self._last_tasks, self._tasks() if self._replica.is_leader else ()
+        if self._last_tasks is before and len(self._running) == min(len(before), TASKS_AT_ONCE):
+            return
+        wanted = {task_key(task): task for task in self._last_tasks}
+        self._cancel([key for key in self._running if key not in wanted])
+        self._logged.intersection_update(wanted)
+        now = self._clock.seconds()
+        for key, task in sorted(wanted.items(), key=self._failed_at):
+            if len(self._running) >= TASKS_AT_ONCE:
+                break
+            if key not in self._running and self._paused_until.get(key, 0.0) <= now:
+                self._start_task(key, task)
+
+    def _failed_at(self, wanted: tuple[Any, Any]) -> float:
+        """Return the place of a task in the order: shards whose other group is silent must not delay all others."""
+        key, task = wanted
+        return self._paused_until.get(key, 0.0) if isinstance(task, Pull | AskDrop) else 0.0
+
+    def _next_round(self) -> None:
+        self._round = self._clock.callLater(ROUND_SECONDS, self._next_round)
+        now, present = self._clock.seconds(), {task_key(task) for task in self._tasks()}
+        self._paused_until = {key: until for key, until in self._paused_until.items() if until > now or key in present}
+        self.poke()
+
+    def _start_task(self, key: Any, task: Any) -> None:
+        running: Deferred[None] = ensureDeferred(self._functions[type(task)](task))
+        self._running[key] = running
+        running.addErrback(self._on_failed, key, task)
+        running.addCallback(self._on_ended, key)
+
+    def _on_failed(self, failure: Failure, key: Any, task: Any) -> None:
+        self._paused_until[key] = self._clock.seconds() + PAUSE_SECONDS
+        if failure.check(CancelledError, *_WAITS) is None:
+            if failure.check(*_FAILED_CALLS) is None:
+                _log.failure("A task failed: {chore}", failure, event="chore_broke", chore=type(task).__name__)
+            elif key not in self._logged:
+                self._logged.add(key)
+                _log.info(
+                    "{chore} waits: {error}",
+                    event="chore_waits",
+                    chore=type(task).__name__,
+                    error=failure.getErrorMessage(),
+                )
+
+    def _on_ended(self, _: None, key: Any) -> None:
+        self._running.pop(key, None)
+
+    def _cancel(self, keys: Sequence[Any]) -> None:
+        for key in keys:
+            self._running[key].cancel()
+
+
+def task_key(task: Any) -> Any:
+    """Return what identifies a task while it runs: one copies all chunks of a shard, and one waits for a new owner."""
+    if isinstance(task, HandOver):
+        return HandOver, task.taker.gid
+    return (task.shard, task.num) if isinstance(task, Pull) else task

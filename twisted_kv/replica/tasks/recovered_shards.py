@@ -1,0 +1,159 @@
+"""What a group does with shards that moved while the directory was off from which it was recovered.
+
+The lost servers may have taken over a shard: then it is gone at its old owner. Or they may have handed one over: then
+nobody will ask this group again to delete its copy.
+"""
+
+from __future__ import annotations
+
+from itertools import chain
+from typing import Final
+
+import msgspec
+from twisted.internet.interfaces import IReactorTime
+from twisted.internet.task import deferLater
+from twisted.logger import Logger
+
+from twisted_kv.constants import COPY_CHUNK_BYTES
+from twisted_kv.errors import KVError
+from twisted_kv.interfaces import LeaderCall
+from twisted_kv.replica.log.ready_loop import Replica
+from twisted_kv.replica.tasks.old_owners import ASK_SECONDS, FetchConfiguration, newest_member
+from twisted_kv.replica.tasks.reconciler import NotReady
+from twisted_kv.state_machine.commands import GROUP_COMMANDS, Refused
+from twisted_kv.state_machine.configuration import Configuration, ShardOwner
+from twisted_kv.state_machine.group.shard_group import GroupMachine
+from twisted_kv.state_machine.keys.key_table import REVISION_ROW, REVISION_SPACE
+from twisted_kv.state_machine.leader_tasks import DropTaken, Pull, TakenCopy
+from twisted_kv.state_machine.move_commands import PULLS, Drop, PullAnswer, PullRows
+from twisted_kv.state_machine.rows import COPY_BITS, Batch, Cursor
+from twisted_kv.state_machine.runs import encode_batch
+from twisted_kv.state_machine.sessions import COUNTER_ROW, counters_after_loss
+from twisted_kv.state_machine.shards.shard import SESSION_SPACE
+from twisted_kv.transport.protocol import SHARD_PULL
+
+_log: Final = Logger("twisted_kv.replica.recovered_shards.RecoveredShards")
+LOST_SHARD_SECONDS = 60.0
+"""Time to correct a wrong address of the old owner, before a recovered group gives up a shard that is gone there."""
+TAKEN_SECONDS = 3.0
+"""The groups that got shards of this one are asked so often whether they have them."""
+NO_ROWS = Cursor(walked=True, since=1 << 62)
+"""After all changes of a shard, so that the answer contains nothing."""
+
+
+class RecoveredShards:
+    """The shards of a group that was recovered.
+
+    Args:
+        ask: sends a request to the leader among some endpoints.
+    """
+
+    def __init__(
+        self,
+        gid: int,
+        replica: Replica,
+        machine: GroupMachine,
+        ask: LeaderCall,
+        clock: IReactorTime,
+        configuration: FetchConfiguration,
+    ) -> None:
+        self._gid = gid
+        self._replica = replica
+        self._machine = machine
+        self._ask = ask
+        self._clock = clock
+        self._configuration = configuration
+        # (shard, configuration number) → since when the old owner has said that it has no such copy any more.
+        self._gone_since: dict[tuple[int, int], float] = {}
+        self._given_up: set[tuple[int, int]] = set()
+
+    @property
+    def gone(self) -> list[int]:
+        """The shards that this group should receive, and their old owners no longer have."""
+        pulls = [task for task in self._machine.tasks() if isinstance(task, Pull)]
+        return sorted({task.shard for task in pulls if (task.shard, task.num) in self._gone_since})
+
+    def on_found(self, task: Pull) -> None:
+        """The old owner of a shard has it, or will have it."""
+        self._gone_since.pop((task.shard, task.num), None)
+
+    async def on_gone(self, task: Pull, gone: PullAnswer) -> PullAnswer:
+        """Return a chunk of an older copy of this group, in place of one that only the lost servers had taken over.
+
+        Without an end of the shard, a recovered group could never apply another configuration.
+
+        Raises:
+            NotReady: no lost server can have taken it over, it is too early, the answer is not from the old owner, or
+                the rows of the older copy are not in order yet.
+        """
+        copy, now = (task.shard, task.num), self._clock.seconds()
+        if copy not in self._gone_since:
+            self._gone_since[copy] = now
+            _log.error(
+                "Shard {shard} is gone from group {gid}", event="shard_gone", shard=task.shard, gid=task.source.gid
+            )
+        # While a recovered group serves nothing yet, it waits once for all of its lost shards.
+        since = min(self._gone_since.values()) if self._machine.needs_claim else self._gone_since[copy]
+        if not self._machine.may_be_lost(task.num) or now - since < LOST_SHARD_SECONDS:
+            raise NotReady
+        if copy not in self._given_up:
+            if not await self._is_from(task.source, gone):
+                raise NotReady
+            self._given_up.add(copy)
+            _log.error(
+                "Shard {shard}: the lost servers had taken over the data of group {gid}; this group uses what it had "
+                "before",
+                event="shard_lost",
+                shard=task.shard,
+                gid=task.source.gid,
+            )
+        older = self._machine.older_copy(task.shard, task.num)
+        if not older:
+            return self._with_new_numbers(task, PullAnswer("rows", (), task.cursor, True, True))
+        rows = PullRows(task.shard, older, task.cursor, COPY_CHUNK_BYTES, True)
+        answer = self._machine.query(rows)
+        if not isinstance(answer, PullAnswer) or answer.state != "rows":
+            raise NotReady
+        return self._with_new_numbers(task, answer) if answer.last else answer
+
+    def _with_new_numbers(self, task: Pull, answer: PullAnswer) -> PullAnswer:
+        """Add to the last chunk where new sessions and revisions begin: clients may still use those of lost servers,
+        and of other groups that had the shard since the older copy."""
+        new = [
+            Batch(task.shard, task.num, SESSION_SPACE, {COUNTER_ROW: counters_after_loss(task.num)}),
+            Batch(task.shard, task.num, REVISION_SPACE, {REVISION_ROW: str((task.num + 1) << COPY_BITS)}),
+        ]
+        runs = chain.from_iterable([encode_batch(batch, 0) for batch in new])
+        return msgspec.structs.replace(answer, runs=(*answer.runs, *runs))
+
+    async def delete_taken(self, task: DropTaken) -> None:
+        """Delete the copies that other groups have received, by their own account."""
+        newest = (await self._configuration(-1, self._gid)).configuration
+        # A later configuration may bring a shard back that turns out to be lost. Then the older copy is used.
+        if newest.num <= self._machine.applied.configuration.num:
+            for copy in task.copies:
+                if await self._has_taken(copy, newest):
+                    drop = Drop(copy.shard, copy.num, self._gid, copy.taker.gid, self._machine.cluster)
+                    await self._replica.submit(GROUP_COMMANDS.encode(drop))
+        await deferLater(self._clock, TAKEN_SECONDS)
+
+    async def _has_taken(self, copy: TakenCopy, newest: Configuration) -> bool:
+        taker = copy.taker
+        member = newest_member(newest, taker.gid)
+        if member is None:
+            return False
+        request = PullRows(copy.shard, taker.num, NO_ROWS, 0, False, taker.gid, self._gid, self._machine.cluster)
+        try:
+            answer = await self._ask(member.endpoints, SHARD_PULL, PULLS.encode(request), ASK_SECONDS)
+        except KVError:
+            return False
+        if not isinstance(answer, PullAnswer):
+            return isinstance(answer, Refused)  # it has to hand the shard over to another group
+        if answer.state == "gone":
+            return await self._is_from(taker, answer)
+        return answer.state != "wait" or answer.last
+
+    async def _is_from(self, owner: ShardOwner, gone: PullAnswer) -> bool:
+        """Return whether the group that had a copy says that it is gone, and not another one with its gid."""
+        # Without a claim, the controllers have lost it: a group claims its gid before it applies that configuration.
+        return (await self._configuration(owner.joined, owner.gid)).claimed_by in ("", gone.identity)

@@ -1,0 +1,98 @@
+"""The reports of a group's leader to the controllers (state_machine/claims): its voters, and a committed entry."""
+
+from __future__ import annotations
+
+from collections.abc import Awaitable, Callable
+from contextlib import suppress
+from typing import Final
+
+from twisted.internet.defer import CancelledError, Deferred, ensureDeferred, succeed
+from twisted.internet.interfaces import IReactorTime
+from twisted.internet.task import deferLater
+
+from twisted_kv.consensus.types import NodeID
+from twisted_kv.replica.log.ready_loop import Replica
+from twisted_kv.replica.membership.committed_report import AskControllers
+from twisted_kv.replica.tasks.old_owners import ASK_SECONDS
+from twisted_kv.replica.tasks.reconciler import REPEATED_ERRORS
+from twisted_kv.state_machine.claims import voters_of
+from twisted_kv.state_machine.commands import Read
+from twisted_kv.state_machine.controller_commands import CONTROLLER_COMMANDS, Claim, ConfigurationAnswer
+from twisted_kv.transport.protocol import CTL_CLAIM
+
+REPORT_SECONDS: Final = 10.0
+STALLED_SECONDS: Final = 0.1
+"""A member that lacks committed entries, and has received none for so long, is reported at once."""
+
+
+class Reporter:
+    """Reports regularly, and at once if the group goes on without a member: a recovery from there would lose writes.
+
+    Args:
+        fetch_newest: returns the newest configuration, and who has the claim of this gid in it.
+    """
+
+    def __init__(
+        self,
+        gid: int,
+        replica: Replica,
+        ask_controllers: AskControllers,
+        fetch_newest: Callable[[], Awaitable[ConfigurationAnswer]],
+        clock: IReactorTime,
+    ) -> None:
+        self._gid = gid
+        self._replica = replica
+        self._ask_controllers = ask_controllers
+        self._fetch_newest = fetch_newest
+        self._clock = clock
+        self._next_report = 0.0
+        self._watching: Deferred[None] = succeed(None)
+
+    def start(self) -> None:
+        """Watch the other members while this one leads."""
+        self._watching = ensureDeferred(self._watch())
+
+    def stop(self) -> None:
+        """Stop watching."""
+        self._watching.addErrback(lambda failure: failure.trap(CancelledError)).cancel()
+
+    async def report(self, answer: ConfigurationAnswer, at_once: bool = False) -> None:
+        """Report what the controllers lack by this answer: the voters, and sometimes a committed entry."""
+        members, member = self._replica.members, answer.configuration.member(self._gid)
+        is_due = at_once or answer.lacks_voters or self._clock.seconds() >= self._next_report
+        if member is None or answer.claimed_by != members.identity or not is_due:
+            return
+        self._next_report = self._clock.seconds() + REPORT_SECONDS
+        committed = await self._find_committed()
+        # Only a confirmed leader reports voters: the controllers conclude that no later epoch had begun before.
+        if committed[1] and (answer.lacks_voters or committed > answer.committed):
+            voters = voters_of(members, answer.recoveries) if answer.lacks_voters else None
+            report = Claim(self._gid, member.joined, members.identity, answer.cluster, voters, committed)
+            await self._ask_controllers(CTL_CLAIM, CONTROLLER_COMMANDS.encode(report), ASK_SECONDS)
+
+    async def _find_committed(self) -> tuple[int, int]:
+        """Return (term, index) of an entry that this leader has just committed; (0, 0) if it leads no longer."""
+        replica, term = self._replica, self._replica.standing.term
+        await replica.read(Read(()))  # it has committed an entry of its own term, and applied all before it
+        return (term, replica.applied) if replica.is_leader and replica.standing.term == term else (0, 0)
+
+    async def _watch(self) -> None:
+        behind: set[tuple[int, NodeID, int]] = set()
+        reported: set[tuple[int, NodeID, int]] = set()
+        while True:
+            await deferLater(self._clock, STALLED_SECONDS)
+            before, behind = behind, self._find_behind()
+            if (stalled := before & behind) - reported:
+                with suppress(*REPEATED_ERRORS):
+                    await self.report(await self._fetch_newest(), at_once=True)
+                    reported = stalled
+
+    def _find_behind(self) -> set[tuple[int, NodeID, int]]:
+        """Return term, number and last entry of each member that lacks committed entries."""
+        if not self._replica.is_leader:
+            return set()
+        status = self._replica.status()
+        # The core does not know a learner that is down.
+        others = dict.fromkeys(self._replica.members.endpoints.keys() - {status.node}, 0)
+        matched = others | {abs(peer.node): peer.matched for peer in status.peers}
+        return {(status.term, node, last) for node, last in matched.items() if last < status.applied}

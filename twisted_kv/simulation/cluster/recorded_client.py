@@ -1,0 +1,190 @@
+"""Clerks that record their calls, and the check of this record; public through ``twisted_kv.testing``."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterable, Sequence
+from functools import partial, wraps
+from inspect import signature
+from random import Random
+from typing import Any, Concatenate, ParamSpec, TypeVar
+
+from twisted.internet.defer import Deferred
+from twisted.internet.interfaces import IReactorTime
+from twisted.python.failure import Failure
+
+from twisted_kv.client import clerk
+from twisted_kv.client.batching.pending_calls import READ_VERBS
+from twisted_kv.errors import KVError
+from twisted_kv.interfaces import INetwork
+from twisted_kv.simulation.checkers.history import Call, History, Verb
+from twisted_kv.simulation.checkers.linearizability import findings
+from twisted_kv.state_machine.commands import Operation
+from twisted_kv.state_machine.transactions import keys_written
+
+P = ParamSpec("P")
+T = TypeVar("T")
+Value = str | bytes
+
+
+class Misused(RuntimeError):
+    """The test does something that is not possible; the text says what to do instead."""
+
+
+class NotLinearizable(AssertionError):
+    """No order of the calls explains the results of the Clerks, or the checker gave up."""
+
+
+class RecordedHistory:
+    """The calls of all Clerks and their results, in the order of the events.
+
+    Attributes:
+        clerks: names of the hosts of all Clerks.
+        unjudged: keys that ``check`` leaves out, because put_hash was used on bytes that are not ASCII, or because they
+            expire or were changed by calls that are not recorded, such as increments and transactions.
+    """
+
+    def __init__(self, clock: IReactorTime) -> None:
+        self._history = History()
+        self._clock = clock
+        self._hashed: set[str] = set()
+        self._binary: set[str] = set()
+        self._unrecorded: set[str] = set()
+        self.clerks: list[str] = []
+
+    def __len__(self) -> int:
+        return len(self._history)
+
+    @property
+    def calls(self) -> Sequence[Call]:
+        """All calls that took effect or may have, in the order of invocation. Bytes are shown as Latin-1."""
+        return sorted([call for calls in self._history.by_key().values() for call in calls], key=_invoked)
+
+    @property
+    def open(self) -> Sequence[Call]:
+        """Calls that have not returned."""
+        return self._history.open
+
+    @property
+    def unjudged(self) -> frozenset[str]:
+        return frozenset(self._hashed & self._binary | self._unrecorded)
+
+    def _leave_out(self, keys: Iterable[str]) -> None:
+        """Do not judge some keys, since they are changed by calls that are not recorded."""
+        self._unrecorded.update(keys)
+
+    def check(self, least: int = 1) -> None:
+        """Check that the history is linearizable, key by key.
+
+        Args:
+            least: the number of calls below which the check is refused as meaningless.
+
+        Raises:
+            NotLinearizable: it is not, or the checker gave up.
+            Misused: there are fewer calls than ``least``.
+        """
+        if len(self) < least:
+            raise Misused(
+                f"{len(self)} calls were recorded, {least} are needed: there is nothing to check. Only get, put, "
+                "append, delete and put_hash are recorded; a program with other calls needs its own asserts"
+            )
+        for finding in findings(self._history):
+            if finding.key not in self.unjudged:
+                calls = "".join([f"\n  {call}" for call in self._history.by_key()[finding.key]])
+                raise NotLinearizable(f"{finding.key!r}: {finding.verdict.value}: {finding.reason}{calls}")
+
+    def record(
+        self, client: str, verb: Verb, key: str, value: Value | None, ask: Callable[[], Deferred[T]]
+    ) -> Deferred[T]:
+        """Record a call and its result. Returns the Deferred of ``ask``."""
+        if isinstance(value, bytes) and not value.isascii():
+            self._binary.add(key)
+        if verb == "put_hash":
+            self._hashed.add(key)
+        call = self._history.begin(client, verb, key, _text(value), self._clock.seconds())
+        return ask().addCallbacks(self._on_result, self._on_failure, callbackArgs=(call,), errbackArgs=(call,))
+
+    def _on_result(self, result: T, call: Call) -> T:
+        self._history.succeeded(call, result if isinstance(result, bool) else _text(result))
+        return result
+
+    def _on_failure(self, failure: Failure, call: Call) -> Failure:
+        definite = isinstance(failure.value, KVError) and failure.value.definite
+        if definite or call.verb == "get":
+            self._history.failed(call)
+        else:
+            self._history.unknown(call)
+        return failure
+
+
+def recorded(
+    verb: Verb, method: Callable[Concatenate[clerk.Clerk, P], Deferred[T]]
+) -> Callable[Concatenate[SimulatedClerk, P], Deferred[T]]:
+    """Return a method that makes the given call of a Clerk on one key, and records it."""
+    parameters = signature(method)
+
+    @wraps(method)
+    def call(self: SimulatedClerk, /, *args: P.args, **kwargs: P.kwargs) -> Deferred[T]:
+        bound = parameters.bind(self, *args, **kwargs)
+        bound.apply_defaults()
+        given = bound.arguments
+        if given.get("ttl") is not None or given.get("lease") is not None:
+            self._history._leave_out([given["key"]])
+        # The record tells an absent key from one that has the default as its value.
+        default, given["default"] = given.get("default"), None
+        asked = self._record(verb, given["key"], given.get("value"), partial(method, *bound.args, **bound.kwargs))
+        return asked.addCallback(lambda result: default if result is None else result)
+
+    return call
+
+
+class SimulatedClerk(clerk.Clerk):
+    """A Clerk whose calls are recorded. Keys that other calls write are left out of the check.
+
+    Attributes:
+        name: the name of its host.
+    """
+
+    def __init__(
+        self,
+        name: str,
+        history: RecordedHistory,
+        controllers: Sequence[str],
+        clock: IReactorTime,
+        random: Random,
+        network: INetwork,
+    ) -> None:
+        super().__init__(controllers, clock, random, network)
+        self.name = name
+        self._history = history
+        self._is_recorded = False
+
+    get = recorded("get", clerk.Clerk.get)
+    put = recorded("put", clerk.Clerk.put)
+    append = recorded("append", clerk.Clerk.append)
+    delete = recorded("delete", clerk.Clerk.delete)
+    put_hash = recorded("put_hash", clerk.Clerk.put_hash)
+
+    def _record(self, verb: Verb, key: str, value: Value | None, ask: Callable[[], Deferred[T]]) -> Deferred[T]:
+        self._is_recorded = True
+        try:
+            return self._history.record(self.name, verb, key, value, ask)
+        finally:
+            self._is_recorded = False
+
+    def _begin(self, verb: str, key: str, value: Value | None, default: Any, timeout: float | None) -> Deferred[Any]:
+        """Start a call; every call on keys does it here, whatever method made it."""
+        begun = super()._begin(verb, key, value, default, timeout)
+        if not (self._is_recorded or verb in READ_VERBS or begun.called):  # An invalid call has failed already.
+            self._history._leave_out(keys_written(Operation(verb, key, value, 0, 0, 0)))
+        return begun
+
+
+def _text(value: Any) -> str | None:
+    """Return a value as text for the checker. Bytes become Latin-1, so that appending text is appending bytes."""
+    if isinstance(value, bytes):
+        return value.decode("latin-1")
+    return value if isinstance(value, str) else None
+
+
+def _invoked(call: Call) -> int:
+    return call.invoked

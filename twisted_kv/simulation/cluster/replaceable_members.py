@@ -1,0 +1,101 @@
+"""Members of a simulated cluster that are lost for ever, removed, or replaced by new ones."""
+
+from __future__ import annotations
+
+import os
+from abc import abstractmethod
+from collections.abc import Sequence
+from random import Random
+from typing import NamedTuple
+
+from twisted_kv.simulation.checkers.migrations import LostWrites
+from twisted_kv.simulation.cluster.cluster_state import ClusterState
+from twisted_kv.simulation.cluster.lost_majority import recover_group
+
+
+class LostMajority(NamedTuple):
+    """The member with which a group continues, and what it may lack; None: nothing."""
+
+    survivor: str
+    lost_writes: LostWrites | None
+
+
+class ReplaceableMembers(ClusterState):
+    """The part of a ``Cluster`` that changes which members it has."""
+
+    _path: str
+
+    @abstractmethod
+    def restart(self, name: str) -> None:
+        """Start a dead member on its directory."""
+
+    @abstractmethod
+    def kill(self, name: str, torn: bool = False) -> None:
+        """End a process at this instant."""
+
+    def add_server(self, gid: int, is_spare: bool = False, node: int = 0) -> str:
+        """Start another server, which waits to be added to a group. Returns its name.
+
+        Args:
+            node: the number of a former server; 0: a new one.
+        """
+        used = [spec for spec in self._by_name.values() if spec.key == gid]
+        following = max(spec.node for spec in used) + 1
+        name = f"{used[0].name.rpartition('-')[0]}-{node or following}{'b' * bool(node)}"
+        node = node or following
+        path = os.path.join(self._path, name)
+        spec = used[0]._replace(name=name, node=node, path=path, joins=True, is_spare=is_spare)
+        self._specs[gid].append(spec)
+        self._by_name[name] = spec
+        self.restart(name)
+        return name
+
+    def lose(self, name: str) -> None:
+        """Kill a member, if it is running, for ever."""
+        self._lost.add(name)
+        if name in self._running:
+            self.kill(name)
+
+    def bring_back(self, name: str) -> None:
+        """Start a member that was lost."""
+        self._lost.discard(name)
+        self.restart(name)
+
+    def expect_removal(self, name: str) -> None:
+        """A member is about to be removed from its group: it may stop by itself from now on."""
+        self._leaving.add(name)
+
+    def forget(self, name: str) -> None:
+        """A member was removed from its group."""
+        self.lose(name)
+        self._specs[self._by_name[name].key].remove(self._by_name[name])
+
+    def lose_majority(self, gid: int, random: Random, left: Sequence[str] = ()) -> LostMajority | None:
+        """Stop all members of a group, lose most of them for ever, and continue with what is left.
+
+        Args:
+            left: the members that are left, even if others have more data; none: those with all data.
+
+        Returns None if the group cannot continue: then all members restart.
+        """
+        names = self.groups[gid]
+        for name in names:
+            if name in self._running:
+                self.kill(name)
+        paths = {name: self._by_name[name].path for name in names}
+        found = recover_group(paths, self.checker.committed_entries(gid), random, left)
+        self._lost.difference_update(names)
+        if found is None:
+            for name in names:
+                self.restart(name)
+            return None
+        others = [name for name in names if name != found.name]
+        self.checker.on_group_recovered(gid, found.name, found.restored, found.position, found.saved)
+        lost = None
+        if found.first_lost:
+            lost = self.checker.on_entries_lost(gid, found.first_lost, found.saved.entries[-1].index, others)
+        for name in others:
+            self.expect_removal(name)
+            self.forget(name)
+        self.restart(found.name)
+        return LostMajority(found.name, lost)

@@ -1,1 +1,0 @@
-"""Exhaustive search of all schedules of a few consensus cores, within limits."""

@@ -1,0 +1,4 @@
+"""What clients and administrators do during a simulation.
+
+Begin with ``workload``, the clients that read and write keys.
+"""

@@ -1,0 +1,114 @@
+"""The links between simulated hosts: which of them are cut, slow or unreliable.
+
+A link is a pair of hosts in one direction. ``UNRELIABLE``, ``LONG_REORDERING`` and ``LONG_DELAYS`` have the values of
+the network of the public Raft labs (MIT 6.5840).
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterable, Sequence
+from itertools import permutations
+from typing import Final
+
+import msgspec
+
+from twisted_kv.simulation.world.name_resolver import LookupFault
+
+
+class Conditions(msgspec.Struct, frozen=True, kw_only=True):
+    """How a link treats messages. Pairs are (least, most) seconds, uniformly distributed; all other fields are
+    probabilities.
+
+    Attributes:
+        request_seconds, reply_seconds: latency.
+        request_loss, reply_loss: the message is lost.
+        silence: share of the lost messages after which the caller sees nothing until its timeout; otherwise it sees a
+            lost connection.
+        duplicate: the request is delivered twice; the second answer is discarded. If a call is executed a second time,
+            the caller gets no answer, because a stream never repeats a request that was answered.
+        late: the message is delayed by ``late_seconds`` more.
+        withhold: a one-way message is withheld until ``Hub.release_withheld``; its duplicate is not.
+        error_seconds: time until a caller notices that the other side is dead or cut off.
+        unknown_error: a call is executed, and then fails with an error type that the caller does not know; only on
+            simulated TCP.
+    """
+
+    request_seconds: tuple[float, float] = (0.001, 0.005)
+    reply_seconds: tuple[float, float] = (0.001, 0.005)
+    request_loss: float = 0.0
+    reply_loss: float = 0.0
+    silence: float = 0.4
+    duplicate: float = 0.0
+    late: float = 0.0
+    late_seconds: tuple[float, float] = (0.2, 2.2)
+    withhold: float = 0.0
+    error_seconds: tuple[float, float] = (0.0, 0.1)
+    unknown_error: float = 0.0
+
+
+RELIABLE: Final = Conditions()
+UNRELIABLE: Final = Conditions(request_seconds=(0.0, 0.026), request_loss=0.1, reply_loss=0.1)
+LONG_REORDERING: Final = Conditions(late=2 / 3)
+LONG_DELAYS: Final = Conditions(error_seconds=(0.0, 7.0))
+
+
+class Links:
+    """All links of a network.
+
+    Attributes:
+        conditions: of all links without conditions of their own.
+        names: (resolving host, name) → current fault of its name look-ups; only with simulated TCP.
+    """
+
+    def __init__(self, conditions: Conditions = RELIABLE) -> None:
+        self.conditions = conditions
+        self._cuts: set[tuple[str, str]] = set()
+        self._link_conditions: dict[tuple[str, str], Conditions] = {}
+        self.names: dict[tuple[str, str], LookupFault] = {}
+
+    def cut(self, source: str, target: str) -> None:
+        """Drop all messages from source to target, also those that are on their way. The other direction is not
+        changed."""
+        self._cuts.add((source, target))
+
+    def partition(self, *sides: Iterable[str]) -> None:
+        """Cut all links between hosts of different sides. Hosts that are on no side keep all their links."""
+        for left_side, right_side in permutations([tuple(side) for side in sides], 2):
+            self._cuts.update((source, target) for source in left_side for target in right_side)
+
+    def set_conditions(self, source: str, target: str, conditions: Conditions) -> None:
+        """Give this link conditions of its own."""
+        self._link_conditions[source, target] = conditions
+
+    def bridge(self, one: Iterable[str], other: Iterable[str], both: str) -> None:
+        """Separate two sides, except for one host that reaches both."""
+        self.partition([name for name in one if name != both], [name for name in other if name != both])
+
+    def ring(self, hosts: Sequence[str]) -> None:
+        """Cut all links but those between neighbours in this list, first and last included."""
+        for position, source in enumerate(hosts):
+            neighbours = (hosts[position - 1], hosts[(position + 1) % len(hosts)])
+            self._cuts.update((source, target) for target in hosts if target != source and target not in neighbours)
+
+    @property
+    def cuts(self) -> Sequence[tuple[str, str]]:
+        """All links that are cut, sorted."""
+        return sorted(self._cuts)
+
+    def restore_link(self, source: str, target: str) -> None:
+        """Restore this link if it is cut."""
+        self._cuts.discard((source, target))
+
+    def heal(self) -> None:
+        """Restore all links, and remove their own conditions and the faults of name look-ups."""
+        self._cuts.clear()
+        self._link_conditions.clear()
+        self.names.clear()
+
+    def link(self, source: str, target: str) -> Conditions:
+        """Return the current conditions of a link."""
+        return self._link_conditions.get((source, target), self.conditions)
+
+    def is_cut(self, source: str, target: str) -> bool:
+        """Whether the link is cut."""
+        return (source, target) in self._cuts

@@ -1,0 +1,163 @@
+"""Computes the result of an administrator's change: the next configuration, the next table of users, or a refusal.
+
+Used by the controllers, and by clients that show the effect of a change in advance. A change is applied as a whole or
+not at all. The texts of refusals are stored in the audit log, which is replicated state: controllers of different
+versions must write the same text.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterable, Sequence
+from typing import Final
+
+import msgspec
+
+from twisted_kv.state_machine.commands import Refused
+from twisted_kv.state_machine.configuration import Configuration, GroupEntry, next_configuration, with_endpoints
+from twisted_kv.state_machine.controller.rebalance import rebalance
+from twisted_kv.state_machine.controller_commands import (
+    ConfigurationChange,
+    Join,
+    Leave,
+    Move,
+    Readdress,
+    RemoveUser,
+    SetUser,
+)
+from twisted_kv.state_machine.users import USERS_MAX, Users, user_error
+
+SHARED_ADDRESS_ADVICE: Final = (
+    "readdress that first; if the two have exchanged addresses, to an unused one for the moment"
+)
+NOT_LOST_ADVICE: Final = (
+    "If they are of an earlier recovery, take a backup, stop them, and repeat this. If this recovery was not needed, "
+    "stop its server, move its directory away, and start it again"
+)
+
+
+def apply_change(
+    newest: Configuration, change: ConfigurationChange, shared_address_advice: str = SHARED_ADDRESS_ADVICE
+) -> Configuration | Refused:
+    """Return the configuration that follows ``newest``, or ``newest`` itself if nothing has to change.
+
+    ``shared_address_advice`` differs only for old commands (state_machine/group/old_commands); without one, an address
+    of another group is not refused.
+    """
+    if shared_address_advice and (refused := _check_unique(newest, change, shared_address_advice)):
+        return refused
+    match change:
+        case Join(groups=groups):
+            return _join(newest, sorted(groups))
+        case Leave(gids=gids):
+            return _leave(newest, gids)
+        case Move(shard=shard, gid=gid):
+            return _move(newest, shard, gid)
+        case Readdress(gid=gid, endpoints=endpoints):
+            return readdress(newest, gid, endpoints)
+
+
+def apply_user_change(users: Users, change: SetUser | RemoveUser) -> Users | Refused:
+    """Return the next table of users, or an equal one if nothing has to change."""
+    if isinstance(change, RemoveUser):
+        return users.without_user(change.name)
+    user, known = change.user, users.by_name.get(change.user.name)
+    trouble = user_error(user)
+    if trouble is None and known is None and len(users.users) >= USERS_MAX:
+        trouble = f"there are {USERS_MAX} users already"
+    if trouble is not None:
+        return Refused("BadRequest", trouble)
+    if change.keep_secret and known is not None:
+        user = msgspec.structs.replace(user, verifier=known.verifier)
+    return users if user == known else users.with_user(user)
+
+
+def _join(newest: Configuration, asked: Sequence[tuple[int, tuple[str, ...]]]) -> Configuration | Refused:
+    members = {member.gid: member for member in newest.members}
+    if len(dict(asked)) < len(asked):
+        return Refused("BadRequest", "a group stands twice in one join")
+    for gid, endpoints in asked:
+        refused = _check_endpoints(gid, endpoints)
+        if refused:
+            return refused
+        if gid < 1:
+            return Refused("BadRequest", f"{gid} cannot be a group: gids begin at 1")
+        if gid in members and members[gid].endpoints != endpoints:
+            return Refused("GroupExists", f"group {gid} is there with other servers; see readdress")
+    joined = [GroupEntry(gid, newest.num + 1, endpoints) for gid, endpoints in asked if gid not in members]
+    return _with_groups(newest, [*members.values(), *joined]) if joined else newest
+
+
+def _check_unique(newest: Configuration, change: ConfigurationChange, advice: str) -> Refused | None:
+    """Refuse an address that is listed for another group: a server there answers only one of them."""
+    asked = change.groups if isinstance(change, Join) else ()
+    if isinstance(change, Readdress):
+        asked = ((change.gid, change.endpoints),)
+    listed = [*[(member.gid, member.endpoints) for member in newest.members], *asked]
+    for gid, endpoints in asked:
+        for other, others in listed:
+            if other != gid and not {*endpoints}.isdisjoint(others):
+                shared = next(endpoint for endpoint in endpoints if endpoint in others)
+                return Refused("BadRequest", f"{shared} is listed for group {other}: {advice}")
+    return None
+
+
+def _leave(newest: Configuration, gids: Sequence[int]) -> Configuration:
+    staying = [member for member in newest.members if member.gid not in gids]
+    return _with_groups(newest, staying) if len(staying) < len(newest.members) else newest
+
+
+def _move(newest: Configuration, shard: int, gid: int) -> Configuration | Refused:
+    if not 0 <= shard < len(newest.shards):
+        return Refused("NoSuchShard", f"shard {shard} is not one of 0 … {len(newest.shards) - 1}")
+    if newest.member(gid) is None:
+        return Refused("NoSuchGroup", f"group {gid} is not in configuration {newest.num}")
+    if newest.shards[shard] == gid:
+        return newest
+    return next_configuration(newest, newest.members, (*newest.shards[:shard], gid, *newest.shards[shard + 1 :]))
+
+
+def readdress(
+    newest: Configuration,
+    gid: int,
+    endpoints: tuple[str, ...],
+    is_claimed: Callable[[GroupEntry], bool] = lambda member: True,
+) -> Configuration | Refused:
+    """Return the next configuration, in which a group has other endpoints.
+
+    It can have left: others may still need its data, and find it only there.
+
+    Args:
+        is_claimed: whether this group has the claim of a member, if the gid was given to another one since.
+    """
+    known = [member for member in newest.members + newest.former[::-1] if member.gid == gid]
+    if not known:
+        return Refused("NoSuchGroup", f"group {gid} is not in configuration {newest.num}")
+    refused = _check_endpoints(gid, endpoints)
+    if refused:
+        return refused
+    moved = next((member for member in known if is_claimed(member)), None)
+    return newest if moved is None or moved.endpoints == endpoints else with_endpoints(newest, moved, endpoints)
+
+
+def _with_groups(newest: Configuration, members: Iterable[GroupEntry]) -> Configuration:
+    """Return the next configuration with these groups, rebalanced."""
+    listed = sorted(members, key=lambda member: member.gid)
+    owners = rebalance(newest.shards, [member.gid for member in listed])
+    return next_configuration(newest, listed, owners)
+
+
+def _check_endpoints(gid: int, endpoints: tuple[str, ...]) -> Refused | None:
+    if not endpoints:
+        return Refused("BadRequest", f"group {gid} has no servers")
+    if not all(endpoints):
+        return Refused("BadRequest", f"group {gid} has an empty endpoint")
+    return None
+
+
+def lost_configurations_text(gid: int, num: int) -> str:
+    """Return the message for a group with a configuration that the controllers do not know.
+
+    >>> lost_configurations_text(7, 5)
+    'group 7 has configuration 5, which the controllers have lost: recover these from newer directories'
+    """
+    return f"group {gid} has configuration {num}, which the controllers have lost: recover these from newer directories"

@@ -1,0 +1,443 @@
+"""The state machine of the controllers: numbered configurations, claims of groups, users and the audit log.
+
+Each change is made at most once, by session and sequence, and existing configurations never change. The first replica
+group that claims a gid gets it, so two groups of servers with the same gid cannot both own a shard. Changes are refused
+until a leader has created the cluster.
+"""
+
+from __future__ import annotations
+
+import re
+import zlib
+from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
+from typing import Any, Final, NamedTuple, TypeVar
+
+import msgspec
+
+from twisted_kv.codec import Codec, Malformed
+from twisted_kv.constants import SHARDS_MAX, VALUE_BYTES_CEILING
+from twisted_kv.state_machine import audit, claims
+from twisted_kv.state_machine.claims import Claims
+from twisted_kv.state_machine.commands import Done, Expired, RaiseLevel, Refused, SetMembers
+from twisted_kv.state_machine.configuration import Configuration, GroupEntry, empty_configuration
+from twisted_kv.state_machine.controller.config_changes import apply_change, apply_user_change, readdress
+from twisted_kv.state_machine.controller.view_service import end_epoch
+from twisted_kv.state_machine.controller_commands import (
+    CONTROLLER_COMMANDS,
+    AdminCommand,
+    Audited,
+    Change,
+    Claim,
+    ConfigurationAnswer,
+    ConfigurationChange,
+    Configured,
+    CreateCluster,
+    EndEpoch,
+    Join,
+    OpenAdminSession,
+    QueryAudit,
+    QueryConfiguration,
+    QueryUsers,
+    Readdress,
+    RecordRestore,
+    RemoveUser,
+    SetUser,
+)
+from twisted_kv.state_machine.feature_level import LEVEL_SPACE, LevelState
+from twisted_kv.state_machine.group.old_commands import (
+    OLD_MARK,
+    controller_rules,
+    raise_old_level,
+    unmarked,
+    with_old_former,
+)
+from twisted_kv.state_machine.leader_tasks import InitCluster
+from twisted_kv.state_machine.members import RECOVERIES_ROW, RECOVERIES_SPACE, Recoveries, parse_recoveries
+from twisted_kv.state_machine.parted_dict import UnchangedRows
+from twisted_kv.state_machine.rows import MACHINE_SHARD, Batch, ChangedRows, Changes, LoadedRows, Place, Value
+from twisted_kv.state_machine.sessions import Sessions
+from twisted_kv.state_machine.users import TABLE_BYTES_MAX, Users, missing_right_text
+
+T = TypeVar("T")
+
+# Spaces of the rows, all in MACHINE_SHARD. Values are text, so that SQL can read them; only sessions are encoded.
+CLUSTER_SPACE: Final = "cluster"  # "id" → cluster id
+CONFIGURATION_SPACE: Final = "configuration"  # number → Configuration
+SESSION_SPACE: Final = "session"  # see state_machine/sessions
+USERS_SPACE: Final = "users"  # "table" → Users
+ORIGIN_SPACE: Final = "origin"  # id of a cluster whose backup was restored → ""
+CLUSTER_ID_PATTERN: Final = re.compile(r"[!-~]{1,64}")
+AUDIT_SPACE: Final = "audit"  # number → audit record
+
+
+class ConfigurationCreated(NamedTuple):
+    """Event: a configuration was created."""
+
+    num: int
+    gids: tuple[int, ...]
+
+
+class ControllerMachine:
+    """An IStateMachine over CONTROLLER_COMMANDS. Queries: QueryConfiguration, QueryUsers, QueryAudit, EndEpoch.
+
+    Args:
+        on_event: called with each new configuration, for the log of the server; no part of the state.
+    """
+
+    def __init__(self, on_event: Callable[[ConfigurationCreated], None] = lambda _: None) -> None:
+        self._on_event = on_event
+        self._changed: dict[tuple[int, int, str, str], Value | None] = {}
+        self.clear()
+
+    def apply(self, index: int, command: bytes) -> Configured | Done | Refused | Expired | SetMembers:
+        value, is_old = CONTROLLER_COMMANDS.decode(unmarked(command)), command.startswith(OLD_MARK)
+        if is_old and self._levels.has_begun:
+            return Done(False)
+        if not is_old and not self._levels.has_begun:
+            self._levels.begin()
+        match value:
+            case CreateCluster() as create:
+                return self._create_cluster(create)
+            case OpenAdminSession(nonce=nonce):
+                return Done(self._sessions.open(nonce))
+            case AdminCommand() as admin_command:
+                return self._apply_admin_command(admin_command)
+            case Claim() as claim:
+                return self._claim(claim)
+            case EndEpoch() as request:
+                return end_epoch(request, self._claims, self._recoveries.count)
+            case RaiseLevel() as raised if is_old:
+                return Done(raise_old_level(self._levels, raised))
+            case RaiseLevel(level=level, version=version):
+                return Done(self._levels.raise_to(level, version))
+            case SetMembers() as change:
+                return self._set_members(change)
+
+    def query(self, query: Any) -> Any:
+        if isinstance(query, QueryUsers):
+            return self._users.without_secrets()
+        if isinstance(query, QueryAudit):
+            return self._query_audit(query)
+        if isinstance(query, EndEpoch):
+            assert query.is_query
+            return end_epoch(query, self._claims, self._recoveries.count)
+        assert isinstance(query, QueryConfiguration), query
+        return self._query_configuration(query)
+
+    def _query_configuration(self, query: QueryConfiguration) -> ConfigurationAnswer | Refused:
+        if query.num < -1:
+            return Refused("BadRequest", f"there is no configuration {query.num}; -1 asks for the newest")
+        newest = self._newest.num
+        configuration = self._history[newest if query.num == -1 else min(query.num, newest)]
+        member = configuration.member(query.gid)
+        claimed_by = "" if member is None else self._claims.identity(member.gid, member.joined)
+        newer = query.users is not None and self._users.version > query.users
+        users = self._users if newer else None
+        has_claim = query.identity != "" and query.identity == claimed_by
+        voters, recoveries = self._claims.voters(claimed_by), self._recoveries.count
+        return ConfigurationAnswer(
+            self._cluster,
+            configuration,
+            claimed_by,
+            users,
+            lacks_voters=has_claim and (voters.recoveries, voters.epoch) < (recoveries, query.epoch),
+            committed=self._claims.committed(claimed_by or query.identity),  # it may have left
+            recoveries=recoveries,
+            is_successor=query.cluster in self._origins,
+        )
+
+    def tasks(self) -> Sequence[InitCluster]:
+        return () if self._cluster else (InitCluster(),)
+
+    def take_changes(self) -> Changes:
+        rows = self._changed
+        self._changed = {}
+        for name, value in self._sessions.take_changes():
+            rows[MACHINE_SHARD, 0, SESSION_SPACE, name] = value
+        return Changes(dropped=[], rows=ChangedRows.from_rows(rows))
+
+    def load(self, batches: Iterable[Batch]) -> None:
+        for batch in batches:
+            self._loaded.add(batch)
+
+    def finish_loading(self) -> Iterator[None]:
+        for rows in self._loaded.take():
+            for row in rows:
+                assert row.value is not None, "deleted rows are left out"
+                self._load(row.space, row.name, row.value)
+            yield
+
+    def unchanged_keys(self) -> Mapping[Place, UnchangedRows]:
+        return {}
+
+    def clear(self) -> None:
+        self._cluster = ""
+        self._history = [empty_configuration()]
+        self._claims = Claims(self._store)
+        self._sessions = Sessions()
+        self._users = Users()
+        self._levels = LevelState(self._store)
+        self._recoveries = Recoveries()
+        self._origins: set[str] = set()
+        self._records: dict[int, str] = {}
+        self._changed = {}
+        self._loaded = LoadedRows()
+
+    def free_memory(self) -> None:
+        """Do nothing: this state is small."""
+
+    def digest(self) -> int:
+        digest = 0
+        for space, name, value in self._rows():
+            digest = zlib.crc32(f"{space} {name} {value}\n".encode(), digest)
+        return digest ^ self._sessions.digest()
+
+    def status(self) -> Mapping[str, Any]:
+        return {
+            "cluster": self._cluster,
+            "configurations": self._newest.num,
+            "users": self._users.version,
+            "level": self.level,
+            "sessions": len(self._sessions),
+            "keys": 0,
+            "bytes": 0,
+            "shards": 0,
+            "migrations": 0,
+        }
+
+    @property
+    def users(self) -> Users:
+        """The users and their rights."""
+        return self._users
+
+    @property
+    def _newest(self) -> Configuration:
+        return self._history[-1]
+
+    @property
+    def level(self) -> int:
+        """The feature level: which commands the log may contain (state_machine/feature_level)."""
+        return self._levels.level
+
+    def _set_members(self, command: SetMembers) -> SetMembers:
+        if command.members.recoveries.count > self._recoveries.count:
+            self._recoveries = command.members.recoveries
+            self._store(RECOVERIES_SPACE, RECOVERIES_ROW, _to_json(self._recoveries))
+            self._sessions.skip_numbers()
+            self._claims.forget_decisions()
+            self._set_users(self._users.after_loss())
+        return command
+
+    def _create_cluster(self, command: CreateCluster) -> Done | Refused:
+        if self._cluster:
+            return Done(self._cluster)
+        if not (
+            command.cluster
+            and 1 <= command.shards <= SHARDS_MAX
+            and 1 <= command.value_bytes_max <= VALUE_BYTES_CEILING
+        ):
+            return Refused(
+                "BadRequest", f"no cluster can have {command.shards} shards, {command.value_bytes_max} bytes"
+            )
+        self._cluster = command.cluster
+        self._history = [empty_configuration(command.shards, command.value_bytes_max)]
+        self._store(CLUSTER_SPACE, "id", command.cluster)
+        self._store_newest()
+        return Done(self._cluster)
+
+    def _apply_admin_command(self, command: AdminCommand) -> Configured | Refused | Expired:
+        if not self._cluster:
+            return Refused("Unavailable", "the cluster has not been created yet")
+        session, sequence = command.session, command.sequence
+        digest = zlib.crc32(_CHANGES.encode(command.change))
+        outcome = self._sessions.recall(session, sequence, command.floor, digest)
+        if outcome is None:
+            outcome = self._make_change(command)
+            self._add_audit_record(command, outcome)
+            self._sessions.record(session, sequence, digest, outcome)
+        # A result is kept as a number only: the history has the rest, and never changes.
+        return Configured(self._history[outcome.value]) if isinstance(outcome, Done) else outcome
+
+    def _make_change(self, command: AdminCommand) -> Done | Refused:
+        """Make a change. Returns Done(number of the newest configuration)."""
+        change = command.change
+        if not self._users.has_all_rights(command.caller):
+            return Refused("NotAuthorized", missing_right_text(command.caller, "change the cluster"))
+        if isinstance(change, SetUser | RemoveUser):
+            return self._change_users(change, command.pepper) or Done(self._newest.num)
+        if isinstance(change, RecordRestore):
+            if CLUSTER_ID_PATTERN.fullmatch(change.origin) is None:
+                return Refused("BadRequest", "the id of a cluster has 1 to 64 printable ASCII characters")
+            self._origins.add(change.origin)
+            self._store(ORIGIN_SPACE, change.origin, "")
+            return Done(self._newest.num)
+        loss = command.claimant and self._claims.find_loss(command.disclaimed, command.known_epoch, command.known_index)
+        if loss:
+            return Refused("BadRequest", loss)
+        before = self._newest
+        following = self._following(command, change)
+        if isinstance(following, Refused):
+            return following
+        if following is not self._newest:
+            self._append(following)
+        if isinstance(change, Readdress) and command.disclaimed:
+            has_changed = self._claims.replace(change.gid, command.disclaimed, command.claimant)
+            if has_changed and command.claimant and self._newest is before:
+                # The groups compare the claim when they apply a configuration.
+                self._append(msgspec.structs.replace(before, num=before.num + 1))
+        if isinstance(change, Join):
+            self._claim_joined(change)
+        return Done(self._newest.num)
+
+    def _following(self, command: AdminCommand, change: ConfigurationChange) -> Configuration | Refused:
+        if not (isinstance(change, Readdress) and command.claimant):
+            return apply_change(self._newest, change, controller_rules(self._levels).shared_address_advice)
+        # The gid may belong to new servers since the recovered group has left.
+        own = ("", command.disclaimed, command.claimant)
+
+        def is_claimed(member: GroupEntry) -> bool:
+            return self._claims.identity(member.gid, member.joined) in own
+
+        return readdress(self._newest, change.gid, change.endpoints, is_claimed)
+
+    def _claim_joined(self, join: Join) -> None:
+        identities = dict(join.identities)
+        for gid, _ in sorted(join.groups):
+            member = self._newest.member(gid)
+            if member is not None and identities.get(gid):
+                self._claims.claim(gid, member.joined, identities[gid])
+
+    def _change_users(self, change: SetUser | RemoveUser, pepper: bytes) -> Refused | None:
+        users = apply_user_change(self._users, change)
+        if isinstance(users, Refused):
+            return users
+        is_limited = isinstance(change, SetUser) and controller_rules(self._levels).limits_users
+        # Rights can be taken away also if the table was too large before.
+        if is_limited and len(_encode_json(users)) > max(TABLE_BYTES_MAX, len(_encode_json(self._users))):
+            return Refused("BadRequest", f"the table of users has at most {TABLE_BYTES_MAX >> 20} MiB")
+        if users != self._users:
+            self._set_users(users.with_pepper(pepper))
+        return None
+
+    def _set_users(self, users: Users) -> None:
+        self._users = users
+        self._store(USERS_SPACE, "table", _to_json(users))
+
+    def _add_audit_record(self, command: AdminCommand, outcome: Done | Refused) -> None:
+        newest = self._newest_record
+        result = "done" if isinstance(outcome, Done) else f"{outcome.error}: {outcome.text}"
+        previous = audit.record_hash(self._records[newest]) if newest else audit.NO_PREVIOUS
+        text = audit.describe_change(command.change, controller_rules(self._levels).quoted)
+        record = audit.Record(newest + 1, command.at, command.caller, text, result, self._newest.num, previous)
+        self._records[record.number] = audit.encode_record(record)
+        self._store(AUDIT_SPACE, _number_name(record.number), self._records[record.number])
+        oldest = record.number - audit.RECORDS_MAX
+        if self._records.pop(oldest, None) is not None:
+            self._changed[MACHINE_SHARD, 0, AUDIT_SPACE, _number_name(oldest)] = None
+
+    @property
+    def _newest_record(self) -> int:
+        return next(reversed(self._records), 0)
+
+    def _query_audit(self, query: QueryAudit) -> Audited:
+        newest = self._newest_record
+        first = query.first if query.first >= 0 else newest + 1 + query.first
+        numbers = range(max(first, newest - audit.RECORDS_MAX + 1), newest + 1)[: query.count]
+        return Audited(tuple(self._records[number] for number in numbers if number in self._records), newest)
+
+    def _append(self, configuration: Configuration) -> None:
+        assert configuration.num == len(self._history)
+        self._history.append(configuration if self._levels.has_begun else with_old_former(configuration))
+        self._store_newest()
+        self._on_event(ConfigurationCreated(configuration.num, tuple(configuration.groups)))
+
+    def _claim(self, claim: Claim) -> Done | Refused:
+        gid, joined = claim.gid, claim.joined
+        if not claim.identity:
+            return Refused("BadRequest", "a claim needs an identity")
+        member = self._history[joined].member(gid) if 0 < joined <= self._newest.num else None
+        if member is None or member.joined != joined:
+            return Refused("NoSuchGroup", f"group {gid} did not join in configuration {joined}")
+        identity = self._claims.claim(gid, joined, claim.identity)
+        if claim.voters is not None and identity == claim.identity:
+            self._claims.report_voters(identity, claim.voters)
+        if identity == claim.identity and controller_rules(self._levels).stores_committed:
+            self._claims.report_committed(identity, claim.committed)
+        return Done(identity)
+
+    def _store_newest(self) -> None:
+        self._store(CONFIGURATION_SPACE, _number_name(self._newest.num), _to_json(self._newest))
+
+    def _store(self, space: str, name: str, value: str | None) -> None:
+        self._changed[MACHINE_SHARD, 0, space, name] = value
+
+    def _rows(self) -> Iterator[tuple[str, str, str]]:
+        """Yield space, name and value of all rows except those of sessions."""
+        for number in sorted(self._records):
+            yield AUDIT_SPACE, _number_name(number), self._records[number]
+        yield from self._claims.rows()
+        yield CLUSTER_SPACE, "id", self._cluster
+        for configuration in self._history:
+            yield CONFIGURATION_SPACE, _number_name(configuration.num), _to_json(configuration)
+        yield from self._levels.rows()
+        for origin in sorted(self._origins):
+            yield ORIGIN_SPACE, origin, ""
+        if self._recoveries.count:
+            yield RECOVERIES_SPACE, RECOVERIES_ROW, _to_json(self._recoveries)
+        if self._users.version:
+            yield USERS_SPACE, "table", _to_json(self._users)
+
+    def _load(self, space: str, name: str, value: Value) -> None:
+        if space == SESSION_SPACE:
+            self._sessions.load(name, value)
+            return
+        if not isinstance(value, str):
+            raise Malformed(f"a {space} row is text")
+        if space == CLUSTER_SPACE:
+            self._cluster = value
+        elif space in claims.SPACES:
+            self._claims.load(space, name, value)
+        elif space == CONFIGURATION_SPACE:
+            self._load_configuration(value)
+        elif space == RECOVERIES_SPACE:
+            self._recoveries = parse_recoveries(value)
+        elif space == USERS_SPACE:
+            self._users = _from_json(value, _decode_users, "table of users")
+        elif space == LEVEL_SPACE:
+            self._levels.load(name, value)
+        elif space == ORIGIN_SPACE:
+            self._origins.add(name)
+        elif space == AUDIT_SPACE:
+            self._records[int(name)] = value
+        else:
+            raise Malformed(f"a controller has no space {space!r}")
+
+    def _load_configuration(self, text: str) -> None:
+        configuration = _from_json(text, _decode_configuration, "configuration")
+        if configuration.num == 0:
+            self._history = [configuration]
+        elif configuration.num == len(self._history):
+            self._history.append(configuration)
+        else:
+            raise Malformed(f"configuration {configuration.num} follows {self._newest.num}")
+
+
+def _number_name(num: int) -> str:
+    return f"{num:016d}"
+
+
+def _to_json(value: msgspec.Struct) -> str:
+    return _encode_json(value).decode()
+
+
+def _from_json(text: str, decode: Callable[[str], T], what: str) -> T:
+    try:
+        return decode(text)
+    except msgspec.DecodeError as error:
+        raise Malformed(f"a {what} that cannot be read: {error}") from None
+
+
+_CHANGES: Codec[Change] = Codec(Change)
+_encode_json = msgspec.json.Encoder().encode
+_decode_users = msgspec.json.Decoder(Users).decode
+_decode_configuration = msgspec.json.Decoder(Configuration).decode

@@ -1,0 +1,45 @@
+"""The rule by which the controllers let one server of two go on alone (replica/membership/pair).
+
+Source: Liskov and Cowling, Viewstamped Replication Revisited (views); Lamport, Malkhi and Zhou, Vertical Paxos (another
+service decides the next configuration). An epoch is a view, its leader the primary, its follower the backup.
+"""
+
+from __future__ import annotations
+
+import msgspec
+
+from twisted_kv.state_machine.claims import Claims
+from twisted_kv.state_machine.commands import Done, Refused
+from twisted_kv.state_machine.controller_commands import EndEpoch
+
+
+def end_epoch(request: EndEpoch, claims: Claims, recoveries: int) -> Done | Refused:
+    """Return the result of a request, and store it if it is a new decision.
+
+    Args:
+        recoveries: of the controllers so far.
+    """
+    identity, next_epoch = request.following.members.identity, request.following.members.epoch
+    if not claims.has_claim(request.gid, identity):
+        return Refused("NoSuchGroup", f"these servers have not joined as group {request.gid}")
+    decision = claims.decision(identity)
+    if decision is None or decision.members.epoch < next_epoch:
+        if reason := _refusal(request, claims, recoveries):
+            return Refused("Unavailable", reason)
+        if request.is_query:
+            return Done("")
+        claims.decide(decision := request.following)
+    return Done(msgspec.json.encode(decision).decode())
+
+
+def _refusal(request: EndEpoch, claims: Claims, recoveries: int) -> str:
+    """Return why a server must not go on alone; "" if it may."""
+    members = request.following.members
+    voters, (term, index) = claims.voters(members.identity), claims.committed(members.identity)
+    if voters.recoveries < recoveries:
+        return "the controllers were recovered, and may have forgotten that the other server has gone on alone"
+    if voters.epoch >= members.epoch:
+        return "the group has gone on with other voters"
+    if request.last[0] < term or request.last[1] < index:
+        return f"its directory is an older copy: it lacks entry {index}, which the group had committed"
+    return ""

@@ -1,0 +1,309 @@
+"""Carries out the requests of clients in a group: writes, reads, scans and sessions.
+
+Whether the group serves the shard and whether the caller has the right is checked when a write is applied, not when it
+arrives. So all replicas decide alike, and no write is executed by a group that has lost the shard meanwhile.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterable
+from functools import partial
+from typing import Final
+
+from twisted_kv.constants import ROWS_CHUNK_BYTES
+from twisted_kv.state_machine.commands import (
+    FROM_NOW_ON,
+    ChangesPage,
+    CloseSessions,
+    Done,
+    Open,
+    Operation,
+    Outcome,
+    PageAt,
+    Position,
+    RangePage,
+    Read,
+    ReadAt,
+    ReadRange,
+    ReadSteps,
+    Refused,
+    Scan,
+    Scanned,
+    ShardChange,
+    Watch,
+    Write,
+    WrongGroup,
+)
+from twisted_kv.state_machine.group.group_state import GroupState
+from twisted_kv.state_machine.group.range_reads import read_at, read_range
+from twisted_kv.state_machine.key_ranges import common_prefix, end_of_prefix, range_of
+from twisted_kv.state_machine.key_shards import shard_of, shards_of
+from twisted_kv.state_machine.keys.key_table import KeyTable
+from twisted_kv.state_machine.keys.leases import CHANGE_LEASE
+from twisted_kv.state_machine.keys.records import entry_of
+from twisted_kv.state_machine.keys.transaction_execution import execute_transaction
+from twisted_kv.state_machine.operations import OPERATION_NAMES, OPERATIONS
+from twisted_kv.state_machine.shards.migration import Pulling
+from twisted_kv.state_machine.shards.shard_table import ShardTable
+from twisted_kv.state_machine.shards.status import AccessDenied
+from twisted_kv.state_machine.transactions import TRANSACT, TRANSACTIONS, keys_read, keys_told, keys_written
+from twisted_kv.state_machine.users import missing_right_text
+
+_DONE: Final = Done()
+_NEEDS_TO_READ: Final = {
+    verb: f"read this key, and {OPERATION_NAMES[verb]} tells what it held"
+    for verb, rules in OPERATIONS.items()
+    if rules.reveals == "value"
+}
+"""Verb → text. It is replicated state, so it must never change."""
+
+
+class ClientRequests:
+    """Handlers for the commands and queries of clients.
+
+    Args:
+        gid: number of this group.
+        shard_table: the shard copies, whose keys and sessions are changed.
+        group_state: configuration and users, only read.
+        on_event: called once per command or query that was refused, in part or whole, because the caller lacks a right;
+            not called for repeated writes.
+
+    Attributes:
+        writes, reads: operations applied and answered since this object was created; not part of the state.
+        transactions, lease_changes: so many of the writes.
+    """
+
+    def __init__(
+        self,
+        gid: int,
+        shard_table: ShardTable,
+        group_state: GroupState,
+        on_event: Callable[[AccessDenied], None] = lambda _: None,
+    ) -> None:
+        self._gid = gid
+        self._shard_table = shard_table
+        self._group_state = group_state
+        self._on_event = on_event
+        self.writes = self.reads = self.transactions = self.lease_changes = 0
+
+    @property
+    def operations(self) -> dict[str, int]:
+        """The counts, by name."""
+        return {name: getattr(self, name) for name in ("writes", "reads", "transactions", "lease_changes")}
+
+    def write(self, command: Write) -> tuple[Outcome, ...]:
+        """Execute the operations in order; those on shards of other groups are neither executed nor recorded."""
+        configuration = self._group_state.applied.configuration
+        shards, value_bytes_max = len(configuration.shards), configuration.value_bytes_max
+        serving, caller = self._shard_table.serving, command.caller
+        self.writes += len(command.operations)
+        outcomes: list[Outcome] = []
+        denied = 0
+        shards_of_keys = shards_of([operation.key for operation in command.operations], shards)
+        for operation, shard in zip(command.operations, shards_of_keys, strict=True):
+            copy = serving.get(shard)
+            if copy is None:
+                # Not recorded in the session: the group that serves the shard must execute the retry.
+                outcomes.append(self._wrong_group(shard))
+                continue
+            if operation.verb == "p" and not caller and copy.contents.put_new(operation):
+                outcomes.append(_DONE)
+                continue
+            if operation.verb == TRANSACT:
+                self.transactions += 1
+            elif operation.verb == CHANGE_LEASE:
+                self.lease_changes += 1
+            refused = self._check_rights(operation, caller) if caller else None
+            outcome = copy.contents.execute(operation, value_bytes_max, refused, caller)
+            denied += outcome is refused
+            outcomes.append(outcome)
+        if denied:
+            self._on_event(AccessDenied(caller, "write", denied))
+        return tuple(outcomes)
+
+    def wrong_group_outcomes(self, command: Write) -> tuple[WrongGroup, ...] | None:
+        """Return the outcomes of a command if none of its shards is served here, else None: it must be logged.
+
+        Without this check, clients that wait for a moving shard would fill the log with their retries.
+        """
+        shards, serving = len(self._group_state.applied.configuration.shards), self._shard_table.serving
+        outcomes: list[WrongGroup] = []
+        for operation in command.operations:
+            shard = shard_of(operation.key, shards)
+            if shard in serving:
+                return None
+            outcomes.append(self._wrong_group(shard))
+        return tuple(outcomes)
+
+    def open(self, command: Open) -> tuple[Outcome, ...]:
+        """Open a session in each of the shards."""
+        return tuple([self._open_session(shard, command) for shard in command.shards])
+
+    def close(self, command: CloseSessions) -> Done:
+        """Delete sessions of a client that has closed; writes that still arrive in them are refused, never executed."""
+        closed = 0
+        for shard, number in command.sessions:
+            copy = self._shard_table.serving.get(shard)
+            if copy is not None and copy.contents.sessions.belongs_to(number, command.caller):
+                closed += copy.contents.sessions.close(number)
+        return Done(closed)
+
+    def read(self, query: Read) -> tuple[Outcome, ...]:
+        """Return the value of each key."""
+        shards, serving = len(self._group_state.applied.configuration.shards), self._shard_table.serving
+        caller, users = query.caller, self._group_state.users
+        self.reads += len(query.keys)
+        outcomes: list[Outcome] = []
+        denied = 0
+        for key, shard in zip(query.keys, shards_of(query.keys, shards), strict=True):
+            copy = serving.get(shard)
+            if copy is None:
+                outcomes.append(self._wrong_group(shard))
+            elif caller and not users.may_read(caller, key):
+                denied += 1
+                outcomes.append(Refused("NotAuthorized", missing_right_text(caller, "read this key")))
+            else:
+                copy.contents.reads += 1
+                keys = copy.contents.keys
+                outcomes.append(Done(keys.entry(key) if query.entries else keys.get(key)))
+        if denied:
+            self._on_event(AccessDenied(caller, "read", denied))
+        return tuple(outcomes)
+
+    def scan(self, query: Scan) -> Scanned | WrongGroup:
+        """Return keys in ascending order, without those that the caller may not read."""
+        copy = self._shard_table.serving.get(query.shard)
+        if copy is None:
+            return self._wrong_group(query.shard)
+        readable = [(prefix, end_of_prefix(prefix)) for prefix in self._group_state.users.readable(query.caller)]
+        return copy.contents.scan(query.after, min(query.bytes_max, ROWS_CHUNK_BYTES), readable)
+
+    def read_range(self, query: ReadRange) -> RangePage:
+        """Return keys of several shards in order, without those that the caller may not read."""
+        users = self._group_state.users
+        visible = None if users.has_all_rights(query.caller) else partial(users.may_read, query.caller)
+        return read_range(query, self._shard_table, len(self._group_state.applied.configuration.shards), visible)
+
+    def read_steps(self, query: ReadSteps) -> Outcome:
+        """Execute a transaction that only reads."""
+        configuration, users = self._group_state.applied.configuration, self._group_state.users
+        shard = shard_of(query.key, len(configuration.shards))
+        copy = self._shard_table.serving.get(shard)
+        if copy is None:
+            return self._wrong_group(shard)
+        transaction, caller = TRANSACTIONS.decode(query.transaction), query.caller
+        if not all(users.may_read(caller, key) for key in keys_told(transaction)):
+            self._on_event(AccessDenied(caller, "read", 1))
+            return Refused("NotAuthorized", missing_right_text(caller, "read this key"))
+        return execute_transaction(transaction, copy.contents.keys, configuration.value_bytes_max, caller).outcome
+
+    def read_at(self, query: ReadAt) -> PageAt | WrongGroup | Refused:
+        """Return keys of one shard in order, as they were at a revision."""
+        shard = shard_of(query.start, len(self._group_state.applied.configuration.shards))
+        copy, caller = self._shard_table.serving.get(shard), query.caller
+        if copy is None:
+            return self._wrong_group(shard)
+        if caller and not self._group_state.users.may_read(caller, common_prefix(query.start, query.end)):
+            self._on_event(AccessDenied(caller, "read", 1))
+            return Refused("NotAuthorized", missing_right_text(caller, "read this key"))
+        return read_at(query, copy.contents.keys)
+
+    def watch(self, query: Watch) -> ChangesPage:
+        """Return the changes after some positions, up to about ROWS_CHUNK_BYTES, but at least one if there are any."""
+        users = self._group_state.users
+        is_visible = None if users.has_all_rights(query.caller) else partial(users.may_read, query.caller)
+        changes: list[ShardChange] = []
+        positions: list[Position] = []
+        lost: list[int] = []
+        missing: list[int] = []
+        revisions: list[int] = []
+        left = ROWS_CHUNK_BYTES
+        for position in query.positions:
+            copy = self._shard_table.serving.get(position.shard)
+            if copy is None:
+                missing.append(position.shard)
+                continue
+            keys = copy.contents.keys
+            if position.revision == FROM_NOW_ON:
+                position = Position(position.shard, keys.revision + 1)
+            elif _is_lost(query, keys.history.dropped_keys(position.revision), is_visible):
+                lost.append(position.shard)
+                continue
+            if left > 0:
+                position, left = _read_changes(query, keys, position, left, is_visible, changes)
+            positions.append(position)
+            revisions.append(keys.revision)
+        return ChangesPage(tuple(changes), tuple(positions), tuple(lost), tuple(missing), tuple(revisions))
+
+    def sort_some(self, shards: Iterable[int]) -> bool:
+        """Sort some keys of these shards, so that a later scan need not do it; return whether all are sorted."""
+        served = self._shard_table.serving.keys() & set(shards)
+        count = len(self._group_state.applied.configuration.shards)
+        return not served or self._shard_table.order_of(served, count).advance()
+
+    def _open_session(self, shard: int, command: Open) -> Outcome:
+        copy = self._shard_table.serving.get(shard)
+        if copy is None:
+            return self._wrong_group(shard)
+        return Done(copy.contents.sessions.open(command.nonce, command.caller))
+
+    def _check_rights(self, operation: Operation, caller: str) -> Refused | None:
+        users = self._group_state.users
+        if not all(users.may_write(caller, key) for key in keys_written(operation)):
+            return Refused("NotAuthorized", missing_right_text(caller, "write this key"))
+        if not all(users.may_read(caller, key) for key in keys_read(operation)):
+            needs = _NEEDS_TO_READ.get(operation.verb, "read this key")
+            return Refused("NotAuthorized", missing_right_text(caller, needs))
+        return None
+
+    def _wrong_group(self, shard: int) -> WrongGroup:
+        configuration = self._group_state.applied.configuration
+        copy = self._shard_table.current(shard)
+        if copy is not None and isinstance(copy.state, Pulling):
+            gid = copy.state.source.gid
+        else:
+            gid = configuration.shards[shard] if 0 <= shard < len(configuration.shards) else 0
+        if gid != self._gid:
+            return WrongGroup(configuration.num, gid)
+        # Other servers have the shard under the same gid: the client must ask the controllers. If they have the claim,
+        # it must also try the next address, since this group may only have taken that of one of them.
+        return WrongGroup(configuration.num if self._group_state.applied.mine else 0, 0)
+
+
+def _is_watched(query: Watch, key: str, is_visible: Callable[[str], bool] | None) -> bool:
+    if key < query.start or (query.end is not None and key >= query.end):
+        return False
+    if query.ranges and range_of(query.ranges, key) is None:
+        return False
+    return is_visible is None or is_visible(key)
+
+
+def _is_lost(query: Watch, dropped: Iterable[str] | None, is_visible: Callable[[str], bool] | None) -> bool:
+    """Return whether a watch may have missed changes, given the keys of those that were dropped."""
+    return dropped is None or any(_is_watched(query, key, is_visible) for key in dropped)
+
+
+def _read_changes(
+    query: Watch,
+    keys: KeyTable,
+    position: Position,
+    bytes_left: int,
+    is_visible: Callable[[str], bool] | None,
+    changes: list[ShardChange],
+) -> tuple[Position, int]:
+    """Add the changes of a shard after a position; return the new position, and what is left of the page."""
+    shard = position.shard
+    for revision, change in keys.history.after(position.revision, position.key):
+        key = change.key
+        if not _is_watched(query, key, is_visible):
+            continue
+        if bytes_left <= 0:
+            return position, bytes_left
+        new = None if change.record is None else entry_of(key, change.record, None, change.lease)
+        old = None if change.old is None else entry_of(key, change.old, None, change.old_lease)
+        changes.append(ShardChange(shard, revision, key, new, old))
+        bytes_left -= len(key) + len(change.record or "") + len(change.old or "")
+        position = Position(shard, revision, key)
+    present = Position(shard, keys.revision + 1)
+    # A deposed leader can be behind.
+    return (position if position.revision >= present.revision else present), bytes_left

@@ -1,0 +1,213 @@
+"""The state of a group beside its shards: applied configuration, users, feature level and pending drops.
+
+A *pending drop* is a copy that was pulled from another group, which keeps its data until this group asks it to delete
+them.
+"""
+
+from __future__ import annotations
+
+import zlib
+from collections.abc import Mapping
+from typing import Final
+
+import msgspec
+
+from twisted_kv.state_machine.configuration import Configuration, ShardOwner
+from twisted_kv.state_machine.feature_level import LEVEL_SPACE, LevelState
+from twisted_kv.state_machine.members import RECOVERIES_ROW, RECOVERIES_SPACE, Recoveries, parse_recoveries
+from twisted_kv.state_machine.rows import MACHINE_SHARD, Row, Value
+from twisted_kv.state_machine.users import Users
+
+_CONFIGURATION_SPACE: Final = "configuration"
+_CLAIM_SPACE: Final = "claim"
+_NUM_ROW: Final = "num"
+_CLOCK_SPACE: Final = "clock"
+_PENDING_DROPS_SPACE: Final = "owed"
+_USERS_SPACE: Final = "users"
+_CONTROLLERS_SPACE: Final = "controllers"
+
+
+class AppliedConfiguration(msgspec.Struct, frozen=True):
+    """The cluster to which the group belongs and the configuration that it has applied; ``mine`` as in Configure."""
+
+    cluster: str = ""
+    mine: bool = False
+    configuration: Configuration = Configuration()
+
+
+class Controllers(msgspec.Struct, frozen=True):
+    """The endpoints of the controllers after their change ``num``; none before the first one."""
+
+    num: int = 0
+    endpoints: tuple[str, ...] = ()
+
+
+class PendingDrop(msgspec.Struct, frozen=True):
+    """A copy that the group ``source`` still has to delete."""
+
+    source: ShardOwner
+    endpoints: tuple[str, ...]
+
+
+class GroupState:
+    """The state of one group, without its shards.
+
+    Attributes:
+        applied: the applied configuration.
+        users: users and their rights.
+        levels: the feature level.
+        recoveries: of the group (replica/membership/recovery).
+        controllers: the controllers, as last changed.
+        claimed_identity: that of the group when it had the claim of its gid, if it was recovered; else "".
+        claimed_num: the configuration by which it then began to serve; 0: unknown.
+        clock: how long the group has had a leader and keys that expire, in ms (state_machine/keys/expiry).
+    """
+
+    applied: AppliedConfiguration
+    users: Users
+    levels: LevelState
+    recoveries: Recoveries
+    controllers: Controllers
+    claimed_identity: str
+    claimed_num: int
+    clock: int
+    _pending_drops: dict[tuple[int, int], PendingDrop]
+    _changed: dict[tuple[str, str], str | None]
+
+    def __init__(self) -> None:
+        self.clear()
+
+    @property
+    def pending_drops(self) -> Mapping[tuple[int, int], PendingDrop]:
+        """Copy (shard, num) in the source group → the pending drop."""
+        return self._pending_drops
+
+    @property
+    def needs_claim(self) -> bool:
+        """Whether the group was recovered, and has not got the claim of its gid since: it must serve nothing."""
+        return self.recoveries.identity != self.claimed_identity
+
+    def may_be_lost(self, num: int) -> bool:
+        """Return whether servers without which the group was recovered may have applied this configuration."""
+        return self.recoveries.count > 0 and (self.needs_claim or not self.claimed_num or num <= self.claimed_num)
+
+    def set_claimed_num(self, num: int) -> None:
+        """Store the configuration by which a recovered group begins to serve."""
+        self.claimed_num = num
+        self._changed[_CLAIM_SPACE, _NUM_ROW] = str(num)
+
+    def set_applied(self, applied: AppliedConfiguration, is_outdated: bool = False) -> None:
+        """Store the applied configuration, and update the endpoints of pending drops from it.
+
+        Groups that the configuration no longer contains keep their last known endpoints. ``is_outdated``: as in
+        Configure; then a recovered group still serves nothing.
+        """
+        self.applied = applied
+        self._changed[_CONFIGURATION_SPACE, "current"] = _to_json(applied)
+        if applied.mine and self.needs_claim and not is_outdated:
+            self.claimed_identity = self.recoveries.identity
+            self._changed[_CLAIM_SPACE, "current"] = self.claimed_identity
+        for (shard, num), drop in self._pending_drops.items():
+            endpoints = applied.configuration.endpoints_of(drop.source)
+            if endpoints and endpoints != drop.endpoints:
+                self.add_pending_drop(shard, num, PendingDrop(drop.source, endpoints))
+
+    def set_users(self, users: Users) -> None:
+        """Replace the table of users."""
+        self.users = users
+        self._changed[_USERS_SPACE, "table"] = _to_json(users)
+
+    def set_recoveries(self, recoveries: Recoveries) -> None:
+        """Store that the group was recovered."""
+        self.recoveries = recoveries
+        self._changed[RECOVERIES_SPACE, RECOVERIES_ROW] = _to_json(recoveries)
+
+    def set_controllers(self, controllers: Controllers) -> None:
+        """Store other controllers."""
+        self.controllers = controllers
+        self._changed[_CONTROLLERS_SPACE, "current"] = _to_json(controllers)
+
+    def advance_clock(self, now: int) -> None:
+        """Store a later time of the clock."""
+        self.clock = now
+        self._changed[_CLOCK_SPACE, "current"] = str(now)
+
+    def add_pending_drop(self, shard: int, num: int, drop: PendingDrop) -> None:
+        """Add a pending drop of a copy, or replace it."""
+        self._pending_drops[shard, num] = drop
+        self._changed[_PENDING_DROPS_SPACE, f"{shard}/{num}"] = _to_json(drop)
+
+    def remove_pending_drop(self, shard: int, num: int) -> None:
+        """Remove a pending drop."""
+        del self._pending_drops[shard, num]
+        self._changed[_PENDING_DROPS_SPACE, f"{shard}/{num}"] = None
+
+    def clear(self) -> None:
+        """Reset to the state of a new group."""
+        self.applied = AppliedConfiguration()
+        self.users = Users()
+        self.levels = LevelState(self._store)
+        self.recoveries = Recoveries()
+        self.controllers = Controllers()
+        self.claimed_identity = ""
+        self.claimed_num = 0
+        self.clock = 0
+        self._pending_drops = {}
+        self._changed = {}
+
+    def take_changes(self) -> dict[tuple[int, int, str], dict[str, Value | None]]:
+        """Return the rows that changed since the last call, as (shard, num, space) → name → value; None: deleted."""
+        spaces: dict[tuple[int, int, str], dict[str, Value | None]] = {}
+        for (space, name), text in self._changed.items():
+            spaces.setdefault((MACHINE_SHARD, 0, space), {})[name] = text
+        self._changed = {}
+        return spaces
+
+    def load(self, row: Row, value: Value) -> None:
+        """Restore a stored row."""
+        if row.space == _PENDING_DROPS_SPACE:
+            shard, _, num = row.name.partition("/")
+            self._pending_drops[int(shard), int(num)] = msgspec.json.decode(value, type=PendingDrop)
+        elif row.space == _USERS_SPACE:
+            self.users = msgspec.json.decode(value, type=Users)
+        elif row.space == LEVEL_SPACE:
+            self.levels.load(row.name, value)
+        elif row.space == RECOVERIES_SPACE:
+            self.recoveries = parse_recoveries(value)
+        elif row.space == _CLAIM_SPACE and row.name == _NUM_ROW:
+            self.claimed_num = int(value)
+        elif row.space == _CLAIM_SPACE:
+            self.claimed_identity = str(value)
+        elif row.space == _CONTROLLERS_SPACE:
+            self.controllers = msgspec.json.decode(value, type=Controllers)
+        elif row.space == _CLOCK_SPACE:
+            self.clock = int(value)
+        else:
+            assert row.space == _CONFIGURATION_SPACE, f"a group has no space {row.space!r}"
+            self.applied = msgspec.json.decode(value, type=AppliedConfiguration)
+
+    def digest(self) -> int:
+        """Return a 32-bit hash of this state, the same on every replica at the same log index."""
+        total = zlib.crc32(_to_json(self.applied).encode())
+        for row in self.levels.rows():
+            total = zlib.crc32(" ".join(row).encode(), total)
+        if self.recoveries.count:
+            total = zlib.crc32(_to_json(self.recoveries).encode(), total)
+        if self.claimed_identity:
+            total = zlib.crc32(f"{self.claimed_identity}{self.claimed_num or ''}".encode(), total)
+        if self.controllers.num:
+            total = zlib.crc32(_to_json(self.controllers).encode(), total)
+        if self.clock:
+            total = zlib.crc32(str(self.clock).encode(), total)
+        if self.users.version:
+            total = zlib.crc32(_to_json(self.users).encode(), total)
+        for name, drop in sorted(self._pending_drops.items()):
+            total = zlib.crc32(f"{name}{_to_json(drop)}".encode(), total)
+        return total
+
+    def _store(self, space: str, name: str, value: str | None) -> None:
+        self._changed[space, name] = value
+
+
+def _to_json(value: msgspec.Struct) -> str:
+    return msgspec.json.encode(value).decode()

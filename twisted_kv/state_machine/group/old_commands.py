@@ -1,0 +1,258 @@
+"""Applies the commands that a converted directory has in its log, by the rules of the version that logged them.
+
+Members convert their checkpoints at different indexes (storage/conversion). To apply an old command here must therefore
+give the state that the conversion gives after the old version has applied it (docs/design.md, "Old directories").
+
+The old versions had feature levels 0 to 5. Below level 4 they counted no revisions: such keys have the *first* revision
+of their copy until it begins to count.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterable, Iterator, Mapping
+from itertools import chain
+from typing import Any, Final, NamedTuple
+
+import msgspec
+
+from twisted_kv.codec import FORMAT_VERSION, Codec
+from twisted_kv.state_machine.commands import GROUP_COMMANDS, RaiseLevel, Write
+from twisted_kv.state_machine.configuration import Configuration
+from twisted_kv.state_machine.controller.config_changes import SHARED_ADDRESS_ADVICE
+from twisted_kv.state_machine.feature_level import LevelState
+from twisted_kv.state_machine.group.group_state import GroupState
+from twisted_kv.state_machine.group.shard_moves import APPLIED, ShardMoves
+from twisted_kv.state_machine.key_shards import shards_of
+from twisted_kv.state_machine.keys.key_table import KEY_SPACE, REVISION_SPACE, KeyTable
+from twisted_kv.state_machine.keys.records import FIRST_REVISION, make_record, numbers_of, value_in
+from twisted_kv.state_machine.move_commands import Install
+from twisted_kv.state_machine.quoting import quote
+from twisted_kv.state_machine.rows import BEGINNING, COPY_BITS, NOT_STARTED, Batch, Cursor, Row, Value, batches_of
+from twisted_kv.state_machine.runs import Run, decode_run
+from twisted_kv.state_machine.shards.migration import Handing, Leaving, Pulling
+from twisted_kv.state_machine.shards.shard_table import HeldShard, ShardTable
+
+OLD_MARK: Final = b"\0"
+"""An old command has this in place of its format version (codec)."""
+OLD_LEVEL: Final = "old"
+"""Name of the fact that is the feature level of the old version."""
+OLD_ENTRY_SPACE: Final = "entry"
+"""Space of the keys with records. Those in KEY_SPACE had plain values."""
+
+_REVISIONS_LEVEL: Final = 4
+_LAST_LEVEL: Final = 5
+_WITHOUT_REVISIONS: Final = -1 << 62
+"""``Cursor.since`` of a copy that is received without revisions."""
+
+
+def unmarked(command: bytes) -> bytes:
+    """Return a command of a log as it was encoded, whether it is old or not."""
+    return b"%c%b" % (FORMAT_VERSION, command[1:]) if command.startswith(OLD_MARK) else command
+
+
+def first_revision(rows_num: int) -> int:
+    """Return the revision of a copy that does not count yet: above all that earlier owners can have given."""
+    return rows_num << COPY_BITS if rows_num > 1 else FIRST_REVISION
+
+
+def first_fact(shard: int) -> str:
+    """Return the name of the fact that is the first revision at the source of a shard that is being received."""
+    return f"first {shard}"
+
+
+def uncounted_record(value: Value, first: int) -> Value:
+    """Return the record of a key that was last changed before its copy counted revisions."""
+    return make_record(value, first, first, 1)
+
+
+class OldCursor(msgspec.Struct, frozen=True, array_like=True):
+    """A Cursor of the old versions. ``revisions``: whether keys were copied with their revisions."""
+
+    after: tuple[str, str] | None = None
+    walked: bool = False
+    since: int = NOT_STARTED
+    revisions: bool = False
+
+    def converted(self) -> Cursor:
+        """Return a cursor before all changes of the present format, so that the source sends all rows again."""
+        if self.since == NOT_STARTED:
+            return BEGINNING
+        return Cursor(since=_WITHOUT_REVISIONS // 2 + self.since if self.revisions else _WITHOUT_REVISIONS)
+
+
+class OldInstall(msgspec.Struct, frozen=True, array_like=True, tag="i"):
+    """An Install of the old versions, which had single rows or runs."""
+
+    shard: int
+    num: int
+    chunk: int
+    rows: tuple[Row, ...]
+    cursor: OldCursor
+    level: bool
+    last: bool
+    total_bytes: int
+    runs: tuple[Run, ...] = ()
+
+
+_OLD_INSTALLS: Codec[OldInstall] = Codec(OldInstall)
+_TAG: Final = slice(6, 8)
+"""Where an encoded command has its tag: after the header and the length of its array."""
+
+
+def decode_old(command: bytes) -> Any:
+    """Decode an old command of a group.
+
+    Raises:
+        Malformed: it is none.
+    """
+    return (_OLD_INSTALLS if command[_TAG] == b"\xa1i" else GROUP_COMMANDS).decode(unmarked(command))
+
+
+def raise_old_level(levels: LevelState, command: RaiseLevel) -> bool:
+    """Apply an old RaiseLevel; return whether the level was lower."""
+    is_higher = command.level > levels.old_facts.get(OLD_LEVEL, 0)
+    if is_higher:
+        levels.set_old_fact(OLD_LEVEL, command.level)
+    return is_higher
+
+
+class ControllerRules(NamedTuple):
+    """Rules of the controllers that old commands did not have at all levels."""
+
+    quoted: Callable[[str], str]
+    limits_users: bool
+    shared_address_advice: str
+    stores_committed: bool
+
+
+def controller_rules(levels: LevelState) -> ControllerRules:
+    """Return the rules for the command that is being applied."""
+    level = _LAST_LEVEL if levels.has_begun else levels.old_facts.get(OLD_LEVEL, 0)
+    is_last = level == _LAST_LEVEL
+    advice = SHARED_ADDRESS_ADVICE if levels.has_begun else "remove or readdress that first" if is_last else ""
+    return ControllerRules(quote if level >= _REVISIONS_LEVEL else repr, level >= _REVISIONS_LEVEL, advice, is_last)
+
+
+def with_old_former(configuration: Configuration) -> Configuration:
+    """Return a configuration as old commands made it: of the groups that left, only those to which a shard refers."""
+    former = sorted(configuration.named_former, key=lambda left: (left.gid, left.joined))
+    return msgspec.structs.replace(configuration, former=tuple(former))
+
+
+class OldGroupCommands:
+    """Applies old commands to the state of a group.
+
+    Args:
+        handlers: type of a command → its handler in the present format.
+    """
+
+    def __init__(
+        self,
+        shard_table: ShardTable,
+        group_state: GroupState,
+        moves: ShardMoves,
+        handlers: Mapping[type, Callable[[Any], Any]],
+    ) -> None:
+        self._shard_table = shard_table
+        self._group_state = group_state
+        self._moves = moves
+        self._handlers: Mapping[type, Callable[[Any], Any]] = {
+            **handlers,
+            OldInstall: self._install,
+            RaiseLevel: self._raise_level,
+        }
+
+    def apply(self, command: bytes) -> Any:
+        """Apply an old command, and return its result.
+
+        The old versions numbered the changes of moving copies in another way, so no change log is kept.
+        """
+        value = decode_old(command)
+        result = self._handlers[type(value)](value)
+        if isinstance(value, Write):
+            self._after_write([operation.key for operation in value.operations])
+            return result
+        for copy in self._shard_table:
+            copy.contents.forget_changes()
+            if not self._counts or (isinstance(copy.state, Pulling) and not copy.state.chunk):
+                copy.contents.keys.revision = first_revision(copy.rows_num)
+        return result
+
+    @property
+    def _counts(self) -> bool:
+        return self._group_state.levels.old_facts.get(OLD_LEVEL, 0) >= _REVISIONS_LEVEL
+
+    def _after_write(self, names: list[str]) -> None:
+        shards, counts = len(self._group_state.applied.configuration.shards), self._counts
+        for key, shard in zip(names, shards_of(names, shards), strict=True):
+            copy = self._shard_table.serving.get(shard)
+            if copy is None:
+                continue
+            copy.contents.forget_changes()
+            if not counts:
+                keys = copy.contents.keys
+                keys.revision = first_revision(copy.rows_num)
+                if (value := keys.get(key)) is not None:
+                    keys.store(key, uncounted_record(value, keys.revision))
+
+    def _raise_level(self, command: RaiseLevel) -> None:
+        state, counted = self._group_state, self._counts
+        if not raise_old_level(state.levels, command) or not self._counts:
+            return
+        for copy in self._shard_table:
+            keys, phase = copy.contents.keys, copy.state
+            if isinstance(phase, Pulling) and phase.cursor.since == _WITHOUT_REVISIONS:
+                copy.contents.discard_received()
+                copy.set_state(copy.num, Pulling(phase.source, phase.endpoints, phase.chunk + 1))
+            if not counted and not isinstance(phase, Leaving):
+                is_moved = isinstance(phase, Handing) or state.applied.configuration.sources[copy.shard] is not None
+                keys.revision = copy.num << COPY_BITS if is_moved else FIRST_REVISION
+                _renumber(copy, keys.revision)
+        if state.recoveries.count:  # the group was recovered
+            self._shard_table.skip_numbers(state.recoveries.count)
+        self._moves.forget_tasks()
+
+    def _install(self, command: OldInstall) -> None:
+        copy, levels = self._shard_table.find(command.shard, command.num), self._group_state.levels
+        if copy is None:
+            return
+        facts = (command.cursor.converted(), command.level, command.last, command.total_bytes)
+        install = Install(command.shard, command.num, command.chunk, (), *facts)
+        batches = self._converted(copy, chain(batches_of(command.rows), map(decode_run, command.runs)))
+        if self._moves.install(install, batches) == APPLIED and command.last:
+            _renumber(copy, levels.old_facts.get(first_fact(copy.shard), first_revision(copy.rows_num)))
+            levels.set_old_fact(first_fact(copy.shard), 0)
+
+    def _converted(self, copy: HeldShard, batches: Iterable[Batch]) -> Iterator[Batch]:
+        """Yield received rows in the present format, each batch when the one before it is stored.
+
+        A key was sent in one of two spaces, and deleted in each of them separately. Those without a revision have the
+        first one of this copy until the last chunk.
+        """
+        keys, first = copy.contents.keys, first_revision(copy.rows_num)
+        for batch in batches:
+            rows = batch.values
+            if batch.space == KEY_SPACE:
+                rows = {
+                    key: None if value is None else uncounted_record(value, first)
+                    for key, value in rows.items()
+                    if key not in keys or _is_uncounted(keys, key, first)
+                }
+            elif batch.space == OLD_ENTRY_SPACE:
+                rows = {key: record for key, record in rows.items() if record or not _is_uncounted(keys, key, first)}
+            elif batch.space == REVISION_SPACE and (number := int(rows.get("first") or 0)):
+                self._group_state.levels.set_old_fact(first_fact(copy.shard), 0 if number == first else number)
+            yield batch._replace(space=KEY_SPACE if batch.space == OLD_ENTRY_SPACE else batch.space, values=rows)
+
+
+def _is_uncounted(keys: KeyTable, key: str, first: int) -> bool:
+    record = keys.record(key)
+    return record is not None and numbers_of(record) == (first, first, 1)
+
+
+def _renumber(copy: HeldShard, revision: int) -> None:
+    """Give another revision to the keys that have the first one of their copy."""
+    keys, first = copy.contents.keys, first_revision(copy.rows_num)
+    if revision != first:
+        found = [key for key in keys if _is_uncounted(keys, key, first)]
+        keys.install(KEY_SPACE, {key: uncounted_record(value_in(keys.records[key]), revision) for key in found})

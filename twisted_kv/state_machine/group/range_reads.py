@@ -1,0 +1,163 @@
+"""Reads of all keys in a range, a page at a time: from several shards at once, or from one at a revision."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterable, Iterator
+from itertools import islice, repeat
+from typing import Any, Final
+
+import msgspec
+
+from twisted_kv.constants import ROWS_CHUNK_BYTES
+from twisted_kv.state_machine.commands import Entry, OtherRange, PageAt, RangePage, ReadAt, ReadRange
+from twisted_kv.state_machine.key_ranges import rest_after
+from twisted_kv.state_machine.key_shards import shard_of, shards_of
+from twisted_kv.state_machine.keys.key_table import KeyTable
+from twisted_kv.state_machine.keys.records import entry_of, line_length, value_in
+from twisted_kv.state_machine.shards.shard_table import ShardTable
+
+PAGE_KEYS_MAX: Final = 10_000
+ENTRY_BYTES: Final = 128
+"""Counted for each entry of a PageAt, besides its key and value."""
+
+
+def read_range(
+    query: ReadRange, copies: ShardTable, shards: int, visible: Callable[[str], bool] | None = None
+) -> RangePage:
+    """Return the next page, with those of the other ranges as long as there is room.
+
+    Args:
+        copies: the shards of the group.
+        shards: number of shards of the cluster.
+        visible: returns whether the caller may read a key; None: all.
+    """
+    common = _Reader(query.shards, copies, shards, visible)
+    page = common.page(query, query.bytes_max, query.length_max)
+    if not query.others:
+        return page
+    others: list[RangePage] = []
+    keys_left, characters_left = PAGE_KEYS_MAX - common.keys, query.bytes_max - common.characters
+    for other in query.others:
+        if keys_left <= 0 or characters_left <= 0:
+            break
+        reader = _Reader(other.shards, copies, shards, visible) if other.shards else common
+        others.append(reader.page(other, characters_left))
+        keys_left -= reader.keys
+        characters_left -= reader.characters
+    return msgspec.structs.replace(page, others=tuple(others))
+
+
+def read_at(query: ReadAt, keys: KeyTable) -> PageAt:
+    """Return the first keys of a range at a revision. No other values are copied than those of the page."""
+    start, end, revision = query.start, query.end, query.revision or keys.revision
+    oldest = keys.history.beginning if keys.history.is_kept else keys.revision
+    past = keys.history.past_range(revision, start, end) if revision < keys.revision else None
+    if past is None and revision != keys.revision:
+        return PageAt((), 0, oldest, keys.revision, keys.bytes)
+    names: Iterable[str]
+    if end == f"{start}\0":
+        count, names = (1, [start]) if start in keys else (0, [])
+    else:
+        count, names = keys.order.count(start, end), keys.order.range(start, end, query.reverse)
+    if past is not None:
+        count, names = past.count(count, start, end), past.keys(names, start, end, query.reverse)
+    entries: list[Entry] = []
+    left = ROWS_CHUNK_BYTES
+    for name in names:
+        if left <= 0 or len(entries) >= query.keys_max:
+            break
+        change = None if past is None else past.first_changes.get(name)
+        record, lease = (
+            (keys.records[name], keys.expiries.lease_of(name)) if change is None else (change.old, change.old_lease)
+        )
+        if query.lacks_values:
+            record = record[: line_length(record)]
+        entries.append(entry_of(name, record, None, lease))
+        left -= ENTRY_BYTES + len(name) + len(record)
+    return PageAt(tuple(entries), count, min(oldest, revision), keys.revision, keys.bytes)
+
+
+class _Reader:
+    """Reads ranges of keys of some shards.
+
+    Attributes:
+        keys, characters: how many keys were read for the last page, also if they are not visible, and their size.
+    """
+
+    def __init__(
+        self, requested: Iterable[int], copies: ShardTable, shards: int, visible: Callable[[str], bool] | None
+    ) -> None:
+        requested, serving = frozenset(requested), copies.serving
+        self._serving = serving
+        self._shards = shards
+        self._served = served = requested.intersection(serving)
+        self._missing = tuple(sorted(requested - served))
+        self._order = copies.order_of(served, shards) if served else None
+        # Too much may have changed since the request was accepted. The next one waits until it is sorted.
+        self._is_sorted = self._order is not None and self._order.advance()
+        self._visible = visible
+        if 1 < len(served) < len(serving):
+            self._visible = lambda name: shard_of(name, shards) in served and (visible is None or visible(name))
+        self.keys = self.characters = 0
+
+    def page(self, query: ReadRange | OtherRange, bytes_max: int, length_max: int = 0) -> RangePage:
+        """Return the next page of a range."""
+        bounds, what = (query.start, query.end), query.what
+        self.keys = self.characters = 0
+        if self._order is None or not self._is_sorted:
+            return RangePage((), (), 0, None if self._order is None else bounds, self._missing)
+        if what == "count" and self._visible is None:
+            return RangePage((), (), self._order.count(*bounds), None, self._missing)
+        count = PAGE_KEYS_MAX if what == "count" else max(1, min(query.keys_max, PAGE_KEYS_MAX))
+        names, last = self._next_names(self._order.range(*bounds, query.reverse), count)
+        values: list[Any] = []
+        if what == "items" or what == "entries":
+            values = self._values(names, bytes_max, what == "entries", length_max)
+            if len(values) < len(names):
+                names = names[: len(values)]
+                last = names[-1]
+        rest = None if last is None else rest_after(last, bounds, query.reverse)
+        return RangePage(() if what == "count" else tuple(names), tuple(values), len(names), rest, self._missing)
+
+    def _next_names(self, found: Iterator[str], count: int) -> tuple[list[str], str | None]:
+        """Return the next visible names, up to ``count``, and that after which the next page begins; None: at the end.
+
+        Of many names that are not visible, only PAGE_KEYS_MAX are checked.
+        """
+        names: list[str] = []
+        if self._visible is None:
+            names += islice(found, count + 1)
+            self.keys = len(names)
+            return names[:count], names[count - 1] if len(names) > count else None
+        for name in found:
+            self.keys += 1
+            if self._visible(name):
+                names.append(name)
+            if len(names) == count or self.keys == PAGE_KEYS_MAX:
+                return names, name
+        return names, None
+
+    def _values(self, names: list[str], bytes_max: int, as_entries: bool, length_max: int) -> list[Any]:
+        """Return the values of the first names, about ``bytes_max`` but at least one if there are any."""
+        values: list[Any] = []
+        size = 0
+        for name, table in zip(names, self._tables_of(names), strict=False):
+            record = table.records.get(name)
+            assert record is not None, "the order contains only keys that exist"
+            if length_max > 0:
+                record = record[: line_length(record) + length_max]
+            # Most values are text; the call would take a tenth of the time of a page.
+            value = record.partition("\n")[2] if type(record) is str else value_in(record)
+            size += len(name) + len(value)
+            if size > bytes_max and values:
+                break
+            values.append(table.entry(name) if as_entries else value)
+        self.characters = size
+        return values
+
+    def _tables_of(self, names: list[str]) -> Iterable[KeyTable]:
+        """Return the table of each of these names."""
+        serving = self._serving
+        if len(self._served) == 1:
+            return repeat(serving[next(iter(self._served))].contents.keys)
+        return [serving[shard].contents.keys for shard in shards_of(names, self._shards)]

@@ -1,0 +1,392 @@
+"""The state machine of a replica group: passes each command and query to its handler, and describes the state.
+
+Requests of clients are in client_requests.py, configurations and moving shards in shard_moves.py.
+"""
+
+from __future__ import annotations
+
+import zlib
+from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
+from typing import Any, Final
+
+from twisted_kv.state_machine.commands import (
+    GROUP_COMMANDS,
+    AdoptControllers,
+    AdoptUsers,
+    AdvanceClock,
+    ChangesPage,
+    CloseSessions,
+    Configure,
+    Done,
+    KeepHistory,
+    Open,
+    Outcome,
+    PageAt,
+    RaiseLevel,
+    RangePage,
+    Read,
+    ReadAt,
+    ReadRange,
+    ReadSteps,
+    Refused,
+    Scan,
+    Scanned,
+    SetMembers,
+    Watch,
+    Write,
+    WrongGroup,
+)
+from twisted_kv.state_machine.configuration import Configuration, GroupEntry, ShardOwner
+from twisted_kv.state_machine.group.client_requests import ClientRequests
+from twisted_kv.state_machine.group.group_state import AppliedConfiguration, Controllers, GroupState
+from twisted_kv.state_machine.group.old_commands import OLD_MARK, OldGroupCommands
+from twisted_kv.state_machine.group.shard_moves import APPLIED, IGNORED, ShardMoves, refuse_cluster
+from twisted_kv.state_machine.keys.history import History
+from twisted_kv.state_machine.keys.key_table import KEY_SPACE
+from twisted_kv.state_machine.leader_tasks import Task
+from twisted_kv.state_machine.members import RECOVERIES_SPACE, Recoveries
+from twisted_kv.state_machine.move_commands import Drop, Dropped, Freeze, Install, PullAnswer, PullRows
+from twisted_kv.state_machine.parted_dict import UnchangedRows
+from twisted_kv.state_machine.revisions import RaiseRevisions
+from twisted_kv.state_machine.rows import MACHINE_SHARD, Batch, ChangedRows, Changes, LoadedRows, Place
+from twisted_kv.state_machine.shards.content_hash import ContentHashes
+from twisted_kv.state_machine.shards.migration import Leaving
+from twisted_kv.state_machine.shards.shard_table import HeldShard, ShardTable
+from twisted_kv.state_machine.shards.status import (
+    AccessDenied,
+    ConfigurationApplied,
+    PhaseChanged,
+    ShardStats,
+    group_status,
+    shard_stats,
+    shard_statuses,
+)
+from twisted_kv.state_machine.users import Users
+
+NO_REVISION: Final = -1
+
+
+class GroupMachine:
+    """An IStateMachine over GROUP_COMMANDS. Queries: Read, Scan, ReadRange, ReadSteps, ReadAt, Watch, PullRows.
+
+    Args:
+        gid: number of the group in configurations.
+        on_event: called with events for the log of the server, once for each transition; no part of the state.
+
+    Attributes:
+        content_hashes: hashes of all keys, to compare replicas.
+    """
+
+    _loaded: LoadedRows
+
+    def __init__(
+        self, gid: int, on_event: Callable[[ConfigurationApplied | PhaseChanged | AccessDenied], None] = lambda _: None
+    ) -> None:
+        self._gid = gid
+        self._shard_table = ShardTable()
+        self._group_state = GroupState()
+        self._client_requests = ClientRequests(gid, self._shard_table, self._group_state, on_event)
+        self._moves = ShardMoves(gid, self._shard_table, self._group_state, on_event)
+        self.content_hashes = ContentHashes(self._shard_table)
+        self._commands: Mapping[type, Callable[[Any], Any]] = {
+            Write: self._client_requests.write,
+            Open: self._client_requests.open,
+            Configure: self._moves.configure,
+            Install: self._moves.install,
+            Freeze: self._moves.freeze,
+            Drop: self._moves.drop,
+            Dropped: self._moves.dropped,
+            AdoptUsers: self._adopt_users,
+            AdoptControllers: self._adopt_controllers,
+            CloseSessions: self._client_requests.close,
+            AdvanceClock: self._advance_clock,
+            KeepHistory: self._keep_history,
+            RaiseRevisions: self._raise_revisions,
+            SetMembers: self._set_members,
+            RaiseLevel: self._raise_level,
+        }
+        self._old_commands = OldGroupCommands(self._shard_table, self._group_state, self._moves, self._commands)
+        self._queries: Mapping[type, Callable[[Any], Any]] = {
+            Read: self._client_requests.read,
+            ReadRange: self._client_requests.read_range,
+            ReadSteps: self._client_requests.read_steps,
+            ReadAt: self._client_requests.read_at,
+            Scan: self._client_requests.scan,
+            Watch: self._client_requests.watch,
+            PullRows: self._moves.export_rows,
+        }
+        self.clear()
+
+    # ── IStateMachine ──────────────────────────────────────────────────────────────────────────────
+
+    def apply(self, index: int, command: bytes) -> Any:
+        """Apply a command of the log.
+
+        Returns:
+            For Write and Open a tuple of Outcomes. For CloseSessions Done(number of deleted sessions). For SetMembers
+            the command itself, for the replica. For others Done(True) if the state is now as the command requests,
+            Done(False) if the command was ignored, or Refused if it contradicts the state.
+
+        Raises:
+            Malformed: this is not a group command. Request handlers check this before, so it means a bug or damage.
+        """
+        if self.content_hashes.requests:
+            self.content_hashes.before_apply(index)
+        levels = self._group_state.levels
+        if command.startswith(OLD_MARK):
+            return IGNORED if levels.has_begun else self._old_commands.apply(command)
+        value = GROUP_COMMANDS.decode(command)
+        if not levels.has_begun:
+            levels.begin()
+        return self._commands[type(value)](value)
+
+    def query(
+        self, query: Read | Scan | ReadRange | ReadSteps | ReadAt | Watch | PullRows
+    ) -> tuple[Outcome, ...] | Outcome | Scanned | RangePage | PageAt | ChangesPage | PullAnswer:
+        """Answer a query from the applied state. The classes of the queries describe their results."""
+        answer: tuple[Outcome, ...] | Outcome | Scanned | RangePage | PageAt | ChangesPage | PullAnswer
+        answer = self._queries[type(query)](query)
+        return answer
+
+    def tasks(self) -> Sequence[Task]:
+        """Return what the leader has to do (state_machine/group/shard_moves)."""
+        return self._moves.tasks()
+
+    def take_changes(self) -> Changes:
+        spaces = self._group_state.take_changes()
+        return Changes(self._shard_table.take_changes(spaces), ChangedRows(spaces))
+
+    def load(self, batches: Iterable[Batch]) -> None:
+        for batch in batches:
+            if batch.space == KEY_SPACE:
+                self._shard_table.load_keys(batch)
+            else:
+                self._loaded.add(batch)
+
+    def finish_loading(self) -> Iterator[None]:
+        for rows in self._loaded.take():
+            for row in rows:
+                assert row.value is not None, "deleted rows are left out"
+                if row.shard == MACHINE_SHARD:
+                    self._group_state.load(row, row.value)
+                    if row.space == RECOVERIES_SPACE:
+                        self._shard_table.number_changes(self.recoveries.count)
+                else:
+                    self._shard_table.load(row, row.value)
+            yield
+        self._moves.forget_tasks()
+
+    def unchanged_keys(self) -> Mapping[Place, UnchangedRows]:
+        return {(copy.shard, copy.rows_num, KEY_SPACE): copy.contents.keys.unchanged for copy in self._shard_table}
+
+    def clear(self) -> None:
+        self._group_state.clear()
+        self._shard_table.clear()
+        self._loaded = LoadedRows()
+        self.content_hashes.clear_requests()
+        self._moves.forget_tasks()
+
+    def free_memory(self) -> None:
+        self._shard_table.free_memory()
+        self.content_hashes.on_tick()
+
+    def digest(self) -> int:
+        total = self._group_state.digest()
+        for copy in self._shard_table:
+            facts = f"{copy.shard}/{copy.rows_num}/{copy.row_value}/{copy.contents.digest()}"
+            total = zlib.crc32(facts.encode(), total)
+        return total
+
+    def status(self) -> Mapping[str, Any]:
+        """Describe the group in plain values (state_machine/shards/status)."""
+        owed = {name: owed.source.gid for name, owed in self._group_state.pending_drops.items()}
+        return group_status(self._shard_table, owed) | {
+            "configuration": self.configuration.num,
+            "users": self.users.version,
+            "cluster": self.cluster,
+            "level": self.level,
+        }
+
+    # ── for the replica and its server ─────────────────────────────────────────────────────────────
+
+    @property
+    def configuration(self) -> Configuration:
+        """The applied configuration."""
+        return self._group_state.applied.configuration
+
+    @property
+    def needs_claim(self) -> bool:
+        """Whether the group was recovered, and has not got the claim of its gid since."""
+        return self._group_state.needs_claim
+
+    @property
+    def claimed_identity(self) -> str:
+        """The identity with which the group got the claim of its gid after its last recovery; "" before."""
+        return self._group_state.claimed_identity
+
+    @property
+    def applied(self) -> AppliedConfiguration:
+        """The applied configuration, and whether this group is the one of its gid in it."""
+        return self._group_state.applied
+
+    def may_be_lost(self, num: int) -> bool:
+        """Return whether servers without which the group was recovered may have applied this configuration."""
+        return self._group_state.may_be_lost(num)
+
+    def has_shards_of(self, member: GroupEntry) -> bool:
+        """Return whether this group has a shard that the applied configuration gives to this member."""
+        owners = self.configuration.holders, self.configuration.sources
+        return any(
+            owner == ShardOwner(member.gid, member.joined, copy.num)
+            for copy in self._shard_table
+            for owner in (owners[0][copy.shard], owners[1][copy.shard])
+        )
+
+    @property
+    def cluster(self) -> str:
+        """The id of the cluster; empty before the first configuration."""
+        return self._group_state.applied.cluster
+
+    @property
+    def level(self) -> int:
+        """The feature level: which commands the log may contain (state_machine/feature_level)."""
+        return self._group_state.levels.level
+
+    @property
+    def recoveries(self) -> Recoveries:
+        """The recoveries of the group."""
+        return self._group_state.recoveries
+
+    @property
+    def servers_num(self) -> int:
+        """Grows with each configuration that is applied, and each change of the controllers."""
+        return self._group_state.applied.configuration.num + self._group_state.controllers.num
+
+    @property
+    def controllers(self) -> Controllers:
+        """The endpoints of the controllers, if these were changed."""
+        return self._group_state.controllers
+
+    @property
+    def users(self) -> Users:
+        """The users and their rights, as last received from the controllers."""
+        return self._group_state.users
+
+    @property
+    def operations(self) -> Mapping[str, int]:
+        """The numbers counted by ClientRequests since this object was created; not replicated."""
+        return self._client_requests.operations
+
+    def sort_some(self, shards: Iterable[int]) -> bool:
+        """Sort some keys of these shards, so that a later scan need not do it; return whether all are sorted."""
+        return self._client_requests.sort_some(shards)
+
+    def wrong_group_outcomes(self, command: Write) -> tuple[WrongGroup, ...] | None:
+        """Return the outcomes of a command if none of its shards is served here, else None: it must be logged."""
+        return self._client_requests.wrong_group_outcomes(command)
+
+    @property
+    def copies(self) -> list[HeldShard]:
+        """All copies of shards, in any state."""
+        return list(self._shard_table)
+
+    @property
+    def serving(self) -> frozenset[int]:
+        """The shards that the group serves, as of the last applied command."""
+        return frozenset(self._shard_table.serving)
+
+    @property
+    def clock(self) -> int:
+        """The clock of the group, in ms (state_machine/keys/expiry)."""
+        return self._group_state.clock
+
+    def next_deadline(self) -> int | None:
+        """Return the time at which the clock should advance next; None: no key expires. 0: at once."""
+        tables = [copy.contents.keys for copy in self._shard_table.serving.values()]
+        deadlines = [keys.expiries.next_deadline() for keys in tables] + [
+            keys.leases.next_deadline() for keys in tables
+        ]
+        return min([deadline for deadline in deadlines if deadline is not None], default=None)
+
+    def revisions(self, shards: Iterable[int]) -> tuple[int, ...]:
+        """Return the present revision of each of these shards, NO_REVISION if it is not served here."""
+        serving = self._shard_table.serving
+        return tuple([serving[shard].contents.keys.revision if shard in serving else NO_REVISION for shard in shards])
+
+    def changed_keys(self, shard: int, revision: int) -> list[str] | None:
+        """Return the keys of a shard that changed after a revision; None: not all are recorded, or not served here."""
+        copy = self._shard_table.serving.get(shard)
+        return None if copy is None else copy.contents.keys.history.keys_after(revision)
+
+    def shards_with_history(self) -> Mapping[int, History]:
+        """Return shard → history, of the served shards whose changes are recorded."""
+        histories = [(shard, copy.contents.keys.history) for shard, copy in self._shard_table.serving.items()]
+        return {shard: history for shard, history in histories if history.is_kept}
+
+    def is_frozen(self, shard: int, num: int) -> bool:
+        """Return whether the group has this copy and it will never change again."""
+        copy = self._shard_table.find(shard, num)
+        return copy is not None and isinstance(copy.state, Leaving)
+
+    def older_copy(self, shard: int, num: int) -> int:
+        """Return the number of the newest frozen copy of a shard from before configuration ``num``; 0: none."""
+        frozen = [copy.num for copy in self._shard_table if copy.shard == shard and isinstance(copy.state, Leaving)]
+        return max([each for each in frozen if each < num], default=0)
+
+    def shards_status(self) -> list[dict[str, Any]]:
+        """Describe each shard copy in plain values (state_machine/shards/status)."""
+        return shard_statuses(self._shard_table)
+
+    def loads(self) -> list[ShardStats]:
+        """Return size and number of operations of each shard copy."""
+        return shard_stats(self._shard_table)
+
+    # ── commands that change no shard's place ──────────────────────────────────────────────────────
+
+    def _adopt_users(self, command: AdoptUsers) -> Done | Refused:
+        if self._group_state.applied.cluster not in ("", command.cluster):
+            return refuse_cluster(self.cluster, command.cluster)
+        if command.users.version <= self._group_state.users.version:
+            return IGNORED
+        self._group_state.set_users(command.users)
+        self._moves.forget_tasks()
+        return APPLIED
+
+    def _adopt_controllers(self, command: AdoptControllers) -> Done | Refused:
+        if self._group_state.applied.cluster not in ("", command.cluster):
+            return refuse_cluster(self.cluster, command.cluster)
+        if command.num <= self.controllers.num:
+            return IGNORED
+        self._group_state.set_controllers(Controllers(command.num, command.endpoints))
+        return APPLIED
+
+    def _advance_clock(self, command: AdvanceClock) -> Done:
+        if command.since != self._group_state.clock:
+            return IGNORED
+        self._group_state.advance_clock(command.now)
+        for _, copy in sorted(self._shard_table.serving.items()):
+            copy.contents.advance_clock(command.now)
+        return APPLIED
+
+    def _keep_history(self, command: KeepHistory) -> Done:
+        for shard in command.shards:
+            copy = self._shard_table.serving.get(shard)
+            if copy is not None:
+                copy.contents.keep_history(command.is_kept)
+        return APPLIED
+
+    def _raise_revisions(self, command: RaiseRevisions) -> Done:
+        for copy in self._shard_table.serving.values():
+            copy.contents.raise_revision(command.revision)
+        return Done(sorted(self._shard_table.serving))
+
+    def _set_members(self, command: SetMembers) -> SetMembers:
+        if command.members.recoveries.count > self.recoveries.count:
+            self._group_state.set_recoveries(command.members.recoveries)
+            self._shard_table.number_changes(self.recoveries.count)
+            self._shard_table.skip_numbers(1)
+            self._moves.stop_serving()
+        return command
+
+    def _raise_level(self, command: RaiseLevel) -> Done:
+        return Done(self._group_state.levels.raise_to(command.level, command.version))

@@ -1,0 +1,307 @@
+"""Shards that move between groups: configurations, received chunks, and copies that are handed over.
+
+Every step is a command in the log. What the leader has to do next is derived from the state (``tasks``), so a new
+leader continues where the previous one stopped, and repeated commands do no harm.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterable, Iterator, Sequence
+from itertools import chain
+from typing import Final
+
+import msgspec
+
+from twisted_kv.constants import ROWS_CHUNK_BYTES
+from twisted_kv.state_machine.commands import Configure, Done, Outcome, Refused
+from twisted_kv.state_machine.configuration import NO_GROUP
+from twisted_kv.state_machine.group.group_state import AppliedConfiguration, GroupState, PendingDrop
+from twisted_kv.state_machine.leader_tasks import (
+    AskDrop,
+    DropTaken,
+    FollowUsers,
+    HandOver,
+    NextConfiguration,
+    Pull,
+    TakenCopy,
+    Task,
+)
+from twisted_kv.state_machine.move_commands import Drop, Dropped, Freeze, Install, PullAnswer, PullRows
+from twisted_kv.state_machine.rows import BEGINNING, Batch
+from twisted_kv.state_machine.runs import decode_run, encode_batch
+from twisted_kv.state_machine.shards.migration import (
+    BLOCKING_STATES,
+    Absent,
+    ChunkReceived,
+    Event,
+    Frozen,
+    Gained,
+    Handing,
+    LastChunkReceived,
+    Leaving,
+    Pulling,
+    Regained,
+    Released,
+    StartedEmpty,
+    State,
+    Unowned,
+    event_for,
+    next_state,
+)
+from twisted_kv.state_machine.shards.shard_table import HeldShard, ShardTable
+from twisted_kv.state_machine.shards.status import AccessDenied, ConfigurationApplied, PhaseChanged, phase_events
+
+APPLIED: Final = Done(True)
+IGNORED: Final = Done(False)
+
+
+class ShardMoves:
+    """Handlers for the commands and queries that move shards.
+
+    Args:
+        gid: number of this group.
+        shard_table: the shard copies, whose states are changed.
+        group_state: receives configurations and pending drops.
+        on_event: called with events for the log of the server, once for each transition; no part of the state.
+    """
+
+    def __init__(
+        self,
+        gid: int,
+        shard_table: ShardTable,
+        group_state: GroupState,
+        on_event: Callable[[ConfigurationApplied | PhaseChanged | AccessDenied], None],
+    ) -> None:
+        self._gid = gid
+        self._shard_table = shard_table
+        self._group_state = group_state
+        self._on_event = on_event
+        self._tasks: tuple[Task, ...] | None = None
+
+    def tasks(self) -> Sequence[Task]:
+        """Return NextConfiguration or FollowUsers, then a Pull or HandOver for each moving copy, then AskDrops and a
+        DropTaken."""
+        if self._tasks is None:
+            self._tasks = tuple(self._derive_tasks())
+        return self._tasks
+
+    def forget_tasks(self) -> None:
+        """Derive the tasks again, because the state was changed or replaced."""
+        self._tasks = None
+
+    # ── configurations ─────────────────────────────────────────────────────────────────────────────
+
+    def configure(self, command: Configure) -> Outcome:
+        """Apply the next configuration, unless a moving shard blocks it."""
+        present, following = self._group_state.applied.configuration, command.configuration
+        refused = self._check_history(command)
+        if refused is not None:
+            return refused
+        if following.num != present.num + 1 or self._is_blocked():
+            return IGNORED
+        turns: list[tuple[int, HeldShard | None, int, State]] = []
+        for shard, gid in enumerate(following.shards):
+            copy = self._shard_table.current(shard)
+            num, state = (copy.num, copy.state) if copy is not None else (0, Absent())
+            event = event_for(following, shard, command.mine and gid == self._gid, num, state)
+            successor = next_state(state, event)
+            if successor is None:
+                return _refuse_contradiction(f"shard {shard} is {_to_json(state)} here")
+            if successor is not state:
+                named = event.num if isinstance(event, StartedEmpty | Gained | Regained) else num
+                turns.append((shard, copy, named, successor))
+        # Nothing was changed so far: a configuration is applied as a whole or not at all.
+        for shard, copy, named, successor in turns:
+            self._shard_table.set_state(shard, copy, named, successor)
+            if copy is None and self._recoveries and shard in self._shard_table.serving:
+                # The group was recovered. Lost servers may have begun with this shard already.
+                self._shard_table.serving[shard].contents.skip_numbers(self._recoveries)
+        applied = AppliedConfiguration(command.cluster, command.mine, following)
+        was_waiting = self._group_state.needs_claim
+        self._group_state.set_applied(applied, command.is_outdated)
+        if was_waiting and not self._group_state.needs_claim and self._group_state.levels.has_begun:
+            # The group may have been recovered from another directory before, and have served.
+            self._shard_table.begin_generation(following.num)
+            self._group_state.set_claimed_num(following.num)
+        self._on_event(ConfigurationApplied(following.num, following.shards.count(self._gid) if command.mine else 0))
+        self._report_phases([(shard, successor) for shard, _, _, successor in turns])
+        self._tasks = None
+        if self._group_state.needs_claim:
+            self.stop_serving()
+        return APPLIED
+
+    @property
+    def _recoveries(self) -> int:
+        return self._group_state.recoveries.count
+
+    def _is_blocked(self) -> bool:
+        return any(type(copy.state) in BLOCKING_STATES for copy in self._shard_table)
+
+    def stop_serving(self) -> None:
+        """Serve nothing before the next configuration, because the group was recovered (replica/membership/recovery).
+
+        Other servers may still serve the same shards, until the controllers have given the claim of the gid to this
+        group.
+        """
+        turns: list[tuple[int, State]] = []
+        for shard, copy in sorted(self._shard_table.serving.items()):
+            successor = next_state(copy.state, Frozen() if isinstance(copy.state, Handing) else Unowned())
+            assert successor is not None, "a served copy can always stop to be served"
+            self._shard_table.set_state(shard, copy, copy.num, successor)
+            turns.append((shard, successor))
+        self._tasks = None
+        self._report_phases(turns)
+
+    def _check_history(self, command: Configure) -> Refused | None:
+        """Refuse the configuration of another cluster, or of controllers that lost data and created it anew."""
+        present, following = self._group_state.applied.configuration, command.configuration
+        if self._group_state.applied.cluster not in ("", command.cluster):
+            return refuse_cluster(self._group_state.applied.cluster, command.cluster)
+        if present.num == 0:
+            return None
+        if following.num == present.num and following != present:
+            return _refuse_contradiction(f"configuration {present.num} was another one")
+        if len(following.shards) != len(present.shards):
+            return _refuse_contradiction(f"there are {len(present.shards)} shards, not {len(following.shards)}")
+        return None
+
+    # ── moving shards ──────────────────────────────────────────────────────────────────────────────
+
+    def install(self, command: Install, batches: Iterable[Batch] | None = None) -> Done:
+        """Store a chunk of a shard that another group hands over. ``batches``: in place of its runs."""
+        copy = self._shard_table.find(command.shard, command.num)
+        if copy is None or not isinstance(copy.state, Pulling):
+            return IGNORED
+        pulling = copy.state
+        arrived = ChunkReceived(command.chunk, command.cursor, command.level, command.total_bytes)
+        if not self._apply_event(copy, LastChunkReceived(command.chunk) if command.last else arrived):
+            return IGNORED
+        if command.cursor.begins_again_after(pulling.cursor):
+            copy.contents.discard_received()
+        copy.contents.install(map(decode_run, command.runs) if batches is None else batches)
+        if command.last:
+            copy.contents.finish_install()
+            if self._recoveries:
+                # The group was recovered. Lost servers may have served this copy already.
+                copy.contents.skip_numbers(self._recoveries)
+            self._group_state.add_pending_drop(
+                copy.shard, pulling.source.num, PendingDrop(pulling.source, pulling.endpoints)
+            )
+            if self._group_state.needs_claim:
+                self.stop_serving()
+        return APPLIED
+
+    def freeze(self, command: Freeze) -> Done:
+        """Stop serving a shard whose destination has nearly all rows."""
+        copy = self._shard_table.find(command.shard, command.num)
+        if copy is None:
+            return IGNORED
+        self._apply_event(copy, Frozen())
+        return APPLIED if isinstance(copy.state, Leaving) else IGNORED
+
+    def drop(self, command: Drop) -> Done | Refused:
+        """Delete the copy of a shard that has arrived at its destination."""
+        copy = self._shard_table.find(command.shard, command.num)
+        if copy is None:
+            return APPLIED if self._has_applied(command.num) else IGNORED
+        if not _is_destination(copy.state, command.taker):
+            return _refuse_taker(command)
+        return APPLIED if self._apply_event(copy, Released()) else IGNORED
+
+    def _apply_event(self, copy: HeldShard, event: Event) -> bool:
+        """Apply an event to a copy. Returns whether its state changed."""
+        successor = next_state(copy.state, event)
+        assert successor is not None, "only configurations can contradict a state"
+        if successor is copy.state:
+            return False
+        before = type(copy.state)
+        self._shard_table.set_state(copy.shard, copy, copy.num, successor)
+        self._tasks = None
+        if type(successor) is not before:
+            self._report_phases([(copy.shard, successor)])
+        return True
+
+    def _report_phases(self, turns: Iterable[tuple[int, State]]) -> None:
+        for event in phase_events(turns, self._group_state.applied.configuration.num):
+            self._on_event(event)
+
+    def dropped(self, command: Dropped) -> Done:
+        """Note that the source has deleted its copy."""
+        if (command.shard, command.num) not in self._group_state.pending_drops:
+            return IGNORED
+        self._group_state.remove_pending_drop(command.shard, command.num)
+        self._tasks = None
+        return APPLIED
+
+    def export_rows(self, query: PullRows) -> PullAnswer | Refused:
+        """Return the next chunk of a shard for its destination."""
+        copy = self._shard_table.find(query.shard, query.num)
+        if copy is None:
+            return PullAnswer("gone" if self._has_applied(query.num) else "wait")
+        if not isinstance(copy.state, Handing | Leaving):
+            return PullAnswer("wait", last=not isinstance(copy.state, Pulling))
+        if not _is_destination(copy.state, query.taker):
+            return _refuse_taker(query)
+        frozen, bytes_max = isinstance(copy.state, Leaving), min(query.bytes_max, ROWS_CHUNK_BYTES)
+        # A copy that fits into one chunk is frozen at once: one request then moves all of it.
+        small = query.cursor == BEGINNING and copy.contents.bytes <= bytes_max
+        # Old commands may follow in the log, and no change log records what they change.
+        if not frozen and (query.freeze or small or not self._group_state.levels.has_begun):
+            return PullAnswer("handing")
+        if not copy.export.sort_some():
+            return PullAnswer("sorting")
+        batches, cursor, level = copy.export.chunk(query.cursor, bytes_max)
+        runs = tuple(chain.from_iterable([encode_batch(batch, 0) for batch in batches]))
+        return PullAnswer("rows" if frozen else "ahead", runs, cursor, level, frozen and level, copy.contents.bytes)
+
+    def _has_applied(self, num: int) -> bool:
+        """Return whether configuration ``num`` is applied. If so, a missing copy with this number was deleted."""
+        return self._group_state.applied.configuration.num >= num
+
+    def _derive_tasks(self) -> Iterator[Task]:
+        if self._is_blocked():
+            yield FollowUsers(self._group_state.users.version)
+        else:
+            yield NextConfiguration(self._group_state.applied.configuration.num + 1, self._group_state.users.version)
+        for copy in self._shard_table:
+            state = copy.state
+            if isinstance(state, Pulling):
+                facts = (state.chunk, state.cursor, state.needs_freeze)
+                yield Pull(copy.shard, copy.num, state.source, state.endpoints, *facts)
+            elif isinstance(state, Handing):
+                yield HandOver(copy.shard, copy.num, state.taker)
+        for (shard, num), owed in sorted(self._group_state.pending_drops.items()):
+            yield AskDrop(shard, num, owed.source, owed.endpoints)
+        if self._recoveries and (taken := tuple(self._taken_copies())):
+            yield DropTaken(taken)
+
+    def _taken_copies(self) -> Iterator[TakenCopy]:
+        """Yield the frozen copies that lost servers may have handed over, except those of a shard that comes back: it
+        can turn out to be lost."""
+        for copy in self._shard_table:
+            state, current = copy.state, self._shard_table.current(copy.shard)
+            comes_back = current is not None and isinstance(current.state, Pulling)
+            if isinstance(state, Leaving) and self._group_state.may_be_lost(state.taker.num) and not comes_back:
+                yield TakenCopy(copy.shard, copy.num, state.taker)
+
+
+def refuse_cluster(own: str, cluster: str) -> Refused:
+    """Refuse a command of another cluster."""
+    return Refused("BadRequest", f"this group belongs to cluster {own}, not {cluster}")
+
+
+def _is_destination(state: State, taker: int) -> bool:
+    """Return whether ``taker`` is the destination of a copy in this state; also True if there is none."""
+    return taker == NO_GROUP or not isinstance(state, Handing | Leaving) or state.taker.gid == taker
+
+
+def _refuse_taker(asked: PullRows | Drop) -> Refused:
+    return Refused("NotAuthorized", f"shard {asked.shard} of configuration {asked.num} is not for group {asked.taker}")
+
+
+def _to_json(value: msgspec.Struct) -> str:
+    return msgspec.json.encode(value).decode()
+
+
+def _refuse_contradiction(what: str) -> Refused:
+    return Refused("BadRequest", f"this configuration contradicts what this group has applied: {what}")

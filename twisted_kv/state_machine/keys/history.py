@@ -1,0 +1,332 @@
+"""The last changes of a shard copy, for those who watch it.
+
+It is kept from the first watch on until nobody has watched the shard for some time (replica/handlers/watch_polls). It
+is stored and moves with the shard, so a watch continues after a change of leader, a restart or a move.
+
+From new to old, a history has three parts:
+
+1. The *common* part is the same on all members of a group, and only this part is compared between them.
+2. Each member keeps older changes by its own limits of time and size (replica/handlers/history_limits).
+3. Of changes that exceed the size it keeps the keys, in memory only. So watches of other keys can continue.
+"""
+
+from __future__ import annotations
+
+import zlib
+from collections.abc import Callable, Iterable, Iterator, Mapping
+from sys import maxsize
+from typing import Any, Final
+
+import msgspec
+
+from twisted_kv.codec import Codec
+from twisted_kv.constants import MIB, VALUE_BYTES_CEILING
+from twisted_kv.state_machine.keys.past_ranges import PastRange
+from twisted_kv.state_machine.operations import size_of
+from twisted_kv.state_machine.rows import Value
+
+HISTORY_SPACE: Final = "history"
+BEGINNING_ROW: Final = ""
+"""The row with the revision at which the history began."""
+HISTORY_BYTES_MAX: Final = 4 * MIB
+"""Size of the common part. It contains at least the last revision, unless its row would be too large."""
+ROW_BYTES_MAX: Final = VALUE_BYTES_CEILING
+"""A moving shard contains each row in one command, and a restart reads it at once. A larger revision is kept
+in memory only, and the stored history begins after it."""
+PAST_RANGES_MAX: Final = 8
+IDLE_CHECKS_MAX: Final = 10
+_OVERHEAD_BYTES: Final = 200
+
+
+class ChangedKey(msgspec.Struct, frozen=True, array_like=True, gc=False):
+    """A change of one key.
+
+    Attributes:
+        record: the new record (state_machine/keys/records); None: the key was deleted.
+        lease: of the key afterwards; 0: none.
+        old, old_lease: the record and the lease before.
+    """
+
+    key: str
+    record: Any
+    lease: int
+    old: Any
+    old_lease: int
+
+
+_ROWS: Final[Codec[tuple[ChangedKey, ...]]] = Codec(tuple[ChangedKey, ...])
+
+
+class History:
+    """The changes after some revision, by revision.
+
+    Attributes:
+        is_kept: whether changes are recorded.
+    """
+
+    def __init__(self) -> None:
+        self._changed: dict[str, None] = {}
+        self._is_loaded = False
+        self._listener: Callable[[str], None] | None = None
+        self._clear()
+
+    def _clear(self) -> None:
+        self.is_kept = False
+        self._changes: dict[int, tuple[ChangedKey, ...]] = {}
+        self._keys: dict[int, tuple[str, ...]] = {}
+        # The revisions after which the changes, their rows and the common part begin.
+        self._beginning = self._stored_after = self._common_after = 0
+        self._bytes = self._common_bytes = self._keys_bytes = 0
+        self._past_ranges: list[PastRange] = []
+
+    def __len__(self) -> int:
+        return len(self._changes)
+
+    @property
+    def bytes(self) -> int:
+        """The size of everything that is kept."""
+        return self._bytes + self._keys_bytes
+
+    @property
+    def extra_bytes(self) -> int:
+        """The size of what is kept beyond the common part."""
+        self._finish_loading()
+        return self.bytes - self._common_bytes
+
+    @property
+    def beginning(self) -> int:
+        """The revision after which all changes are here."""
+        self._finish_loading()
+        return self._beginning
+
+    @property
+    def last(self) -> int:
+        """The last revision that was recorded."""
+        return self.beginning + len(self._changes)
+
+    def start(self, revision: int) -> None:
+        """Record the changes after this revision."""
+        self.is_kept = True
+        self._beginning = self._stored_after = self._common_after = revision
+        self._mark(BEGINNING_ROW)
+
+    def stop(self) -> None:
+        """Forget all changes, and record no more."""
+        self._changed.update({row_name(revision): None for revision in self._changes})
+        self._clear()
+        self._mark(BEGINNING_ROW)
+
+    def add(self, revision: int, changed: tuple[ChangedKey, ...]) -> None:
+        """Record the changes with the next revision."""
+        self._finish_loading()
+        size = _size(changed)
+        self._changes[revision] = changed
+        self._bytes += size
+        if _fits_into_row(changed, size):
+            self._changed[row_name(revision)] = None
+            self._common_bytes += size
+            self._limit_common_part(revision)
+        else:
+            self._stored_after = self._common_after = revision
+            self._common_bytes = 0
+            # Older members stop and start their history here. All must count the same changes of a moving shard.
+            self._mark(BEGINNING_ROW)
+            self._mark(BEGINNING_ROW)
+
+    def after(self, revision: int, key: str) -> Iterator[tuple[int, ChangedKey]]:
+        """Yield the changes after a position: those of this revision with higher keys, then all later ones.
+
+        The keys in ``dropped_keys`` are left out.
+        """
+        if revision <= self.beginning:
+            revision, key = self._beginning + 1, ""
+        while (changes := self._changes.get(revision)) is not None:
+            for change in changes:
+                if change.key > key:
+                    yield revision, change
+            revision, key = revision + 1, ""
+
+    def dropped_keys(self, revision: int) -> Iterable[str] | None:
+        """Return the keys whose changes from a revision on are not here any more; None: they are not known."""
+        if not self.is_kept or revision <= self.beginning - len(self._keys):
+            return None
+        return (key for dropped in range(revision, self._beginning + 1) for key in self._keys[dropped])
+
+    def keys_after(self, revision: int) -> list[str] | None:
+        """Return the keys that changed in later revisions; None: not all of these are recorded."""
+        dropped = self.dropped_keys(revision + 1)
+        return None if dropped is None else [*dropped, *[change.key for _, change in self.after(revision + 1, "")]]
+
+    def past_range(self, revision: int, start: str, end: str) -> PastRange | None:
+        """Return a range that contains these keys at a revision; None if the history begins later.
+
+        A range that is being read stays available when its changes are dropped, since it has the old values itself.
+        """
+        past = next((each for each in self._past_ranges if each.contains(revision, start, end)), None)
+        if past is None:
+            if not self.is_kept or revision < self.beginning:
+                return None
+            past = PastRange(revision, start, end)
+        self._past_ranges = [past, *[each for each in self._past_ranges if each is not past]][:PAST_RANGES_MAX]
+        past.follow(self.after(past.followed + 1, ""))
+        past.idle_checks = 0
+        return past
+
+    def forget_idle_ranges(self) -> bool:
+        """Forget the past ranges that were not read during several of these calls; return whether others are left."""
+        for past in self._past_ranges:
+            past.idle_checks += 1
+        self._past_ranges = [past for past in self._past_ranges if past.idle_checks <= IDLE_CHECKS_MAX]
+        return bool(self._past_ranges)
+
+    def drop_up_to(self, revision: int, count_max: int) -> int:
+        """Drop so many of the oldest revisions up to this one, but none of the common part; return their number."""
+        oldest = self.beginning - len(self._keys)
+        count = max(0, min(min(revision, self._common_after) - oldest, count_max))
+        for _ in range(count):
+            if not self._keys:
+                self._drop_values()
+            self._drop_keys()
+        return count
+
+    def reduce_to(self, extra_bytes: int, last: int = maxsize) -> None:
+        """Drop the oldest changes until what is beyond the common part has this size. Keys get up to half of it.
+
+        ``last``: later revisions stay in any case.
+        """
+        while self.extra_bytes > extra_bytes:
+            has_values = self._beginning < min(self._common_after, last)
+            if has_values and 2 * self._keys_bytes <= extra_bytes:
+                self._drop_values()
+            elif 2 * self._keys_bytes > extra_bytes:
+                self._drop_keys()
+            else:
+                return
+
+    def set_listener(self, listener: Callable[[str], None]) -> None:
+        """Call ``listener`` when the history starts or stops. The copy records other rows with the keys."""
+        self._listener = listener
+
+    def _mark(self, name: str) -> None:
+        self._changed[name] = None
+        if self._listener is not None:
+            self._listener(name)
+
+    def _forget(self, revision: int) -> None:
+        changes = self._changes.pop(revision, None)
+        if changes is not None:
+            self._bytes -= _size(changes)
+
+    def _drop_values(self) -> None:
+        revision = self._beginning + 1
+        for past in self._past_ranges:
+            if past.followed < revision:
+                past.follow(self.after(past.followed + 1, ""))
+        keys = self._keys[revision] = tuple([change.key for change in self._changes[revision]])
+        self._keys_bytes += _size_of_keys(keys)
+        self._forget(revision)
+        self._beginning, self._changed[row_name(revision)] = revision, None
+
+    def _drop_keys(self) -> None:
+        self._keys_bytes -= _size_of_keys(self._keys.pop(self._beginning - len(self._keys) + 1))
+
+    def _limit_common_part(self, last: int) -> None:
+        while self._common_bytes > HISTORY_BYTES_MAX and self._common_after + 1 < last:
+            self._common_after += 1
+            self._common_bytes -= _size(self._changes[self._common_after])
+
+    def _finish_loading(self) -> None:
+        """Keep what has no gap and is newer than the beginning.
+
+        While the shard moved here, its source may have dropped some changes, or have stopped and started again.
+        """
+        if not self._is_loaded:
+            return
+        self._is_loaded = False
+        last = max(self._changes, default=self._beginning)
+        while last > self._beginning and last in self._changes:
+            last -= 1
+        for revision in [revision for revision in self._changes if revision <= last]:
+            self._forget(revision)
+            self._changed[row_name(revision)] = None
+        self._beginning = self._stored_after = self._common_after = max(self._beginning, last)
+        self._common_bytes = self._bytes
+        self._limit_common_part(self.last)
+
+    # ── rows ───────────────────────────────────────────────────────────────────────────────────────
+
+    def names(self) -> list[str]:
+        """Return the names of all rows in ascending order."""
+        first = max(self.beginning, self._stored_after) + 1
+        return [BEGINNING_ROW, *map(row_name, range(first, self.last + 1))] if self.is_kept else []
+
+    def row_value(self, name: str) -> Value | None:
+        """Return the present value of a row, or None if there is no such row."""
+        if name == BEGINNING_ROW:
+            return str(max(self._beginning, self._stored_after)) if self.is_kept else None
+        changes = self._changes.get(int(name))
+        return None if changes is None or int(name) <= self._stored_after else _ROWS.encode(changes)
+
+    def take_changes(self) -> dict[str, Value | None]:
+        """Return the rows that changed since the last call; None: deleted."""
+        changed, self._changed = self._changed, {}
+        return {name: self.row_value(name) for name in changed}
+
+    def install(self, rows: Mapping[str, Value | None]) -> None:
+        """Store rows of another group; a value of None deletes the row. The next checkpoint writes them."""
+        self._changed.update(dict.fromkeys(rows))
+        self.load(rows)
+
+    def load(self, rows: Mapping[str, Value | None]) -> None:
+        """Restore stored rows. A value replaces one that was loaded before; None deletes the row."""
+        self._is_loaded = True
+        for name, value in rows.items():
+            if name == BEGINNING_ROW:
+                if value is None:
+                    self._changed.update({row_name(revision): None for revision in self._changes})
+                    self._clear()
+                else:
+                    self.is_kept, self._beginning, self._stored_after = True, int(value), 0
+            elif value is None:
+                self._forget(int(name))
+            else:
+                self._forget(int(name))
+                changes = self._changes[int(name)] = _ROWS.decode(value)
+                self._bytes += _size(changes)
+
+    def digest(self) -> int:
+        """Return a hash of the common part. It changes nothing, so that only some members may ask for it."""
+        if self._is_loaded:
+            complete = History()
+            complete.is_kept, complete._beginning, complete._is_loaded = self.is_kept, self._beginning, True
+            complete._changes, complete._bytes = dict(self._changes), self._bytes
+            complete._finish_loading()
+            return complete.digest()
+        if not self.is_kept:
+            return 0
+        total = zlib.crc32(str(self._common_after).encode())
+        for revision in range(self._common_after + 1, self.last + 1):
+            total += zlib.crc32(_ROWS.encode(self._changes[revision]), zlib.crc32(row_name(revision).encode()))
+        return total
+
+
+def row_name(revision: int) -> str:
+    """Return the name of the row with the changes of a revision; names have the order of revisions."""
+    return f"{revision:019d}"
+
+
+def _fits_into_row(changes: tuple[ChangedKey, ...], characters: int) -> bool:
+    if 4 * characters <= ROW_BYTES_MAX:  # a character has at most four bytes
+        return True
+    sizes = [size_of(value) for change in changes for value in (change.key, change.record, change.old) if value]
+    return sum(sizes) + _OVERHEAD_BYTES * len(changes) <= ROW_BYTES_MAX
+
+
+def _size(changes: tuple[ChangedKey, ...]) -> int:
+    sizes = [len(change.key) + len(change.record or "") + len(change.old or "") for change in changes]
+    # A transaction that deletes what it has created leaves a revision without changes.
+    return sum(sizes) + _OVERHEAD_BYTES * max(1, len(sizes))
+
+
+def _size_of_keys(keys: tuple[str, ...]) -> int:
+    return sum(map(len, keys)) + _OVERHEAD_BYTES // 2 * (1 + len(keys))

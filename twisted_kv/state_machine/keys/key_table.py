@@ -1,0 +1,332 @@
+"""The keys of one shard copy with their values and revisions, and the rows that the next checkpoint must write.
+
+Every change gets the next number of the shard, its *revision*, which is stored with the value in a *record*
+(records.py).
+"""
+
+from __future__ import annotations
+
+import zlib
+from collections.abc import Callable, Iterable, Iterator, Mapping
+from typing import Any, Final, Protocol
+
+from twisted_kv.state_machine.commands import Entry
+from twisted_kv.state_machine.keys.creation_order import CreationOrders
+from twisted_kv.state_machine.keys.expiry import EXPIRY_SPACE, ExpiryTable
+from twisted_kv.state_machine.keys.history import HISTORY_SPACE, ChangedKey, History, row_name
+from twisted_kv.state_machine.keys.key_order import KeyOrder
+from twisted_kv.state_machine.keys.leases import LEASE_SPACE, End
+from twisted_kv.state_machine.keys.records import (
+    FIRST_REVISION,
+    entry_of,
+    line_length,
+    next_record,
+    value_in,
+    value_size,
+)
+from twisted_kv.state_machine.operations import size_of, total_size
+from twisted_kv.state_machine.parted_dict import PartedDict, UnchangedRows
+from twisted_kv.state_machine.rows import Value
+
+KEY_SPACE: Final = "key"
+"""Space of the rows with records."""
+REVISION_SPACE: Final = "revision"
+"""Space of one row of a moving shard. On disk, it is part of the row of the copy (migration.CopyRow)."""
+REVISION_ROW: Final = "current"
+
+
+SPLIT_KEYS = 20_000
+"""A table is stored in parts from some size between the half of this and this. All shards grow equally fast, and
+would otherwise be split at the same moment. No constant: in some simulated runs it is small."""
+SORT_STEPS: Final = 16
+"""How far keys are sorted for one read of a range; each step takes some milliseconds."""
+NO_END: Final = End()
+
+
+class StoredTable(Protocol):
+    """A table of a shard copy that is stored as rows of its own space."""
+
+    def __len__(self) -> int:
+        """Return the number of rows, without those that describe the table itself."""
+
+    def set_listener(self, listener: Callable[[str], None]) -> None:
+        """Call ``listener`` with the name of each row that changes from now on."""
+
+    def names(self) -> list[str]:
+        """Return the names of all rows, in any order."""
+
+    def row_value(self, name: str) -> Value | None:
+        """Return the present value of a row, or None if there is no such row."""
+
+    def take_changes(self) -> dict[str, Value | None]:
+        """Return the rows that changed since the last call; None: deleted."""
+
+    def install(self, rows: Mapping[str, Value | None]) -> None:
+        """Store rows of another group; a value of None deletes the row. The next checkpoint writes them."""
+
+    def load(self, rows: Mapping[str, Value | None]) -> None:
+        """Restore stored rows. A value replaces one that was loaded before; None deletes the row."""
+
+    def digest(self) -> int:
+        """Return a hash of all rows, independent of their order."""
+
+
+class KeyTable:
+    """Keys, values and revisions.
+
+    Attributes:
+        records: key → record.
+        revision: number of the last change.
+        expiries: when which keys expire.
+        leases: when which leases expire; by number, as text.
+        history: the last changes, if somebody watches the shard.
+        tables: space → the three tables above.
+        group_order: the order of all keys that the group serves, if this table is among them and the order was needed.
+        bytes: size of all keys and values; text is measured in UTF-8.
+    """
+
+    __slots__ = (
+        "_changed_records",
+        "_order",
+        "_split_keys",
+        "bytes",
+        "creation_orders",
+        "expiries",
+        "group_order",
+        "history",
+        "leases",
+        "records",
+        "revision",
+        "tables",
+    )
+
+    def __init__(self) -> None:
+        self.records = PartedDict()
+        self.revision = FIRST_REVISION
+        self.bytes = 0
+        self.expiries = ExpiryTable()
+        self.leases = ExpiryTable()
+        self.history = History()
+        self.tables: Mapping[str, StoredTable] = {
+            EXPIRY_SPACE: self.expiries,
+            LEASE_SPACE: self.leases,
+            HISTORY_SPACE: self.history,
+        }
+        self._changed_records: dict[str, Value | None] = {}
+        self._order: KeyOrder | None = None
+        self._split_keys = 0
+        self.group_order: KeyOrder | None = None
+        self.creation_orders = CreationOrders()
+
+    def __len__(self) -> int:
+        return len(self.records)
+
+    def __iter__(self) -> Iterator[str]:
+        return iter(self.records)
+
+    def __contains__(self, key: object) -> bool:
+        return key in self.records
+
+    @property
+    def unchanged(self) -> UnchangedRows:
+        """The records that ``take_changes`` would not return."""
+        return UnchangedRows(self.records, self._changed_records)
+
+    def get(self, key: str) -> Value | None:
+        """Return the value of a key, None if there is no such key."""
+        record = self.records.get(key)
+        return None if record is None else value_in(record)
+
+    def record(self, key: str) -> Value | None:
+        """Return the record of a key, None if there is no such key."""
+        return self.records.get(key)
+
+    def entry(self, key: str) -> Entry | None:
+        """Return a key with its value and numbers, None if there is no such key."""
+        record = self.record(key)
+        return None if record is None else entry_of(key, record, *self.end_of(key))
+
+    def end_of(self, key: str) -> tuple[int | None, int]:
+        """Return the time in ms until a key expires, None: never, and its lease, 0: none."""
+        lease = self.expiries.lease_of(key)
+        return (self.leases.remaining_ms(str(lease)) if lease else self.expiries.remaining_ms(key)), lease
+
+    def change(self, key: str, value: Value | None, keeps_ttl: bool = False) -> None:
+        """Store a value, or delete a key (None), as a change of its own.
+
+        ``keeps_ttl``: whether the key still expires, if it did before.
+        """
+        records = self.records.part(key)
+        old = records.get(key)
+        record = None if value is None else next_record(old, value, self.revision + 1)
+        if self.history.is_kept or self.expiries.entries:
+            self.store_all({key: record}, {} if keeps_ttl else {key: NO_END})
+        else:  # the rest of it has nothing to do
+            self.revision += 1
+            self._replace(records, key, old, record)
+
+    def store(self, key: str, record: Value | None) -> None:
+        """Store a record, or delete a key (None). ``revision`` must be that of the record already."""
+        records = self.records.part(key)
+        self._replace(records, key, records.get(key), record)
+
+    def _replace(self, records: dict[str, Value], key: str, old: Value | None, record: Value | None) -> None:
+        self._changed_records[key] = record
+        if record is not None:
+            records[key] = record
+            self.bytes += value_size(record)
+        elif old is not None:
+            del records[key]
+        if old is not None:
+            self.bytes -= value_size(old)
+        if (old is None) is not (record is None):
+            self.bytes += size_of(key) if old is None else -size_of(key)
+            if self._order is not None:
+                self._order.record(key)
+            if self.group_order is not None:
+                self.group_order.record(key)
+            self._split_if_large()
+
+    def store_all(self, changed: Mapping[str, Value | None], ends: Mapping[str, End]) -> None:
+        """Store the records of a transaction, which all have the next revision; None deletes a key.
+
+        ``ends``: of the keys whose end changes.
+        """
+        self.revision += 1
+        if self.history.is_kept:
+            changes = [self._changed_key(key, record, ends) for key, record in sorted(changed.items())]
+            # A key that was created and deleted by one transaction has not changed.
+            seen = [change for change in changes if change.record is not None or change.old is not None]
+            self.history.add(self.revision, tuple(seen))
+        for key, record in changed.items():
+            self.store(key, record)
+        for key, end in ends.items():
+            if end is not NO_END or self.expiries.entries:
+                self.expiries.set(key, end.ttl_ms, end.lease)
+
+    def start_history(self) -> int:
+        """Record the changes from now on; return the first recorded revision.
+
+        It has no changes. So all changes from the present revision on are recorded, for those who read the keys now.
+        """
+        first = self.revision if self.revision == FIRST_REVISION and not len(self) else self.revision + 1
+        self.history.start(first - 1)
+        self.history.add(first, ())
+        self.revision = first
+        return first
+
+    def _changed_key(self, key: str, record: Value | None, ends: Mapping[str, End]) -> ChangedKey:
+        old_lease = self.expiries.lease_of(key)
+        return ChangedKey(key, record, ends[key].lease if key in ends else old_lease, self.record(key), old_lease)
+
+    def _split_if_large(self) -> None:
+        parts = self.records.parts
+        if len(parts) == 1 and 2 * len(parts[0]) > SPLIT_KEYS:
+            if not self._split_keys:
+                self._split_keys = SPLIT_KEYS - zlib.crc32(next(iter(parts[0])).encode()) % (SPLIT_KEYS // 2 + 1)
+            if len(parts[0]) > self._split_keys:
+                self.records.split()
+
+    def rows_of(self, key: str) -> Iterable[tuple[str, str]]:
+        """Return (space, name) of the rows that a change of this key will change."""
+        rows = ((KEY_SPACE, key), (REVISION_SPACE, REVISION_ROW))
+        return (*rows, (HISTORY_SPACE, row_name(self.revision + 1))) if self.history.is_kept else rows
+
+    def row_value(self, space: str, name: str) -> Value | None:
+        """Return the present value of a row, or None if it was deleted."""
+        table = self.tables.get(space)
+        if table is not None:
+            return table.row_value(name)
+        return str(self.revision) if space == REVISION_SPACE else self.records.get(name)
+
+    def install(self, space: str, rows: Mapping[str, Value | None]) -> None:
+        """Store rows of another group; a value of None deletes the row. The next checkpoint writes them."""
+        table = self.tables.get(space)
+        if table is not None:
+            table.install(rows)
+            return
+        if space != REVISION_SPACE:
+            self._changed_records.update(rows)
+        self.load(space, rows)
+
+    def take_changes(self) -> dict[str, dict[str, Value | None]]:
+        """Return the rows that changed since the last call, as space → name → value; None: deleted.
+
+        The maps are not copied, so the cost does not depend on the number of changed keys.
+        """
+        spaces: dict[str, dict[str, Value | None]] = {}
+        if self._changed_records:
+            spaces[KEY_SPACE], self._changed_records = self._changed_records, {}
+        for space, table in self.tables.items():
+            if changed := table.take_changes():
+                spaces[space] = changed
+        return spaces
+
+    def load(self, space: str, rows: Mapping[str, Value | None]) -> None:
+        """Restore stored rows. A value replaces one that was loaded before; None deletes the row."""
+        table = self.tables.get(space)
+        if table is not None:
+            table.load(rows)
+            return
+        if space == REVISION_SPACE:
+            self.revision = int(rows.get(REVISION_ROW) or self.revision)
+            return
+        assert space == KEY_SPACE, f"keys have no space {space!r}"
+        self._order = None
+        self.creation_orders.clear()
+        if replaced := self.records.pop_all(rows):
+            self.bytes -= _size_of_rows(replaced)
+        present: Any = (
+            {key: value for key, value in rows.items() if value is not None} if None in rows.values() else rows
+        )
+        self.records.update(present)
+        self._split_if_large()
+        if self.group_order is not None:
+            self.group_order.record_all(rows)
+        self.bytes += _size_of_rows(present)
+
+    def digest(self) -> int:
+        """Return a hash of keys, values and revisions, independent of their order."""
+        total = self.revision + sum([table.digest() for table in self.tables.values()])
+        for key, record in self.records.items():
+            named = zlib.crc32(key.encode())
+            total += zlib.crc32(record.encode(), named) if isinstance(record, str) else ~zlib.crc32(record, named)
+        return total
+
+    def free(self, keys_max: int) -> bool:
+        """Delete at most ``keys_max`` keys of a discarded table; return whether any are left."""
+        self._order = self.group_order = None
+        self.records.free(keys_max)
+        return self.expiries.free(keys_max) or len(self) > 0
+
+    def keys_between(self, start: str, end: str) -> Iterable[str]:
+        """Return the keys from ``start`` on and before ``end``, in ascending order.
+
+        All replicas execute a transaction. If each sorted a million keys for it, the group would have no leader for
+        seconds. So until all are sorted, after several calls, each call compares all keys.
+        """
+        return self.order.range(start, end) if self._sort_some() else sorted(self._unsorted_between(start, end))
+
+    def count_between(self, start: str, end: str) -> int:
+        """Return the number of keys from ``start`` on and before ``end``."""
+        return self.order.count(start, end) if self._sort_some() else len(self._unsorted_between(start, end))
+
+    def _unsorted_between(self, start: str, end: str) -> list[str]:
+        return [key for key in self if start <= key < end]
+
+    def _sort_some(self) -> bool:
+        """Sort some keys; return whether all are sorted."""
+        order = self.order
+        return any(order.advance() for _ in range(SORT_STEPS))
+
+    @property
+    def order(self) -> KeyOrder:
+        """The keys in ascending order; made at the first use, then updated by every change."""
+        if self._order is None or self._order.is_outdated:
+            self._order = KeyOrder(self.records.parts, self.__contains__)
+        return self._order
+
+
+def _size_of_rows(records: Mapping[str, Value]) -> int:
+    """Return the size of keys and values."""
+    return total_size(records) + total_size(records.values()) - sum(map(line_length, records.values()))

@@ -1,0 +1,78 @@
+"""Leases: keys of a shard that are deleted together, unless the lease is renewed in time.
+
+A lease has a number, which the client chooses. A client that needs keys in several shards has a lease with the same
+number in each of them.
+"""
+
+from __future__ import annotations
+
+from typing import Final, Literal, NamedTuple
+
+import msgspec
+
+from twisted_kv.codec import Codec, Malformed
+from twisted_kv.state_machine.commands import Done, Operation, Outcome, Refused
+from twisted_kv.state_machine.keys.expiry import ExpiryTable
+from twisted_kv.state_machine.operations import CHANGE_LEASE as CHANGE_LEASE
+from twisted_kv.state_machine.operations import check_key, check_numbers
+
+LEASE_SPACE: Final = "lease"
+LEASE_MAX: Final = 2**63 - 1
+TTL_MS_MAX: Final = 100 * 365 * 86_400_000
+KEYS_PER_LEASE_MAX: Final = 10_000
+ANOTHER_OWNER: Final = "this lease belongs to another user"
+NUMBER_IN_USE: Final = "there is a lease with this number already"
+
+
+class LeaseChange(msgspec.Struct, frozen=True, array_like=True):
+    """Grant, renew or revoke a lease; revoking deletes its keys. The value of an operation, whose key tells the shard.
+
+    Result: Done(time to live in ms), Done(None) if there is no such lease; of a revocation Done(whether there was one).
+    """
+
+    action: Literal["grant", "renew", "revoke"]
+    lease: int
+    ttl_ms: int = 0
+
+
+LEASE_CHANGES: Final[Codec[LeaseChange]] = Codec(LeaseChange, 1 << 10)
+
+
+class End(NamedTuple):
+    """When a key ends: after a time of its own, or with a lease; without both never."""
+
+    ttl_ms: int = 0
+    lease: int = 0
+
+
+def check_lease_change(operation: Operation) -> Refused | None:
+    """Return why the change of a lease must not be logged, or None if it may."""
+    try:
+        change = LEASE_CHANGES.decode(operation.value)
+    except Malformed as error:
+        return Refused("BadRequest", f"not a change of a lease: {error}")
+    if not 0 < change.lease <= LEASE_MAX:
+        return Refused("BadRequest", "the number of a lease has at most 63 bits and is not 0")
+    if change.action == "grant" and not 0 < change.ttl_ms <= TTL_MS_MAX:
+        return Refused("BadRequest", "a time to live is above 0 and at most 100 years")
+    return check_key(operation.key) or check_numbers(operation)
+
+
+def change_lease(leases: ExpiryTable, change: LeaseChange, caller: str) -> Outcome:
+    """Change a lease. If it was revoked, its keys are left to the caller."""
+    name = str(change.lease)
+    held = leases.get(name)
+    if held is not None and held.owner != caller:
+        return Refused("NotAuthorized", ANOTHER_OWNER)
+    if change.action == "grant":
+        if held is not None:
+            return Refused("BadRequest", NUMBER_IN_USE)
+        leases.set(name, change.ttl_ms, owner=caller)
+        return Done(change.ttl_ms)
+    if held is None:
+        return Done(None if change.action == "renew" else False)
+    if change.action == "renew":
+        leases.set(name, held.ttl_ms, owner=held.owner)
+        return Done(held.ttl_ms)
+    leases.set(name, 0)
+    return Done(True)

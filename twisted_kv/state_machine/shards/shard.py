@@ -1,0 +1,354 @@
+"""The contents of one shard copy: its keys, and the client sessions that move with them.
+
+Executes each operation once: session check, operation, stored result.
+"""
+
+from __future__ import annotations
+
+import zlib
+from collections.abc import Collection, Iterable, Iterator, Mapping
+from functools import partial
+from itertools import chain
+from typing import Final
+
+from twisted_kv.constants import SESSION_RESULTS_MAX, SESSIONS_PER_SHARD_MAX
+from twisted_kv.state_machine.commands import Done, Expired, KeyRange, Operation, Outcome, Refused, Scanned
+from twisted_kv.state_machine.keys.history import HISTORY_SPACE, row_name
+from twisted_kv.state_machine.keys.key_table import KEY_SPACE as KEY_SPACE
+from twisted_kv.state_machine.keys.key_table import NO_END, REVISION_ROW, REVISION_SPACE, KeyTable
+from twisted_kv.state_machine.keys.leases import CHANGE_LEASE, LEASE_CHANGES, End, change_lease
+from twisted_kv.state_machine.keys.records import value_in
+from twisted_kv.state_machine.keys.transaction_execution import execute_transaction
+from twisted_kv.state_machine.operations import OPERATIONS, request_digest, size_of
+from twisted_kv.state_machine.rows import Batch, Value
+from twisted_kv.state_machine.sessions import NUMBERS_SKIPPED, Sessions
+from twisted_kv.state_machine.shards.change_log import ChangeLog
+from twisted_kv.state_machine.shards.content_hash import HashJob
+from twisted_kv.state_machine.transactions import TRANSACT, TRANSACTIONS
+
+SESSION_SPACE: Final = "session"
+CHANGE_LOG_SPACE: Final = "ledger"
+
+PUT_VALUE_MAX: Final = 1024
+SESSIONS_MAX, RESULTS_MAX = SESSIONS_PER_SHARD_MAX, SESSION_RESULTS_MAX
+"""These are no constants: some simulated runs use small tables."""
+
+_TOO_MANY_RESULTS: Final = Refused(
+    "Overloaded", "this session has too many stored results; retry when earlier calls are done"
+)
+
+
+class Shard:
+    """Keys and sessions of one shard copy.
+
+    Attributes:
+        keys: keys, values and revisions.
+        sessions: the client sessions, with stored results.
+        writes, reads: operations requested since this object was created; not part of the state.
+        first_change: the change log begins after this number, which is higher after each recovery of the group.
+    """
+
+    __slots__ = (
+        "_change_log",
+        "_hash_job",
+        "_received_sessions",
+        "_undecoded_sessions",
+        "first_change",
+        "keys",
+        "reads",
+        "sessions",
+        "writes",
+    )
+
+    def __init__(self) -> None:
+        self.keys = KeyTable()
+        self.sessions = Sessions(SESSIONS_MAX, RESULTS_MAX)
+        self.writes = self.reads = self.first_change = 0
+        self._change_log: ChangeLog | None = None
+        self._undecoded_sessions: dict[str, Value] = {}
+        self._received_sessions: dict[str, Value | None] = {}
+        self._hash_job: HashJob | None = None
+
+    @property
+    def content(self) -> int | None:
+        """The hash of all keys and values (state_machine/keys/key_value_hash); None unless requested and complete."""
+        return None if self._hash_job is None else self._hash_job.content
+
+    @property
+    def bytes(self) -> int:
+        """The size of all keys and values; text is measured in UTF-8."""
+        return self.keys.bytes
+
+    def get_hash_job(self) -> HashJob:
+        """Return the object that hashes the keys; it is created at the first call, and then updated by every write."""
+        if self._hash_job is None:
+            self._hash_job = HashJob(self.keys)
+        return self._hash_job
+
+    def forget_hash(self) -> None:
+        """Forget the hash, so that writes no longer update it."""
+        self._hash_job = None
+
+    @property
+    def change_count(self) -> int:
+        """The number of row changes in the change log; 0 if there is none."""
+        return 0 if self._change_log is None else self._change_log.count
+
+    def track_changes(self) -> None:
+        """Record all row changes from now on in a change log."""
+        if self._change_log is None:
+            self._change_log = ChangeLog()
+            self._change_log.count = self.first_change
+            self.sessions.set_listener(partial(self._change_log.record, SESSION_SPACE))
+            for space, table in self.keys.tables.items():
+                table.set_listener(partial(self._change_log.record, space))
+
+    def number_changes_after(self, first: int) -> None:
+        """Let the change log continue, or a later one begin, after this number."""
+        self.first_change = first
+        if self._change_log is not None:
+            self._change_log.count = max(self._change_log.count, first)
+
+    def forget_changes(self) -> None:
+        """Empty the change log (state_machine/group/old_commands)."""
+        if self._change_log is not None:
+            self._change_log.clear(self.first_change)
+
+    def skip_numbers(self, recoveries: int) -> None:
+        """Use no revision and no session number that a lost server may have used for something else, as often as the
+        group was recovered since this copy existed."""
+        self.sessions.skip_numbers(recoveries)
+        self.raise_revision(self.keys.revision + recoveries * NUMBERS_SKIPPED)
+
+    def raise_revision(self, revision: int) -> None:
+        """Continue from this revision, unless it was reached already. Nobody can watch from an earlier one then."""
+        if self.keys.revision < revision:
+            self.keep_history(False)
+            self.keys.revision = revision
+            if self._change_log is not None:
+                self._change_log.record(REVISION_SPACE, REVISION_ROW)
+
+    def put_new(self, operation: Operation) -> bool:
+        """Execute a put that is certainly no retry, in the shortest way; return False if ``execute`` must decide.
+
+        The value's size is limited, since the session refers to it until the client has the result.
+        """
+        value = operation.value
+        if self._change_log is not None or self._hash_job is not None or len(value) > PUT_VALUE_MAX:  # type: ignore[arg-type]
+            return False
+        if not self.sessions.record_put(operation):
+            return False
+        self.writes += 1
+        self.keys.change(operation.key, value)
+        return True
+
+    def execute(
+        self, operation: Operation, value_bytes_max: int, refused: Refused | None = None, caller: str = ""
+    ) -> Outcome:
+        """Execute an operation once; a retry gets the outcome of the first attempt.
+
+        If the operation itself is refused, this is stored too: a retry must stay refused, even if the value has changed
+        so that it would succeed.
+
+        Args:
+            refused: the refusal to return unless the operation was executed before, because the caller lacks the right.
+            caller: the user who requests the operation. Sessions of other users count as unknown, since their numbers
+                can be guessed.
+        """
+        self.writes += 1
+        sessions, session, sequence = self.sessions, operation.session, operation.sequence
+        if not sessions.belongs_to(session, caller):
+            return Expired()
+        digest = request_digest(operation)
+        settled: Outcome | None = sessions.recall(session, sequence, operation.floor, digest)
+        if settled is not None:
+            return settled
+        if refused is not None:
+            sessions.record(session, sequence, digest, refused)
+            return refused
+        if operation.verb == TRANSACT:
+            outcome = self._transact(operation, value_bytes_max, caller)
+        elif operation.verb == CHANGE_LEASE:
+            outcome = self._change_lease(operation, caller)
+        else:
+            outcome = self._change_key(operation, value_bytes_max)
+        if outcome is not _TOO_MANY_RESULTS:
+            sessions.record(session, sequence, digest, outcome)
+        return outcome
+
+    def _change_key(self, operation: Operation, value_bytes_max: int) -> Outcome:
+        key, rules = operation.key, OPERATIONS[operation.verb]
+        old = self.keys.get(key)
+        if (
+            rules.reveals == "value"
+            and old is not None
+            and not self.sessions.has_room_for(operation.session, size_of(old))
+        ):
+            return _TOO_MANY_RESULTS
+        new, outcome = rules.execute(old, operation.value, value_bytes_max)
+        # Also an equal value is a change; whether it is the same object depends on the process.
+        if new is not old or (new is not None and type(outcome) is Done):
+            self._record_change(key, old, new)
+            self.keys.change(key, new, keeps_ttl=not rules.ends_ttl)
+        return outcome
+
+    def _transact(self, operation: Operation, value_bytes_max: int, caller: str) -> Outcome:
+        """Execute a transaction: all of its changes have one revision."""
+        transaction = TRANSACTIONS.decode(operation.value)
+        changed, ends, outcome = execute_transaction(transaction, self.keys, value_bytes_max, caller)
+        if type(outcome) is Done and not self.sessions.has_room_for(operation.session, len(outcome.value)):
+            return _TOO_MANY_RESULTS
+        self._change_keys(changed, ends)
+        return outcome
+
+    def _change_lease(self, operation: Operation, caller: str) -> Outcome:
+        change = LEASE_CHANGES.decode(operation.value)
+        outcome = change_lease(self.keys.leases, change, caller)
+        if change.action == "revoke" and type(outcome) is Done:
+            self._delete_keys(sorted(self.keys.expiries.keys_of(change.lease)))
+        return outcome
+
+    def advance_clock(self, group: int) -> None:
+        """Advance the clock to a time of the group's clock, and delete the keys that are due, all in one revision."""
+        keys_of = self.keys.expiries.keys_of
+        due = self.keys.expiries.advance(group)
+        for lease in self.keys.leases.advance(group, lambda lease: 1 + len(keys_of(int(lease)))):
+            self.keys.leases.set(lease, 0)
+            due += sorted(keys_of(int(lease)))
+        self._delete_keys(due)
+
+    def _delete_keys(self, keys: Iterable[str]) -> None:
+        deleted = dict.fromkeys(keys)
+        self._change_keys(deleted, dict.fromkeys(deleted, NO_END))
+
+    def keep_history(self, is_kept: bool) -> None:
+        """Record the changes from now on, for those who watch the shard, or stop it."""
+        history = self.keys.history
+        if is_kept and not history.is_kept:
+            first = self.keys.start_history()
+            if self._change_log is not None:
+                self._change_log.record(REVISION_SPACE, REVISION_ROW)
+                self._change_log.record(HISTORY_SPACE, row_name(first))
+        elif not is_kept:
+            history.stop()
+
+    def _change_keys(self, changed: Mapping[str, Value | None], ends: Mapping[str, End]) -> None:
+        if self._change_log is not None or self._hash_job is not None:
+            for key, record in changed.items():
+                self._record_change(key, self.keys.get(key), None if record is None else value_in(record))
+        if changed:
+            self.keys.store_all(changed, ends)
+
+    def _record_change(self, key: str, old: Value | None, new: Value | None) -> None:
+        """Update change log and hash, before a key changes."""
+        if self._change_log is not None:
+            for row in self.keys.rows_of(key):
+                self._change_log.record(*row)
+        if self._hash_job is not None:
+            self._hash_job.update(key, old, new)
+
+    def take_changes(self) -> dict[str, dict[str, Value | None]]:
+        """Return the rows that changed since the last call, as space → name → value; None: deleted."""
+        spaces = self.keys.take_changes()
+        arrived, self._received_sessions = self._received_sessions, {}
+        # Rows received from the source first: the changes of the sessions themselves are newer.
+        arrived.update(self.sessions.take_changes())
+        if arrived:
+            spaces[SESSION_SPACE] = arrived
+        if self._change_log is not None and (logged := self._change_log.take_changes()):
+            spaces[CHANGE_LOG_SPACE] = logged
+        return spaces
+
+    def install(self, batches: Iterable[Batch]) -> None:
+        """Store rows received from the source group; a value of None deletes the row.
+
+        The next checkpoint writes them. Sessions are decoded only by ``finish_install``, since a large result may
+        arrive before its session.
+        """
+        for _, _, space, rows in batches:
+            if space == SESSION_SPACE:
+                self._received_sessions.update(rows)
+                for name, value in rows.items():
+                    if value is not None:
+                        self._undecoded_sessions[name] = value
+                    else:
+                        self._undecoded_sessions.pop(name, None)
+                continue
+            if self._hash_job is not None and space == KEY_SPACE:
+                before = {key: self.keys.get(key) for key in rows}
+                self.keys.install(space, rows)
+                for key, old in before.items():
+                    self._hash_job.update(key, old, self.keys.get(key))
+            else:
+                self.keys.install(space, rows)
+
+    def discard_received(self) -> None:
+        """Delete all keys and sessions that were received, because they will be received again."""
+        tables = [(space, table.names()) for space, table in self.keys.tables.items()]
+        spaces: list[tuple[str, Collection[str]]] = [(KEY_SPACE, self.keys.records), *tables]
+        spaces.append((SESSION_SPACE, self._undecoded_sessions))
+        self.install([Batch(0, 0, space, dict.fromkeys(rows)) for space, rows in spaces if rows])
+
+    def finish_install(self) -> None:
+        """Decode the received sessions, after the last row."""
+        self.keys.expiries.stop_clock()
+        self.keys.leases.stop_clock()
+        for name, value in sorted(self._undecoded_sessions.items()):
+            self.sessions.load(name, value)
+        self._undecoded_sessions = {}
+
+    def load(self, space: str, name: str, value: Value, complete: bool = True) -> None:
+        """Restore a stored row.
+
+        Args:
+            complete: whether the copy had received all rows when it was stored; if not, its sessions are decoded later.
+        """
+        if space == CHANGE_LOG_SPACE:
+            assert self._change_log is not None and isinstance(value, str), "the state of the copy comes first"
+            self._change_log.load(name, value)
+        elif space != SESSION_SPACE:
+            self.keys.load(space, {name: value})
+        elif complete:
+            self.sessions.load(name, value)
+        else:
+            self._undecoded_sessions[name] = value
+
+    def row_value(self, space: str, name: str) -> Value | None:
+        """Return the present value of a row, or None if it was deleted."""
+        return self.sessions.row(name) if space == SESSION_SPACE else self.keys.row_value(space, name)
+
+    def changes_after(self, number: int) -> Iterator[tuple[int, str, str]]:
+        """Yield (number, space, name) of the rows that changed after a number of the change log, in its order."""
+        return iter(()) if self._change_log is None else self._change_log.changes_after(number)
+
+    def scan(self, after: str | None, bytes_max: int, ranges: Iterable[KeyRange]) -> Scanned:
+        """Return the next keys after ``after``: about ``bytes_max`` with their values, but at least one.
+
+        ``ranges``: return only keys in these, which ascend and do not overlap.
+        """
+        keys: list[str] = []
+        values: list[Value] = []
+        ends: dict[str, tuple[int | None, int]] = {}
+        left = bytes_max
+        order, first = self.keys.order, after or ""
+        for key in chain.from_iterable(order.range(max(start, first), end) for start, end in ranges):
+            if key == after:
+                continue
+            value = self.keys.get(key)
+            assert value is not None
+            left -= size_of(key) + size_of(value)
+            if left < 0 and keys:
+                return Scanned(tuple(keys), tuple(values), False, ends)
+            keys.append(key)
+            values.append(value)
+            if key in self.keys.expiries.entries:
+                ends[key] = self.keys.end_of(key)
+        return Scanned(tuple(keys), tuple(values), True, ends)
+
+    def digest(self) -> int:
+        """Return a 32-bit hash of keys, values, sessions and number of changes, independent of their order."""
+        total = self.sessions.digest() + self.change_count + self.keys.digest()
+        for name, value in self._undecoded_sessions.items():
+            assert isinstance(value, bytes), name
+            total += zlib.crc32(value, zlib.crc32(name.encode()))
+        return total & 0xFFFFFFFF

@@ -1,0 +1,160 @@
+"""Reads a moving shard for its destination, in chunks: first all rows, then those that changed meanwhile.
+
+Each row has the value of the moment at which it is read (docs/design.md, "Moving a shard while it is served").
+"""
+
+from __future__ import annotations
+
+import gc
+from bisect import bisect_right
+from collections.abc import Iterable, Iterator, Mapping, Sequence
+from itertools import chain, islice
+from operator import itemgetter
+from typing import Final, NamedTuple
+
+import msgspec
+
+from twisted_kv.state_machine.keys.key_table import KEY_SPACE, REVISION_ROW, REVISION_SPACE
+from twisted_kv.state_machine.rows import BEGINNING, NOT_STARTED, Batch, Cursor, Value, merge_names, sort_names
+from twisted_kv.state_machine.shards.shard import SESSION_SPACE, Shard
+
+RUN_KEYS: Final = 10_000
+"""Keys that are sorted in one reactor turn."""
+_ROW_BYTES: Final = 16
+
+
+class Chunk(NamedTuple):
+    """Some rows, at most one batch of each space, the cursor after them, and whether there are no more rows at the
+    moment (``level``)."""
+
+    batches: tuple[Batch, ...]
+    cursor: Cursor
+    level: bool
+
+
+class ShardExport:
+    """Returns a shard copy in chunks. Each cursor may be used repeatedly, and on every replica of the source group.
+
+    Args:
+        shard, num: identify the copy; used in the keys of its rows.
+    """
+
+    def __init__(self, shard: int, num: int, contents: Shard) -> None:
+        self._shard = shard
+        self._num = num
+        self._contents = contents
+        # Rows that change from now on are in the change log after this number.
+        self._first_change = contents.change_count
+        unsorted: Mapping[str, Iterable[Iterable[str]]] = {
+            KEY_SPACE: contents.keys.records.parts,
+            REVISION_SPACE: [[REVISION_ROW]],
+            **{space: [table.names()] for space, table in contents.keys.tables.items()},
+            SESSION_SPACE: [[*contents.sessions.names()]],
+        }
+        self._names: Mapping[str, list[tuple[str, ...]]] = {space: [] for space in unsorted}
+        self._sorting = chain.from_iterable([_sort(tables, self._names[space]) for space, tables in unsorted.items()])
+
+    def sort_some(self) -> bool:
+        """Sort some more names of rows. Returns whether all are sorted."""
+        is_sorted = next(self._sorting, True)
+        # This visits the new names, which the garbage collector never does again. Later it would visit all at once.
+        gc.collect(0)
+        return is_sorted
+
+    def free(self) -> bool:
+        """Free some memory of an export that is no longer needed; return whether any is left."""
+        parts = next(filter(None, self._names.values()), None)
+        if parts is not None:
+            parts.pop()
+        return any(self._names.values())
+
+    def chunk(self, cursor: Cursor, bytes_max: int) -> Chunk:
+        """Return the next rows after a cursor, about ``bytes_max`` but at least one.
+
+        ``sort_some`` must have returned True before.
+        """
+        if cursor.since != NOT_STARTED and cursor.since < self._contents.first_change:
+            cursor = BEGINNING  # lost servers have returned it, or those of an old version
+        return self._changes_chunk(cursor, bytes_max) if cursor.walked else self._initial_chunk(cursor, bytes_max)
+
+    def _initial_chunk(self, cursor: Cursor, bytes_max: int) -> Chunk:
+        since = self._first_change if cursor.since == NOT_STARTED else min(cursor.since, self._first_change)
+        rows = _RowCollector(bytes_max)
+        after = cursor.after
+        for space, name in self._names_after(after):
+            value = self._contents.row_value(space, name)
+            if value is None:
+                continue
+            if not rows.add(space, name, value):
+                return Chunk(self._batches(rows), Cursor(after, False, since), False)
+            after = (space, name)
+        following = Cursor(after, True, since)
+        return Chunk(self._batches(rows), following, since >= self._contents.change_count)
+
+    def _changes_chunk(self, cursor: Cursor, bytes_max: int) -> Chunk:
+        rows = _RowCollector(bytes_max)
+        since = cursor.since
+        for number, space, name in self._contents.changes_after(cursor.since):
+            if not rows.add(space, name, self._contents.row_value(space, name)):
+                following = msgspec.structs.replace(cursor, since=since)
+                return Chunk(self._batches(rows), following, False)
+            since = number
+        following = msgspec.structs.replace(cursor, since=max(since, self._contents.change_count))
+        return Chunk(self._batches(rows), following, True)
+
+    def _batches(self, rows: _RowCollector) -> tuple[Batch, ...]:
+        return tuple([Batch(self._shard, self._num, space, named) for space, named in rows.take()])
+
+    def _names_after(self, after: tuple[str, str] | None) -> Iterator[tuple[str, str]]:
+        """Yield space and name of the rows after this one."""
+        for space, parts in self._names.items():
+            if after is None or after[0] == space:
+                for name in _after(parts, after and after[1]):
+                    yield space, name
+                after = None
+
+
+class _RowCollector:
+    """Rows of a chunk, up to about ``bytes_max`` but at least one."""
+
+    def __init__(self, bytes_max: int) -> None:
+        self._spaces: dict[str, dict[str, Value | None]] = {}
+        self._bytes_left = bytes_max
+
+    def add(self, space: str, name: str, value: Value | None) -> bool:
+        """Add a row, unless there is no room. Returns whether it was added."""
+        self._bytes_left -= _ROW_BYTES + len(name) + (0 if value is None else len(value))
+        if self._bytes_left < 0 and self._spaces:
+            return False
+        self._spaces.setdefault(space, {})[name] = value
+        return True
+
+    def take(self) -> Iterator[tuple[str, dict[str, Value | None]]]:
+        """Yield the rows of each space by ascending name."""
+        for space, named in sorted(self._spaces.items()):
+            yield space, dict(sorted(named.items()))
+
+
+def _sort(tables: Iterable[Iterable[str]], into: list[tuple[str, ...]]) -> Iterator[bool]:
+    """Sort the names of these tables into parts in ascending order; yields False after each step but the last one."""
+    runs: list[tuple[str, ...]] = []
+    for run in sort_names(tables, RUN_KEYS):
+        if run:
+            runs.append(run)
+        if len(run) == RUN_KEYS:
+            yield False
+    if len(runs) == 1:
+        into += runs
+    elif runs:
+        for merged in merge_names(runs, RUN_KEYS):
+            yield False
+            into.append(tuple(merged))
+        while runs:  # to free all at once would take long, too
+            yield False
+            runs.pop()
+
+
+def _after(parts: Sequence[tuple[str, ...]], name: str | None) -> Iterator[str]:
+    first = 0 if name is None else bisect_right(parts, name, key=itemgetter(-1))
+    for part in islice(parts, first, None):
+        yield from islice(part, 0 if name is None else bisect_right(part, name), None)

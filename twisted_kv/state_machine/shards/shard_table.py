@@ -1,0 +1,280 @@
+"""All shard copies of a group, with their migration states.
+
+A shard has at most one *current* copy, which configurations refer to. Beside it there may be copies that are LEAVING,
+for example if the shard moved away and came back before the other group confirmed the first move. If a group gets back
+a shard that it had parked, the copy gets a new number, but its rows stay stored under the old one.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Collection, Iterator
+from typing import Any, Final
+
+import msgspec
+
+from twisted_kv.state_machine.configuration import shard_of
+from twisted_kv.state_machine.keys.key_order import KeyOrder
+from twisted_kv.state_machine.rows import COPY_BITS, RECOVERY_BITS, Batch, Row, Value
+from twisted_kv.state_machine.shards.migration import (
+    COPY_ROWS,
+    SERVED_STATES,
+    Absent,
+    CopyRow,
+    Handing,
+    Leaving,
+    Pulling,
+    Serving,
+    State,
+)
+from twisted_kv.state_machine.shards.shard import Shard
+from twisted_kv.state_machine.shards.shard_export import ShardExport
+
+COPY_SPACE: Final = "copy"
+KEYS_FREED_AT_ONCE: Final = 5000
+
+
+class ShardTable:
+    """All shard copies of a group.
+
+    Attributes:
+        serving: shard → the copy that is served; updated by ``set_state``.
+    """
+
+    def __init__(self) -> None:
+        self.serving: dict[int, HeldShard] = {}
+        self._first_change = 0
+        self._by_shard: dict[int, list[HeldShard]] = {}
+        self._deleted: list[tuple[int, int]] = []
+        self._garbage: list[HeldShard] = []
+        self._order: KeyOrder | None = None
+
+    def __iter__(self) -> Iterator[HeldShard]:
+        """In ascending order of (shard, rows_num), so that all replicas have the same order."""
+        for _, copies in sorted(self._by_shard.items()):
+            yield from sorted(copies, key=lambda copy: copy.rows_num)
+
+    def clear(self) -> None:
+        """Discard all copies."""
+        self._garbage += [copy for copies in self._by_shard.values() for copy in copies]
+        self.serving, self._by_shard, self._deleted, self._order = {}, {}, [], None
+        self._first_change = 0
+
+    def number_changes(self, recoveries: int) -> None:
+        """Number the changes of moving copies as those of a group that was recovered so many times (rows.Cursor)."""
+        self._first_change = recoveries << RECOVERY_BITS
+        for copy in self:
+            copy.number_changes_after(self._first_change)
+
+    def skip_numbers(self, recoveries: int) -> None:
+        """Use no revision and no session number again that lost servers may have used (Shard.skip_numbers)."""
+        for contents in self._counting():
+            contents.skip_numbers(recoveries)
+
+    def begin_generation(self, num: int) -> None:
+        """Continue revisions and sessions above all that any group has given out before configuration ``num``."""
+        for contents in self._counting():
+            contents.sessions.raise_number(num << COPY_BITS)
+            contents.raise_revision(num << COPY_BITS)
+
+    def _counting(self) -> list[Shard]:
+        """Return the shards that this group numbers. Frozen and received ones have the numbers of another group."""
+        return [copy.contents for copy in self if not isinstance(copy.state, Leaving | Pulling)]
+
+    def free_memory(self) -> None:
+        """Free some memory of discarded copies; all at once would block the reactor."""
+        while self._garbage:
+            if self._garbage[-1].free(KEYS_FREED_AT_ONCE):
+                return
+            self._garbage.pop()
+
+    def current(self, shard: int) -> HeldShard | None:
+        """Return the copy of a shard that is not LEAVING, or None."""
+        for copy in self._by_shard.get(shard, ()):
+            if not isinstance(copy.state, Leaving):
+                return copy
+        return None
+
+    def find(self, shard: int, num: int) -> HeldShard | None:
+        """Return the copy with this number, or None."""
+        for copy in self._by_shard.get(shard, ()):
+            if copy.num == num:
+                return copy
+        return None
+
+    def set_state(self, shard: int, copy: HeldShard | None, num: int, state: State) -> None:
+        """Set number and state of a copy; None: of a new one. A copy that becomes ABSENT is deleted with its rows."""
+        if copy is None:
+            copy = self._add(shard, num)
+        copy.set_state(num, state)
+        if type(state) in SERVED_STATES:
+            self._serve(copy)
+        elif self.serving.get(shard) is copy:
+            del self.serving[shard]
+            self._reorder(copy, None)
+        if isinstance(state, Absent):
+            self._remove(copy)
+
+    def order_of(self, served: Collection[int], shards: int) -> KeyOrder:
+        """Return an order with the keys of these served shards; it may also contain those of others.
+
+        Args:
+            shards: number of shards of the cluster.
+        """
+        if len(served) == 1:
+            (shard,) = served
+            return self.serving[shard].contents.keys.order
+        if self._order is None or self._order.is_outdated:
+
+            def exists(key: str) -> bool:
+                copy = self.serving.get(shard_of(key, shards))
+                return copy is not None and key in copy.contents.keys
+
+            tables = [part for copy in self.serving.values() for part in copy.contents.keys.records.parts]
+            self._order = KeyOrder(tables, exists)
+            for copy in self.serving.values():
+                copy.contents.keys.group_order = self._order
+        return self._order
+
+    def pending(self) -> list[dict[str, Any]]:
+        """Describe each copy that is not simply served: ``shard``, ``num``, ``phase``, ``keys``, ``bytes``, and the
+        ``gid`` of the other group, 0 if there is none. Copies that are PULLING also have ``total_bytes``."""
+        return [copy.describe() for copy in self if not isinstance(copy.state, Serving)]
+
+    def load_keys(self, batch: Batch) -> None:
+        """Restore stored keys of a copy."""
+        self._get_or_add(batch.shard, batch.num).contents.keys.load(batch.space, batch.values)
+
+    def load(self, row: Row, value: Value) -> None:
+        """Restore a stored row of a copy."""
+        copy = self._get_or_add(row.shard, row.num)
+        if row.space != COPY_SPACE:
+            copy.contents.load(row.space, row.name, value, complete=not isinstance(copy.state, Pulling))
+            return
+        facts = COPY_ROWS.decode(value)
+        copy.restore_state(facts.num, facts.state)
+        copy.restore_revision(facts.revision)
+        if type(copy.state) in SERVED_STATES:
+            self._serve(copy)
+
+    def take_changes(self, spaces: dict[tuple[int, int, str], dict[str, Value | None]]) -> list[tuple[int, int]]:
+        """Add all changed rows to ``spaces``. Returns (shard, rows_num) of the deleted copies."""
+        for copies in self._by_shard.values():
+            for copy in copies:
+                copy.take_changes(spaces)
+        gone, self._deleted = self._deleted, []
+        return gone
+
+    def _serve(self, copy: HeldShard) -> None:
+        before = self.serving.get(copy.shard)
+        self.serving[copy.shard] = copy
+        if before is not copy:
+            if before is not None:
+                self._reorder(before, None)
+            self._reorder(copy, self._order)
+
+    def _reorder(self, copy: HeldShard, order: KeyOrder | None) -> None:
+        """Update the order of all served keys, since a copy is served from now on, or no longer (None)."""
+        copy.contents.keys.group_order = order
+        if self._order is not None:
+            self._order.record_all(copy.contents.keys)
+
+    def _get_or_add(self, shard: int, rows_num: int) -> HeldShard:
+        copy = next((copy for copy in self._by_shard.get(shard, ()) if copy.rows_num == rows_num), None)
+        return self._add(shard, rows_num) if copy is None else copy
+
+    def _add(self, shard: int, rows_num: int) -> HeldShard:
+        copy = HeldShard(shard, rows_num)
+        copy.number_changes_after(self._first_change)
+        self._by_shard.setdefault(shard, []).append(copy)
+        return copy
+
+    def _remove(self, copy: HeldShard) -> None:
+        copies = self._by_shard[copy.shard]
+        copies.remove(copy)
+        if not copies:
+            del self._by_shard[copy.shard]
+        self._deleted.append((copy.shard, copy.rows_num))
+        self._garbage.append(copy)
+
+
+class HeldShard:
+    """The data of a shard in this group.
+
+    Attributes:
+        shard, num: identify the copy.
+        rows_num: the number under which its rows are stored: the first one that it had.
+        state: its migration state.
+        contents: its keys and sessions.
+    """
+
+    def __init__(self, shard: int, rows_num: int) -> None:
+        self.shard = shard
+        self.num = rows_num
+        self.rows_num = rows_num
+        self.state: State = Absent()
+        self.contents = Shard()
+        self._is_changed = False
+        self._saved_revision = 0
+        self._export: ShardExport | None = None
+
+    @property
+    def export(self) -> ShardExport:
+        """Reads the copy for its destination; created at the first request."""
+        if self._export is None:
+            assert isinstance(self.state, Handing | Leaving)
+            self._export = ShardExport(self.shard, self.num, self.contents)
+        return self._export
+
+    def free(self, keys_max: int) -> bool:
+        """Free some memory of a discarded copy; return whether any is left."""
+        if self._export is not None and self._export.free():
+            return True
+        self._export = None
+        return self.contents.keys.free(keys_max)
+
+    @property
+    def row_value(self) -> str:
+        """Number, state and revision as JSON text: the value of its row in the space "copy"."""
+        return msgspec.json.encode(CopyRow(self.num, self.state, self.contents.keys.revision)).decode()
+
+    def describe(self) -> dict[str, Any]:
+        """Describe a copy that is not simply served, for ``pending``."""
+        state, contents = self.state, self.contents
+        gid, total = 0, {}
+        if isinstance(state, Pulling):
+            gid, total = state.source.gid, {"total_bytes": state.total_bytes}
+        elif isinstance(state, Handing | Leaving):
+            gid = state.taker.gid
+        phase = type(state).__struct_config__.tag
+        facts = {"shard": self.shard, "num": self.num, "phase": phase, "gid": gid}
+        return facts | {"keys": len(contents.keys), "bytes": contents.bytes} | total
+
+    def set_state(self, num: int, state: State) -> None:
+        """Set number and state; the next checkpoint writes them."""
+        self.restore_state(num, state)
+        self._is_changed = True
+
+    def restore_state(self, num: int, state: State) -> None:
+        """Set number and state without writing them, since they are stored already."""
+        if isinstance(state, Handing | Leaving):
+            self.contents.track_changes()
+        self.num, self.state = num, state
+
+    def restore_revision(self, revision: int) -> None:
+        """Set the stored revision."""
+        self.contents.keys.revision = self._saved_revision = revision
+
+    def number_changes_after(self, first: int) -> None:
+        """Number the changes as those since a recovery, so that a destination copies all rows again."""
+        self.contents.number_changes_after(first)
+        self._export = None
+
+    def take_changes(self, spaces: dict[tuple[int, int, str], dict[str, Value | None]]) -> None:
+        """Add the rows that changed since the last call."""
+        shard, num = self.shard, self.rows_num
+        for space, rows in self.contents.take_changes().items():
+            spaces[shard, num, space] = rows
+        revision = self.contents.keys.revision
+        if self._is_changed or revision != self._saved_revision:
+            spaces[shard, num, COPY_SPACE] = {"": self.row_value}
+            self._is_changed, self._saved_revision = False, revision
