@@ -93,7 +93,7 @@ def test_every_view_and_its_columns_are_in_the_document(kind: Any, tmp_path: Pat
 def test_every_space_is_in_the_document() -> None:
     spaces = {
         name
-        for module in (ROOT / "twisted_kv" / "state_machine").glob("*.py")
+        for module in (ROOT / "twisted_kv" / "state_machine").rglob("*.py")
         for name in re.findall(r'^_?[A-Z_]+_SPACE: Final = "(\w+)"', module.read_text(), re.MULTILINE)
     } - {"revision", "entry"}  # only while a shard moves; only before a conversion
     rows = re.findall(r"^\| (`.+?) \|", PAGE.partition("| space | rows |")[2].partition("\n\n")[0], re.MULTILINE)

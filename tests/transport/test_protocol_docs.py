@@ -1,4 +1,7 @@
-"""Compare docs/protocol.md with the code. See tests/docs/test_limits_document.py for the limits."""
+"""Compare docs/protocol.md and docs/perspective-broker.md with the code.
+
+See tests/docs/test_limits_document.py for the limits.
+"""
 
 import re
 from pathlib import Path
@@ -9,8 +12,14 @@ from twisted_kv.transport import chunks, protocol
 from twisted_kv.transport.chunks import PARTS_IN_FLIGHT, TRANSFER_IDLE_SECONDS
 from twisted_kv.transport.connection import TIMEOUTS
 
-DOC = (Path(__file__).resolve().parents[2] / "docs" / "protocol.md").read_text()
-ROWS = [[cell.strip() for cell in re.split(r"(?<!\\)\|", line)[1:-1]] for line in DOC.splitlines() if line[:1] == "|"]
+DOCS = Path(__file__).resolve().parents[2] / "docs"
+DOC = (DOCS / "protocol.md").read_text()
+
+
+def rows_of(page):
+    """Return the cells of each row in the tables of a page."""
+    lines = [line for line in page.splitlines() if line.startswith("|")]
+    return [[cell.strip() for cell in re.split(r"(?<!\\)\|", line)[1:-1]] for line in lines]
 
 
 def verbs_in(module):
@@ -21,12 +30,13 @@ def verbs_in(module):
 
 
 def test_the_table_of_callers_has_every_verb_once():
-    table = DOC.partition("| who calls | verbs |")[2].partition("\n\n")[0]
-    assert sorted(re.findall(r"`([a-z]+(?:_[a-z]+)*)`(?!:)", table)) == sorted(verbs_in(protocol))
+    table = DOC.partition("| who calls | verbs | purpose |")[2].partition("\n\n")[0]
+    listed = [verb for row in rows_of(table) for verb in re.findall(r"`(\w+)`", row[1])]
+    assert sorted(listed) == sorted(verbs_in(protocol))
 
 
 def test_the_table_of_large_bodies_has_every_verb():
-    assert [row[0].strip("`") for row in ROWS if row[0].startswith("`wire_")] == [*verbs_in(chunks)]
+    assert [row[0].strip("`") for row in rows_of(DOC) if row[0].startswith("`wire_")] == [*verbs_in(chunks)]
 
 
 def test_every_verb_constant_has_a_comment():
@@ -37,7 +47,7 @@ def test_every_verb_constant_has_a_comment():
 def test_the_plain_functions_and_their_arguments():
     import inspect
 
-    table = {row[0]: row[1] for row in ROWS}
+    table = {row[0]: row[1] for row in rows_of((DOCS / "perspective-broker.md").read_text())}
     for server, names in (("group", group_functions(None)), ("controller", controller_functions(None))):
         listed = dict(re.findall(r"`(\w+)\(([^)]*)\)`", table[server]))
         listed.pop("status")
