@@ -18,9 +18,7 @@ IS_REQUESTED = IS_REQUIRED or os.environ.get("TWISTED_KV_COMPILED") == "1"
 COMPILED = {
     "twisted_kv": "codec deadlines fast_deferred",
     "twisted_kv/client": "clerk",
-    "twisted_kv/client/batching": (
-        "batcher group_client load_shedding pending_calls read_batcher sessions write_batcher"
-    ),
+    "twisted_kv/client/batching": "batcher group_client load_shedding pending_calls read_batcher write_batcher",
     "twisted_kv/client/routing": "failed_attempts leader_client server_search",
     "twisted_kv/consensus": "core leadership progress quorum read_index roles state",
     "twisted_kv/consensus/paxos": (
@@ -31,7 +29,7 @@ COMPILED = {
     "twisted_kv/replica": "stats",
     "twisted_kv/replica/handlers": "base group_handlers load_shedding",
     "twisted_kv/replica/log": "log_writer peer_messages pending ready_loop",
-    "twisted_kv/state_machine": "key_shards operations parted_dict session_eviction sessions",
+    "twisted_kv/state_machine": "key_shards operations parted_dict sessions",
     "twisted_kv/state_machine/group": "client_requests range_reads shard_group shard_moves",
     "twisted_kv/state_machine/keys": "key_order key_table records transaction_checks transaction_execution",
     "twisted_kv/state_machine/shards": "change_log content_hash shard shard_table",

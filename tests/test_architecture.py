@@ -18,6 +18,7 @@ LAYERS = {
     "interfaces": SHARED,
     "codec": SHARED,
     "errors": SHARED,
+    "entry": SHARED,
     "constants": SHARED,
     "deadlines": SHARED,
     "fast_deferred": SHARED,

@@ -5,10 +5,9 @@ Class names are part of the protocol: a server sends the name, and ``by_name`` r
 
 from __future__ import annotations
 
-from typing import TYPE_CHECKING, ClassVar
+from typing import ClassVar
 
-if TYPE_CHECKING:
-    from twisted_kv.state_machine.commands import Entry
+from twisted_kv.entry import Entry
 
 __all__ = [
     "BadRequest",

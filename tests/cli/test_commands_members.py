@@ -10,8 +10,14 @@ from twisted.internet.defer import CancelledError, Deferred, fail, succeed
 from twisted_kv.cli.commands import members
 from twisted_kv.client.controller_clerk import Owner
 from twisted_kv.state_machine.commands import Done, Refused
-from twisted_kv.state_machine.member_report import ServerProgress, encode_report, report_of
-from twisted_kv.state_machine.members import GroupMember, Members, formed_members
+from twisted_kv.state_machine.members import (
+    GroupMember,
+    Members,
+    ServerProgress,
+    encode_report,
+    formed_members,
+    report_of,
+)
 from twisted_kv.transport.protocol import CHANGE_MEMBERS, Iam
 
 PROXIES = {node: f"tcp:proxy{node}:1" for node in (1, 2, 3)}

@@ -2,7 +2,7 @@ from __future__ import annotations
 
 import pytest
 
-from twisted_kv.client.changed_endpoints import ChangedEndpoints, endpoints_after
+from twisted_kv.client.group_servers import ChangedEndpoints, endpoints_after
 from twisted_kv.state_machine.members import formed_members
 
 INNER = {node: f"inner{node}" for node in range(1, 6)}

@@ -7,8 +7,7 @@ from collections.abc import Callable
 import pytest
 from twisted.internet.task import Clock
 
-from twisted_kv.client.batching.pending_calls import Call, Calls
-from twisted_kv.client.batching.sessions import SEQUENCES_IN_FLIGHT_MAX, Session
+from twisted_kv.client.batching.pending_calls import SEQUENCES_IN_FLIGHT_MAX, Call, Calls, Session
 from twisted_kv.constants import SESSION_RESULTS_MAX
 
 MakeCalls = Callable[[int], list[Call]]

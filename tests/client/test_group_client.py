@@ -8,8 +8,7 @@ import pytest
 from fake_cluster import FakeCluster
 
 from twisted_kv.client.batching.group_client import GroupClient
-from twisted_kv.client.batching.pending_calls import READ, Calls
-from twisted_kv.client.batching.sessions import Session
+from twisted_kv.client.batching.pending_calls import READ, Calls, Session
 from twisted_kv.client.routing.leader_client import LeaderClient
 from twisted_kv.errors import Overloaded
 from twisted_kv.state_machine.commands import CLOSE_SESSIONS, CloseSessions

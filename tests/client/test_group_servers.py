@@ -15,8 +15,7 @@ from twisted_kv.client.member_admin import RETRY_SECONDS
 from twisted_kv.errors import BadRequest, KVError, NoSuchGroup
 from twisted_kv.state_machine.commands import Done, Refused
 from twisted_kv.state_machine.configuration import Configuration, GroupEntry
-from twisted_kv.state_machine.member_report import encode_report, report_of
-from twisted_kv.state_machine.members import ADDRESS_IN_USE, ServerChange, formed_members
+from twisted_kv.state_machine.members import ADDRESS_IN_USE, ServerChange, encode_report, formed_members, report_of
 from twisted_kv.transport.protocol import CHANGE_MEMBERS, KV_CONTROLLERS, PresentControllers
 
 MEMBERS = formed_members({1: "a", 2: "b", 3: "c"}, {1: "e1", 2: "e2", 3: "e3"})

@@ -11,7 +11,8 @@ import pytest
 from twisted.internet.defer import CancelledError, ensureDeferred, fail, gatherResults
 
 from twisted_kv import BadRequest, LeaseLost, OutcomeUnknown, Unavailable, WrongType
-from twisted_kv.client.coordination.locks import Lock, queue_prefix
+from twisted_kv.client.calls.transactions import queue_prefix
+from twisted_kv.client.coordination.locks import Lock
 from twisted_kv.state_machine.transactions import READ_LEASE, TRANSACTION_RESULTS, Step, Transaction
 from twisted_kv.testing import SimulatedCluster
 

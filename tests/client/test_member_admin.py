@@ -18,8 +18,7 @@ from twisted_kv.client.member_admin import (
 )
 from twisted_kv.errors import BadRequest, Unavailable
 from twisted_kv.state_machine.commands import Done, Refused
-from twisted_kv.state_machine.member_report import encode_report, report_of
-from twisted_kv.state_machine.members import formed_members
+from twisted_kv.state_machine.members import encode_report, formed_members, report_of
 from twisted_kv.transport.protocol import ADM_MEMBERS, CHANGE_MEMBERS
 
 FORMED = formed_members({1: "a", 2: "b", 3: "c"}, {1: "e1", 2: "e2", 3: "e3"})

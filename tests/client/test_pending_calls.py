@@ -7,8 +7,7 @@ from twisted.internet.defer import CancelledError
 from twisted.internet.task import Clock
 
 from twisted_kv.client.batching.load_shedding import QueueEstimator
-from twisted_kv.client.batching.pending_calls import READ, Call, Calls
-from twisted_kv.client.batching.sessions import Session
+from twisted_kv.client.batching.pending_calls import READ, Call, Calls, Session
 from twisted_kv.errors import Closed, OutcomeUnknown, Overloaded, Unavailable
 
 

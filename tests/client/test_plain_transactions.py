@@ -8,8 +8,8 @@ import pytest
 
 from twisted_kv.client.calls.plain_transactions import parse_transaction, plain_entry, plain_result
 from twisted_kv.client.calls.transactions import Append, Delete, Get, Increment, Is, Put, Transacted
+from twisted_kv.entry import Entry
 from twisted_kv.errors import BadRequest
-from twisted_kv.state_machine.commands import Entry
 
 
 def test_every_part() -> None:

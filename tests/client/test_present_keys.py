@@ -10,8 +10,9 @@ import pytest
 from twisted_kv import Change
 from twisted_kv.client.calls import key_scans
 from twisted_kv.client.calls.key_scans import KeyScan
-from twisted_kv.client.coordination.present_keys import PresentKeys
-from twisted_kv.state_machine.commands import Entry, RangePage, ShardChange
+from twisted_kv.client.coordination.watches import PresentKeys
+from twisted_kv.entry import Entry
+from twisted_kv.state_machine.commands import RangePage, ShardChange
 from twisted_kv.state_machine.configuration import shard_of
 from twisted_kv.testing import SimulatedCluster
 

@@ -10,7 +10,7 @@ import pytest
 from twisted.internet.defer import CancelledError, Deferred
 from twisted.internet.task import Clock
 
-from twisted_kv.client.calls.range_batcher import BATCH_RANGES_MAX, BATCH_SIZE_MAX, RangeBatcher
+from twisted_kv.client.calls.range_reader import BATCH_RANGES_MAX, BATCH_SIZE_MAX, RangeBatcher
 from twisted_kv.errors import BadRequest, Unavailable
 from twisted_kv.state_machine.commands import SCANS, OtherRange, RangePage, ReadRange, WrongGroup
 

@@ -10,7 +10,7 @@ from twisted.internet import reactor
 from twisted.internet.defer import Deferred, ensureDeferred, fail, succeed
 
 import twisted_kv
-from twisted_kv.client.routing.server_kinds import find_groups
+from twisted_kv.client.routing.leader_client import find_groups
 from twisted_kv.errors import BadRequest
 from twisted_kv.interfaces import CallNotAuthorized, NotSent
 from twisted_kv.state_machine.configuration import Configuration

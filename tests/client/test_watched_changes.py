@@ -14,8 +14,9 @@ from twisted_kv.client.coordination.watched_changes import (
     highest,
     parse_position,
 )
+from twisted_kv.entry import Entry
 from twisted_kv.errors import BadRequest, WrongType
-from twisted_kv.state_machine.commands import Entry, Position, ShardChange
+from twisted_kv.state_machine.commands import Position, ShardChange
 
 KNOWN = {1: Position(1, 5), 2: Position(2, 7)}
 

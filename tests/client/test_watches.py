@@ -16,7 +16,8 @@ from twisted_kv.client.coordination.watch_requests import WatchRequests
 from twisted_kv.client.coordination.watched_changes import encode_position
 from twisted_kv.client.coordination.watches import KeyWatch
 from twisted_kv.constants import WATCH_HELD_SECONDS
-from twisted_kv.state_machine.commands import FROM_NOW_ON, WATCHES, ChangesPage, Entry, Position, RangePage, ShardChange
+from twisted_kv.entry import Entry
+from twisted_kv.state_machine.commands import FROM_NOW_ON, WATCHES, ChangesPage, Position, RangePage, ShardChange
 from twisted_kv.state_machine.configuration import shard_of
 from twisted_kv.testing import SimulatedClerk, SimulatedCluster
 from twisted_kv.transport.protocol import Rejected

@@ -4,8 +4,15 @@ import pytest
 
 from twisted_kv.cluster_status.server_plan import plan_servers, server_plan_lines
 from twisted_kv.errors import BadRequest
-from twisted_kv.state_machine.member_report import MembersReport, ServerProgress, report_of
-from twisted_kv.state_machine.members import CONTROLLERS, GroupMember, ServerChange, formed_members
+from twisted_kv.state_machine.members import (
+    CONTROLLERS,
+    GroupMember,
+    MembersReport,
+    ServerChange,
+    ServerProgress,
+    formed_members,
+    report_of,
+)
 
 MEMBERS = formed_members({1: "a", 2: "b", 3: "c"}, {1: "e1", 2: "e2", 3: "e3"})
 

@@ -2,7 +2,7 @@ from __future__ import annotations
 
 from etcd_server import EtcdTestServer
 
-from twisted_kv.replica.handlers.watch_polls import HISTORY_KEPT_SECONDS
+from twisted_kv.replica.handlers.watch_handlers import HISTORY_KEPT_SECONDS
 
 
 def shards_with_history(server: EtcdTestServer) -> list[int]:

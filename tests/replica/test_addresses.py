@@ -9,7 +9,7 @@ import pytest
 from twisted.internet.defer import ensureDeferred
 from twisted.internet.task import Clock
 
-from twisted_kv.replica.membership.addresses import CHECK_SECONDS, Addresses
+from twisted_kv.replica.membership.member_changes import ADDRESS_CHECK_SECONDS, Addresses
 from twisted_kv.state_machine.members import formed_members
 from twisted_kv.transport.protocol import Hello
 
@@ -71,7 +71,7 @@ def test_known_addresses_are_not_checked() -> None:
     for _ in range(3):
         ensureDeferred(addresses.check_listed())
     assert network.asked == ["old2", "new2"]
-    clock.advance(CHECK_SECONDS)
+    clock.advance(ADDRESS_CHECK_SECONDS)
     ensureDeferred(addresses.check_listed())
     assert len(network.asked) == 4
 

@@ -7,7 +7,7 @@ from itertools import product
 
 import pytest
 
-from twisted_kv.replica.tasks.compare_hashes import compare, differing_shards, must_stop, next_index
+from twisted_kv.replica.tasks.consistency_check import compare, differing_shards, must_stop, next_index
 from twisted_kv.transport.protocol import CopyDigest, Digests, Verdict
 
 THREE = frozenset({1, 2, 3})

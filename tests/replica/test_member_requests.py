@@ -10,7 +10,7 @@ from twisted_kv.consensus.types import LearnerSeen
 from twisted_kv.errors import BadRequest, Unavailable
 from twisted_kv.interfaces import CallNotAuthorized, NotSent
 from twisted_kv.state_machine.commands import Done
-from twisted_kv.state_machine.member_report import ServerProgress
+from twisted_kv.state_machine.members import ServerProgress
 from twisted_kv.transport.protocol import (
     ADM_MEMBERS,
     ANSWERS,

@@ -116,7 +116,7 @@ def test_an_old_owner_of_an_older_version_is_named_once_in_the_log(monkeypatch):
     """Its rows have another form."""
     answer = ANSWERS.decode(ANSWERS.encode(("pa", "rows", (), (None, True, 0, True), True, True, 10, ())))
     env, events = Env([PULL], **{SHARD_PULL: answer}), []
-    monkeypatch.setattr("twisted_kv.replica.tasks.old_owners._log", Logger(observer=events.append))
+    monkeypatch.setattr("twisted_kv.replica.handlers.group_handlers._log", Logger(observer=events.append))
     env.reconciler.start()
     env.clock.pump([0.1] * 5)
     assert len(env.client.requests) > 1 and env.logged() == []

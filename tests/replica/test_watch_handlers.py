@@ -14,8 +14,7 @@ from twisted_kv.consensus.types import NotLeader
 from twisted_kv.constants import WATCH_HELD_SECONDS
 from twisted_kv.replica.handlers.history_limits import CHECK_SECONDS
 from twisted_kv.replica.handlers.long_poll import LongPolls
-from twisted_kv.replica.handlers.watch_handlers import WatchHandlers
-from twisted_kv.replica.handlers.watch_polls import ANSWERS_PER_TURN
+from twisted_kv.replica.handlers.watch_handlers import ANSWERS_PER_TURN, WatchHandlers
 from twisted_kv.replica.stats import Stats
 from twisted_kv.state_machine.commands import (
     FROM_NOW_ON,

@@ -9,8 +9,8 @@ from twisted.internet.defer import Deferred
 from twisted.internet.task import Clock
 
 from twisted_kv.constants import WATCH_HELD_SECONDS
-from twisted_kv.replica.handlers import watch_polls
-from twisted_kv.replica.handlers.watch_polls import ANSWERS_PER_TURN, HISTORY_KEPT_SECONDS, WatchPolls
+from twisted_kv.replica.handlers import watch_handlers as watch_polls
+from twisted_kv.replica.handlers.watch_handlers import ANSWERS_PER_TURN, HISTORY_KEPT_SECONDS, WatchPolls
 from twisted_kv.state_machine.commands import ChangesPage, Position, ShardChange, Watch
 
 

@@ -15,8 +15,7 @@ from twisted_kv.errors import BadRequest
 from twisted_kv.server import server_changes
 from twisted_kv.server.server_changes import ServerChanges
 from twisted_kv.state_machine.commands import Done, Refused
-from twisted_kv.state_machine.member_report import encode_report, report_of
-from twisted_kv.state_machine.members import GroupMember, ServerChange, formed_members
+from twisted_kv.state_machine.members import GroupMember, ServerChange, encode_report, formed_members, report_of
 from twisted_kv.transport.protocol import CHANGE_MEMBERS, Iam
 
 

@@ -10,6 +10,7 @@ from twisted.python.failure import Failure
 
 from twisted_kv.client.calls.transactions import Get, Increment, Transacted
 from twisted_kv.client.coordination.watched_changes import Change
+from twisted_kv.entry import Entry
 from twisted_kv.errors import OutcomeUnknown, Unavailable, ValueTooLarge
 from twisted_kv.server import script_api
 from twisted_kv.server.script_api import (
@@ -20,7 +21,6 @@ from twisted_kv.server.script_api import (
     group_functions,
     plain_configuration,
 )
-from twisted_kv.state_machine.commands import Entry
 from twisted_kv.state_machine.configuration import Configuration, GroupEntry
 from twisted_kv.state_machine.operations import OPERATION_NAMES
 from twisted_kv.testing import SimulatedCluster

@@ -8,8 +8,9 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 from scripted_groups import VALUE_BYTES_MAX, Group, History, append, put, put_steps, put_ttl, settle
 
+from twisted_kv.entry import Entry
 from twisted_kv.simulation.checkers.model_keys import ModelKeys
-from twisted_kv.state_machine.commands import AdvanceClock, Done, Entry, Read, Refused
+from twisted_kv.state_machine.commands import AdvanceClock, Done, Read, Refused
 from twisted_kv.state_machine.keys.expiry import EXPIRED_AT_ONCE, ExpiryTable
 from twisted_kv.state_machine.keys.transaction_checks import check_request
 from twisted_kv.state_machine.transactions import STEPS_MAX, Step

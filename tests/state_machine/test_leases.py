@@ -8,7 +8,8 @@ import pytest
 from group_examples import K0, serving_both
 from scripted_groups import Group, History, append, opened, put, settle
 
-from twisted_kv.state_machine.commands import AdvanceClock, Done, Entry, Operation, Read, Refused
+from twisted_kv.entry import Entry
+from twisted_kv.state_machine.commands import AdvanceClock, Done, Operation, Read, Refused
 from twisted_kv.state_machine.keys import expiry, transaction_execution
 from twisted_kv.state_machine.keys.leases import LEASE_CHANGES, LEASE_MAX, LeaseChange, check_lease_change
 from twisted_kv.state_machine.keys.transaction_checks import check_request

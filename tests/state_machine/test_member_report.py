@@ -4,8 +4,14 @@ import msgspec
 import pytest
 
 from twisted_kv.codec import Malformed
-from twisted_kv.state_machine.member_report import ServerProgress, encode_report, parse_report, report_of
-from twisted_kv.state_machine.members import formed_members, parse_members
+from twisted_kv.state_machine.members import (
+    ServerProgress,
+    encode_report,
+    formed_members,
+    parse_members,
+    parse_report,
+    report_of,
+)
 
 MEMBERS = formed_members({1: "a", 2: "b"}, {1: "tcp:a:1"})
 

@@ -21,7 +21,8 @@ from old_versions import LEVEL_4, LEVEL_5, extract
 from row_helpers import read_rows
 from scripted_groups import Group, History, carry_out, key_in, put
 
-from twisted_kv.state_machine.commands import GROUP_COMMANDS, Configure, Done, Entry, Open, Read, Write
+from twisted_kv.entry import Entry
+from twisted_kv.state_machine.commands import GROUP_COMMANDS, Configure, Done, Open, Read, Write
 from twisted_kv.state_machine.configuration import shard_of
 from twisted_kv.state_machine.controller.config_controller import ControllerMachine
 from twisted_kv.state_machine.controller_commands import (

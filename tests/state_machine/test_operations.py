@@ -10,15 +10,8 @@ from twisted_kv.constants import KEY_BYTES_MAX
 from twisted_kv.simulation.checkers import independent_rules
 from twisted_kv.state_machine.commands import Done, Operation, Refused
 from twisted_kv.state_machine.feature_level import FEATURE_LEVEL
-from twisted_kv.state_machine.operations import (
-    LEVELS,
-    OPERATIONS,
-    check_key,
-    check_operation,
-    fnv1a,
-    request_digest,
-    size_of,
-)
+from twisted_kv.state_machine.operations import LEVELS, OPERATIONS, check_key, check_operation, fnv1a, size_of
+from twisted_kv.state_machine.sessions import request_digest
 
 LIMIT = 12
 

@@ -5,7 +5,7 @@ from __future__ import annotations
 from hypothesis import given
 from hypothesis import strategies as st
 
-from twisted_kv.state_machine.commands import Entry
+from twisted_kv.entry import Entry
 from twisted_kv.state_machine.keys.records import (
     entry_of,
     line_length,

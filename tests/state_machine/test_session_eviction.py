@@ -7,10 +7,9 @@ from hypothesis import settings
 from hypothesis import strategies as st
 from hypothesis.stateful import RuleBasedStateMachine, precondition, rule, run_state_machine_as_test
 
-from twisted_kv.state_machine import session_eviction as eviction_module
+from twisted_kv.state_machine import sessions as eviction_module
 from twisted_kv.state_machine.commands import Done, Expired
-from twisted_kv.state_machine.session_eviction import SessionEvictor, SessionInfo
-from twisted_kv.state_machine.sessions import Sessions
+from twisted_kv.state_machine.sessions import SessionEvictor, SessionInfo, Sessions
 
 DIGEST = 7
 

@@ -6,7 +6,8 @@ from typing import Any
 
 import pytest
 
-from twisted_kv.state_machine.commands import Done, Entry
+from twisted_kv.entry import Entry
+from twisted_kv.state_machine.commands import Done
 from twisted_kv.state_machine.keys.key_order import RUN_KEYS
 from twisted_kv.state_machine.keys.key_table import KEY_SPACE, KeyTable
 from twisted_kv.state_machine.keys.transaction_checks import check_parts

@@ -6,7 +6,8 @@ from typing import Any
 
 import pytest
 
-from twisted_kv.state_machine.commands import Done, Entry, Operation, Refused
+from twisted_kv.entry import Entry
+from twisted_kv.state_machine.commands import Done, Operation, Refused
 from twisted_kv.state_machine.keys import transaction_execution
 from twisted_kv.state_machine.keys.key_table import KeyTable
 from twisted_kv.state_machine.keys.transaction_execution import execute_transaction

@@ -6,8 +6,14 @@ import msgspec
 import pytest
 
 from twisted_kv.codec import Codec, Malformed
-from twisted_kv.state_machine.commands import OPERATIONS_PER_REQUEST_MAX, WRITES, Operation, Write
-from twisted_kv.state_machine.write_requests import TEXT_WRITES, decode_write
+from twisted_kv.state_machine.commands import (
+    OPERATIONS_PER_REQUEST_MAX,
+    TEXT_WRITES,
+    WRITES,
+    Operation,
+    Write,
+    decode_write,
+)
 
 SEALED: Codec[object] = Codec(object)
 

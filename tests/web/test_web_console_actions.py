@@ -9,8 +9,7 @@ from twisted.internet.defer import Deferred, ensureDeferred, succeed
 from twisted_kv.errors import BadRequest, NoSuchGroup, WrongType
 from twisted_kv.state_machine.configuration import Configuration
 from twisted_kv.state_machine.controller_commands import Leave, Move
-from twisted_kv.state_machine.member_report import MembersReport, ServerProgress, report_of
-from twisted_kv.state_machine.members import ServerChange, formed_members
+from twisted_kv.state_machine.members import MembersReport, ServerChange, ServerProgress, formed_members, report_of
 from twisted_kv.web.console_actions import list_servers, make_change, parse_change, plan
 
 

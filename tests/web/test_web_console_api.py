@@ -17,8 +17,9 @@ from twisted.internet.task import Clock
 from twisted.internet.testing import StringTransportWithDisconnection
 from twisted.logger import globalLogPublisher
 
+from twisted_kv.entry import Entry
 from twisted_kv.errors import Unavailable
-from twisted_kv.state_machine.commands import Entry, RangePage
+from twisted_kv.state_machine.commands import RangePage
 from twisted_kv.state_machine.controller_commands import Move
 from twisted_kv.state_machine.users import User, Users
 from twisted_kv.transport import scram

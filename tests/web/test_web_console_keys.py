@@ -10,8 +10,9 @@ from twisted.internet.defer import Deferred, succeed
 
 from twisted_kv.client.calls.key_scans import PageRequest
 from twisted_kv.constants import MIB
+from twisted_kv.entry import Entry
 from twisted_kv.errors import BadRequest, NotAuthorized, WrongType
-from twisted_kv.state_machine.commands import Entry, RangePage
+from twisted_kv.state_machine.commands import RangePage
 from twisted_kv.state_machine.group.range_reads import rest_after
 from twisted_kv.state_machine.users import User, Users
 from twisted_kv.web.console_keys import DATA_BYTES_MAX, PAGE_KEYS, TEXT_CHARACTERS_MAX, read_keys, read_value

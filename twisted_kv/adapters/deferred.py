@@ -56,6 +56,8 @@ class Clerk(clerk.Clerk):
     - NotAuthorized: the user lacks the right; nothing happened.
     """
 
+    log_system = "twisted_kv.deferred.Clerk"
+
     def __init__(
         self,
         controllers: Endpoints | None = None,

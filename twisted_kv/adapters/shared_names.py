@@ -3,6 +3,7 @@
 from twisted_kv.client.calls.transactions import Append, Delete, Enqueue, Get, Increment, Is, Put, Transacted
 from twisted_kv.client.coordination.watched_changes import Change
 from twisted_kv.credentials import Credentials
+from twisted_kv.entry import Entry
 from twisted_kv.errors import (
     BadRequest,
     Closed,
@@ -21,7 +22,6 @@ from twisted_kv.errors import (
     ValueTooLarge,
     WrongType,
 )
-from twisted_kv.state_machine.commands import Entry
 from twisted_kv.state_machine.configuration import Configuration
 
 __all__ = [

@@ -13,7 +13,7 @@ from twisted_kv.cluster_status import warnings
 from twisted_kv.cluster_status.migration_progress import arriving_shards
 from twisted_kv.cluster_status.number_ranges import format_ranges
 from twisted_kv.cluster_status.redundancy import survived_lines
-from twisted_kv.state_machine.commands import Entry
+from twisted_kv.entry import Entry
 from twisted_kv.state_machine.configuration import NO_GROUP, Configuration
 
 MEMBER_COLUMNS = ("node", "role", "term", "leader", "applied", "keys", "bytes", "shards", "migrations", "voter")

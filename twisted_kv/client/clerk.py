@@ -2,7 +2,7 @@
 
 The shard table comes from a cached configuration, which is fetched again when a group answers that it does not serve a
 shard. If no group serves a shard at the moment, its calls wait until their timeouts. Sessions and batches are in
-client/batching/sessions.py and client/batching/batcher.py, timeouts in client/batching/pending_calls.py.
+client/batching/pending_calls.py and client/batching/batcher.py, timeouts in client/batching/pending_calls.py.
 """
 
 from __future__ import annotations
@@ -23,12 +23,12 @@ from twisted_kv.client.batching.pending_calls import (
     READ_VERBS,
     Call,
     Calls,
+    Session,
     check_timeout,
     deadline_after,
     draw_nonce,
     unsettled,
 )
-from twisted_kv.client.batching.sessions import Session
 from twisted_kv.client.calls.follower_pages import FollowerPages
 from twisted_kv.client.calls.leases import RELEASE_SECONDS
 from twisted_kv.client.calls.range_reader import RangeReader
@@ -79,7 +79,7 @@ class Clerk(CoordinationCalls):
     - NotAuthorized: the user lacks the right; nothing happened.
     """
 
-    log: ClassVar[Logger] = Logger()
+    log_system: ClassVar[str] = "twisted_kv.client.clerk.Clerk"
 
     def __init__(
         self,
@@ -331,7 +331,7 @@ class Clerk(CoordinationCalls):
         The nonce must change, or the servers would return the number of the old session.
         """
         if self._sessions.get(session.shard) is session:
-            self.log.info(
+            Logger(self.log_system).info(
                 "The servers no longer know the session of shard {shard}",
                 event="session_forgotten",
                 shard=session.shard,
@@ -380,7 +380,9 @@ class Clerk(CoordinationCalls):
 
     def _on_refresh_failed(self, failure: Failure) -> None:
         self._refreshing = False
-        self.log.failure("Bug: the search for a configuration failed", failure, event="configuration_search_failed")
+        Logger(self.log_system).failure(
+            "Bug: the search for a configuration failed", failure, event="configuration_search_failed"
+        )
 
     async def _refresh_while_waiting(self) -> None:
         """Query the controllers while calls wait, and retry those calls after each answer."""
@@ -433,7 +435,7 @@ class Clerk(CoordinationCalls):
         ):
             return False
         text = "The controllers now belong to cluster {now}, not to {before}: continuing with the other cluster"
-        self.log.warn(text, event="cluster_changed", now=other, before=self.cluster)
+        Logger(self.log_system).warn(text, event="cluster_changed", now=other, before=self.cluster)
         self._forget_cluster()
         return True
 
@@ -466,7 +468,7 @@ class Clerk(CoordinationCalls):
         self.cluster = self.cluster or answer.cluster
         if self._closed or (current is not None and configuration.num <= current.num):
             return
-        self.log.info("Configuration {num}", event="configuration_known", num=configuration.num)
+        Logger(self.log_system).info("Configuration {num}", event="configuration_known", num=configuration.num)
         self._configuration = configuration
         self._value_bytes_max = configuration.value_bytes_max
         listed = {(member.gid, member.endpoints) for member in configuration.members + configuration.former}

@@ -16,7 +16,7 @@ from twisted.internet.task import deferLater
 from twisted_kv.errors import BadRequest, KVError, Unavailable, by_name
 from twisted_kv.interfaces import LeaderCall
 from twisted_kv.state_machine.commands import Refused
-from twisted_kv.state_machine.member_report import MembersReport, parse_report
+from twisted_kv.state_machine.members import MembersReport, parse_report
 from twisted_kv.transport.protocol import ADM_MEMBERS, CHANGE_MEMBERS, ChangeMember
 
 RETRY_SECONDS: Final = 0.5

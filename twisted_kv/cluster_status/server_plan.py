@@ -7,8 +7,7 @@ from typing import Any
 
 from twisted_kv.cluster_status.redundancy import survived_at_once, survived_with_spares
 from twisted_kv.errors import BadRequest
-from twisted_kv.state_machine.member_report import MembersReport
-from twisted_kv.state_machine.members import PAIR, GroupMember, Members, ServerChange
+from twisted_kv.state_machine.members import PAIR, GroupMember, Members, MembersReport, ServerChange
 
 
 def plan_servers(report: MembersReport, change: ServerChange, is_spare: bool = False) -> dict[str, Any]:

@@ -42,6 +42,6 @@ What the owner must do besides:
   then ``step(SnapshotInstalled(index, term))`` or ``step(SnapshotFailed())``. A Paxos log must keep the entries after
   the snapshot.
 - A member that has lost its disk gets the negative of its number: it follows, but never votes. The leader learns of it
-  by ``step(CopySeen(-node))``.
+  by ``step(LearnerSeen(-node))``.
 - ``MESSAGES`` in the ``messages`` module of a core converts tuples of messages to bytes and back.
 """

@@ -14,6 +14,7 @@ from twisted.internet.defer import Deferred, FirstError, gatherResults
 from twisted.internet.task import deferLater
 
 from twisted_kv.client.controller_clerk import ControllerClerk
+from twisted_kv.entry import Entry
 from twisted_kv.errors import BadRequest, KVError, NotAuthorized, WrongType
 from twisted_kv.etcd import large_results, operations
 from twisted_kv.etcd.access import Access
@@ -40,7 +41,7 @@ from twisted_kv.etcd.space import Space
 from twisted_kv.etcd.store import Store
 from twisted_kv.etcd.user_calls import UserCalls
 from twisted_kv.etcd.watch import WatchStream, serve_watch
-from twisted_kv.state_machine.commands import Entry, ReadAt
+from twisted_kv.state_machine.commands import ReadAt
 from twisted_kv.state_machine.keys.leases import ANOTHER_OWNER, NUMBER_IN_USE, TTL_MS_MAX, LeaseChange
 from twisted_kv.state_machine.transactions import READ_LEASE, READ_STEP, STEPS_MAX, LeaseFacts, Step, TransactionResult
 

@@ -1,7 +1,7 @@
 """Lets the servers keep the history of a space, so that its clients can watch from any revision that they have seen.
 
-Servers record the changes of a shard only while it is watched (replica/handlers/watch_polls). So each listener that is
-used watches a key that never changes.
+Servers record the changes of a shard only while it is watched (replica/handlers/watch_handlers). So each listener that
+is used watches a key that never changes.
 """
 
 from __future__ import annotations

@@ -13,6 +13,7 @@ from typing import Any, Final, NamedTuple
 
 from twisted.internet.defer import CancelledError, ensureDeferred
 
+from twisted_kv.entry import Entry
 from twisted_kv.errors import KVError
 from twisted_kv.etcd.errors import (
     DENIED,
@@ -29,7 +30,7 @@ from twisted_kv.etcd.errors import (
 from twisted_kv.etcd.messages import Fields, Send, key_value, message
 from twisted_kv.etcd.operations import DELETE, PUT, Operation, text_or_data
 from twisted_kv.etcd.store import Store
-from twisted_kv.state_machine.commands import Entry, KeyRange
+from twisted_kv.state_machine.commands import KeyRange
 from twisted_kv.state_machine.keys.leases import LeaseChange
 from twisted_kv.state_machine.transactions import (
     READ_STEP,

@@ -19,8 +19,8 @@ from twisted.internet.interfaces import IReactorTime
 from twisted.internet.task import deferLater
 
 from twisted_kv.constants import MIB
+from twisted_kv.entry import Entry
 from twisted_kv.etcd.errors import ANSWER_TOO_LARGE, INVALID, EtcdError
-from twisted_kv.state_machine.commands import Entry
 
 ANSWER_BYTES_MAX: Final = 2000 * MIB
 """Protocol Buffers end at 2 GiB."""

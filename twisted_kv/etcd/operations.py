@@ -5,6 +5,7 @@ from __future__ import annotations
 from collections.abc import Callable, Mapping, Sequence
 from typing import Any, Final, Literal, NamedTuple
 
+from twisted_kv.entry import Entry
 from twisted_kv.etcd.errors import (
     COMPACTED,
     DUPLICATE_KEY,
@@ -17,7 +18,7 @@ from twisted_kv.etcd.errors import (
 )
 from twisted_kv.etcd.messages import Fields, key_value, message, to_octets
 from twisted_kv.etcd.space import Space
-from twisted_kv.state_machine.commands import Entry, KeyRange
+from twisted_kv.state_machine.commands import KeyRange
 from twisted_kv.state_machine.transactions import (
     READ_STEP,
     STEPS_MAX,

@@ -6,10 +6,11 @@ from collections.abc import Sequence
 from itertools import groupby
 from typing import NamedTuple
 
+from twisted_kv.entry import Entry
 from twisted_kv.etcd.errors import COMPACTED, FUTURE_REVISION, EtcdError
 from twisted_kv.etcd.operations import ALL_KEYS, RangeRequest
 from twisted_kv.etcd.store import Store
-from twisted_kv.state_machine.commands import Entry, ReadAt
+from twisted_kv.state_machine.commands import ReadAt
 
 
 class Found(NamedTuple):

@@ -13,12 +13,13 @@ from twisted_kv.client.calls.transactions import check_size
 from twisted_kv.client.clerk import Clerk
 from twisted_kv.client.coordination.shard_changes import next_changes
 from twisted_kv.constants import CALL_TIMEOUT_SECONDS, KIB
+from twisted_kv.entry import Entry
 from twisted_kv.errors import BadRequest, Closed, Unavailable, by_name
 from twisted_kv.etcd.history_keeper import HistoryKeeper
 from twisted_kv.etcd.leader_probe import NO_LEADER_SECONDS, PROBE_SECONDS, LeaderProbe
 from twisted_kv.etcd.operations import Operation
 from twisted_kv.etcd.space import Space
-from twisted_kv.state_machine.commands import FROM_NOW_ON, ChangesPage, Entry, KeyRange, PageAt, Position, ReadAt
+from twisted_kv.state_machine.commands import FROM_NOW_ON, ChangesPage, KeyRange, PageAt, Position, ReadAt
 from twisted_kv.state_machine.configuration import shard_of
 from twisted_kv.state_machine.keys.leases import LeaseChange
 from twisted_kv.state_machine.keys.transaction_checks import check_parts

@@ -21,12 +21,12 @@ from twisted.python.failure import Failure
 from twisted_kv.client.calls.transactions import check_size
 from twisted_kv.client.clerk import Clerk
 from twisted_kv.constants import CALL_TIMEOUT_SECONDS, ENTRY_BYTES_MAX
+from twisted_kv.entry import Entry
 from twisted_kv.errors import BadRequest, NotAuthorized, OutcomeUnknown, Unavailable, ValueTooLarge
 from twisted_kv.redis.replies import RedisError, Reply, translated
 from twisted_kv.redis.shard_reads import ShardReads
 from twisted_kv.redis.stored_keys import from_stored, to_stored
 from twisted_kv.redis.view import KEYS_MAX, Found, View
-from twisted_kv.state_machine.commands import Entry
 from twisted_kv.state_machine.transactions import TRANSACT, TRANSACTIONS
 
 STREAK_MAX: Final = 8

@@ -18,7 +18,7 @@ from twisted_kv.replica.handlers.history_limits import DEFAULT_LIMITS, HistoryLi
 from twisted_kv.replica.handlers.long_poll import LongPolls
 from twisted_kv.replica.handlers.watch_handlers import WatchHandlers
 from twisted_kv.replica.log.ready_loop import Replica
-from twisted_kv.replica.membership.committed_report import AskControllers
+from twisted_kv.replica.member_parts import AskControllers
 from twisted_kv.replica.stats import Stats
 from twisted_kv.replica.tasks.consistency_check import ConsistencyCheck
 from twisted_kv.replica.tasks.group_tasks import GroupTasks

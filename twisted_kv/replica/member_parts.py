@@ -6,8 +6,9 @@ from collections.abc import Callable, Mapping
 from dataclasses import dataclass, field
 from enum import Enum, auto
 from random import Random
-from typing import Any, Literal, Protocol
+from typing import TYPE_CHECKING, Any, Literal, Protocol
 
+from twisted.internet.defer import Deferred
 from twisted.internet.interfaces import IReactorTime
 from twisted.python.failure import Failure
 
@@ -16,12 +17,16 @@ from twisted_kv.consensus.types import NodeID, Restored
 from twisted_kv.constants import ELECTION_TICKS, REPLACE_SECONDS_DEFAULT
 from twisted_kv.interfaces import IConsensus, IDataStore, IDisk, ILogStore, INetwork, IStateMachine
 from twisted_kv.replica.log.ready_loop import Replica
-from twisted_kv.replica.membership.committed_report import AskControllers
 from twisted_kv.replica.stats import Stats
 from twisted_kv.state_machine.feature_level import FEATURE_LEVEL
 
+if TYPE_CHECKING:
+    pass
+
 Kind = Literal["controller", "group"]
 MakeCore = Callable[[NodeID, frozenset[NodeID], Restored, int], IConsensus]
+AskControllers = Callable[[str, bytes, float], Deferred[Any]]
+"""(verb, body, timeout) → answer of the leading controller."""
 
 
 class IDirectory(Protocol):

@@ -34,8 +34,7 @@ from twisted_kv.replica.handlers.history_limits import HistoryLimits
 from twisted_kv.replica.handlers.long_poll import LongPolls
 from twisted_kv.replica.log.ready_loop import Replica
 from twisted_kv.replica.member import Member
-from twisted_kv.replica.member_parts import IConsistencyCheck, MemberParts, Tasks
-from twisted_kv.replica.membership.committed_report import AskControllers
+from twisted_kv.replica.member_parts import AskControllers, IConsistencyCheck, MemberParts, Tasks
 from twisted_kv.replica.stats import Stats
 from twisted_kv.replica.tasks.consistency_check import ConsistencyCheck
 from twisted_kv.replica.tasks.controller_tasks import ControllerTasks

@@ -18,8 +18,8 @@ from twisted_kv.client.calls.transactions import AnyStep, Get, Is, Transacted
 from twisted_kv.client.coordination.watched_changes import Change
 from twisted_kv.client.coordination.watches import KeyWatch
 from twisted_kv.constants import KIB, MIB
+from twisted_kv.entry import Entry
 from twisted_kv.errors import OutcomeUnknown, ValueTooLarge
-from twisted_kv.state_machine.commands import Entry
 from twisted_kv.state_machine.configuration import Configuration
 from twisted_kv.state_machine.operations import OPERATION_NAMES
 from twisted_kv.state_machine.rows import Value

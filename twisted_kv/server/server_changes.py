@@ -18,8 +18,7 @@ from twisted.python.failure import Failure
 from twisted_kv.client.group_servers import GroupServers, IControllerClerk, open_group
 from twisted_kv.client.routing.leader_pool import LeaderPool
 from twisted_kv.interfaces import INetwork
-from twisted_kv.state_machine.member_report import MembersReport
-from twisted_kv.state_machine.members import ServerChange
+from twisted_kv.state_machine.members import MembersReport, ServerChange
 
 TIMEOUT_SECONDS: Final = 5.0
 

@@ -20,6 +20,7 @@ import msgspec
 
 from twisted_kv.codec import Codec, Malformed
 from twisted_kv.constants import COMMAND_BYTES_MAX, SHARDS_MAX
+from twisted_kv.entry import Entry as Entry
 from twisted_kv.state_machine.configuration import Configuration
 from twisted_kv.state_machine.members import Members
 from twisted_kv.state_machine.move_commands import Drop, Dropped, Freeze, Install
@@ -227,27 +228,6 @@ class Scan(msgspec.Struct, frozen=True, array_like=True, tag="s"):
     bytes_max: int
     caller: str = ""
     cluster: str = ""
-
-
-class Entry(msgspec.Struct, frozen=True, array_like=True):
-    """A key with its value and the numbers of its changes.
-
-    Attributes:
-        key, value: as in every call.
-        revision: number of the last change, as counted by the shard of the key.
-        created: number of the change that created the key.
-        version: number of changes since then, 1 for a new key.
-        ttl: seconds until the key expires, at most a minute too many; None: never.
-        lease: number of the lease with which the key ends; 0: none.
-    """
-
-    key: str
-    value: Any
-    revision: int
-    created: int
-    version: int
-    ttl: float | None = None
-    lease: int = 0
 
 
 class Scanned(msgspec.Struct, frozen=True, array_like=True, tag="sa"):
@@ -487,3 +467,26 @@ CLOSE_SESSIONS: Codec[CloseSessions] = Codec(CloseSessions, 1 << 17)
 READS: Codec[Read] = Codec(Read, COMMAND_BYTES_MAX)
 SCANS: Codec[Scan | ReadRange | ReadSteps | ReadAt] = Codec(Scan | ReadRange | ReadSteps | ReadAt, 1 << 16)
 WATCHES: Codec[Watch] = Codec(Watch, 1 << 20)
+
+
+class _TextOperation(Operation, frozen=True, array_like=True):
+    value: str | None
+
+
+class _TextWrite(Write, frozen=True, array_like=True, tag="w"):
+    operations: Annotated[tuple[_TextOperation, ...], msgspec.Meta(max_length=OPERATIONS_PER_REQUEST_MAX)]
+
+
+TEXT_WRITES: Codec[_TextWrite] = Codec(_TextWrite, COMMAND_BYTES_MAX)
+
+
+def decode_write(body: object) -> Write:
+    """Return the request, which may be of a subclass of Write. Raises Malformed as ``WRITES`` does.
+
+    ``WRITES`` looks at the type of each value before it decodes it, which takes longer than the decoding. Nearly all
+    requests have only text, so a decoder that accepts nothing else is tried first.
+    """
+    try:
+        return TEXT_WRITES.decode(body)
+    except Malformed:
+        return WRITES.decode(body)

@@ -10,6 +10,7 @@ from __future__ import annotations
 from collections.abc import Mapping, Sequence
 from functools import cached_property
 from types import MappingProxyType
+from typing import Final
 
 import msgspec
 
@@ -20,6 +21,9 @@ NO_GROUP = 0
 """The gid of a shard without an owner."""
 FORMER_KEPT = 100
 """So many groups that left last stay in ``Configuration.former``, also if no shard refers to them."""
+SHARED_ADDRESS_ADVICE: Final = (
+    "readdress that first; if the two have exchanged addresses, to an unused one for the moment"
+)
 
 
 def is_other_cluster(own: str, named: str) -> bool:

@@ -8,16 +8,11 @@ modules know of an operation; CONTRIBUTING.md, "Add an operation", lists what el
 from __future__ import annotations
 
 from collections.abc import Callable, Collection, Mapping
-from typing import TYPE_CHECKING, Any, Final, Literal, NamedTuple
-
-from zlib_ng.zlib_ng import crc32
+from typing import Any, Final, Literal, NamedTuple
 
 from twisted_kv.constants import KEY_BYTES_MAX
 from twisted_kv.state_machine.outcomes import Done, Outcome, Refused
 from twisted_kv.state_machine.rows import Value
-
-if TYPE_CHECKING:
-    from twisted_kv.state_machine.commands import Operation
 
 Result = tuple[Value | None, Outcome]
 """The new value (None: no key) and the outcome. A refusal returns the old value itself, not an equal one."""
@@ -154,22 +149,6 @@ def fnv1a(octets: bytes, state: int = 0x811C9DC5) -> int:
     for octet in octets:
         state = (state ^ octet) * 0x01000193 & 0xFFFFFFFF
     return state
-
-
-def request_digest(operation: Operation) -> int:
-    """Return a 32-bit hash of verb, key and value.
-
-    It distinguishes a retry from another request under the same sequence number.
-    """
-    value = operation.value
-    # The verb's hash separates ("ab", "c") from ("a", "bc"), and the constant separates text from bytes.
-    before = crc32(operation.key.encode()) ^ _VERB_HASHES[operation.verb]
-    if isinstance(value, str):
-        return crc32(value.encode(), before)
-    return before if value is None else crc32(value, before ^ 0x5BD1E995)
-
-
-_VERB_HASHES: Final = {verb: crc32(verb.encode()) for verb in LEVELS}
 
 
 def size_of(value: Value) -> int:

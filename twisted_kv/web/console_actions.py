@@ -19,8 +19,7 @@ from twisted_kv.cluster_status.server_plan import plan_servers, server_plan_line
 from twisted_kv.errors import BadRequest, WrongType
 from twisted_kv.state_machine.configuration import Configuration
 from twisted_kv.state_machine.controller_commands import Leave, Move
-from twisted_kv.state_machine.member_report import MembersReport
-from twisted_kv.state_machine.members import ServerChange
+from twisted_kv.state_machine.members import MembersReport, ServerChange
 from twisted_kv.transport.endpoints import check_endpoint
 
 CHANGE_TIMEOUT_SECONDS = 10.0

@@ -15,8 +15,8 @@ from twisted.internet.defer import Deferred
 
 from twisted_kv.client.calls.key_scans import KeyScan
 from twisted_kv.constants import MIB
+from twisted_kv.entry import Entry
 from twisted_kv.errors import BadRequest, NotAuthorized
-from twisted_kv.state_machine.commands import Entry
 from twisted_kv.state_machine.operations import size_of
 from twisted_kv.state_machine.users import Users, missing_right_text, prefixes
 

@@ -25,8 +25,8 @@ from twisted_kv.cli.options import (
 )
 from twisted_kv.cli.restore import restore_command
 from twisted_kv.client.calls.plain_transactions import parse_transaction
+from twisted_kv.entry import Entry
 from twisted_kv.errors import BadRequest
-from twisted_kv.state_machine.commands import Entry
 
 DATA = cli.add_section("Data")
 

@@ -20,8 +20,7 @@ from twisted_kv.client.group_servers import GroupServers, open_group
 from twisted_kv.client.routing.leader_pool import LeaderPool
 from twisted_kv.cluster_status.server_plan import plan_servers, server_plan_lines
 from twisted_kv.server.settings import split_numbered
-from twisted_kv.state_machine.member_report import MembersReport
-from twisted_kv.state_machine.members import CONTROLLERS, PAIR, ServerChange
+from twisted_kv.state_machine.members import CONTROLLERS, PAIR, MembersReport, ServerChange
 from twisted_kv.transport.endpoints import check_endpoint
 
 SERVERS = cli.add_section("Servers")

@@ -19,8 +19,7 @@ from twisted.internet.interfaces import IDelayedCall, IReactorTime
 from twisted.logger import Logger
 from twisted.python.failure import Failure
 
-from twisted_kv.client.batching.pending_calls import Call
-from twisted_kv.client.batching.sessions import Session
+from twisted_kv.client.batching.pending_calls import Call, Session
 from twisted_kv.client.routing.failed_attempts import MAYBE_EXECUTED, busy_retry_after, failure_text, outcome_unknown
 from twisted_kv.client.routing.leader_client import LeaderClient
 from twisted_kv.constants import KIB

@@ -8,9 +8,8 @@ from twisted.internet.interfaces import IReactorTime
 
 from twisted_kv.client.batching.batcher import Router
 from twisted_kv.client.batching.load_shedding import QueueEstimator
-from twisted_kv.client.batching.pending_calls import READ_VERBS, Call
+from twisted_kv.client.batching.pending_calls import READ_VERBS, Call, Session
 from twisted_kv.client.batching.read_batcher import ReadBatcher
-from twisted_kv.client.batching.sessions import Session
 from twisted_kv.client.batching.write_batcher import WriteBatcher
 from twisted_kv.client.routing.leader_client import LeaderClient
 from twisted_kv.errors import Overloaded

@@ -1,11 +1,17 @@
-"""Calls of a client until they are settled, and the error of those that time out.
+"""The calls of a client until they are settled, and the sessions that number its writes.
 
 A write that times out fails with OutcomeUnknown if some attempt may have been executed, else with Overloaded or
 Unavailable. All calls of a client share one timer.
+
+A session belongs to one shard and moves with it. A write gets its sequence number before it is first sent and keeps it
+in every retry, so servers recognise a repeat. The floor is the lowest number whose result the client still needs;
+servers discard results below it and refuse late copies of those writes. Source: Ongaro's thesis §6.3, extended to
+several calls in flight.
 """
 
 from __future__ import annotations
 
+from collections import deque
 from collections.abc import Callable, Iterable, Iterator
 from typing import TYPE_CHECKING, Any, Final, cast
 
@@ -14,6 +20,7 @@ from twisted.internet.interfaces import IReactorTime
 
 from twisted_kv.client.batching.load_shedding import RETRY_SECONDS_MAX
 from twisted_kv.client.routing.failed_attempts import closed_error, outcome_unknown
+from twisted_kv.constants import SESSION_RESULTS_MAX
 from twisted_kv.deadlines import Deadlines
 from twisted_kv.errors import BadRequest, KVError, Overloaded, Unavailable, WrongType, by_name
 from twisted_kv.fast_deferred import FastDeferred
@@ -25,7 +32,6 @@ from twisted_kv.state_machine.transactions import TRANSACT, TRANSACTIONS
 
 if TYPE_CHECKING:
     from twisted_kv.client.batching.load_shedding import QueueEstimator
-    from twisted_kv.client.batching.sessions import Session
 
 READ: Final = "r"
 ENTRY: Final = "e"
@@ -281,3 +287,81 @@ class Calls:
         """End every pending call, and leave nothing in the reactor."""
         self.pending.stop()
         self.end_all()
+
+
+SEQUENCES_IN_FLIGHT_MAX: Final = SESSION_RESULTS_MAX // 2
+"""Numbers from the floor on that may be assigned: half of the results that a server stores."""
+
+
+class Session:
+    """The session of one client in one shard.
+
+    Args:
+        nonce: 16 random bytes; a repeated request to open with the same nonce returns the same session.
+        send: sends a call from ``waiting`` that now has a sequence number.
+
+    Attributes:
+        number: assigned by the servers; 0 until then.
+        opening: whether a request to open is queued or in flight.
+        waiting: calls without a sequence number.
+    """
+
+    __slots__ = ("_floor", "_in_flight", "_next_sequence", "_send", "nonce", "number", "opening", "shard", "waiting")
+
+    def __init__(self, shard: int, nonce: bytes, send: Callable[[Call], None]) -> None:
+        self.shard = shard
+        self.nonce = nonce
+        self.number = 0
+        self.opening = False
+        self.waiting: deque[Call] = deque()
+        self._send = send
+        self._next_sequence = 1
+        self._floor = 1
+        self._in_flight: dict[int, Call] = {}
+
+    @property
+    def floor(self) -> int:
+        """The lowest sequence number whose result is still needed."""
+        while self._floor < self._next_sequence and self._floor not in self._in_flight:
+            self._floor += 1
+        return self._floor
+
+    def assign_sequence(self, call: Call) -> bool:
+        """Assign the next sequence number to the call; return False if too many are in flight."""
+        sequence = self._next_sequence
+        # The stored floor may be too low, never too high.
+        is_full = sequence - self._floor >= SEQUENCES_IN_FLIGHT_MAX and sequence - self.floor >= SEQUENCES_IN_FLIGHT_MAX
+        if is_full or not self.number:
+            return False
+        self._next_sequence = sequence + 1
+        self._in_flight[sequence] = call
+        call.session = self
+        call.sequence = sequence
+        return True
+
+    def set_number(self, number: int) -> None:
+        """Store the number that the servers assigned, and send the waiting calls."""
+        self.opening = False
+        self.number = number
+        self._send_waiting()
+
+    def remove(self, call: Call) -> None:
+        """Remove a call whose result is no longer needed."""
+        del self._in_flight[call.sequence]
+        if self.waiting:
+            self._send_waiting()
+
+    def take_waiting(self) -> list[Call]:
+        """Remove and return the calls without a sequence number, to send them elsewhere."""
+        waiting = [call for call in self.waiting if not call.settled]
+        self.waiting.clear()
+        return waiting
+
+    def _send_waiting(self) -> None:
+        while self.waiting:
+            if self.waiting[0].settled:
+                self.waiting.popleft()
+            elif self.assign_sequence(self.waiting[0]):
+                self._send(self.waiting.popleft())
+            else:
+                return

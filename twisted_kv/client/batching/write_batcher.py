@@ -8,8 +8,7 @@ from typing import Any, ClassVar, Final
 from twisted.internet.interfaces import IReactorTime
 
 from twisted_kv.client.batching.batcher import Batcher, Request, Router, count_answers
-from twisted_kv.client.batching.pending_calls import Call, unsettled
-from twisted_kv.client.batching.sessions import Session
+from twisted_kv.client.batching.pending_calls import Call, Session, unsettled
 from twisted_kv.client.routing.failed_attempts import busy_retry_after, failure_text, outcome_unknown
 from twisted_kv.client.routing.leader_client import LeaderClient
 from twisted_kv.errors import by_name

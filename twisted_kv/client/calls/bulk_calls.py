@@ -14,8 +14,8 @@ from twisted.internet.defer import Deferred, DeferredList, ensureDeferred, fail,
 from twisted_kv.client.calls.key_calls import KeyCalls
 from twisted_kv.client.calls.leases import AnyLease
 from twisted_kv.client.calls.transactions import Put
+from twisted_kv.entry import Entry
 from twisted_kv.errors import KVError, WrongType, by_name
-from twisted_kv.state_machine.commands import Entry
 from twisted_kv.state_machine.operations import check_key
 from twisted_kv.state_machine.rows import Value
 from twisted_kv.state_machine.transactions import READ_STEP, Step, Transaction

@@ -10,8 +10,8 @@ from collections.abc import Mapping, Sequence
 from typing import Any, Final
 
 from twisted_kv.client.calls.transactions import AnyStep, Append, Delete, Get, Increment, Is, Put, Transacted
+from twisted_kv.entry import Entry
 from twisted_kv.errors import BadRequest
-from twisted_kv.state_machine.commands import Entry
 
 _PARTS: Final = ("when", "then", "otherwise")
 _ENTRY_FIELDS: Final = ("key", "value", "revision", "created", "version", "ttl")

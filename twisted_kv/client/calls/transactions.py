@@ -11,9 +11,16 @@ from twisted_kv.client.batching.pending_calls import plain_text
 from twisted_kv.client.calls.leases import AnyLease, Lease, to_ms
 from twisted_kv.codec import Malformed
 from twisted_kv.constants import VALUE_BYTES_CEILING
-from twisted_kv.errors import BadRequest, KVError, ValueTooLarge, WrongType, by_name
-from twisted_kv.state_machine.commands import Entry
+from twisted_kv.entry import Entry
+from twisted_kv.errors import (
+    BadRequest,
+    KVError,
+    ValueTooLarge,
+    WrongType,
+    by_name,
+)
 from twisted_kv.state_machine.keys.transaction_checks import check_part
+from twisted_kv.state_machine.operations import check_key
 from twisted_kv.state_machine.rows import Value
 from twisted_kv.state_machine.transactions import (
     STEPS_MAX,
@@ -234,3 +241,32 @@ def _result(step: AnyStep, result: Any) -> Any:
     if isinstance(step, Get):
         return None if result is None else Entry(*result)
     return int(result) if isinstance(step, Increment) else result
+
+
+def steps_to_add(job: Enqueue, draw_number: Callable[[int], int]) -> tuple[Put, Put]:
+    """Return the steps that add a job to its queue.
+
+    Raises:
+        WrongType, BadRequest: the name of the queue is invalid.
+    """
+    prefix, name = queue_prefix("queue", job.queue), f"{draw_number(64):016x}"
+    return Put(f"{prefix}value/{name}", job.value), Put(f"{prefix}waiting/{name}", "0")
+
+
+def queue_prefix(kind: str, name: str) -> str:
+    """Return the beginning of all keys of a lock.
+
+    Raises:
+        WrongType, BadRequest: the name is invalid.
+
+    >>> queue_prefix("lock", "deploy")
+    'lock/{deploy}/'
+    """
+    if not isinstance(name, str):
+        raise WrongType(f"a name is text, not {type(name).__name__}")
+    if not name or "{" in name or "}" in name:
+        raise BadRequest("a name has at least one character, and no braces")
+    refused = check_key(name)
+    if refused is not None:
+        raise by_name(refused.error, refused.text)
+    return f"{kind}/{{{str.__str__(name)}}}/"

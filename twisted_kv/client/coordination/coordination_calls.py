@@ -11,9 +11,10 @@ from twisted.internet.defer import Deferred, DeferredList, TimeoutError, ensureD
 
 from twisted_kv.client.calls.bulk_calls import BulkCalls
 from twisted_kv.client.calls.leases import RELEASE_SECONDS, Lease, NewLease
+from twisted_kv.client.calls.transactions import queue_prefix
 from twisted_kv.client.coordination.job_queue import JobQueue
 from twisted_kv.client.coordination.live_dict import LiveDict
-from twisted_kv.client.coordination.locks import Lock, queue_prefix, read_first
+from twisted_kv.client.coordination.locks import Lock, read_first
 from twisted_kv.client.coordination.once import Once
 from twisted_kv.client.coordination.watch_requests import WatchRequests
 from twisted_kv.client.coordination.watches import KeyWatch

@@ -25,9 +25,10 @@ from twisted.internet.interfaces import IReactorTime
 from twisted.internet.task import deferLater
 
 from twisted_kv.client.calls.leases import RELEASE_SECONDS, Lease, to_ms
-from twisted_kv.client.calls.transactions import Delete, Enqueue, Get, Is, Put
-from twisted_kv.client.coordination.locks import GUARD_AFTER_SECONDS, Lock, LockRoutes, queue_prefix
+from twisted_kv.client.calls.transactions import Delete, Enqueue, Get, Is, Put, queue_prefix, steps_to_add
+from twisted_kv.client.coordination.locks import GUARD_AFTER_SECONDS, Lock, LockRoutes
 from twisted_kv.constants import VALUE_BYTES_CEILING
+from twisted_kv.entry import Entry
 from twisted_kv.errors import (
     BadRequest,
     Closed,
@@ -39,7 +40,6 @@ from twisted_kv.errors import (
     WrongType,
     by_name,
 )
-from twisted_kv.state_machine.commands import Entry
 from twisted_kv.state_machine.key_ranges import end_of_prefix
 from twisted_kv.state_machine.operations import check_write
 from twisted_kv.state_machine.transactions import READ_STEP, ByAge, Step, Transaction
@@ -49,16 +49,6 @@ CHOICES_MAX: Final = 64
 ID_SECONDS: Final = 24 * 3600.0
 DELAY_SECONDS_MAX: Final = 60.0
 """After its first error a job is delayed by a second, and after each further one by twice as long, up to this."""
-
-
-def steps_to_add(job: Enqueue, draw_number: Callable[[int], int]) -> tuple[Put, Put]:
-    """Return the steps that add a job to its queue.
-
-    Raises:
-        WrongType, BadRequest: the name of the queue is invalid.
-    """
-    prefix, name = queue_prefix("queue", job.queue), f"{draw_number(64):016x}"
-    return Put(f"{prefix}value/{name}", job.value), Put(f"{prefix}waiting/{name}", "0")
 
 
 class QueueRoutes(LockRoutes, Protocol):

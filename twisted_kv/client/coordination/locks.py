@@ -22,6 +22,7 @@ from twisted_kv.client.calls.transactions import AnyStep, Delete, Get, Is, Put, 
 from twisted_kv.client.coordination.watched_changes import encode_position
 from twisted_kv.client.coordination.watches import KeyWatch, WatchRoutes
 from twisted_kv.client.occurrence import Occurrence
+from twisted_kv.entry import Entry
 from twisted_kv.errors import (
     BadRequest,
     KVError,
@@ -30,12 +31,10 @@ from twisted_kv.errors import (
     Overloaded,
     Unavailable,
     WrongType,
-    by_name,
 )
-from twisted_kv.state_machine.commands import Entry, Position
+from twisted_kv.state_machine.commands import Position
 from twisted_kv.state_machine.configuration import shard_of
 from twisted_kv.state_machine.key_ranges import end_of_prefix
-from twisted_kv.state_machine.operations import check_key
 from twisted_kv.state_machine.transactions import READ_STEP, ByAge, Step, Transaction, TransactionResult
 
 T = TypeVar("T")
@@ -68,25 +67,6 @@ class LockRoutes(WatchRoutes, Protocol):
         self, key: str, transaction: Transaction, timeout: float | None = ...
     ) -> Deferred[TransactionResult]:
         """Read several keys of one shard."""
-
-
-def queue_prefix(kind: str, name: str) -> str:
-    """Return the beginning of all keys of a lock.
-
-    Raises:
-        WrongType, BadRequest: the name is invalid.
-
-    >>> queue_prefix("lock", "deploy")
-    'lock/{deploy}/'
-    """
-    if not isinstance(name, str):
-        raise WrongType(f"a name is text, not {type(name).__name__}")
-    if not name or "{" in name or "}" in name:
-        raise BadRequest("a name has at least one character, and no braces")
-    refused = check_key(name)
-    if refused is not None:
-        raise by_name(refused.error, refused.text)
-    return f"{kind}/{{{str.__str__(name)}}}/"
 
 
 async def read_first(routes: LockRoutes, prefix: str, timeout: float | None) -> Entry | None:

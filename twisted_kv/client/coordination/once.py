@@ -13,10 +13,10 @@ from twisted.internet.defer import Deferred, ensureDeferred
 from twisted.internet.interfaces import IReactorTime
 
 from twisted_kv.client.calls.leases import to_ms
-from twisted_kv.client.calls.transactions import Is, Put, Transacted
-from twisted_kv.client.coordination.locks import Lock, LockRoutes, queue_prefix
+from twisted_kv.client.calls.transactions import Is, Put, Transacted, queue_prefix
+from twisted_kv.client.coordination.locks import Lock, LockRoutes
+from twisted_kv.entry import Entry
 from twisted_kv.errors import LeaseLost
-from twisted_kv.state_machine.commands import Entry
 from twisted_kv.state_machine.transactions import READ_STEP, Step, Transaction
 
 DONE_SECONDS_MIN: Final = 10.0

@@ -9,8 +9,9 @@ from typing import Any
 import msgspec
 
 from twisted_kv.client.coordination.watch_requests import Positions
+from twisted_kv.entry import Entry
 from twisted_kv.errors import BadRequest, WrongType
-from twisted_kv.state_machine.commands import Entry, Position, ShardChange
+from twisted_kv.state_machine.commands import Position, ShardChange
 
 
 class _Positions(msgspec.Struct, frozen=True, array_like=True):

@@ -9,6 +9,7 @@ from __future__ import annotations
 
 from collections import deque
 from collections.abc import Callable, Collection, Coroutine, Iterable, Sequence
+from dataclasses import replace
 from functools import partial
 from typing import Any, Final, Protocol
 from weakref import ref
@@ -19,14 +20,21 @@ from twisted.python.failure import Failure
 
 from twisted_kv.client.calls.key_scans import KeyScan, PageRequest, shards_of_prefix
 from twisted_kv.client.calls.range_reader import Routes
-from twisted_kv.client.coordination.present_keys import PresentKeys
 from twisted_kv.client.coordination.shard_changes import next_changes
 from twisted_kv.client.coordination.watch_requests import Answer, Positions, Receive, Waiting, WatchRequests
-from twisted_kv.client.coordination.watched_changes import Change, convert, encode_position, highest, parse_position
+from twisted_kv.client.coordination.watched_changes import (
+    Change,
+    convert,
+    convert_last,
+    encode_position,
+    highest,
+    parse_position,
+)
 from twisted_kv.client.routing.failed_attempts import closed_error
 from twisted_kv.client.routing.leader_client import LeaderClient
+from twisted_kv.entry import Entry
 from twisted_kv.errors import BadRequest, Closed, Unavailable
-from twisted_kv.state_machine.commands import FROM_NOW_ON, Position, RangePage
+from twisted_kv.state_machine.commands import FROM_NOW_ON, Position, RangePage, ShardChange
 
 PAGE_SECONDS: Final = 10.0
 AT_ONCE_SECONDS: Final = 0.001
@@ -432,3 +440,61 @@ def _receiver(watch: ref[KeyWatch], shards: tuple[int, ...]) -> Receive:
         return found is not None and found._on_answer(shards, answer)
 
     return receive
+
+
+class PresentKeys:
+    """The keys that were read, and the changes since then.
+
+    After each page the watch asks for the changes since the one before, because the history of the servers may not last
+    until all keys are read. A change tells the program something new only if it concerns a key that was returned, or a
+    new one that still exists.
+
+    Attributes:
+        scan: the position in the keys.
+        has_begun: whether there was a first page.
+    """
+
+    def __init__(self, scan: KeyScan) -> None:
+        self.scan = scan
+        self.has_begun = False
+        # Of the last page: the first key that it could have, and the revisions of those that it has.
+        self._start = ""
+        self._revisions: dict[str, int] = {}
+        # The last key that was read. It is returned when it is known whether it completes the state.
+        self._last: Sequence[Change] = ()
+        self._changes: list[ShardChange] = []
+        # Key with changes → whether it was returned before these.
+        self._is_returned: dict[str, bool] = {}
+
+    def take(self, page: RangePage) -> Iterable[Change]:
+        """Return the next changes for the program, after a page of keys."""
+        assert self.scan.request is not None
+        found = [*self._last] if self.has_begun else [Change("", None, 0, None, True)]
+        self.has_begun = True
+        self._start = self.scan.request.bounds[0]
+        entries = [Entry(*stored) for _, stored in self.scan.take(page)]
+        self._revisions = {entry.key: entry.revision for entry in entries}
+        found += [Change(entry.key, entry.value, entry.revision, None, True) for entry in entries]
+        self._last = (found.pop(),)
+        return found
+
+    def add(self, changes: Iterable[ShardChange]) -> None:
+        """Add what has changed after the page before the last one."""
+        next_start = None if self.scan.request is None else self.scan.request.bounds[0]
+        for change in changes:
+            key = change.key
+            if (next_start is not None and key >= next_start) or change.revision <= self._revisions.get(key, 0):
+                continue  # a page has the key as it is after this change, or will have it so
+            if key not in self._is_returned:
+                self._is_returned[key] = key in self._revisions or (key < self._start and change.old is not None)
+            self._changes.append(change)
+
+    def finish(self, position: str) -> Iterable[Change]:
+        """Return the last changes for the program; ``position`` is that after all of them."""
+        deleted = {change.key: place for place, change in enumerate(self._changes) if change.new is None}
+        changes = [
+            change
+            for place, change in enumerate(self._changes)
+            if self._is_returned[change.key] or place > deleted.get(change.key, -1)
+        ]
+        return convert_last([replace(last, complete=True) for last in self._last], changes, position)

@@ -14,7 +14,7 @@ from __future__ import annotations
 from collections.abc import Callable, Coroutine, Sequence
 from typing import Any, Final
 
-from twisted.internet.defer import CancelledError, Deferred, ensureDeferred, succeed
+from twisted.internet.defer import CancelledError, Deferred, DeferredList, ensureDeferred, succeed
 from twisted.internet.interfaces import IReactorTime
 from twisted.python.failure import Failure
 
@@ -29,7 +29,6 @@ from twisted_kv.client.routing.failed_attempts import (
     failure_text,
     outcome_unknown,
 )
-from twisted_kv.client.routing.server_kinds import find_groups
 from twisted_kv.codec import Malformed
 from twisted_kv.consensus.types import NOBODY
 from twisted_kv.constants import MIB, UNKNOWN_NAME
@@ -41,11 +40,15 @@ from twisted_kv.state_machine.outcomes import WrongGroup
 from twisted_kv.transport.protocol import (
     ANSWERS,
     HELD_SECONDS,
+    IAM,
+    WHO,
+    WHO_REQUEST,
     Busy,
     NotLeading,
     Outcomes,
     Rejected,
     Unsettled,
+    Who,
     WrongCluster,
     WrongServer,
     cluster_of,
@@ -430,3 +433,32 @@ def _turned_away(answer: Any) -> Sequence[WrongGroup]:
         if type(each) is not WrongGroup:
             return ()
     return outcomes
+
+
+async def find_groups(network: INetwork, endpoints: Sequence[str], timeout: float) -> str:
+    """Return an error text if all these servers belong to groups, else "".
+
+    Args:
+        endpoints: of servers of which at least one does not know the requests to controllers. That alone is no proof:
+            a controller that is starting does not know them yet.
+    """
+    request = WHO_REQUEST.encode(Who())
+    answers: Any = await DeferredList(
+        [network.call(endpoint, WHO, request, timeout) for endpoint in endpoints], consumeErrors=True
+    )
+    groups = [_group_of(answer) for _, answer in answers]
+    if not all(groups):
+        return ""
+    return f"{endpoints[0]} is a server of {groups[0]}, not a controller: give the endpoints of the controllers"
+
+
+def _group_of(answer: bytes | Failure) -> str:
+    """Return the group of a server by its answer; "" if it is another server, or did not answer."""
+    if isinstance(answer, Failure):
+        # Only administrators learn the number. A server that refuses this has started.
+        return "a group" if isinstance(answer.value, CallNotAuthorized) else ""
+    try:
+        gid = IAM.decode(answer).gid
+    except Malformed:
+        return ""
+    return f"group {gid}" if gid else ""

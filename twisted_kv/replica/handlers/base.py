@@ -14,12 +14,13 @@ from twisted.python.failure import Failure
 from twisted_kv.codec import Malformed
 from twisted_kv.consensus.types import NotLeader, SoftState, Status
 from twisted_kv.constants import MIB, VALUE_BYTES_CEILING, WIRE_BODY_BYTES_MAX
+from twisted_kv.entry import Entry
 from twisted_kv.errors import Overloaded
 from twisted_kv.interfaces import Handler
 from twisted_kv.replica.handlers.load_shedding import LoadLimiter
 from twisted_kv.replica.log.pending import LeadershipLost, Overwritten, ReadAbandoned
 from twisted_kv.replica.stats import Stats
-from twisted_kv.state_machine.commands import Done, Entry, Outcome, WrongGroup
+from twisted_kv.state_machine.commands import Done, Outcome, WrongGroup
 from twisted_kv.state_machine.configuration import is_other_cluster
 from twisted_kv.state_machine.members import Members
 from twisted_kv.state_machine.transactions import OLD_SERVERS

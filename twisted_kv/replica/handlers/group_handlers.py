@@ -7,12 +7,13 @@ applied (state_machine/users), so that all members decide alike.
 from __future__ import annotations
 
 from collections.abc import Callable, Iterable, Mapping
-from typing import Any, Protocol
+from typing import Any, Final, Protocol
 
 import msgspec
 from twisted.internet.defer import Deferred, ensureDeferred
 from twisted.internet.interfaces import IReactorTime
 from twisted.internet.task import deferLater
+from twisted.logger import Logger
 
 from twisted_kv.consensus.types import NotLeader
 from twisted_kv.constants import VALUE_BYTES_CEILING
@@ -23,7 +24,6 @@ from twisted_kv.replica.handlers.follower_reads import FollowerReads
 from twisted_kv.replica.handlers.load_shedding import LoadLimiter
 from twisted_kv.replica.log.pending import LeadershipLost, Overwritten
 from twisted_kv.replica.stats import Stats
-from twisted_kv.replica.tasks.old_owners import OlderGroups
 from twisted_kv.state_machine.commands import (
     CLOSE_SESSIONS,
     GROUP_COMMANDS,
@@ -38,12 +38,14 @@ from twisted_kv.state_machine.commands import (
     Scan,
     Write,
     WrongGroup,
+    decode_write,
 )
 from twisted_kv.state_machine.configuration import Configuration, shard_of
 from twisted_kv.state_machine.group.group_state import Controllers
 from twisted_kv.state_machine.keys.transaction_checks import check_request, check_transaction
 from twisted_kv.state_machine.move_commands import (
     DROPS,
+    OTHER_FORMAT,
     PULL_FORMAT,
     PULLS,
     RECEIVED_PULLS,
@@ -53,7 +55,6 @@ from twisted_kv.state_machine.move_commands import (
 )
 from twisted_kv.state_machine.operations import check_key
 from twisted_kv.state_machine.transactions import OLD_SERVERS
-from twisted_kv.state_machine.write_requests import decode_write
 from twisted_kv.transport.protocol import (
     KV_CLOSE,
     KV_CONTROLLERS,
@@ -71,6 +72,8 @@ from twisted_kv.transport.protocol import (
     PresentControllers,
     Rejected,
 )
+
+_log: Final = Logger("twisted_kv.replica.old_owners.OlderGroups")
 
 
 class IGroupMachine(Protocol):
@@ -299,3 +302,18 @@ class GroupHandlers(Handlers):
         command = DROPS.decode(body)
         wrong = self._wrong_server(self._gid, command.gid or self._gid) or self._wrong_cluster(command.cluster)
         return wrong or self._submit(body, unchanged)
+
+
+class OlderGroups:
+    """Logs once for each group that no shards move to or from it, because it has another format."""
+
+    def __init__(self) -> None:
+        self._logged: set[int] = set()
+
+    def report(self, gid: int) -> str:
+        """Return the reason for a refusal."""
+        reason = OTHER_FORMAT.format(gid)
+        if gid not in self._logged:
+            self._logged.add(gid)
+            _log.warn("Shards wait: {reason}", event="older_group", gid=gid, reason=reason)
+        return reason

@@ -1,18 +1,24 @@
-"""Handles the requests of those who watch keys (replica/handlers/watch_polls)."""
+"""Answers the requests of clients that watch keys: holds each request until there are changes.
+
+Only the leader answers, from its applied state, so a change is never reported before it is committed. New changes are
+read once for all requests; an index finds those that they concern. The history of a shard (state_machine/keys/history)
+begins with the first watch, and ends when nobody has watched the shard for a while.
+"""
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterable, Mapping
-from typing import Any, Protocol
+from collections import deque
+from collections.abc import Callable, Iterable, Mapping, Sequence
+from typing import Any, Final, Protocol
 
-from twisted.internet.defer import Deferred, ensureDeferred
-from twisted.internet.interfaces import IReactorTime
+from twisted.internet.defer import Deferred, ensureDeferred, succeed
+from twisted.internet.interfaces import IDelayedCall, IReactorTime
 
+from twisted_kv.constants import WATCH_HELD_SECONDS
 from twisted_kv.interfaces import Handler
 from twisted_kv.replica.handlers.base import Handlers, IRequestReplica, unchanged
 from twisted_kv.replica.handlers.history_limits import DEFAULT_LIMITS, HistoryLimits, HistoryTrimmer
 from twisted_kv.replica.handlers.long_poll import LongPolls
-from twisted_kv.replica.handlers.watch_polls import WatchedMachine, WatchPolls
 from twisted_kv.replica.stats import Stats
 from twisted_kv.state_machine.commands import (
     FROM_NOW_ON,
@@ -21,13 +27,16 @@ from twisted_kv.state_machine.commands import (
     ChangesPage,
     Done,
     KeepHistory,
+    KeyRange,
+    Position,
     Watch,
 )
 from twisted_kv.state_machine.keys.history import History
+from twisted_kv.state_machine.keys.range_index import RangeIndex
 from twisted_kv.transport.protocol import KV_WATCH, NotLeading
 
 
-class IWatchedGroup(WatchedMachine, Protocol):
+class IWatchedGroup(Protocol):
     """The state machine of a group, as it is used here."""
 
     @property
@@ -35,6 +44,15 @@ class IWatchedGroup(WatchedMachine, Protocol):
 
     @property
     def serving(self) -> Iterable[int]: ...
+
+    def revisions(self, shards: Iterable[int]) -> tuple[int, ...]:
+        """Return the present revision of each of these shards."""
+
+    def changed_keys(self, shard: int, revision: int) -> Sequence[str] | None:
+        """Return the keys of a shard that changed after a revision; None: not all are recorded."""
+
+    def shards_with_history(self) -> Mapping[int, History]:
+        """Return shard → history, of the served shards whose changes are recorded."""
 
 
 class WatchHandlers(Handlers):
@@ -116,3 +134,224 @@ class WatchHandlers(Handlers):
             self._polls.check()
         else:
             self._polls.release(at_once=self._long_polls.is_closed)
+
+
+HELD_MAX: Final = 50_000
+"""More are answered at once: held requests use memory."""
+HISTORY_KEPT_SECONDS: Final = 600.0
+ANSWERS_PER_TURN: Final = 100
+"""If a change, or the loss of the leadership, concerns very many clients, the other answers are sent in later turns of
+the reactor."""
+
+
+class _Poll:
+    """A held request.
+
+    Attributes:
+        ahead: positions that this member has not reached: a former leader may have answered with later changes.
+    """
+
+    def __init__(self, query: Watch, ahead: tuple[Position, ...], answer: Deferred[ChangesPage | None]) -> None:
+        self.query = query
+        self.ahead = ahead
+        self.answer = answer
+        self.timeout: IDelayedCall | None = None
+
+    @property
+    def ranges(self) -> Sequence[KeyRange]:
+        """The ranges of keys that are watched."""
+        return self.query.ranges or ((self.query.start, self.query.end),)
+
+
+class _Held:
+    """The held requests for the same shards, and an index of their ranges."""
+
+    def __init__(self, shards: tuple[int, ...]) -> None:
+        self.shards = shards
+        self.polls: dict[_Poll, None] = {}
+        self.index: RangeIndex[_Poll] = RangeIndex()
+
+    def add(self, poll: _Poll) -> None:
+        self.polls[poll] = None
+        for bounds in poll.ranges:
+            self.index.add(bounds, poll)
+
+    def remove(self, poll: _Poll) -> None:
+        del self.polls[poll]
+        for bounds in poll.ranges:
+            self.index.remove(bounds, poll)
+
+
+class WatchPolls:
+    """The held requests of one member.
+
+    Args:
+        read: answers a request from the applied state; None: this member does not lead.
+        stop_history: called with shards that nobody watches any more.
+    """
+
+    def __init__(
+        self,
+        machine: IWatchedGroup,
+        clock: IReactorTime,
+        read: Callable[[Watch], ChangesPage | None],
+        stop_history: Callable[[tuple[int, ...]], None],
+    ) -> None:
+        self._machine = machine
+        self._clock = clock
+        self._read = read
+        self._stop_history = stop_history
+        self._held: dict[tuple[int, ...], _Held] = {}
+        # Shard → the held requests that it concerns.
+        self._by_shard: dict[int, dict[_Held, None]] = {}
+        self._count = 0
+        # Shard → the revision up to which no held request has changes to return.
+        self._revisions: dict[int, int] = {}
+        self._watched_at: dict[int, float] = {}
+        self._next_cleaning = clock.seconds() + HISTORY_KEPT_SECONDS / 10
+        self._unsent: deque[tuple[_Poll, ChangesPage | None]] = deque()
+        self._sending: IDelayedCall | None = None
+
+    def __len__(self) -> int:
+        return self._count
+
+    def wait(self, query: Watch) -> Deferred[ChangesPage | None]:
+        """Fire with the next changes, or without any when the time is over; None: this member does not lead."""
+        shards = tuple([position.shard for position in query.positions])
+        self._watched_at.update(dict.fromkeys(shards, self._clock.seconds()))
+        page = self._read(query)
+        if _has_news(page) or self._count >= HELD_MAX:
+            return succeed(page)
+        self._check_shards({shard: self._revisions[shard] for shard in shards if shard in self._revisions})
+        self._clean_regularly()
+        if shards not in self._held:
+            self._held[shards] = _Held(shards)
+            for shard in shards:
+                self._by_shard.setdefault(shard, {})[self._held[shards]] = None
+            self._revisions.update(zip(shards, self._machine.revisions(shards), strict=True))
+        held = self._held[shards]
+        waiting: Deferred[ChangesPage | None] = Deferred(lambda _: self._forget(held, poll))
+        poll = _Poll(query, self._ahead(query.positions), waiting)
+        seconds = query.seconds if 0 < query.seconds < WATCH_HELD_SECONDS else WATCH_HELD_SECONDS
+        poll.timeout = self._clock.callLater(seconds, lambda: self._answer(held, poll, self._read_new(held, poll)))
+        held.add(poll)
+        self._count += 1
+        return waiting
+
+    def check(self) -> None:
+        """Answer those for whom there are changes. To be called when the state has changed."""
+        self._check_shards(self._revisions)
+        self._clean_regularly()
+
+    def release(self, at_once: bool = True) -> None:
+        """Answer all requests, because this member does not lead any more.
+
+        ``at_once``: in this turn of the reactor, because the member stops.
+        """
+        for held in list(self._held.values()):
+            for poll in list(held.polls):
+                self._forget(held, poll)
+                self._unsent.append((poll, None))
+        if at_once and self._sending is not None:
+            self._sending.cancel()
+            self._sending = None
+        if self._sending is None:
+            self._send(len(self._unsent) if at_once else ANSWERS_PER_TURN)
+
+    def _check_shards(self, known: Mapping[int, int]) -> None:
+        """Answer those for whom there are changes in some shards, given as in ``_revisions``."""
+        present = self._machine.revisions(known)
+        if present != tuple(known.values()):
+            revisions = zip(known.items(), present, strict=True)
+            self._check_changed({shard: revision for (shard, before), revision in revisions if revision != before})
+
+    def _check_changed(self, present: dict[int, int]) -> None:
+        """Find the requests that the new changes concern. All others wait for what follows these changes.
+
+        Args:
+            present: shard → revision of those that have changed.
+        """
+        keys = {shard: self._machine.changed_keys(shard, self._revisions[shard]) for shard in present}
+        answers: list[tuple[_Held, _Poll, ChangesPage | None]] = []
+        for held in dict.fromkeys(held for shard in keys for held in self._by_shard.get(shard, ())):
+            pages: dict[tuple[object, ...], ChangesPage | None] = {}
+            for poll in _concerned(held, keys):
+                asked = poll.ranges, poll.query.caller, poll.ahead
+                if asked not in pages:
+                    pages[asked] = self._read_new(held, poll)
+                if _has_news(page := pages[asked]):
+                    answers.append((held, poll, page))
+        for shard, revision in present.items():
+            if shard in self._by_shard:
+                self._revisions[shard] = revision
+            else:
+                del self._revisions[shard]
+        for held, poll, page in answers:
+            self._forget(held, poll)
+            self._unsent.append((poll, page))
+        if self._sending is None:
+            self._send(ANSWERS_PER_TURN)
+
+    def _send(self, count_max: int) -> None:
+        self._sending = None
+        for _ in range(min(count_max, len(self._unsent))):
+            poll, page = self._unsent.popleft()
+            if not poll.answer.called:
+                poll.answer.callback(page)
+        if self._unsent:
+            self._sending = self._clock.callLater(0, self._send, ANSWERS_PER_TURN)
+
+    def _read_new(self, held: _Held, poll: _Poll) -> ChangesPage | None:
+        """Read what no request has got yet. So the history need not reach back to the request."""
+        positions = {shard: Position(shard, self._revisions[shard] + 1) for shard in held.shards}
+        positions |= {at.shard: at for at in self._ahead(poll.ahead)}
+        query = poll.query
+        return self._read(Watch(tuple(positions.values()), query.start, query.end, query.caller, ranges=query.ranges))
+
+    def _ahead(self, positions: Iterable[Position]) -> tuple[Position, ...]:
+        """Return those of the positions that this member has not reached."""
+        return tuple([at for at in positions if (at.revision, at.key) > (self._revisions[at.shard] + 1, "")])
+
+    def _answer(self, held: _Held, poll: _Poll, page: ChangesPage | None) -> None:
+        self._forget(held, poll)
+        poll.answer.callback(page)
+
+    def _forget(self, held: _Held, poll: _Poll) -> None:
+        if poll not in held.polls:
+            return
+        self._count -= 1
+        held.remove(poll)
+        if not held.polls:
+            del self._held[held.shards]
+            for shard in set(held.shards):  # a request may name a shard twice
+                del self._by_shard[shard][held]
+                if not self._by_shard[shard]:
+                    del self._by_shard[shard]
+        if poll.timeout is not None and poll.timeout.active():
+            poll.timeout.cancel()
+
+    def _clean_regularly(self) -> None:
+        """End the histories of shards that nobody has watched for a while."""
+        now = self._clock.seconds()
+        if now < self._next_cleaning:
+            return
+        self._next_cleaning = now + HISTORY_KEPT_SECONDS / 10
+        held = {shard for shards in self._held for shard in shards}
+        kept = {*self._machine.shards_with_history()}
+        # A new leader does not know when a shard was last watched: it begins to count.
+        self._watched_at = {shard: now if shard in held else self._watched_at.get(shard, now) for shard in kept}
+        unused = [shard for shard, at in self._watched_at.items() if now - at >= HISTORY_KEPT_SECONDS]
+        if unused:
+            self._stop_history(tuple(unused))
+
+
+def _concerned(held: _Held, keys: Mapping[int, Sequence[str] | None]) -> Iterable[_Poll]:
+    """Return the requests whose keys changed, or may have changed, given shard → changed keys."""
+    changed = [keys[shard] for shard in held.shards if shard in keys]
+    if None in changed:
+        return held.polls
+    return dict.fromkeys(poll for some in changed for key in some or () for poll in held.index.items_at(key))
+
+
+def _has_news(page: ChangesPage | None) -> bool:
+    return page is None or bool(page.changes or page.lost or page.missing)

@@ -19,8 +19,8 @@ from twisted.logger import Logger
 
 from twisted_kv.consensus.types import NodeID, Restored
 from twisted_kv.errors import KVError, StartRefused
-from twisted_kv.replica.member_parts import MemberParts
-from twisted_kv.replica.membership.committed_report import READ_SECONDS, AskControllers
+from twisted_kv.replica.member_parts import AskControllers, MemberParts
+from twisted_kv.replica.membership.committed_report import READ_SECONDS
 from twisted_kv.replica.membership.greetings import Greetings
 from twisted_kv.replica.membership.member_record import MemberRecord
 from twisted_kv.state_machine.controller_commands import CONFIGURATION_QUERIES, ConfigurationAnswer, QueryConfiguration

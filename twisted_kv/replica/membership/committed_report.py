@@ -7,11 +7,9 @@ starts, since its directory may have been set back to an older copy: without tha
 
 from __future__ import annotations
 
-from collections.abc import Callable
 from contextlib import suppress
 from typing import TYPE_CHECKING, Any, Final
 
-from twisted.internet.defer import Deferred
 from twisted.internet.task import deferLater
 from twisted.logger import Logger
 
@@ -20,6 +18,7 @@ from twisted_kv.consensus.types import Position, Restored
 from twisted_kv.constants import TICK_SECONDS
 from twisted_kv.errors import KVError, StartRefused
 from twisted_kv.interfaces import LostAnswer, NotSent
+from twisted_kv.replica.member_parts import AskControllers
 from twisted_kv.state_machine.commands import Done
 from twisted_kv.state_machine.controller_commands import CONFIGURATION_QUERIES, ConfigurationAnswer, QueryConfiguration
 from twisted_kv.transport.protocol import ANSWERS, CTL_QUERY, INDEX_REQUESTS, PEER_INDEX, Hello, IndexRequest
@@ -32,9 +31,6 @@ if TYPE_CHECKING:
 log: Final = Logger("twisted_kv.replica.committed_report")
 READ_SECONDS: Final = 2.0
 """Long enough for an election of the controllers: all machines may have started at once."""
-
-AskControllers = Callable[[str, bytes, float], Deferred[Any]]
-"""(verb, body, timeout) → answer of the leading controller."""
 
 
 class ReportCheck:

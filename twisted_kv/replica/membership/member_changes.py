@@ -9,19 +9,19 @@ goes to a spare. Each step follows from the record, so a new leader continues.
 from __future__ import annotations
 
 from collections import Counter
-from collections.abc import Callable, Collection, Coroutine, Mapping
+from collections.abc import Awaitable, Callable, Collection, Coroutine, Mapping
 from contextlib import suppress
 from typing import Any, Final
 
 from twisted.internet.defer import ensureDeferred, gatherResults
 from twisted.internet.interfaces import IDelayedCall
+from twisted.logger import Logger
 from twisted.python.failure import Failure
 
 from twisted_kv.consensus.types import NOBODY, LearnerSeen, NodeID, NotLeader
 from twisted_kv.constants import TICK_SECONDS
 from twisted_kv.errors import KVError, Overloaded
 from twisted_kv.replica.member_parts import MemberParts
-from twisted_kv.replica.membership.addresses import Addresses
 from twisted_kv.replica.membership.committed_report import READ_SECONDS
 from twisted_kv.replica.membership.epochs import Epochs
 from twisted_kv.replica.membership.greetings import Greetings
@@ -221,3 +221,68 @@ class MemberChanges:
     def _progress(self) -> MemberProgress:
         record = self._record
         return MemberProgress(self._parts.node, self._replica.status(), record.members, record.start.index)
+
+
+_addresses_logger: Final = Logger("twisted_kv.replica.addresses.Addresses")
+ADDRESS_CHECK_SECONDS: Final = 5.0
+
+
+class Addresses:
+    """The addresses in the options of one member.
+
+    The log contains the address of each member. After a move, or when a network gets other numbers, the present ones
+    are in the options of the servers (``--peer``). A new address is used if the same directory answers there, and not
+    at the old one: otherwise somebody has copied it, and the server that is not at the address in the log stops.
+
+    Args:
+        ask: returns the greeting of the server at an endpoint; None if there is none.
+    """
+
+    def __init__(self, parts: MemberParts, record: MemberRecord, ask: Callable[[str], Awaitable[Hello | None]]) -> None:
+        self._parts = parts
+        self._record = record
+        self._ask = ask
+        self._checking: set[NodeID] = set()
+        self._copies: dict[NodeID, str] = {}
+        self._next_check = 0.0
+
+    async def check_listed(self) -> None:
+        """Check the listed addresses that the group does not know, but not too often."""
+        now = self._parts.clock.seconds()
+        if now >= self._next_check:
+            self._next_check = now + ADDRESS_CHECK_SECONDS
+            for node, endpoint in self._record.listed.items():
+                await self.check(node, endpoint)
+
+    async def check(self, node: NodeID, endpoint: str) -> None:
+        """Use this address of a member if its directory answers only there."""
+        member, known = self._record.members.find(node), self._parts.peers.get(node, "")
+        if member is None or endpoint in ("", known) or node in self._checking:
+            return
+        self._checking.add(node)
+        found: dict[str, float] = {}
+        for address in (known, endpoint):
+            hello = await self._ask(address) if address else None
+            if hello is not None and (hello.node, hello.incarnation) == (node, member.incarnation):
+                found[address] = hello.started_at
+        self._checking.discard(node)
+        if len({*found.values()}) > 1 and self._copies.get(node) != endpoint:
+            self._copies[node] = endpoint
+            _addresses_logger.error(
+                "Node {other} runs at {before} and at {endpoint}, with copies of one directory: stop the older one",
+                event="directory_copied",
+                **self._parts.log_fields,
+                other=node,
+                before=known,
+                endpoint=endpoint,
+            )
+        elif [*found] == [endpoint]:
+            self._parts.peers[node] = endpoint
+            _addresses_logger.info(
+                "Node {other} has moved from {before} to {endpoint}",
+                event="address_changed",
+                **self._parts.log_fields,
+                other=node,
+                before=known,
+                endpoint=endpoint,
+            )

@@ -7,8 +7,7 @@ from typing import Final
 from twisted_kv.consensus.quorum import is_quorum
 from twisted_kv.consensus.types import NodeID, Status
 from twisted_kv.state_machine.commands import Refused
-from twisted_kv.state_machine.member_report import ServerProgress
-from twisted_kv.state_machine.members import Members
+from twisted_kv.state_machine.members import Members, ServerProgress
 
 ENTRIES_BEHIND_MAX: Final = 1000
 """A learner that lacks more cannot become a voter yet."""

@@ -23,8 +23,7 @@ from twisted_kv.replica.membership.greetings import CALL_SECONDS, Greetings, gro
 from twisted_kv.replica.membership.member_progress import MemberProgress
 from twisted_kv.replica.membership.member_record import MemberRecord
 from twisted_kv.state_machine.commands import GROUP_COMMANDS, Done, Refused, SetMembers
-from twisted_kv.state_machine.member_report import ServerProgress, encode_report, report_of
-from twisted_kv.state_machine.members import GroupMember, Members
+from twisted_kv.state_machine.members import GroupMember, Members, ServerProgress, encode_report, report_of
 from twisted_kv.transport.protocol import (
     ADM_MEMBERS,
     CHANGE_MEMBERS,

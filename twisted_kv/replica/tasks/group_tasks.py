@@ -17,8 +17,7 @@ from twisted_kv.errors import StartRefused
 from twisted_kv.interfaces import LeaderCall
 from twisted_kv.replica.handlers.group_reports import NO_CONFIGURATION
 from twisted_kv.replica.log.ready_loop import Replica
-from twisted_kv.replica.member_parts import ClaimState, Tasks
-from twisted_kv.replica.membership.committed_report import AskControllers
+from twisted_kv.replica.member_parts import AskControllers, ClaimState, Tasks
 from twisted_kv.replica.stats import Stats
 from twisted_kv.replica.tasks.claim_check import ClaimCheck
 from twisted_kv.replica.tasks.old_owners import ASK_SECONDS, OldOwners

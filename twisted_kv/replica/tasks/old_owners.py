@@ -6,20 +6,19 @@ A shard that is being copied blocks the configuration that would contain the new
 from __future__ import annotations
 
 from collections.abc import Awaitable, Callable, Sequence
-from typing import Any, Final
+from typing import Any
 
 from twisted.internet.interfaces import IReactorTime
-from twisted.logger import Logger
 
 from twisted_kv.errors import KVError, Unavailable
 from twisted_kv.interfaces import LeaderCall
+from twisted_kv.replica.handlers.group_handlers import OlderGroups
 from twisted_kv.state_machine.commands import Done
 from twisted_kv.state_machine.configuration import Configuration, GroupEntry
 from twisted_kv.state_machine.controller_commands import ConfigurationAnswer
 from twisted_kv.state_machine.leader_tasks import AskDrop, Pull
-from twisted_kv.state_machine.move_commands import OTHER_FORMAT, OldPullAnswer, PullAnswer
+from twisted_kv.state_machine.move_commands import OldPullAnswer, PullAnswer
 
-_log: Final = Logger("twisted_kv.replica.old_owners.OlderGroups")
 ASK_SECONDS = 2.0
 SOURCE_TIMEOUT_SECONDS = 1.0
 """If the old owner sends nothing for so long, another group may listen at its address: look for a newer address."""
@@ -27,21 +26,6 @@ SOURCE_TIMEOUT_SECONDS = 1.0
 
 FetchConfiguration = Callable[[int, int], Awaitable[ConfigurationAnswer]]
 """Returns a configuration by its number, -1: the newest one, and who has claimed a gid in it."""
-
-
-class OlderGroups:
-    """Logs once for each group that no shards move to or from it, because it has another format."""
-
-    def __init__(self) -> None:
-        self._logged: set[int] = set()
-
-    def report(self, gid: int) -> str:
-        """Return the reason for a refusal."""
-        reason = OTHER_FORMAT.format(gid)
-        if gid not in self._logged:
-            self._logged.add(gid)
-            _log.warn("Shards wait: {reason}", event="older_group", gid=gid, reason=reason)
-        return reason
 
 
 class OldOwners:

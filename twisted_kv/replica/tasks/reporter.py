@@ -12,7 +12,7 @@ from twisted.internet.task import deferLater
 
 from twisted_kv.consensus.types import NodeID
 from twisted_kv.replica.log.ready_loop import Replica
-from twisted_kv.replica.membership.committed_report import AskControllers
+from twisted_kv.replica.member_parts import AskControllers
 from twisted_kv.replica.tasks.old_owners import ASK_SECONDS
 from twisted_kv.replica.tasks.reconciler import REPEATED_ERRORS
 from twisted_kv.state_machine.claims import voters_of

@@ -6,8 +6,9 @@ from bisect import bisect_right
 from collections.abc import Callable, Iterator, Sequence
 from typing import Any, Final, NamedTuple
 
+from twisted_kv.entry import Entry
 from twisted_kv.simulation.checkers.independent_rules import is_permitted
-from twisted_kv.state_machine.commands import FROM_NOW_ON, ChangesPage, Entry, Position, Watch
+from twisted_kv.state_machine.commands import FROM_NOW_ON, ChangesPage, Position, Watch
 from twisted_kv.state_machine.keys import history
 
 CHANGE_BYTES_MAX: Final = 500

@@ -12,9 +12,10 @@ from typing import Any, Final, NamedTuple
 
 import msgspec
 
+from twisted_kv.entry import Entry
 from twisted_kv.simulation.checkers.independent_rules import ENDS_TTL, execute
 from twisted_kv.simulation.checkers.model_history import ModelHistory
-from twisted_kv.state_machine.commands import Done, Entry, Refused
+from twisted_kv.state_machine.commands import Done, Refused
 from twisted_kv.state_machine.keys.leases import LEASE_CHANGES, LeaseChange
 from twisted_kv.state_machine.transactions import (
     TRANSACTION_RESULTS,

@@ -25,7 +25,8 @@ from twisted_kv.constants import (
     WIRE_PART_BYTES,
 )
 from twisted_kv.interfaces import INetwork
-from twisted_kv.replica.handlers import controller_handlers, watch_polls
+from twisted_kv.replica.handlers import controller_handlers
+from twisted_kv.replica.handlers import watch_handlers as watch_polls
 from twisted_kv.replica.handlers.history_limits import DEFAULT_LIMITS, HistoryLimits
 from twisted_kv.replica.tasks import reporter
 from twisted_kv.replica.tasks.consistency_check import NEVER

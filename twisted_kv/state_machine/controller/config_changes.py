@@ -13,7 +13,13 @@ from typing import Final
 import msgspec
 
 from twisted_kv.state_machine.commands import Refused
-from twisted_kv.state_machine.configuration import Configuration, GroupEntry, next_configuration, with_endpoints
+from twisted_kv.state_machine.configuration import (
+    SHARED_ADDRESS_ADVICE,
+    Configuration,
+    GroupEntry,
+    next_configuration,
+    with_endpoints,
+)
 from twisted_kv.state_machine.controller.rebalance import rebalance
 from twisted_kv.state_machine.controller_commands import (
     ConfigurationChange,
@@ -26,9 +32,6 @@ from twisted_kv.state_machine.controller_commands import (
 )
 from twisted_kv.state_machine.users import USERS_MAX, Users, user_error
 
-SHARED_ADDRESS_ADVICE: Final = (
-    "readdress that first; if the two have exchanged addresses, to an unused one for the moment"
-)
 NOT_LOST_ADVICE: Final = (
     "If they are of an earlier recovery, take a backup, stop them, and repeat this. If this recovery was not needed, "
     "stop its server, move its directory away, and start it again"

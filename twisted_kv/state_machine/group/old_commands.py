@@ -17,8 +17,7 @@ import msgspec
 
 from twisted_kv.codec import FORMAT_VERSION, Codec
 from twisted_kv.state_machine.commands import GROUP_COMMANDS, RaiseLevel, Write
-from twisted_kv.state_machine.configuration import Configuration
-from twisted_kv.state_machine.controller.config_changes import SHARED_ADDRESS_ADVICE
+from twisted_kv.state_machine.configuration import SHARED_ADDRESS_ADVICE, Configuration
 from twisted_kv.state_machine.feature_level import LevelState
 from twisted_kv.state_machine.group.group_state import GroupState
 from twisted_kv.state_machine.group.shard_moves import APPLIED, ShardMoves

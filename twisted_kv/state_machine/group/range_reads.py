@@ -9,7 +9,8 @@ from typing import Any, Final
 import msgspec
 
 from twisted_kv.constants import ROWS_CHUNK_BYTES
-from twisted_kv.state_machine.commands import Entry, OtherRange, PageAt, RangePage, ReadAt, ReadRange
+from twisted_kv.entry import Entry
+from twisted_kv.state_machine.commands import OtherRange, PageAt, RangePage, ReadAt, ReadRange
 from twisted_kv.state_machine.key_ranges import rest_after
 from twisted_kv.state_machine.key_shards import shard_of, shards_of
 from twisted_kv.state_machine.keys.key_table import KeyTable

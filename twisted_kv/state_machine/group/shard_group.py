@@ -49,9 +49,8 @@ from twisted_kv.state_machine.move_commands import Drop, Dropped, Freeze, Instal
 from twisted_kv.state_machine.parted_dict import UnchangedRows
 from twisted_kv.state_machine.revisions import RaiseRevisions
 from twisted_kv.state_machine.rows import MACHINE_SHARD, Batch, ChangedRows, Changes, LoadedRows, Place
-from twisted_kv.state_machine.shards.content_hash import ContentHashes
 from twisted_kv.state_machine.shards.migration import Leaving
-from twisted_kv.state_machine.shards.shard_table import HeldShard, ShardTable
+from twisted_kv.state_machine.shards.shard_table import ContentHashes, HeldShard, ShardTable
 from twisted_kv.state_machine.shards.status import (
     AccessDenied,
     ConfigurationApplied,

@@ -10,7 +10,7 @@ import zlib
 from collections.abc import Callable, Iterable, Iterator, Mapping
 from typing import Any, Final, Protocol
 
-from twisted_kv.state_machine.commands import Entry
+from twisted_kv.entry import Entry
 from twisted_kv.state_machine.keys.creation_order import CreationOrders
 from twisted_kv.state_machine.keys.expiry import EXPIRY_SPACE, ExpiryTable
 from twisted_kv.state_machine.keys.history import HISTORY_SPACE, ChangedKey, History, row_name

@@ -14,7 +14,7 @@ from __future__ import annotations
 
 from typing import Final
 
-from twisted_kv.state_machine.commands import Entry
+from twisted_kv.entry import Entry
 from twisted_kv.state_machine.operations import size_of
 from twisted_kv.state_machine.rows import Value
 

@@ -10,7 +10,8 @@ from sys import maxsize
 from typing import Any, Final, NamedTuple
 
 from twisted_kv.constants import KIB, VALUE_BYTES_CEILING
-from twisted_kv.state_machine.commands import Done, Entry, Refused
+from twisted_kv.entry import Entry
+from twisted_kv.state_machine.commands import Done, Refused
 from twisted_kv.state_machine.keys.expiry import Expiry
 from twisted_kv.state_machine.keys.key_table import NO_END, KeyTable
 from twisted_kv.state_machine.keys.leases import KEYS_PER_LEASE_MAX, End

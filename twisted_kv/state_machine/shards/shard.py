@@ -19,9 +19,9 @@ from twisted_kv.state_machine.keys.key_table import NO_END, REVISION_ROW, REVISI
 from twisted_kv.state_machine.keys.leases import CHANGE_LEASE, LEASE_CHANGES, End, change_lease
 from twisted_kv.state_machine.keys.records import value_in
 from twisted_kv.state_machine.keys.transaction_execution import execute_transaction
-from twisted_kv.state_machine.operations import OPERATIONS, request_digest, size_of
+from twisted_kv.state_machine.operations import OPERATIONS, size_of
 from twisted_kv.state_machine.rows import Batch, Value
-from twisted_kv.state_machine.sessions import NUMBERS_SKIPPED, Sessions
+from twisted_kv.state_machine.sessions import NUMBERS_SKIPPED, Sessions, request_digest
 from twisted_kv.state_machine.shards.change_log import ChangeLog
 from twisted_kv.state_machine.shards.content_hash import HashJob
 from twisted_kv.state_machine.transactions import TRANSACT, TRANSACTIONS

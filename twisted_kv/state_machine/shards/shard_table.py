@@ -8,13 +8,14 @@ a shard that it had parked, the copy gets a new number, but its rows stay stored
 from __future__ import annotations
 
 from collections.abc import Collection, Iterator
-from typing import Any, Final
+from typing import TYPE_CHECKING, Any, Final
 
 import msgspec
 
 from twisted_kv.state_machine.configuration import shard_of
 from twisted_kv.state_machine.keys.key_order import KeyOrder
 from twisted_kv.state_machine.rows import COPY_BITS, RECOVERY_BITS, Batch, Row, Value
+from twisted_kv.state_machine.shards.content_hash import IDLE_TICKS_MAX, REQUESTS_MAX, ContentHash
 from twisted_kv.state_machine.shards.migration import (
     COPY_ROWS,
     SERVED_STATES,
@@ -22,12 +23,16 @@ from twisted_kv.state_machine.shards.migration import (
     CopyRow,
     Handing,
     Leaving,
+    Parked,
     Pulling,
     Serving,
     State,
 )
 from twisted_kv.state_machine.shards.shard import Shard
 from twisted_kv.state_machine.shards.shard_export import ShardExport
+
+if TYPE_CHECKING:
+    from twisted_kv.state_machine.rows import Value
 
 COPY_SPACE: Final = "copy"
 KEYS_FREED_AT_ONCE: Final = 5000
@@ -278,3 +283,80 @@ class HeldShard:
         if self._is_changed or revision != self._saved_revision:
             spaces[shard, num, COPY_SPACE] = {"": self.row_value}
             self._is_changed, self._saved_revision = False, revision
+
+
+class ContentHashes:
+    """The hashes of all shard copies of a group.
+
+    Attributes:
+        requests: requested log index → the hashes after that entry; None until the next command is applied.
+    """
+
+    def __init__(self, shard_table: ShardTable) -> None:
+        self._shard_table = shard_table
+        self._idle_ticks = 0
+        self._is_active = False
+        self.requests: dict[int, tuple[ContentHash, ...] | None] = {}
+
+    def advance(self, keys_max: int) -> bool:
+        """Hash at most ``keys_max`` more keys. Returns whether all keys are hashed."""
+        self._idle_ticks, self._is_active = 0, True
+        left = keys_max
+        for copy in self._shard_table:
+            job = copy.contents.get_hash_job()
+            while job.content is None:
+                if left <= 0:
+                    return False
+                left -= job.advance(left)
+        return True
+
+    def current(self) -> tuple[ContentHash, ...] | None:
+        """Return the present hashes in ascending order of shard, or None if not all keys are hashed."""
+        found: list[ContentHash] = []
+        for copy in self._shard_table:
+            content = copy.contents.content
+            if content is None:
+                return None
+            owned = isinstance(copy.state, Serving | Handing | Parked)
+            found.append(ContentHash(copy.shard, copy.num, len(copy.contents.keys), content, owned))
+        return tuple(found)
+
+    def request_at(self, index: int) -> None:
+        """Request the hashes after this entry; nothing after it may be applied yet."""
+        self.requests.setdefault(index, None)
+        while len(self.requests) > REQUESTS_MAX:
+            del self.requests[min(self.requests)]
+
+    def before_apply(self, index: int) -> None:
+        """Store requested hashes before a command of entry ``index`` is applied."""
+        for requested in [
+            requested for requested, known in self.requests.items() if requested < index and known is None
+        ]:
+            now = self.current()
+            if now is None:  # keys that are hashed later may have later values
+                del self.requests[requested]
+            else:
+                self.requests[requested] = now
+
+    def hashes_at(self, index: int) -> tuple[ContentHash, ...] | None:
+        """Return the hashes after an entry that was requested and is applied; None if they are not complete."""
+        known = self.requests[index]
+        return self.current() if known is None else known
+
+    def on_tick(self) -> None:
+        """Count a tick, and forget all hashes if they were not requested for long."""
+        if self._is_active:
+            self._idle_ticks += 1
+            if self._idle_ticks > IDLE_TICKS_MAX:
+                self.forget()
+
+    def forget(self) -> None:
+        """Forget all hashes and requests, so that writes no longer update them."""
+        self.clear_requests()
+        for copy in self._shard_table:
+            copy.contents.forget_hash()
+
+    def clear_requests(self) -> None:
+        """Forget all requests, because the state was replaced."""
+        self._is_active = False
+        self.requests.clear()
