@@ -23,7 +23,12 @@ from twisted_kv.server.group import Options as GroupOptions
 from twisted_kv.server.node import Options as NodeOptions
 
 ROOT = Path(__file__).resolve().parents[2]
-RUN_PAGES = ("walkthrough.md", "procedures.md", "recovery.md")
+RUN_PAGES = (
+    *("walkthrough.md", "procedures.md", "backup.md", "upgrade.md"),
+    *("server-lost.md", "majority-lost.md", "controllers-lost.md", "rare-cases.md"),
+)
+OWN_SCRIPTS = ("quickstart.md", "tutorial.md")
+"""Pages whose scripts the reader writes. They are not in the repository; ``test_start_documents.py`` runs them."""
 ALL_PAGES = (*ROOT.glob("*.md"), *(ROOT / "docs").rglob("*.md"), *(ROOT / "tests").rglob("README.md"))
 PAGES = [page for page in ALL_PAGES if page.name not in RUN_PAGES]
 SERVICES = {"kv-controller": ControllerOptions, "kv-group": GroupOptions, "kv-node": NodeOptions}
@@ -83,7 +88,10 @@ def test_the_services_accept_the_arguments(
 
 
 @pytest.mark.parametrize(
-    "script", sorted({words[0] for _, words in arguments_of("python") if words[0].endswith(".py")})
+    "script",
+    sorted(
+        {words[0] for page, words in arguments_of("python") if words[0].endswith(".py") and page not in OWN_SCRIPTS}
+    ),
 )
 def test_scripts_have_the_options(script: str) -> None:
     """Checks only the names of options, not their values."""
@@ -99,4 +107,4 @@ def test_scripts_have_the_options(script: str) -> None:
 
 def test_commands_are_found() -> None:
     assert len(arguments_of("twisted-kv")) > 20
-    assert {page for page, _ in arguments_of("twistd")} >= {"README.md", "console.md", "operating.md", "security.md"}
+    assert {page for page, _ in arguments_of("twistd")} >= {"README.md", "console.md", "options.md", "security.md"}

@@ -1,4 +1,4 @@
-"""Runs all commands of docs/procedures.md and docs/recovery.md, on the cluster of docs/walkthrough.md.
+"""Runs all commands of the pages on maintenance and troubleshooting, on the cluster of docs/walkthrough.md.
 
 ``…`` in an endpoint stands for this host. Steps that the pages describe only in text, such as editing a file, are in
 ``PREPARATIONS``.
@@ -10,11 +10,12 @@ import json
 import re
 import shutil
 from pathlib import Path
+from textwrap import dedent
 
 import pytest
 from page_runner import DOCS, run_blocks, shell_blocks, with_free_ports, working_directory
 
-PLANNED, RECOVERY = [(DOCS / f"{page}.md").read_text().replace("…", "127.0.0.1") for page in ("procedures", "recovery")]
+PAGES = ("upgrade", "procedures", "backup", "server-lost", "majority-lost", "controllers-lost", "rare-cases")
 WALK = (DOCS / "walkthrough.md").read_text()
 
 THIRD_GROUP = """
@@ -28,7 +29,7 @@ twisted-kv put user:2 Grace
 head -c 300 /dev/urandom | twisted-kv put picture -
 """
 PREPARATIONS = {
-    "Upgrade": f"""{KEYS}
+    "From 0.1 to 0.2": f"""{KEYS}
 for node in 1 2 3; do start group-101-$node; done
 twisted-kv --timeout 60 join 101=tls:127.0.0.1:7201,tls:127.0.0.1:7202,tls:127.0.0.1:7203
 until twisted-kv hash; do sleep 1; done
@@ -51,7 +52,7 @@ stop group-101-1
 start group-101-1
 if twisted-kv --timeout 5 get user:1 || twisted-kv certs --out certs --label shop controller/1; then exit 1; fi
 """,
-    "Back up and restore": """
+    "Take a backup": """
 date() { echo 2026-11-22; }
 twisted-kv certs --out certs --label shop node/1
 twistd --pidfile run/node.pid --logfile run/node.log kv-node --data data/node --shards 16 \\
@@ -65,8 +66,10 @@ for one in 7001 7401; do twisted-kv --controller tls:127.0.0.1:$one hash | tail 
 """
 
 
-def sections(page: str) -> dict[str, list[str]]:
-    """Return title → blocks, for sections that have blocks."""
+def sections(name: str) -> dict[str, list[str]]:
+    """Return title → blocks, for the sections of a page that have blocks. Those of numbered steps are indented."""
+    page = (DOCS / f"{name}.md").read_text().replace("…", "127.0.0.1")
+    page = re.sub(r"^ +```sh\n.*?```$", lambda block: dedent(block[0]), page, flags=re.DOTALL | re.MULTILINE)
     parts = re.split(r"^## (.+)$", page, flags=re.MULTILINE)[1:]
     found = {
         title: [block for block, _ in shell_blocks(text)] for title, text in zip(parts[::2], parts[1::2], strict=True)
@@ -74,36 +77,63 @@ def sections(page: str) -> dict[str, list[str]]:
     return {title: blocks for title, blocks in found.items() if blocks}
 
 
+PROCEDURES = {title: blocks for page in PAGES for title, blocks in sections(page).items()}
+ON_ONE_CLUSTER = (
+    "From 0.1 to 0.2",
+    "Add or remove a group",
+    "Move a server with its data",
+    "Renew certificates",
+    "Replace the authority",
+    "Take a backup",
+    "Nothing is left of a group",
+)
+"""The procedures that the first test runs, in this order."""
+IN_OTHER_TESTS = (
+    "Replace a server",
+    "Change the number of servers",
+    "A group of two",
+    "Add a spare",
+    "Change all addresses",
+    "Grow from a single process",
+    "A lost disk",
+    "Recover a group",
+    "Better directories are found after a recovery",
+    "Recover the controllers",
+    "A group of another cluster was joined",  # processes/test_processes_two_clusters.py
+)
+
+
+def test_every_procedure_has_a_test() -> None:
+    assert sorted(PROCEDURES) == sorted([*ON_ONE_CLUSTER, *IN_OTHER_TESTS])
+    assert PREPARATIONS.keys() <= {*ON_ONE_CLUSTER}
+    written = sum((DOCS / f"{page}.md").read_text().count("```sh") for page in PAGES)
+    assert sum(map(len, PROCEDURES.values())) == written
+
+
+def confirmed_steps(title: str) -> str:
+    """Return all steps of a procedure as one block, in which ``recover`` asks no question."""
+    return "".join(PROCEDURES[title]).replace("twisted-kv recover", "twisted-kv recover --yes")
+
+
 @pytest.mark.long
 @pytest.mark.process
 @pytest.mark.skipif(not shutil.which("bash"), reason="the page is for bash")
 def test_every_procedure_works(tmp_path: Path) -> None:
-    certificates, description, start, join = [block for block, _ in shell_blocks(WALK)[1:5]]
+    certificates, description, start, join = [block for block, _ in shell_blocks(WALK)[:4]]
     blocks = [
         certificates.replace("group/101/", "group/102/{1,2,3} group/101/"),
         description.replace("\n[options]", f"{THIRD_GROUP}\n[options]"),
         start,
         join,
     ]
-    procedures = sections(PLANNED)
-    for title in (
-        "Replace a server",
-        "Change the number of servers",
-        "A group of two",
-        "Add a spare",
-        "Change all addresses",
-        "Grow from a single process",
-    ):
-        del procedures[title]  # below
-    started_again = "start group-101-3\nuntil twisted-kv hash; do sleep 1; done\n"
-    procedures["Back up and restore"].append(sections(RECOVERY)["Recover a group"][-1] + started_again)
-    assert PREPARATIONS.keys() <= procedures.keys() and len(procedures) == 6
-    for title, commands in procedures.items():
+    for title in ON_ONE_CLUSTER:
         blocks.append(PREPARATIONS.get(title, "\n"))
         # The other cluster is a kv-node here.
         blocks += [
-            block.replace("--controller tls:127.0.0.1:7001", "--controller tls:127.0.0.1:7401") for block in commands
+            block.replace("--controller tls:127.0.0.1:7001", "--controller tls:127.0.0.1:7401")
+            for block in PROCEDURES[title]
         ]
+    blocks.append("start group-101-3\nuntil twisted-kv hash; do sleep 1; done\n")
     script = with_free_ports("\0".join([*blocks, COMPARE])).split("\0")
     with working_directory(tmp_path) as directory:
         outputs = run_blocks(script, directory)
@@ -135,10 +165,8 @@ twisted-kv member list controller
 @pytest.mark.skipif(not shutil.which("bash"), reason="the page is for bash")
 def test_lost_servers_are_replaced(tmp_path: Path) -> None:
     """Afterwards the group can lose another server."""
-    blocks = [block for block, _ in shell_blocks(WALK)[1:5]]
-    script = with_free_ports(
-        "\0".join([*blocks, LOSE_SERVERS, *sections(PLANNED)["Replace a server"], WITHOUT_LOST_ONES])
-    )
+    blocks = [block for block, _ in shell_blocks(WALK)[:4]]
+    script = with_free_ports("\0".join([*blocks, LOSE_SERVERS, *PROCEDURES["Replace a server"], WITHOUT_LOST_ONES]))
     with working_directory(tmp_path) as directory:
         *_, members, _, result = run_blocks(script.split("\0"), directory)
     assert rows_of_members(members, 3) == ["1", "3", "4"]
@@ -156,8 +184,8 @@ def rows_of_members(output: str, count: int) -> list[str]:
 @pytest.mark.process
 @pytest.mark.skipif(not shutil.which("bash"), reason="the page is for bash")
 def test_a_group_grows_and_shrinks(tmp_path: Path) -> None:
-    blocks = [block for block, _ in shell_blocks(WALK)[1:5]]
-    grow, shrink = sections(PLANNED)["Change the number of servers"]
+    blocks = [block for block, _ in shell_blocks(WALK)[:4]]
+    grow, shrink = PROCEDURES["Change the number of servers"]
     listed = "twisted-kv put a 1 # 7104 7105\ntwisted-kv member list 100\n"
     script = with_free_ports("\0".join([*blocks, grow, listed, shrink, listed]))
     with working_directory(tmp_path) as directory:
@@ -170,8 +198,8 @@ def test_a_group_grows_and_shrinks(tmp_path: Path) -> None:
 @pytest.mark.process
 @pytest.mark.skipif(not shutil.which("bash"), reason="the page is for bash")
 def test_a_group_of_two_is_restarted_and_gets_a_spare(tmp_path: Path) -> None:
-    blocks = [block for block, _ in shell_blocks(WALK)[1:5]]
-    pair, spare = sections(PLANNED)["A group of two"], sections(PLANNED)["Add a spare"]
+    blocks = [block for block, _ in shell_blocks(WALK)[:4]]
+    pair, spare = PROCEDURES["A group of two"], PROCEDURES["Add a spare"]
     lose = "stop group-100-1\ntwisted-kv --timeout 60 put a 1\ntwisted-kv status\n"
     script = with_free_ports("\0".join([*blocks, *pair, *spare, lose]))
     with working_directory(tmp_path) as directory:
@@ -200,10 +228,10 @@ done
 @pytest.mark.skipif(not shutil.which("bash"), reason="the page is for bash")
 def test_lost_disks_need_no_command_and_all_addresses_change(tmp_path: Path) -> None:
     """The second is possible although the log has the old addresses, since the voters have changed."""
-    blocks = [block for block, _ in shell_blocks(WALK)[1:5]]
-    [lost], [moved] = sections(RECOVERY)["A lost disk"], sections(PLANNED)["Change all addresses"]
+    blocks = [block for block, _ in shell_blocks(WALK)[:4]]
+    lost, [moved] = PROCEDURES["A lost disk"], PROCEDURES["Change all addresses"]
     read = "until twisted-kv hash; do sleep 1; done\ntwisted-kv get user:1\ntwisted-kv status\n"
-    script = with_free_ports("\0".join([*blocks, LOSE_DISKS, lost, VOTERS, moved, VOTERS, read]))
+    script = with_free_ports("\0".join([*blocks, LOSE_DISKS, *lost, VOTERS, moved, VOTERS, read]))
     with working_directory(tmp_path) as directory:
         *_, result = run_blocks(script.split("\0"), directory)
     assert "\nAda\n" in result and "127.0.0.1" not in result
@@ -234,12 +262,12 @@ until [ "$(twisted-kv member list controller | grep -c voter)" = 3 ]; do sleep 1
 @pytest.mark.skipif(not shutil.which("bash"), reason="the page is for bash")
 def test_a_single_process_grows_to_a_cluster(tmp_path: Path) -> None:
     """Afterwards it works without the servers that took the place of the process, and these can lose their disks."""
-    _, description, start, join = [block for block, _ in shell_blocks(WALK)[1:5]]
+    _, description, start, join = [block for block, _ in shell_blocks(WALK)[:4]]
     description = re.sub(r"\[groups.101\].*?\n\n", "", description, flags=re.DOTALL).partition("twisted-kv init")[0]
     description = description.replace("7001", "7301").replace("[groups.100]", "[groups.1]")
     functions, login = start.partition("for node")[0], join.partition("twisted-kv")[0]
     assert "stop()" in functions and "TWISTED_KV_TLS_KEY" in login
-    blocks = [functions, login, NODE, description, *sections(PLANNED)["Grow from a single process"], WITHOUT_THE_FIRST]
+    blocks = [functions, login, NODE, description, *PROCEDURES["Grow from a single process"], WITHOUT_THE_FIRST]
     with working_directory(tmp_path) as directory:
         outputs = run_blocks(with_free_ports("\0".join(blocks)).split("\0"), directory)
     assert "Ada" in outputs[-1]
@@ -270,11 +298,9 @@ twisted-kv scan user: --json
 @pytest.mark.skipif(not shutil.which("bash"), reason="the page is for bash")
 def test_a_group_is_recovered(tmp_path: Path) -> None:
     """And again, from the directories that seemed to be lost."""
-    blocks = [block for block, _ in shell_blocks(WALK)[1:5]]
-    first, second = [
-        block.replace("twisted-kv recover", "twisted-kv recover --yes")
-        for block in sections(RECOVERY)["Recover a group"][:2]
-    ]
+    blocks = [block for block, _ in shell_blocks(WALK)[:4]]
+    first = confirmed_steps("Recover a group")
+    second = confirmed_steps("Better directories are found after a recovery")
     script = with_free_ports("\0".join([*blocks, LOSE_A_MAJORITY, first, SHOW, FIND_THE_LOST_ONES, second, SHOW]))
     with working_directory(tmp_path) as directory:
         *_, recovered, shown, _, _, shown_again = run_blocks(script.split("\0"), directory)
@@ -283,3 +309,28 @@ def test_a_group_is_recovered(tmp_path: Path) -> None:
         status, *entries = [json.loads(line) for line in output.splitlines()]
         assert status["config"]["num"] == number and "ahead" not in status
         assert [entry["value"] for entry in entries] == names
+
+
+LOSE_TWO_CONTROLLERS = """
+twisted-kv put user:1 Ada
+until [ "$(twisted-kv member list controller --json | grep -o '"behind": 0' | wc -l)" = 3 ]; do sleep 1; done
+for node in 2 1; do
+    kill -KILL "$(cat run/controller-$node.pid)"
+    rm -r data/controller-$node
+done
+"""
+
+
+@pytest.mark.long
+@pytest.mark.process
+@pytest.mark.skipif(not shutil.which("bash"), reason="the page is for bash")
+def test_the_controllers_are_recovered(tmp_path: Path) -> None:
+    """Afterwards a new client finds the keys."""
+    blocks = [block for block, _ in shell_blocks(WALK)[:4]]
+    steps = confirmed_steps("Recover the controllers")
+    script = with_free_ports("\0".join([*blocks, LOSE_TWO_CONTROLLERS, steps, "twisted-kv get user:1\n"]))
+    with working_directory(tmp_path) as directory:
+        *_, recovered, value = run_blocks(script.split("\0"), directory)
+    assert "Lost: nodes 1, 2 of the controllers." in recovered
+    assert "configuration 1, 1 groups" in recovered and "which the controllers have lost" not in recovered
+    assert value.endswith("Ada\n")

@@ -12,7 +12,6 @@ from page_runner import DOCS, run_blocks, shell_blocks, with_free_ports, working
 PAGE = (DOCS / "security.md").read_text()
 # On the page, the first server runs in the foreground at the default port, and the cluster on other hosts.
 REPLACEMENTS = {
-    "python -m pip install '.[tls]'": "",
     "twistd -n kv-node": "mkdir run; twistd --pidfile run/node.pid kv-node --listen tcp:7000:interface=127.0.0.1",
     "kv1.example.org:7001": "127.0.0.1:7000",
 }

@@ -28,7 +28,7 @@ def pattern_of(shown: str) -> re.Pattern[str]:
 @pytest.mark.process
 @pytest.mark.skipif(not (shutil.which("bash") and shutil.which("curl")), reason="the page is for bash and curl")
 def test_the_output_is_the_one_on_the_page(tmp_path: Path) -> None:
-    _installation, *blocks = shell_blocks(with_free_ports(PAGE))
+    blocks = shell_blocks(with_free_ports(PAGE))
     assert len(blocks) > 10
     with working_directory(tmp_path) as directory:
         outputs = run_blocks([block for block, _ in blocks], directory)

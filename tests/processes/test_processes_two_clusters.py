@@ -14,8 +14,8 @@ from twisted_kv import Unavailable
 
 pytestmark = pytest.mark.process
 
-PAGE = (Path(__file__).parents[2] / "docs" / "recovery.md").read_text()
-SECTION = PAGE.partition("## Another cluster's group was joined")[2].partition("\n## ")[0]
+PAGE = (Path(__file__).parents[2] / "docs" / "rare-cases.md").read_text()
+SECTION = PAGE.partition("## A group of another cluster was joined")[2].partition("\n## ")[0]
 KEYS = [f"key {number}" for number in range(20)]
 
 
@@ -28,7 +28,7 @@ async def command(harness, *arguments):
 
 def documented_command(name):
     """Return the arguments of a command in the documented procedure, without its endpoints."""
-    [line] = re.findall(rf"^twisted-kv ({name} .*)$", SECTION, re.MULTILINE)
+    [line] = re.findall(rf"^ *twisted-kv ({name} .*)$", SECTION, re.MULTILINE)
     return [line.replace("102", "100").partition("=")[0].split()[0], "100"]
 
 

@@ -1,0 +1,48 @@
+"""docs/symptoms.md quotes messages that exist, and docs/monitor.md explains every alert."""
+
+from __future__ import annotations
+
+import ast
+import doctest
+import re
+from collections.abc import Iterator
+from pathlib import Path
+
+from page_runner import DOCS
+
+PACKAGE = DOCS.parent / "twisted_kv"
+EXAMPLE_NUMBER = re.compile(r"(?:group |node )?\d+")
+
+
+def texts_of(module: Path) -> Iterator[str]:
+    """Yield the strings of a module. Of a docstring, only the output of its examples counts."""
+    nodes = list(ast.walk(ast.parse(module.read_text())))
+    docstrings = {node.value for node in nodes if isinstance(node, ast.Expr)}
+    for node in nodes:
+        if isinstance(node, ast.Constant) and isinstance(node.value, str):
+            if node in docstrings:
+                yield from (example.want for example in doctest.DocTestParser().get_examples(node.value))
+            else:
+                yield node.value
+
+
+def test_the_headings_of_the_symptoms_quote_messages() -> None:
+    """An operator searches the page for the text of a message, so a reworded message needs a new heading."""
+    modules = [module for module in PACKAGE.rglob("*.py") if "simulation" not in module.relative_to(PACKAGE).parts]
+    texts = "\n".join(text for module in modules for text in texts_of(module))
+    headings = re.findall(r"^### .*$", (DOCS / "symptoms.md").read_text(), re.MULTILINE)
+    quoted = re.findall(r"`(.+?)`", "\n".join(headings))
+    assert len(quoted) > 40
+    assert [text for text in quoted if any(part.strip() not in texts for part in EXAMPLE_NUMBER.split(text))] == []
+
+
+def test_every_alert_is_explained_with_its_severity() -> None:
+    rules = (PACKAGE / "web" / "ready" / "alerts.yaml").read_text()
+    alerts = re.findall(r"- alert: (\w+).*?severity: (\w+)", rules, re.DOTALL)
+    critical, _, warnings = (DOCS / "monitor.md").read_text().partition("These alerts are warnings")
+    explained = [
+        (name, severity)
+        for severity, text in (("critical", critical), ("warning", warnings))
+        for name in re.findall(r"^\| `(TwistedKv\w+)`", text, re.MULTILINE)
+    ]
+    assert alerts and sorted(explained) == sorted(alerts)
