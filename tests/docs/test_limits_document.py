@@ -1,4 +1,4 @@
-"""The limits in docs/errors.md are equal to the constants of the package."""
+"""The limits in docs/limits.md are equal to the constants of the package."""
 
 from __future__ import annotations
 
@@ -15,150 +15,130 @@ from twisted_kv.transport.broker import Limits
 from twisted_kv.transport.listener import ConnectionLimits
 
 DOCS = Path(__file__).resolve().parents[2] / "docs"
-PAGE = (DOCS / "errors.md").read_text()
+PAGE = (DOCS / "limits.md").read_text()
 UNITS = {
     "": 1,
-    **dict.fromkeys(("bytes", "items", "level", "levels", "digits", "calls", "s"), 1),
+    **dict.fromkeys(("bytes", "items", "level", "levels", "s"), 1),
     "KiB": constants.KIB,
     "MiB": constants.MIB,
     "min": 60,
 }
 SOURCES = {
-    "key, in UTF-8 (at least 1 byte)": ("constants.KEY_BYTES_MAX",),
-    "value, also after an append: by default, at most (`--value-bytes-max`)": (
-        "constants.VALUE_BYTES_DEFAULT",
-        "constants.VALUE_BYTES_CEILING",
+    "Size of a key in UTF-8, which must not be empty": ("constants.KEY_BYTES_MAX",),
+    "Size of a value by default, also after an append": ("constants.VALUE_BYTES_DEFAULT",),
+    "Size of a value with the highest `--value-bytes-max`": ("constants.VALUE_BYTES_CEILING",),
+    "Size of a value in a [plain script](perspective-broker.md#large-values)": ("transport.jelly.STRING_BYTES_MAX",),
+    "Steps of a transaction; the same limit applies to its conditions": ("state_machine.transactions.STEPS_MAX",),
+    "Size of a whole transaction; the same limit applies to its results": ("constants.VALUE_BYTES_CEILING",),
+    "Keys of one lease in one shard": ("state_machine.keys.leases.KEYS_PER_LEASE_MAX",),
+    "Timeout of a call by default": ("constants.CALL_TIMEOUT_SECONDS",),
+    "Number that a timeout must stay below": ("client.batching.pending_calls.SECONDS_MAX",),
+    "Writes in progress from one Clerk to one shard": ("client.batching.pending_calls.SEQUENCES_IN_FLIGHT_MAX",),
+    "Operations in one request of a Clerk": ("state_machine.commands.OPERATIONS_PER_REQUEST_MAX",),
+    "Delay that `Overloaded` suggests in `retry_after`": ("client.batching.load_shedding.RETRY_SECONDS_MAX",),
+    "Size of a line in a file for `load`, or of an array or export that `load` reads as a whole": (
+        "cli.import_formats.LINE_BYTES_MAX",
     ),
-    "value for a plain Perspective Broker script": ("transport.jelly.STRING_BYTES_MAX",),
-    "timeout of a call: by default, below": ("constants.CALL_TIMEOUT_SECONDS", "client.pending_calls.SECONDS_MAX"),
-    "writes in flight per Clerk and shard": ("client.sessions.SEQUENCES_IN_FLIGHT_MAX",),
-    "`retry_after` of `Overloaded`": ("client.load_shedding.RETRY_SECONDS_MAX",),
-    "operations per request of a Clerk": ("state_machine.commands.OPERATIONS_PER_REQUEST_MAX",),
-    "steps of a transaction, and conditions": ("state_machine.transactions.STEPS_MAX",),
-    "a transaction as a whole; its results together": ("constants.VALUE_BYTES_CEILING",),
-    "keys of a lease in a shard": ("state_machine.leases.KEYS_PER_LEASE_MAX",),
-    "changes that a server keeps for watches, in memory and on disk (`--history-seconds`, `--history-bytes`)": (
-        "constants.HISTORY_SECONDS_DEFAULT",
-        "constants.HISTORY_BYTES_DEFAULT",
+    "Shards by default": ("constants.SHARDS_DEFAULT",),
+    "Shards with the highest `--shards`": ("constants.SHARDS_MAX",),
+    "Age of the changes in the history, by default (`--history-seconds`)": ("constants.HISTORY_SECONDS_DEFAULT",),
+    "Size of the history of all shards together, by default (`--history-bytes`)": ("constants.HISTORY_BYTES_DEFAULT",),
+    "Latest changes of each watched shard, which are kept in addition to these two limits": (
+        "state_machine.keys.history.HISTORY_BYTES_MAX",
     ),
-    "last changes of each watched shard that it keeps in addition; all are dropped so long after the last watch": (
-        "state_machine.history.HISTORY_BYTES_MAX",
-        "replica.watch_polls.HISTORY_KEPT_SECONDS",
+    "Time for which a shard keeps its history after its last watch": (
+        "replica.handlers.watch_handlers.HISTORY_KEPT_SECONDS",
     ),
-    "requests of watches that a group answers later": ("replica.watch_polls.HELD_MAX",),
-    "shards: by default, at most (`--shards`)": ("constants.SHARDS_DEFAULT", "constants.SHARDS_MAX"),
-    "line of a file for `load`; array or export that is read whole": ("cli.import_formats.LINE_BYTES_MAX",),
-    "sessions per shard": ("constants.SESSIONS_PER_SHARD_MAX",),
-    "stored answers of a session": ("constants.SESSION_RESULT_BYTES_MAX",),
-    "stored answers of all sessions of a shard": (
+    "Requests of watches that wait for a change at one group": ("replica.handlers.watch_handlers.HELD_MAX",),
+    "Sessions in one shard": ("constants.SESSIONS_PER_SHARD_MAX",),
+    "Stored answers of one session": ("constants.SESSION_RESULT_BYTES_MAX",),
+    "Stored answers of all sessions of a shard": (
         "state_machine.sessions._TOTAL_BYTES_FACTOR",
         "constants.SESSION_RESULT_BYTES_MAX",
     ),
-    "users; size of their table": ("state_machine.users.USERS_MAX", "state_machine.users.TABLE_BYTES_MAX"),
-    "prefixes per user to read, and as many to write; characters of each": (
+    "Users": ("state_machine.users.USERS_MAX",),
+    "Size of the table of all users": ("state_machine.users.TABLE_BYTES_MAX",),
+    "Prefixes that a user may read; the same limit applies to prefixes for writing": (
         "state_machine.users.PREFIXES_MAX",
-        "state_machine.users.PREFIX_CHARACTERS_MAX",
     ),
-    "failed logins per user and address, then per second": (
-        "server.authentication.LOGINS_AT_ONCE",
-        "server.authentication.LOGINS_PER_SECOND",
+    "Characters of such a prefix": ("state_machine.users.PREFIX_CHARACTERS_MAX",),
+    "Failed logins in a burst, for one user from one address": ("server.authentication.LOGINS_AT_ONCE",),
+    "Failed logins per second after that burst": ("server.authentication.LOGINS_PER_SECOND",),
+    "Refused requests in a burst": ("server.authentication.REFUSALS_AT_ONCE",),
+    "Refused requests per second after that burst": ("server.authentication.REFUSALS_PER_SECOND",),
+    "Connections to one port: the lowest default": ("transport.listener.CONNECTION_LIMITS.connections_max",),
+    "Connections to one port: the highest default": ("constants.CONNECTIONS_DEFAULT_MAX",),
+    "Connections that wait to be accepted": ("transport.endpoints.BACKLOG",),
+    "Connections to one port that have not logged in": ("transport.listener.CONNECTION_LIMITS.unauthenticated_max",),
+    "Time for a new connection to log in": ("transport.listener.CONNECTION_LIMITS.authentication_seconds",),
+    "Silence of a client that has no call in progress": ("transport.listener.CONNECTION_LIMITS.idle_seconds",),
+    "Silence of a client that has unread answers or has sent half a request": (
+        "transport.listener.CONNECTION_LIMITS.stuck_seconds",
     ),
-    "refused requests per user, or per address before the login; then per second": (
-        "server.authentication.REFUSALS_AT_ONCE",
-        "server.authentication.REFUSALS_PER_SECOND",
-    ),
-    "connections waiting to be accepted": ("transport.endpoints.BACKLOG",),
-    "connections per port: by default at least, at most (`--connections-max`)": (
-        "transport.listener.CONNECTION_LIMITS.connections_max",
-        "constants.CONNECTIONS_DEFAULT_MAX",
-    ),
-    "unauthenticated connections per port; time to log in": (
-        "transport.listener.CONNECTION_LIMITS.unauthenticated_max",
-        "transport.listener.CONNECTION_LIMITS.authentication_seconds",
-    ),
-    "message before the version is agreed": ("transport.broker.NEGOTIATION",),
-    "message before the login": ("transport.broker.UNAUTHENTICATED",),
-    "message after that": ("transport.broker.REQUEST",),
-    "body of a request, sent in parts": ("constants.WIRE_BODY_BYTES_MAX",),
-    "unfinished large bodies: per connection each way, per server, kept for": (
-        "transport.chunks.UNFINISHED_MAX",
-        "transport.chunks.TRANSFER_BYTES_MAX",
-        "transport.chunks.TRANSFER_IDLE_SECONDS",
-    ),
-    "requests in flight per connection": (
-        "transport.broker.LIMITS.calls_max",
-        "transport.broker.LIMITS.call_bytes_max",
-    ),
-    "answers that a client has not read": ("transport.broker.LIMITS.reading_stops_bytes",),
-    "unread answers: for so long, at any moment": (
-        "transport.broker.LIMITS.unread_bytes_max",
-        "transport.broker.LIMITS.unread_seconds",
-        "transport.broker.LIMITS.unread_bytes_ceiling",
-    ),
-    "unread answers of all connections of a server; always allowed for each": (
-        "transport.broker.LIMITS.unread_bytes_together",
+    "A message before both sides have agreed on the protocol version": ("transport.broker.NEGOTIATION",),
+    "A message before the login": ("transport.broker.UNAUTHENTICATED",),
+    "A message after the login": ("transport.broker.REQUEST",),
+    "Size of a request that is sent in parts": ("constants.WIRE_BODY_BYTES_MAX",),
+    "Unfinished transfers in parts, on one connection in each direction": ("transport.chunks.UNFINISHED_MAX",),
+    "Size of all unfinished transfers at one server": ("transport.chunks.TRANSFER_BYTES_MAX",),
+    "Time for which an unfinished transfer may make no progress": ("transport.chunks.TRANSFER_IDLE_SECONDS",),
+    "Requests in progress on one connection": ("transport.broker.LIMITS.calls_max",),
+    "Size of the requests in progress on one connection": ("transport.broker.LIMITS.call_bytes_max",),
+    "Data that waits to be sent to one endpoint": ("constants.OUTBOX_BYTES_MAX",),
+    "Unread answers up to which the server reads further requests": ("transport.broker.LIMITS.reading_stops_bytes",),
+    "Unread answers that a client may leave for a longer time": ("transport.broker.LIMITS.unread_bytes_max",),
+    "Time for which a client may leave more than that unread": ("transport.broker.LIMITS.unread_seconds",),
+    "Unread answers of a client at any moment": ("transport.broker.LIMITS.unread_bytes_ceiling",),
+    "Unread answers of all clients of a server together": ("transport.broker.LIMITS.unread_bytes_together",),
+    "Unread answers of a client while the server is above that total": (
         "transport.broker.UNREAD_BY_OUR_CLIENTS_BYTES",
     ),
-    "silence with unread answers or a half-sent request": ("transport.listener.CONNECTION_LIMITS.stuck_seconds",),
-    "silence without a call in flight": ("transport.listener.CONNECTION_LIMITS.idle_seconds",),
-    "data waiting to be sent to one endpoint": ("constants.OUTBOX_BYTES_MAX",),
-    "requests that a leader accepts: what it can execute in, and always": (
-        "replica.load_shedding.QUEUE_SECONDS",
-        "replica.load_shedding.BYTES_MIN",
+    "Time that a leader would need to execute the requests that it has accepted": (
+        "replica.handlers.load_shedding.QUEUE_SECONDS",
     ),
-    "commands waiting for the log of a group": (
-        "replica.pending.COMMANDS_WAITING_MAX",
-        "replica.pending.COMMAND_BYTES_WAITING_MAX",
+    "Size of the requests that a leader accepts however slow it is": ("replica.handlers.load_shedding.BYTES_MIN",),
+    "Commands that wait for the log of a group": ("replica.log.pending.COMMANDS_WAITING_MAX",),
+    "Size of the commands that wait for the log of a group": ("replica.log.pending.COMMAND_BYTES_WAITING_MAX",),
+    "Time for which a server keeps a snapshot that `backup` does not read": (
+        "replica.handlers.backup_handlers.BACKUP_SECONDS_MAX",
     ),
-    "snapshot without a request: for a `backup`, for a follower": (
-        "replica.backup_handlers.BACKUP_SECONDS_MAX",
-        "replica.snapshots.SNAPSHOT_SECONDS_MAX",
+    "Time for which a server keeps a snapshot that a follower does not read": (
+        "replica.log.snapshots.SNAPSHOT_SECONDS_MAX",
     ),
-    "snapshots for followers at the same time": ("replica.snapshots.SNAPSHOTS_MAX",),
-    "time between heartbeats; without a leader before an election, at most doubled": (
-        "constants.HEARTBEAT_TICKS",
-        "constants.ELECTION_TICKS",
+    "Snapshots that a server keeps open for followers": ("replica.log.snapshots.SNAPSHOTS_MAX",),
+    "Time between the heartbeats of a leader, by default": ("constants.HEARTBEAT_TICKS",),
+    "Time without a leader before an election, by default": ("constants.ELECTION_TICKS",),
+    "Moving shards that a status lists": ("state_machine.shards.status.PENDING_TOLD_MAX",),
+    "Servers that a controller remembers although their groups have not joined": (
+        "server.unjoined_groups.SERVERS_MAX",
     ),
-    "moving shards that a `status` lists": ("state_machine.status.PENDING_TOLD_MAX",),
-    "servers of groups in no configuration, known to a controller": ("server.unjoined_groups.SERVERS_MAX",),
-    "connections to `--web`": ("web.restricted_http.CONNECTIONS_MAX",),
-    "silence on a connection to `--web` or `--etcd`, except during a call or with gRPC": (
+    "Connections to `--web`": ("web.restricted_http.CONNECTIONS_MAX",),
+    "Silence on an HTTP connection to `--web` or `--etcd` that has no call in progress": (
         "etcd.http_server.IDLE_SECONDS",
     ),
-    "body of a request to `--etcd` before authentication; of all requests in progress": (
-        "etcd.http_server.UNAUTHENTICATED_BODY_BYTES_MAX",
-        "etcd.http_server.BODIES_BYTES_MAX",
-    ),
-    "calls of gRPC on one connection; watches in one call": ("etcd.grpc_server.CALLS_MAX", "etcd.watch.WATCHES_MAX"),
-    "metadata of a call of gRPC; answer to a range": (
-        "etcd.grpc_server.HEADERS_BYTES_MAX",
-        "etcd.messages.ANSWER_BYTES_MAX",
-    ),
-    "token of an etcd client without use at this server": ("etcd.access.TOKEN_SECONDS",),
-    "request to `--redis`: words; size, also of a whole `MULTI`; before the login": (
-        "redis.requests.LIMITS.words_max",
-        "redis.requests.LIMITS.bytes_max",
-        "redis.requests.UNAUTHENTICATED_LIMITS.bytes_max",
-    ),
-    "requests to `--redis` that are not executed yet; one reply": (
-        "redis.connection.WAITING_BYTES_MAX",
-        "redis.replies.REPLY_BYTES_MAX",
-    ),
-    "cursors of `SCAN` at a server": ("redis.database_commands.CURSORS_MAX",),
-    "browsers that watch one server; time in which one reads nothing": (
-        "web.server_sent_events.WATCHERS_MAX",
-        "web.server_sent_events.UNREAD_SECONDS_MAX",
-    ),
-    "console logins in progress per address, and with one name": (
-        "web.login_throttle.PER_ADDRESS_MAX",
-        "web.login_throttle.PER_NAME_MAX",
-    ),
-    "secrets hashed at the same time": ("web.login_throttle.HASHED_AT_ONCE",),
+    "Browsers that show the live console of one server": ("web.server_sent_events.WATCHERS_MAX",),
+    "Time for which such a browser may read nothing": ("web.server_sent_events.UNREAD_SECONDS_MAX",),
+    "Console logins in progress from one address": ("web.login_throttle.PER_ADDRESS_MAX",),
+    "Console logins in progress from one address for one user": ("web.login_throttle.PER_NAME_MAX",),
+    "Passwords that a server hashes at the same time": ("web.login_throttle.HASHED_AT_ONCE",),
+    "Size of a request before the client has authenticated": ("etcd.http_server.UNAUTHENTICATED_BODY_BYTES_MAX",),
+    "Size of all requests in progress at one server": ("etcd.http_server.BODIES_BYTES_MAX",),
+    "gRPC calls on one connection": ("etcd.grpc_server.CALLS_MAX",),
+    "Watches in one call": ("etcd.watch.WATCHES_MAX",),
+    "Size of the metadata of a gRPC call": ("etcd.grpc_server.HEADERS_BYTES_MAX",),
+    "Size of the answer to a range request": ("etcd.messages.ANSWER_BYTES_MAX",),
+    "Time for which a token stays valid at a server without being used there": ("etcd.access.TOKEN_SECONDS",),
+    "Words in one request": ("redis.requests.LIMITS.words_max",),
+    "Size of one request, or of a whole `MULTI`": ("redis.requests.LIMITS.bytes_max",),
+    "Size of a request before the login": ("redis.requests.UNAUTHENTICATED_LIMITS.bytes_max",),
+    "Size of all requests that a server has not executed yet": ("redis.connection.WAITING_BYTES_MAX",),
+    "Size of one reply": ("redis.replies.REPLY_BYTES_MAX",),
+    "Cursors of `SCAN` at one server": ("redis.database_commands.CURSORS_MAX",),
 }
 """First cell of a row → constants with its figures, in this order."""
 ON_OTHER_PAGES = [
-    ("operating", "| `--log-bytes-max BYTES` .*?{} MiB", "constants.LOG_BYTES_MAX_DEFAULT", constants.MIB),
-    ("operating", "| `--compare-seconds N` .*?{}", "server.settings.COMPARE_SECONDS_DEFAULT", 1),
+    ("options", "| `--log-bytes-max BYTES` .*?{} MiB", "constants.LOG_BYTES_MAX_DEFAULT", constants.MIB),
+    ("options", "| `--compare-seconds N` .*?{}", "server.settings.COMPARE_SECONDS_DEFAULT", 1),
     ("security", "the last {} changes", "state_machine.audit.RECORDS_MAX", 1),
     ("console", "the last {} events", "web.timeline.KEPT_MAX", 1),
     ("console", "{} at a time", "web.console_keys.PAGE_KEYS", 1),
@@ -169,7 +149,7 @@ ON_OTHER_PAGES = [
 """Page, words around a figure, its constant, and the unit of the figure."""
 LIMITS = {
     cells[0]: cells[1]
-    for line in PAGE.partition("## Limits")[2].partition("## Exit status")[0].splitlines()
+    for line in PAGE.splitlines()
     if len(cells := [cell.strip() for cell in line.split("|")[1:-1]]) == 3
 }
 NAMED = {source for sources in SOURCES.values() for source in sources}
@@ -193,13 +173,13 @@ def figures_of(shown: str) -> list[float]:
 
 def test_every_row_with_a_figure_has_a_constant() -> None:
     with_figures = {what for what, limit in LIMITS.items() if limit[0].isdigit()}
-    assert with_figures - SOURCES.keys() == {"number changed by an increment"}
+    assert with_figures - SOURCES.keys() == {"Size of the number that an increment changes"}
 
 
 @pytest.mark.parametrize("what", SOURCES)
 def test_figures_are_equal_to_the_constants(what: str) -> None:
     shown, values = LIMITS[what], [value_of(source) for source in SOURCES[what]]
-    if what == "stored answers of all sessions of a shard":
+    if what == "Stored answers of all sessions of a shard":
         values = [math.prod(values)]
     if SOURCES[what][0].endswith("_TICKS"):
         values = [value * constants.TICK_SECONDS for value in values]
