@@ -1,4 +1,4 @@
-"""Runs the examples in docs/clients.md, docs/coordination.md and docs/protocol.md.
+"""Runs the examples in docs/clients.md, keys.md, locks.md, queues.md, watches.md and perspective-broker.md.
 
 ``print`` must print the comment beside it, or the text below the example. Examples that are not whole programs run in
 coroutines with Clerks of asyncio and of Twisted, and with threads without ``await`` and ``async``, as the pages say.
@@ -19,14 +19,14 @@ DOCS = Path(__file__).resolve().parents[2] / "docs"
 BLOCK = re.compile(r"^```python\n(.*?)^```$\n(?:```text\n(.*?)^```$)?", re.DOTALL | re.MULTILINE)
 EXAMPLES = [
     (example, shown)
-    for page in ("clients.md", "coordination.md")
+    for page in ("clients.md", "keys.md", "locks.md", "queues.md", "watches.md")
     for example, shown in BLOCK.findall((DOCS / page).read_text())
     if "print(" in example or not re.search(r"^(async def|def|class) ", example, re.MULTILINE)
 ]
 PROGRAMS = [each for each in EXAMPLES if re.search(r"import .*\bClerk\b", each[0])]
 [ADMINISTRATION] = [example for example, _ in EXAMPLES if "ControllerClerk" in example]
 FRAGMENTS = [each for each in EXAMPLES if each not in PROGRAMS and each[0] != ADMINISTRATION]
-[PLAIN_CALLS] = re.findall(r"^```python\n(.*?)^```$", (DOCS / "protocol.md").read_text(), re.DOTALL | re.MULTILINE)
+[(PLAIN_CALLS, _)] = BLOCK.findall((DOCS / "perspective-broker.md").read_text())
 AROUND = {
     "asyncio": """
 import asyncio
@@ -85,7 +85,7 @@ def store(node: str, monkeypatch: pytest.MonkeyPatch) -> str:
 
 
 def test_there_are_examples() -> None:
-    assert len(PROGRAMS) >= 4 and len(FRAGMENTS) >= 11
+    assert len(PROGRAMS) >= 4 and len(FRAGMENTS) >= 19
     assert {api for api in ("asyncio", "blocking") if any(f"twisted_kv.{api}" in each for each, _ in PROGRAMS)}
 
 
@@ -145,7 +145,7 @@ asyncio.run(main())
 @pytest.mark.usefixtures("store")
 def test_one_instance_of_a_service_works(run: Any) -> None:
     """Another one takes over when the first does not lead any more."""
-    [recipe] = [block for block, _ in BLOCK.findall((DOCS / "coordination.md").read_text()) if "run_service" in block]
+    [recipe] = [block for block, _ in BLOCK.findall((DOCS / "locks.md").read_text()) if "run_service" in block]
     assert run(recipe + TWO_INSTANCES) == "[] [True, True]\n"
 
 
@@ -158,5 +158,5 @@ def test_the_example_for_administrators(api: str, own_node: str, run: Any, monke
 
 
 def test_the_example_without_a_clerk(store: str, run: Any) -> None:
-    """It names the port of the README's kv-node."""
+    """It names the default port of a kv-node."""
     assert run(PLAIN_CALLS.replace("7000", store.rpartition(":")[2])) == "v\n"

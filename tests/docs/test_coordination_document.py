@@ -1,4 +1,4 @@
-"""Runs the functions in docs/coordination.md with simulated servers, and what the page promises of queues and others.
+"""Runs the functions in docs/keys.md, locks.md and queues.md, and tests what these pages and watches.md promise.
 
 ``tests/adapters/test_clients_document.py`` runs the other examples.
 """
@@ -19,14 +19,15 @@ import twisted_kv.asyncio
 from twisted_kv import OutcomeUnknown, Unavailable, blocking
 from twisted_kv.testing import RealStore, SimulatedClerk, SimulatedCluster
 
-PAGE = (Path(__file__).resolve().parents[2] / "docs/coordination.md").read_text()
+DOCS = Path(__file__).resolve().parents[2] / "docs"
+PAGES = "".join((DOCS / f"{page}.md").read_text() for page in ("keys", "locks", "queues", "watches"))
 
 
 @pytest.fixture(scope="module")
 def recipes() -> dict[str, Any]:
     names: dict[str, Any] = {}
-    for example in re.findall(r"^```python\n(.*?)^```$", PAGE, re.DOTALL | re.MULTILINE):
-        if re.search(r"^(async def|def|class) ", example, re.MULTILINE):
+    for example in re.findall(r"^```python\n(.*?)^```$", PAGES, re.DOTALL | re.MULTILINE):
+        if "print(" not in example and re.search(r"^(async def|def|class) ", example, re.MULTILINE):
             exec(example, names)
     return names
 
