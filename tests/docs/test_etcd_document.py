@@ -22,7 +22,7 @@ import pytest
 from twisted_kv.cli.local_cluster import free_ports, twistd
 
 DOCUMENT = Path(__file__).resolve().parents[2] / "docs" / "etcd.md"
-PAGE = DOCUMENT.read_text().partition("## Programs that were written for etcd")[2]
+PAGE = DOCUMENT.read_text().partition("## Programs that were written for etcd")[2].partition("\n## ")[0]
 MOVE = DOCUMENT.read_text().partition("### Move from etcd")[2].partition("\n##")[0]
 BLOCKS = [
     re.sub("^   ", "", block, flags=re.M) for block in re.findall(r"^ *```sh\n(.*?)^ *```$", PAGE + MOVE, re.S | re.M)

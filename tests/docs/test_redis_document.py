@@ -52,7 +52,7 @@ def connect(port: int, **options: Any) -> redis.Redis:
 
 
 def test_the_page_names_the_commands_that_are_served() -> None:
-    served = PAGE.partition("## Exact")[2].partition("## Refused")[0]
+    served = PAGE.partition("## Commands that work as in Redis")[2].partition("## Refused")[0]
     named = set(re.findall(r"`([A-Z]+)`", served)) - {"TRYAGAIN"}
     assert named == {name.decode().upper() for name in (*COMMANDS, *OTHER_COMMANDS)}
     assert served.count(str(KEYS_MAX)) == 3
