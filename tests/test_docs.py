@@ -25,7 +25,8 @@ from twisted_kv.state_machine.operations import OPERATION_NAMES
 ROOT = Path(__file__).resolve().parent.parent
 README = (ROOT / "README.md").read_text()
 COMMANDS = (ROOT / "docs" / "commands.md").read_text()
-OPERATING = (ROOT / "docs" / "operating.md").read_text()
+JSON_OUTPUT = (ROOT / "docs" / "json.md").read_text()
+OPTIONS = (ROOT / "docs" / "options.md").read_text()
 
 
 def blocks(text: str, language: str) -> list[str]:
@@ -62,6 +63,12 @@ def test_the_readme_and_the_site_list_the_same_pages_in_the_same_order() -> None
     listed = re.findall(r"\]\(docs/([a-z-]+)\.md\)", README.partition("## Documentation")[2])
     lines = "".join(blocks((ROOT / "docs" / "index.md").read_text(), "{toctree}")).splitlines()
     assert listed == [line for line in lines if line and line[0] != ":"]
+
+
+def test_the_site_lists_every_page_once() -> None:
+    lines = "".join(blocks((ROOT / "docs" / "index.md").read_text(), "{toctree}")).splitlines()
+    listed = [line for line in lines if line and line[0] != ":"]
+    assert sorted(["index", *listed]) == sorted(page.stem for page in (ROOT / "docs").glob("*.md"))
 
 
 def test_the_figures_of_the_readme_are_those_of_the_benchmarks() -> None:
@@ -103,26 +110,25 @@ def commands(group: click.Group, before: str = "") -> Iterator[tuple[str, click.
 
 
 ALL_COMMANDS = dict(commands(cli))
-COMMAND_TABLES, _, FIELDS = COMMANDS.partition("## What `--json` answers")
-JSON_TABLE = FIELDS.partition("\n### ")[0]
+JSON_TABLE = JSON_OUTPUT.partition("\n## ")[0]
 
 
 def test_every_command_is_in_the_document() -> None:
     """And its help explains all its options, to which the document refers."""
     for name, command in ALL_COMMANDS.items():
-        assert re.search(rf"^\| `{name}[ `]", COMMAND_TABLES, re.MULTILINE), name
+        assert re.search(rf"^\| `{name}[ `]", COMMANDS, re.MULTILINE), name
         for parameter in command.params:
             if isinstance(parameter, click.Option):
                 assert parameter.help, f"{name} {parameter.opts}"
 
 
 def test_every_documented_command_exists() -> None:
-    documented = re.findall(r"^\| `([a-z]+(?: [a-z]+)*)", COMMAND_TABLES, re.MULTILINE)
+    documented = re.findall(r"^\| `([a-z]+(?: [a-z]+)*)", COMMANDS, re.MULTILINE)
     assert sorted(documented) == sorted(ALL_COMMANDS)
 
 
 def test_every_operation_is_in_the_documents() -> None:
-    for page in ("clients", "protocol"):
+    for page in ("clients", "perspective-broker"):
         text = (ROOT / "docs" / f"{page}.md").read_text()
         assert [name for name in OPERATION_NAMES.values() if f"`{name}(key" not in text] == [], page
 
@@ -137,9 +143,7 @@ def test_the_json_output_of_every_command_is_documented() -> None:
 
 @pytest.mark.parametrize("kind", ["controller", "group", "node"])
 def test_every_option_is_in_the_document(kind: str) -> None:
-    rows = {
-        row.split("`")[1].split()[0]: row.split("|")[2] for row in OPERATING.splitlines() if row.startswith("| `--")
-    }
+    rows = {row.split("`")[1].split()[0]: row.split("|")[2] for row in OPTIONS.splitlines() if row.startswith("| `--")}
     for option in options_of(kind):  # type: ignore[arg-type]
         services = rows[f"--{option.name}"]
         assert "all" in services or f"kv-{kind}" in services
@@ -152,7 +156,7 @@ def test_the_configuration_file_in_the_document_is_valid() -> None:
 
     from twisted_kv.server.settings import settings_from
 
-    [text] = blocks(OPERATING, "toml")
+    [text] = blocks(OPTIONS, "toml")
     assert settings_from("controller", {}, tomllib.loads(text)).node == 1
 
 
