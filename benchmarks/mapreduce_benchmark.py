@@ -20,8 +20,8 @@ from benchmarks.machine import cpu_seconds_of
 from benchmarks.measurement import Results, Workspace, run_measurement
 from benchmarks.peers.measured_system import python
 from benchmarks.report import Table
+from twisted_kv.admin.local_cluster import free_ports, twistd
 from twisted_kv.blocking import Clerk
-from twisted_kv.cli.local_cluster import free_ports, twistd
 
 TEXT_CHARACTERS: Final = 100_000
 JOB_SECONDS_MAX: Final = 3600.0

@@ -17,7 +17,7 @@ from benchmarks.child_processes import Children, Failed
 from benchmarks.load_task_and_outcome import TIMEOUT_SECONDS
 from benchmarks.peers.measured_system import python
 from twisted_kv._version import __version__
-from twisted_kv.cli.local_cluster import free_ports, twistd
+from twisted_kv.admin.local_cluster import free_ports, twistd
 
 REPLICAS: Final = 3
 

@@ -21,7 +21,7 @@ from benchmarks.our_cluster import Cluster
 from benchmarks.peers.measured_system import Missing
 from benchmarks.peers.redis import Redis
 from benchmarks.report import Table
-from twisted_kv.cli.local_cluster import free_ports, twistd
+from twisted_kv.admin.local_cluster import free_ports, twistd
 
 CONNECTIONS: Final = 50
 GID: Final = 100

@@ -11,7 +11,7 @@ from cryptography import x509
 from cryptography.hazmat.primitives import hashes, serialization
 from cryptography.hazmat.primitives.asymmetric import ec
 
-from twisted_kv.cli.certs import HOSTS, Authority, parse_identities
+from twisted_kv.admin.certs import HOSTS, Authority, parse_identities
 from twisted_kv.credentials import Credentials
 
 

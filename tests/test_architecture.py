@@ -32,6 +32,7 @@ LAYERS = {
     "client": REPLICAS,
     "cluster_status": REPLICAS,
     "server": TOP,
+    "admin": TOP,
     "cli": TOP,
     "web": TOP,
     "etcd": TOP,
@@ -50,9 +51,13 @@ LAYERS = {
     "": TOP,
 }
 WITHIN_A_LAYER = {
+    # The error ``Conflict`` contains the present entry.
+    ("errors", "entry"),
     # The command line offers the simulator, and uses the public names.
     ("cli", "simulation"),
+    *[(user, "admin") for user in ("cli", "server", "simulation")],
     # ``twisted-kv init`` writes configuration files, and checks them with the server's own reader.
+    ("admin", "server"),
     ("cli", "server"),
     ("testing", "simulation"),
     ("testing", "real_store"),
@@ -93,7 +98,8 @@ MESSAGES = "twisted_kv.transport.protocol"
 """All that replicas and clients import of storage and transport; the rest is given to them by interface."""
 
 FORMER_NAMES = {
-    "twisted_kv.admin": "twisted_kv.cli",
+    "twisted_kv.admin.__main__": "twisted_kv.cli.__main__",
+    "twisted_kv.admin.cli": "twisted_kv.cli.all_commands",
     "twisted_kv.client.watches": "twisted_kv.client.coordination.watches",
     "twisted_kv.machines": "twisted_kv.state_machine",
     "twisted_kv.service": "twisted_kv.server",
@@ -228,9 +234,17 @@ def test_former_names_only_import() -> None:
 
 
 def test_the_command_line_imports_only_the_settings_of_the_servers() -> None:
-    for module in (module for module in MODULES if package_of(module) == "cli"):
+    for module in (module for module in MODULES if package_of(module) in ("admin", "cli")):
         of_server = {name for name in package_imports_of(module) if package_of(name) == "server"}
         assert of_server <= {"twisted_kv.server", "twisted_kv.server.settings"}, module
+
+
+def test_administration_is_a_library() -> None:
+    """It does not print, read from the terminal or handle signals, so the console and the simulator can call it."""
+    for module in (module for module in MODULES if package_of(module) == "admin"):
+        assert not {name.partition(".")[0] for name in imports_of(module)} & {"click", "rich"}, module
+        assert not {call for call, _ in source_of(module).calls} & {"print", "input", "signal.signal"}, module
+        assert not source_of(module).names & {"stdin", "stdout", "stderr"}, module
 
 
 def test_consensus_cores_do_not_import_each_other() -> None:
@@ -253,7 +267,8 @@ def test_consensus_and_state_machine_are_pure() -> None:
 def test_dependencies_are_passed_in_below_the_top_layer() -> None:
     """No global reactor, clock, randomness, threads or print, so that the simulator can replace them."""
     forbidden = {"print", "input", "os.urandom", "Random"}
-    for module in modules_of(SHARED, PURE, IO, REPLICAS):
+    simulated = [f"twisted_kv.admin.{name}" for name in ("group_changes", "group_servers", "member_admin")]
+    for module in [*modules_of(SHARED, PURE, IO, REPLICAS), *simulated]:
         imported = imports_of(module)
         random = {name for name in imported if name.partition(".")[0] == "random"}
         assert not imported & {"twisted.internet.reactor", "time", "threading", "secrets", "uuid", "datetime"}, module
@@ -287,7 +302,7 @@ def test_the_login_of_perspective_broker_is_not_used() -> None:
         "web.secret_checker",
         "etcd.access",
         "redis.access",
-        "cli.certs",
+        "admin.certs",
         "cli.commands.security",
     ],
 )

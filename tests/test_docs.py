@@ -17,8 +17,8 @@ import pytest
 
 import twisted_kv
 from twisted_kv import errors
+from twisted_kv.admin.local_cluster import free_ports, twistd
 from twisted_kv.cli.all_commands import cli
-from twisted_kv.cli.local_cluster import free_ports, twistd
 from twisted_kv.server.settings import options_of
 from twisted_kv.state_machine.operations import OPERATION_NAMES
 

@@ -161,3 +161,7 @@ def by_name(name: str, text: str) -> KVError:
     KeyTooLong('5000 bytes')
     """
     return _BY_NAME.get(name, KVError)(text)
+
+
+class CommandRefused(Exception):
+    """A command was refused, with a one-line reason; nothing was changed."""

@@ -21,7 +21,7 @@ from twisted.python.failure import Failure
 from benchmarks.load_task_and_outcome import TIMEOUT_SECONDS, Argument
 from benchmarks.loads.closed_loop import run
 from twisted_kv import ControllerClerk
-from twisted_kv.cli.local_cluster import free_ports
+from twisted_kv.admin.local_cluster import free_ports
 from twisted_kv.replica.member import Member
 from twisted_kv.server.factory import assemble_group
 from twisted_kv.server.group import Options

@@ -11,7 +11,7 @@ from benchmarks.child_processes import Children
 from benchmarks.comparison_rows import Row
 from benchmarks.load_task_and_outcome import Task
 from benchmarks.peers.measured_system import Peer, python
-from twisted_kv.cli.local_cluster import free_ports
+from twisted_kv.admin.local_cluster import free_ports
 
 
 class Fsync(Peer):

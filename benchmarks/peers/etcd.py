@@ -19,7 +19,7 @@ from urllib.request import Request, urlopen
 from benchmarks.child_processes import Failed
 from benchmarks.load_task_and_outcome import Task
 from benchmarks.peers.measured_system import Missing, Replicated, first_line
-from twisted_kv.cli.local_cluster import free_ports
+from twisted_kv.admin.local_cluster import free_ports
 
 REPLICAS: Final = 3
 GOPATH: Final = Path("/usr/share/gocode")

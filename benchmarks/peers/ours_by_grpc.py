@@ -8,7 +8,7 @@ from typing import ClassVar
 from benchmarks.load_task_and_outcome import Task
 from benchmarks.peers.etcd import build_load
 from benchmarks.peers.ours import Ours
-from twisted_kv.cli.local_cluster import free_ports
+from twisted_kv.admin.local_cluster import free_ports
 
 
 class OursByGrpc(Ours):

@@ -10,7 +10,7 @@ from benchmarks.child_processes import Children
 from benchmarks.comparison_rows import Row
 from benchmarks.load_task_and_outcome import Task
 from benchmarks.peers.measured_system import Missing, Peer, python
-from twisted_kv.cli.local_cluster import free_ports
+from twisted_kv.admin.local_cluster import free_ports
 
 REPLICAS: Final = 3
 MODULE: Final = "benchmarks.loads.replicated_dict"

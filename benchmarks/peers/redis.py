@@ -11,7 +11,7 @@ from typing import ClassVar
 from benchmarks.child_processes import Children
 from benchmarks.load_task_and_outcome import Task
 from benchmarks.peers.measured_system import Missing, Peer, first_line, python
-from twisted_kv.cli.local_cluster import free_ports
+from twisted_kv.admin.local_cluster import free_ports
 
 
 class Redis(Peer):

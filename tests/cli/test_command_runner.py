@@ -12,19 +12,19 @@ import pytest
 from twisted.internet.defer import CancelledError, Deferred, ensureDeferred, fail, succeed
 from twisted.python.failure import Failure
 
+from twisted_kv.admin.waiting import wait_for_all
 from twisted_kv.cli.command_runner import (
-    CommandRefused,
-    Status,
+    ExitStatus,
     call_interruptibly,
     error_line,
     exit_status,
     interrupted_status,
     report_result,
-    wait_for_all,
 )
 from twisted_kv.client.routing.failed_attempts import outcome_unknown
 from twisted_kv.errors import (
     BadRequest,
+    CommandRefused,
     KeyTooLong,
     KVError,
     NoSuchGroup,
@@ -62,13 +62,13 @@ def test_every_error_has_an_exit_status() -> None:
         return [root, *(kind for each in root.__subclasses__() for kind in kinds(each))]
 
     for kind in kinds(KVError):
-        assert exit_status(kind("x")) in (Status.NO, Status.OUTCOME_UNKNOWN, Status.UNAVAILABLE)
-        assert kind.definite == (exit_status(kind("x")) is not Status.OUTCOME_UNKNOWN)
+        assert exit_status(kind("x")) in (ExitStatus.NO, ExitStatus.OUTCOME_UNKNOWN, ExitStatus.UNAVAILABLE)
+        assert kind.definite == (exit_status(kind("x")) is not ExitStatus.OUTCOME_UNKNOWN)
 
 
 def test_a_bug_is_reported_in_one_line(capsys: pytest.CaptureFixture[str]) -> None:
     """Users never see a traceback."""
-    assert report_result(Failure(ZeroDivisionError("division\nby zero"))) == Status.BUG
+    assert report_result(Failure(ZeroDivisionError("division\nby zero"))) == ExitStatus.BUG
     assert capsys.readouterr().err == (
         "twisted-kv: this is a bug, please report it: ZeroDivisionError: division by zero\n"
     )
@@ -84,8 +84,8 @@ def test_the_line_of_an_error_has_advice() -> None:
 
 
 def test_the_exit_status_of_a_result_or_a_cancelled_command(capsys: pytest.CaptureFixture[str]) -> None:
-    assert report_result(Status.NO) == 1
-    assert report_result(Failure(CancelledError())) == Status.INTERRUPTED
+    assert report_result(ExitStatus.NO) == 1
+    assert report_result(Failure(CancelledError())) == ExitStatus.INTERRUPTED
     assert capsys.readouterr().err == ""
 
 
@@ -199,7 +199,7 @@ def test_logs_of_twisted_are_not_printed() -> None:
         "",
         "twisted-kv: this is a bug, please report it: ZeroDivisionError: raised\n",
     )
-    assert process.returncode == Status.BUG
+    assert process.returncode == ExitStatus.BUG
 
 
 @pytest.mark.process
@@ -216,7 +216,7 @@ def test_a_closed_pipe_is_not_reported() -> None:
 
 def test_ctrl_c_is_the_normal_end_of_an_endless_command() -> None:
     assert interrupted_status(signal.SIGINT, endless=True) == 0
-    assert interrupted_status(signal.SIGINT, endless=False) == Status.INTERRUPTED
+    assert interrupted_status(signal.SIGINT, endless=False) == ExitStatus.INTERRUPTED
     assert interrupted_status(signal.SIGTERM, endless=True) == 128 + signal.SIGTERM
 
 
@@ -265,7 +265,7 @@ def test_the_documents_list_every_exit_status() -> None:
     docs = Path(__file__).parents[2] / "docs"
     listed = (docs / "commands.md").read_text().partition("Exit status: ")[2].partition("Errors are")[0]
     table = (docs / "errors.md").read_text()
-    for status in Status:
+    for status in ExitStatus:
         assert f" {int(status)} " in f" {listed}", status
         assert f"\n| {int(status)} | " in table, status
     for text in (listed, table):

@@ -10,7 +10,7 @@ import pytest
 from fake_command_line import CommandLine
 from twisted.internet.defer import succeed
 
-from twisted_kv.cli import check_joining_servers
+from twisted_kv.admin import group_changes
 from twisted_kv.client.controller_clerk import Owner
 from twisted_kv.cluster_status import collector
 from twisted_kv.errors import NotAuthorized, Overloaded
@@ -99,10 +99,10 @@ def test_a_new_address_without_an_answer_is_named_after_a_question(
 ) -> None:
     """Scripts are only warned: their servers may start later."""
 
-    async def verify(*_: Any) -> check_joining_servers.CheckedServers:
-        return check_joining_servers.CheckedServers([{}], ["tcp:c:1"], ["tcp:c:1"])
+    async def verify(*_: Any) -> group_changes.CheckedServers:
+        return group_changes.CheckedServers([{}], ["tcp:c:1"], ["tcp:c:1"])
 
-    monkeypatch.setattr(check_joining_servers, "verify_readdress", verify)
+    monkeypatch.setattr(group_changes, "verify_readdress", verify)
     command_line.answer = CONFIGURATION
     if typed is not None:
         use_terminal(monkeypatch, typed)
@@ -159,7 +159,7 @@ def asked(monkeypatch: pytest.MonkeyPatch) -> list[tuple[Any, ...]]:
         asked.append((gid, endpoints, timeout))
         assert cluster == "ours"
         if gid == 9:
-            raise check_joining_servers.CommandRefused("not up")
+            raise group_changes.CommandRefused("not up")
         return f"identity of {gid}"
 
     async def unconfigured(admin: Any, clock: Any, groups: Any) -> list[int]:
@@ -168,9 +168,9 @@ def asked(monkeypatch: pytest.MonkeyPatch) -> list[tuple[Any, ...]]:
     async def complete(admin: Any, endpoints: list[str], identity: str) -> list[str]:
         return [*endpoints, "tcp:z:1"] if identity == "identity of 6" else endpoints
 
-    monkeypatch.setattr(check_joining_servers, "verify_group", identity)
-    monkeypatch.setattr(check_joining_servers, "complete_endpoints", complete)
-    monkeypatch.setattr(check_joining_servers, "find_unconfigured", unconfigured)
+    monkeypatch.setattr(group_changes, "verify_group", identity)
+    monkeypatch.setattr(group_changes, "complete_endpoints", complete)
+    monkeypatch.setattr(group_changes, "find_unconfigured", unconfigured)
     return asked
 
 

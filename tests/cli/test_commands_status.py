@@ -11,7 +11,7 @@ from typing import Any
 import pytest
 from fake_command_line import CommandLine
 
-from twisted_kv.cli.local_cluster import free_ports, twistd
+from twisted_kv.admin.local_cluster import free_ports, twistd
 from twisted_kv.cluster_status import collector
 from twisted_kv.errors import NotAuthorized, Unavailable
 from twisted_kv.state_machine.configuration import Configuration, GroupEntry, ShardOwner

@@ -12,7 +12,7 @@ import pytest
 from fake_command_line import CommandLine
 from twisted.internet.defer import Deferred, succeed
 
-from twisted_kv.cli.debug_bundle import CONFIGURATIONS_MAX
+from twisted_kv.admin.debug_bundle import CONFIGURATIONS_MAX
 from twisted_kv.cluster_status import collector
 from twisted_kv.errors import Unavailable
 from twisted_kv.state_machine.configuration import Configuration

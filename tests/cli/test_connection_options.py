@@ -13,11 +13,10 @@ from fake_command_line import CommandLine
 
 from twisted_kv.cli import options
 from twisted_kv.cli.all_commands import cli
-from twisted_kv.cli.command_runner import CommandRefused
 from twisted_kv.cli.options import ConnectionOptions
 from twisted_kv.client_environment import SECRET_FILE_BYTES_MAX
 from twisted_kv.constants import VALUE_BYTES_CEILING
-from twisted_kv.errors import NotAuthorized, ValueTooLarge
+from twisted_kv.errors import CommandRefused, NotAuthorized, ValueTooLarge
 
 
 @pytest.mark.parametrize(("given", "value"), [(b" text \n", " text \n"), (b"", ""), (b"\xff\n", b"\xff\n")])

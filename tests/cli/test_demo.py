@@ -13,10 +13,9 @@ from twisted.internet.task import Clock, deferLater
 from twisted.python.failure import Failure
 
 from twisted_kv.cli import demo as tour
-from twisted_kv.cli.command_runner import CommandRefused
 from twisted_kv.cli.demo import Demo, demo, python_texts
 from twisted_kv.cli.render import ProgressCallback
-from twisted_kv.errors import OutcomeUnknown, Unavailable
+from twisted_kv.errors import CommandRefused, OutcomeUnknown, Unavailable
 from twisted_kv.interfaces import NotSent
 from twisted_kv.state_machine.configuration import Configuration, GroupEntry
 from twisted_kv.state_machine.controller.rebalance import rebalance

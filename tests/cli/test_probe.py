@@ -7,8 +7,9 @@ from click.testing import CliRunner
 from twisted.internet.defer import Deferred, ensureDeferred, fail, succeed
 from twisted.internet.task import Clock
 
-from twisted_kv.cli import all_commands, options, probe
+from twisted_kv.cli import all_commands, options
 from twisted_kv.cli.command_runner import report_result
+from twisted_kv.cli.commands import probe
 from twisted_kv.interfaces import CallNotAuthorized, LostAnswer, NotSent
 
 MEMBER = {"kind": "group", "role": "follower", "leader": 2}

@@ -15,8 +15,8 @@ import pytest_twisted
 from twisted.internet.defer import CancelledError, Deferred, ensureDeferred, succeed
 from twisted.internet.task import deferLater
 
-from twisted_kv.cli.command_runner import CommandRefused
 from twisted_kv.cli.run_under_lock import find_program, run_once, run_under_lock
+from twisted_kv.errors import CommandRefused
 
 
 class FakeLock:

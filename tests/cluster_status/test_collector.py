@@ -7,10 +7,10 @@ from twisted.internet.defer import Deferred, ensureDeferred, fail, succeed
 from twisted.internet.task import Clock
 from twisted.python.failure import Failure
 
-from twisted_kv.cli.command_runner import CommandRefused
 from twisted_kv.cluster_status.availability import outage_text
 from twisted_kv.cluster_status.collector import RATE_SECONDS, StatusCollector, cluster_status
 from twisted_kv.cluster_status.query import RETRY_SECONDS
+from twisted_kv.errors import CommandRefused
 from twisted_kv.interfaces import NotSent
 
 PEERS = {1: "c1", 2: "c2", 3: "c3"}

@@ -13,8 +13,8 @@ from collections.abc import Callable, Sequence
 from pathlib import Path
 from typing import Any
 
-from twisted_kv.cli.certs import HOSTS, Authority
-from twisted_kv.cli.local_cluster import free_ports, twistd
+from twisted_kv.admin.certs import HOSTS, Authority
+from twisted_kv.admin.local_cluster import free_ports, twistd
 from twisted_kv.transport.tls import Identity
 
 TIMEOUT_SECONDS = 30.0

@@ -14,7 +14,7 @@ import yaml
 from deployed_server_checks import DEPLOY, check_join, check_no_secrets, check_peers, port_of, settings_of
 
 from twisted_kv.cli.all_commands import cli
-from twisted_kv.cli.probe import probe_command
+from twisted_kv.cli.commands.probe import probe_command
 from twisted_kv.server.twistd_service import STOP_SECONDS
 
 ROOT = DEPLOY.parents[1]

@@ -10,7 +10,7 @@ from typing import Any
 import twisted_kv
 from twisted_kv import errors
 from twisted_kv.asyncio import Clerk
-from twisted_kv.cli.command_runner import Status
+from twisted_kv.cli.command_runner import ExitStatus
 from twisted_kv.testing import RealStore
 
 ROOT = Path(__file__).resolve().parents[2]
@@ -42,7 +42,7 @@ def test_errors_below_their_base_class() -> None:
 
 def test_every_exit_status_has_a_row() -> None:
     documented = [int(row[0]) for row in ROWS if len(row) == 2 and row[0].isdigit()]
-    assert documented == sorted(Status)
+    assert documented == sorted(ExitStatus)
 
 
 def test_the_example_appends_once_although_the_store_pauses(kv_store: RealStore) -> None:

@@ -19,7 +19,7 @@ from typing import Any
 
 import pytest
 
-from twisted_kv.cli.local_cluster import free_ports, twistd
+from twisted_kv.admin.local_cluster import free_ports, twistd
 
 DOCUMENT = Path(__file__).resolve().parents[2] / "docs" / "etcd.md"
 PAGE = DOCUMENT.read_text().partition("## Programs that were written for etcd")[2].partition("\n## ")[0]

@@ -37,7 +37,7 @@ SOURCES = {
     "Operations in one request of a Clerk": ("state_machine.commands.OPERATIONS_PER_REQUEST_MAX",),
     "Delay that `Overloaded` suggests in `retry_after`": ("client.batching.load_shedding.RETRY_SECONDS_MAX",),
     "Size of a line in a file for `load`, or of an array or export that `load` reads as a whole": (
-        "cli.import_formats.LINE_BYTES_MAX",
+        "admin.import_formats.LINE_BYTES_MAX",
     ),
     "Shards by default": ("constants.SHARDS_DEFAULT",),
     "Shards with the highest `--shards`": ("constants.SHARDS_MAX",),

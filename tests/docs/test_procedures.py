@@ -41,7 +41,7 @@ rm certs/*
 python - <<'END'
 from datetime import UTC, datetime, timedelta
 from pathlib import Path
-from twisted_kv.cli.certs import HOSTS, Authority, parse_identities
+from twisted_kv.admin.certs import HOSTS, Authority, parse_identities
 
 authority = Authority(Path("certs"), "shop", 365, now=lambda: datetime.now(UTC) - timedelta(days=396))
 servers = [f"{group}/{node}" for group in ("controller", "group/101", "group/102") for node in (1, 2, 3)]

@@ -17,7 +17,7 @@ import redis
 from redis.backoff import ConstantBackoff
 from redis.retry import Retry
 
-from twisted_kv.cli.local_cluster import free_ports, twistd
+from twisted_kv.admin.local_cluster import free_ports, twistd
 from twisted_kv.redis.commands import COMMANDS
 from twisted_kv.redis.dispatch import OTHER_COMMANDS
 from twisted_kv.redis.view import KEYS_MAX

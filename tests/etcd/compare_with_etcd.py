@@ -26,7 +26,7 @@ from typing import Any
 
 from etcd_clients import GrpcClient, JsonClient, Message
 
-from twisted_kv.cli.local_cluster import free_ports, twistd
+from twisted_kv.admin.local_cluster import free_ports, twistd
 
 START_SECONDS = 60.0
 """Only a bug reaches this limit."""

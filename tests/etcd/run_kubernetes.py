@@ -31,7 +31,7 @@ from twisted.internet.defer import ensureDeferred
 from twisted.internet.task import react
 from twisted.internet.threads import deferToThread
 
-from twisted_kv.cli.local_cluster import free_ports
+from twisted_kv.admin.local_cluster import free_ports
 
 SECONDS = 300.0
 """Only a fault takes so long."""

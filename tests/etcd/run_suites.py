@@ -35,7 +35,7 @@ from twisted.internet.threads import deferToThread
 from twisted.internet.utils import getProcessOutputAndValue
 
 from twisted_kv import ControllerClerk
-from twisted_kv.cli.local_cluster import Child, LocalCluster, free_ports
+from twisted_kv.admin.local_cluster import Child, LocalCluster, free_ports
 from twisted_kv.cluster_status.query import member_status, query_all
 from twisted_kv.state_machine.configuration import shard_of
 from twisted_kv.transport.network import PBNetwork

@@ -15,7 +15,7 @@ from pathlib import Path
 import pytest
 from certificates import Certificates
 
-from twisted_kv.cli.local_cluster import free_ports, twistd
+from twisted_kv.admin.local_cluster import free_ports, twistd
 
 ETCDCTL = shutil.which("etcdctl", path=f"{Path(sys.executable).parent}{os.pathsep}{os.environ.get('PATH', '')}")
 SECONDS_MAX = 120

@@ -20,7 +20,7 @@ from fuzz_values import TEXTS, mutate, one_of, up_to, weighted
 from twisted.internet.defer import ensureDeferred
 
 from twisted_kv.cli import all_commands, options
-from twisted_kv.cli.command_runner import Status, report_result
+from twisted_kv.cli.command_runner import ExitStatus, report_result
 from twisted_kv.cli.options import CONTROLLERS_VARIABLE
 
 NUMBERS = (b"0", b"1", b"-1", b"2", b"7", b"100", b"99999999999999999999", b"9" * 5000, b"1e3", b"nan", b"x", b"")
@@ -84,14 +84,14 @@ class CommandLine(Target):
     def feed(self, given: list[Any]) -> Verdict:
         arguments, stdin, controllers = given
         status, error_output, shown = self._execute([os.fsdecode(each) for each in arguments], stdin, controllers)
-        if status not in {*map(int, Status)} - {Status.BUG}:
+        if status not in {*map(int, ExitStatus)} - {ExitStatus.BUG}:
             raise Finding(f"the exit status is {status}: {error_output}")
         if "Traceback" in error_output or ("Usage: " not in error_output and error_output.count("\n") > 1):
             raise Finding(f"more than one line on standard error: {error_output}")
-        if status and not (error_output or shown) and status != Status.NO:
+        if status and not (error_output or shown) and status != ExitStatus.NO:
             raise Finding(f"it ends with status {status} and no message")
         self.servers.check()
-        return Verdict(status != Status.UNPARSED, Status(status).name)
+        return Verdict(status != ExitStatus.UNPARSED, ExitStatus(status).name)
 
     @property
     def exhausted(self) -> bool:

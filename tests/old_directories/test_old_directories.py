@@ -20,8 +20,8 @@ from pathlib import Path
 import pytest
 from write_old_directory import APPENDED, DELETED, HASHED, HERE, LATE, OCTETS, TEXTS
 
+from twisted_kv.admin.local_cluster import free_ports, twistd
 from twisted_kv.blocking import Clerk
-from twisted_kv.cli.local_cluster import free_ports, twistd
 
 ARCHIVES = {
     "af9ac92": "without users",

@@ -15,7 +15,7 @@ from twisted.internet.task import deferLater
 from twisted.internet.threads import deferToThread
 
 from twisted_kv import Clerk, ControllerClerk, KVError, OutcomeUnknown
-from twisted_kv.cli.local_cluster import Child, LocalCluster, free_ports, twistd
+from twisted_kv.admin.local_cluster import Child, LocalCluster, free_ports, twistd
 
 TEST_SECONDS = 600.0
 TIMEOUT_SECONDS = 120.0

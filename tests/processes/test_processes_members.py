@@ -18,7 +18,7 @@ from process_harness import (
 )
 from twisted.internet.defer import ensureDeferred
 
-from twisted_kv.client.member_admin import MemberAdmin
+from twisted_kv.admin.member_admin import MemberAdmin
 from twisted_kv.client.routing.leader_pool import LeaderPool
 from twisted_kv.transport.network import PBNetwork
 

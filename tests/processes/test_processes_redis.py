@@ -14,7 +14,7 @@ import pytest
 from process_harness import TIMEOUT_SECONDS, ProcessHarness, process_test
 from twisted.internet.defer import ensureDeferred, gatherResults
 
-from twisted_kv.cli.local_cluster import free_ports
+from twisted_kv.admin.local_cluster import free_ports
 from twisted_kv.state_machine.configuration import shard_of
 from twisted_kv.web.slow_requests import SLOW_SECONDS
 

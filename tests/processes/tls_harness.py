@@ -14,9 +14,9 @@ from twisted.internet.defer import ensureDeferred
 from twisted.spread import banana
 
 from twisted_kv import Clerk, ControllerClerk, Credentials, NotAuthorized
-from twisted_kv.cli import certs
-from twisted_kv.cli.certs import HOSTS, Authority
-from twisted_kv.cli.local_cluster import Child, LocalCluster, free_ports
+from twisted_kv.admin import certs
+from twisted_kv.admin.certs import HOSTS, Authority
+from twisted_kv.admin.local_cluster import Child, LocalCluster, free_ports
 from twisted_kv.credentials import load_security, make_login
 from twisted_kv.interfaces import CallNotAuthorized
 from twisted_kv.transport import scram

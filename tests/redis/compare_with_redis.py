@@ -21,7 +21,7 @@ from typing import Any
 
 from resp_client import SocketClient
 
-from twisted_kv.cli.local_cluster import free_ports, twistd
+from twisted_kv.admin.local_cluster import free_ports, twistd
 
 FAR = 4_000_000_000
 """Seconds since 1970."""

@@ -11,10 +11,11 @@ from typing import Any, Final
 
 RENAMED: dict[str, str] = {
     "twisted_kv.admin": "twisted_kv.cli",
-    "twisted_kv.admin.archive": "twisted_kv.cli.backup_directory",
-    "twisted_kv.admin.archive:ShardFacts": "twisted_kv.cli.backup_directory:ShardEntry",
+    "twisted_kv.admin.archive": "twisted_kv.admin.backup_directory",
+    "twisted_kv.admin.archive:ShardFacts": "twisted_kv.admin.backup_directory:ShardEntry",
     "twisted_kv.admin.cli": "twisted_kv.cli.all_commands",
     "twisted_kv.admin.running": "twisted_kv.cli.command_runner",
+    "twisted_kv.admin.running:Status": "twisted_kv.cli.command_runner:ExitStatus",
     "twisted_kv.consensus.paxos.messages:Accepted.level": "twisted_kv.consensus.paxos.messages:Accepted.accepted_up_to",
     "twisted_kv.consensus.paxos.messages:AskChosen": "twisted_kv.consensus.paxos.messages:ChosenRequest",
     "twisted_kv.consensus.paxos.messages:Beat": "twisted_kv.consensus.paxos.messages:Heartbeat",

@@ -14,7 +14,7 @@ from pair_lab import PairLab, View, pair_test
 from recovery_steps import recover_and_start
 from twisted.internet.defer import succeed
 
-from twisted_kv.cli.check_joining_servers import verify_readdress
+from twisted_kv.admin.group_changes import verify_readdress
 from twisted_kv.errors import BadRequest
 from twisted_kv.replica.tasks.reporter import Reporter
 from twisted_kv.state_machine.members import CONTROLLERS

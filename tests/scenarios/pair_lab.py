@@ -13,7 +13,7 @@ from typing import Any, NamedTuple
 from kv_lab import GID, KvLab
 from lab_cluster import TIMEOUT_SECONDS
 
-from twisted_kv.client.member_admin import MemberAdmin
+from twisted_kv.admin.member_admin import MemberAdmin
 from twisted_kv.client.routing.leader_pool import LeaderPool
 from twisted_kv.simulation.cluster.cluster import CONTROLLERS, Cluster, ClusterOptions
 from twisted_kv.simulation.world.world import World

@@ -4,9 +4,10 @@ from __future__ import annotations
 
 from typing import Any
 
-from twisted_kv.cli.check_joining_servers import verify_readdress
-from twisted_kv.client.member_admin import MemberAdmin
+from twisted_kv.admin import group_changes
+from twisted_kv.admin.member_admin import MemberAdmin
 from twisted_kv.client.routing.leader_pool import LeaderPool
+from twisted_kv.constants import CALL_TIMEOUT_SECONDS
 from twisted_kv.errors import BadRequest
 from twisted_kv.simulation.cluster.lost_majority import recover_alone
 from twisted_kv.state_machine.configuration import shard_of
@@ -53,6 +54,6 @@ async def readdress(
 ) -> None:
     """Do what ``twisted-kv readdress`` does for these servers."""
     endpoints = [f"sim:{name}" for name in names]
-    checked = await verify_readdress(admin, cluster.clock, gid, endpoints, 5.0, newer_servers_lost)
-    for claim in checked.claims:
-        await admin.readdress(gid, endpoints, **claim)
+    await group_changes.readdress(
+        admin, cluster.clock, gid, endpoints, CALL_TIMEOUT_SECONDS, newer_servers_lost=newer_servers_lost
+    )

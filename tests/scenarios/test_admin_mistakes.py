@@ -6,7 +6,7 @@ from typing import Any
 
 import pytest
 
-from twisted_kv.client.group_servers import open_group
+from twisted_kv.admin.group_servers import open_group
 from twisted_kv.client.routing.leader_pool import LeaderPool
 from twisted_kv.errors import BadRequest
 from twisted_kv.state_machine.members import ServerChange

@@ -10,8 +10,8 @@ import pytest
 from certificates import Certificates
 from twisted.internet.defer import Deferred
 
+from twisted_kv.admin.local_cluster import free_ports, twistd
 from twisted_kv.blocking import Clerk, ControllerClerk
-from twisted_kv.cli.local_cluster import free_ports, twistd
 from twisted_kv.errors import KVError, NotAuthorized
 from twisted_kv.simulation.checkers import independent_rules
 from twisted_kv.state_machine.commands import Done

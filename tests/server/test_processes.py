@@ -15,7 +15,7 @@ from typing import Any
 
 import pytest
 
-from twisted_kv.cli.local_cluster import free_ports, twistd
+from twisted_kv.admin.local_cluster import free_ports, twistd
 
 pytestmark = pytest.mark.process
 

@@ -19,8 +19,8 @@ from urllib.parse import quote
 import pytest
 from prometheus_client.parser import text_string_to_metric_families
 
-from twisted_kv.cli.certs import HOSTS, Authority
-from twisted_kv.cli.local_cluster import free_ports, twistd
+from twisted_kv.admin.certs import HOSTS, Authority
+from twisted_kv.admin.local_cluster import free_ports, twistd
 from twisted_kv.transport.tls import Identity
 
 pytestmark = pytest.mark.process

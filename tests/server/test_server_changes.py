@@ -9,8 +9,8 @@ from twisted.internet.defer import Deferred, succeed
 from twisted.internet.task import Clock
 from twisted.logger import LogEvent, globalLogPublisher
 
+from twisted_kv.admin.member_admin import RETRY_SECONDS
 from twisted_kv.client.controller_clerk import Owner
-from twisted_kv.client.member_admin import RETRY_SECONDS
 from twisted_kv.errors import BadRequest
 from twisted_kv.server import server_changes
 from twisted_kv.server.server_changes import ServerChanges

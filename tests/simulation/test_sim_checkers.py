@@ -13,12 +13,12 @@ from seeded_errors import SEEDED_ERRORS
 from small_runs import SHORT
 from twisted.internet.defer import fail
 
+from twisted_kv.admin.member_admin import MemberAdmin
 from twisted_kv.client.calls.leases import Lease
 from twisted_kv.client.clerk import Clerk
 from twisted_kv.client.controller_clerk import ControllerClerk
 from twisted_kv.client.coordination import locks
 from twisted_kv.client.coordination.watches import KeyWatch
-from twisted_kv.client.member_admin import MemberAdmin
 from twisted_kv.consensus.raft import replication
 from twisted_kv.consensus.raft.node import RaftNode
 from twisted_kv.consensus.types import Entry, HardState, Restored, TransferLeadership

@@ -1,11 +1,15 @@
-"""The command line ``twisted-kv``."""
+"""The command line ``twisted-kv``: parses arguments, runs a command, and prints its result.
 
-import os
+The commands are in ``commands``; begin there. They get their connections from ``options``, run on the reactor through
+``command_runner``, and print through ``render``. The work of the longer ones is done in ``twisted_kv.admin``. ``main``
+imports only the command that is given, so that a simple one starts quickly.
+"""
+
 import signal
 import sys
 from typing import NoReturn
 
-INTERRUPTED = 130
+from twisted_kv.cli.signal_exit import INTERRUPTED, exit_at_once, exit_interrupted
 
 
 def start() -> NoReturn:
@@ -21,41 +25,8 @@ def start() -> NoReturn:
             signal.signal(signal.SIGINT, signal.default_int_handler)
         main()
     except KeyboardInterrupt:
-        _exit_interrupted()
+        exit_interrupted()
     except SystemExit as ending:
         if ending.code != INTERRUPTED:
             raise
-        _exit_interrupted()
-
-
-def exit_at_once(signum: int, _: object) -> NoReturn:
-    """End after a signal, as its handler; for a process that has nothing to clean up."""
-    if _is_in_foreground():
-        signal.signal(signum, signal.SIG_DFL)
-        os.kill(os.getpid(), signum)
-    os._exit(128 + signum)
-
-
-def _exit_interrupted() -> NoReturn:
-    """End after Ctrl-C, by the signal if it came from a terminal: otherwise a shell would continue its loop or script.
-
-    The status is 130 in a shell in both cases.
-    """
-    if not _is_in_foreground():
-        sys.exit(INTERRUPTED)
-    sys.excepthook = lambda *_: None
-    raise KeyboardInterrupt  # Python cleans up, and ends by SIGINT
-
-
-def _is_in_foreground() -> bool:
-    """Return whether this process gets Ctrl-C from its terminal."""
-    try:
-        terminal = os.open("/dev/tty", os.O_RDONLY)
-    except OSError:
-        return False
-    try:
-        return os.tcgetpgrp(terminal) == os.getpgrp()
-    except OSError:
-        return False
-    finally:
-        os.close(terminal)
+        exit_interrupted()

@@ -8,24 +8,17 @@ from __future__ import annotations
 from collections.abc import Callable, Sequence
 from dataclasses import asdict, dataclass
 from random import Random
-from typing import Any, Protocol
+from typing import Any
 
 from twisted.internet.defer import Deferred, DeferredList
 
-from twisted_kv.cli.command_runner import wait_for_all
+from twisted_kv.admin.waiting import wait_for_all
+from twisted_kv.client.clerk import Clerk
 from twisted_kv.errors import KVError
 
 KEYS = 1000
 CLEANUP_SECONDS = 5.0
 PREFIX = "twisted-kv-bench/"
-
-
-class IBenchClerk(Protocol):
-    """The methods of a Clerk that the benchmark calls."""
-
-    def get(self, key: str) -> Deferred[Any]: ...
-    def put(self, key: str, value: str | bytes) -> Deferred[None]: ...
-    def delete(self, key: str, *, timeout: float) -> Deferred[bool]: ...
 
 
 @dataclass(frozen=True)
@@ -63,7 +56,7 @@ class BenchResult:
 
 
 async def bench(
-    clerks: Sequence[IBenchClerk], load: Workload, now: Callable[[], float], random: Random, warn: Callable[[str], None]
+    clerks: Sequence[Clerk], load: Workload, now: Callable[[], float], random: Random, warn: Callable[[str], None]
 ) -> BenchResult:
     """Run the workload on these Clerks, one connection each; at the end, also when it is cancelled, delete its keys.
 
@@ -88,7 +81,7 @@ async def bench(
 
 
 async def _run_workload(
-    clerks: Sequence[IBenchClerk],
+    clerks: Sequence[Clerk],
     load: Workload,
     keys: Sequence[str],
     absent: set[str],
@@ -111,7 +104,7 @@ async def _run_workload(
     errors: list[KVError] = []
     began = now()
 
-    async def client(clerk: IBenchClerk) -> None:
+    async def client(clerk: Clerk) -> None:
         while (sent := now()) - began < load.seconds:
             key = keys[int(random.random() * KEYS)]
             try:
@@ -132,7 +125,7 @@ async def _run_workload(
     return summarize(latencies, len(errors), seconds)
 
 
-async def _delete_keys(clerk: IBenchClerk, keys: Sequence[str]) -> int:
+async def _delete_keys(clerk: Clerk, keys: Sequence[str]) -> int:
     """Delete the keys; return how many may be left."""
     ended = await DeferredList([clerk.delete(key, timeout=CLEANUP_SECONDS) for key in keys], consumeErrors=True)
     return sum(not deleted for deleted, _ in ended)

@@ -9,22 +9,22 @@ import os
 import signal
 import sys
 import time
-from collections.abc import Callable, Coroutine, Iterator, Sequence
+from collections.abc import Callable, Coroutine, Iterator
 from contextlib import contextmanager
 from enum import IntEnum
-from typing import Any, TypeVar
+from functools import partial
+from typing import Any, BinaryIO, TypeVar, cast
 
 import click
-from twisted.internet.defer import CancelledError, Deferred, DeferredList, ensureDeferred
+from twisted.internet.defer import CancelledError, Deferred, ensureDeferred
 from twisted.logger import ILogObserver, LogEvent, formatEvent, globalLogBeginner
 from zope.interface import implementer
 
-from twisted_kv.cli import exit_at_once
-from twisted_kv.cluster_status.query import CommandRefused as CommandRefused
-from twisted_kv.errors import KVError, OutcomeUnknown, Overloaded, Unavailable
+from twisted_kv.cli.signal_exit import exit_at_once
+from twisted_kv.errors import CommandRefused, KVError, OutcomeUnknown, Overloaded, Unavailable
 
 
-class Status(IntEnum):
+class ExitStatus(IntEnum):
     """Exit status of a command."""
 
     DONE = 0
@@ -123,6 +123,24 @@ def call_interruptibly(read: Callable[[], Read]) -> Read:
             signal.signal(signum, handler)
 
 
+def interruptible_file(file: BinaryIO) -> BinaryIO:
+    """Return a file whose reads end at Ctrl-C."""
+    return cast(BinaryIO, _InterruptibleFile(file))
+
+
+class _InterruptibleFile:
+    def __init__(self, file: BinaryIO) -> None:
+        self._file: Any = file
+
+    def read(self, size: int) -> bytes:
+        content: bytes = call_interruptibly(partial(self._file.read, size))
+        return content
+
+    def read1(self, size: int) -> bytes:
+        content: bytes = call_interruptibly(partial(self._file.read1, size))
+        return content
+
+
 @contextmanager
 def exiting_when_interrupted() -> Iterator[None]:
     """Let Ctrl-C end the process at once, in a command that has nothing to clean up and does not use the reactor.
@@ -152,11 +170,11 @@ def interrupted_status(signum: int, endless: bool, result: Any = None) -> int:
     """Return the exit status of a command that a signal ended, as shells report it.
 
     >>> interrupted_status(signal.SIGTERM, endless=True), interrupted_status(signal.SIGINT, endless=True)
-    (143, <Status.DONE: 0>)
+    (143, <ExitStatus.DONE: 0>)
     """
     if not endless or signum != signal.SIGINT:
         return 128 + signum
-    return result if isinstance(result, int) else Status.DONE
+    return result if isinstance(result, int) else ExitStatus.DONE
 
 
 @implementer(ILogObserver)
@@ -164,15 +182,6 @@ def _show_event(event: LogEvent) -> None:
     """Show the one event that helps the user of a command."""
     if event.get("event") == "cluster_unconfirmed":
         write_error(f"warning: {formatEvent(event)}")
-
-
-async def wait_for_all(deferreds: Sequence[Deferred[Any]]) -> list[Any]:
-    """Wait until all have ended, and return their results in order; raise the first failure, if there is one."""
-    ended = await DeferredList(deferreds, consumeErrors=True)
-    for succeeded, result in ended:
-        if not succeeded:
-            result.raiseException()
-    return [result for _, result in ended]
 
 
 def report_result(result: Any) -> int:
@@ -183,28 +192,28 @@ def report_result(result: Any) -> int:
     if isinstance(error, BrokenPipeError):
         # The reader has closed the pipe: keep the interpreter from flushing into it at exit.
         os.dup2(os.open(os.devnull, os.O_WRONLY), sys.stdout.fileno())
-        return Status.NO
+        return ExitStatus.NO
     if isinstance(error, CancelledError):
-        return Status.INTERRUPTED
+        return ExitStatus.INTERRUPTED
     write_error(error_line(error))
     return exit_status(error)
 
 
-def exit_status(error: BaseException) -> Status:
+def exit_status(error: BaseException) -> ExitStatus:
     """Return the exit status for an error.
 
     >>> exit_status(Unavailable("no answer")).name
     'UNAVAILABLE'
     """
     if isinstance(error, OutcomeUnknown):
-        return Status.OUTCOME_UNKNOWN
+        return ExitStatus.OUTCOME_UNKNOWN
     if isinstance(error, Unavailable | Overloaded):
-        return Status.UNAVAILABLE
+        return ExitStatus.UNAVAILABLE
     if isinstance(error, KVError):
-        return Status.NO if error.definite else Status.OUTCOME_UNKNOWN
+        return ExitStatus.NO if error.definite else ExitStatus.OUTCOME_UNKNOWN
     if isinstance(error, CommandRefused | OSError | click.ClickException):
-        return Status.NO
-    return Status.BUG
+        return ExitStatus.NO
+    return ExitStatus.BUG
 
 
 def error_line(error: BaseException) -> str:

@@ -17,10 +17,10 @@ from typing import Any
 from twisted.internet.defer import CancelledError, Deferred, ensureDeferred
 from twisted.internet.task import deferLater
 
-from twisted_kv.cli.command_runner import CommandRefused, wait_for_all
-from twisted_kv.cli.local_cluster import Child, LocalCluster
+from twisted_kv.admin.local_cluster import Child, LocalCluster
+from twisted_kv.admin.waiting import wait_for_all
 from twisted_kv.cluster_status.query import member_status, query_all
-from twisted_kv.errors import KVError
+from twisted_kv.errors import CommandRefused, KVError
 from twisted_kv.state_machine.configuration import shard_of
 from twisted_kv.state_machine.members import PAIR
 from twisted_kv.transport.network import PBNetwork

@@ -10,23 +10,27 @@ from typing import Final, NoReturn
 import click
 
 from twisted_kv.cli.command_groups import cli
-from twisted_kv.cli.command_runner import CommandRefused, Status, error_line, exit_status, write_error
+from twisted_kv.cli.command_runner import ExitStatus, error_line, exit_status, write_error
 from twisted_kv.cli.stdio import prepare_streams, restart_in_utf8
-from twisted_kv.errors import KVError
+from twisted_kv.errors import CommandRefused, KVError
 
 COMMANDS: Final = {
-    "data": ("get", "put", "append", "puthash", "delete", "incr", "scan", "txn", "load", "dump", "backup", "restore"),
+    "data": ("get", "put", "append", "puthash", "delete", "incr", "scan", "txn"),
+    "backups": ("load", "dump", "backup", "restore"),
     "coordination": ("watch", "lock", "once", "elect"),
     "jobs": ("mapreduce",),
     "groups": ("join", "leave", "move", "query", "readdress", "plan"),
-    "members": ("member", "recover"),
+    "members": ("member",),
+    "recover": ("recover",),
     "security": ("certs", "user", "audit"),
     "init": ("init",),
-    "status": ("status", "top", "shard", "probe", "hash", "inspect"),
+    "status": ("status", "top", "shard"),
+    "probe": ("probe",),
+    "replicas": ("hash", "inspect"),
     "testing": ("demo", "simulate", "explore", "bench"),
     "support": ("debug", "completion"),
 }
-"""Module in ``cli/commands`` → its commands. Each module adds a section to the help, in this order."""
+"""Module in ``cli/commands`` → its commands. The help lists them in this order."""
 
 
 def import_commands(arguments: Collection[str] = ()) -> None:
@@ -47,19 +51,19 @@ def main(argv: Sequence[str] | None = None) -> NoReturn:
         status = cli.main(args=argv, prog_name="twisted-kv", standalone_mode=False)
     except click.exceptions.NoArgsIsHelpError as error:
         click.echo(error.format_message(), err=True)
-        status = Status.UNPARSED
+        status = ExitStatus.UNPARSED
     except click.UsageError as error:
         usage = f"{error.ctx.command_path} --help" if error.ctx else "twisted-kv --help"
         write_error(f"{error.format_message()}{_dash_advice(error)} (see {usage})")
-        status = Status.UNPARSED
+        status = ExitStatus.UNPARSED
     except click.ClickException as error:
         write_error(error.format_message())
-        status = Status.NO
+        status = ExitStatus.NO
     except (CommandRefused, KVError, OSError) as error:
         write_error(error_line(error))
         status = exit_status(error)
     except (click.Abort, KeyboardInterrupt):
-        status = Status.INTERRUPTED
+        status = ExitStatus.INTERRUPTED
     sys.exit(int(status or 0))
 
 

@@ -15,12 +15,14 @@ from functools import cached_property, partial, wraps
 from typing import Any, Final
 
 import click
+from twisted.internet.defer import Deferred, DeferredList, ensureDeferred
+from twisted.internet.task import deferLater
 
 from twisted_kv import Clerk, ControllerClerk, Credentials, client_environment
 from twisted_kv.cli import render
-from twisted_kv.cli.command_runner import Command, CommandRefused, Status, run
-from twisted_kv.cli.unreachable import START_ADVICE, run_checked
+from twisted_kv.cli.command_runner import Command, ExitStatus, run, write_error
 from twisted_kv.client.batching.pending_calls import SECONDS_MAX
+from twisted_kv.cluster_status import query
 from twisted_kv.constants import (
     CALL_TIMEOUT_SECONDS,
     CONTROLLERS_VARIABLE,
@@ -29,11 +31,14 @@ from twisted_kv.constants import (
     VALUE_BYTES_CEILING,
 )
 from twisted_kv.credentials import load_security, make_login
-from twisted_kv.errors import NotAuthorized, ValueTooLarge
+from twisted_kv.errors import CommandRefused, NotAuthorized, Unavailable, ValueTooLarge
+from twisted_kv.interfaces import NotSent
 from twisted_kv.server.settings import plain
+from twisted_kv.state_machine.controller_commands import CONFIGURATION_QUERIES, QueryConfiguration
 from twisted_kv.storage.home_paths import expand_home
 from twisted_kv.transport.endpoints import check_endpoint, check_secured, split_list
 from twisted_kv.transport.network import PBNetwork
+from twisted_kv.transport.protocol import CTL_QUERY
 
 ENVIRONMENT: Final = click.core.ParameterSource.ENVIRONMENT
 
@@ -273,7 +278,7 @@ def with_configuration(options: ConnectionOptions, work: Callable[[Any, Any], Aw
 
     async def shown(reactor: Any, admin: Any) -> int:
         render.write_configuration(await work(reactor, admin), options.as_json)
-        return Status.DONE
+        return ExitStatus.DONE
 
     return with_controllers(options, shown)
 
@@ -412,3 +417,46 @@ def parse_endpoint(endpoint: str, needs_tls: bool = False) -> str:
     except ValueError as error:
         raise click.BadParameter(plain(error), param_hint="endpoint") from None
     return endpoint
+
+
+CHECKED_AFTER_SECONDS: Final = 1.0
+START_ADVICE: Final = "to start a server: twistd -n kv-node --data DIR"
+
+
+async def run_checked(
+    work: Coroutine[Any, Any, int], reactor: Any, make_network: Callable[[], Any], endpoints: Sequence[str], advice: str
+) -> int:
+    """Run a command; report after a second if none of its controllers can be reached.
+
+    The clients go on trying until their timeout, since servers may be starting.
+
+    Args:
+        make_network: returns a network for the check.
+        advice: how to start a server, "" if the user has named some.
+    """
+    checking = deferLater(reactor, CHECKED_AFTER_SECONDS).addCallback(
+        lambda _: ensureDeferred(_check(make_network(), endpoints, advice))
+    )
+    checking.addErrback(lambda _: None)
+    try:
+        return await work
+    except Unavailable as error:
+        if advice and "cannot be reached" in error.text:
+            raise type(error)(f"{error.text}; {advice}") from None
+        raise
+    finally:
+        checking.cancel()
+
+
+async def _check(network: Any, endpoints: Sequence[str], advice: str) -> None:
+    try:
+        body = CONFIGURATION_QUERIES.encode(QueryConfiguration(-1))
+        asked: list[Deferred[bytes]] = [
+            network.call(endpoint, CTL_QUERY, body, query.QUERY_SECONDS) for endpoint in endpoints
+        ]
+        answers: list[Any] = await DeferredList(asked, consumeErrors=True)
+        is_unreachable = all(not succeeded and isinstance(answer.value, NotSent) for succeeded, answer in answers)
+        if is_unreachable and sys.stderr.isatty():
+            write_error(f"no server can be reached at {', '.join(endpoints)}; still trying{advice and '; ' + advice}")
+    finally:
+        await network.close()

@@ -10,7 +10,7 @@ from contextlib import contextmanager
 from typing import Any, Protocol
 
 from twisted_kv.cluster_status import warnings
-from twisted_kv.cluster_status.migration_progress import arriving_shards
+from twisted_kv.cluster_status.migration_progress import arriving_shards, format_progress
 from twisted_kv.cluster_status.number_ranges import format_ranges
 from twisted_kv.cluster_status.redundancy import survived_lines
 from twisted_kv.entry import Entry
@@ -135,23 +135,6 @@ def write_next_status(report: Mapping[str, Any], as_json: bool) -> None:
 def moving_shard_line(shard: Mapping[str, Any]) -> str:
     """Return the progress of a shard that moves to the group ``to``."""
     return f"shard {shard['shard']} moves from group {shard['from']} to {shard['to']}: {format_progress(shard)}"
-
-
-def format_progress(shard: Mapping[str, Any]) -> str:
-    """Return how much of a moving shard has arrived, and how fast.
-
-    >>> shard = {"bytes": 1_500_000, "total_bytes": 6_000_000}
-    >>> format_progress({**shard, "bytes_per_second": 750_000, "seconds_left": 6.0})
-    '1.5 of 6.0 MB, 0.75 MB/s, 6 s left'
-    >>> format_progress({"bytes": 1_500_000, "total_bytes": 6_000_000})
-    '1.5 of 6.0 MB'
-    """
-    text = f"{shard['bytes'] / 1e6:.1f} of {shard['total_bytes'] / 1e6:.1f} MB"
-    if shard.get("bytes_per_second") is not None:
-        text += f", {shard['bytes_per_second'] / 1e6:.2f} MB/s"
-    if shard.get("seconds_left") is not None:
-        text += f", {shard['seconds_left']:.0f} s left"
-    return text
 
 
 def write_bench_result(figures: Mapping[str, Any], as_json: bool) -> None:

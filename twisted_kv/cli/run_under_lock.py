@@ -19,9 +19,10 @@ from twisted.internet.protocol import ProcessProtocol
 from twisted.python.failure import Failure
 
 from twisted_kv.cli import process_group
-from twisted_kv.cli.command_runner import CommandRefused, Status, last_interrupt, write_error
+from twisted_kv.cli.command_runner import ExitStatus, last_interrupt, write_error
 from twisted_kv.client.coordination.locks import Lock
 from twisted_kv.client.coordination.once import Once
+from twisted_kv.errors import CommandRefused
 
 TOKEN_VARIABLE: Final = "TWISTED_KV_TOKEN"
 KILL_SECONDS: Final = 5.0
@@ -109,7 +110,7 @@ async def run_once(job: Once, command: Sequence[str], report: Callable[[Any], No
         await job.acquire()
         if job.done_by is not None:
             report(job.done_by)
-            return Status.DONE
+            return ExitStatus.DONE
         status = await run_while_held(job, command)
         if status == 0:
             await job.finish()
@@ -132,7 +133,7 @@ async def run_while_held(lock: Lock, command: Sequence[str]) -> int:
         raise
     finally:
         guard.stop()
-    return Status.NO if guard.has_ended_program or lock.is_lost else status
+    return ExitStatus.NO if guard.has_ended_program or lock.is_lost else status
 
 
 class _Guard:

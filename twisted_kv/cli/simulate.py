@@ -20,7 +20,7 @@ from typing import Any, Final
 import click
 
 from twisted_kv.cli import render
-from twisted_kv.cli.command_runner import Status
+from twisted_kv.cli.command_runner import ExitStatus
 from twisted_kv.simulation.runner.campaign import Campaign, CampaignError, by_program, program_digest, read
 from twisted_kv.simulation.runner.many_runs import (
     ALL,
@@ -137,7 +137,7 @@ def run_one(seed: int, asked: SimulateOptions) -> int:
     with delay_interrupts():
         report = run_seed(seed, plan_of(asked.plan, seed), sink)
     render.write_line(digest_line(report) if asked.digests else str(report))
-    return Status.DONE if report.verdict == OK else Status.NO
+    return ExitStatus.DONE if report.verdict == OK else ExitStatus.NO
 
 
 def run_many(asked: SimulateOptions) -> int:
@@ -192,10 +192,10 @@ def run_many(asked: SimulateOptions) -> int:
     failed = summary.why_failed(asked.demand_rare)
     if interrupted:
         render.write_line(f"interrupted{f', and {failed}' if failed else ''}")
-        return Status.NO if summary.total.violated else Status.INTERRUPTED
+        return ExitStatus.NO if summary.total.violated else ExitStatus.INTERRUPTED
     if failed:
         render.write_line(f"FAILED: {failed}")
-    return Status.NO if failed else Status.DONE
+    return ExitStatus.NO if failed else ExitStatus.DONE
 
 
 def start_runs(
@@ -269,4 +269,4 @@ def write_campaign(file: Path, plan: str | None) -> int:
             reasons.append(f"plan {its_plan}: {why}")
     for reason in reasons:
         render.write_line(f"FAILED: {reason}")
-    return Status.NO if reasons else Status.DONE
+    return ExitStatus.NO if reasons else ExitStatus.DONE

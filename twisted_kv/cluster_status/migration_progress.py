@@ -48,3 +48,20 @@ def _rate(copy: Mapping[str, Any], before: int | None, seconds: float) -> dict[s
     rate = (copy["bytes"] - before) / seconds
     missing = max(copy["total_bytes"] - copy["bytes"], 0)
     return {"bytes_per_second": round(rate), "seconds_left": round(missing / rate, 1)}
+
+
+def format_progress(shard: Mapping[str, Any]) -> str:
+    """Return how much of a moving shard has arrived, and how fast.
+
+    >>> shard = {"bytes": 1_500_000, "total_bytes": 6_000_000}
+    >>> format_progress({**shard, "bytes_per_second": 750_000, "seconds_left": 6.0})
+    '1.5 of 6.0 MB, 0.75 MB/s, 6 s left'
+    >>> format_progress({"bytes": 1_500_000, "total_bytes": 6_000_000})
+    '1.5 of 6.0 MB'
+    """
+    text = f"{shard['bytes'] / 1e6:.1f} of {shard['total_bytes'] / 1e6:.1f} MB"
+    if shard.get("bytes_per_second") is not None:
+        text += f", {shard['bytes_per_second'] / 1e6:.2f} MB/s"
+    if shard.get("seconds_left") is not None:
+        text += f", {shard['seconds_left']:.0f} s left"
+    return text

@@ -8,17 +8,13 @@ from typing import Any, Final, Protocol
 from twisted.internet.defer import CancelledError, Deferred, DeferredList
 
 from twisted_kv.cluster_status.fields import Members, node_of
-from twisted_kv.errors import NotAuthorized
+from twisted_kv.errors import CommandRefused, NotAuthorized
 from twisted_kv.interfaces import CallNotAuthorized
 from twisted_kv.state_machine.configuration import is_other_cluster
 from twisted_kv.transport.protocol import ADM_EVENTS, EVENTS, EVENTS_REQUEST, EventsRequest
 
 QUERY_SECONDS: Final = 2.0
 RETRY_SECONDS: Final = 0.2
-
-
-class CommandRefused(Exception):
-    """A command was refused, with a one-line reason; nothing was changed."""
 
 
 class IPlainNetwork(Protocol):

@@ -15,7 +15,8 @@ from twisted.internet.interfaces import IReactorTime
 from twisted.logger import Logger
 from twisted.python.failure import Failure
 
-from twisted_kv.client.group_servers import GroupServers, IControllerClerk, open_group
+from twisted_kv.admin.group_servers import GroupServers, open_group
+from twisted_kv.client.controller_clerk import ControllerClerk
 from twisted_kv.client.routing.leader_pool import LeaderPool
 from twisted_kv.interfaces import INetwork
 from twisted_kv.state_machine.members import MembersReport, ServerChange
@@ -38,7 +39,7 @@ class ServerChanges:
         self._call_leader = LeaderPool(clock, Random(), network)
         self._running: dict[Deferred[Any], None] = {}
 
-    def functions(self, clerk: IControllerClerk) -> Mapping[str, Callable[..., Deferred[Any]]]:
+    def functions(self, clerk: ControllerClerk) -> Mapping[str, Callable[..., Deferred[Any]]]:
         """Return the functions ``servers`` and ``change_servers`` for the user of a ControllerClerk."""
         return {
             "servers": lambda gid: ensureDeferred(self._servers(clerk, gid)),
@@ -51,14 +52,14 @@ class ServerChanges:
             running.cancel()
         return succeed(None)
 
-    async def _open(self, clerk: IControllerClerk, gid: int) -> GroupServers:
+    async def _open(self, clerk: ControllerClerk, gid: int) -> GroupServers:
         reached = (self._controllers(), self._call_leader, self._clock, TIMEOUT_SECONDS)
         return await open_group(clerk, gid, *reached, lambda line: self._report(gid, line))
 
-    async def _servers(self, clerk: IControllerClerk, gid: int) -> MembersReport:
+    async def _servers(self, clerk: ControllerClerk, gid: int) -> MembersReport:
         return await (await self._open(clerk, gid)).admin.members()
 
-    async def _change(self, clerk: IControllerClerk, change: ServerChange) -> None:
+    async def _change(self, clerk: ControllerClerk, change: ServerChange) -> None:
         """Make a change; one with a new server is only begun, and completed later."""
         servers = await self._open(clerk, change.gid)
         await servers.begin(change)

@@ -16,8 +16,8 @@ from twisted.logger import Logger
 from twisted_kv.cluster_status.collector import StatusCollector
 from twisted_kv.cluster_status.fields import representative_member
 from twisted_kv.cluster_status.poll import StatusSample, poll_status
-from twisted_kv.cluster_status.query import CommandRefused, IPlainNetwork, query_all
-from twisted_kv.errors import KVError
+from twisted_kv.cluster_status.query import IPlainNetwork, query_all
+from twisted_kv.errors import CommandRefused, KVError
 from twisted_kv.web.console_state import Parts, state_parts
 from twisted_kv.web.timeline import Timeline
 

@@ -10,11 +10,12 @@ import click
 
 from twisted_kv.cli import render
 from twisted_kv.cli.command_groups import cli
-from twisted_kv.cli.command_runner import CommandRefused, Status
+from twisted_kv.cli.command_runner import ExitStatus
 from twisted_kv.cli.options import ConnectionOptions, NumberRange, pass_connection_options, with_clerk
 from twisted_kv.cli.run_under_lock import find_program, run_once, run_under_lock
 from twisted_kv.client.batching.pending_calls import SECONDS_MAX
 from twisted_kv.client.coordination.watched_changes import Change
+from twisted_kv.errors import CommandRefused
 
 COORDINATION = cli.add_section("Coordination")
 TTL_SECONDS: Final = 15.0
@@ -47,7 +48,7 @@ def watch(options: ConnectionOptions, prefix: str, present: bool, after: str | N
                 render.write_json(json_change(change))
             else:
                 render.write_line("\t".join(text_change(change)))
-        return Status.DONE
+        return ExitStatus.DONE
 
     return with_clerk(options, work, endless=True)
 
@@ -193,4 +194,4 @@ async def _print_leader(options: ConnectionOptions, clerk: Any, name: str) -> in
         render.write_value(leader)
     else:
         raise CommandRefused(f"nobody leads {name!r}")
-    return Status.NO if leader is None else Status.DONE
+    return ExitStatus.NO if leader is None else ExitStatus.DONE

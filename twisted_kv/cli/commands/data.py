@@ -7,26 +7,21 @@ from typing import Any, BinaryIO
 
 import click
 
-from twisted_kv.cli import import_export, render
-from twisted_kv.cli.atomic_file import write_atomically
-from twisted_kv.cli.backup import backup_command
+from twisted_kv.admin import import_export
+from twisted_kv.admin.import_formats import read_json
+from twisted_kv.cli import render
 from twisted_kv.cli.command_groups import cli
-from twisted_kv.cli.command_runner import CommandRefused, Status, error_line, exiting_when_interrupted, write_error
-from twisted_kv.cli.directory_keys import read_keys
-from twisted_kv.cli.import_formats import read_json, read_lines
+from twisted_kv.cli.command_runner import ExitStatus, error_line, interruptible_file, write_error
 from twisted_kv.cli.options import (
     ConnectionOptions,
     FileParameter,
-    PathParameter,
     pass_connection_options,
     read_value,
     with_clerk,
-    with_reactor,
 )
-from twisted_kv.cli.restore import restore_command
 from twisted_kv.client.calls.plain_transactions import parse_transaction
 from twisted_kv.entry import Entry
-from twisted_kv.errors import BadRequest
+from twisted_kv.errors import BadRequest, CommandRefused
 
 DATA = cli.add_section("Data")
 
@@ -60,7 +55,7 @@ def get(options: ConnectionOptions, key: str, exists: bool, revision: bool) -> i
             render.write_json({"key": key, "exists": entry is not None, **render.json_entry(entry)})
         else:
             render.write_line("0" if entry is None else str(entry.revision))
-        return Status.NO if exists and entry is None else Status.DONE
+        return ExitStatus.NO if exists and entry is None else ExitStatus.DONE
 
     async def work(clerk: Any) -> int:
         if revision:
@@ -72,7 +67,7 @@ def get(options: ConnectionOptions, key: str, exists: bool, revision: bool) -> i
             render.write_value(value)
         elif not exists:
             render.write_line("")
-        return Status.NO if exists and value is None else Status.DONE
+        return ExitStatus.NO if exists and value is None else ExitStatus.DONE
 
     return with_clerk(options, work)
 
@@ -99,7 +94,7 @@ def add_write_command(name: str, method: str, help_text: str, option: Callable[[
                 render.write_json({"key": key, **({} if answer is None else render.json_value(answer))})
             elif answer is not None:
                 render.write_value(answer)
-            return Status.DONE
+            return ExitStatus.DONE
 
         return with_clerk(options, work)
 
@@ -149,7 +144,7 @@ def delete(options: ConnectionOptions, key: str, if_revision: int | None) -> int
             render.write_json({"key": key, "deleted": deleted})
         elif not deleted:
             write_error(f"there is no key {key!r}")
-        return Status.DONE if deleted else Status.NO
+        return ExitStatus.DONE if deleted else ExitStatus.NO
 
     return with_clerk(options, work)
 
@@ -174,7 +169,7 @@ def increment(options: ConnectionOptions, key: str, by: int) -> int:
             render.write_json({"key": key, "value": total})
         else:
             render.write_line(str(total))
-        return Status.DONE
+        return ExitStatus.DONE
 
     return with_clerk(options, work)
 
@@ -215,7 +210,7 @@ def scan(
             render.write_json({"count": found})
         else:
             render.write_line(str(found))
-        return Status.DONE
+        return ExitStatus.DONE
 
     async def work(clerk: Any) -> int:
         scanned = clerk.keys if keys else clerk.items
@@ -225,7 +220,7 @@ def scan(
                 render.write_json({"key": key} | (render.json_value(*value) if value else {}))
             else:
                 render.write_line("\t".join(map(render.one_line, [key, *value])))
-        return Status.DONE
+        return ExitStatus.DONE
 
     if not count:
         return with_clerk(options, work)
@@ -253,7 +248,7 @@ def transact(options: ConnectionOptions, file: BinaryIO) -> int:
     twisted-kv txn order.json
     """
     try:
-        when, then, otherwise = parse_transaction(read_json(file))
+        when, then, otherwise = parse_transaction(read_json(interruptible_file(file)))
     except (BadRequest, CommandRefused) as error:
         raise click.UsageError(error_line(error)) from None
 
@@ -262,89 +257,9 @@ def transact(options: ConnectionOptions, file: BinaryIO) -> int:
             done = await clerk.transact(when, then, otherwise, timeout=options.timeout_seconds)
         except BadRequest as error:
             write_error(error_line(error))
-            return Status.UNPARSED
+            return ExitStatus.UNPARSED
         results = [render.json_entry(result) if isinstance(result, Entry) else result for result in done.results]
         render.write_json({"succeeded": done.succeeded, "results": results, "revision": done.revision})
-        return Status.DONE if done.succeeded else Status.NO
+        return ExitStatus.DONE if done.succeeded else ExitStatus.NO
 
     return with_clerk(options, work)
-
-
-@DATA.command("load")
-@click.argument("file", type=FileParameter("rb"))
-@pass_connection_options
-def load_command(options: ConnectionOptions, file: BinaryIO) -> int:
-    """Store the keys of a file of JSON lines, CSV or TSV.
-
-    Each line is {"key": ..., "value": ...}, or has "value_base64" for bytes; "ttl" are the seconds until the key
-    expires. CSV and TSV have a header with the same names. Exports of etcd and Consul also work. Keys with a lease,
-    such as locks, are left out. If FILE is -, standard input is read.
-
-    \b
-    twisted-kv load backup.jsonl
-    twisted-kv load settings.csv
-    etcdctl get --prefix "" -w json | twisted-kv load -
-    consul kv export | twisted-kv load -
-    """
-
-    async def work(clerk: Any) -> int:
-        with render.progress_bar("loading", None) as on_progress:
-            found = await import_export.load(clerk, read_lines(file), options.timeout_seconds, on_progress)
-        if not any(found):
-            write_error("the input has no keys; if it comes from another program, that one may have failed")
-        if options.as_json:
-            render.write_json({"loaded": found.copied, "leased": found.leased})
-        else:
-            render.write_line(f"{found.copied} keys loaded")
-            if found.leased:
-                render.write_line(import_export.leased_text(found.leased))
-        return Status.DONE
-
-    return with_clerk(options, work)
-
-
-@DATA.command("dump")
-@click.argument("file", type=PathParameter(dir_okay=False), default="-")
-@click.option(
-    "--from",
-    "directory",
-    type=PathParameter(exists=True, file_okay=False),
-    metavar="DIR",
-    help="Read the directory of a stopped server of a group, in place of the cluster.",
-)
-@pass_connection_options
-def dump_command(options: ConnectionOptions, file: str, directory: str | None) -> int:
-    """Write all keys and values as JSON lines, for load.
-
-    Shards are read one after the other, so the result is not as of one moment. Keys with a lease, such as locks, are
-    left out: the clients that own them store them again. An existing FILE is replaced only when the new one is
-    complete.
-
-    \b
-    twisted-kv dump backup.jsonl
-    twisted-kv dump --from /var/lib/kv/group-100-3 left-over.jsonl
-    """
-
-    async def read_directory(_: Any) -> int:
-        with exiting_when_interrupted(), write_atomically(file) as opened:
-            leased = sum(not import_export.write_key(stored, opened.write) for stored in read_keys(str(directory)))
-        if leased:
-            write_error(import_export.leased_text(leased))
-        return Status.DONE
-
-    async def work(clerk: Any) -> int:
-        configuration = await clerk.configuration(timeout=options.timeout_seconds)
-        with (
-            write_atomically(file) as opened,
-            render.progress_bar("dumping shards", len(configuration.shards)) as on_progress,
-        ):
-            found = await import_export.dump(clerk, configuration, opened.write, options.timeout_seconds, on_progress)
-        if found.leased:
-            write_error(import_export.leased_text(found.leased))
-        return Status.DONE
-
-    return with_clerk(options, work) if directory is None else with_reactor(read_directory)
-
-
-DATA.add(backup_command)
-DATA.add(restore_command)

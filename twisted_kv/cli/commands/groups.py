@@ -8,9 +8,10 @@ from typing import Any
 
 import click
 
-from twisted_kv.cli import check_joining_servers, render
+from twisted_kv.admin import group_changes
+from twisted_kv.cli import render
 from twisted_kv.cli.command_groups import cli
-from twisted_kv.cli.command_runner import CommandRefused, Status, ask_for, write_error
+from twisted_kv.cli.command_runner import ExitStatus, ask_for, write_error
 from twisted_kv.cli.options import (
     ConnectionOptions,
     parse_group,
@@ -21,7 +22,7 @@ from twisted_kv.cli.options import (
 )
 from twisted_kv.client.admin_arguments import join_command, leave_command, move_command
 from twisted_kv.cluster_status import change_plan, collector
-from twisted_kv.errors import Overloaded
+from twisted_kv.errors import CommandRefused
 from twisted_kv.state_machine.controller_commands import ConfigurationChange
 
 GROUPS = cli.add_section("Groups")
@@ -47,25 +48,13 @@ def join(options: ConnectionOptions, groups: tuple[str, ...], unchecked: bool) -
     wanted = parse_groups(groups)
 
     async def work(reactor: Any, admin: Any, network: Any, controllers: list[str]) -> int:
-        identities = {}
-        if not unchecked:
-            for gid, endpoints in wanted.items():
-                owner = await admin.owner(gid, timeout=options.timeout_seconds)
-                asked = (admin, reactor, gid, endpoints, options.timeout_seconds)
-                identities[gid] = await check_joining_servers.verify_group(*asked, owner.cluster)
-                if await check_joining_servers.takes_addresses(admin, owner, endpoints, identities[gid]):
-                    await check_joining_servers.refuse_if_needed(network, controllers, gid)
-                wanted[gid] = await check_joining_servers.complete_endpoints(admin, endpoints, identities[gid])
-                if added := wanted[gid][len(endpoints) :]:
-                    write_error(f"group {gid} has more servers, which join too: {', '.join(added)}")
-        after = await admin.join(wanted, identities=identities, timeout=options.timeout_seconds)
-        for gid in await check_joining_servers.find_unconfigured(admin, reactor, {} if unchecked else wanted):
-            write_error(
-                f"warning: group {gid} has joined, but receives no configuration: its servers probably reach no "
-                "controller, and serve nothing until their option --controller is corrected"
-            )
+        timeout = options.timeout_seconds
+        if unchecked:
+            after = await admin.join(wanted, identities={}, timeout=timeout)
+        else:
+            after = await group_changes.join(admin, network, reactor, controllers, wanted, timeout, write_error)
         render.write_configuration(after, options.as_json)
-        return Status.DONE
+        return ExitStatus.DONE
 
     return with_clerk_and_network(options, work)
 
@@ -91,7 +80,7 @@ def leave(options: ConnectionOptions, gids: tuple[int, ...], yes: bool) -> int:
             if sys.stdin.isatty() and not (yes or options.as_json or ask_for("leave", "to remove the last group")):
                 raise CommandRefused("nothing was changed")
         leaving = [gid for gid in dict.fromkeys(gids) if gid in newest.groups]
-        for gid in await check_joining_servers.find_unavailable(admin, leaving, options.timeout_seconds):
+        for gid in await group_changes.find_unavailable(admin, leaving, options.timeout_seconds):
             write_error(
                 f"warning: no majority of the servers of group {gid} answers; until one does, the shards of this group "
                 "stay unavailable"
@@ -170,34 +159,26 @@ def readdress(options: ConnectionOptions, group: str, unchecked: bool, newer_ser
     """
     gid, endpoints = parse_group(group)
 
+    def accept_missing(missing: Sequence[str]) -> bool:
+        if options.as_json or not sys.stdin.isatty():
+            return True
+        write_error(f"warning: no answer from {', '.join(missing)}: correct the address, or start the server")
+        return ask_for("readdress", "to change the addresses all the same")
+
     async def work(reactor: Any, admin: Any) -> Any:
-        claims: Sequence[dict[str, Any]] = [{}]
-        silent: list[str] = []
-        if not unchecked:
-            asked = (admin, reactor, gid, endpoints, options.timeout_seconds)
-            claims, silent, missing = await check_joining_servers.verify_readdress(*asked, newer_servers_lost)
-            if missing and sys.stdin.isatty() and not options.as_json:
-                write_error(f"warning: no answer from {', '.join(missing)}: correct the address, or start the server")
-                if not ask_for("readdress", "to change the addresses all the same"):
-                    raise CommandRefused("nothing was changed")
-        if claims[0].get("claimant") and sys.stderr.isatty():
-            write_error(f"the controllers check for some seconds that the former servers of group {gid} are silent")
-        for claim in claims:
-            try:
-                after = await admin.readdress(gid, endpoints, **claim, timeout=options.timeout_seconds)
-            except Overloaded as busy:
-                waits = f"the controllers still check that the former servers of group {gid} are silent"
-                raise (Overloaded(waits, busy.retry_after) if claim.get("claimant") else busy) from None
-        if claims[0].get("claimant") and [*after.groups.get(gid, endpoints)] != [*endpoints]:
-            write_error(f"warning: these are servers of a former group {gid}; the present one keeps its addresses")
-        if silent:  # only after the change was made
-            write_error(f"warning: no answer from {', '.join(silent)}; group {gid} is readdressed anyway")
-        if len(silent) == len(endpoints):
-            write_error(
-                f"warning: clients reach no server of group {gid} now; if that is a mistake, readdress it again "
-                f"(twisted-kv query {after.num - 1} shows its former addresses)"
-            )
-        return after
+        if unchecked:
+            return await admin.readdress(gid, endpoints, timeout=options.timeout_seconds)
+        return await group_changes.readdress(
+            admin,
+            reactor,
+            gid,
+            endpoints,
+            options.timeout_seconds,
+            newer_servers_lost=newer_servers_lost,
+            warn=write_error,
+            on_wait=lambda line: write_error(line) if sys.stderr.isatty() else None,
+            accept_missing=accept_missing,
+        )
 
     return with_configuration(options, work)
 
@@ -265,6 +246,6 @@ def show_plan(options: ConnectionOptions, change: Callable[[], ConfigurationChan
         else:
             for line in change_plan.plan_lines(found):
                 render.write_line(line)
-        return Status.DONE
+        return ExitStatus.DONE
 
     return with_clerk_and_network(options, work)

@@ -15,8 +15,9 @@ import click
 
 from twisted_kv.cli import render
 from twisted_kv.cli.command_groups import cli
-from twisted_kv.cli.command_runner import CommandRefused, Status
+from twisted_kv.cli.command_runner import ExitStatus
 from twisted_kv.cli.options import ConnectionOptions, PathParameter, pass_connection_options
+from twisted_kv.errors import CommandRefused
 
 JOBS = cli.add_section("Jobs")
 EXAMPLES: Final = {"word-count": "word_count.py", "inverted-index": "inverted_index.py"}
@@ -81,12 +82,12 @@ def mapreduce_command(
             timeout=options.timeout_seconds,
         )
     except KeyboardInterrupt:
-        return 128 + signums[0] if signums else Status.INTERRUPTED
+        return 128 + signums[0] if signums else ExitStatus.INTERRUPTED
     if options.as_json:
         render.write_json(replaced._asdict())
     else:
         render.write_line(f"{replaced.written} keys written, {replaced.deleted} deleted")
-    return Status.DONE
+    return ExitStatus.DONE
 
 
 def load_job(job: str) -> tuple[Any, Any]:

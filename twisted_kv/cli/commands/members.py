@@ -10,13 +10,12 @@ from typing import Any, Final
 import click
 from twisted.internet.defer import CancelledError
 
+from twisted_kv.admin.group_servers import GroupServers, open_group
 from twisted_kv.cli import render
 from twisted_kv.cli.command_groups import cli
-from twisted_kv.cli.command_runner import Status, write_error
+from twisted_kv.cli.command_runner import ExitStatus, write_error
 from twisted_kv.cli.commands.groups import plan
 from twisted_kv.cli.options import ConnectionOptions, pass_connection_options, with_controllers
-from twisted_kv.cli.recover import recover_command
-from twisted_kv.client.group_servers import GroupServers, open_group
 from twisted_kv.client.routing.leader_pool import LeaderPool
 from twisted_kv.cluster_status.server_plan import plan_servers, server_plan_lines
 from twisted_kv.server.settings import split_numbered
@@ -93,7 +92,7 @@ def run_member_command(
 
     async def command(servers: GroupServers) -> int:
         write_members(await work(servers), options.as_json)
-        return Status.DONE
+        return ExitStatus.DONE
 
     return with_servers(options, gid, command)
 
@@ -254,7 +253,7 @@ def show_server_plan(options: ConnectionOptions, change: ServerChange, is_spare:
         else:
             for line in [*server_plan_lines(found), "nothing was changed"][: None if found["changes"] else 1]:
                 render.write_line(line)
-        return Status.NO if found["changes"] and found["after"]["survives_now"] < 0 else Status.DONE
+        return ExitStatus.NO if found["changes"] and found["after"]["survives_now"] < 0 else ExitStatus.DONE
 
     return with_servers(options, change.gid, command)
 
@@ -298,6 +297,3 @@ def plan_replace(options: ConnectionOptions, group: int, node: int, server: tupl
     twisted-kv plan member replace 100 2 4=tcp:10.0.0.4:7101
     """
     return show_server_plan(options, ServerChange(group, server, node))
-
-
-SERVERS.add(recover_command)

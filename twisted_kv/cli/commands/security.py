@@ -16,7 +16,7 @@ import msgspec
 
 from twisted_kv.cli import render
 from twisted_kv.cli.command_groups import cli
-from twisted_kv.cli.command_runner import CommandRefused, Status, write_error
+from twisted_kv.cli.command_runner import ExitStatus, write_error
 from twisted_kv.cli.options import (
     ConnectionOptions,
     PathParameter,
@@ -24,6 +24,7 @@ from twisted_kv.cli.options import (
     read_secret,
     with_controllers,
 )
+from twisted_kv.errors import CommandRefused
 from twisted_kv.state_machine.audit import find_broken_record, parse_record
 from twisted_kv.state_machine.users import User, Verifier
 from twisted_kv.transport import scram
@@ -86,14 +87,14 @@ def certs(
     if new_authority and drop_old_authority:
         raise click.UsageError("use --drop-old-authority later, when all certificates are renewed")
     try:
-        from twisted_kv.cli import certs as certificates
+        from twisted_kv.admin import certs as certificates
     except ImportError:
         write_error(TLS_MISSING)
-        return Status.NO
-    status = Status.DONE
+        return ExitStatus.NO
+    status = ExitStatus.DONE
     if renew and not (directory / f"{certificates.AUTHORITY}.pem").exists():
         write_error(f"there is no authority in {directory}, so nothing can be renewed: see --out")
-        return Status.NO
+        return ExitStatus.NO
     try:
         identities = certificates.parse_identities(names, label)
         certificates.check(directory, identities, hosts)
@@ -104,7 +105,7 @@ def certs(
             unusable, problem = authority.check_certificate(identity, hosts)
             if unusable:
                 write_error(f"{identity.kind}/{identity.name} is there already, and {problem}: renew it with --renew")
-                status = Status.NO
+                status = ExitStatus.NO
             else:
                 advice = f", and {problem}: renew it with --renew" if problem else ""
                 click.echo(f"{identity.kind}/{identity.name} is there already{advice}")
@@ -112,7 +113,7 @@ def certs(
             authority.drop_old()
     except CommandRefused as error:
         write_error(str(error))
-        return Status.NO
+        return ExitStatus.NO
     for path in authority.written_files:
         click.echo(str(path))
     if warning := authority.warning():
@@ -178,7 +179,7 @@ def set_user(
             render.write_json({"user": name, "secret": generated})
         elif generated is not None:
             click.echo(generated)
-        return Status.DONE
+        return ExitStatus.DONE
 
     return with_controllers(options, work)
 
@@ -198,7 +199,7 @@ def remove_user(options: ConnectionOptions, name: str) -> int:
         await admin.remove_user(name, timeout=options.timeout_seconds)
         if all(each.name != name for each in before.users):
             write_error(f"warning: there was no user {name!r}")
-        return Status.DONE
+        return ExitStatus.DONE
 
     return with_controllers(options, work)
 
@@ -219,7 +220,7 @@ def list_users(options: ConnectionOptions) -> int:
         else:
             for each in table.users:
                 click.echo(f"{each.name}: {_rights_text(each)}")
-        return Status.DONE
+        return ExitStatus.DONE
 
     return with_controllers(options, work)
 
@@ -248,7 +249,7 @@ def audit(options: ConnectionOptions, last: int) -> int:
             click.echo(f"{record.number} {moment} {record.caller or '-'}: {record.change}: {record.outcome}")
         if broken is not None:
             write_error(f"record {broken} does not have the hash of the one before it: the audit log was altered")
-        return Status.DONE if broken is None else Status.NO
+        return ExitStatus.DONE if broken is None else ExitStatus.NO
 
     return with_controllers(options, work)
 

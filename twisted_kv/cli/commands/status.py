@@ -11,11 +11,10 @@ from typing import Any
 import click
 from twisted.internet.defer import CancelledError
 
-from twisted_kv.cli import explain_shard, render, top_view
+from twisted_kv.admin import explain_shard
+from twisted_kv.cli import render, top_view
 from twisted_kv.cli.command_groups import cli
-from twisted_kv.cli.command_runner import Status
-from twisted_kv.cli.compare_replicas import hash_command
-from twisted_kv.cli.inspect import inspect_command
+from twisted_kv.cli.command_runner import ExitStatus
 from twisted_kv.cli.options import (
     ConnectionOptions,
     NumberRange,
@@ -23,7 +22,6 @@ from twisted_kv.cli.options import (
     with_clerk_and_network,
     with_network,
 )
-from twisted_kv.cli.probe import probe_command
 from twisted_kv.client.batching.pending_calls import SECONDS_MAX
 from twisted_kv.cluster_status import collector, poll, top
 from twisted_kv.errors import Overloaded, Unavailable
@@ -63,11 +61,11 @@ def status(options: ConnectionOptions, every: float | None, check: bool) -> int:
     twisted-kv status --check
     """
 
-    def outcome(report: poll.Report) -> Status:
+    def outcome(report: poll.Report) -> ExitStatus:
         failed = not report["controller"] or (
             check and not report.keys().isdisjoint(("unserved", "ownerless", "ahead"))
         )
-        return Status.UNAVAILABLE if failed else Status.DONE
+        return ExitStatus.UNAVAILABLE if failed else ExitStatus.DONE
 
     async def work(reactor: Any, network: Any, controllers: list[str]) -> int:
         report = await collector.cluster_status(network, reactor, controllers, options.timeout_seconds)
@@ -75,7 +73,7 @@ def status(options: ConnectionOptions, every: float | None, check: bool) -> int:
         return outcome(report)
 
     async def work_on(reactor: Any, network: Any, controllers: list[str]) -> int:
-        last = Status.DONE
+        last = ExitStatus.DONE
 
         def show(sample: poll.StatusSample) -> None:
             nonlocal last
@@ -123,10 +121,10 @@ def top_command(options: ConnectionOptions, sort: str, interval: float, once: bo
             sample = await poll.poll_twice(collect, reactor, interval)
             show_frame(top.frame(sample, sort), top_view.write_frame)
             found = sample.report["controller"] or any(sample.report["groups"].values())
-            return Status.DONE if found else Status.UNAVAILABLE
+            return ExitStatus.DONE if found else ExitStatus.UNAVAILABLE
         with nullcontext(top_view.write_frame) if options.as_json else top_view.open_view() as show:
             await poll.poll_status(collect, reactor, interval, lambda sample: show_frame(top.frame(sample, sort), show))
-        return Status.DONE
+        return ExitStatus.DONE
 
     def show_frame(frame: dict[str, Any], show: top_view.Show) -> None:
         if options.as_json:
@@ -183,11 +181,6 @@ def shard_explain(options: ConnectionOptions, key_or_num: str, is_key: bool) -> 
         else:
             for line in explain_shard.explanation_lines(found):
                 render.write_line(line)
-        return Status.DONE
+        return ExitStatus.DONE
 
     return with_clerk_and_network(options, work)
-
-
-STATUS.add(probe_command)
-STATUS.add(hash_command)
-STATUS.add(inspect_command)

@@ -12,9 +12,11 @@ from typing import Any
 import click
 from click.shell_completion import get_completion_class
 
-from twisted_kv.cli import debug_bundle, render
+from twisted_kv.admin import debug_bundle
+from twisted_kv.admin.waiting import wait_for_all
+from twisted_kv.cli import render
 from twisted_kv.cli.command_groups import cli
-from twisted_kv.cli.command_runner import Status, wait_for_all
+from twisted_kv.cli.command_runner import ExitStatus
 from twisted_kv.cli.options import ConnectionOptions, PathParameter, pass_connection_options, with_clerk_and_network
 from twisted_kv.cluster_status import collector
 from twisted_kv.cluster_status import query as asking
@@ -56,14 +58,15 @@ def bundle_command(options: ConnectionOptions, file: Path) -> int:
         members = [*report["controller"], *(each for members in report["groups"].values() for each in members)]
         events = await asking.query_events(network, list(dict.fromkeys(member["endpoint"] for member in members)))
         taken_at = datetime.now(UTC).isoformat(timespec="seconds")
-        contents = debug_bundle.make_bundle(report, history, events, options, os.environ, taken_at)
+        given = {"controllers": list(options.controllers), "timeout": options.timeout}
+        contents = debug_bundle.make_bundle(report, history, events, given, os.environ, taken_at)
         debug_bundle.write(file, contents)
         if options.as_json:
             render.write_json(json.loads(contents["manifest.json"]))
         else:
             for line in debug_bundle.summary_lines(file, contents):
                 render.write_line(line)
-        return Status.DONE
+        return ExitStatus.DONE
 
     return with_clerk_and_network(options, work)
 
@@ -83,4 +86,4 @@ def completion(shell: str) -> int:
     script = kind(cli, {}, "twisted-kv", "_TWISTED_KV_COMPLETE")
     # Not by its source(), which starts bash to find out its version.
     render.write_line(script.source_template % script.source_vars())
-    return Status.DONE
+    return ExitStatus.DONE

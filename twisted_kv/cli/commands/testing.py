@@ -12,11 +12,11 @@ import click
 
 from twisted_kv import Clerk, ControllerClerk
 from twisted_kv._version import is_compiled
+from twisted_kv.admin.local_cluster import MIXED
 from twisted_kv.cli import bench, render
 from twisted_kv.cli import demo as tour
 from twisted_kv.cli.command_groups import cli
-from twisted_kv.cli.command_runner import CommandRefused, Status, write_error
-from twisted_kv.cli.local_cluster import MIXED
+from twisted_kv.cli.command_runner import ExitStatus, write_error
 from twisted_kv.cli.options import (
     ConnectionOptions,
     NumberRange,
@@ -26,6 +26,7 @@ from twisted_kv.cli.options import (
     with_reactor,
 )
 from twisted_kv.constants import VALUE_BYTES_CEILING
+from twisted_kv.errors import CommandRefused
 
 TESTS = cli.add_section("Tests")
 
@@ -64,7 +65,7 @@ def demo(keep: bool, consensus: str, replicas: int) -> int:
             consensus,
             replicas,
         )
-        return Status.DONE
+        return ExitStatus.DONE
 
     return with_reactor(work)
 
@@ -206,6 +207,6 @@ def bench_command(
             for line in warnings:
                 write_error(line)
         render.write_bench_result(result.as_json(), options.as_json)
-        return Status.NO if warnings else Status.DONE
+        return ExitStatus.NO if warnings else ExitStatus.DONE
 
     return with_clerks(options, connections, work)

@@ -17,9 +17,9 @@ from typing import Final
 from twisted.internet.defer import ensureDeferred
 from twisted.python.failure import Failure
 
+from twisted_kv.admin.member_admin import MemberAdmin
 from twisted_kv.client.clerk import Clerk
 from twisted_kv.client.controller_clerk import ControllerClerk
-from twisted_kv.client.member_admin import MemberAdmin
 from twisted_kv.client.routing.leader_pool import LeaderPool
 from twisted_kv.consensus.types import NotLeader
 from twisted_kv.errors import Overloaded, StartRefused

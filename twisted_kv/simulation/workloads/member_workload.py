@@ -8,7 +8,7 @@ from typing import Any, Final
 
 from twisted.internet.task import deferLater
 
-from twisted_kv.client.member_admin import MemberAdmin
+from twisted_kv.admin.member_admin import MemberAdmin
 from twisted_kv.client.routing.leader_pool import LeaderPool
 from twisted_kv.errors import KVError, Unavailable
 from twisted_kv.simulation.cluster.cluster import CONTROLLERS, Cluster

@@ -1,0 +1,415 @@
+"""Writes and reads the directory of a backup: one file for each shard that has keys, and a manifest.
+
+A file contains the JSON lines of ``dump`` and ``load``, compressed with gzip. Files are written under temporary names,
+synced and renamed, the manifest last: without a manifest, also after a power failure, the backup is incomplete. The
+manifest contains the SHA-256 of each file and of itself. Keys with a lease are left out, as in a dump.
+"""
+
+from __future__ import annotations
+
+import gzip
+import hashlib
+import os
+import re
+import zlib
+from collections.abc import Iterator
+from contextlib import suppress
+from dataclasses import dataclass
+from pathlib import Path
+from typing import Any, BinaryIO, Final
+
+import msgspec
+
+from twisted_kv._version import __version__
+from twisted_kv.admin.import_export import format_line, to_seconds
+from twisted_kv.admin.import_formats import StoredKey, parse_line
+from twisted_kv.constants import KIB
+from twisted_kv.errors import CommandRefused
+from twisted_kv.state_machine.keys.expiry import ExpiryTable
+from twisted_kv.state_machine.keys.key_value_hash import MASK, format_hash, hash_item
+from twisted_kv.state_machine.rows import Value
+
+FORMAT: Final = 2
+"""Backups of format 1 have keys without times to live, also those that had a lease, and no revisions."""
+_NOT_IN_FORMAT_1: Final = ("leased", "revision")
+MANIFEST: Final = "manifest.json"
+TEMPORARY_SUFFIX: Final = ".new"
+_BUFFER_BYTES: Final = 256 * KIB
+_COMPRESSION_LEVEL: Final = 1
+"""Compression level. Higher levels take much more time and save little space."""
+_FILE_NAME: Final = re.compile(r"shard-[0-9]{4}\.jsonl\.gz")
+
+
+class ShardEntry(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
+    """One shard in the manifest.
+
+    Attributes:
+        gid, num: the group that the copy was read from, and the configuration that names the copy.
+        index, term: log entry of the group that the copy is as of.
+        bytes: size of keys and values, text as UTF-8.
+        content: hash of keys and values (``state_machine.key_value_hash``), 16 hexadecimal digits.
+        file: "" if the shard has no keys.
+        sha256: of the file.
+        leased: number of keys that were left out because they have a lease.
+        revision: number of the last change in the shard; 0: it counted none.
+    """
+
+    shard: int
+    gid: int
+    num: int
+    index: int
+    term: int
+    keys: int
+    bytes: int
+    content: str
+    file: str
+    file_bytes: int
+    sha256: str
+    leased: int = 0
+    revision: int = 0
+
+
+class Manifest(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
+    """The manifest of a backup.
+
+    Attributes:
+        begun, ended: UTC, ISO 8601. Every write acknowledged before ``begun`` is in the backup.
+        cluster: id of the cluster.
+        configuration: the newest one when the backup began: num, shards, groups.
+        content: hash of all shards together.
+        digest: SHA-256 of all other fields.
+        leased: as in ``ShardEntry``, of all shards.
+        revision: the highest one of all shards.
+    """
+
+    format: int
+    program: str
+    begun: str
+    ended: str
+    cluster: str
+    configuration: dict[str, Any]
+    shards: tuple[ShardEntry, ...]
+    keys: int
+    bytes: int
+    content: str
+    digest: str = ""
+    leased: int = 0
+    revision: int = 0
+
+    def with_digest(self) -> Manifest:
+        """Return the manifest with its digest."""
+        return msgspec.structs.replace(self, digest=_digest_of(self.stored_fields()))
+
+    def in_format_1(self) -> Manifest:
+        """Return the manifest that older versions read. No key of the backup may have a time to live."""
+        return msgspec.structs.replace(self, format=1).with_digest()
+
+    def stored_fields(self) -> dict[str, Any]:
+        """Return the fields that its format has."""
+        fields: dict[str, Any] = msgspec.to_builtins(self)
+        for each in (fields, *fields["shards"]) if self.format == 1 else ():
+            for name in _NOT_IN_FORMAT_1:
+                del each[name]
+        return fields
+
+
+def _digest_of(fields: dict[str, Any]) -> str:
+    """Return the digest of a manifest with these fields, which are fewer in older formats."""
+    return hashlib.sha256(msgspec.json.encode({**fields, "digest": ""})).hexdigest()
+
+
+def make_manifest(
+    begun: str, ended: str, cluster: str, configuration: dict[str, Any], shards: list[ShardEntry]
+) -> Manifest:
+    """Return the manifest of these shards."""
+    content = sum(int(each.content, 16) for each in shards) & MASK
+    keys, size = sum(each.keys for each in shards), sum(each.bytes for each in shards)
+    in_order = tuple(sorted(shards, key=lambda each: each.shard))
+    made = Manifest(
+        FORMAT,
+        __version__,
+        begun,
+        ended,
+        cluster,
+        configuration,
+        in_order,
+        keys,
+        size,
+        format_hash(content),
+        leased=sum(each.leased for each in shards),
+        revision=max((each.revision for each in shards), default=0),
+    )
+    return made.with_digest()
+
+
+# ── writing ────────────────────────────────────────────────────────────────────────────────────────
+
+
+class ArchiveWriter:
+    """A backup that is being written.
+
+    Args:
+        directory: created if it is missing; must be empty.
+    Raises:
+        CommandRefused: the directory is not empty.
+    """
+
+    def __init__(self, directory: Path) -> None:
+        self.directory = directory
+        self._created: list[Path] = []
+        self._is_new = not directory.exists()
+        directory.mkdir(mode=0o700, parents=True, exist_ok=True)
+        names = os.listdir(directory)
+        if MANIFEST in names:
+            raise CommandRefused(f"{directory} already contains a backup: use another directory")
+        if any(name.endswith(TEMPORARY_SUFFIX) or _FILE_NAME.fullmatch(name) for name in names):
+            raise CommandRefused(f"{directory} contains an interrupted backup: delete it, or use another directory")
+        if names:
+            raise CommandRefused(f"{directory} is not empty: use another directory")
+
+    def create_file(self, shard: int, label: object) -> ShardFile:
+        """Create a file for a copy of a shard; ``label`` distinguishes it from other copies of the same shard."""
+        path = self.directory / f"shard-{shard:04}.{label}{TEMPORARY_SUFFIX}"
+        self._created.append(path)
+        return ShardFile(path)
+
+    def commit_file(self, part: ShardFile, shard: int) -> str:
+        """Give a finished part its final name, and return it; "" if it has no keys."""
+        name = f"shard-{shard:04}.jsonl.gz"
+        if not part.keys:
+            part.discard()
+            return ""
+        self._created.append(self.directory / name)
+        os.rename(part.path, self.directory / name)
+        return name
+
+    def finish(self, manifest: Manifest) -> None:
+        """Write the manifest, which completes the backup."""
+        _sync(self.directory)
+        unfinished = self.directory / (MANIFEST + TEMPORARY_SUFFIX)
+        self._created += [unfinished, self.directory / MANIFEST]
+        with open(_create_file(unfinished), "wb") as file:
+            file.write(msgspec.json.format(msgspec.json.encode(manifest.stored_fields()), indent=1) + b"\n")
+            file.flush()
+            os.fsync(file.fileno())
+        os.rename(unfinished, self.directory / MANIFEST)
+        _sync(self.directory)
+        with suppress(PermissionError):  # a parent that cannot be read was there before
+            _sync(self.directory.absolute().parent)
+
+    def discard(self) -> None:
+        """Delete what was written, and the directory if it is new and then empty."""
+        for path in reversed(self._created):  # the manifest first
+            path.unlink(missing_ok=True)
+        if self._is_new:
+            with suppress(OSError):  # it is not empty, or may not be deleted
+                self.directory.rmdir()
+
+
+class ShardFile:
+    """File of one copy of a shard while it is written. Keys are added in any order, each once.
+
+    Attributes:
+        keys, bytes, content, leased: as in ``ShardEntry``, of the keys added so far.
+        has_ttl: whether one of them has a time to live.
+        ends: when which keys expire, to be applied by ``copy_to``.
+    """
+
+    def __init__(self, path: Path) -> None:
+        self.path = path
+        self.keys = 0
+        self.bytes = 0
+        self.content = 0
+        self.leased = 0
+        self.has_ttl = False
+        self.ends = ExpiryTable()
+        self.file_bytes = 0
+        self._lines: list[str] = []
+        self._buffered = 0
+        self._file: BinaryIO | None = None
+        self._sha256 = hashlib.sha256()
+        self._gzip = zlib.compressobj(_COMPRESSION_LEVEL, zlib.DEFLATED, 16 + zlib.MAX_WBITS)
+
+    @property
+    def sha256(self) -> str:
+        """SHA-256 of the file; "" if there are no keys."""
+        return self._sha256.hexdigest() if self.keys else ""
+
+    def add(self, key: str, value: Value, ttl: float | None = None) -> None:
+        """Add a key, which expires after ``ttl`` seconds; None: never."""
+        line = format_line(key, value, ttl)
+        self.has_ttl |= ttl is not None
+        self.keys += 1
+        self.bytes += len(key.encode()) + len(value.encode() if isinstance(value, str) else value)
+        self.content = (self.content + hash_item(key, value)) & MASK
+        self._lines.append(line)
+        self._buffered += len(line)
+        if self._buffered >= _BUFFER_BYTES:
+            self._flush()
+
+    def finish(self) -> None:
+        """Write and sync what is left, and close the file."""
+        if not self.keys:
+            return
+        self._flush()
+        self._write(self._gzip.flush())
+        assert self._file is not None
+        os.fsync(self._file.fileno())
+        self._file.close()
+
+    def copy_to(self, other: ShardFile) -> Iterator[None]:
+        """Add the keys of this finished file to another one, without those that have a lease; yield after each key."""
+        if not self.keys:
+            return
+        with gzip.open(self.path) as lines:
+            for line in lines:
+                key, value, *_ = parse_line(line)
+                if self.ends.lease_of(key):
+                    other.leased += 1
+                else:
+                    other.add(key, value, to_seconds(self.ends.remaining_ms(key)))
+                yield
+
+    def discard(self) -> None:
+        """Close and delete the file."""
+        if self._file is not None:
+            self._file.close()
+        self.path.unlink(missing_ok=True)
+
+    def _flush(self) -> None:
+        if not self._lines:  # the last key has filled the buffer
+            return
+        if self._file is None:
+            self._file = open(_create_file(self.path), "wb")  # noqa: SIM115 – closed by finish or discard
+        lines, self._lines, self._buffered = self._lines, [], 0
+        self._write(self._gzip.compress(("\n".join(lines) + "\n").encode()))
+
+    def _write(self, content: bytes) -> None:
+        assert self._file is not None
+        self._sha256.update(content)
+        self.file_bytes += len(content)
+        self._file.write(content)
+
+
+def _create_file(path: Path) -> int:
+    return os.open(path, os.O_WRONLY | os.O_CREAT | os.O_EXCL | os.O_CLOEXEC | os.O_NOFOLLOW, 0o600)
+
+
+def _sync(directory: Path) -> None:
+    descriptor = os.open(directory, os.O_RDONLY | os.O_CLOEXEC)
+    try:
+        os.fsync(descriptor)
+    finally:
+        os.close(descriptor)
+
+
+# ── reading ────────────────────────────────────────────────────────────────────────────────────────
+
+
+class DamagedBackup(CommandRefused):
+    """A file of a backup is not as it was written."""
+
+    def __init__(self, path: Path, complaint: str) -> None:
+        super().__init__(f"{path} is damaged ({complaint}): use another backup; nothing was written")
+        self.path = path
+        self.reason = complaint
+
+
+@dataclass(frozen=True)
+class Archive:
+    """A complete backup."""
+
+    directory: Path
+    manifest: Manifest
+
+    def verify(self) -> Iterator[None]:
+        """Read every file and compare it with the manifest; yield after each key.
+
+        Raises:
+            CommandRefused: a file is not as it was written.
+        """
+        for facts in self.manifest.shards:
+            try:
+                for _ in self.read_shard(facts):
+                    yield
+            except DamagedBackup as damaged:
+                raise CommandRefused(
+                    f"{damaged.path} cannot be read back ({damaged.reason}): the backup failed and was deleted; "
+                    "check the disk, or use another one"
+                ) from None
+
+    def read_shard(self, entry: ShardEntry) -> Iterator[StoredKey]:
+        """Yield the keys of one shard. The digests are checked after the last one.
+
+        Raises:
+            DamagedBackup: the file does not match the manifest.
+        """
+        if not entry.file:
+            return
+        path = self.directory / entry.file
+        keys, content = 0, 0
+        try:
+            with open(os.open(path, os.O_RDONLY | os.O_CLOEXEC | os.O_NOFOLLOW), "rb") as file:
+                hashed = _HashingReader(file)
+                with gzip.GzipFile(fileobj=hashed, mode="rb") as lines:  # type: ignore[call-overload]
+                    for line in lines:
+                        if line.isspace():  # earlier releases wrote an empty line at the end of some files
+                            continue
+                        stored = parse_line(line)
+                        keys += 1
+                        content = (content + hash_item(stored.key, stored.value)) & MASK
+                        # Later formats contain no key that had a lease.
+                        is_unleased = stored.has_lease and self.manifest.format > 1
+                        yield stored._replace(has_lease=False) if is_unleased else stored
+                hashed.read()
+        except (OSError, EOFError, zlib.error, ValueError) as error:
+            raise DamagedBackup(path, str(error)) from None
+        if (hashed.sha256.hexdigest(), keys, format_hash(content)) != (entry.sha256, entry.keys, entry.content):
+            raise DamagedBackup(path, "its digest is not that of the manifest")
+
+
+def open_archive(directory: Path) -> Archive:
+    """Open the backup in a directory; its shards are not read yet.
+
+    Raises:
+        CommandRefused: there is no complete backup, or its manifest is damaged or of a newer format.
+    """
+    path = directory / MANIFEST
+    try:
+        text = path.read_bytes()
+    except FileNotFoundError:
+        unfinished = directory.is_dir() and any(
+            name.endswith(TEMPORARY_SUFFIX) or _FILE_NAME.fullmatch(name) for name in os.listdir(directory)
+        )
+        what = "an interrupted backup, without a manifest" if unfinished else "no backup"
+        raise CommandRefused(f"{directory} contains {what}: use another directory") from None
+    try:
+        fields = msgspec.json.decode(text)
+        if isinstance(fields, dict) and isinstance(fields.get("format"), int) and fields["format"] > FORMAT:
+            raise CommandRefused(
+                f"{path} has format {fields['format']}, this version reads up to {FORMAT}: use a newer version"
+            )
+        manifest = msgspec.json.decode(text, type=Manifest)
+    except msgspec.DecodeError as error:
+        raise DamagedBackup(path, str(error)) from None
+    except RecursionError:
+        raise DamagedBackup(path, "nested too deeply") from None
+    if _digest_of(fields) != manifest.digest:
+        raise DamagedBackup(path, "its digest is wrong")
+    for facts in manifest.shards:
+        if facts.file and not _FILE_NAME.fullmatch(facts.file):
+            raise DamagedBackup(path, f"it has the invalid file name {facts.file!r}")
+    return Archive(directory, manifest)
+
+
+class _HashingReader:
+    """A file that hashes what is read from it."""
+
+    def __init__(self, file: BinaryIO) -> None:
+        self._file = file
+        self.sha256 = hashlib.sha256()
+
+    def read(self, size: int = -1) -> bytes:
+        content = self._file.read(size)
+        self.sha256.update(content)
+        return content

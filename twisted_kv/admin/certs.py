@@ -1,0 +1,358 @@
+"""``twisted-kv certs``: creates, renews and replaces the certificate authority and certificates of a cluster.
+
+One directory contains ``ca.pem``, ``ca.key``, and a ``.pem`` and a ``.key`` file for each server and user. Keys are
+ECDSA P-256. Needs the extra ``tls``.
+"""
+
+from __future__ import annotations
+
+import datetime
+import ipaddress
+import os
+import re
+from collections.abc import Callable, Iterable, Sequence
+from contextlib import suppress
+from pathlib import Path
+from typing import Any, Final
+
+from cryptography import x509
+from cryptography.hazmat.primitives import hashes, serialization
+from cryptography.hazmat.primitives.asymmetric import ec
+from cryptography.x509.oid import ExtendedKeyUsageOID, NameOID
+
+from twisted_kv.errors import CommandRefused
+from twisted_kv.state_machine.users import NAME_PATTERN
+from twisted_kv.transport.tls import Identity, identity_of, is_issued_by
+
+AUTHORITY: Final = "ca"
+AUTHORITY_DAYS: Final = 3652
+"""Validity of a new authority, unless its first certificates are valid for longer."""
+HOSTS: Final = ("localhost", "127.0.0.1", "::1")
+RENEWAL_PERIOD: Final = datetime.timedelta(days=30)
+"""Certificates that end within this time should be renewed."""
+_CLOCK_SKEW: Final = datetime.timedelta(hours=1)
+_HOST_PATTERN: Final = re.compile(
+    r"(\*\.)?([a-z0-9_]([a-z0-9_-]{0,61}[a-z0-9_])?\.)*[a-z0-9_]([a-z0-9_-]{0,61}[a-z0-9_])?", re.I
+)
+
+
+def _utc_now() -> datetime.datetime:
+    return datetime.datetime.now(datetime.UTC)
+
+
+def parse_identities(texts: Sequence[str], label: str) -> list[Identity]:
+    """Return the identities for ``controller/1``, ``group/100/2``, ``node/1``, ``admin/NAME``, ``client/NAME``.
+
+    Raises:
+        CommandRefused: a text has another form, or the label is not a valid name of a cluster.
+    """
+    if NAME_PATTERN.fullmatch(label) is None:
+        raise CommandRefused(f"{label!r} is not a valid name of a cluster: use at most 64 letters, digits and . _ @ -")
+    return [_parse_identity(text, label) for text in texts]
+
+
+def check(directory: Path, identities: Iterable[Identity], hosts: Iterable[str]) -> None:
+    """Check the arguments before anything is written.
+
+    Raises:
+        CommandRefused: a host is neither a name nor an address, or a file in the directory belongs to another cluster.
+    """
+    for host in hosts:
+        _parse_host(host)
+    for identity in identities:
+        path = _path(directory, identity)
+        existing = _load_certificate(path)
+        named = None if existing is None else identity_of(existing)
+        if named is not None and named != identity:
+            raise CommandRefused(f"{path} already exists, for {named}: use another --out; nothing was created")
+
+
+class Authority:
+    """The certificate authority in a directory; created if there is none.
+
+    Attributes:
+        written_files: files written so far.
+
+    Args:
+        directory: created with mode 0700.
+        days: validity of new certificates.
+        replace: create a new authority. Older ones that are still valid remain trusted: they follow the new one in
+            ``ca.pem``.
+        now: returns the time in UTC.
+    Raises:
+        CommandRefused: the files cannot be read or written, or are not a valid authority.
+    """
+
+    def __init__(
+        self,
+        directory: Path,
+        label: str,
+        days: int,
+        replace: bool = False,
+        now: Callable[[], datetime.datetime] = _utc_now,
+    ) -> None:
+        self._directory = directory
+        self._days = days
+        self._now = now
+        self._issuer: x509.Certificate | None = None
+        self._is_shortened = False
+        self.written_files: list[Path] = []
+        key_file, file = (directory / f"{AUTHORITY}.{suffix}" for suffix in ("key", "pem"))
+        advice = "create a new one with --new-authority"
+        if file.exists() and not (replace or key_file.exists()):
+            raise CommandRefused(
+                f"{key_file}, the key of the authority, is not here: run this where it is kept, or {advice}"
+            )
+        try:
+            directory.mkdir(mode=0o700, parents=True, exist_ok=True)
+            if replace or not key_file.exists():
+                self._create(label, self._load_authorities() if replace and file.exists() else [])
+            key = serialization.load_pem_private_key(key_file.read_bytes(), None)
+            issuer = self._load_authorities()[0]
+        except OSError as error:
+            raise CommandRefused(f"{error.filename}: {error.strerror}") from None
+        except (ValueError, TypeError):
+            raise CommandRefused(f"{directory / AUTHORITY}.pem or .key is not a valid authority") from None
+        if key.public_key() != issuer.public_key():
+            raise CommandRefused(f"{key_file} is not the key of the authority in {file}: {advice}")
+        if issuer.not_valid_after_utc <= now():
+            raise CommandRefused(f"the authority {file} ended on {_end_date(issuer)}: {advice}")
+        self._key: Any = key  # ECDSA; RSA if another program created the authority
+        self._issuer = issuer
+
+    def warning(self) -> str:
+        """Return a warning if the authority ends soon, or before the new certificates should; otherwise ""."""
+        assert self._issuer is not None
+        ends, advice = _end_date(self._issuer), "create a new one with --new-authority"
+        if self._is_shortened:
+            return f"the authority ends on {ends}, and the new certificates with it, sooner than --days says: {advice}"
+        ends_soon = self._issuer.not_valid_after_utc - self._now() <= RENEWAL_PERIOD
+        return f"the authority ends on {ends}, and all its certificates with it: {advice}" if ends_soon else ""
+
+    def issue(self, identity: Identity, hosts: Iterable[str], renew: bool = False) -> bool:
+        """Write a certificate and its key.
+
+        Args:
+            hosts: names and addresses of the server; not used for people.
+            renew: replace an existing certificate. The new one is valid for the hosts of the old one too.
+        Returns:
+            False if there is a certificate and ``renew`` is not set: nothing was written.
+        Raises:
+            CommandRefused: a host is neither a name nor an address.
+        """
+        path = _path(self._directory, identity)
+        if path.exists() and not renew:
+            return False
+        assert self._issuer is not None
+        serves = identity.kind in ("controller", "group", "node")
+        uses = [ExtendedKeyUsageOID.CLIENT_AUTH, *([ExtendedKeyUsageOID.SERVER_AUTH] if serves else [])]
+        names: list[x509.GeneralName] = [x509.UniformResourceIdentifier(str(identity))]
+        if serves:
+            names += dict.fromkeys([*map(_parse_host, hosts), *_hosts_of(_load_certificate(path))])
+        key = ec.generate_private_key(ec.SECP256R1())
+        builder = (
+            self._builder(f"{identity.kind}/{identity.name}", key.public_key())
+            .issuer_name(self._issuer.subject)
+            .add_extension(x509.SubjectAlternativeName(names), critical=False)
+            .add_extension(x509.ExtendedKeyUsage(uses), critical=False)
+            .add_extension(x509.BasicConstraints(ca=False, path_length=None), critical=True)
+            .add_extension(x509.AuthorityKeyIdentifier.from_issuer_public_key(self._key.public_key()), critical=False)
+        )
+        self._write(_file_name(identity), [builder.sign(self._key, hashes.SHA256())], key)
+        return True
+
+    def check_certificate(self, identity: Identity, hosts: Iterable[str] = ()) -> tuple[bool, str]:
+        """Return whether an existing certificate is unusable, and why it should be renewed; "" if it need not be."""
+        existing = _load_certificate(_path(self._directory, identity))
+        if existing is None:
+            return True, "cannot be read"
+        left = existing.not_valid_after_utc - self._now()
+        if left <= datetime.timedelta(0):
+            return True, f"ended on {_end_date(existing)}"
+        if not any(is_issued_by(existing, authority) for authority in self._load_authorities()):
+            return True, f"was issued by an authority that is not in {self._directory / AUTHORITY}.pem"
+        present = _hosts_of(existing)  # none in the certificate of a user
+        if missing := [host for host in hosts if present and _parse_host(host) not in present]:
+            return True, f"is not valid for {', '.join(missing)}"
+        if left <= RENEWAL_PERIOD:
+            return False, f"ends on {_end_date(existing)}"
+        return False, "" if is_issued_by(
+            existing, self._load_authorities()[0]
+        ) else "was issued by the previous authority"
+
+    def drop_old(self) -> None:
+        """Remove all authorities but the current one from ``ca.pem``.
+
+        Raises:
+            CommandRefused: an old authority has issued a certificate in the directory that is still valid.
+        """
+        current, *old = self._load_authorities()
+        used = [path for path in sorted(self._directory.glob("*.pem")) if self._is_valid_by(path, old)]
+        if used:
+            raise CommandRefused(
+                f"issued by the old authority: {', '.join(map(str, used))}: renew each with --renew first, or delete it"
+            )
+        if old:
+            self._write_files([(f"{AUTHORITY}.pem", _pem([current]), 0o644)])
+
+    def _is_valid_by(self, path: Path, authorities: Sequence[x509.Certificate]) -> bool:
+        """Return whether the file is a valid certificate, not of an authority itself, issued by one of these."""
+        try:
+            certificate = x509.load_pem_x509_certificate(path.read_bytes())
+        except (OSError, ValueError):
+            return False
+        if path.stem == AUTHORITY or certificate.not_valid_after_utc <= self._now():
+            return False
+        return any(is_issued_by(certificate, each) for each in authorities)
+
+    def _create(self, label: str, before: Iterable[x509.Certificate]) -> None:
+        key = ec.generate_private_key(ec.SECP256R1())
+        usage = x509.KeyUsage(
+            digital_signature=True,
+            key_cert_sign=True,
+            crl_sign=True,
+            content_commitment=False,
+            key_encipherment=False,
+            data_encipherment=False,
+            key_agreement=False,
+            encipher_only=False,
+            decipher_only=False,
+        )
+        builder = self._builder(f"twisted-kv authority of {label}", key.public_key())
+        certificate = (
+            builder.issuer_name(_name(f"twisted-kv authority of {label}"))
+            .add_extension(x509.BasicConstraints(ca=True, path_length=0), critical=True)
+            .add_extension(usage, critical=True)
+            .sign(key, hashes.SHA256())
+        )
+        valid = [each for each in before if each.not_valid_after_utc > self._now()]
+        self._write(AUTHORITY, [certificate, *valid], key)
+
+    def _builder(self, name: str, key: ec.EllipticCurvePublicKey) -> x509.CertificateBuilder:
+        now = self._now()
+        ends = now + datetime.timedelta(days=self._days)
+        if self._issuer is None:
+            ends = max(ends, now + datetime.timedelta(days=AUTHORITY_DAYS))
+        elif ends > self._issuer.not_valid_after_utc:
+            ends = self._issuer.not_valid_after_utc
+            # The first certificates may be created a moment after their authority, with the same validity.
+            self._is_shortened = self._is_shortened or now + datetime.timedelta(days=self._days) > ends + _CLOCK_SKEW
+        return (
+            x509.CertificateBuilder()
+            .subject_name(_name(name))
+            .public_key(key)
+            .serial_number(x509.random_serial_number())
+            .not_valid_before(now - _CLOCK_SKEW)
+            .not_valid_after(ends)
+            # RFC 5280 §4.2.1; Python 3.13 and later refuse certificates without it.
+            .add_extension(x509.SubjectKeyIdentifier.from_public_key(key), critical=False)
+        )
+
+    def _load_authorities(self) -> list[x509.Certificate]:
+        """Return the authorities in ``ca.pem``, the current one first."""
+        return x509.load_pem_x509_certificates((self._directory / f"{AUTHORITY}.pem").read_bytes())
+
+    def _write(self, name: str, certificates: Iterable[x509.Certificate], key: ec.EllipticCurvePrivateKey) -> None:
+        private = key.private_bytes(
+            serialization.Encoding.PEM, serialization.PrivateFormat.PKCS8, serialization.NoEncryption()
+        )
+        # The key first: the next run would not replace a certificate whose key is missing.
+        self._write_files([(f"{name}.key", private, 0o600), (f"{name}.pem", _pem(certificates), 0o644)])
+
+    def _write_files(self, files: Iterable[tuple[str, bytes, int]]) -> None:
+        """Write files, given by name, contents and mode; replaced ones keep their owner, group and mode.
+
+        Nothing is replaced if one of them cannot be written.
+        """
+        unfinished: dict[Path, Path] = {}
+        try:
+            for name, contents, mode in files:
+                path = self._directory / name
+                unfinished[path] = self._directory / f".{name}.{os.getpid()}"
+                with open(os.open(unfinished[path], os.O_WRONLY | os.O_CREAT | os.O_EXCL, mode), "wb") as file:
+                    file.write(contents)
+                    with suppress(FileNotFoundError, PermissionError):
+                        old = path.stat()
+                        os.fchown(file.fileno(), old.st_uid, old.st_gid)
+                        # A server may read a key owned by root through its group (``credentials.is_private``).
+                        os.fchmod(file.fileno(), old.st_mode & (mode if old.st_uid else mode | 0o040))
+            for path, written in unfinished.items():
+                os.replace(written, path)
+                self.written_files.append(path)
+        except OSError:
+            for written in unfinished.values():
+                written.unlink(missing_ok=True)
+            raise
+
+
+def _path(directory: Path, identity: Identity) -> Path:
+    return directory / f"{_file_name(identity)}.pem"
+
+
+def _load_certificate(path: Path) -> x509.Certificate | None:
+    with suppress(OSError, ValueError):
+        return x509.load_pem_x509_certificate(path.read_bytes())
+    return None
+
+
+def _pem(certificates: Iterable[x509.Certificate]) -> bytes:
+    return b"".join(certificate.public_bytes(serialization.Encoding.PEM) for certificate in certificates)
+
+
+def _end_date(certificate: x509.Certificate) -> str:
+    return f"{certificate.not_valid_after_utc:%Y-%m-%d}"
+
+
+def _hosts_of(certificate: x509.Certificate | None) -> list[x509.GeneralName]:
+    """Return the names and addresses that a certificate is valid for."""
+    if certificate is None:
+        return []
+    try:
+        names = certificate.extensions.get_extension_for_class(x509.SubjectAlternativeName).value
+    except x509.ExtensionNotFound:
+        return []
+    return [name for name in names if isinstance(name, x509.DNSName | x509.IPAddress)]
+
+
+def _file_name(identity: Identity) -> str:
+    return f"{identity.kind}-{identity.name.replace('/', '-')}"
+
+
+def _parse_identity(text: str, label: str) -> Identity:
+    kind, _, name = text.partition("/")
+    numbers = name.split("/")
+    good = {
+        "controller": len(numbers) == 1 and _all_numbers(numbers),
+        "group": len(numbers) == 2 and _all_numbers(numbers),
+        "node": name == "1",
+        "admin": NAME_PATTERN.fullmatch(name) is not None,
+        "client": NAME_PATTERN.fullmatch(name) is not None,
+    }
+    if not good.get(kind):
+        raise CommandRefused(
+            f"{text!r} is not controller/NODE, group/GID/NODE, node/1, admin/NAME or client/NAME; nothing was created"
+        )
+    return Identity(label, kind, name)
+
+
+def _all_numbers(texts: Sequence[str]) -> bool:
+    return all(text.isascii() and text.isdigit() and str(int(text)) == text != "0" for text in texts)
+
+
+def _parse_host(text: str) -> x509.GeneralName:
+    """Return an IP address, also one in brackets as in a URL, or a DNS name.
+
+    >>> _parse_host("[::1]"), _parse_host("kv1.example.org")
+    (<IPAddress(value=::1)>, <DNSName(value='kv1.example.org')>)
+    """
+    bare = text[1:-1] if text.startswith("[") and text.endswith("]") else text
+    with suppress(ValueError):
+        return x509.IPAddress(ipaddress.ip_address(bare))
+    # A name that ends in a number is a mistyped address; one with a port or a scheme would never match a server.
+    if _HOST_PATTERN.fullmatch(text) is None or text.rpartition(".")[2].isdecimal():
+        raise CommandRefused(f"{text!r} is not a host: use a DNS name or an IP address")
+    return x509.DNSName(text)
+
+
+def _name(text: str) -> x509.Name:
+    return x509.Name([x509.NameAttribute(NameOID.COMMON_NAME, text[:64])])

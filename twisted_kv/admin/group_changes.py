@@ -1,0 +1,432 @@
+"""Lets groups join, and changes their addresses, after a check that their servers answer and belong to them.
+
+``join`` and ``readdress`` do what the commands of these names do. The clock is passed in, so that the simulator can run
+the same checks as users.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Mapping, Sequence
+from contextlib import suppress
+from typing import Any, Final, NamedTuple
+
+from twisted.internet.interfaces import IReactorTime
+from twisted.internet.task import deferLater
+
+from twisted_kv.client.controller_clerk import ControllerClerk, Owner
+from twisted_kv.cluster_status.collector import StatusCollector
+from twisted_kv.cluster_status.query import QUERY_SECONDS, RETRY_SECONDS
+from twisted_kv.cluster_status.removed_groups import NEEDED
+from twisted_kv.codec import Malformed
+from twisted_kv.consensus.quorum import is_quorum
+from twisted_kv.errors import CommandRefused, Overloaded
+from twisted_kv.interfaces import LostAnswer, NotSent
+from twisted_kv.state_machine.configuration import NO_GROUP, Configuration, is_other_cluster
+from twisted_kv.state_machine.controller.config_changes import NOT_LOST_ADVICE, lost_configurations_text
+from twisted_kv.transport.protocol import IAM, WHO, WHO_REQUEST, Iam, Who
+
+CONFIGURED_SECONDS: Final = 5.0
+
+
+def _ignore(line: str) -> None:
+    """Discard a message."""
+
+
+async def join(
+    admin: ControllerClerk,
+    network: Any,
+    clock: IReactorTime,
+    controllers: Sequence[str],
+    groups: Mapping[int, Sequence[str]],
+    timeout: float,
+    warn: Callable[[str], None] = _ignore,
+) -> Configuration:
+    """Check the servers of new groups, let the groups join, and return the new configuration.
+
+    Args:
+        network, controllers: to collect the status of the cluster.
+        groups: gid → endpoints. Servers of these groups that are not named are found, and join too.
+        timeout: of each step, in seconds.
+        warn: called with each line for the user.
+
+    Raises:
+        CommandRefused: a check has failed; nothing was changed.
+        KVError: the controllers have refused the change, or did not answer.
+    """
+    identities, complete = {}, {}
+    for gid, endpoints in groups.items():
+        owner = await admin.owner(gid, timeout=timeout)
+        identities[gid] = await verify_group(admin, clock, gid, endpoints, timeout, owner.cluster)
+        if await takes_addresses(admin, owner, endpoints, identities[gid]):
+            await refuse_if_needed(network, controllers, gid)
+        complete[gid] = await complete_endpoints(admin, endpoints, identities[gid])
+        if added := complete[gid][len(endpoints) :]:
+            warn(f"group {gid} has more servers, which join too: {', '.join(added)}")
+    after = await admin.join(complete, identities=identities, timeout=timeout)
+    for gid in await find_unconfigured(admin, clock, complete):
+        warn(
+            f"warning: group {gid} has joined, but receives no configuration: its servers probably reach no "
+            "controller, and serve nothing until their option --controller is corrected"
+        )
+    return after
+
+
+async def readdress(
+    admin: ControllerClerk,
+    clock: IReactorTime,
+    gid: int,
+    endpoints: Sequence[str],
+    timeout: float,
+    *,
+    newer_servers_lost: bool = False,
+    warn: Callable[[str], None] = _ignore,
+    on_wait: Callable[[str], None] = _ignore,
+    accept_missing: Callable[[Sequence[str]], bool] = lambda endpoints: True,
+) -> Configuration:
+    """Check the servers at the new endpoints of a group, change its endpoints, and return the new configuration.
+
+    A group that was recovered gets the claim of the gid, and serves again.
+
+    Args:
+        timeout: of each step, in seconds.
+        newer_servers_lost: as in ``verify_readdress``.
+        warn: called with each warning.
+        on_wait: called with the reason before a step that takes several seconds.
+        accept_missing: gets the new endpoints that do not answer, and returns whether to make the change all the same.
+
+    Raises:
+        CommandRefused: a check has failed; nothing was changed.
+        KVError: the controllers have refused the change, or did not answer.
+    """
+    claims, silent, missing = await verify_readdress(admin, clock, gid, endpoints, timeout, newer_servers_lost)
+    if missing and not accept_missing(missing):
+        raise CommandRefused("nothing was changed")
+    is_recovered = bool(claims[0].get("claimant"))
+    former_are_silent = f"that the former servers of group {gid} are silent"
+    if is_recovered:
+        on_wait(f"the controllers check for some seconds {former_are_silent}")
+    for claim in claims:
+        try:
+            after = await admin.readdress(gid, endpoints, **claim, timeout=timeout)
+        except Overloaded as busy:
+            if not is_recovered:
+                raise
+            raise Overloaded(f"the controllers still check {former_are_silent}", busy.retry_after) from None
+    if is_recovered and [*after.groups.get(gid, endpoints)] != [*endpoints]:
+        warn(f"warning: these are servers of a former group {gid}; the present one keeps its addresses")
+    if silent:
+        warn(f"warning: no answer from {', '.join(silent)}; group {gid} is readdressed anyway")
+    if len(silent) == len(endpoints):
+        warn(
+            f"warning: clients reach no server of group {gid} now; if that is a mistake, readdress it again "
+            f"(twisted-kv query {after.num - 1} shows its former addresses)"
+        )
+    return after
+
+
+# ── the checks ─────────────────────────────────────────────────────────────────────────────────────
+
+
+async def verify_group(
+    admin: ControllerClerk, clock: IReactorTime, gid: int, endpoints: Sequence[str], timeout: float, cluster: str = ""
+) -> str:
+    """Return the identity of a group, after a check that a majority of its servers have formed this group.
+
+    Asks them again until the timeout, because they may still be starting.
+
+    Args:
+        cluster: id of the cluster that the group is to join; "" is not compared.
+    Raises:
+        CommandRefused: no majority has formed the group, or a server belongs to another group or cluster.
+    """
+    _check_not_empty(gid, endpoints)
+    deadline = clock.seconds() + timeout
+    while True:
+        known = await admin.probe(endpoints, timeout=QUERY_SECONDS)
+        _check_membership(gid, known, cluster)
+        for server in known.values():
+            if server is not None and server.identity and _has_majority(known, server.identity):
+                return server.identity
+        if clock.seconds() >= deadline:
+            raise CommandRefused(
+                f"group {gid} is not ready: no majority of its servers has formed one group"
+                f"{_missing_servers_text(known)}; nothing was changed; --unchecked skips this check"
+            )
+        await deferLater(clock, RETRY_SECONDS)
+
+
+async def takes_addresses(admin: ControllerClerk, owner: Owner, endpoints: Sequence[str], identity: str) -> bool:
+    """Return whether a group that is to join runs at an address of another one with its gid, and was not recovered from
+    it: its servers were probably started with empty directories."""
+    if owner.identity in ("", identity) or {*owner.endpoints}.isdisjoint(endpoints):
+        return False
+    recovered = await find_recovered(admin, endpoints)
+    return recovered is None or owner.identity not in recovered.former_identities
+
+
+async def find_unconfigured(
+    admin: ControllerClerk, clock: IReactorTime, groups: Mapping[int, Sequence[str]]
+) -> list[int]:
+    """Return those of the groups that have joined whose servers receive no configuration: they reach no controller."""
+    deadline, pause = clock.seconds() + CONFIGURED_SECONDS, RETRY_SECONDS / 4
+    waiting = list(groups)
+    while waiting and clock.seconds() < deadline:
+        await deferLater(clock, pause)
+        pause = RETRY_SECONDS
+        known = {gid: await admin.probe(groups[gid], timeout=QUERY_SECONDS) for gid in waiting}
+        waiting = [gid for gid in waiting if not any(server and server.cluster for server in known[gid].values())]
+    return waiting
+
+
+class CheckedServers(NamedTuple):
+    """The servers to which a group is to be readdressed.
+
+    Attributes:
+        claims: for each call of ``ControllerClerk.readdress`` the arguments that say who gets the claim of the gid.
+        silent: endpoints that do not answer.
+        missing: those of them at which the group is not expected to be down: its address is probably wrong.
+    """
+
+    claims: Sequence[dict[str, Any]]
+    silent: list[str]
+    missing: list[str]
+
+
+async def verify_readdress(
+    admin: ControllerClerk,
+    clock: IReactorTime,
+    gid: int,
+    endpoints: Sequence[str],
+    timeout: float,
+    newer_servers_lost: bool,
+) -> CheckedServers:
+    """Check the servers to which a group is to be readdressed.
+
+    Args:
+        newer_servers_lost: accept a recovered group although the controllers know later servers or entries of it,
+            or the gid belongs to one that was recovered from another directory.
+    Raises:
+        CommandRefused: as ``verify_endpoints``, or the group was recovered although most of its servers still run, or
+            some of its endpoints do not answer.
+    """
+    owner = await admin.owner(gid, timeout=timeout)
+    if await is_foreign_group(admin, owner):
+        # The servers that take its place are started later.
+        own = owner._replace(identity="")
+        return CheckedServers([{"disclaimed": owner.identity}], await verify_endpoints(admin, gid, endpoints, own), [])
+    missing = await wait_for_servers(admin, clock, gid, endpoints, owner.endpoints, timeout)
+    recovered = await find_recovered(admin, endpoints)
+    if recovered is None:
+        silent = await verify_endpoints(admin, gid, endpoints, owner, newer_servers_lost)
+        return CheckedServers([{}], silent, missing)
+    if not newer_servers_lost and recovered.configuration:
+        newest = await admin.query(-1, timeout=timeout)
+        if recovered.configuration > newest.num:
+            raise CommandRefused(f"{lost_configurations_text(gid, recovered.configuration)}; nothing was changed")
+    owner = await admin.owner(gid, claimed_by=(recovered.identity, *recovered.former_identities), timeout=timeout)
+    # If the group has left and joined again, a former one can have the claim of an earlier membership. The owner comes
+    # first: if that is refused, nothing was changed.
+    is_other = newer_servers_lost and owner.identity not in ("", recovered.identity, *recovered.former_identities)
+    replaced = (*recovered.former_identities, *([owner.identity] if is_other else []))
+    former = sorted(replaced, key=lambda identity: identity != owner.identity)
+    epochs = {} if newer_servers_lost else dict(zip(recovered.former_identities, recovered.former_epochs, strict=False))
+    index = None if newer_servers_lost else recovered.recovered_index
+    claimant = {"claimant": recovered.identity, "known_index": index}
+    claims = [{"disclaimed": identity, "known_epoch": epochs.get(identity), **claimant} for identity in former]
+    if owner.identity in former:
+        await _check_majority_lost(admin, gid, owner)
+        owner = owner._replace(identity=recovered.identity)
+        if silent := await verify_endpoints(admin, gid, endpoints, owner):
+            raise CommandRefused(
+                f"no answer from {', '.join(silent)}: name only servers that were recovered or added since; the lost "
+                "ones must stay off; nothing was changed"
+            )
+    return CheckedServers(claims, await verify_endpoints(admin, gid, endpoints, owner), missing)
+
+
+async def _check_majority_lost(admin: ControllerClerk, gid: int, owner: Owner) -> None:
+    """Refuse a recovered group while most servers of the former one run: they have all writes, and would stop."""
+    known = await admin.probe(owner.endpoints, timeout=QUERY_SECONDS)
+    if _has_majority(known, owner.identity):
+        running = [endpoint for endpoint, server in known.items() if server and server.identity == owner.identity]
+        raise CommandRefused(
+            f"group {gid} has not lost its majority: {', '.join(running)} still run, with writes that the recovered "
+            f"server may lack; nothing was changed. {NOT_LOST_ADVICE}"
+        )
+
+
+async def find_majority(
+    network: Any, controllers: Sequence[str], name: int | str, identities: Sequence[str]
+) -> list[str]:
+    """Return the endpoints of a majority of the voters of a group, if one answers; the controllers need none.
+
+    Args:
+        name: its gid, or "controller".
+        identities: servers of other groups do not count.
+    """
+    report = await StatusCollector(network, controllers).collect()
+    members = report["controller"] if name == "controller" else report["groups"].get(name, ())
+    servers: dict[str, Iam] = {}
+    for endpoint in [member["endpoint"] for member in members]:
+        with suppress(NotSent, LostAnswer, Malformed):
+            servers[endpoint] = IAM.decode(await network.call(endpoint, WHO, WHO_REQUEST.encode(Who()), QUERY_SECONDS))
+    for identity in identities:
+        running = {server.node: at for at, server in servers.items() if server.identity == identity}
+        if any(is_quorum(running.keys(), frozenset(dict(servers[at].voters))) for at in running.values()):
+            return [*running.values()]
+    return []
+
+
+async def refuse_if_needed(network: Any, controllers: Sequence[str], gid: int) -> None:
+    """Refuse new servers at the addresses of a group, unless that has left and holds nothing more."""
+    report = await StatusCollector(network, controllers).collect()
+    if gid in report["config"].get("groups", ()) or report.get("left", {}).get(gid) == NEEDED:
+        raise CommandRefused(
+            f"these servers have the addresses of group {gid}, but not its directories, which are still needed: put "
+            "these back; nothing was changed"
+        )
+
+
+async def wait_for_servers(
+    admin: ControllerClerk,
+    clock: IReactorTime,
+    gid: int,
+    endpoints: Sequence[str],
+    present: Sequence[str],
+    timeout: float,
+) -> list[str]:
+    """Wait until the servers at the new endpoints of a group answer, because they may still be starting.
+
+    A server that has loaded no data yet does not know its group. It is accepted after the timeout.
+
+    Args:
+        present: endpoints of the group in the configuration. These servers may be down, but not all of them.
+    Returns:
+        The endpoints that should have answered before the timeout.
+    Raises:
+        CommandRefused: there are no endpoints.
+    """
+    _check_not_empty(gid, endpoints)
+    deadline = clock.seconds() + timeout
+    while True:
+        known = await admin.probe(endpoints, timeout=QUERY_SECONDS)
+        silent = [endpoint for endpoint, server in known.items() if server is None]
+        is_late = clock.seconds() >= deadline
+        if len(silent) < len(known) and all(endpoint in present for endpoint in silent):
+            if is_late or all(server is None or server.identity for server in known.values()):
+                return []
+        elif is_late:
+            return [endpoint for endpoint in silent if endpoint not in present] or silent
+        await deferLater(clock, RETRY_SECONDS)
+
+
+async def verify_endpoints(
+    admin: ControllerClerk, gid: int, endpoints: Sequence[str], owner: Owner, newer_servers_lost: bool = False
+) -> list[str]:
+    """Check the servers at the new endpoints of a group, and return the endpoints that did not answer.
+
+    Args:
+        newer_servers_lost: as in ``verify_readdress``; only for the text of an error.
+
+    Raises:
+        CommandRefused: a server belongs to another group or cluster than ``owner``, or there are no endpoints.
+    """
+    _check_not_empty(gid, endpoints)
+    known = await admin.probe(endpoints, timeout=QUERY_SECONDS)
+    _check_membership(gid, known, owner.cluster)
+    for endpoint, server in known.items():
+        if server is not None and owner.identity and server.identity not in ("", owner.identity):
+            advice = (
+                "It was not recovered from a directory of that (twisted-kv recover)"
+                if newer_servers_lost
+                else "Start it with its own directory; if it was recovered, and the servers that joined are lost for "
+                "good, add --newer-servers-lost"
+            )
+            raise CommandRefused(
+                f"{endpoint} is a server of another group {gid} than the one that joined; nothing was changed. {advice}"
+            )
+    return [endpoint for endpoint, server in known.items() if server is None]
+
+
+async def complete_endpoints(admin: ControllerClerk, endpoints: Sequence[str], identity: str) -> list[str]:
+    """Return the endpoints of a group with those of its other servers that answer there: a client must find each one.
+
+    Args:
+        endpoints: some of them, as given; they are complete if they are as many as its voters, without spares.
+        identity: of the group.
+    """
+    known = await admin.probe(endpoints, timeout=QUERY_SECONDS)
+    members = [server for server in known.values() if server is not None and server.identity == identity]
+    voters = max([server.voters for server in members], key=len, default=())
+    found = {server.node for server in members}
+    missing = [endpoint for node, endpoint in voters if node not in found and endpoint not in endpoints]
+    if len(endpoints) - len(found - dict(voters).keys()) >= len(voters) or not missing:
+        return [*endpoints]
+    others = await admin.probe(missing, timeout=QUERY_SECONDS)
+    return [*endpoints, *[at for at, server in others.items() if server is not None and server.identity == identity]]
+
+
+async def find_unavailable(admin: ControllerClerk, gids: Sequence[int], timeout: float) -> list[int]:
+    """Return the groups that cannot hand over their shards: no majority of the servers that joined answers."""
+    unavailable = []
+    for gid in gids:
+        owner = await admin.owner(gid, timeout=timeout)
+        known = await admin.probe(owner.endpoints, timeout=QUERY_SECONDS) if owner.endpoints else {}
+        if owner.identity and not _has_majority(known, owner.identity):
+            unavailable.append(gid)
+    return unavailable
+
+
+async def is_foreign_group(admin: ControllerClerk, owner: Owner) -> bool:
+    """Return whether the group that has claimed a gid belongs to another cluster, according to its servers."""
+    if not (owner.endpoints and owner.identity):
+        return False
+    known = await admin.probe(owner.endpoints, timeout=QUERY_SECONDS)
+    claimants = [server for server in known.values() if server is not None and server.identity == owner.identity]
+    return any(is_other_cluster(owner.cluster, server.cluster) for server in claimants)
+
+
+async def find_recovered(admin: ControllerClerk, endpoints: Sequence[str]) -> Iam | None:
+    """Return what a server says at these endpoints whose group was recovered (admin/recover), now or earlier; None if
+    there is none."""
+    known = await admin.probe(endpoints, timeout=QUERY_SECONDS)
+    recovered = [server for server in known.values() if server is not None and server.former_identities]
+    return max(recovered, key=lambda server: len(server.former_identities), default=None)
+
+
+def _has_majority(known: Mapping[str, Iam | None], identity: str) -> bool:
+    """Return whether most of the voters at these endpoints answer, by the record of any member; spares do not count."""
+    members = [server for server in known.values() if server is not None and server.identity == identity]
+    for voters in [dict(member.voters) for member in members]:
+        # Older servers do not name the voters.
+        answering = [server for server in members if server.node in voters or not voters]
+        if 2 * len(answering) > min(len(known), len(voters or known)):
+            return True
+    return False
+
+
+def _missing_servers_text(known: Mapping[str, Iam | None]) -> str:
+    """Return in brackets which servers do not answer or are still waiting for others; "" if there are none."""
+    silent = [endpoint for endpoint, server in known.items() if server is None]
+    waiting = [endpoint for endpoint, server in known.items() if server is not None and not server.identity]
+    lists = (("no answer", silent), ("waiting for the others", waiting))
+    lacking = "; ".join(f"{state}: {', '.join(endpoints)}" for state, endpoints in lists if endpoints)
+    return f" ({lacking})" if lacking else ""
+
+
+def _check_not_empty(gid: int, endpoints: Sequence[str]) -> None:
+    if not endpoints:
+        raise CommandRefused(
+            f"group {gid} has no servers: list them after the =, separated by commas; nothing was changed"
+        )
+
+
+def _check_membership(gid: int, known: Mapping[str, Iam | None], cluster: str) -> None:
+    for endpoint, server in known.items():
+        if server is not None and server.gid != gid:
+            actual = f"a server of group {server.gid}" if server.gid != NO_GROUP else "a controller"
+            raise CommandRefused(f"{endpoint} is {actual}, not a server of group {gid}; nothing was changed")
+        if server is not None and is_other_cluster(cluster, server.cluster):
+            raise CommandRefused(
+                f"{endpoint} belongs to cluster {server.cluster}, these controllers to {cluster}; nothing was changed"
+            )

@@ -1,0 +1,253 @@
+"""Changes the servers of a group, or of the controllers, and then their endpoints in the configuration.
+
+Clients may reach the servers at other endpoints than the servers reach each other, for example through proxies. So only
+the endpoint of the removed server is deleted, and only that of the new one is added.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Mapping, Sequence
+from typing import Any, Final, NamedTuple
+
+from twisted.internet.defer import Deferred, gatherResults
+from twisted.internet.interfaces import IReactorTime
+from twisted.internet.task import deferLater
+
+from twisted_kv.admin.member_admin import MemberAdmin
+from twisted_kv.client.controller_clerk import ControllerClerk, Owner
+from twisted_kv.errors import BadRequest, KVError, NoSuchGroup
+from twisted_kv.interfaces import LeaderCall
+from twisted_kv.state_machine.members import ADDRESS_IN_USE, Members, MembersReport, ServerChange
+from twisted_kv.transport.protocol import KV_CONTROLLERS, WHO_REQUEST, Who
+
+PROBE_SECONDS: Final = 2.0
+KNOWN_SECONDS: Final = 5.0
+"""A group asks the controllers for changes every two seconds."""
+RETRY_SECONDS: Final = 0.2
+LISTING_ATTEMPTS: Final = 10
+"""Several commands at the same time can change the endpoints of a group."""
+
+
+class GroupServers:
+    """The servers of one group.
+
+    Args:
+        gid: of the group; 0: the controllers.
+        owner: of this gid.
+        controllers: endpoints of the controllers, as given to this program.
+        call_leader, clock, seconds, report: as in MemberAdmin.
+
+    Attributes:
+        admin: changes the members.
+    """
+
+    def __init__(
+        self,
+        clerk: ControllerClerk,
+        gid: int,
+        owner: Owner,
+        controllers: Sequence[str],
+        call_leader: LeaderCall,
+        clock: IReactorTime,
+        seconds: float,
+        report: Callable[[str], None],
+    ) -> None:
+        self._clerk = clerk
+        self._gid = gid
+        self._endpoints = owner.endpoints if gid else tuple(dict.fromkeys((*controllers, *clerk.controllers)))
+        self._call_leader = call_leader
+        self._clock = clock
+        self._seconds = seconds
+        self._report = report
+        hooks: Any = (self._newest_endpoints, self._list) if gid else (None, None, self._wait_until_known)
+        group = owner.cluster, owner.identity
+        self.admin = MemberAdmin(gid, self._endpoints, call_leader, clock, seconds, report, *group, *hooks)
+
+    async def begin(self, change: ServerChange) -> None:
+        """Add the new server as a learner, if there is one: after that, its group copies the data to it.
+
+        Raises:
+            KVError: that is impossible.
+        """
+        if change.added is not None and change.keeps_number:
+            await self.admin.check_replacement(change.removed, change.removed)
+            await self.admin.replace_by_learner(*change.added)
+            if self._gid:
+                await self._readdress(change)
+        elif change.added is not None:
+            is_spare = False
+            if change.removed:
+                members = await self.admin.check_replacement(change.removed, change.added[0])
+                is_spare = members.find(change.removed) in members.spares
+            await self._free_address(change.removed, *change.added)
+            await self.admin.add_learner(*change.added, is_spare)
+
+    async def complete(self, change: ServerChange) -> MembersReport:
+        """Make a change, and return the members afterwards. Can be repeated after an interruption."""
+        if change.added is not None:
+            self.admin.ask_also(change.added[1])
+        if change.added is None:
+            members = await self.admin.remove(change.removed)
+        elif not change.removed or change.keeps_number:
+            if change.keeps_number:
+                await self.begin(change)
+            members = await self.admin.add(*change.added)
+        else:
+            members = await self.admin.check_replacement(change.removed, change.added[0])
+            if await self._free_address(change.removed, *change.added):
+                await self.admin.add_learner(*change.added, members.find(change.removed) in members.spares)
+                members = await self.admin.add(*change.added)
+            else:
+                old = (await self.admin.members()).find(change.removed)
+                is_dead = old is not None and change.removed not in (await self._numbers(old.endpoint)).values()
+                members = await self.admin.replace(change.removed, *change.added, is_dead=is_dead)
+        if self._gid:
+            await self._readdress(change)
+        return members
+
+    async def _free_address(self, removed: int, node: int, endpoint: str) -> bool:
+        """Remove the server to replace if the new one answers at its address, where only one of them can be a member.
+
+        Returns whether it was removed.
+
+        Raises:
+            KVError: the new server does not answer, or cannot be added; nothing was changed.
+        """
+        old = (await self.admin.members()).find(removed)
+        if old is None or old.endpoint != endpoint or removed in (await self._numbers(endpoint)).values():
+            return False
+        try:
+            await self.admin.add_learner(node, endpoint)
+        except BadRequest as error:
+            if ADDRESS_IN_USE not in error.text:
+                raise
+        await self.admin.remove(removed)
+        return True
+
+    async def _numbers(self, *others: str) -> dict[str, int]:
+        """Return endpoint → number, for those endpoints of the group and ``others`` at which a member answers."""
+        endpoints = list(dict.fromkeys((*self._endpoints, *others)))
+        known = await self._clerk.probe(endpoints, timeout=PROBE_SECONDS)
+        return {endpoint: server.node for endpoint, server in known.items() if server and server.gid == self._gid}
+
+    async def _newest_endpoints(self) -> Sequence[str]:
+        """Read the endpoints of the group in the configuration again."""
+        self._endpoints = (await self._clerk.owner(self._gid, timeout=self._seconds)).endpoints or self._endpoints
+        return self._endpoints
+
+    async def _list(self, node: int, endpoint: str) -> None:
+        """Add the endpoint of a server to the configuration before it votes: clients could not find it as leader."""
+        for _ in range(LISTING_ATTEMPTS):
+            listed = await self._newest_endpoints()
+            if endpoint in listed or node in (await self._numbers()).values():
+                return
+            await self._clerk.readdress(self._gid, (*listed, endpoint), timeout=self._seconds)
+
+    async def _wait_until_known(self, staying: Sequence[str]) -> None:
+        """Wait until each group knows a controller that stays: the removed one may be the last that it knows."""
+        waiting = dict((await self._clerk.query(timeout=self._seconds)).groups)
+        deadline = self._clock.seconds() + KNOWN_SECONDS
+        while waiting and self._clock.seconds() < deadline:
+            knowing = await gatherResults([self._knows_one(endpoints, staying) for endpoints in waiting.values()])
+            waiting = {gid: waiting[gid] for gid, knows in zip(waiting, knowing, strict=True) if not knows}
+            if waiting:
+                await deferLater(self._clock, RETRY_SECONDS)
+        if waiting:
+            self._report(
+                f"warning: group {', '.join(map(str, waiting))} may not know the new controllers: if it applies no "
+                f"later configuration, restart its servers with --controller {staying[0]}"
+            )
+
+    def _knows_one(self, endpoints: Sequence[str], staying: Sequence[str]) -> Deferred[bool]:
+        """Return whether a group has learned of one of these controllers."""
+        known = self._call_leader(endpoints, KV_CONTROLLERS, WHO_REQUEST.encode(Who()), PROBE_SECONDS)
+        known.addErrback(lambda failure: failure.trap(KVError))
+        return known.addCallback(lambda answer: not {*staying}.isdisjoint(getattr(answer, "endpoints", ())))
+
+    async def _readdress(self, change: ServerChange) -> None:
+        """Delete the endpoint of a removed server from the configuration."""
+        for _ in range(LISTING_ATTEMPTS):
+            listed, members = tuple(await self._newest_endpoints()), await self.admin.members()
+            after = endpoints_after(listed, await self._numbers(), members, change.added, change.removed)
+            if after.endpoints == listed:
+                break
+            await self._clerk.readdress(self._gid, after.endpoints, timeout=self._seconds)
+        if after.unclear:
+            self._report(
+                f"warning: node {change.removed} was removed, but its address is still in the configuration: one of "
+                f"{', '.join(after.unclear)}, which do not answer. Correct it with readdress"
+            )
+
+
+async def open_group(
+    clerk: ControllerClerk,
+    gid: int,
+    controllers: Sequence[str],
+    call_leader: LeaderCall,
+    clock: IReactorTime,
+    seconds: float,
+    report: Callable[[str], None],
+) -> GroupServers:
+    """Return the servers of a group; the arguments are those of GroupServers.
+
+    Raises:
+        NoSuchGroup: there is none with this gid.
+    """
+    owner = await clerk.owner(gid, timeout=seconds)
+    if gid and not owner.endpoints:
+        raise NoSuchGroup(f"there is no group {gid}")
+    return GroupServers(clerk, gid, owner, controllers, call_leader, clock, seconds, report)
+
+
+class ChangedEndpoints(NamedTuple):
+    """Result of ``endpoints_after``.
+
+    Attributes:
+        endpoints: for the configuration.
+        unclear: those of them that may be the endpoint of the removed server.
+    """
+
+    endpoints: tuple[str, ...]
+    unclear: tuple[str, ...] = ()
+
+
+def endpoints_after(
+    listed: Sequence[str],
+    nodes: Mapping[str, int],
+    members: Members,
+    added: tuple[int, str] | None = None,
+    removed: int = 0,
+) -> ChangedEndpoints:
+    """Return the endpoints of a group after a change of its members.
+
+    The result depends on the present members only, not on what the last command did: so a command that was interrupted
+    can be repeated.
+
+    Args:
+        listed: endpoints in the configuration.
+        nodes: endpoint → number of the member that answers there; without those that do not answer.
+        members: after the change.
+        added: number and endpoint of the new server.
+        removed: number of the removed server; 0: none.
+
+    >>> from twisted_kv.state_machine.members import formed_members
+    >>> after = formed_members({1: "a", 4: "d"}, {1: "inner1", 4: "inner4"})
+    >>> endpoints_after(["proxy1", "proxy2"], {"proxy1": 1}, after, (4, "inner4"), 2).endpoints
+    ('proxy1', 'inner4')
+    """
+    inner = {each.endpoint: each.node for each in (*members.places, *members.spares)}
+    found = {endpoint: nodes.get(endpoint, inner.get(endpoint, 0)) for endpoint in listed}
+    is_listed = added is not None and (added[1] in listed if added[0] == removed else added[0] in found.values())
+    kept = [each for each in listed if not removed or found[each] != removed or (removed, each) == added]
+    unclear: list[str] = []
+    if removed and len(kept) == len(listed):
+        # The removed server does not answer: its endpoint is the one that belongs to no other server.
+        unclear = [endpoint for endpoint in listed if not found[endpoint]]
+        missing = {*inner.values(), *members.incarnations} - {*found.values()} - ({added[0]} if added else set())
+        if len(unclear) <= len(missing):
+            unclear = []
+        elif not missing:
+            kept, unclear = [endpoint for endpoint in listed if found[endpoint]], []
+    if added is not None and members.find(added[0]) is not None and not is_listed:
+        kept.append(added[1])
+    return ChangedEndpoints(tuple(kept), tuple(unclear))

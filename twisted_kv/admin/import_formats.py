@@ -1,0 +1,487 @@
+"""Parses the files for ``load``: JSON lines of ``dump`` and ``inspect``, exports of etcd and Consul, and CSV.
+
+JSON lines and CSV are parsed one by one, so a file can have any size. An array, the single object of an export, and
+JSON that continues after its first line are read as a whole, up to ``LINE_BYTES_MAX``.
+"""
+
+from __future__ import annotations
+
+import base64
+import binascii
+import csv
+import json
+import re
+from collections import Counter
+from collections.abc import Iterable, Iterator, Mapping
+from itertools import chain, islice
+from typing import Any, BinaryIO, Final, NamedTuple
+
+from twisted_kv.constants import KIB, MIB
+from twisted_kv.errors import CommandRefused
+from twisted_kv.state_machine.keys.leases import TTL_MS_MAX
+from twisted_kv.state_machine.rows import Value
+from twisted_kv.storage.text_files import CUT_SHORT, first_invalid_byte, not_utf8_message, open_lines
+
+LINE_BYTES_MAX: Final = 128 * MIB
+"""Limit for a line, and for JSON that is read as a whole. A value of 16 MiB can take six times as much in JSON."""
+
+_ETCD: Final = frozenset(("create_revision", "mod_revision"))
+_CONSUL: Final = frozenset(("key", "flags", "value"))
+_CONSUL_HTTP: Final = frozenset(("Key", "Flags", "Value"))
+_INSPECTED: Final = frozenset(("shard", "num", "key", "value", "kind"))
+_REDIS_ADVICE: Final = (
+    "redis-cli --raw EVAL \"local t={} for _,k in ipairs(redis.call('KEYS','*')) do if redis.call('TYPE',k).ok=="
+    "'string' then local ms=redis.call('PTTL',k) "
+    "t[#t+1]=cjson.encode({key=k,value=redis.call('GET',k),ttl=ms>0 and ms/1000 or nil}) end end return t\" 0 "
+    "| twisted-kv load -"
+)
+_KEY_OF_LOCK: Final = re.compile(r"(lock|semaphore|election)/\{[^{}]+\}/[0-9a-f]{16}")
+"""Such keys always have a lease. Dumps and backups of older versions contain them without saying so."""
+
+
+class StoredKey(NamedTuple):
+    """A key with its value, from a file.
+
+    Attributes:
+        ttl: seconds until the key expires; None: never.
+        has_lease: whether the key belonged to a client that stores it again, such as the holder of a lock.
+    """
+
+    key: str
+    value: Value
+    ttl: float | None = None
+    has_lease: bool = False
+
+
+class KeyEntry(NamedTuple):
+    """The same, with the number of its line, or of the entry in an export, from 1."""
+
+    number: int
+    key: str
+    value: Value
+    ttl: float | None = None
+    has_lease: bool = False
+
+
+class BadEntry(ValueError):
+    """An entry is invalid.
+
+    Attributes:
+        number: as ``KeyEntry.number``.
+    """
+
+    def __init__(self, number: int, complaint: str) -> None:
+        super().__init__(complaint)
+        self.number = number
+
+
+class EntryReader:
+    """Iterates over the entries of a file.
+
+    Args:
+        lines: of the file. Reading them may raise a ValueError whose text says why.
+
+    Attributes:
+        noun: what ``KeyEntry.number`` counts: "line" or "entry".
+    """
+
+    def __init__(self, lines: Iterable[str | bytes]) -> None:
+        self._lines = lines
+        self._count = 0
+        self.noun = "line"
+
+    def __iter__(self) -> Iterator[KeyEntry]:
+        """Iterate once; raises BadEntry."""
+        lines = self._decoded_lines()
+        first = next((line for line in lines if line.strip()), None)
+        if first is None:
+            return
+        if first.lstrip()[0] not in "{[":
+            yield from self._parse_table(first, lines)
+            return
+        unmarked = (line.removeprefix("\ufeff") for line in chain([first], lines))  # files may have been joined
+        numbered = ((self._count, line.rstrip("\r\n") + "\n") for line in unmarked if line.strip())
+        if _starts_document(first):
+            self.noun = "entry"
+            yield from _parse_document(next(numbered)[1], numbered)
+        for number, line in numbered:
+            yield _parse_numbered(number, line)
+
+    def _decoded_lines(self) -> Iterator[str]:
+        try:
+            for line in self._lines:
+                text = line if isinstance(line, str) else line.decode("utf-8", "surrogateescape")
+                self._count += 1
+                yield text.removeprefix("\ufeff") if self._count == 1 else text
+        except ValueError as error:
+            raise BadEntry(self._count + 1, str(error)) from None
+
+    def _parse_table(self, first: str, lines: Iterator[str]) -> Iterator[KeyEntry]:
+        number = self._count
+        try:
+            table = CsvTable.find(chain([first], lines))
+        except ValueError as error:
+            raise error if isinstance(error, BadEntry) else BadEntry(1, str(error)) from None
+        if table is None:
+            raise BadEntry(number, _unknown_format_text(first))
+        number = self._count + 1
+        try:
+            for fields in table:
+                if (byte := first_invalid_byte("".join(map(str, fields.values())))) is not None:
+                    raise ValueError(not_utf8_message(byte))
+                yield KeyEntry(number + table.lines_read, *_parse_own_entry(fields))
+        except ValueError as error:
+            raise BadEntry(number + table.lines_read, str(error)) from None
+
+
+def _unknown_format_text(line: str) -> str:
+    if (byte := first_invalid_byte(line)) is not None:
+        return not_utf8_message(byte)
+    text = 'neither a JSON line such as {"key": "a key", "value": "a text"}, nor CSV with the header key,value'
+    if line[:1] == '"':
+        return f"{text}; if it is CSV of redis-cli, which does not tell keys from values: {_REDIS_ADVICE}"
+    return text
+
+
+def read_lines(file: BinaryIO) -> Iterator[str]:
+    """Yield the lines of a file or pipe as they arrive. Their encoding is detected.
+
+    Raises:
+        ValueError: a line is too long, or the content is not text; the message says why.
+    """
+    reader = open_lines(file)
+    try:
+        while line := reader.readline(LINE_BYTES_MAX + 1):
+            if len(line) > LINE_BYTES_MAX:
+                raise ValueError(_too_long_text(line))
+            yield line
+    except UnicodeDecodeError:
+        raise ValueError(CUT_SHORT) from None
+
+
+def read_json(file: BinaryIO) -> Any:
+    """Return the content of a JSON file. Its encoding is detected.
+
+    Raises:
+        CommandRefused: it is too large, not JSON, or has an object with two equal names; the message says why.
+    """
+    try:
+        text = ""
+        for line in read_lines(file):
+            if (byte := first_invalid_byte(line)) is not None:
+                raise ValueError(not_utf8_message(byte))
+            text += line
+            if len(text) > LINE_BYTES_MAX:
+                raise ValueError(_too_long_text(text))
+        if not text.strip("\ufeff \t\r\n"):
+            raise ValueError("it is empty")
+        return json.loads(text.removeprefix("\ufeff"), object_pairs_hook=_object)
+    except ValueError as error:  # also a JSONDecodeError
+        raise CommandRefused(f"not a JSON file: {error}") from None
+    except RecursionError:
+        raise CommandRefused("not a JSON file: its lists and objects are nested too deeply") from None
+
+
+def _object(pairs: list[tuple[str, Any]]) -> dict[str, Any]:
+    found = dict(pairs)
+    if len(found) < len(pairs):
+        twice = next(name for name, count in Counter([name for name, _ in pairs]).items() if count > 1)
+        raise ValueError(f"an object has {twice!r} twice")
+    return found
+
+
+def parse_line(line: str | bytes) -> StoredKey:
+    """Parse a line that ``dump`` has written.
+
+    Raises:
+        ValueError: the line is invalid; the message says why.
+
+    >>> parse_line('{"key": "a", "value_base64": "YQ==", "ttl": 2.5}')
+    StoredKey(key='a', value=b'a', ttl=2.5, has_lease=False)
+    """
+    return _parse_own_entry(_parse_json(line if isinstance(line, str) else line.decode("utf-8", "surrogateescape")))
+
+
+def parse_entry(fields: Any) -> StoredKey:
+    """Return the key of an entry of ``dump`` or ``inspect``, or of an export of etcd or Consul.
+
+    Raises:
+        ValueError: the entry is invalid; the message says why.
+
+    >>> parse_entry({"key": "YQ==", "create_revision": 2, "mod_revision": 2, "version": 1, "value": "Yg=="})[:2]
+    ('a', 'b')
+    >>> parse_entry({"key": "a", "flags": 0, "value": "Yg=="})[:2]
+    ('a', 'b')
+    """
+    if isinstance(fields, dict):
+        if fields.keys() >= _ETCD:
+            key = _decode_if_utf8(_decode_base64(fields, "key"))
+            if isinstance(key, bytes):
+                raise ValueError(f"the key {key!r} is not UTF-8")
+            # Some programs write the number as text.
+            has_lease = str(fields.get("lease") or 0) != "0"
+            return StoredKey(key, _decode_if_utf8(_decode_base64(fields, "value")), None, has_lease)
+        if fields.keys() >= _INSPECTED:
+            name = "value_base64" if fields["kind"] == "bytes" else "value"
+            plain = {"key": fields["key"], name: fields["value"], "ttl": fields.get("ttl")}
+            return _parse_own_entry(plain)._replace(has_lease=bool(fields.get("lease")))
+        if fields.keys() >= _CONSUL_HTTP:
+            fields = {name.lower(): value for name, value in fields.items()}
+        if fields.keys() >= _CONSUL and isinstance(fields["key"], str):
+            # A lock that is held has the session of its holder.
+            return StoredKey(
+                fields["key"], _decode_if_utf8(_decode_base64(fields, "value")), None, bool(fields.get("session"))
+            )
+    return _parse_own_entry(fields)
+
+
+def _parse_own_entry(fields: Any) -> StoredKey:
+    if not isinstance(fields, dict):
+        raise ValueError(f'it is {_type_name(fields)}, not an object with "key" and "value"')
+    if "key" not in fields:
+        raise ValueError(f'no "key"{_names_advice(fields)}')
+    for name in ("key", "value", "value_base64"):
+        if name in fields and not isinstance(fields[name], str):
+            raise ValueError(_not_text_error(name, fields[name]))
+    ttl = _parse_ttl(fields.get("ttl"))
+    given = fields.keys() - {"key", "ttl"}
+    if given == {"value"}:
+        return StoredKey(fields["key"], fields["value"], ttl, _KEY_OF_LOCK.fullmatch(fields["key"]) is not None)
+    if given == {"value_base64"}:
+        return StoredKey(fields["key"], _decode_base64(fields, "value_base64"), ttl)
+    if not given & {"value", "value_base64"}:
+        raise ValueError('no "value" and no "value_base64"')
+    if given == {"value", "value_base64"}:
+        raise ValueError('both "value" and "value_base64"')
+    others = ", ".join(sorted(f'"{name}"' for name in given - {"value", "value_base64"}))
+    raise ValueError(f'only "key", its value and "ttl" can be stored, not {others}')
+
+
+def _parse_ttl(ttl: Any) -> float | None:
+    if ttl is None:
+        return None
+    if isinstance(ttl, bool) or not isinstance(ttl, int | float) or not 0 < ttl * 1000 <= TTL_MS_MAX:
+        raise ValueError(f'"ttl" is {json.dumps(ttl)[:40]}, not the seconds until the key expires')
+    return ttl
+
+
+def _names_advice(fields: Mapping[str, Any]) -> str:
+    """Return what to do with an object that has no "key", if that is known."""
+    wanted = ("key", "value", "value_base64")
+    misspelled = [name for name in fields if name.strip().lower() in wanted]
+    if misspelled:
+        return ", but " + ", ".join(f'"{name}", which must be "{name.strip().lower()}"' for name in misspelled)
+    if fields and all(isinstance(value, str) for value in fields.values()):
+        return (
+            "; if the file has only this object, and its names are the keys, "
+            "jq -c 'to_entries[]' FILE | twisted-kv load - loads it"
+        )
+    return ""
+
+
+def _not_text_error(name: str, value: Any) -> str:
+    if value is None:
+        return f'"{name}" is null: leave the line out, or write "" for an empty text'
+    shown = json.dumps(value, ensure_ascii=False)
+    if len(shown) > 40:
+        return f'"{name}" is {_type_name(value)}, not text: write it in quotes'
+    return f'"{name}" is {_type_name(value)}, not text: write {json.dumps(shown, ensure_ascii=False)} for {shown}'
+
+
+def _type_name(value: Any) -> str:
+    if isinstance(value, bool):
+        return "true or false"
+    names = {dict: "an object", list: "an array", str: "a text", int: "a number", float: "a number"}
+    return names.get(type(value), "null")
+
+
+def _decode_base64(fields: Mapping[str, Any], name: str) -> bytes:
+    """Decode a base64 field; a missing one and null are empty, as in the exports."""
+    text = fields.get(name) or ""
+    if not isinstance(text, str):
+        raise ValueError(f'"{name}" is {_type_name(text)}, not base64')
+    try:
+        return base64.b64decode(text, validate=True)
+    except ValueError as error:  # binascii.Error, or a character beyond ASCII
+        complaint = error if isinstance(error, binascii.Error) else "not base64"
+        raise ValueError(f'"{name}": {complaint}') from None
+
+
+def _decode_if_utf8(raw: bytes) -> Value:
+    try:
+        return raw.decode()
+    except UnicodeDecodeError:
+        return raw
+
+
+# ── JSON that is read as a whole ───────────────────────────────────────────────────────────────────
+
+
+def _starts_document(line: str) -> bool:
+    """Return whether a first line is an array, an export of etcd, or JSON that continues on the next line."""
+    text = line.strip()
+    try:
+        value = json.loads(text)
+    except json.JSONDecodeError as error:
+        return text[0] in "[{" and error.pos == len(text)
+    except (ValueError, RecursionError):
+        return False
+    return isinstance(value, list) or _is_etcd_export(value)
+
+
+def _is_etcd_export(value: Any) -> bool:
+    return isinstance(value, dict) and "key" not in value and "header" in value
+
+
+def _parse_document(line: str, following: Iterable[tuple[int, str]]) -> Iterator[KeyEntry]:
+    """Yield the entries of all JSON values from this line on."""
+    lines, size = [line], len(line)
+    for _, text in following:
+        lines.append(text)
+        size += len(text)
+        if size > LINE_BYTES_MAX:
+            raise BadEntry(1, _too_long_text("".join(lines)))
+    text = "".join(lines).lstrip()
+    byte = first_invalid_byte(text)
+    if byte is not None:
+        raise BadEntry(1, not_utf8_message(byte))
+    number, position, decoder = 0, 0, json.JSONDecoder()
+    while position < len(text):
+        try:
+            value, position = decoder.raw_decode(text, position)
+        except (ValueError, RecursionError) as error:
+            raise BadEntry(number + 1, _json_error_text(text, error)) from None
+        while position < len(text) and text[position].isspace():
+            position += 1
+        for fields in (
+            value if isinstance(value, list) else (value.get("kvs") or ()) if _is_etcd_export(value) else (value,)
+        ):
+            number += 1
+            try:
+                entry = KeyEntry(number, *parse_entry(fields))
+            except ValueError as error:
+                raise BadEntry(number, str(error)) from None
+            yield entry
+
+
+# ── JSON lines ─────────────────────────────────────────────────────────────────────────────────────
+
+
+def _parse_numbered(number: int, line: str) -> KeyEntry:
+    try:
+        return KeyEntry(number, *parse_entry(_parse_json(line)))
+    except ValueError as error:
+        raise BadEntry(number, str(error)) from None
+
+
+def _parse_json(line: str) -> Any:
+    byte = first_invalid_byte(line)
+    if byte is not None:
+        raise ValueError(not_utf8_message(byte))
+    try:
+        return json.loads(line)
+    except (ValueError, RecursionError) as error:
+        raise ValueError(_json_error_text(line.strip(), error)) from None
+
+
+def _json_error_text(text: str, error: ValueError | RecursionError) -> str:
+    if isinstance(error, RecursionError):
+        return "not JSON (nested too deeply)"
+    if text[:1] not in ("{", "["):
+        return 'not JSON; a line is {"key": "a key", "value": "a text"}'
+    if isinstance(error, json.JSONDecodeError):
+        line = f"line {error.lineno}, " if "\n" in text else ""
+        return f"not JSON ({error.msg} at {line}character {error.colno})"
+    return f"not JSON ({error})"
+
+
+def _too_long_text(text: str) -> str:
+    jq_filter = ".kvs[]" if '"header"' in text[:KIB] else ".[]"
+    return (
+        f"more than {LINE_BYTES_MAX} bytes that have to be read as a whole: write one entry per line, with "
+        f"jq -c '{jq_filter}' FILE | twisted-kv load -"
+    )
+
+
+DELIMITERS: Final = ",;\t|"
+COLUMNS: Final = ("key", "value", "value_base64", "ttl")
+LINES_ABOVE_HEADER_MAX: Final = 20
+FIELD_CHARACTERS_MAX: Final = 32 * MIB
+"""The largest value fits, also in base64."""
+
+
+# ── CSV and TSV ────────────────────────────────────────────────────────────────────────────────────
+
+
+class CsvTable:
+    """The rows below the header of a CSV or TSV file, with the quoting of RFC 4180.
+
+    Nothing is guessed from the values. The header decides the delimiter: it is the first line that has a column ``key``
+    and a column for the value. Spreadsheets may put a title or a line ``sep=;`` above it.
+
+    Args:
+        header: the line of the header.
+        lines: the following lines, each with its line end.
+
+    Attributes:
+        lines_read: how many of these lines the rows so far had.
+    """
+
+    def __init__(self, header: str, delimiter: str, lines: Iterator[str]) -> None:
+        csv.field_size_limit(FIELD_CHARACTERS_MAX)
+        self._names = _names_in(header, delimiter)
+        self._delimiter = delimiter
+        # A person who types a space after each delimiter does not mean it as a part of the values.
+        has_spaces = f"{delimiter} " in header
+        self._rows = csv.reader(lines, delimiter=delimiter, skipinitialspace=has_spaces, strict=True)
+        self.lines_read = 0
+
+    @classmethod
+    def find(cls, lines: Iterator[str]) -> CsvTable | None:
+        """Read the lines up to the header; return None if there is none.
+
+        Raises:
+            ValueError: the header has a column that cannot be stored.
+        """
+        for line in islice(lines, LINES_ABOVE_HEADER_MAX + 1):
+            for delimiter in DELIMITERS:
+                names = [name for name in _names_in(line, delimiter) if name]
+                if "key" in names and {"value", "value_base64"} & {*names}:
+                    others = [name for name in names if name not in COLUMNS or names.count(name) > 1]
+                    if others:
+                        raise ValueError(f'the header may have {", ".join(COLUMNS)}, each once: remove "{others[0]}"')
+                    return cls(line, delimiter, lines)
+        return None
+
+    def __iter__(self) -> Iterator[dict[str, Any]]:
+        """Yield the fields of each row that is not empty, as a line of ``dump`` has them.
+
+        Raises:
+            ValueError: the row after ``lines_read`` is invalid; the message says why.
+        """
+        try:
+            for cells in self._rows:
+                # Files that were joined have a header each.
+                if any(cell.strip() for cell in cells) and [cell.strip().lower() for cell in cells] != self._names:
+                    yield self._fields_of(cells)
+                self.lines_read = self._rows.line_num
+        except csv.Error as error:
+            raise ValueError(
+                f"not CSV ({error}): a value that begins with a quote must end with one, and have those inside doubled"
+            ) from None
+
+    def _fields_of(self, cells: list[str]) -> dict[str, Any]:
+        if any(cell.strip() for place, cell in enumerate(cells) if not any(self._names[place : place + 1])):
+            raise ValueError(f"the row has more cells than the header: write values with {self._delimiter!r} in quotes")
+        fields: dict[str, Any] = {name: cell for name, cell in zip(self._names, cells, strict=False) if name}
+        if {"value", "value_base64"} <= fields.keys() and not (fields["value"] and fields["value_base64"]):
+            del fields["value" if fields["value_base64"] else "value_base64"]
+        ttl = fields.pop("ttl", "").strip()
+        try:
+            return fields | ({"ttl": float(ttl)} if ttl else {})
+        except ValueError:
+            return fields | {"ttl": ttl}
+
+
+def _names_in(line: str, delimiter: str) -> list[str]:
+    return [cell.strip().strip('"').strip().lower() for cell in line.split(delimiter)]

@@ -1,0 +1,108 @@
+"""``twisted-kv recover``: makes a group of one voter from the directories that are left of it (membership/recovery).
+
+The directories are opened as by a server, so none of them can be in use, and one transaction in the log of the chosen
+one makes the recovery.
+"""
+
+from __future__ import annotations
+
+import os
+import secrets
+from collections.abc import Sequence
+from contextlib import ExitStack, suppress
+from typing import Any
+
+from twisted_kv.interfaces import SaveRefused
+from twisted_kv.replica.membership.member_record import EXCLUDED
+from twisted_kv.replica.membership.recovery import Survivor, check_survivors, read_survivor, recover, save_recovery
+from twisted_kv.storage.directory import ReplicaDirectory, open_directory
+from twisted_kv.storage.schema import DATA, LOG
+
+Report = dict[str, Any]
+
+
+class LostGroup:
+    """The directories that are left of a group, which are open and locked.
+
+    Args:
+        paths: of the directories.
+        again: the group was recovered from another directory before.
+    Raises:
+        StartRefused: one of them is in use or damaged, they belong to different groups, or the group has a majority.
+    """
+
+    def __init__(self, paths: Sequence[str], resources: ExitStack, again: bool = False) -> None:
+        written_at = {path: _written_at(path) for path in paths}
+        self._directories: dict[str, ReplicaDirectory] = {}
+        self._is_changed = False
+        for path in paths:
+            self._directories[path] = open_directory(path, create=False)
+            resources.callback(self._keep_age, path, written_at[path])
+            resources.callback(self._directories[path].close)
+        self._survivors = [read_survivor(path, each.log, each.data) for path, each in self._directories.items()]
+        check_survivors(self._survivors, again)
+        self._recovery = recover(self._survivors, secrets.token_hex(16), secrets.token_hex(16))
+        self._written_at = written_at
+
+    def _keep_age(self, path: str, written_at: float) -> None:
+        """Opening the files changes their times: the next attempt would show an old directory as just written."""
+        for kind in () if self._is_changed else (LOG, DATA):
+            with suppress(OSError):
+                os.utime(os.path.join(path, kind.file), (written_at, written_at))
+
+    @property
+    def name(self) -> int | str:
+        """The number of the group, or "controller"."""
+        facts = self._recovery.survivor.facts
+        return "controller" if facts["kind"] == "controller" else int(facts["gid"])
+
+    @property
+    def identities(self) -> Sequence[str]:
+        """Of the group, and of those from which it was recovered before."""
+        members = self._recovery.survivor.members
+        return (members.identity, *members.former_identities)
+
+    def report(self) -> Report:
+        """Describe the directories, and what would be done with them."""
+        recovery = self._recovery
+        voters = recovery.survivor.members.incarnations
+        found = {each.node for each in self._survivors}
+        return {
+            "group": self.name,
+            "directories": [self._describe(survivor) for survivor in self._survivors],
+            "chosen": recovery.survivor.path,
+            "lost": sorted(node for node in voters if node not in found),
+            "index": recovery.entries[-1].index - 1,
+            "empty_slots": len(recovery.empty_slots),
+        }
+
+    def _describe(self, survivor: Survivor) -> Report:
+        return {
+            "directory": survivor.path,
+            "group": self.name,
+            "node": survivor.node,
+            "epoch": survivor.epoch,
+            "index": survivor.last.index,
+            "term": survivor.last.term,
+            "applied": survivor.position.index,
+            "written_at": round(self._written_at[survivor.path], 3),
+        }
+
+    def recover(self) -> None:
+        """Make the group of one voter; no server can use the other directories any more.
+
+        Raises:
+            SaveRefused: the disk of the chosen directory is full; nothing was changed.
+        """
+        self._is_changed = True
+        save_recovery(self._directories[self._recovery.survivor.path].log, self._recovery)
+        for path, directory in self._directories.items():
+            if path != self._recovery.survivor.path:
+                with suppress(SaveRefused):  # its server would learn that from the recovered one
+                    directory.log.bind({EXCLUDED: self._recovery.identity})
+
+
+def _written_at(path: str) -> float:
+    """Return when the files were last changed, in seconds since 1970."""
+    files = [os.path.join(path, f"{kind.file}{ending}") for kind in (LOG, DATA) for ending in ("", "-wal")]
+    return max([os.path.getmtime(file) for file in files if os.path.exists(file)], default=0.0)

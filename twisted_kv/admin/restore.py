@@ -1,0 +1,282 @@
+"""``twisted-kv restore``: writes the keys of a backup into a running cluster, which may have other groups and shards.
+
+Before the first write, the digest of every file, the size of every value and the keys of the cluster are checked. No
+key is deleted. Keys that already have the value of the backup are not written again, so after an interruption the same
+command continues. The cluster keeps its id, configurations and sessions. Its revisions continue above those that
+clients may have got from another cluster, as tokens of locks.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Awaitable, Callable, Iterator
+from dataclasses import dataclass
+from datetime import datetime, timedelta
+from operator import call
+from random import Random
+from typing import Any, Final, Literal
+
+from twisted.internet.defer import Deferred
+from twisted.internet.interfaces import IReactorTime
+from twisted.internet.task import deferLater
+
+from twisted_kv.admin.backup_directory import Archive, DamagedBackup, Manifest
+from twisted_kv.admin.import_export import BYTES_IN_FLIGHT_MAX, PUTS_IN_FLIGHT_MAX, scan_shard
+from twisted_kv.admin.import_formats import StoredKey
+from twisted_kv.admin.waiting import wait_for_all
+from twisted_kv.client.clerk import Clerk
+from twisted_kv.client.controller_clerk import ControllerClerk
+from twisted_kv.client.routing.leader_pool import LeaderPool
+from twisted_kv.constants import UNKNOWN_NAME
+from twisted_kv.errors import BadRequest, CommandRefused, KVError, Unavailable
+from twisted_kv.interfaces import INetwork
+from twisted_kv.state_machine.configuration import Configuration
+from twisted_kv.state_machine.keys.key_value_hash import hash_item
+from twisted_kv.state_machine.revisions import RAISE_REVISIONS, RaiseRevisions
+from twisted_kv.state_machine.rows import Value
+from twisted_kv.state_machine.transactions import OLD_SERVERS
+from twisted_kv.transport.protocol import ADM_REVISIONS
+
+RETRY_SECONDS: Final = 0.2
+LEVEL_SECONDS: Final = 3.0
+"""New controllers need a moment to raise their feature level."""
+RestoreMode = Literal["empty", "merge", "overwrite"]
+RunRead = Callable[[Callable[[], Any]], Any]
+"""Calls a function, and returns its result."""
+
+
+@dataclass
+class RestoreCounts:
+    """Number of keys, by what a restore did with them.
+
+    Attributes:
+        keys: all keys of the backup.
+        written: written by this restore; ``replaced`` of them had another value.
+        same: already had the value of the backup.
+        kept: had another value, and kept it.
+        others: keys of the cluster that are not in the backup; they were not changed.
+        leased: keys of locks in a backup of format 1; they were left out, and are not counted in ``keys``.
+    """
+
+    keys: int = 0
+    written: int = 0
+    replaced: int = 0
+    same: int = 0
+    kept: int = 0
+    others: int = 0
+    leased: int = 0
+
+
+async def restore(
+    clerk: Clerk,
+    configuration: Configuration,
+    archive: Archive,
+    mode: RestoreMode,
+    timeout: float,
+    on_progress: Callable[[int], None],
+    before_writes: Callable[[], Awaitable[None]],
+    run_read: RunRead = call,
+) -> RestoreCounts:
+    """Write the keys of a backup. Nothing else should write to the cluster meanwhile.
+
+    Args:
+        configuration: the newest one of the cluster.
+        mode: ``empty``: refuse a cluster with other keys or values; ``merge``: write only missing keys; ``overwrite``:
+            also replace values that differ.
+        timeout: of each call, in seconds.
+        on_progress: called with the number of keys processed.
+        before_writes: called when all checks are done.
+        run_read: runs each read of the files, which blocks. A command line lets Ctrl-C interrupt it.
+    Raises:
+        CommandRefused: the text says why; nothing was written.
+        KVError: the first put that failed; the text says how many keys are written.
+    """
+    if not any(configuration.shards):
+        raise CommandRefused("no group has joined this cluster: join one first; nothing was written")
+    there = await _hash_values(clerk, configuration, timeout)
+    done: RestoreCounts = run_read(lambda: _count_keys(archive, there, configuration.value_bytes_max))
+    if mode == "empty" and (done.others or done.kept):
+        raise CommandRefused(
+            f"the cluster holds {done.others} keys that are not in the backup and {done.kept} with another value; "
+            "nothing was written: --merge writes only missing keys, --overwrite also replaces values that differ"
+        )
+    if mode == "overwrite":
+        done.kept, done.replaced = 0, done.kept
+    await before_writes()
+    await _KeyWriter(clerk, archive, there, mode, done, timeout, on_progress).run(run_read)
+    return done
+
+
+async def _hash_values(clerk: Clerk, configuration: Configuration, timeout: float) -> dict[str, int]:
+    """Return key → hash of its value, of all keys of the cluster."""
+    there: dict[str, int] = {}
+    for shard, holder in enumerate(configuration.holders):
+        if holder is not None:
+            async for stored in scan_shard(clerk, shard, timeout):
+                there[stored.key] = hash_item(stored.key, stored.value)
+    return there
+
+
+def _count_keys(archive: Archive, there: dict[str, int], value_bytes_max: int) -> RestoreCounts:
+    """Read all files to the end, and return the numbers of keys that are equal or differ."""
+    found = RestoreCounts()
+    for facts in archive.manifest.shards:
+        for line, (key, value, _, has_lease) in enumerate(archive.read_shard(facts), 1):
+            if has_lease:
+                found.leased += 1
+                continue
+            found.keys += 1
+            if len(value) > value_bytes_max or (isinstance(value, str) and len(value.encode()) > value_bytes_max):
+                raise CommandRefused(
+                    f"{facts.file}, line {line}: a value is larger than the {value_bytes_max} bytes "
+                    "that this cluster accepts; nothing was written"
+                )
+            if key in there:
+                if there[key] == hash_item(key, value):
+                    found.same += 1
+                else:
+                    found.kept += 1
+    found.others = len(there) - found.same - found.kept
+    return found
+
+
+class _KeyWriter:
+    """Writes the keys, while it reads the files for the second time."""
+
+    def __init__(
+        self,
+        clerk: Clerk,
+        archive: Archive,
+        there: dict[str, int],
+        mode: RestoreMode,
+        done: RestoreCounts,
+        timeout: float,
+        on_progress: Callable[[int], None],
+    ) -> None:
+        self._clerk = clerk
+        self._archive = archive
+        self._existing = there
+        self._mode = mode
+        self._counts = done
+        self._timeout = timeout
+        self._on_progress = on_progress
+        self._processed = 0
+
+    async def run(self, run_read: RunRead) -> None:
+        items = (item for facts in self._archive.manifest.shards for item in self._archive.read_shard(facts))
+        try:
+            while batch := run_read(lambda: self._next_batch(items)):
+                await self._put(batch)
+                self._on_progress(self._processed)
+        except DamagedBackup as damaged:  # all files could be read before
+            raise CommandRefused(
+                f"{damaged.path} cannot be read again ({damaged.reason}): {self._describe_rest()}"
+            ) from None
+        self._on_progress(self._processed)
+
+    def _next_batch(self, items: Iterator[StoredKey]) -> list[StoredKey]:
+        """Read the next keys that have to be written; none at the end."""
+        batch: list[StoredKey] = []
+        size = 0
+        for stored in items:
+            self._processed += 1
+            if not stored.has_lease and self._is_needed(stored.key, stored.value):
+                batch.append(stored)
+                size += len(stored.key) + len(stored.value)
+                if len(batch) >= PUTS_IN_FLIGHT_MAX or size >= BYTES_IN_FLIGHT_MAX:
+                    break
+        return batch
+
+    def _is_needed(self, key: str, value: Value) -> bool:
+        if key not in self._existing:
+            return True
+        return self._mode == "overwrite" and self._existing[key] != hash_item(key, value)
+
+    async def _put(self, batch: list[StoredKey]) -> None:
+        async def put(stored: StoredKey) -> None:
+            await self._clerk.put(stored.key, stored.value, ttl=stored.ttl, timeout=self._timeout)
+            self._counts.written += 1
+
+        try:
+            await wait_for_all([Deferred.fromCoroutine(put(stored)) for stored in batch])
+        except KVError as error:
+            raise type(error)(f"{self._describe_rest()} ({error.text})") from None
+
+    def _describe_rest(self) -> str:
+        missing = self._counts.keys - self._counts.same - self._counts.kept - self._counts.written
+        return f"{self._counts.written} keys are written, {missing} are not: run the same command again to continue"
+
+
+# ── revisions ──────────────────────────────────────────────────────────────────────────────────────
+
+
+def following_revision(manifest: Manifest, now: datetime) -> int:
+    """Return a revision above all that clients can have got since the backup, 0 if it has none.
+
+    The lost cluster, and others that were restored from the same backup, went on counting. None of them makes a change
+    of a shard in each microsecond.
+    """
+    since = max(timedelta(0), now - datetime.fromisoformat(manifest.begun))
+    return manifest.revision and manifest.revision + since // timedelta(microseconds=1)
+
+
+async def raise_revisions(
+    clerk: Clerk, clock: IReactorTime, network: INetwork, revision: int, timeout: float, warn: Callable[[str], None]
+) -> None:
+    """Continue the revisions of all shards from this number, where they are lower.
+
+    A group of an older version cannot do that, which is reported to ``warn``.
+
+    Raises:
+        KVError: those of some shards may be lower.
+    """
+    call_leader = LeaderPool(clock, Random(), network)
+    deadline = clock.seconds() + timeout
+    raised: set[int] = set()
+    failure = Unavailable("no group serves some of the shards")
+    while True:
+        configuration = await clerk.configuration(timeout=timeout)
+        body = RAISE_REVISIONS.encode(RaiseRevisions(revision, clerk.cluster))
+        for member in [each for each in configuration.members if each.gid in configuration.shards]:
+            try:
+                raised.update((await call_leader(member.endpoints, ADM_REVISIONS, body, timeout)).value)
+            except Unavailable as error:
+                if UNKNOWN_NAME in error.text:
+                    warn(f"group {member.gid} runs an older version, in which the tokens of locks can go back")
+                    raised.update(shard for shard, gid in enumerate(configuration.shards) if gid == member.gid)
+                    continue
+                failure = Unavailable(f"group {member.gid} cannot raise its revisions: {error.text}")
+        if all(shard in raised for shard, gid in enumerate(configuration.shards) if gid):
+            return
+        if clock.seconds() >= deadline:
+            raise failure
+        await deferLater(clock, RETRY_SECONDS)
+
+
+async def record_restore(
+    admin: ControllerClerk, clock: IReactorTime, origin: str, timeout: float, warn: Callable[[str], None]
+) -> None:
+    """Let running Clerks of the cluster of the backup continue with this one; warn if that is not possible."""
+    deadline = clock.seconds() + min(timeout, LEVEL_SECONDS)
+    while True:
+        try:
+            await admin._record_restore(origin, timeout)
+            return
+        except KVError as error:
+            if error.text != OLD_SERVERS or clock.seconds() >= deadline:
+                reason = "they run an older version" if isinstance(error, BadRequest) else error.text
+                warn(
+                    f"the keys are restored, but the controllers have not stored where they came from ({reason}): "
+                    "restart the programs that still use the former cluster"
+                )
+                return
+        await deferLater(clock, RETRY_SECONDS)
+
+
+async def wait_for_a_group(clerk: Clerk, clock: IReactorTime, timeout: float) -> Configuration:
+    """Return the first configuration with a group, or the last one within the timeout: a new kv-node joins its own."""
+    deadline = clock.seconds() + timeout
+    while True:
+        configuration: Configuration = await clerk.configuration(timeout=timeout)
+        if any(configuration.shards) or clock.seconds() >= deadline:
+            return configuration
+        await deferLater(clock, RETRY_SECONDS)

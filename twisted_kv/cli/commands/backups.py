@@ -1,0 +1,265 @@
+"""Help section "Data", second part: commands that copy all keys from and to files."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+from contextlib import contextmanager
+from datetime import UTC, datetime
+from pathlib import Path
+from random import Random
+from typing import IO, Any, BinaryIO
+
+import click
+import msgspec
+
+from twisted_kv import Clerk
+from twisted_kv.admin import import_export
+from twisted_kv.admin.atomic_file import write_atomically
+from twisted_kv.admin.backup import Backup
+from twisted_kv.admin.backup_directory import (
+    Archive,
+    ArchiveWriter,
+    Manifest,
+    open_archive,
+)
+from twisted_kv.admin.directory_keys import read_keys
+from twisted_kv.admin.import_export import leased_text
+from twisted_kv.admin.import_formats import read_lines
+from twisted_kv.admin.restore import (
+    RestoreMode,
+    following_revision,
+    raise_revisions,
+    record_restore,
+    restore,
+    wait_for_a_group,
+)
+from twisted_kv.cli import render
+from twisted_kv.cli.command_runner import (
+    ExitStatus,
+    call_interruptibly,
+    exiting_when_interrupted,
+    interruptible_file,
+    write_error,
+)
+from twisted_kv.cli.commands.data import DATA
+from twisted_kv.cli.options import (
+    ConnectionOptions,
+    FileParameter,
+    PathParameter,
+    pass_connection_options,
+    with_clerk,
+    with_clerk_and_network,
+    with_network,
+    with_reactor,
+)
+from twisted_kv.client.controller_clerk import ControllerClerk
+from twisted_kv.cluster_status.number_ranges import format_ranges
+from twisted_kv.errors import CommandRefused
+
+
+@DATA.command("load")
+@click.argument("file", type=FileParameter("rb"))
+@pass_connection_options
+def load_command(options: ConnectionOptions, file: BinaryIO) -> int:
+    """Store the keys of a file of JSON lines, CSV or TSV.
+
+    Each line is {"key": ..., "value": ...}, or has "value_base64" for bytes; "ttl" are the seconds until the key
+    expires. CSV and TSV have a header with the same names. Exports of etcd and Consul also work. Keys with a lease,
+    such as locks, are left out. If FILE is -, standard input is read.
+
+    \b
+    twisted-kv load backup.jsonl
+    twisted-kv load settings.csv
+    etcdctl get --prefix "" -w json | twisted-kv load -
+    consul kv export | twisted-kv load -
+    """
+
+    async def work(clerk: Any) -> int:
+        with render.progress_bar("loading", None) as on_progress:
+            lines = read_lines(interruptible_file(file))
+            found = await import_export.load(clerk, lines, options.timeout_seconds, on_progress)
+        if not any(found):
+            write_error("the input has no keys; if it comes from another program, that one may have failed")
+        if options.as_json:
+            render.write_json({"loaded": found.copied, "leased": found.leased})
+        else:
+            render.write_line(f"{found.copied} keys loaded")
+            if found.leased:
+                render.write_line(import_export.leased_text(found.leased))
+        return ExitStatus.DONE
+
+    return with_clerk(options, work)
+
+
+@DATA.command("dump")
+@click.argument("file", type=PathParameter(dir_okay=False), default="-")
+@click.option(
+    "--from",
+    "directory",
+    type=PathParameter(exists=True, file_okay=False),
+    metavar="DIR",
+    help="Read the directory of a stopped server of a group, in place of the cluster.",
+)
+@pass_connection_options
+def dump_command(options: ConnectionOptions, file: str, directory: str | None) -> int:
+    """Write all keys and values as JSON lines, for load.
+
+    Shards are read one after the other, so the result is not as of one moment. Keys with a lease, such as locks, are
+    left out: the clients that own them store them again. An existing FILE is replaced only when the new one is
+    complete.
+
+    \b
+    twisted-kv dump backup.jsonl
+    twisted-kv dump --from /var/lib/kv/group-100-3 left-over.jsonl
+    """
+
+    async def read_directory(_: Any) -> int:
+        with exiting_when_interrupted(), _open_output(file) as opened:
+            leased = sum(not import_export.write_key(stored, opened.write) for stored in read_keys(str(directory)))
+        if leased:
+            write_error(import_export.leased_text(leased))
+        return ExitStatus.DONE
+
+    async def work(clerk: Any) -> int:
+        configuration = await clerk.configuration(timeout=options.timeout_seconds)
+        with (
+            _open_output(file) as opened,
+            render.progress_bar("dumping shards", len(configuration.shards)) as on_progress,
+        ):
+            found = await import_export.dump(clerk, configuration, opened.write, options.timeout_seconds, on_progress)
+        if found.leased:
+            write_error(import_export.leased_text(found.leased))
+        return ExitStatus.DONE
+
+    return with_clerk(options, work) if directory is None else with_reactor(read_directory)
+
+
+@contextmanager
+def _open_output(file: str) -> Iterator[IO[str]]:
+    """Yield a file that is replaced atomically, or standard output for ``-``."""
+    with click.open_file(file, "w", encoding="utf-8") if file == "-" else write_atomically(file) as opened:
+        yield opened
+        opened.flush()
+
+
+def _utc_time() -> str:
+    """Return the time in UTC, to the second."""
+    return datetime.now(UTC).isoformat(timespec="seconds").replace("+00:00", "Z")
+
+
+@DATA.command("backup")
+@click.argument("directory", metavar="DIR", type=PathParameter(file_okay=False, path_type=Path))
+@pass_connection_options
+def backup_command(options: ConnectionOptions, directory: Path) -> int:
+    """Write every shard of the running cluster to DIR.
+
+    DIR must be new or empty. Each shard is complete, as of one moment, and contains every write that was acknowledged
+    before the backup began. Shards of one group with the same index in the manifest are of one moment. Keys with a
+    lease, such as locks, are left out: the clients that own them store them again. An interrupted backup has no
+    manifest, and cannot be restored.
+
+    \b
+    twisted-kv backup backups/monday
+    twisted-kv restore backups/monday
+    """
+
+    async def work(reactor: Any, network: Any, endpoints: list[str]) -> int:
+        with render.progress_bar("backing up shards", None) as on_progress:
+            archive = ArchiveWriter(directory)
+            taking = Backup(network, reactor, Random(), endpoints, archive, options.timeout_seconds, on_progress)
+            manifest = await taking.take(_utc_time)
+        write_manifest(manifest, options.as_json)
+        if taking.has_old_servers and manifest.format > 1:
+            write_error(
+                "the twisted-kv command of the servers' version cannot restore this backup, because keys in it expire: "
+                "to go back to that version, restore the backup into its servers with this command"
+            )
+        return ExitStatus.DONE
+
+    return with_network(options, work)
+
+
+def write_manifest(manifest: Manifest, as_json: bool) -> None:
+    """Write a summary of the backup."""
+    if as_json:
+        render.write_json(msgspec.to_builtins(manifest))
+        return
+    with_keys = sum(1 for facts in manifest.shards if facts.keys)
+    groups = sorted({facts.gid for facts in manifest.shards})
+    render.write_line(
+        f"{manifest.keys} keys, {manifest.bytes} bytes in {with_keys} of {len(manifest.shards)} shards "
+        f"of groups {format_ranges(groups) or 'none'}"
+    )
+    if manifest.leased:
+        render.write_line(leased_text(manifest.leased))
+    render.write_line(f"cluster {manifest.cluster}, configuration {manifest.configuration['num']}")
+    render.write_line(f"content {manifest.content}")
+
+
+@DATA.command("restore")
+@click.argument("directory", metavar="DIR", type=PathParameter(exists=True, file_okay=False, path_type=Path))
+@click.option("--merge", is_flag=True, help="Write only missing keys; the cluster may hold others.")
+@click.option("--overwrite", is_flag=True, help="Also replace values that differ; the cluster may hold other keys.")
+@pass_connection_options
+def restore_command(options: ConnectionOptions, directory: Path, merge: bool, overwrite: bool) -> int:
+    """Write the keys of the backup in DIR into the running cluster.
+
+    The cluster may have other groups and shards. If it has other keys, --merge or --overwrite is needed. All files are
+    checked before the first write. No key is deleted. After an interruption, run the same command again. Revisions, and
+    so the tokens of locks, continue above those of the lost cluster. Running clients of that cluster continue with
+    this one, if it has the same addresses.
+
+    \b
+    twisted-kv restore backups/monday
+    twisted-kv restore --merge backups/monday
+    """
+    if merge and overwrite:
+        raise click.UsageError("--merge and --overwrite exclude each other")
+    mode: RestoreMode = "merge" if merge else "overwrite" if overwrite else "empty"
+    archive = open_backup(directory)
+
+    async def work(reactor: Any, clerk: Any, network: Any, controllers: list[str]) -> int:
+        async def continue_revisions() -> None:
+            if revision := following_revision(archive.manifest, datetime.now(UTC)):
+                await raise_revisions(clerk, reactor, network, revision, options.timeout_seconds, write_error)
+
+        configuration = await wait_for_a_group(clerk, reactor, options.timeout_seconds)
+        with render.progress_bar("restoring keys", archive.manifest.keys) as on_progress:
+            done = await restore(
+                clerk,
+                configuration,
+                archive,
+                mode,
+                options.timeout_seconds,
+                on_progress,
+                continue_revisions,
+                call_interruptibly,
+            )
+        if archive.manifest.cluster not in ("", clerk.cluster):
+            admin = ControllerClerk(controllers, reactor, Random(), network, own_cluster=lambda: clerk.cluster)
+            await record_restore(admin, reactor, archive.manifest.cluster, options.timeout_seconds, write_error)
+        leased = archive.manifest.leased + done.leased
+        if archive.manifest.format == 1:
+            write_error("this backup has format 1, without times to live: none of its keys expires")
+        if options.as_json:
+            facts = {"from": archive.manifest.cluster, "content": archive.manifest.content}
+            render.write_json({**vars(done), **facts, "leased": leased})
+        else:
+            render.write_line(
+                f"{done.keys} keys in the backup: {done.written} written ({done.replaced} replaced another value), "
+                f"{done.same} were there, {done.kept} had another value and were left"
+            )
+            render.write_line(f"{done.others} other keys are there, untouched")
+            if leased:
+                render.write_line(leased_text(leased))
+        return ExitStatus.DONE
+
+    return with_clerk_and_network(options, work, Clerk)
+
+
+def open_backup(directory: Path) -> Archive:
+    """Open the backup; raise ClickException with the reason if that fails."""
+    try:
+        return open_archive(directory)
+    except CommandRefused as refusal:
+        raise click.ClickException(str(refusal)) from None

@@ -1,0 +1,87 @@
+"""Help section "Status", second part: ``twisted-kv probe``, a health check of one server, for example in a container.
+
+A server is alive if it answers, in any state. It is serving if each of its members knows a leader, has caught up
+with it, and votes or is a spare. A restart does not help a server that is alive but not serving: it needs its peers.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+from typing import Any
+
+import click
+
+from twisted_kv.cli import render
+from twisted_kv.cli.command_runner import ExitStatus, run, write_error
+from twisted_kv.cli.commands.status import STATUS
+from twisted_kv.cli.options import ConnectionOptions, parse_endpoint, pass_connection_options
+from twisted_kv.cluster_status.query import IPlainNetwork
+from twisted_kv.constants import BEHIND_ENTRIES_MAX
+from twisted_kv.errors import NotAuthorized, Unavailable
+from twisted_kv.interfaces import CallNotAuthorized, LostAnswer, NotSent
+
+
+@STATUS.command("probe")
+@click.argument("endpoint")
+@click.option("--serving", is_flag=True, help="Exit with 1 unless the server knows a leader, has caught up, and votes.")
+@pass_connection_options
+def probe_command(options: ConnectionOptions, endpoint: str, serving: bool) -> int:
+    """Show the state of one server, for health checks.
+
+    Sends one request to ENDPOINT, without retries. Exits with 4 if there is no answer.
+
+    \b
+    twisted-kv probe --timeout 5 tcp:127.0.0.1:7101
+    twisted-kv probe --timeout 5 --serving tcp:127.0.0.1:7101
+    """
+    parse_endpoint(endpoint)
+
+    async def work(reactor: Any) -> int:
+        network = options.network(reactor)
+        try:
+            members = await query_members(network, endpoint, options.timeout_seconds)
+        finally:
+            await network.close()
+        if options.as_json:
+            render.write_json({kind: member["role"] for kind, member in members.items()})
+        else:
+            render.write_line(", ".join(f"{kind} {member['role']}" for kind, member in members.items()))
+        problems = [problem for kind, member in members.items() if (problem := _serving_problem(kind, member))]
+        if serving and problems:
+            write_error("; ".join(problems))
+            return ExitStatus.NO
+        return ExitStatus.DONE
+
+    return run(work)
+
+
+async def query_members(network: IPlainNetwork, endpoint: str, timeout: float) -> Mapping[str, Mapping[str, Any]]:
+    """Return kind → status of each member of a server; a kv-node has two.
+
+    Raises:
+        NotAuthorized: the server has refused the login.
+        Unavailable: the server did not answer in time.
+    """
+    try:
+        answer = await network.ask(endpoint, "status", timeout=timeout)
+    except CallNotAuthorized as error:
+        raise NotAuthorized(str(error)) from None
+    except (NotSent, LostAnswer) as error:
+        raise Unavailable(f"{endpoint} does not answer: {error}") from None
+    if not isinstance(answer, dict):
+        raise Unavailable(f"{endpoint} answers, but is not a server of twisted-kv")
+    return {answer["kind"]: answer} if "kind" in answer else answer
+
+
+def _serving_problem(kind: str, member: Mapping[str, Any]) -> str:
+    """Return why a member is not serving; "" if it is."""
+    if not member["leader"]:
+        return f"it knows no leader of its {kind}"
+    if member.get("other_group_joined"):
+        return "other servers have joined with its gid"
+    behind = member.get("behind", 0)  # older servers do not send it
+    if behind is None:
+        return f"its {kind} is fetching the data of another member"
+    if not member.get("voter", True) and not member.get("spare"):
+        return f"it does not vote in its {kind} yet"
+    return f"its {kind} is {behind} entries behind its leader" if behind > BEHIND_ENTRIES_MAX else ""
