@@ -1,7 +1,7 @@
 from __future__ import annotations
 
 import signal
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 from pathlib import Path
 from typing import Any
@@ -14,7 +14,6 @@ from twisted.python.failure import Failure
 
 from twisted_kv.cli import demo as tour
 from twisted_kv.cli.demo import Demo, demo, python_texts
-from twisted_kv.cli.render import ProgressCallback
 from twisted_kv.errors import CommandRefused, OutcomeUnknown, Unavailable
 from twisted_kv.interfaces import NotSent
 from twisted_kv.state_machine.configuration import Configuration, GroupEntry
@@ -131,7 +130,7 @@ class FakeCluster:
 
 
 @contextmanager
-def no_bar(title: str, total: int) -> Iterator[ProgressCallback]:
+def no_bar(title: str, total: int) -> Iterator[Callable[[int], None]]:
     yield lambda done: None
 
 

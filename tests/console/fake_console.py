@@ -17,10 +17,10 @@ from twisted.internet import reactor as installed
 from twisted.internet.defer import Deferred, fail, succeed
 
 from twisted_kv.interfaces import NotSent
-from twisted_kv.web.cluster_watch import Watch
+from twisted_kv.web.cluster_watch import ClusterWatch
 from twisted_kv.web.console_api import ConsoleApi
 from twisted_kv.web.console_files import Console
-from twisted_kv.web.restricted_http import Answer, Root, make_factory
+from twisted_kv.web.restricted_http import HttpAnswer, Root, make_factory
 
 reactor: Any = installed
 
@@ -54,8 +54,8 @@ class FakeNetwork:
 def main() -> None:
     groups, shards = map(int, sys.argv[1:])
     here = {"names": ["controller node 1"], "version": "test", "wrong": []}
-    watch = Watch(FakeNetwork(groups, shards), lambda: ["tcp:c:1"], reactor, time.time, lambda: here)
-    root = Root(lambda _: Answer(b"test\n"), {})
+    watch = ClusterWatch(FakeNetwork(groups, shards), lambda: ["tcp:c:1"], reactor, time.time, lambda: here)
+    root = Root(lambda _: HttpAnswer(b"test\n"), {})
     api = ConsoleApi(lambda: None, lambda caller: {}, dict, reactor, lambda reason: None)
     root.putChild(b"console", Console(lambda: watch, reactor, api.pages))
     port = reactor.listenTCP(0, make_factory(root, reactor), interface="127.0.0.1")

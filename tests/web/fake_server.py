@@ -16,7 +16,7 @@ from twisted_kv.replica.stats import Stats
 from twisted_kv.state_machine.shards.status import ShardStats
 from twisted_kv.transport.protocol import KV_READ, KV_WRITE, PEER_STEP
 from twisted_kv.web.peer_probes import Probes
-from twisted_kv.web.server_interfaces import MemberView, ServerView
+from twisted_kv.web.server_view import MemberView, ServerView
 
 PEERS = {2: "tcp:b:1", 3: "tcp:c:1"}
 CONTROLLERS = ("tcp:k:1", "tcp:l:1")

@@ -9,7 +9,7 @@ from twisted.internet.defer import Deferred, fail, succeed
 from twisted.internet.task import Clock
 
 from twisted_kv.interfaces import NotSent
-from twisted_kv.web.cluster_watch import SAMPLE_SECONDS, TICK_SECONDS, Watch
+from twisted_kv.web.cluster_watch import SAMPLE_SECONDS, TICK_SECONDS, ClusterWatch
 
 
 class Network:
@@ -53,7 +53,7 @@ class Env:
         self.clock = Clock()
         self.network = Network()
         self.controllers = ["tcp:c:1"]
-        self.watch = Watch(
+        self.watch = ClusterWatch(
             self.network,
             lambda: self.controllers,
             self.clock,

@@ -27,7 +27,7 @@ from twisted_kv.web.console_api import POSTS, ConsoleApi
 from twisted_kv.web.console_auth import ConsoleAccess, ConsoleAuth
 from twisted_kv.web.console_files import Console
 from twisted_kv.web.login_throttle import LOGINS_AT_ONCE, REFUSED_SECONDS
-from twisted_kv.web.restricted_http import Answer, Root, make_factory
+from twisted_kv.web.restricted_http import HttpAnswer, Root, make_factory
 
 HOST = "127.0.0.1:9100"
 SALT = b"0123456789abcdef"
@@ -59,7 +59,7 @@ class Env:
         desk = ConsoleApi(
             lambda: self.gate, self.names, dict, self.clock, self.counted.append, lambda caller: self.readers[caller]
         )
-        root = Root(lambda _: Answer(b"index\n"), {})
+        root = Root(lambda _: HttpAnswer(b"index\n"), {})
         root.putChild(b"console", Console(lambda: None, self.clock, desk.pages))
         self.factory = make_factory(root, self.clock, {b"/console/" + name for name in POSTS})
         self.factory.doStart()

@@ -10,7 +10,7 @@ from twisted.internet.task import Clock
 
 from twisted_kv.consensus.types import NOBODY, Role, SoftState
 from twisted_kv.web.health import BEHIND_ENTRIES_MAX, all_passed, run_checks
-from twisted_kv.web.server_interfaces import MemberView
+from twisted_kv.web.server_view import MemberView
 
 
 def wrong(*views: MemberView, silent: tuple[str, ...] = ()) -> dict[str, str]:

@@ -15,7 +15,7 @@ from twisted_kv.replica.stats import Histogram
 from twisted_kv.transport.protocol import KV_READ, KV_WRITE, NotLeading, Outcomes, Rejected
 from twisted_kv.web.metric_definitions import METRICS
 from twisted_kv.web.metric_values import samples_of
-from twisted_kv.web.server_interfaces import MemberView
+from twisted_kv.web.server_view import MemberView
 
 GROUP = ("group", "100", "1")
 

@@ -13,32 +13,32 @@ from twisted_kv.web.restricted_http import (
     CONNECTIONS_MAX,
     HEADERS,
     IDLE_SECONDS,
-    Answer,
     BoundedFactory,
+    HttpAnswer,
     Root,
     make_factory,
 )
 
 
-def raise_error(request: Any) -> Answer:
+def raise_error(request: Any) -> HttpAnswer:
     raise ValueError("secret")
 
 
 class Site:
     def __init__(self) -> None:
         self.clock = Clock()
-        self.later: Deferred[Answer] = Deferred()
+        self.later: Deferred[HttpAnswer] = Deferred()
         self.requests: list[Any] = []
-        self.held: list[Deferred[Answer]] = []
+        self.held: list[Deferred[HttpAnswer]] = []
         pages = {b"page": self.page, b"broken": raise_error, b"later": lambda _: self.later, b"held": self.hold}
-        self.factory: BoundedFactory = make_factory(Root(lambda _: Answer(b"index\n"), pages), self.clock)
+        self.factory: BoundedFactory = make_factory(Root(lambda _: HttpAnswer(b"index\n"), pages), self.clock)
         self.factory.doStart()
 
-    def page(self, request: Any) -> Answer:
+    def page(self, request: Any) -> HttpAnswer:
         self.requests.append(request)
-        return Answer(b"hello\n")
+        return HttpAnswer(b"hello\n")
 
-    def hold(self, _: Any) -> Deferred[Answer]:
+    def hold(self, _: Any) -> Deferred[HttpAnswer]:
         self.held.append(Deferred())
         return self.held[-1]
 
@@ -97,7 +97,7 @@ def test_a_page_may_return_a_deferred(site: Site) -> None:
     protocol, transport = site.connect()
     protocol.dataReceived(b"GET /later HTTP/1.1\r\nHost: h\r\n\r\n")
     assert transport.value() == b""
-    site.later.callback(Answer(b"at last\n"))
+    site.later.callback(HttpAnswer(b"at last\n"))
     assert transport.value().endswith(b"\r\n\r\nat last\n")
     transport.loseConnection()
 
@@ -106,7 +106,7 @@ def test_a_closed_connection_gets_no_answer(site: Site) -> None:
     connected = site.connect()
     connected[0].dataReceived(b"GET /later HTTP/1.1\r\nHost: h\r\n\r\n")
     connected[1].loseConnection()
-    site.later.callback(Answer(b"at last\n"))
+    site.later.callback(HttpAnswer(b"at last\n"))
     assert connected[1].value() == b""
 
 
@@ -188,7 +188,7 @@ def test_a_connection_that_waits_for_an_answer_is_not_replaced(site: Site) -> No
     assert [transport.connected for _, transport in connected] == [False] + [True] * CONNECTIONS_MAX
     connected[-1][0].dataReceived(b"GET /held HTTP/1.1\r\nHost: h\r\n\r\n")
     assert not site.connect()[1].connected, "all others wait"
-    site.held[0].callback(Answer(b"at last\n"))
+    site.held[0].callback(HttpAnswer(b"at last\n"))
     assert site.connect()[1].connected
     assert [transport.connected for _, transport in connected] == [False] * 2 + [True] * (CONNECTIONS_MAX - 1)
     site.factory.close_all()

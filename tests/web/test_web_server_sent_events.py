@@ -10,7 +10,7 @@ from twisted.internet.task import Clock
 from twisted.internet.testing import StringTransportWithDisconnection
 
 from twisted_kv.web.console_files import Console
-from twisted_kv.web.restricted_http import IDLE_SECONDS, Answer, Root, make_factory
+from twisted_kv.web.restricted_http import IDLE_SECONDS, HttpAnswer, Root, make_factory
 from twisted_kv.web.server_sent_events import UNREAD_SECONDS_MAX, WATCHERS_MAX
 
 
@@ -43,7 +43,7 @@ class Env:
     def __init__(self) -> None:
         self.clock = Clock()
         self.watch: Watch | None = Watch()
-        root = Root(lambda _: Answer(b"index\n"), {})
+        root = Root(lambda _: HttpAnswer(b"index\n"), {})
         root.putChild(b"console", Console(lambda: self.watch, self.clock))  # type: ignore[arg-type, return-value]
         self.factory = make_factory(root, self.clock)
         self.factory.doStart()

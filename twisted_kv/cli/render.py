@@ -5,9 +5,9 @@ from __future__ import annotations
 import base64
 import json
 import sys
-from collections.abc import Iterator, Mapping, Sequence
+from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import contextmanager
-from typing import Any, Protocol
+from typing import Any
 
 from twisted_kv.cluster_status import warnings
 from twisted_kv.cluster_status.migration_progress import arriving_shards, format_progress
@@ -185,15 +185,9 @@ def columns(header: Sequence[str], rows: Sequence[Sequence[str]]) -> list[str]:
     ]
 
 
-class ProgressCallback(Protocol):
-    """Reports how much is done."""
-
-    def __call__(self, done: int) -> None: ...
-
-
 @contextmanager
-def progress_bar(title: str, total: int | None) -> Iterator[ProgressCallback]:
-    """Show a progress bar on standard error, if that is a terminal.
+def progress_bar(title: str, total: int | None) -> Iterator[Callable[[int], None]]:
+    """Show a progress bar on standard error, if that is a terminal; yield a function that takes how much is done.
 
     Args:
         total: how much there is to do; None if it is not known.

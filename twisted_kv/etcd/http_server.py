@@ -35,8 +35,8 @@ from twisted_kv.transport.rate_limit import client_network
 from twisted_kv.transport.rate_limited_log import RateLimitedLogger
 from twisted_kv.web.restricted_http import (
     TOO_LARGE,
-    Answer,
     BoundedFactory,
+    HttpAnswer,
     HttpConnection,
     PlainRequest,
     QuietSite,
@@ -57,8 +57,8 @@ HTTP2_PREFACE: Final = b"PRI * HTTP/2.0\r\n"
 JSON: Final = b"application/json"
 OTHER_SERVICES: Final = ("/v3/auth/", "/v3/cluster/", "/v3/maintenance/")
 """etcd has more calls below these paths."""
-NOT_FOUND: Final = Answer(b"Not Found\n", 404)
-NOT_ALLOWED: Final = Answer(b"Method Not Allowed\n", 405)
+NOT_FOUND: Final = HttpAnswer(b"Not Found\n", 404)
+NOT_ALLOWED: Final = HttpAnswer(b"Method Not Allowed\n", 405)
 
 
 class IListener(Protocol):
@@ -228,14 +228,14 @@ class Calls(Resource):
         answering.addCallback(lambda answer: None if answer is None else send_answer(answer, request, gone))
         return NOT_DONE_YET
 
-    async def _answer(self, request: Request) -> Answer | None:
+    async def _answer(self, request: Request) -> HttpAnswer | None:
         """Return the answer; None: it was sent already."""
         try:
             return await self._find_answer(request)
         except (EtcdError, KVError) as raised:
             return self._error_answer(translated(raised) if isinstance(raised, KVError) else raised)
 
-    async def _find_answer(self, request: Request) -> Answer | None:
+    async def _find_answer(self, request: Request) -> HttpAnswer | None:
         # Old clients use the path of etcd 3.3.
         path, gateway = request.path.decode("latin-1").replace("/v3beta/", "/v3/", 1), self.listener.gateway
         if path in ("/version", "/health"):
@@ -256,7 +256,7 @@ class Calls(Resource):
             raise EtcdError(*NO_LEADER)
         return await self._find_call(request, path, gateway)
 
-    async def _find_call(self, request: Request, path: str, gateway: Gateway) -> Answer | None:
+    async def _find_call(self, request: Request, path: str, gateway: Gateway) -> HttpAnswer | None:
         asked = Asked(parse(_body_of(request)), "", _url_of(request), client_network(request.getClientAddress()))
         needs_leader = header_text(request, "grpc-metadata-hasleader") == "true"
         if needs_leader:
@@ -295,7 +295,7 @@ class Calls(Resource):
         self.listener.count_call("json", code)
         stream.finish()
 
-    async def _check_health(self, gateway: Gateway | None) -> Answer:
+    async def _check_health(self, gateway: Gateway | None) -> HttpAnswer:
         try:
             if gateway is None:
                 return _json_answer({"health": "false", "reason": "the server is starting"}, 503)
@@ -304,19 +304,19 @@ class Calls(Resource):
             return _json_answer({"health": "false", "reason": error.text}, 503)
         return _json_answer({"health": "true", "reason": ""})
 
-    def _on_error(self, failure: Failure) -> Answer | None:
+    def _on_error(self, failure: Failure) -> HttpAnswer | None:
         if failure.check(CancelledError):
             self.listener.count_call("json", CANCELLED)
             return None
         self.log.failure("Bug in a call of an etcd client", failure, event="etcd_broke")
         return self._error_answer(EtcdError(*BUG))
 
-    async def _call_answer(self, answer: dict[str, Any]) -> Answer:
+    async def _call_answer(self, answer: dict[str, Any]) -> HttpAnswer:
         body = await large_to_json(answer)
         self.listener.count_call("json", OK)
-        return Answer(body + b"\n", 200, JSON)
+        return HttpAnswer(body + b"\n", 200, JSON)
 
-    def _error_answer(self, error: EtcdError) -> Answer:
+    def _error_answer(self, error: EtcdError) -> HttpAnswer:
         self.listener.count_call("json", error.code)
         return _json_answer({"error": error.text, "code": error.code, "message": error.text}, error.status)
 
@@ -377,5 +377,5 @@ def _url_of(request: Request) -> str:
     return f"{'https' if request.isSecure() else 'http'}://{header_text(request, 'host') or request.getHost().host}"
 
 
-def _json_answer(answer: dict[str, Any], status: int = 200) -> Answer:
-    return Answer(msgspec.json.encode(answer) + b"\n", status, JSON)
+def _json_answer(answer: dict[str, Any], status: int = 200) -> HttpAnswer:
+    return HttpAnswer(msgspec.json.encode(answer) + b"\n", status, JSON)

@@ -6,11 +6,11 @@ finds the groups without a quorum.
 
 from __future__ import annotations
 
-from collections.abc import Callable, Mapping
-from typing import Any, Final, Protocol
+from collections.abc import Callable
+from typing import Any, Final
 
 from twisted_kv._version import __version__, is_compiled
-from twisted_kv.interfaces import IStateMachine
+from twisted_kv.replica.member import Member
 from twisted_kv.server.script_api import plain_configuration
 from twisted_kv.state_machine.configuration import NO_GROUP
 from twisted_kv.state_machine.controller_commands import QueryConfiguration
@@ -19,17 +19,7 @@ from twisted_kv.state_machine.group.shard_group import GroupMachine
 _BUILD: Final = {"version": __version__, "compiled": is_compiled()}
 
 
-class IMemberStatus(Protocol):
-    """The parts of a member (replica/member) that are used here."""
-
-    @property
-    def machine(self) -> IStateMachine: ...
-    @property
-    def peers(self) -> Mapping[int, str]: ...
-    def status(self) -> dict[str, Any]: ...
-
-
-def controller_status(member: IMemberStatus) -> dict[str, Any]:
+def controller_status(member: Member) -> dict[str, Any]:
     """Return the status of a controller: that of the member, and
 
     - ``config``: num, shards, groups;
@@ -49,19 +39,19 @@ def controller_status(member: IMemberStatus) -> dict[str, Any]:
     return member.status() | fields | _BUILD
 
 
-def group_status(member: IMemberStatus) -> dict[str, Any]:
+def group_status(member: Member) -> dict[str, Any]:
     """Return the status of the member, ``writes`` and ``reads`` since the start, and ``peers``, ``version`` and
     ``compiled`` as for a controller."""
     return {**member.status(), **group_machine(member).operations, "peers": dict(member.peers), **_BUILD}
 
 
-def group_machine(member: IMemberStatus) -> GroupMachine:
+def group_machine(member: Member) -> GroupMachine:
     """Return the state machine of a member of a group."""
     assert isinstance(member.machine, GroupMachine), "a member of a group"
     return member.machine
 
 
-def group_loads(member: IMemberStatus, slow: Callable[[], list[dict[str, Any]] | None]) -> dict[str, Any]:
+def group_loads(member: Member, slow: Callable[[], list[dict[str, Any]] | None]) -> dict[str, Any]:
     """Return ``loads`` and ``slow``.
 
     ``loads``: shard, keys, bytes, writes and reads of each held copy, in one flat list; ``slow``: the last slow

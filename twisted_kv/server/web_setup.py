@@ -33,7 +33,7 @@ from twisted_kv.transport.network import ITlsContext, PBNetwork
 if TYPE_CHECKING:
     from twisted_kv.web.console_auth import ConsoleAccess
     from twisted_kv.web.server import WebServer
-    from twisted_kv.web.server_interfaces import IRedisListener
+    from twisted_kv.web.server_view import IRedisListener
     from twisted_kv.web.slow_requests import SlowRequests
 
 MemberWithSettings = tuple[Settings, Member]
@@ -72,7 +72,7 @@ class WebSetup:
         """Connect the web server with the members; their directories are open."""
         if self._web_server is None:
             return
-        from twisted_kv.web.server_interfaces import MemberView
+        from twisted_kv.web.server_view import MemberView
 
         views = [
             MemberView(

@@ -24,6 +24,7 @@ from twisted_kv.web.timeline import Timeline
 SAMPLE_SECONDS: Final = 1.0
 TICK_SECONDS: Final = 2.0
 SLOW_REQUESTS_MAX: Final = 100
+_log: Final = Logger("twisted_kv.web.cluster_watch.Watch")
 
 
 class IBrowser(Protocol):
@@ -36,7 +37,7 @@ class IBrowser(Protocol):
         """Send a sign of life: collecting the status may take long."""
 
 
-class Watch:
+class ClusterWatch:
     """The state of one cluster, and the browsers that watch it.
 
     Args:
@@ -46,8 +47,6 @@ class Watch:
         wall_clock: returns seconds since 1970, to be shown.
         own_state: returns the state of this server.
     """
-
-    log = Logger()
 
     def __init__(
         self,
@@ -113,7 +112,7 @@ class Watch:
 
     def _on_poll_ended(self, failure: Any) -> None:
         if not failure.check(CancelledError):
-            self.log.failure("The console no longer collects the status", failure, event="console_broke")
+            _log.failure("The console no longer collects the status", failure, event="console_broke")
 
     async def _poll(self) -> None:
         while True:

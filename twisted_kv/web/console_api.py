@@ -24,7 +24,7 @@ from twisted_kv.transport.rate_limited_log import RateLimitedLogger, short_name
 from twisted_kv.web.console_actions import ControllerFunctions, list_servers, make_change, plan
 from twisted_kv.web.console_auth import ConsoleAuth, ConsoleUser
 from twisted_kv.web.console_keys import KeyFunctions, read_keys, read_value
-from twisted_kv.web.restricted_http import Answer, Page, header_text
+from twisted_kv.web.restricted_http import HttpAnswer, Page, header_text
 
 JSON: Final = b"application/json"
 HEADER: Final = "x-twisted-kv"
@@ -75,7 +75,7 @@ class ConsoleApi:
             b"value": self._post_page(self._read_value),
         }
 
-    def _get_login(self, request: Request) -> Answer:
+    def _get_login(self, request: Request) -> HttpAnswer:
         gate = self._get_auth()
         person = None if gate is None else self._find_login(gate, request)
         return _json_answer(
@@ -88,14 +88,14 @@ class ConsoleApi:
         )
 
     def _post_page(self, page: Callable[[ConsoleAuth, Request, dict[str, Any]], Any]) -> Page:
-        def answer(request: Request) -> Deferred[Answer]:
+        def answer(request: Request) -> Deferred[HttpAnswer]:
             return Deferred.fromCoroutine(self._handle_post(page, request))
 
         return answer
 
     async def _handle_post(
         self, page: Callable[[ConsoleAuth, Request, dict[str, Any]], Any], request: Request
-    ) -> Answer:
+    ) -> HttpAnswer:
         gate = self._get_auth()
         if gate is None:
             return _error_answer("the directories are not open yet", 503)
@@ -251,9 +251,9 @@ def _set_cookie(request: Request, token: str) -> None:
     )
 
 
-def _json_answer(value: Mapping[str, Any]) -> Answer:
-    return Answer(json.dumps(value).encode(), 200, JSON)
+def _json_answer(value: Mapping[str, Any]) -> HttpAnswer:
+    return HttpAnswer(json.dumps(value).encode(), 200, JSON)
 
 
-def _error_answer(text: str, status: int) -> Answer:
-    return Answer(json.dumps({"error": text}).encode(), status, JSON)
+def _error_answer(text: str, status: int) -> HttpAnswer:
+    return HttpAnswer(json.dumps({"error": text}).encode(), status, JSON)

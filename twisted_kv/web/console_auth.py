@@ -13,7 +13,7 @@ import secrets
 from collections import Counter, OrderedDict
 from collections.abc import Callable
 from dataclasses import dataclass
-from typing import Final, NamedTuple, Protocol
+from typing import TYPE_CHECKING, Final, NamedTuple
 
 from twisted.internet.defer import Deferred
 from twisted.internet.interfaces import IReactorTime
@@ -22,6 +22,9 @@ from twisted_kv.errors import NotAuthorized
 from twisted_kv.state_machine.users import ADMIN_PREFIX, ANONYMOUS, NAME_PATTERN, USER_PREFIX, Users, Verifier
 from twisted_kv.web.login_throttle import LoginThrottle
 from twisted_kv.web.secret_checker import SECRET_CHARACTERS_MAX, SecretChecker
+
+if TYPE_CHECKING:  # it needs the extra tls
+    from twisted_kv.transport.tls import Identity
 
 SESSIONS_MAX: Final = 100
 SESSION_SECONDS: Final = 1800.0
@@ -61,18 +64,7 @@ class ConsoleAccess:
     shows_keys: bool = False
 
 
-class ICertificateIdentity(Protocol):
-    """Identity in the client certificate of a browser (transport/tls)."""
-
-    @property
-    def label(self) -> str: ...
-    @property
-    def kind(self) -> str: ...
-    @property
-    def name(self) -> str: ...
-
-
-class _Session(NamedTuple):
+class _ConsoleSession(NamedTuple):
     person: ConsoleUser
     verifier: Verifier | None
     ends: float
@@ -94,7 +86,7 @@ class ConsoleAuth:
         self.keys = keys
         self._clock = clock
         self._secret_checker = SecretChecker(keys.users, run_in_thread)
-        self._sessions: OrderedDict[str, _Session] = OrderedDict()
+        self._sessions: OrderedDict[str, _ConsoleSession] = OrderedDict()
         self._throttle = LoginThrottle(clock)
 
     def login_method(self) -> str | None:
@@ -103,7 +95,7 @@ class ConsoleAuth:
             return "press"
         return None if self.keys.label is None else "secret"
 
-    def find_by_certificate(self, shown: ICertificateIdentity | None) -> ConsoleUser | None:
+    def find_by_certificate(self, shown: Identity | None) -> ConsoleUser | None:
         """Return the user with this certificate, if it is one who can log in."""
         if shown is None or shown.label != self.keys.label:
             return None
@@ -163,17 +155,17 @@ class ConsoleAuth:
 
     def _start_session(self, person: ConsoleUser, verifier: Verifier | None) -> tuple[ConsoleUser, str]:
         token = secrets.token_urlsafe(32)
-        self._store_session(token, _Session(person, verifier, 0.0))
+        self._store_session(token, _ConsoleSession(person, verifier, 0.0))
         return person, token
 
-    def _store_session(self, token: str, session: _Session) -> None:
+    def _store_session(self, token: str, session: _ConsoleSession) -> None:
         self._sessions[token] = session._replace(ends=self._clock.seconds() + SESSION_SECONDS)
         if len(self._sessions) > SESSIONS_MAX:
             # The user with the most sessions loses the one that was not used for longest, so nobody can log out others.
             [(most, _)] = Counter(each.person for each in self._sessions.values()).most_common(1)
             del self._sessions[next(each for each, held in self._sessions.items() if held.person == most)]
 
-    def _is_valid(self, session: _Session) -> bool:
+    def _is_valid(self, session: _ConsoleSession) -> bool:
         """Return whether the user can still log in, with the same secret."""
         users = self.keys.users()
         if session.verifier is None:

@@ -10,9 +10,9 @@ from twisted.internet.interfaces import IReactorTime
 from twisted.web.resource import Resource
 from twisted.web.server import Request
 
-from twisted_kv.web.cluster_watch import Watch
+from twisted_kv.web.cluster_watch import ClusterWatch
 from twisted_kv.web.console_auth import is_address_or_localhost
-from twisted_kv.web.restricted_http import NOT_FOUND, Answer, Page, PageResource, header_text
+from twisted_kv.web.restricted_http import NOT_FOUND, HttpAnswer, Page, PageResource, header_text
 from twisted_kv.web.server_sent_events import EventStream
 
 INDEX: Final = "index.html"
@@ -31,7 +31,7 @@ class Console(Resource):
     """The path ``/console/``."""
 
     def __init__(
-        self, watch: Callable[[], Watch | None], clock: IReactorTime, pages: Mapping[bytes, Page] = _NO_PAGES
+        self, watch: Callable[[], ClusterWatch | None], clock: IReactorTime, pages: Mapping[bytes, Page] = _NO_PAGES
     ) -> None:
         super().__init__()
         self._private = {b"events", *pages}
@@ -39,7 +39,7 @@ class Console(Resource):
             self.putChild(path, PageResource(page))
         for name, content, kind in _read_files():
             self.putChild(
-                b"" if name == INDEX else name.encode(), PageResource(_fixed_page(Answer(content, 200, kind)))
+                b"" if name == INDEX else name.encode(), PageResource(_fixed_page(HttpAnswer(content, 200, kind)))
             )
         self.putChild(b"events", EventStream(watch, clock))
 
@@ -77,11 +77,11 @@ def _read_files() -> list[tuple[str, bytes, bytes]]:
     return found
 
 
-def _fixed_page(answer: Answer) -> Any:
+def _fixed_page(answer: HttpAnswer) -> Any:
     return lambda request: answer
 
 
-REDIRECT: Final = PageResource(_fixed_page(Answer(b"the console is at /console/\n", 301)))
+REDIRECT: Final = PageResource(_fixed_page(HttpAnswer(b"the console is at /console/\n", 301)))
 HOST_NAME_REFUSED: Final = PageResource(
-    _fixed_page(Answer(b"without TLS, use an IP address or localhost, not a host name\n", 421))
+    _fixed_page(HttpAnswer(b"without TLS, use an IP address or localhost, not a host name\n", 421))
 )

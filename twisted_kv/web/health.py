@@ -11,8 +11,9 @@ from typing import Any, Final, NamedTuple
 
 from twisted_kv.consensus.types import NOBODY
 from twisted_kv.constants import BEHIND_ENTRIES_MAX
+from twisted_kv.replica.log.ready_loop import Replica
 from twisted_kv.web.peer_probes import Probes
-from twisted_kv.web.server_interfaces import IRunningReplica, MemberView, ServerView
+from twisted_kv.web.server_view import MemberView, ServerView
 
 NOT_FORMED: Final = "the group has not formed"
 
@@ -49,7 +50,7 @@ def _checks(view: MemberView, probes: Probes) -> Iterator[Check]:
     status = view.member.status()
     yield Check(of, "directory", "the replica has stopped" if status["role"] == "stopped" else None)
     yield Check(of, "formed", NOT_FORMED if replica is None else None)
-    checks: dict[str, Callable[[IRunningReplica], str | None]] = {"leader": _leader, "applied": _applied, "disk": _disk}
+    checks: dict[str, Callable[[Replica], str | None]] = {"leader": _leader, "applied": _applied, "disk": _disk}
     for name, check in checks.items():
         yield Check(of, name, NOT_FORMED if replica is None else check(replica))
     yield Check(of, "vote", None if status["voter"] or status.get("spare") else "it does not vote yet")
@@ -58,19 +59,19 @@ def _checks(view: MemberView, probes: Probes) -> Iterator[Check]:
         yield Check(of, "controllers", _controllers(view, probes))
 
 
-def _leader(replica: IRunningReplica) -> str | None:
+def _leader(replica: Replica) -> str | None:
     standing = replica.standing
     return f"no leader is known in term {standing.term}" if standing.leader == NOBODY else None
 
 
-def _applied(replica: IRunningReplica) -> str | None:
+def _applied(replica: Replica) -> str | None:
     lag = replica.status().behind
     if lag is None:
         return "it is fetching the data of another member"
     return f"{lag} entries are committed and not applied" if lag > BEHIND_ENTRIES_MAX else None
 
 
-def _disk(replica: IRunningReplica) -> str | None:
+def _disk(replica: Replica) -> str | None:
     if replica.disk_full:
         return "the disk is full"
     return "a write to disk does not finish" if replica.stalled else None

@@ -18,12 +18,13 @@ import twisted
 from twisted_kv._version import __version__
 from twisted_kv.cluster_status.redundancy import count_ready_spares
 from twisted_kv.consensus.types import NOBODY, Role
+from twisted_kv.replica.log.ready_loop import Replica
 from twisted_kv.replica.stats import Histogram, Stats
 from twisted_kv.state_machine.commands import Expired, Refused, WrongGroup
 from twisted_kv.storage.schema import DATA, LOG
 from twisted_kv.transport.protocol import PEER_HELLO, PEER_ROWS, PEER_STEP, WHO, Busy, NotLeading, Rejected, Unsettled
 from twisted_kv.web.peer_probes import Probes
-from twisted_kv.web.server_interfaces import IRefusalCounters, IRunningReplica, MemberView, ServerView
+from twisted_kv.web.server_view import IRefusalCounters, MemberView, ServerView
 
 OUTCOMES: Final[Mapping[type, str]] = {
     NotLeading: "not_leading",
@@ -166,7 +167,7 @@ def _size(path: Path) -> int:
         return 0
 
 
-def _of_replica(replica: IRunningReplica) -> Values:
+def _of_replica(replica: Replica) -> Values:
     core, standing = replica.status(), replica.standing
     yield "has_leader", (), standing.leader != NOBODY
     yield "is_leader", (), replica.is_leader

@@ -44,7 +44,7 @@ TOO_LARGE: Final = b"\r\n".join(
 )
 
 
-class Answer(NamedTuple):
+class HttpAnswer(NamedTuple):
     """Content of an answer."""
 
     body: bytes
@@ -52,7 +52,7 @@ class Answer(NamedTuple):
     content_type: bytes = TEXT
 
 
-Page = Callable[[Request], "Answer | Deferred[Answer]"]
+Page = Callable[[Request], "HttpAnswer | Deferred[HttpAnswer]"]
 
 
 class PageResource(Resource):
@@ -71,13 +71,13 @@ class PageResource(Resource):
         gone: list[Failure] = []
         request.notifyFinish().addErrback(gone.append)
         page: Callable[[Request], Any] = self._page
-        answered: Deferred[Answer] = maybeDeferred(page, request)
+        answered: Deferred[HttpAnswer] = maybeDeferred(page, request)
         answered.addErrback(self._on_error).addCallback(send_answer, request, gone)
         return NOT_DONE_YET
 
-    def _on_error(self, failure: Failure) -> Answer:
+    def _on_error(self, failure: Failure) -> HttpAnswer:
         self.log.failure("Error in a page", failure, event="page_broke")
-        return Answer(b"internal error; the log of the server has the details\n", 500)
+        return HttpAnswer(b"internal error; the log of the server has the details\n", 500)
 
 
 class Root(Resource):
@@ -251,7 +251,7 @@ def header_text(request: Request, header: str) -> str:
     return (request.getHeader(header.encode()) or b"").decode("latin-1")
 
 
-def send_answer(answer: Answer, request: Request, gone: list[Failure]) -> None:
+def send_answer(answer: HttpAnswer, request: Request, gone: list[Failure]) -> None:
     """Send an answer, unless the client has disconnected: ``gone`` has the failure of ``request.notifyFinish()``."""
     if gone:
         return
@@ -262,6 +262,6 @@ def send_answer(answer: Answer, request: Request, gone: list[Failure]) -> None:
     request.finish()
 
 
-NOT_FOUND: Final = PageResource(lambda _: Answer(b"not found\n", 404))
-NOT_ALLOWED: Final = PageResource(lambda _: Answer(b"only GET and HEAD\n", 405))
-POST_ONLY: Final = PageResource(lambda _: Answer(b"only POST\n", 405))
+NOT_FOUND: Final = PageResource(lambda _: HttpAnswer(b"not found\n", 404))
+NOT_ALLOWED: Final = PageResource(lambda _: HttpAnswer(b"only GET and HEAD\n", 405))
+POST_ONLY: Final = PageResource(lambda _: HttpAnswer(b"only POST\n", 405))

@@ -20,8 +20,9 @@ from twisted_kv._version import __version__
 from twisted_kv.cluster_status.fields import Groups
 from twisted_kv.errors import StartRefused
 from twisted_kv.transport.endpoints import server_endpoint
-from twisted_kv.transport.network import ITlsContext
-from twisted_kv.web.cluster_watch import Watch
+from twisted_kv.transport.listener import ListeningPort
+from twisted_kv.transport.network import ITlsContext, PBNetwork
+from twisted_kv.web.cluster_watch import ClusterWatch
 from twisted_kv.web.console_actions import ControllerFunctions
 from twisted_kv.web.console_api import POSTS, ConsoleApi
 from twisted_kv.web.console_auth import ConsoleAccess, ConsoleAuth
@@ -31,13 +32,11 @@ from twisted_kv.web.exposition import CONTENT_TYPE, Exposition
 from twisted_kv.web.health import Check, all_passed, run_checks
 from twisted_kv.web.metric_values import Sample, samples_of
 from twisted_kv.web.peer_probes import Probes
-from twisted_kv.web.restricted_http import Answer, Page, Root, make_factory
-from twisted_kv.web.server_interfaces import (
-    IPort,
+from twisted_kv.web.restricted_http import HttpAnswer, Page, Root, make_factory
+from twisted_kv.web.server_view import (
     IReactorLag,
     IRedisListener,
     IRefusalCounters,
-    IWebNetwork,
     MemberView,
     ServerView,
 )
@@ -74,14 +73,14 @@ class WebServer:
         self._auth: ConsoleAuth | None = None
         self._names: Callable[[str], ControllerFunctions] = lambda caller: {}
         self._key_functions: Callable[[str], KeyFunctions] = lambda caller: {}
-        self._main_port: IPort | None = None
+        self._main_port: ListeningPort | None = None
         self._server: ServerView | None = None
         self._probes: Probes | None = None
         self._port: Any = None
         self._exposition = Exposition(self._samples, self._run_in_thread)
         pages: dict[bytes, Page] = {b"metrics": self._metrics, b"livez": self._livez, b"readyz": self._readyz}
-        self._watch: Watch | None = None
-        root = Root(lambda _: Answer(INDEX), pages)
+        self._watch: ClusterWatch | None = None
+        root = Root(lambda _: HttpAnswer(INDEX), pages)
         desk = ConsoleApi(
             lambda: self._auth,
             lambda caller: self._names(caller),
@@ -93,7 +92,7 @@ class WebServer:
         root.putChild(b"console", Console(lambda: self._watch, reactor, desk.pages))
         self._factory = make_factory(root, reactor, {b"/console/" + name for name in POSTS})
 
-    def listen(self, port: IPort) -> Deferred[None]:
+    def listen(self, port: ListeningPort) -> Deferred[None]:
         """Fires when the endpoint is bound; fails with StartRefused if that is not possible.
 
         Args:
@@ -105,7 +104,7 @@ class WebServer:
     def set_members(
         self,
         members: Sequence[MemberView],
-        network: IWebNetwork,
+        network: PBNetwork,
         reactor_lag: IReactorLag,
         refusal_counters: IRefusalCounters | None = None,
         keys: ConsoleAccess | None = None,
@@ -128,7 +127,7 @@ class WebServer:
         assert self._main_port is not None, "listen comes first"
         self._server = ServerView(members, self._main_port, network, reactor_lag, refusal_counters, redis)
         self._probes = Probes(partial(other_servers, members), network, self._reactor)
-        self._watch = Watch(network, partial(controllers_of, members), self._reactor, time.time, self._own_state)
+        self._watch = ClusterWatch(network, partial(controllers_of, members), self._reactor, time.time, self._own_state)
 
     def close(self) -> Deferred[None]:
         """Fires when the port is free; also works after a failed start."""
@@ -165,11 +164,11 @@ class WebServer:
     def _run_in_thread(self, work: Callable[[], T]) -> Deferred[T]:
         return deferToThreadPool(self._reactor, self._reactor.getThreadPool(), work)
 
-    def _metrics(self, request: Request) -> Deferred[Answer]:
-        return self._exposition.text().addCallback(Answer, content_type=CONTENT_TYPE)
+    def _metrics(self, request: Request) -> Deferred[HttpAnswer]:
+        return self._exposition.text().addCallback(HttpAnswer, content_type=CONTENT_TYPE)
 
-    def _livez(self, request: Request) -> Answer:
-        return Answer(b"alive\n")
+    def _livez(self, request: Request) -> HttpAnswer:
+        return HttpAnswer(b"alive\n")
 
     def _count_refusal(self, reason: str) -> None:
         if self._server is not None and self._server.refusal_counters is not None:
@@ -186,10 +185,10 @@ class WebServer:
         wrong = [f"{check.member}: {_check_text(check)}" for check in checks if check.problem is not None]
         return {"names": names, "version": __version__, "wrong": wrong}
 
-    def _readyz(self, request: Any) -> Answer:
+    def _readyz(self, request: Any) -> HttpAnswer:
         checks = run_checks(self._server, self._probes)
         verbose = b"verbose" in request.query.split(b"&")
-        return Answer(readiness(checks, verbose).encode(), 200 if all_passed(checks) else 503)
+        return HttpAnswer(readiness(checks, verbose).encode(), 200 if all_passed(checks) else 503)
 
 
 def other_servers(members: Sequence[MemberView]) -> set[str]:

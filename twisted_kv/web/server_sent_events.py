@@ -15,8 +15,8 @@ from twisted.web.resource import Resource
 from twisted.web.server import NOT_DONE_YET, Request
 from zope.interface import implementer
 
-from twisted_kv.web.cluster_watch import Watch
-from twisted_kv.web.restricted_http import NOT_FOUND, Answer, PageResource
+from twisted_kv.web.cluster_watch import ClusterWatch
+from twisted_kv.web.restricted_http import NOT_FOUND, HttpAnswer, PageResource
 
 WATCHERS_MAX: Final = 32
 UNREAD_SECONDS_MAX: Final = 20.0
@@ -31,7 +31,7 @@ class EventStream(Resource):
         clock: for browsers that do not read.
     """
 
-    def __init__(self, watch: Callable[[], Watch | None], clock: IReactorTime) -> None:
+    def __init__(self, watch: Callable[[], ClusterWatch | None], clock: IReactorTime) -> None:
         super().__init__()
         self._watch = watch
         self._clock = clock
@@ -55,7 +55,7 @@ class EventStream(Resource):
 class BrowserStream:
     """One browser."""
 
-    def __init__(self, request: Any, watch: Watch, clock: IReactorTime) -> None:
+    def __init__(self, request: Any, watch: ClusterWatch, clock: IReactorTime) -> None:
         self._request = request
         self._watch = watch
         self._clock = clock
@@ -108,5 +108,5 @@ class BrowserStream:
         self._timeout = None
 
 
-NOT_READY: Final = PageResource(lambda _: Answer(b"the directories are not open yet\n", 503))
-FULL: Final = PageResource(lambda _: Answer(b"too many browsers are watching; try again later\n", 503))
+NOT_READY: Final = PageResource(lambda _: HttpAnswer(b"the directories are not open yet\n", 503))
+FULL: Final = PageResource(lambda _: HttpAnswer(b"too many browsers are watching; try again later\n", 503))

@@ -3,7 +3,7 @@ from __future__ import annotations
 from pathlib import Path
 from typing import Any
 
-from twisted_kv.web.server_interfaces import MemberView
+from twisted_kv.web.server_view import MemberView
 
 
 def test_a_view_follows_the_members() -> None:

@@ -1,67 +1,19 @@
-"""The parts of a server that the web server reads. All of them answer at once, from memory and without a quorum."""
+"""The parts of a server that the web server reads. All of them answer at once, from memory and without a quorum.
+
+The protocols describe classes of ``server``, ``etcd`` and ``redis``: those packages import this one.
+"""
 
 from __future__ import annotations
 
 from collections.abc import Callable, Mapping, Sequence, Sized
 from dataclasses import dataclass, field
 from pathlib import Path
-from typing import Any, Protocol
+from typing import Protocol
 
-from twisted.internet.defer import Deferred
-
-from twisted_kv.consensus.types import SoftState, Status
-from twisted_kv.interfaces import Handler, INetwork, IStateMachine
-from twisted_kv.replica.stats import Stats
+from twisted_kv.replica.member import Member
 from twisted_kv.state_machine.shards.status import ShardStats
-
-
-class IRunningReplica(Protocol):
-    """A running replica (replica/log/ready_loop)."""
-
-    @property
-    def standing(self) -> SoftState: ...
-    @property
-    def applied(self) -> int: ...
-    @property
-    def is_leader(self) -> bool: ...
-    @property
-    def disk_full(self) -> bool: ...
-    @property
-    def stalled(self) -> bool: ...
-    @property
-    def commands_waiting(self) -> int: ...
-    @property
-    def reads_waiting(self) -> int: ...
-    def status(self) -> Status: ...
-
-
-class IObservedMember(Protocol):
-    """A member (replica/member)."""
-
-    @property
-    def stats(self) -> Stats: ...
-    @property
-    def handlers(self) -> Mapping[str, Handler]: ...
-    @property
-    def machine(self) -> IStateMachine: ...
-    @property
-    def replica(self) -> IRunningReplica | None: ...
-    def status(self) -> Mapping[str, Any]: ...
-
-
-class IPort(Protocol):
-    """The main listener (transport/listener)."""
-
-    @property
-    def connections(self) -> int: ...
-    @property
-    def accepted(self) -> int: ...
-    @property
-    def refused(self) -> int: ...
-    @property
-    def client_errors(self) -> int: ...
-    @property
-    def transfer_bytes(self) -> int: ...
+from twisted_kv.transport.listener import ListeningPort
+from twisted_kv.transport.network import PBNetwork
 
 
 class IRedisListener(Protocol):
@@ -73,13 +25,6 @@ class IRedisListener(Protocol):
     def commands(self) -> int: ...
 
 
-class IWebNetwork(INetwork, Protocol):
-    """The network of the server (transport/network)."""
-
-    def ask(self, endpoint: str, name: str, *arguments: Any, timeout: float) -> Deferred[Any]: ...
-    def backlog(self, endpoint: str) -> int: ...
-
-
 class IReactorLag(Protocol):
     """For how long the reactor was blocked, in seconds (server/reactor_lag)."""
 
@@ -89,7 +34,7 @@ class IReactorLag(Protocol):
     def recent(self) -> float: ...
 
 
-class ICertificate(Protocol):
+class ICertificateState(Protocol):
     """The certificate of the server (transport/tls)."""
 
     def ends_at(self) -> float: ...
@@ -112,7 +57,7 @@ class IRefusalCounters(Protocol):
     @property
     def refused(self) -> Mapping[tuple[str, str], int]: ...
     @property
-    def certificate(self) -> ICertificate | None: ...
+    def certificate(self) -> ICertificateState | None: ...
     @property
     def etcd(self) -> IEtcdListener | None: ...
     def count(self, role: str, reason: str) -> None: ...
@@ -134,7 +79,7 @@ class MemberView:
     kind: str
     gid: int
     node: int
-    member: IObservedMember
+    member: Member
     data: Path
     endpoints: Mapping[int, str] = field(default_factory=dict)
     controllers: Sequence[str] = ()
@@ -152,8 +97,8 @@ class ServerView:
     """One server process, with one or two members."""
 
     members: Sequence[MemberView]
-    port: IPort
-    network: IWebNetwork
+    port: ListeningPort
+    network: PBNetwork
     reactor_lag: IReactorLag
     refusal_counters: IRefusalCounters | None = None
     redis: IRedisListener | None = None
