@@ -23,7 +23,7 @@ from benchmarks.loads.closed_loop import run
 from twisted_kv import ControllerClerk
 from twisted_kv.admin.local_cluster import free_ports
 from twisted_kv.replica.member import Member
-from twisted_kv.server.factory import assemble_group
+from twisted_kv.server.factory import make_group_member
 from twisted_kv.server.group import Options
 from twisted_kv.server.server import ListeningServer, ServerParts
 from twisted_kv.server.settings import Settings
@@ -74,7 +74,7 @@ async def run_task(reactor: Any, task: IdleGroups) -> str:
         settings = settings_of(task, gid, port)
 
         def make_parts(_: Any, settings: Settings = settings, network: CountedNetwork = network) -> ServerParts:
-            members.append(assemble_group(settings, reactor, network, fail))
+            members.append(make_group_member(settings, reactor, network, fail))
             return ServerParts((members[-1],), (), lambda caller: {}, Users)
 
         servers.append(ListeningServer(settings.listen, network, make_parts, fail))

@@ -124,7 +124,7 @@ def _assemble(path: str, member_config: MemberConfig, clock: Clock, failures: li
     settings = Settings(
         member_config.kind, Path(path), "", 1, member_config.peers, ("c1",), member_config.gid, log_bytes_max=-1
     )
-    assemble = factory.assemble_group if member_config.kind == "group" else factory.assemble_controller
+    assemble = factory.make_group_member if member_config.kind == "group" else factory.make_controller
     network: Any = _WithController()
     with (
         patch.object(factory, "GroupMachine", lambda *args: _IdleMachine(GroupMachine(*args))),

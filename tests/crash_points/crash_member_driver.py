@@ -27,7 +27,8 @@ from twisted_kv.replica.handlers.controller_handlers import ControllerHandlers
 from twisted_kv.replica.handlers.group_handlers import GroupHandlers
 from twisted_kv.replica.log.pending import LeadershipLost
 from twisted_kv.replica.member import Member
-from twisted_kv.replica.member_parts import MemberParts, Tasks
+from twisted_kv.replica.member_parts import MemberParts
+from twisted_kv.replica.tasks.reconciler import Tasks
 from twisted_kv.state_machine.commands import GROUP_COMMANDS
 from twisted_kv.state_machine.controller.config_controller import ControllerMachine
 from twisted_kv.state_machine.group.shard_group import GroupMachine

@@ -14,8 +14,9 @@ from twisted_kv.consensus.raft.node import RaftNode
 from twisted_kv.errors import StartRefused
 from twisted_kv.interfaces import NotSent
 from twisted_kv.replica.member import Member
-from twisted_kv.replica.member_parts import ClaimState, MemberParts, Tasks
+from twisted_kv.replica.member_parts import MemberParts
 from twisted_kv.replica.tasks.claim_check import ClaimCheck
+from twisted_kv.replica.tasks.reconciler import ClaimState, Tasks
 from twisted_kv.state_machine.commands import GROUP_COMMANDS, Configure, Done, Open, Operation, Write
 from twisted_kv.state_machine.configuration import GroupEntry as Listed
 from twisted_kv.state_machine.configuration import empty_configuration, next_configuration, shard_of
@@ -88,30 +89,21 @@ class NoTasks(Tasks):
 
     def __init__(self, replica, machine):
         self._check = ClaimCheck(GID, replica.members, machine, None, None, None)
+        self._replica = replica
+        self.calls = []
+
+    def start(self):
+        self.calls.append("start")
+
+    def stop(self):
+        self.calls.append("stop")
+
+    def on_role_change(self):
+        self.calls.append("leads" if self._replica.is_leader else "follows")
 
     @property
     def claim(self):
         return ClaimState.MISSING if self._check.state is ClaimState.MISSING else ClaimState.CONFIRMED
-
-
-class RecordingCheck:
-    """Records what a member reports to its consistency check."""
-
-    def __init__(self):
-        self.calls = []
-
-    def start(self, replica, voters, failed):
-        self.calls.append(("start", voters))
-        self.replica, self.failed = replica, failed
-
-    def set_voters(self, voters):
-        self.calls.append(("voters", voters))
-
-    def on_role_change(self):
-        self.calls.append("leads" if self.replica.is_leader else "follows")
-
-    def stop(self):
-        self.calls.append("stop")
 
 
 class Group:
@@ -137,7 +129,7 @@ class Group:
         self.log_bytes_max = log_bytes_max
         self.members = {}
         self.machines = {}
-        self.checks = {}
+        self.tasks = {}
         self.data_disks = {}
         self.failures = []
         self._starts = 1000 * seed
@@ -150,7 +142,6 @@ class Group:
         machine = WithoutTasks(GroupMachine(gid))
         core, codec = CORES[self.consensus]
         self.data_disks[node] = Closable()
-        self.checks[node] = RecordingCheck()
         parts = MemberParts(
             kind="group",
             gid=gid,
@@ -168,16 +159,18 @@ class Group:
             consensus=self.consensus,
             machine=machine,
             log_bytes_max=self.log_bytes_max,
-            consistency_check=self.checks[node],
             raises_level=self.raises_level,
             feature_level=0 if node in self.earlier else FEATURE_LEVEL,
             joins=joins,
             ask_controllers=ask_controllers,
         )
+
+        def make_tasks(replica):
+            self.tasks[node] = NoTasks(replica, machine)
+            return self.tasks[node]
+
         try:
-            member = Member(
-                parts, lambda replica, waits: {}, lambda replica: NoTasks(replica, machine), self.failures.append
-            )
+            member = Member(parts, lambda replica, waits: {}, make_tasks, self.failures.append)
         except StartRefused:
             parts.directory.close()
             raise

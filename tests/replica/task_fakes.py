@@ -3,6 +3,7 @@
 from functools import partial
 
 import msgspec
+from fake_parts import some_parts
 from twisted.internet.defer import Deferred, fail, succeed
 from twisted.internet.task import Clock
 
@@ -105,8 +106,9 @@ class Env:
     def use(self, replica):
         """Run the tasks at this replica."""
         self.replica = replica
-        others = (self.machine, self.asked_at, self.refusals.append, self.counts)
-        self.group = group = GroupTasks(7, replica, partial(self.client, ["c"]), self.client, self.clock, *others)
+        parts = some_parts(clock=self.clock, stats=self.counts, ask_controllers=partial(self.client, ["c"]))
+        others = (self.client, self.asked_at, None, self.refusals.append)
+        self.group = group = GroupTasks(parts, replica, self.machine, *others)
         group._claim._is_confirmed = True
         group._reporter._next_report = float("inf")  # a FakeLeader has no committed entry to report
         self.reconciler = Reconciler(self.replica, lambda: self.tasks, group.work, self.clock)

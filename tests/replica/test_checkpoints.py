@@ -1,6 +1,7 @@
 """A checkpoint writes the changed rows of one log index, in slices; after a full disk, the next one has them."""
 
 import pytest
+from fake_parts import some_parts
 from replica_fakes import InlineDisk, RecordingListener, one_turn
 from row_helpers import read_rows
 from twisted.internet.defer import Deferred, ensureDeferred
@@ -45,21 +46,10 @@ class Env:
         self.checkpoints = self.make()
 
     def make(self, log_bytes_max=1):
-        return Checkpoints(
-            7,
-            RecordingListener([]),
-            self.machine,
-            self.directory.log,
-            self.data,
-            InlineDisk(),
-            InlineDisk(),
-            None,
-            self.clock,
-            log_bytes_max,
-            self.compacted.append,
-            self.failures.append,
-            self.counts,
-        )
+        disks = {"log_disk": InlineDisk(), "data_disk": InlineDisk()}
+        others = {"machine": self.machine, "clock": self.clock, "stats": self.counts, "log_bytes_max": log_bytes_max}
+        parts = some_parts(self.directory.log, self.data, **disks, **others)
+        return Checkpoints(parts, RecordingListener([]), self.compacted.append, self.failures.append)
 
     def apply(self, index, size=1, **rows):
         for name, value in rows.items():

@@ -5,8 +5,7 @@ import pytest
 from task_fakes import LAST, PULL, Env, FakeLeader, configuration
 from twisted.internet.defer import Deferred
 
-from twisted_kv.replica.member_parts import ClaimState
-from twisted_kv.replica.tasks.reconciler import PAUSE_SECONDS
+from twisted_kv.replica.tasks.reconciler import PAUSE_SECONDS, ClaimState
 from twisted_kv.state_machine.commands import Configure, Done
 from twisted_kv.state_machine.configuration import Configuration, GroupEntry, ShardOwner
 from twisted_kv.state_machine.controller_commands import CONFIGURATION_QUERIES, ConfigurationAnswer

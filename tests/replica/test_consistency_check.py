@@ -7,6 +7,7 @@ from random import Random
 from typing import Any
 
 import pytest
+from fake_parts import some_parts
 from twisted.internet.defer import Deferred, fail
 from twisted.internet.task import Clock, deferLater
 from twisted.logger import globalLogPublisher
@@ -41,9 +42,9 @@ class FakeMember:
         self.counts = Stats()
         self.failures: list[Failure] = []
         self.waits = LongPolls(group.clock)
-        self.check = ConsistencyCheck(
-            GID, node, group.peers, self.machine, group, group.clock, Random(node), seconds, self.counts
-        )
+        own = {"gid": GID, "node": node, "random": Random(node), "stats": self.counts}
+        parts = some_parts(peers=group.peers, network=group, clock=group.clock, **own)
+        self.check = ConsistencyCheck(parts, self.machine, seconds, self.failed)
         replica: Any = self
         hash_handlers = HashHandlers(node, GID, lambda: replica, self.machine, group.clock, self.waits)
         self.handlers = {**hash_handlers.handlers, **self.check.handlers(hash_handlers)}
@@ -78,7 +79,7 @@ class Group:
         self.members = {node: FakeMember(self, node, seconds) for node in self.peers}
         for member in self.members.values():
             replica: Any = member
-            member.check.start(replica, frozenset(self.peers), member.failed)
+            member.check.start(replica, frozenset(self.peers))
         configuration = next_configuration(empty_configuration(SHARDS), (Listed(GID, 1, ("e",)),), (GID,) * SHARDS)
         self.apply(Configure("C", configuration, True))
         self.sessions = [done.value for done in self.apply(Open(tuple(range(SHARDS)), bytes(16)))]

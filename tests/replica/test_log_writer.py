@@ -1,6 +1,7 @@
 """What the writer of a log reports, and when. test_ready_loop.py has what a replica does then."""
 
 import pytest
+from fake_parts import some_parts
 from replica_fakes import ManualDisk, RecordingLog
 from twisted.internet.defer import succeed
 from twisted.internet.task import Clock
@@ -8,14 +9,15 @@ from twisted.internet.task import Clock
 from twisted_kv.consensus.types import DiskFull, Entry, Ready, SaveResumed, SaveStalled
 from twisted_kv.interfaces import SaveRefused
 from twisted_kv.replica.log.log_writer import SAVE_RETRY_SECONDS, STALL_SECONDS, LogWriter
-from twisted_kv.replica.stats import Stats
 
 READY = Ready(entries=(Entry(1, 1, (b"a",)),))
 
 
 def saving():
     clock, disk, reported = Clock(), ManualDisk(), []
-    writer = LogWriter(RecordingLog([]), disk, clock, Stats(), {}, lambda: succeed(None), *[reported.append] * 3)
+    writer = LogWriter(
+        some_parts(RecordingLog([]), log_disk=disk, clock=clock), lambda: succeed(None), *[reported.append] * 3
+    )
     writer.save(READY)
     return writer, clock, disk, reported
 

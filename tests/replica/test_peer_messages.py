@@ -2,6 +2,7 @@
 
 import msgspec
 import pytest
+from fake_parts import some_parts
 from replica_fakes import RecordingNetwork
 
 from twisted_kv.codec import Codec, Malformed
@@ -21,7 +22,8 @@ ENDPOINTS = {1: "e1", 2: "e2", 3: "e3", 4: "e4"}
 
 def make_messenger(me, incarnation=None, gid=7):
     network = RecordingNetwork()
-    return PeerMessenger(gid, me, incarnation or f"i{abs(me)}", DIRECTORIES, ENDPOINTS, CODEC, network), network
+    parts = some_parts(gid=gid, peers=ENDPOINTS, codec=CODEC, network=network)
+    return PeerMessenger(parts, me, incarnation or f"i{abs(me)}", DIRECTORIES), network
 
 
 def body_from(sender, to, **other):

@@ -3,6 +3,7 @@
 import sqlite3
 
 import pytest
+from fake_parts import some_parts
 from replica_fakes import (
     LEADING,
     ManualDisk,
@@ -47,17 +48,9 @@ class Env:
         self.machine = RecordingMachine()
         self.listener = RecordingListener(self.events)
         self.counts = Stats()
-        self.replica = Replica(
-            self.core,
-            self.machine,
-            RecordingLog(self.events),
-            self.disk,
-            RecordingMessenger(self.events),
-            self.clock,
-            0,
-            self.listener,
-            self.counts,
-        )
+        log = RecordingLog(self.events)
+        parts = some_parts(log, machine=self.machine, log_disk=self.disk, clock=self.clock, stats=self.counts)
+        self.replica = Replica(parts, self.core, RecordingMessenger(self.events), 0, self.listener)
 
     def lead(self):
         self.core.readys.append(LEADING)

@@ -4,6 +4,7 @@ from contextlib import closing
 from random import Random
 
 import pytest
+from fake_parts import some_parts
 from replica_fakes import InlineDisk, RecordingListener, one_turn
 from row_helpers import read_rows
 from twisted.internet.task import Clock
@@ -91,9 +92,10 @@ def test_hazard_28_stored_keys_are_those_of_one_index(tmp_path, monkeypatch, log
     directory = open_directory(str(tmp_path / "d"), synchronous="OFF", ballast_bytes=0)
     data, log = directory.data, directory.log
     replica = RecordingListener([])
-    written = Checkpoints(
-        7, replica, machine, log, data, InlineDisk(), disk, None, clock, 1000, lambda index: None, failures.append
+    parts = some_parts(
+        log, data, machine=machine, log_disk=InlineDisk(), data_disk=disk, clock=clock, log_bytes_max=1000
     )
+    written = Checkpoints(parts, replica, lambda index: None, failures.append)
     states, positions = {0: {}}, set()
     for index in range(1, 600):
         # The disk is full for a while. Then there are suddenly more keys, so that a checkpoint has only changed ones.

@@ -16,15 +16,15 @@ def test_the_consistency_check_follows_its_member(make_group):
     leader = group.leader()
     follower = 1 if leader != 1 else 2
     for node in (leader, follower):
-        assert group.checks[node].calls[0] == ("start", frozenset({1, 2, 3}))
-    assert group.checks[leader].calls[-1] == "leads"
-    assert group.checks[follower].calls[-1] == "follows"
-    group.checks[follower].failed(Failure(StartRefused("it differs")))
+        assert group.tasks[node].calls[0] == "start"
+    assert group.tasks[leader].calls[-1] == "leads"
+    assert group.tasks[follower].calls[-1] == "follows"
+    group.members[follower].on_failed(Failure(StartRefused("it differs")))
     group.advance(1)
     assert group.members[follower].status()["role"] == "stopped"
     assert [failure.value.text for failure in group.failures] == ["it differs"]
-    assert "stop" in group.checks[follower].calls
-    assert "stop" not in group.checks[leader].calls
+    assert "stop" in group.tasks[follower].calls
+    assert "stop" not in group.tasks[leader].calls
 
 
 def test_a_running_member_names_the_last_entry_that_it_has_applied(make_group):

@@ -3,6 +3,7 @@
 from collections import deque
 
 import pytest
+from fake_parts import some_parts
 from replica_fakes import InlineDisk, ManualDisk, one_turn
 from row_helpers import read_rows, runs_of, write_rows
 from twisted.internet.defer import fail, succeed
@@ -30,6 +31,8 @@ from twisted_kv.transport.protocol import ROWS_ANSWER, RowsAnswer
 
 
 class FakeReplica:
+    identity = ""
+
     """Adds the calls of an installation to ``events``."""
 
     has_epoch_ended = False
@@ -108,21 +111,11 @@ class Env:
         for number, store in (("log", self.log), ("data", self.data)):
             self._record(number, store)
         peer = peer or Peer(index, term)
-        checkpoints = Checkpoints(
-            7,
-            replica,
-            self.memory,
-            self.log,
-            self.data,
-            InlineDisk(),
-            disk,
-            peer,
-            clock,
-            NEVER,
-            None,
-            failed,
-            self.counts,
+        disks = {"log_disk": InlineDisk(), "data_disk": disk, "log_bytes_max": NEVER}
+        parts = some_parts(
+            self.log, self.data, machine=self.memory, network=peer, clock=clock, stats=self.counts, **disks
         )
+        checkpoints = Checkpoints(parts, replica, None, failed)
         checkpoints.install_snapshot(SnapshotSource(2, index, term), "tcp:peer")
         for _ in range(20):
             clock.advance(0)

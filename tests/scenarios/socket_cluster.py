@@ -29,16 +29,9 @@ from twisted_kv.client.clerk import Clerk
 from twisted_kv.client.controller_clerk import ControllerClerk
 from twisted_kv.client.routing.leader_pool import LeaderPool
 from twisted_kv.consensus.types import NodeID, Restored
-from twisted_kv.interfaces import Handler, IConsensus, INetwork, LostAnswer
-from twisted_kv.replica.group_assembly import GroupAssembly
-from twisted_kv.replica.handlers.controller_handlers import ControllerHandlers
-from twisted_kv.replica.handlers.long_poll import LongPolls
-from twisted_kv.replica.log.ready_loop import Replica
-from twisted_kv.replica.member import Member
-from twisted_kv.replica.member_parts import MemberParts, Tasks
-from twisted_kv.replica.stats import Stats
-from twisted_kv.replica.tasks.consistency_check import ConsistencyCheck
-from twisted_kv.replica.tasks.controller_tasks import ControllerTasks
+from twisted_kv.interfaces import IConsensus, INetwork, LostAnswer
+from twisted_kv.replica.assembly import assemble_controller, assemble_group
+from twisted_kv.replica.member_parts import MemberParts
 from twisted_kv.server.factory import CORES, fresh_random
 from twisted_kv.server.server import ListeningServer, ServerParts
 from twisted_kv.simulation.checkers.event_coverage import Coverage
@@ -270,17 +263,6 @@ class SocketServer:
         network = ObservedNetwork(LossyNetwork(pb_network, reactor, random, conditions), observed, lambda: 0)
         machine: Any = GroupMachine(address.gid) if address.gid else ControllerMachine()
         kind = CORES[settings.consensus]
-        own, pool = (address.gid, address.node, peers), partial(LeaderPool, reactor, random, network)
-        check = ConsistencyCheck(*own, machine, network, reactor, random, 0.0, Stats())
-        group = GroupAssembly(*own, controllers, machine, network, reactor, pool, Stats(), check, self._failed)
-
-        def make_handlers(replica: Callable[[], Replica | None], waits: LongPolls) -> Mapping[str, Handler]:
-            if address.gid:
-                return group.make_handlers(replica, waits)
-            return ControllerHandlers(address.node, replica, peers, network, waits, time.time).handlers
-
-        def make_tasks(replica: Replica) -> Tasks:
-            return group.make_tasks(replica) if address.gid else ControllerTasks(replica, random, SHARDS)
 
         def make_core(node: NodeID, voters: frozenset[NodeID], restored: Restored, applied: int) -> IConsensus:
             core = kind.make(node, voters, restored, random, applied=applied)
@@ -304,7 +286,11 @@ class SocketServer:
             machine=ObservedMachine(machine, observed, self._directory.data.position),
             log_bytes_max=settings.log_bytes_max,
         )
-        self.member = Member(parts, make_handlers, make_tasks, self._failed)
+        if address.gid:
+            pool = partial(LeaderPool, reactor, random, network)
+            self.member = assemble_group(parts, self._failed, machine, controllers, pool, compare_seconds=0.0)
+        else:
+            self.member = assemble_controller(parts, self._failed, time.time, SHARDS)
         bound = f"tcp:{address.port}:interface=127.0.0.1"
         server = ListeningServer(
             bound, pb_network, lambda _: ServerParts((self.member,), (), lambda caller: {}, Users), self._failed

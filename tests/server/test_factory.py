@@ -13,7 +13,7 @@ from twisted_kv.errors import StartRefused
 from twisted_kv.interfaces import NotSent
 from twisted_kv.replica.handlers.controller_handlers import FORWARDED
 from twisted_kv.server import factory
-from twisted_kv.server.factory import CORES, assemble_controller, assemble_group, fresh_random
+from twisted_kv.server.factory import CORES, fresh_random, make_controller, make_group_member
 from twisted_kv.server.settings import Settings
 from twisted_kv.storage.disk_executor import DirectDisk
 from twisted_kv.transport import protocol
@@ -54,7 +54,7 @@ def settings(kind: Any, data: Path, **changes: Any) -> Settings:
     return Settings(kind, data, "tcp:0", controllers=("tcp:c:1",), **given)
 
 
-ASSEMBLE = {"controller": assemble_controller, "group": assemble_group}
+ASSEMBLE = {"controller": make_controller, "group": make_group_member}
 
 
 @pytest.mark.parametrize("kind", ["controller", "group"])
@@ -87,10 +87,8 @@ def test_handlers_of_each_kind(tmp_path: Path) -> None:
         protocol.ADM_MEMBERS,
         protocol.WHO,
     }
-    controller = assemble_controller(
-        settings("controller", tmp_path / "c"), Clock(), EmptyNetwork(), lambda failure: None
-    )
-    group = assemble_group(settings("group", tmp_path / "g"), Clock(), EmptyNetwork(), lambda failure: None)
+    controller = make_controller(settings("controller", tmp_path / "c"), Clock(), EmptyNetwork(), lambda failure: None)
+    group = make_group_member(settings("group", tmp_path / "g"), Clock(), EmptyNetwork(), lambda failure: None)
     try:
         client_verbs = {
             protocol.CTL_ENROLL,
@@ -139,17 +137,17 @@ def test_the_directory_of_another_replica_is_refused(
 ) -> None:
     """The error is one line, and its owner can open the directory afterwards."""
     owner = settings("group", tmp_path / "d")
-    assemble_group(owner, Clock(), EmptyNetwork(), lambda failure: None).stop()
+    make_group_member(owner, Clock(), EmptyNetwork(), lambda failure: None).stop()
     with pytest.raises(StartRefused, match=line):
         ASSEMBLE[kind](settings(kind, tmp_path / "d", **changes), Clock(), EmptyNetwork(), lambda failure: None)
-    assemble_group(owner, Clock(), EmptyNetwork(), lambda failure: None).stop()
+    make_group_member(owner, Clock(), EmptyNetwork(), lambda failure: None).stop()
 
 
 def test_a_directory_in_use_is_refused(tmp_path: Path) -> None:
-    member = assemble_group(settings("group", tmp_path / "d"), Clock(), EmptyNetwork(), lambda failure: None)
+    member = make_group_member(settings("group", tmp_path / "d"), Clock(), EmptyNetwork(), lambda failure: None)
     try:
         with pytest.raises(StartRefused, match="in use"):
-            assemble_group(settings("group", tmp_path / "d"), Clock(), EmptyNetwork(), lambda failure: None)
+            make_group_member(settings("group", tmp_path / "d"), Clock(), EmptyNetwork(), lambda failure: None)
     finally:
         member.stop()
 

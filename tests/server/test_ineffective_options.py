@@ -13,7 +13,7 @@ from twisted.logger import LogEvent, LogLevel, formatEvent, globalLogPublisher
 
 from twisted_kv.replica.handlers.long_poll import LongPolls
 from twisted_kv.server import factory
-from twisted_kv.server.factory import assemble_controller
+from twisted_kv.server.factory import make_controller
 from twisted_kv.server.ineffective_options import warn_about_ineffective_options
 from twisted_kv.server.settings import Settings, settings_from
 from twisted_kv.state_machine.controller.config_controller import ControllerMachine
@@ -96,7 +96,7 @@ def test_a_restart_with_another_number_of_shards_is_logged(
     ):
         clock, warned[:] = Clock(), []
         settings = given(tmp_path / "d", log_bytes_max=log_bytes_max, **options)
-        member = assemble_controller(settings, clock, network, lambda failure: None)
+        member = make_controller(settings, clock, network, lambda failure: None)
         member.start()
         clock.pump([0.05] * 60)
         machine: Any = member.machine

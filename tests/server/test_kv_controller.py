@@ -46,7 +46,7 @@ def test_the_parts_of_a_controller_server(tmp_path: Path, monkeypatch: pytest.Mo
     failures: list[Failure] = []
     monkeypatch.setattr(controller, "make_network", lambda *args: parts)
     monkeypatch.setattr(
-        controller, "assemble_controller", lambda *args: made.append(args[:4]) or opened.append(args[4]) or parts
+        controller, "make_controller", lambda *args: made.append(args[:4]) or opened.append(args[4]) or parts
     )
     monkeypatch.setattr(controller, "controller_clerk", lambda *args: made.append(args) or parts)
     settings = Settings("controller", tmp_path / "d", "tcp:0:interface=127.0.0.1", node=2, peers=PEERS)
@@ -68,7 +68,7 @@ def test_a_controller_that_is_added_to_others_gets_their_calls(tmp_path: Path, m
     parts.peers = {}
     opened: list[ReplicaDirectory] = []
     monkeypatch.setattr(controller, "make_network", lambda *args: parts)
-    monkeypatch.setattr(controller, "assemble_controller", lambda *args: opened.append(args[4]) or parts)
+    monkeypatch.setattr(controller, "make_controller", lambda *args: opened.append(args[4]) or parts)
     monkeypatch.setattr(controller, "controller_clerk", lambda *args: parts)
     settings = Settings("controller", tmp_path / "d", "tcp:0:interface=127.0.0.1", node=4, joins=True)
     controller.controller_server(settings, Clock(), lambda failure: None).start()

@@ -50,7 +50,9 @@ def test_the_parts_of_a_group_server(tmp_path: Path, monkeypatch: pytest.MonkeyP
 
     failures: list[Failure] = []
     monkeypatch.setattr(group, "make_network", lambda *args: parts)
-    monkeypatch.setattr(group, "assemble_group", lambda *args: made.append(args[:4]) or opened.append(args[4]) or parts)
+    monkeypatch.setattr(
+        group, "make_group_member", lambda *args: made.append(args[:4]) or opened.append(args[4]) or parts
+    )
     monkeypatch.setattr(group, "key_clerk", lambda *args: made.append((tuple(args[0]), *args[1:4])) or parts)
     settings = Settings("group", tmp_path / "d", "tcp:0", gid=7, node=2, peers={2: "tcp:b:1"}, controllers=("tcp:c:1",))
     clock = Clock()

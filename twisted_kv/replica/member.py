@@ -25,7 +25,7 @@ from twisted_kv.replica.handlers.backup_handlers import BACKUP_SECONDS_MAX, Back
 from twisted_kv.replica.handlers.long_poll import LongPolls
 from twisted_kv.replica.log.ready_loop import Replica
 from twisted_kv.replica.log.snapshots import Snapshots
-from twisted_kv.replica.member_parts import MemberParts, Tasks
+from twisted_kv.replica.member_parts import MemberParts
 from twisted_kv.replica.membership.admission import Admission
 from twisted_kv.replica.membership.committed_report import ReportCheck
 from twisted_kv.replica.membership.greetings import Greetings
@@ -35,6 +35,7 @@ from twisted_kv.replica.membership.member_requests import MemberRequests
 from twisted_kv.replica.membership.removal import REMOVED, Removal
 from twisted_kv.replica.running_member import RunningMember
 from twisted_kv.replica.stats import Stats
+from twisted_kv.replica.tasks.reconciler import Tasks
 from twisted_kv.state_machine.members import Members
 from twisted_kv.state_machine.rows import take_batches
 from twisted_kv.transport.protocol import HELLO, IAM, PEER_HELLO, PEER_ROWS, PEER_STEP, WHO, Hello, Iam

@@ -4,24 +4,18 @@ from __future__ import annotations
 
 from collections.abc import Callable, Mapping
 from dataclasses import dataclass, field
-from enum import Enum, auto
 from random import Random
-from typing import TYPE_CHECKING, Any, Literal, Protocol
+from typing import Any, Literal, Protocol
 
 from twisted.internet.defer import Deferred
 from twisted.internet.interfaces import IReactorTime
-from twisted.python.failure import Failure
 
 from twisted_kv.codec import Codec
 from twisted_kv.consensus.types import NodeID, Restored
 from twisted_kv.constants import ELECTION_TICKS, REPLACE_SECONDS_DEFAULT
 from twisted_kv.interfaces import IConsensus, IDataStore, IDisk, ILogStore, INetwork, IStateMachine
-from twisted_kv.replica.log.ready_loop import Replica
 from twisted_kv.replica.stats import Stats
 from twisted_kv.state_machine.feature_level import FEATURE_LEVEL
-
-if TYPE_CHECKING:
-    pass
 
 Kind = Literal["controller", "group"]
 MakeCore = Callable[[NodeID, frozenset[NodeID], Restored, int], IConsensus]
@@ -50,60 +44,6 @@ class IDirectory(Protocol):
         """Close the files and release the lock."""
 
 
-class ClaimState(Enum):
-    """What a server knows of the claim of its group's gid (replica/tasks/claim_check).
-
-    Attributes:
-        CONFIRMED: no other group has it. Always so for the controllers, which need none.
-        ASSUMED: the controllers have not told that to this server since its start.
-        MISSING: the group was recovered and may lack writes, so it does nothing for clients and other groups.
-    """
-
-    CONFIRMED = auto()
-    ASSUMED = auto()
-    MISSING = auto()
-
-
-class Tasks:
-    """Executes the background tasks of a state machine (replica/tasks/reconciler). This base class has none."""
-
-    @property
-    def work(self) -> Mapping[type, Callable[[Any], Any]]:
-        """Type of a task → coroutine function."""
-        return {}
-
-    def start(self) -> None:
-        """Start the work that does not follow from the state."""
-
-    def stop(self) -> None:
-        """Stop that work."""
-
-    @property
-    def claim(self) -> ClaimState:
-        """What the tasks have learned of the claim."""
-        return ClaimState.CONFIRMED
-
-    def status(self, role_since: float) -> dict[str, Any]:
-        """Return their findings for ``twisted-kv status``; the replica has had its role since this time."""
-        return {}
-
-
-class IConsistencyCheck(Protocol):
-    """Compares the data of this replica with that of its peers (replica/tasks/consistency_check)."""
-
-    def start(self, replica: Replica, voters: frozenset[NodeID], failed: Callable[[Failure], None]) -> None:
-        """Start, once the group has formed. ``on_failed`` is called if this replica has wrong data and must stop."""
-
-    def set_voters(self, voters: frozenset[NodeID]) -> None:
-        """Compare with these voters from now on."""
-
-    def on_role_change(self) -> None:
-        """The role of this replica may have changed."""
-
-    def stop(self) -> None:
-        """Start no further comparison."""
-
-
 @dataclass(frozen=True)
 class MemberParts:
     """What one member is made of.
@@ -118,11 +58,10 @@ class MemberParts:
         consensus: name of the core, fixed when the directory is created.
         log_bytes_max: bytes applied between two checkpoints; -1: never write one.
         stats: receives the statistics, also those of the handlers and tasks.
-        consistency_check: compares the data with that of peers; None: nobody does.
         raises_level: whether it raises the feature level of the group as leader.
         joins: whether a new directory waits until it is added to an existing group.
         feature_level: supported by this program (state_machine/feature_level).
-        ask_controllers: sends a request to the leading controller; None: this is a controller.
+        ask_controllers: sends a request to the leading controller; None: this is a controller. Set by replica/assembly.
         election_ticks: as in the settings of the core.
         is_spare: whether a new directory is to be added as a spare.
         replace_seconds: as leader, it gives the place of a server that is silent for so long to a spare; -1: never.
@@ -145,7 +84,6 @@ class MemberParts:
     machine: IStateMachine
     log_bytes_max: int
     stats: Stats = field(default_factory=Stats)
-    consistency_check: IConsistencyCheck | None = None
     raises_level: bool = False
     joins: bool = False
     feature_level: int = FEATURE_LEVEL

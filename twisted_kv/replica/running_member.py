@@ -26,15 +26,15 @@ from twisted_kv.interfaces import SaveRefused
 from twisted_kv.replica.handlers.long_poll import LongPolls
 from twisted_kv.replica.log.checkpoints import Checkpoints
 from twisted_kv.replica.log.ready_loop import Replica
-from twisted_kv.replica.member_parts import ClaimState, MemberParts, Tasks
+from twisted_kv.replica.member_parts import MemberParts
 from twisted_kv.replica.membership.epochs import Epochs
 from twisted_kv.replica.membership.greetings import Greetings
 from twisted_kv.replica.membership.member_changes import MemberChanges
 from twisted_kv.replica.membership.member_record import OUTDATED, MemberRecord, outdated_message
 from twisted_kv.replica.membership.pair import Pair
-from twisted_kv.replica.tasks.expiry_clock import Clocked, ExpiryClock
+from twisted_kv.replica.tasks.expiry_clock import ExpiryClock
 from twisted_kv.replica.tasks.level_raiser import LevelRaiser
-from twisted_kv.replica.tasks.reconciler import Reconciler
+from twisted_kv.replica.tasks.reconciler import ClaimState, Reconciler, Tasks
 from twisted_kv.state_machine.group.shard_group import GroupMachine
 from twisted_kv.state_machine.members import PAIR, Members
 from twisted_kv.transport.protocol import Hello
@@ -92,40 +92,21 @@ class RunningMember:
         self._stopped = False
         self._epochs = epochs = Epochs(parts, record, self, restored, applied, reported)
         self.replica = replica = epochs.replica
-        self.checkpoints = Checkpoints(
-            parts.gid,
-            replica,
-            parts.machine,
-            parts.directory.log,
-            parts.directory.data,
-            parts.log_disk,
-            parts.data_disk,
-            parts.network,
-            parts.clock,
-            parts.log_bytes_max,
-            self._compact_log,
-            server.on_failed,
-            parts.stats,
-            parts.log_fields,
-            replica.identity,
-            int(parts.random.random() * parts.log_bytes_max),
-        )
+        first_bytes = int(parts.random.random() * parts.log_bytes_max)
+        self.checkpoints = Checkpoints(parts, replica, self._compact_log, server.on_failed, first_bytes)
         self._tasks = server.make_tasks(replica)
         self._reconciler = Reconciler(replica, parts.machine.tasks, self._tasks.work, parts.clock)
         self._changes = MemberChanges(parts, record, server.greetings, epochs, self._may_act, self._stop_for_good)
         self._pair = Pair(parts, record, epochs, server.on_failed)
         self._background: list[IBackground] = [self._reconciler, self._tasks, self._changes, self._pair]
         if self._group is not None:
-            self._background.append(ExpiryClock(replica, cast(Clocked, self._group), parts.clock))
+            self._background.append(ExpiryClock(replica, self._group, parts.clock))
         if parts.raises_level:
             levels = (lambda: replica.level, lambda: epochs.levels, lambda: parts.peers.keys() - {parts.node})
             self._background.append(LevelRaiser(replica, *levels, parts.clock, parts.log_fields, parts.feature_level))
 
     def start(self) -> None:
         """Start the replica and all work beside it."""
-        if self._parts.consistency_check is not None:
-            voters = frozenset(self._record.members.incarnations)
-            self._parts.consistency_check.start(self.replica, voters, self.on_failed)
         self._watch_peers()
         self._epochs.start()
         for work in self._background:
@@ -135,8 +116,6 @@ class RunningMember:
         """Stop the work beside the replica, which may still hand over its leadership."""
         for work in self._background:
             work.stop()
-        if self._parts.consistency_check is not None:
-            self._parts.consistency_check.stop()
 
     async def close(self) -> None:
         """Stop the replica; return when no checkpoint is being written."""
@@ -231,8 +210,7 @@ class RunningMember:
         if self._led_since is None and standing.leader != NOBODY:
             self._led_since = self._role_since
         self._reconciler.poke()
-        if self._parts.consistency_check is not None:
-            self._parts.consistency_check.on_role_change()
+        self._tasks.on_role_change()
         self._server.long_polls.check()
 
     def on_fetch_requested(self, source: SnapshotSource) -> None:
@@ -297,6 +275,5 @@ class RunningMember:
             return
         self._watch_peers()
         self._pair.start()
-        if self._parts.consistency_check is not None:
-            self._parts.consistency_check.set_voters(frozenset(self._record.members.incarnations))
+        self._tasks.on_members_changed()
         self._server.long_polls.check()

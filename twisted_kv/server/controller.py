@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import time
 from collections.abc import Callable
 from functools import partial
 from typing import Any, ClassVar
@@ -10,21 +9,17 @@ from typing import Any, ClassVar
 from twisted.python.failure import Failure
 
 from twisted_kv.server.client_cache import ClientCache
-from twisted_kv.server.directories import Directories
-from twisted_kv.server.etcd_setup import EtcdSetup, HttpListeners
+from twisted_kv.server.common_setup import CommonSetup, make_service
 from twisted_kv.server.event_buffer import RecentEvents
-from twisted_kv.server.factory import assemble_controller, controller_clerk, make_authenticator, make_network, users_of
+from twisted_kv.server.factory import controller_clerk, make_controller, users_of
 from twisted_kv.server.options import PeerOptions, flags_of, parameters_of
 from twisted_kv.server.reactor_lag import ReactorLag
-from twisted_kv.server.redis_setup import RedisSetup
 from twisted_kv.server.script_api import controller_functions
 from twisted_kv.server.server import ListeningServer, ServerParts
 from twisted_kv.server.settings import Kind, Settings
 from twisted_kv.server.status import controller_status
-from twisted_kv.server.twistd_service import ServerService, freeze_gc
+from twisted_kv.server.twistd_service import ServerService
 from twisted_kv.server.unjoined_groups import UnjoinedGroups
-from twisted_kv.server.web_setup import WebSetup
-from twisted_kv.storage.disk_executor import disk_for_long_work
 
 
 class Options(PeerOptions):
@@ -42,24 +37,16 @@ class Options(PeerOptions):
 
 def makeService(options: Options) -> ServerService:
     """Return the service for twistd."""
-    from twisted.internet import reactor
-
-    # Before the first callLater: timers must not follow the wall clock, which can be set.
-    reactor.seconds = time.monotonic  # type: ignore[method-assign]
-    make = partial(controller_server, options.settings, reactor)
-    return ServerService("kv-controller", reactor, make, before_start=freeze_gc, observer=options.observer())
+    return make_service(options, controller_server)
 
 
 def controller_server(settings: Settings, reactor: Any, failed: Callable[[Failure], None]) -> ListeningServer:
     """Return a server with one replica of the controller; it does not listen yet."""
-    network = make_network(settings, reactor)
-    web = WebSetup(settings.web, reactor, network)
-    etcd = EtcdSetup(settings, reactor, network, web.refusal_counters)
-    redis = RedisSetup(settings, reactor, network, web.refusal_counters)
-    directories = Directories(settings, reactor, disk_for_long_work(reactor), failed)
+    setup = CommonSetup(settings, reactor, failed)
+    network, web, etcd, redis = setup.network, setup.web, setup.etcd, setup.redis
 
     def make_parts(_: Any) -> ServerParts:
-        member = assemble_controller(settings, reactor, network, failed, directories.open_or_create()[settings.data])
+        member = make_controller(settings, reactor, network, failed, setup.directories.open_or_create()[settings.data])
 
         def controllers() -> tuple[str, ...]:
             return tuple(member.peers.values())
@@ -82,7 +69,4 @@ def controller_server(settings: Settings, reactor: Any, failed: Callable[[Failur
             {**unjoined.handlers, **events.handlers},
         )
 
-    reception = partial(make_authenticator, settings, reactor, network, web.refusal_counters)
-    return ListeningServer(
-        settings.listen, network, make_parts, failed, reception, HttpListeners(web, etcd, redis), directories
-    )
+    return setup.server(make_parts)

@@ -9,7 +9,7 @@ from collections.abc import Callable, Mapping, Sequence
 from functools import partial
 from typing import TYPE_CHECKING, Any
 
-from twisted.internet.defer import Deferred, ensureDeferred, succeed
+from twisted.internet.defer import Deferred, succeed
 
 from twisted_kv.interfaces import INetwork
 from twisted_kv.server import auth_stats
@@ -17,7 +17,7 @@ from twisted_kv.server.auth_stats import RefusalCounters
 from twisted_kv.server.client_cache import ClientCache
 from twisted_kv.server.factory import controller_clerk, key_clerk
 from twisted_kv.server.open_files import connections_max
-from twisted_kv.server.server import IWeb, close_in_order
+from twisted_kv.server.server import close_in_order
 from twisted_kv.server.settings import Settings
 from twisted_kv.state_machine.users import Users
 from twisted_kv.transport.network import PBNetwork
@@ -90,25 +90,6 @@ class EtcdSetup:
             return succeed(None)
         self._server.disconnect()
         return close_in_order(*[each.close for each in self._clients], self._server.close)
-
-
-class HttpListeners:
-    """Several HTTP servers, which start and stop with the server."""
-
-    def __init__(self, *servers: IWeb) -> None:
-        self._servers = servers
-
-    def listen(self, port: Any) -> Deferred[None]:
-        """Start to listen, one after the other."""
-        return ensureDeferred(self._listen(port))
-
-    def close(self) -> Deferred[None]:
-        """Stop all of them."""
-        return close_in_order(*[server.close for server in self._servers])
-
-    async def _listen(self, port: Any) -> None:
-        for server in self._servers:
-            await server.listen(port)
 
 
 def _itself(clerk: Any) -> Mapping[str, Callable[[], Any]]:

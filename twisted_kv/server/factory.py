@@ -7,10 +7,11 @@ from __future__ import annotations
 
 import os
 import time
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Callable, Iterator, Mapping, Sequence
+from contextlib import contextmanager
 from functools import partial
 from random import Random
-from typing import TYPE_CHECKING, Any, NamedTuple, Protocol
+from typing import TYPE_CHECKING, Any, NamedTuple
 
 from twisted.python.failure import Failure
 
@@ -22,22 +23,15 @@ from twisted_kv.consensus.paxos.messages import MESSAGES as PAXOS_MESSAGES
 from twisted_kv.consensus.paxos.node import PaxosNode
 from twisted_kv.consensus.raft.messages import MESSAGES as RAFT_MESSAGES
 from twisted_kv.consensus.raft.node import RaftNode
-from twisted_kv.consensus.settings import DEFAULTS, CoreSettings, settings_for
-from twisted_kv.consensus.types import NodeID, Restored
+from twisted_kv.consensus.settings import settings_for
 from twisted_kv.constants import SHARDS_DEFAULT, VALUE_BYTES_DEFAULT
 from twisted_kv.credentials import load_security
 from twisted_kv.errors import BadRequest, StartRefused, Unavailable
-from twisted_kv.interfaces import Handler, IConsensus, INetwork, IStateMachine
-from twisted_kv.replica.group_assembly import GroupAssembly
-from twisted_kv.replica.handlers.controller_handlers import ControllerHandlers
+from twisted_kv.interfaces import Handler, INetwork, IStateMachine
+from twisted_kv.replica.assembly import assemble_controller, assemble_group
 from twisted_kv.replica.handlers.history_limits import HistoryLimits
-from twisted_kv.replica.handlers.long_poll import LongPolls
-from twisted_kv.replica.log.ready_loop import Replica
 from twisted_kv.replica.member import Member
-from twisted_kv.replica.member_parts import AskControllers, IConsistencyCheck, MemberParts, Tasks
-from twisted_kv.replica.stats import Stats
-from twisted_kv.replica.tasks.consistency_check import ConsistencyCheck
-from twisted_kv.replica.tasks.controller_tasks import ControllerTasks
+from twisted_kv.replica.member_parts import MemberParts
 from twisted_kv.server.auth_stats import RefusalCounters
 from twisted_kv.server.ineffective_options import warn_about_ineffective_options
 from twisted_kv.server.open_files import connections_max
@@ -60,30 +54,17 @@ if TYPE_CHECKING:
 Failed = Callable[[Failure], None]
 
 
-class MakeCore(Protocol):
-    """Class of a consensus core."""
+class Algorithm(NamedTuple):
+    """A consensus algorithm: the class of its core, and the codec of its messages."""
 
-    def __call__(
-        self,
-        node: NodeID,
-        voters: frozenset[NodeID],
-        restored: Restored,
-        random: Random,
-        *,
-        applied: int,
-        settings: CoreSettings = DEFAULTS,
-    ) -> IConsensus:
-        """Make a core from the saved state; ``applied`` is the last index in the state machine."""
-
-
-class Core(NamedTuple):
-    """A consensus algorithm: its core, and the codec of its messages."""
-
-    make: MakeCore
+    make: type[RaftNode | PaxosNode]
     codec: Codec[tuple[Any, ...]]
 
 
-CORES: Mapping[str, Core] = {"raft": Core(RaftNode, RAFT_MESSAGES), "paxos": Core(PaxosNode, PAXOS_MESSAGES)}
+CORES: Mapping[str, Algorithm] = {
+    "raft": Algorithm(RaftNode, RAFT_MESSAGES),
+    "paxos": Algorithm(PaxosNode, PAXOS_MESSAGES),
+}
 
 
 def make_network(settings: Settings, reactor: Any) -> PBNetwork:
@@ -161,39 +142,25 @@ def _check_known(controllers: Sequence[str]) -> None:
         raise Unavailable("this server waits until it is added to the controllers: twisted-kv member add")
 
 
-def assemble_controller(
-    settings: Settings,
-    reactor: Any,
-    network: INetwork,
-    failed: Failed,
-    directory: ReplicaDirectory | None = None,
+def make_controller(
+    settings: Settings, reactor: Any, network: INetwork, failed: Failed, directory: ReplicaDirectory | None = None
 ) -> Member:
-    """Return one replica of the controller. It closes its directory when it stops, or if this fails.
+    """Return a member of the controllers. It closes its directory when it stops, or if this fails.
 
     Args:
         directory: already open; None: open the one in the settings.
     Raises:
         StartRefused: the directory cannot be used.
     """
-    random, stats, peers = fresh_random(), Stats(), dict(settings.peers)
     machine = ControllerMachine(event_logger({"kind": "controller", "gid": 0, "node": settings.node}, reactor))
     shards, value_bytes_max = settings.shards or SHARDS_DEFAULT, settings.value_bytes_max or VALUE_BYTES_DEFAULT
-
-    def handlers(replica: Callable[[], Replica | None], long_polls: LongPolls) -> Mapping[str, Handler]:
-        warn_about_ineffective_options(settings, machine, long_polls)
-        parts = settings.node, replica, peers, network, long_polls, time.time, stats
-        return ControllerHandlers(*parts, lambda: member.cluster).handlers
-
-    def tasks(replica: Replica) -> Tasks:
-        return ControllerTasks(replica, random, shards, value_bytes_max)
-
-    member: Member = _member(
-        settings, "controller", peers, machine, reactor, network, random, stats, handlers, tasks, failed, directory
-    )
+    with _open_parts(settings, reactor, network, machine, directory) as parts:
+        member = assemble_controller(parts, failed, time.time, shards, value_bytes_max)
+    warn_about_ineffective_options(settings, machine, member.long_polls)
     return member
 
 
-def assemble_group(
+def make_group_member(
     settings: Settings,
     reactor: Any,
     network: INetwork,
@@ -201,38 +168,13 @@ def assemble_group(
     directory: ReplicaDirectory | None = None,
     refusal_counters: RefusalCounters | None = None,
 ) -> Member:
-    """Return one member of a group. It closes its directory when it stops, or if this fails.
-
-    Args:
-        directory: already open; None: open the one in the settings.
-        refusal_counters: counts refused operations.
-    Raises:
-        StartRefused: the directory cannot be used.
-    """
-    random, stats, peers = fresh_random(), Stats(), dict(settings.peers)
+    """Return a member of a group, like ``make_controller``. ``refusal_counters`` counts refused operations."""
     on_event = event_logger({"kind": "group", "gid": settings.gid, "node": settings.node}, reactor, refusal_counters)
     machine = GroupMachine(settings.gid, on_event)
-    gid, node, seconds = settings.gid, settings.node, settings.compare_seconds
-    check = ConsistencyCheck(gid, node, peers, machine, network, reactor, random, seconds, stats)
-    pool = partial(LeaderPool, reactor, random, network)
-    controllers, limits = settings.controllers, HistoryLimits(settings.history_seconds, settings.history_bytes)
-    group = GroupAssembly(gid, node, peers, controllers, machine, network, reactor, pool, stats, check, failed, limits)
-    return _member(
-        settings,
-        "group",
-        peers,
-        machine,
-        reactor,
-        network,
-        random,
-        stats,
-        group.make_handlers,
-        group.make_tasks,
-        failed,
-        directory,
-        check,
-        group.ask_controllers,
-    )
+    limits = HistoryLimits(settings.history_seconds, settings.history_bytes)
+    with _open_parts(settings, reactor, network, machine, directory) as parts:
+        pool = partial(LeaderPool, reactor, parts.random, network)
+        return assemble_group(parts, failed, machine, settings.controllers, pool, settings.compare_seconds, limits)
 
 
 def users_of(member: Member) -> Callable[[], Users]:
@@ -245,32 +187,21 @@ def fresh_random() -> Random:
     return Random(os.urandom(32))
 
 
-def _member(
-    settings: Settings,
-    kind: Any,
-    peers: dict[int, str],
-    machine: IStateMachine,
-    reactor: Any,
-    network: INetwork,
-    random: Random,
-    stats: Stats,
-    handlers: Callable[[Callable[[], Replica | None], LongPolls], Mapping[str, Handler]],
-    tasks: Callable[[Replica], Tasks],
-    failed: Failed,
-    directory: ReplicaDirectory | None,
-    check: IConsistencyCheck | None = None,
-    ask_controllers: AskControllers | None = None,
-) -> Member:
+@contextmanager
+def _open_parts(
+    settings: Settings, reactor: Any, network: INetwork, machine: IStateMachine, directory: ReplicaDirectory | None
+) -> Iterator[MemberParts]:
+    """Yield the parts of a member on real disks; close directory and disks if the member refuses to start."""
     core, core_settings = CORES[settings.consensus], settings_for(settings.round_trip_ms / 1000)
-    directory = directory or open_directory(str(settings.data))
+    directory, random = directory or open_directory(str(settings.data)), fresh_random()
     log_disk, read_disk = choose_disks(str(settings.data), reactor, 2)
     data_disk = disk_for_long_work(reactor, log_disk)
     try:
-        parts = MemberParts(
-            kind=kind,
+        yield MemberParts(
+            kind="group" if settings.gid else "controller",
             gid=settings.gid,
             node=settings.node,
-            peers=peers,
+            peers=dict(settings.peers),
             directory=directory,
             log_disk=log_disk,
             data_disk=data_disk,
@@ -285,16 +216,12 @@ def _member(
             consensus=settings.consensus,
             machine=machine,
             log_bytes_max=settings.log_bytes_max,
-            stats=stats,
-            consistency_check=check,
             raises_level=True,
             joins=settings.joins,
-            ask_controllers=ask_controllers,
             election_ticks=core_settings.election_ticks,
             is_spare=settings.is_spare,
             replace_seconds=settings.replace_seconds,
         )
-        return Member(parts, handlers, tasks, failed)
     except StartRefused:
         directory.close()
         for disk in (log_disk, data_disk, read_disk):

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import time
 from collections.abc import Callable
 from functools import partial
 from typing import Any, ClassVar
@@ -11,21 +10,17 @@ from twisted.python.failure import Failure
 
 from twisted_kv.replica.tasks.known_controllers import KnownControllers
 from twisted_kv.server.client_cache import ClientCache
-from twisted_kv.server.directories import Directories
-from twisted_kv.server.etcd_setup import EtcdSetup, HttpListeners
+from twisted_kv.server.common_setup import CommonSetup, make_service
 from twisted_kv.server.event_buffer import RecentEvents
-from twisted_kv.server.factory import assemble_group, key_clerk, make_authenticator, make_network, users_of
+from twisted_kv.server.factory import key_clerk, make_group_member, users_of
 from twisted_kv.server.options import ControllersOption, PeerOptions, flags_of, parameters_of
 from twisted_kv.server.reactor_lag import ReactorLag
-from twisted_kv.server.redis_setup import RedisSetup
 from twisted_kv.server.script_api import ScriptFunction, group_functions
 from twisted_kv.server.server import ListeningServer, ServerParts
 from twisted_kv.server.settings import Kind, Settings
 from twisted_kv.server.status import group_loads, group_machine, group_status
-from twisted_kv.server.twistd_service import ServerService, freeze_gc
+from twisted_kv.server.twistd_service import ServerService
 from twisted_kv.server.unjoined_groups import UnjoinedAnnouncer
-from twisted_kv.server.web_setup import WebSetup
-from twisted_kv.storage.disk_executor import disk_for_long_work
 from twisted_kv.transport.local_calls import LocalCalls
 
 
@@ -45,25 +40,17 @@ class Options(ControllersOption, PeerOptions):
 
 def makeService(options: Options) -> ServerService:
     """Return the service for twistd."""
-    from twisted.internet import reactor
-
-    # Before the first callLater: timers must not follow the wall clock, which can be set.
-    reactor.seconds = time.monotonic  # type: ignore[method-assign]
-    make = partial(group_server, options.settings, reactor)
-    return ServerService("kv-group", reactor, make, before_start=freeze_gc, observer=options.observer())
+    return make_service(options, group_server)
 
 
 def group_server(settings: Settings, reactor: Any, failed: Callable[[Failure], None]) -> ListeningServer:
     """Return a server with one member of a group; it does not listen yet."""
-    network = make_network(settings, reactor)
-    web = WebSetup(settings.web, reactor, network)
-    etcd = EtcdSetup(settings, reactor, network, web.refusal_counters)
-    redis = RedisSetup(settings, reactor, network, web.refusal_counters)
-    directories = Directories(settings, reactor, disk_for_long_work(reactor), failed)
+    setup = CommonSetup(settings, reactor, failed)
+    network, web, etcd, redis = setup.network, setup.web, setup.etcd, setup.redis
 
     def make_parts(_: Any) -> ServerParts:
-        directory = directories.open_or_create()[settings.data]
-        member = assemble_group(settings, reactor, network, failed, directory, web.refusal_counters)
+        directory = setup.directories.open_or_create()[settings.data]
+        member = make_group_member(settings, reactor, network, failed, directory, web.refusal_counters)
         machine = group_machine(member)
         controllers = KnownControllers(machine, settings.controllers)
 
@@ -90,7 +77,4 @@ def group_server(settings: Settings, reactor: Any, failed: Callable[[Failure], N
             events.handlers,
         )
 
-    reception = partial(make_authenticator, settings, reactor, network, web.refusal_counters)
-    return ListeningServer(
-        settings.listen, network, make_parts, failed, reception, HttpListeners(web, etcd, redis), directories
-    )
+    return setup.server(make_parts)

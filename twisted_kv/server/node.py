@@ -8,7 +8,6 @@ the group, it stays removed.
 from __future__ import annotations
 
 import os
-import time
 from collections.abc import Callable
 from dataclasses import replace
 from functools import partial
@@ -22,35 +21,30 @@ from twisted.internet.task import deferLater
 from twisted.logger import Logger
 from twisted.python.failure import Failure
 
+from twisted_kv.client.controller_clerk import ControllerClerk
 from twisted_kv.codec import Malformed
 from twisted_kv.errors import KVError
 from twisted_kv.interfaces import Handler
 from twisted_kv.server.client_cache import ClientCache
-from twisted_kv.server.directories import Directories
-from twisted_kv.server.etcd_setup import EtcdSetup, HttpListeners
+from twisted_kv.server.common_setup import CommonSetup, make_service
 from twisted_kv.server.event_buffer import RecentEvents
 from twisted_kv.server.factory import (
-    assemble_controller,
-    assemble_group,
     controller_clerk,
     key_clerk,
-    make_authenticator,
-    make_network,
+    make_controller,
+    make_group_member,
     users_of,
 )
 from twisted_kv.server.grown_node import refuse_if_grown, stop_if_grown
 from twisted_kv.server.options import ServiceOptions, flags_of, parameters_of
 from twisted_kv.server.reactor_lag import ReactorLag
-from twisted_kv.server.redis_setup import RedisSetup
-from twisted_kv.server.script_api import AdminClerk, ScriptFunction, controller_functions, group_functions
+from twisted_kv.server.script_api import ScriptFunction, controller_functions, group_functions
 from twisted_kv.server.server import ListeningServer, ServerParts
 from twisted_kv.server.settings import Kind, Settings
 from twisted_kv.server.status import controller_status, group_loads, group_status
-from twisted_kv.server.twistd_service import ServerService, freeze_gc
+from twisted_kv.server.twistd_service import ServerService
 from twisted_kv.server.unjoined_groups import UnjoinedGroups
-from twisted_kv.server.web_setup import WebSetup
 from twisted_kv.state_machine.commands import Refused
-from twisted_kv.storage.disk_executor import disk_for_long_work
 from twisted_kv.transport.local_calls import LocalCalls
 from twisted_kv.transport.protocol import (
     ADM_MEMBERS,
@@ -86,21 +80,13 @@ class Options(ServiceOptions):
 
 def makeService(options: Options) -> ServerService:
     """Return the service for twistd."""
-    from twisted.internet import reactor
-
-    # Before the first callLater: timers must not follow the wall clock, which can be set.
-    reactor.seconds = time.monotonic  # type: ignore[method-assign]
-    make = partial(node_server, options.settings, reactor)
-    return ServerService("kv-node", reactor, make, before_start=freeze_gc, observer=options.observer())
+    return make_service(options, node_server)
 
 
 def node_server(settings: Settings, reactor: Any, failed: Callable[[Failure], None]) -> ListeningServer:
     """Return a server with a controller and a member of a group; it does not listen yet."""
-    network = make_network(settings, reactor)
-    web = WebSetup(settings.web, reactor, network)
-    etcd = EtcdSetup(settings, reactor, network, web.refusal_counters)
-    redis = RedisSetup(settings, reactor, network, web.refusal_counters)
-    directories = Directories(settings, reactor, disk_for_long_work(reactor), failed)
+    setup = CommonSetup(settings, reactor, failed)
+    network, web, etcd, redis = setup.network, setup.web, setup.etcd, setup.redis
 
     def make_parts(host: Any) -> ServerParts:
         endpoint = client_endpoint(host, closed=settings.tls_ca is not None)
@@ -108,10 +94,10 @@ def node_server(settings: Settings, reactor: Any, failed: Callable[[Failure], No
             replica_settings(settings, "controller", endpoint),
             replica_settings(settings, "group", endpoint),
         )
-        opened = directories.open_or_create()
+        opened = setup.directories.open_or_create()
         refuse_if_grown(opened[for_controller.data].log)
-        controller = assemble_controller(for_controller, reactor, network, failed, opened[for_controller.data])
-        group = assemble_group(for_group, reactor, network, failed, opened[for_group.data], web.refusal_counters)
+        controller = make_controller(for_controller, reactor, network, failed, opened[for_controller.data])
+        group = make_group_member(for_group, reactor, network, failed, opened[for_group.data], web.refusal_counters)
         admin = controller_clerk((endpoint,), reactor, network)
         admins = ClientCache(partial(controller_clerk, (endpoint,), reactor, network), controller_functions)
         clerks = ClientCache(partial(key_clerk, (endpoint,), reactor, network), group_functions)
@@ -142,10 +128,7 @@ def node_server(settings: Settings, reactor: Any, failed: Callable[[Failure], No
         others = {**unjoined.handlers, **events.handlers, ADM_MEMBERS: members, PEER_HELLO: greet}
         return ServerParts((controller, timed), helpers, plain, users_of(controller), others)
 
-    reception = partial(make_authenticator, settings, reactor, network, web.refusal_counters)
-    return ListeningServer(
-        settings.listen, network, make_parts, failed, reception, HttpListeners(web, etcd, redis), directories
-    )
+    return setup.server(make_parts)
 
 
 def single_members(of_controller: Handler, of_group: Handler) -> Handler:
@@ -180,7 +163,7 @@ class Announcement:
 
     log = Logger()
 
-    def __init__(self, admin: AdminClerk, endpoint: str, clock: Any, failed: Callable[[Failure], None]) -> None:
+    def __init__(self, admin: ControllerClerk, endpoint: str, clock: Any, failed: Callable[[Failure], None]) -> None:
         self._admin = admin
         self._endpoint = endpoint
         self._clock = clock

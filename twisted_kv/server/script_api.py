@@ -6,15 +6,17 @@ arguments.
 
 from __future__ import annotations
 
-from collections.abc import AsyncIterable, Callable, Mapping, Sequence
+from collections.abc import AsyncIterable, Callable
 from inspect import Signature, signature
-from typing import Any, Final, Protocol
+from typing import Any, Final
 
 from twisted.internet.defer import Deferred, ensureDeferred
 
 from twisted_kv.client.calls.key_calls import KeyCalls
 from twisted_kv.client.calls.plain_transactions import parse_transaction, plain_entry, plain_result
-from twisted_kv.client.calls.transactions import AnyStep, Get, Is, Transacted
+from twisted_kv.client.calls.transactions import Get, Transacted
+from twisted_kv.client.clerk import Clerk
+from twisted_kv.client.controller_clerk import ControllerClerk
 from twisted_kv.client.coordination.watched_changes import Change
 from twisted_kv.client.coordination.watches import KeyWatch
 from twisted_kv.constants import KIB, MIB
@@ -41,32 +43,7 @@ ScriptFunction = Callable[..., Any]
 """Its signature is the documented one; it returns a plain value or a Deferred of one."""
 
 
-class KeyClerk(Protocol):
-    """The methods of a Clerk that are used here, besides those for each of ``OPERATION_NAMES``."""
-
-    def get(self, key: str) -> Deferred[Any]: ...
-    def put(
-        self, key: str, value: Value, *, ttl: float | None = ..., if_revision: int | None = ...
-    ) -> Deferred[None]: ...
-    def entry(self, key: str) -> Deferred[Entry | None]: ...
-    def items(self, prefix: str, *, start: str | None, limit: int) -> AsyncIterable[tuple[str, Value]]: ...
-    def watch(self, prefix: str, *, after: str | None) -> KeyWatch: ...
-    def transact(
-        self, when: Sequence[Is], then: Sequence[AnyStep], otherwise: Sequence[AnyStep]
-    ) -> Deferred[Transacted]: ...
-
-
-class AdminClerk(Protocol):
-    """The methods of a ControllerClerk that are used here."""
-
-    def join(self, groups: Mapping[int, Sequence[str]]) -> Deferred[Configuration]: ...
-    def leave(self, gids: Sequence[int]) -> Deferred[Configuration]: ...
-    def move(self, shard: int, gid: int) -> Deferred[Configuration]: ...
-    def readdress(self, gid: int, endpoints: Sequence[str]) -> Deferred[Configuration]: ...
-    def query(self, num: int = ...) -> Deferred[Configuration]: ...
-
-
-def group_functions(clerk: KeyClerk) -> dict[str, ScriptFunction]:
+def group_functions(clerk: Clerk) -> dict[str, ScriptFunction]:
     """Return the functions of a group server, except ``status``."""
 
     def get(key: str) -> Deferred[Any]:
@@ -102,7 +79,7 @@ def group_functions(clerk: KeyClerk) -> dict[str, ScriptFunction]:
     return functions | {function.__name__: function for function in (get, put, entry, transact, items, watch)}
 
 
-def _operation(clerk: KeyClerk, name: str) -> ScriptFunction:
+def _operation(clerk: Clerk, name: str) -> ScriptFunction:
     """Return the function of an operation. It takes the arguments of the Clerk's method in order, but no timeout."""
     parameters = [*signature(getattr(KeyCalls, name)).parameters.values()][1:]
     plain = [each.replace(kind=each.POSITIONAL_OR_KEYWORD) for each in parameters if each.name != "timeout"]
@@ -116,7 +93,7 @@ def _operation(clerk: KeyClerk, name: str) -> ScriptFunction:
     return call
 
 
-def controller_functions(clerk: AdminClerk) -> dict[str, ScriptFunction]:
+def controller_functions(clerk: ControllerClerk) -> dict[str, ScriptFunction]:
     """Return the functions of a controller server, except ``status``."""
 
     def join(groups: dict[int, list[str]]) -> Deferred[dict[str, Any]]:
@@ -160,7 +137,7 @@ async def _read_items(found: AsyncIterable[tuple[str, Value]]) -> list[list[Any]
     return items
 
 
-async def _read_changes(clerk: KeyClerk, prefix: str, after: str | None) -> dict[str, Any]:
+async def _read_changes(clerk: Clerk, prefix: str, after: str | None) -> dict[str, Any]:
     """Return the next changes; without ``after`` only the present position."""
     watch = clerk.watch(prefix, after=after)
     try:

@@ -14,19 +14,17 @@ from twisted.internet.defer import Deferred, ensureDeferred, succeed
 from twisted.python.failure import Failure
 
 from twisted_kv.interfaces import Handler
+from twisted_kv.replica.log.ready_loop import Replica
+from twisted_kv.server.directories import Directories
 from twisted_kv.server.script_api import ScriptFunction
 from twisted_kv.state_machine.users import ANONYMOUS, OutdatedUsers, Users
 from twisted_kv.transport.dispatcher import Authenticate
+from twisted_kv.transport.listener import ListeningPort
+from twisted_kv.transport.network import PBNetwork
 
 MakeAuthenticator = Callable[
     [Mapping[str, Handler], Callable[[str], Mapping[str, ScriptFunction]], Callable[[], Users]], Authenticate | None
 ]
-
-
-class IReplica(Protocol):
-    """A running replica (replica/log/ready_loop)."""
-
-    def transfer_leadership(self) -> Deferred[None]: ...
 
 
 class IMember(Protocol):
@@ -35,7 +33,7 @@ class IMember(Protocol):
     @property
     def handlers(self) -> Mapping[str, Handler]: ...
     @property
-    def replica(self) -> IReplica | None: ...
+    def replica(self) -> Replica | None: ...
     def start(self) -> Deferred[None]: ...
     def status(self) -> Mapping[str, Any]: ...
     def stop(self) -> Deferred[None]: ...
@@ -47,37 +45,10 @@ class IHelper(Protocol):
     def close(self) -> Deferred[None]: ...
 
 
-class IDirectories(Protocol):
-    """The directories of the members (server/directories)."""
-
-    def open_existing(self) -> None: ...
-    def close(self) -> Deferred[None]: ...
-
-
-class IListeningPort(Protocol):
-    """A bound endpoint."""
-
-    def getHost(self) -> Any: ...
-    def stop(self) -> Deferred[None]: ...
-
-
 class IWeb(Protocol):
-    """The web server for metrics, health and the console (web/server)."""
+    """Further listeners: for the console, etcd and Redis (server/common_setup)."""
 
     def listen(self, port: Any) -> Deferred[None]: ...
-    def close(self) -> Deferred[None]: ...
-
-
-class IServerNetwork(Protocol):
-    """The network of a server: its listener and its connections."""
-
-    def listen(
-        self,
-        endpoint: str,
-        handlers: Mapping[str, Handler],
-        plain: Mapping[str, ScriptFunction],
-        receive: Authenticate | None = None,
-    ) -> Deferred[Any]: ...
     def close(self) -> Deferred[None]: ...
 
 
@@ -136,12 +107,12 @@ class ListeningServer:
     def __init__(
         self,
         endpoint: str,
-        network: IServerNetwork,
+        network: PBNetwork,
         make_parts: Callable[[Any], ServerParts],
         failed: Callable[[Failure], None],
         make_authenticator: MakeAuthenticator = lambda handlers, plain, users: None,
         web: IWeb | None = None,
-        directories: IDirectories | None = None,
+        directories: Directories | None = None,
     ) -> None:
         self._endpoint = endpoint
         self._network = network
@@ -150,7 +121,7 @@ class ListeningServer:
         self._failed = failed
         self._make_authenticator = make_authenticator
         self._web = web
-        self._listening: IListeningPort | None = None
+        self._listening: ListeningPort | None = None
         self._parts = ServerParts((), (), lambda caller: {}, OutdatedUsers)
 
     @property

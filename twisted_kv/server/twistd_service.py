@@ -13,7 +13,7 @@ import re
 import sys
 import threading
 from collections.abc import Callable
-from typing import Any, Final, Protocol
+from typing import Any, Final
 
 from twisted.application.service import Service
 from twisted.internet.defer import Deferred
@@ -23,6 +23,7 @@ from twisted.python.failure import Failure
 from twisted_kv._version import __version__
 from twisted_kv.errors import StartRefused
 from twisted_kv.server.sd_notify import SupervisorNotifier, notifier_from
+from twisted_kv.server.server import ListeningServer
 
 STOP_SECONDS = 8.0
 """Limit of a stop; the process must end within 10 s of SIGTERM."""
@@ -30,19 +31,6 @@ STOP_SECONDS = 8.0
 _YOUNG_OBJECTS_MAX: Final = 10_000
 _REPORTED_BYTES: Final = 100
 _DIRECTORIES = re.compile(r"/[^\s:;,]*/")
-
-
-class Server(Protocol):
-    """A server that a ``ServerService`` runs."""
-
-    def start(self) -> Deferred[None]:
-        """Open files and listen. Fails with StartRefused if the operator must act."""
-
-    def describe(self) -> str:
-        """Return the state in a few words, once started."""
-
-    def stop(self) -> Deferred[None]:
-        """Hand over leadership, stop listening, close files. Also called after a failed start."""
 
 
 class StartFailed(SystemExit, Exception):
@@ -89,7 +77,7 @@ class ServerService(Service):
         self,
         title: str,
         reactor: Any,
-        make: Callable[[Callable[[Failure], None]], Server],
+        make: Callable[[Callable[[Failure], None]], ListeningServer],
         set_exit_status: Callable[[int], None] | None = None,
         before_start: Callable[[], None] = lambda: None,
         notifier: SupervisorNotifier | None = None,
@@ -102,7 +90,7 @@ class ServerService(Service):
         self._before_start = before_start
         self._notifier = notifier or notifier_from(os.environ, reactor)
         self._observer = observer
-        self._server: Server | None = None
+        self._server: ListeningServer | None = None
         self._starting = False
         self._start_error: Failure | None = None
         self._ended = False
@@ -155,7 +143,7 @@ class ServerService(Service):
         done.addCallback(self._stopped)
         return done
 
-    def _started(self, server: Server) -> None:
+    def _started(self, server: ListeningServer) -> None:
         if not self._ended:
             self._notifier.report_ready(server.describe)
 

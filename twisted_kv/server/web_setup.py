@@ -16,13 +16,14 @@ from twisted_kv.client.clerk import Clerk
 from twisted_kv.client.controller_clerk import ControllerClerk
 from twisted_kv.errors import StartRefused
 from twisted_kv.interfaces import Handler
+from twisted_kv.replica.log.ready_loop import Replica
 from twisted_kv.replica.member import Member
 from twisted_kv.replica.tasks.known_controllers import KnownControllers
 from twisted_kv.server.auth_stats import RefusalCounters
 from twisted_kv.server.client_cache import ClientCache, IClosable
 from twisted_kv.server.factory import controller_clerk, key_clerk, users_of
 from twisted_kv.server.reactor_lag import ReactorLag
-from twisted_kv.server.server import IMember, IReplica, close_in_order
+from twisted_kv.server.server import IMember, close_in_order
 from twisted_kv.server.server_changes import ServerChanges
 from twisted_kv.server.settings import Settings
 from twisted_kv.state_machine.group.shard_group import GroupMachine
@@ -163,7 +164,7 @@ class _TimedMember:
         self.start, self.status, self.stop = member.start, member.status, member.stop
 
     @property
-    def replica(self) -> IReplica | None:
+    def replica(self) -> Replica | None:
         return self._member.replica
 
 

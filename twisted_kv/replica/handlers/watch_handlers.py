@@ -9,7 +9,7 @@ from __future__ import annotations
 
 from collections import deque
 from collections.abc import Callable, Iterable, Mapping, Sequence
-from typing import Any, Final, Protocol
+from typing import Any, Final
 
 from twisted.internet.defer import Deferred, ensureDeferred, succeed
 from twisted.internet.interfaces import IDelayedCall, IReactorTime
@@ -31,28 +31,10 @@ from twisted_kv.state_machine.commands import (
     Position,
     Watch,
 )
+from twisted_kv.state_machine.group.shard_group import GroupMachine
 from twisted_kv.state_machine.keys.history import History
 from twisted_kv.state_machine.keys.range_index import RangeIndex
 from twisted_kv.transport.protocol import KV_WATCH, NotLeading
-
-
-class IWatchedGroup(Protocol):
-    """The state machine of a group, as it is used here."""
-
-    @property
-    def cluster(self) -> str: ...
-
-    @property
-    def serving(self) -> Iterable[int]: ...
-
-    def revisions(self, shards: Iterable[int]) -> tuple[int, ...]:
-        """Return the present revision of each of these shards."""
-
-    def changed_keys(self, shard: int, revision: int) -> Sequence[str] | None:
-        """Return the keys of a shard that changed after a revision; None: not all are recorded."""
-
-    def shards_with_history(self) -> Mapping[int, History]:
-        """Return shard → history, of the served shards whose changes are recorded."""
 
 
 class WatchHandlers(Handlers):
@@ -66,7 +48,7 @@ class WatchHandlers(Handlers):
         self,
         node: int,
         replica: Callable[[], IRequestReplica | None],
-        machine: IWatchedGroup,
+        machine: GroupMachine,
         clock: IReactorTime,
         long_polls: LongPolls,
         counts: Stats | None = None,
@@ -192,7 +174,7 @@ class WatchPolls:
 
     def __init__(
         self,
-        machine: IWatchedGroup,
+        machine: GroupMachine,
         clock: IReactorTime,
         read: Callable[[Watch], ChangesPage | None],
         stop_history: Callable[[tuple[int, ...]], None],

@@ -16,7 +16,6 @@ from itertools import chain
 from typing import Any, Final
 
 from twisted.internet.defer import CancelledError, Deferred, ensureDeferred, succeed
-from twisted.internet.interfaces import IReactorTime
 from twisted.internet.task import deferLater
 from twisted.logger import Logger
 from twisted.python.failure import Failure
@@ -25,17 +24,12 @@ from twisted_kv.consensus.types import Entry, SnapshotSource
 from twisted_kv.errors import Overloaded
 from twisted_kv.interfaces import (
     ICheckpoint,
-    IDataStore,
-    IDisk,
-    ILogStore,
     IMaintenance,
-    INetwork,
-    IStateMachine,
     SaveRefused,
 )
 from twisted_kv.replica.log.ready_loop import Replica
 from twisted_kv.replica.log.snapshot_installation import NEEDED, VOTERS_CHANGED, SnapshotInstaller
-from twisted_kv.replica.stats import Stats
+from twisted_kv.replica.member_parts import MemberParts
 from twisted_kv.state_machine.rows import BATCH_BYTES, BATCH_ROWS, Batch, ChangedRows, Changes
 
 _log: Final = Logger("twisted_kv.replica.checkpoints.Checkpoints")
@@ -51,43 +45,27 @@ class Checkpoints:
     """Reads and writes ``data.sqlite3`` after the start, one operation at a time.
 
     Args:
-        log_bytes_max: write a checkpoint when this many bytes were applied since the last one; NEVER: write none.
+        compact: deletes the log up to an index.
         failed: called after a write of unknown outcome: the replica must stop.
-        counts: receives the statistics.
-        of: fields that name this member in log messages.
-        identity: of the group; it goes with the request for a snapshot.
         first_bytes: count as applied already, so that the members of a group do not write at the same time.
     """
 
     def __init__(
         self,
-        gid: int,
+        parts: MemberParts,
         replica: Replica,
-        machine: IStateMachine,
-        log_store: ILogStore,
-        data_store: IDataStore,
-        log_disk: IDisk,
-        data_disk: IDisk,
-        network: INetwork,
-        clock: IReactorTime,
-        log_bytes_max: int,
         compact: Callable[[int], None],
         failed: Callable[[Failure], None],
-        counts: Stats | None = None,
-        of: Mapping[str, Any] | None = None,
-        identity: str = "",
         first_bytes: int = 0,
     ) -> None:
-        self._log_fields = dict(of or {})
-        self._stats = counts or Stats()
+        self._log_fields = parts.log_fields
+        self._stats = parts.stats
         self._replica = replica
-        self._machine = machine
-        self._log_store = log_store
-        self._data_store = data_store
-        self._log_disk = log_disk
-        self._data_disk = data_disk
-        self._clock = clock
-        self._log_bytes_max = log_bytes_max
+        self._machine = parts.machine
+        self._log_store, self._log_disk = parts.directory.log, parts.log_disk
+        self._data_store, self._data_disk = parts.directory.data, parts.data_disk
+        self._clock = parts.clock
+        self._log_bytes_max = parts.log_bytes_max
         self._compact = compact
         self._failed = failed
         self._bytes = first_bytes
@@ -103,22 +81,7 @@ class Checkpoints:
         self._written = 0
         self._written_rows = 0
         self._written_seconds = 0.0
-        self._installer = SnapshotInstaller(
-            gid,
-            replica,
-            machine,
-            log_store,
-            data_store,
-            log_disk,
-            data_disk,
-            network,
-            clock,
-            self._on_installed,
-            self._abort,
-            self._stats,
-            self._log_fields,
-            identity,
-        )
+        self._installer = SnapshotInstaller(parts, replica, self._on_installed, self._abort)
 
     @property
     def busy(self) -> bool:

@@ -2,19 +2,19 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Mapping
+from collections.abc import Callable
 from functools import partial
-from typing import Any, Final
+from typing import Final
 
 from twisted.internet.defer import Deferred
-from twisted.internet.interfaces import IDelayedCall, IReactorTime
+from twisted.internet.interfaces import IDelayedCall
 from twisted.logger import Logger
 from twisted.python.failure import Failure
 
 from twisted_kv.consensus.types import DiskFull, Ready, SaveResumed, SaveStalled
 from twisted_kv.constants import ELECTION_TICKS, TICK_SECONDS
-from twisted_kv.interfaces import IDisk, ILogStore, SaveRefused
-from twisted_kv.replica.stats import Stats
+from twisted_kv.interfaces import SaveRefused
+from twisted_kv.replica.member_parts import MemberParts
 
 _log: Final = Logger("twisted_kv.replica.log_writer.LogWriter")
 STALL_SECONDS = ELECTION_TICKS * TICK_SECONDS
@@ -36,21 +36,17 @@ class LogWriter:
 
     def __init__(
         self,
-        store: ILogStore,
-        disk: IDisk,
-        clock: IReactorTime,
-        stats: Stats,
-        log_fields: Mapping[str, Any],
+        parts: MemberParts,
         free_disk_space: Callable[[], Deferred[None]],
         on_saved: Callable[[Ready], None],
         on_event: Callable[[DiskFull | SaveStalled | SaveResumed], None],
         on_failed: Callable[[Failure], None],
     ) -> None:
-        self._store = store
-        self._disk = disk
-        self._clock = clock
-        self._stats = stats
-        self._log_fields = log_fields
+        self._store = parts.directory.log
+        self._disk = parts.log_disk
+        self._clock = parts.clock
+        self._stats = parts.stats
+        self._log_fields = parts.log_fields
         self._free_disk_space = free_disk_space
         self._on_saved = on_saved
         self._on_event = on_event

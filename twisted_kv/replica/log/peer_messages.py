@@ -9,10 +9,9 @@ from __future__ import annotations
 from collections.abc import Callable, Iterable, Mapping
 from typing import Any
 
-from twisted_kv.codec import Codec, Malformed
+from twisted_kv.codec import Malformed
 from twisted_kv.consensus.types import NodeID
-from twisted_kv.interfaces import INetwork
-from twisted_kv.state_machine.feature_level import FEATURE_LEVEL
+from twisted_kv.replica.member_parts import MemberParts
 from twisted_kv.transport.protocol import PEER_STEP, STEP, Step
 
 
@@ -20,13 +19,9 @@ class PeerMessenger:
     """Sends and receives the messages of one member.
 
     Args:
-        gid: the group, 0 for the controller.
         me: this node's id, negative for a learner.
         incarnation: random id of this directory.
         directories: id for the core → incarnation, of every voter and learner; updated when learners change.
-        endpoints: node → client endpoint string.
-        codec: of tuples of the core's messages.
-        feature_level: supported by this program; it is sent along.
         epoch: of the core; messages of other epochs are dropped.
         on_later_epoch: called for each message of a later epoch.
 
@@ -37,25 +32,21 @@ class PeerMessenger:
 
     def __init__(
         self,
-        gid: int,
+        parts: MemberParts,
         me: NodeID,
         incarnation: str,
         directories: Mapping[NodeID, str],
-        endpoints: Mapping[NodeID, str],
-        codec: Codec[tuple[Any, ...]],
-        network: INetwork,
-        feature_level: int = FEATURE_LEVEL,
         epoch: int = 0,
         on_later_epoch: Callable[[], None] = lambda: None,
     ) -> None:
-        self._gid = gid
+        self._gid = parts.gid
         self._node = me
         self._incarnation = incarnation
         self._directories = directories
-        self._endpoints = endpoints
-        self._codec = codec
-        self._network = network
-        self._feature_level = feature_level
+        self._endpoints = parts.peers
+        self._codec = parts.codec
+        self._network = parts.network
+        self._feature_level = parts.feature_level
         self._epoch = epoch
         self._on_later_epoch = on_later_epoch
         self.levels: dict[NodeID, int] = {}

@@ -6,12 +6,11 @@ transaction, one append per peer and one answer per batch, however many commands
 
 from __future__ import annotations
 
-from collections.abc import Mapping
 from enum import Enum
 from typing import Any, Final
 
 from twisted.internet.defer import Deferred, succeed
-from twisted.internet.interfaces import IDelayedCall, IReactorTime
+from twisted.internet.interfaces import IDelayedCall
 from twisted.internet.task import deferLater
 from twisted.logger import Logger
 from twisted.python.failure import Failure
@@ -33,11 +32,11 @@ from twisted_kv.consensus.types import (
 )
 from twisted_kv.constants import APPLY_BYTES_MAX, HEARTBEAT_TICKS, TICK_SECONDS
 from twisted_kv.errors import StartRefused
-from twisted_kv.interfaces import IConsensus, IDisk, ILogStore, IStateMachine
+from twisted_kv.interfaces import IConsensus
 from twisted_kv.replica.log.log_writer import LogWriter
 from twisted_kv.replica.log.loop_interfaces import IMessenger, IReplicaListener
 from twisted_kv.replica.log.pending import PendingCommands, PendingReads
-from twisted_kv.replica.stats import Stats
+from twisted_kv.replica.member_parts import MemberParts
 from twisted_kv.state_machine.commands import Done, SetMembers
 from twisted_kv.state_machine.members import Members
 
@@ -58,37 +57,25 @@ class Replica:
     """Runs one consensus core with its log, its state machine and its network.
 
     Args:
-        applied: index of the last entry that ``machine`` contains.
+        applied: index of the last entry that the state machine contains.
         listener: is notified.
-        counts: receives the statistics.
-        of: fields that name this member in log messages.
 
     Attributes:
         members: of its group; the listener keeps them up to date.
     """
 
     def __init__(
-        self,
-        core: IConsensus,
-        machine: IStateMachine,
-        log_store: ILogStore,
-        disk: IDisk,
-        messenger: IMessenger,
-        clock: IReactorTime,
-        applied: int,
-        listener: IReplicaListener,
-        counts: Stats | None = None,
-        of: Mapping[str, Any] | None = None,
+        self, parts: MemberParts, core: IConsensus, messenger: IMessenger, applied: int, listener: IReplicaListener
     ) -> None:
         self.members = Members()
-        self._log_fields = dict(of or {})
-        self._stats = counts = counts or Stats()
+        self._log_fields = parts.log_fields
+        self._stats = parts.stats
         self._core = core
-        self._machine = machine
+        self._machine = parts.machine
         self._messenger = messenger
-        self._clock = clock
+        self._clock = parts.clock
         self._listener = listener
-        self._commands = PendingCommands(counts)
+        self._commands = PendingCommands(parts.stats)
         self._reads = PendingReads()
         self._standing = SoftState(Role.FOLLOWER, 0, NOBODY)
         self._applied = applied
@@ -101,15 +88,7 @@ class Replica:
         # In any phase, a snapshot can replace the state machine.
         self._paused = False
         self._writer: LogWriter = LogWriter(
-            log_store,
-            disk,
-            clock,
-            counts,
-            self._log_fields,
-            listener.free_disk_space,
-            self._on_saved,
-            self._on_disk_event,
-            self._fail,
+            parts, listener.free_disk_space, self._on_saved, self._on_disk_event, self._fail
         )
 
     # ── requests ───────────────────────────────────────────────────────────────────────────────────

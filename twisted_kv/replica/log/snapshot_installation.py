@@ -7,12 +7,11 @@ mend.
 from __future__ import annotations
 
 from collections import deque
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Callable, Sequence
 from functools import partial
-from typing import Any, Final
+from typing import Final
 
 from twisted.internet.defer import CancelledError, Deferred, succeed
-from twisted.internet.interfaces import IReactorTime
 from twisted.internet.task import deferLater
 from twisted.logger import Logger
 
@@ -21,18 +20,13 @@ from twisted_kv.consensus.types import SnapshotFailed, SnapshotInstalled, Snapsh
 from twisted_kv.constants import STREAM_CHUNK_BYTES
 from twisted_kv.interfaces import (
     ICheckpoint,
-    IDataStore,
-    IDisk,
-    ILogStore,
-    INetwork,
-    IStateMachine,
     LostAnswer,
     NotSent,
     SaveRefused,
 )
 from twisted_kv.replica.log.ready_loop import Replica
 from twisted_kv.replica.log.snapshots import is_of_later_term
-from twisted_kv.replica.stats import Stats
+from twisted_kv.replica.member_parts import MemberParts
 from twisted_kv.state_machine.rows import Batch
 from twisted_kv.state_machine.runs import decode_run
 from twisted_kv.transport.protocol import PEER_ROWS, ROWS_ANSWER, ROWS_REQUEST, RowsAnswer, RowsRequest
@@ -58,9 +52,6 @@ class SnapshotInstaller:
     Args:
         installed: called with index and term when data, log and state machine are those of the snapshot.
         abort: rolls back a transaction of the data file.
-        counts: receives the statistics.
-        of: fields that name this member in log messages.
-        identity: of the group; it goes with the request for a snapshot.
 
     Attributes:
         fetched_bytes: received of the snapshot that is being installed.
@@ -68,35 +59,22 @@ class SnapshotInstaller:
 
     def __init__(
         self,
-        gid: int,
+        parts: MemberParts,
         replica: Replica,
-        machine: IStateMachine,
-        log_store: ILogStore,
-        data_store: IDataStore,
-        log_disk: IDisk,
-        data_disk: IDisk,
-        network: INetwork,
-        clock: IReactorTime,
         installed: Callable[[int, int], None],
         abort: Callable[[ICheckpoint], None],
-        counts: Stats,
-        of: Mapping[str, Any],
-        identity: str,
     ) -> None:
-        self._gid = gid
+        self._gid = parts.gid
         self._replica = replica
-        self._machine = machine
-        self._log_store = log_store
-        self._data_store = data_store
-        self._log_disk = log_disk
-        self._data_disk = data_disk
-        self._network = network
-        self._clock = clock
+        self._machine = parts.machine
+        self._log_store, self._log_disk = parts.directory.log, parts.log_disk
+        self._data_store, self._data_disk = parts.directory.data, parts.data_disk
+        self._network = parts.network
+        self._clock = parts.clock
+        self._stats = parts.stats
+        self._log_fields = parts.log_fields
         self._installed = installed
         self._abort = abort
-        self._stats = counts
-        self._log_fields = of
-        self._identity = identity
         # A snapshot is being installed; its transaction is open; it must be cancelled.
         self._installing = self._transaction_open = self._cancelled = False
         self._reason = ""
@@ -251,7 +229,7 @@ class SnapshotInstaller:
         return batches
 
     def _request_rows(self, endpoint: str, snapshot: int, first_run: int) -> Deferred[bytes]:
-        request = RowsRequest(self._gid, snapshot, None, STREAM_CHUNK_BYTES, self._identity, first_run)
+        request = RowsRequest(self._gid, snapshot, None, STREAM_CHUNK_BYTES, self._replica.identity, first_run)
         return self._network.call(endpoint, PEER_ROWS, ROWS_REQUEST.encode(request), ROWS_TIMEOUT_SECONDS)
 
     def _check_term(self, answer: RowsAnswer) -> None:

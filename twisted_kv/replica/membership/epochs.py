@@ -72,10 +72,7 @@ class Epochs:
         self._directories = _directories(record.members)
         self.reported = reported
         core, messenger = self._make_core(restored, applied)
-        files = parts.directory.log, parts.log_disk
-        self.replica = Replica(
-            core, parts.machine, *files, messenger, parts.clock, applied, listener, parts.stats, parts.log_fields
-        )
+        self.replica = Replica(parts, core, messenger, applied, listener)
         self.replica.members = record.members
 
     def start(self) -> None:
@@ -195,14 +192,10 @@ class Epochs:
         )
         core = parts.make_core(record.core_id, frozenset(record.members.incarnations), restored, applied)
         self._messenger = PeerMessenger(
-            parts.gid,
+            parts,
             record.core_id,
             record.incarnation,
             self._directories,
-            parts.peers,
-            parts.codec,
-            parts.network,
-            parts.feature_level,
             record.members.epoch,
             self._listener.on_later_epoch,
         )

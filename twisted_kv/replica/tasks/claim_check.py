@@ -8,34 +8,19 @@ servers of the former group that come back must stop, and learn it here.
 from __future__ import annotations
 
 from collections.abc import Awaitable, Callable
-from typing import Final, Protocol
+from typing import Final
 
 from twisted.logger import Logger
 
 from twisted_kv.errors import StartRefused
-from twisted_kv.replica.member_parts import ClaimState
 from twisted_kv.replica.membership.member_record import EXCLUDED_MESSAGE
-from twisted_kv.replica.tasks.reconciler import NotReady
+from twisted_kv.replica.tasks.reconciler import ClaimState, NotReady
 from twisted_kv.state_machine.configuration import NO_GROUP, GroupEntry
 from twisted_kv.state_machine.controller_commands import ConfigurationAnswer
-from twisted_kv.state_machine.group.group_state import AppliedConfiguration
-from twisted_kv.state_machine.members import Members, Recoveries
+from twisted_kv.state_machine.group.shard_group import GroupMachine
+from twisted_kv.state_machine.members import Members
 
 _log: Final = Logger("twisted_kv.replica.claim_check.ClaimCheck")
-
-
-class IClaimant(Protocol):
-    """The state of a group (state_machine/group/shard_group), as far as its claim depends on it."""
-
-    @property
-    def applied(self) -> AppliedConfiguration: ...
-    @property
-    def recoveries(self) -> Recoveries: ...
-    @property
-    def needs_claim(self) -> bool: ...
-    @property
-    def claimed_identity(self) -> str: ...
-    def has_shards_of(self, member: GroupEntry) -> bool: ...
 
 
 class ClaimCheck:
@@ -52,7 +37,7 @@ class ClaimCheck:
         self,
         gid: int,
         members: Members,
-        machine: IClaimant,
+        machine: GroupMachine,
         fetch: Callable[[int], Awaitable[ConfigurationAnswer]],
         claim: Callable[[GroupEntry, str], Awaitable[str]],
         on_failed: Callable[[StartRefused], None],

@@ -9,11 +9,10 @@ have no vote.
 from __future__ import annotations
 
 from collections.abc import Callable, Mapping
-from random import Random
 from typing import Any, Final, Literal, NamedTuple
 
 from twisted.internet.defer import Deferred, ensureDeferred, gatherResults
-from twisted.internet.interfaces import IDelayedCall, IReactorTime
+from twisted.internet.interfaces import IDelayedCall
 from twisted.internet.task import deferLater
 from twisted.logger import Logger
 from twisted.python.failure import Failure
@@ -22,11 +21,11 @@ from twisted_kv.codec import Malformed
 from twisted_kv.consensus.quorum import is_quorum
 from twisted_kv.consensus.types import NodeID
 from twisted_kv.errors import StartRefused
-from twisted_kv.interfaces import Handler, INetwork, LostAnswer, NotSent
+from twisted_kv.interfaces import Handler, LostAnswer, NotSent
 from twisted_kv.replica.handlers.base import Handlers
 from twisted_kv.replica.handlers.hash_handlers import HashHandlers
 from twisted_kv.replica.log.ready_loop import Replica
-from twisted_kv.replica.stats import Stats
+from twisted_kv.replica.member_parts import MemberParts
 from twisted_kv.state_machine.commands import Done
 from twisted_kv.state_machine.group.shard_group import GroupMachine
 from twisted_kv.transport.protocol import (
@@ -134,36 +133,26 @@ class ConsistencyCheck(Handlers):
     """The part of one member in the comparisons.
 
     Args:
-        peers: node → endpoint of every member.
-        random: spreads the comparisons of different groups over time.
         seconds: approximate time between two comparisons; NEVER: this member starts none, but answers those of others.
+        failed: called with the reason if this member must stop.
     """
 
     def __init__(
-        self,
-        gid: int,
-        node: NodeID,
-        peers: Mapping[NodeID, str],
-        machine: GroupMachine,
-        network: INetwork,
-        clock: IReactorTime,
-        random: Random,
-        seconds: float,
-        counts: Stats | None = None,
+        self, parts: MemberParts, machine: GroupMachine, seconds: float, failed: Callable[[Failure], None]
     ) -> None:
-        super().__init__(node, lambda: self._running_replica, counts)
-        self._log_fields: Mapping[str, Any] = {"kind": "group", "gid": gid, "node": node}
-        self._gid = gid
-        self._peers = peers
+        super().__init__(parts.node, lambda: self._running_replica, parts.stats)
+        self._log_fields = parts.log_fields
+        self._gid = parts.gid
+        self._peers = parts.peers
         self._machine = machine
-        self._network = network
-        self._clock = clock
-        self._random = random
+        self._network = parts.network
+        self._clock = parts.clock
+        self._random = parts.random
         self._seconds = seconds
         self._hashes: HashHandlers | None = None
         self._running_replica: Replica | None = None
         self._voters: frozenset[NodeID] = frozenset()
-        self._fail: Callable[[Failure], None] = lambda failure: None
+        self._fail = failed
         self._next: IDelayedCall | None = None
         self._running: Deferred[Any] | None = None
         self._was_leader = False
@@ -178,13 +167,9 @@ class ConsistencyCheck(Handlers):
         self._hashes = digesting
         return {PEER_VERDICT: self._handler(PEER_VERDICT, self.verdict)}
 
-    def start(self, replica: Replica, voters: frozenset[NodeID], failed: Callable[[Failure], None]) -> None:
-        """Start, once the group has formed.
-
-        Args:
-            failed: called with the reason if this member must stop.
-        """
-        self._running_replica, self._voters, self._fail = replica, voters, failed
+    def start(self, replica: Replica, voters: frozenset[NodeID]) -> None:
+        """Start, once the group has formed."""
+        self._running_replica, self._voters = replica, voters
         self._wait(self._seconds)
 
     def set_voters(self, voters: frozenset[NodeID]) -> None:

@@ -8,7 +8,7 @@ from typing import Any
 
 from twisted_kv.constants import SHARDS_DEFAULT, VALUE_BYTES_DEFAULT
 from twisted_kv.replica.log.ready_loop import Replica
-from twisted_kv.replica.member_parts import Tasks
+from twisted_kv.replica.tasks.reconciler import Tasks
 from twisted_kv.state_machine.controller_commands import CONTROLLER_COMMANDS, CreateCluster
 from twisted_kv.state_machine.leader_tasks import InitCluster
 

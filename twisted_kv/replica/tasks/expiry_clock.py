@@ -7,15 +7,16 @@ by more than the time between them.
 
 from __future__ import annotations
 
-from typing import Any, Final, Protocol
+from typing import Any, Final
 
-from twisted.internet.defer import Deferred
 from twisted.internet.interfaces import IDelayedCall, IReactorTime
 
 from twisted_kv.consensus.types import NotLeader
 from twisted_kv.errors import Overloaded
 from twisted_kv.replica.log.pending import LeadershipLost, Overwritten
+from twisted_kv.replica.log.ready_loop import Replica
 from twisted_kv.state_machine.commands import GROUP_COMMANDS, AdvanceClock
+from twisted_kv.state_machine.group.shard_group import GroupMachine
 
 CHECK_SECONDS: Final = 0.5
 SHARE_LOGGED: Final = 8
@@ -26,32 +27,10 @@ LOGGED_MS_MIN: Final = 1000
 LOGGED_MS_MAX: Final = 60_000
 
 
-class Clocked(Protocol):
-    """What is needed of the state machine."""
-
-    @property
-    def clock(self) -> int:
-        """The last logged time, in ms."""
-
-    def next_deadline(self) -> int | None:
-        """Return the time at which the clock should advance next; None: never. 0: at once."""
-
-
-class Leading(Protocol):
-    """What is needed of the replica."""
-
-    @property
-    def is_leader(self) -> bool:
-        """Whether this member leads."""
-
-    def submit(self, command: bytes) -> Deferred[Any]:
-        """Append a command to the log."""
-
-
 class ExpiryClock:
     """The clock of one member."""
 
-    def __init__(self, replica: Leading, machine: Clocked, clock: IReactorTime) -> None:
+    def __init__(self, replica: Replica, machine: GroupMachine, clock: IReactorTime) -> None:
         self._replica = replica
         self._machine = machine
         self._clock = clock

@@ -8,7 +8,6 @@ from typing import Any, Final
 
 import msgspec
 from twisted.internet.defer import Deferred, DeferredList, ensureDeferred, succeed
-from twisted.internet.interfaces import IReactorTime
 from twisted.internet.task import deferLater
 from twisted.logger import Logger
 
@@ -17,11 +16,11 @@ from twisted_kv.errors import StartRefused
 from twisted_kv.interfaces import LeaderCall
 from twisted_kv.replica.handlers.group_reports import NO_CONFIGURATION
 from twisted_kv.replica.log.ready_loop import Replica
-from twisted_kv.replica.member_parts import AskControllers, ClaimState, Tasks
-from twisted_kv.replica.stats import Stats
+from twisted_kv.replica.member_parts import MemberParts
 from twisted_kv.replica.tasks.claim_check import ClaimCheck
+from twisted_kv.replica.tasks.consistency_check import ConsistencyCheck
 from twisted_kv.replica.tasks.old_owners import ASK_SECONDS, OldOwners
-from twisted_kv.replica.tasks.reconciler import NotReady, task_key
+from twisted_kv.replica.tasks.reconciler import ClaimState, NotReady, Tasks, task_key
 from twisted_kv.replica.tasks.recovered_shards import NO_ROWS, RecoveredShards
 from twisted_kv.replica.tasks.reporter import Reporter
 from twisted_kv.state_machine.commands import (
@@ -60,27 +59,26 @@ class GroupTasks(Tasks):
     """The tasks of a group: apply configurations, copy shards from other groups, and have the old copies deleted.
 
     Args:
-        ask_controllers: sends a request to the leading controller.
         ask: sends a request to the leader among some endpoints.
         asked_at: gid of a group that gets shards of this one → when it last asked for one. The request handlers update
             it.
         on_failed: called if the server must stop, because the group was recovered without it.
-        counts: receives the statistics.
     """
 
     def __init__(
         self,
-        gid: int,
+        parts: MemberParts,
         replica: Replica,
-        ask_controllers: AskControllers,
-        ask: LeaderCall,
-        clock: IReactorTime,
         machine: GroupMachine,
+        ask: LeaderCall,
         asked_at: dict[int, float],
+        consistency_check: ConsistencyCheck,
         on_failed: Callable[[StartRefused], None],
-        counts: Stats | None = None,
     ) -> None:
-        self._stats = counts or Stats()
+        gid, clock, ask_controllers = parts.gid, parts.clock, parts.ask_controllers
+        assert ask_controllers is not None
+        self._stats = parts.stats
+        self._consistency_check = consistency_check
         # (shard, configuration number) → when the first chunk after its freeze was requested.
         self._frozen_at: dict[tuple[int, int], float] = {}
         self._gid = gid
@@ -119,9 +117,17 @@ class GroupTasks(Tasks):
 
     def start(self) -> None:
         self._reporter.start()
+        self._consistency_check.start(self._replica, frozenset(self._replica.members.incarnations))
 
     def stop(self) -> None:
         self._reporter.stop()
+        self._consistency_check.stop()
+
+    def on_role_change(self) -> None:
+        self._consistency_check.on_role_change()
+
+    def on_members_changed(self) -> None:
+        self._consistency_check.set_voters(frozenset(self._replica.members.incarnations))
 
     @property
     def claim(self) -> ClaimState:

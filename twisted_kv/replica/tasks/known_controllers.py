@@ -3,16 +3,9 @@
 from __future__ import annotations
 
 from collections.abc import Sequence
-from typing import Protocol, overload
+from typing import overload
 
-from twisted_kv.state_machine.group.group_state import Controllers
-
-
-class IKnowsControllers(Protocol):
-    """A state machine that has received the endpoints of changed controllers."""
-
-    @property
-    def controllers(self) -> Controllers: ...
+from twisted_kv.state_machine.group.shard_group import GroupMachine
 
 
 class KnownControllers(Sequence[str]):
@@ -25,7 +18,7 @@ class KnownControllers(Sequence[str]):
         given: endpoints given to this server.
     """
 
-    def __init__(self, machine: IKnowsControllers, given: Sequence[str]) -> None:
+    def __init__(self, machine: GroupMachine, given: Sequence[str]) -> None:
         self._machine = machine
         self._given = given
 

@@ -7,6 +7,7 @@ no recovery. Two leaders at a time do no harm: every decision is a log command t
 from __future__ import annotations
 
 from collections.abc import Callable, Mapping, Sequence
+from enum import Enum, auto
 from typing import Any, Final
 
 from twisted.internet.defer import CancelledError, Deferred, ensureDeferred
@@ -135,3 +136,47 @@ def task_key(task: Any) -> Any:
     if isinstance(task, HandOver):
         return HandOver, task.taker.gid
     return (task.shard, task.num) if isinstance(task, Pull) else task
+
+
+class ClaimState(Enum):
+    """What a server knows of the claim of its group's gid (replica/tasks/claim_check).
+
+    Attributes:
+        CONFIRMED: no other group has it. Always so for the controllers, which need none.
+        ASSUMED: the controllers have not told that to this server since its start.
+        MISSING: the group was recovered and may lack writes, so it does nothing for clients and other groups.
+    """
+
+    CONFIRMED = auto()
+    ASSUMED = auto()
+    MISSING = auto()
+
+
+class Tasks:
+    """Executes the background tasks of a state machine. This base class has none."""
+
+    @property
+    def work(self) -> Mapping[type, Callable[[Any], Any]]:
+        """Type of a task → coroutine function."""
+        return {}
+
+    def start(self) -> None:
+        """Start the work that does not follow from the state."""
+
+    def stop(self) -> None:
+        """Stop that work."""
+
+    def on_role_change(self) -> None:
+        """The role of the replica may have changed."""
+
+    def on_members_changed(self) -> None:
+        """The members of the replica's group have changed."""
+
+    @property
+    def claim(self) -> ClaimState:
+        """What the tasks have learned of the claim."""
+        return ClaimState.CONFIRMED
+
+    def status(self, role_since: float) -> dict[str, Any]:
+        """Return their findings for ``twisted-kv status``; the replica has had its role since this time."""
+        return {}

@@ -17,16 +17,10 @@ from twisted.python.failure import Failure
 from twisted_kv.client.routing.leader_pool import LeaderPool
 from twisted_kv.consensus.types import NodeID, Restored
 from twisted_kv.errors import StartRefused, Unavailable
-from twisted_kv.interfaces import Handler, ICheckpoint, IConsensus, IMaintenance
-from twisted_kv.replica.group_assembly import GroupAssembly
-from twisted_kv.replica.handlers.controller_handlers import ControllerHandlers
-from twisted_kv.replica.handlers.long_poll import LongPolls
-from twisted_kv.replica.log.ready_loop import Replica
+from twisted_kv.interfaces import ICheckpoint, IConsensus, IMaintenance, LeaderCall
+from twisted_kv.replica.assembly import assemble_controller, assemble_group
 from twisted_kv.replica.member import Member
-from twisted_kv.replica.member_parts import Kind, MemberParts, Tasks
-from twisted_kv.replica.stats import Stats
-from twisted_kv.replica.tasks.consistency_check import ConsistencyCheck
-from twisted_kv.replica.tasks.controller_tasks import ControllerTasks
+from twisted_kv.replica.member_parts import Kind, MemberParts
 from twisted_kv.simulation.checkers.behaviour_during_faults import ForwardingChecker, SaveCheckedDisk
 from twisted_kv.simulation.checkers.core_kinds import CoreKind
 from twisted_kv.simulation.checkers.event_coverage import Coverage
@@ -217,33 +211,20 @@ class MemberFactory:
         directory = SimulatedDirectory(opened, observed)
         machine: Any = GroupMachine(gid) if gid else ControllerMachine()
         log_disk, data_disk = self._make_disk(host, process_name, "log"), self._make_disk(host, process_name, "data")
-        check_random, stats = self._world.random_for(f"{process_name}/comparing"), Stats()
-        seconds = self._options.knobs.compare_seconds
-        check = ConsistencyCheck(gid, spec.node, peers, machine, network, clock, check_random, seconds, stats)
+        forwards = ForwardingChecker(network, report, self._on_forward_lost, spec.name, self._on_forward)
 
         def failed(failure: Failure) -> None:
             stopped(host, failure)
 
-        controllers, pool = self._controllers(), partial(LeaderPool, clock, random, network)
-        limits = self._options.knobs.history_limits
-        group = GroupAssembly(
-            gid, spec.node, peers, controllers, machine, network, clock, pool, stats, check, failed, limits
-        )
+        def make_leader_call(*arguments: Any) -> LeaderCall:
+            call_leader = LeaderPool(clock, random, network, *arguments)
 
-        def ask_controllers(verb: str, body: bytes, timeout: float) -> Deferred[Any]:
-            if spec.key < 0 and member.record.phase == "waiting":
-                return fail(Unavailable("a rival is founded while it cannot reach the controllers"))
-            return group.ask_controllers(verb, body, timeout)
+            def call(endpoints: Sequence[str], verb: str, body: bytes, timeout: float) -> Deferred[Any]:
+                if spec.key < 0 and member.record.phase == "waiting":
+                    return fail(Unavailable("a rival is founded while it cannot reach the controllers"))
+                return call_leader(endpoints, verb, body, timeout)
 
-        def make_handlers(replica: Callable[[], Replica | None], long_polls: LongPolls) -> Mapping[str, Handler]:
-            if gid:
-                return group.make_handlers(replica, long_polls)
-            forwards = ForwardingChecker(network, report, self._on_forward_lost, spec.name, self._on_forward)
-            used = spec.node, replica, peers, forwards, long_polls, clock.seconds, stats
-            return forwards.wrap_handlers(ControllerHandlers(*used, lambda: member.cluster).handlers)
-
-        def make_tasks(replica: Replica) -> Tasks:
-            return group.make_tasks(replica) if gid else ControllerTasks(replica, random, self._options.shards)
+            return call
 
         def make_core(node: NodeID, voters: frozenset[NodeID], restored: Restored, applied: int) -> IConsensus:
             if spec.name in self._torn:
@@ -272,7 +253,7 @@ class MemberFactory:
             log_disk=SaveCheckedDisk(log_disk, report, spec.name),
             data_disk=data_disk,
             read_disk=data_disk,
-            network=network,
+            network=network if gid else forwards,
             clock=clock,
             random=random,
             make_core=make_core,
@@ -280,17 +261,19 @@ class MemberFactory:
             consensus=kind.name,
             machine=ObservedMachine(machine, observed, directory.data.position, on_applied),
             log_bytes_max=self._options.log_bytes_max,
-            stats=stats,
-            consistency_check=check if gid else None,
             raises_level=True,
             joins=spec.joins,
-            ask_controllers=ask_controllers if gid else None,
             election_ticks=self._options.knobs.settings.election_ticks,
             is_spare=spec.is_spare,
             replace_seconds=self._options.replace_seconds,
         )
         try:
-            member = Member(parts, make_handlers, make_tasks, failed)
+            if gid:
+                limits = self._options.knobs.compare_seconds, self._options.knobs.history_limits
+                member: Member = assemble_group(parts, failed, machine, self._controllers(), make_leader_call, *limits)
+            else:
+                member = assemble_controller(parts, failed, clock.seconds, self._options.shards)
+                member.handlers = forwards.wrap_handlers(member.handlers)
         except StartRefused:
             directory.close()
             raise

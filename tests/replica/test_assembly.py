@@ -2,8 +2,10 @@
 
 from functools import partial
 from random import Random
+from types import SimpleNamespace
 
 import pytest
+from fake_parts import some_parts
 from msgspec.structs import replace
 from task_fakes import FakeLeader, configuration
 from twisted.internet.defer import ensureDeferred, succeed
@@ -11,8 +13,7 @@ from twisted.internet.task import Clock
 
 from twisted_kv.client.routing.leader_pool import LeaderPool
 from twisted_kv.errors import Unavailable
-from twisted_kv.replica.group_assembly import GroupAssembly
-from twisted_kv.replica.stats import Stats
+from twisted_kv.replica.assembly import assemble_group
 from twisted_kv.state_machine.commands import GROUP_COMMANDS, AdoptUsers, Configure
 from twisted_kv.state_machine.configuration import empty_configuration
 from twisted_kv.state_machine.controller_commands import ConfigurationAnswer
@@ -40,7 +41,9 @@ def run(task, **answers):
     machine.apply(1, GROUP_COMMANDS.encode(Configure("C", replace(empty_configuration(), num=1), False)))
     network, clock = Network(answers), Clock()
     pool = partial(LeaderPool, clock, Random(1), network)
-    group = GroupAssembly(7, 1, {}, [*answers], machine, network, clock, pool, Stats(), None, stops.append)
+    log = SimpleNamespace(identity=dict, bind=lambda facts: None)
+    parts = some_parts(log, peers={}, machine=machine, network=network, clock=clock, random=Random(1))
+    group = assemble_group(parts, stops.append, machine, [*answers], pool, compare_seconds=0.0)
     ensureDeferred(group.make_tasks(leader).work[type(task)](task)).addErrback(errors.append)
     logged = [GROUP_COMMANDS.decode(command) for command in leader.submitted]
     return logged, [error.type for error in errors], [stop.getErrorMessage() for stop in stops]

@@ -1,0 +1,70 @@
+"""What ``kv-controller``, ``kv-group`` and ``kv-node`` set up alike: the network, the listeners and the directories."""
+
+from __future__ import annotations
+
+import time
+from collections.abc import Callable
+from functools import partial
+from typing import Any
+
+from twisted.internet.defer import Deferred, ensureDeferred
+
+from twisted_kv.server.directories import Directories
+from twisted_kv.server.etcd_setup import EtcdSetup
+from twisted_kv.server.factory import Failed, make_authenticator, make_network
+from twisted_kv.server.options import ServiceOptions
+from twisted_kv.server.redis_setup import RedisSetup
+from twisted_kv.server.server import ListeningServer, ServerParts, close_in_order
+from twisted_kv.server.settings import Settings
+from twisted_kv.server.twistd_service import ServerService, freeze_gc
+from twisted_kv.server.web_setup import WebSetup
+from twisted_kv.storage.disk_executor import disk_for_long_work
+
+
+def make_service(
+    options: ServiceOptions, make_server: Callable[[Settings, Any, Failed], ListeningServer]
+) -> ServerService:
+    """Return the service for twistd, which makes its server when it starts."""
+    from twisted.internet import reactor
+
+    # Before the first callLater: timers must not follow the wall clock, which can be set.
+    reactor.seconds = time.monotonic  # type: ignore[method-assign]
+    make = partial(make_server, options.settings, reactor)
+    return ServerService(f"kv-{options.kind}", reactor, make, before_start=freeze_gc, observer=options.observer())
+
+
+class CommonSetup:
+    """The parts of a server that exist before its members.
+
+    Attributes:
+        web, etcd, redis: the optional listeners, which start and stop with the server.
+    """
+
+    def __init__(self, settings: Settings, reactor: Any, failed: Failed) -> None:
+        self._settings, self._reactor, self._failed = settings, reactor, failed
+        self.network = network = make_network(settings, reactor)
+        self.web = WebSetup(settings.web, reactor, network)
+        self.etcd = EtcdSetup(settings, reactor, network, self.web.refusal_counters)
+        self.redis = RedisSetup(settings, reactor, network, self.web.refusal_counters)
+        self.directories = Directories(settings, reactor, disk_for_long_work(reactor), failed)
+
+    def server(self, make_parts: Callable[[Any], ServerParts]) -> ListeningServer:
+        """Return the server, which does not listen yet. ``make_parts`` makes its members, given the bound address."""
+        settings, network = self._settings, self.network
+        authenticator = partial(make_authenticator, settings, self._reactor, network, self.web.refusal_counters)
+        return ListeningServer(
+            settings.listen, network, make_parts, self._failed, authenticator, self, self.directories
+        )
+
+    def listen(self, port: Any) -> Deferred[None]:
+        """Start the optional listeners, one after the other."""
+
+        async def listen() -> None:
+            for listener in (self.web, self.etcd, self.redis):
+                await listener.listen(port)
+
+        return ensureDeferred(listen())
+
+    def close(self) -> Deferred[None]:
+        """Stop the optional listeners."""
+        return close_in_order(self.web.close, self.etcd.close, self.redis.close)
