@@ -17,7 +17,7 @@ from twisted_kv.cli.all_commands import cli
 from twisted_kv.cli.commands import recover
 from twisted_kv.consensus.types import Restored
 from twisted_kv.interfaces import SaveRefused
-from twisted_kv.replica.membership.member_record import EXCLUDED
+from twisted_kv.replica.membership.verdict import EXCLUDED_FACT
 from twisted_kv.storage.directory import open_directory
 from twisted_kv.storage.log_store import LogStore
 from twisted_kv.storage.sqlite_file import SqliteFile
@@ -116,12 +116,12 @@ def test_other_directories_of_the_group_are_marked(run: Any, tmp_path: Path, gro
     other.log.bind({"node": "2"})
     other.close()
     assert run(str(tmp_path / "h"), str(group), "--yes").return_value == 0
-    marked = [path for path in (group, tmp_path / "h") if content(path)[0].get(EXCLUDED)]
+    marked = [path for path in (group, tmp_path / "h") if content(path)[0].get(EXCLUDED_FACT)]
     assert len(marked) == 1
     refused = run(*map(str, marked), "--yes").exception
     assert f"the group was recovered without {marked[0]}" in str(refused) and "--again" in str(refused)
     assert run(*map(str, marked), "--again", "--yes").return_value == 0
-    assert not content(marked[0])[0][EXCLUDED]
+    assert not content(marked[0])[0][EXCLUDED_FACT]
 
 
 def test_a_directory_that_cannot_be_marked_does_not_undo_the_recovery(

@@ -16,8 +16,7 @@ from process_harness import (
 
 from twisted_kv import Clerk
 from twisted_kv.admin.local_cluster import Child, free_ports
-from twisted_kv.replica.membership.greetings import COPIED
-from twisted_kv.server.grown_node import GROWN
+from twisted_kv.replica.membership.verdict import COPIED, GROWN
 
 pytestmark = [pytest.mark.process, pytest.mark.long]
 

@@ -13,8 +13,7 @@ from process_harness import (
     start_writers,
 )
 
-from twisted_kv.replica.membership.lost_servers import RIVAL
-from twisted_kv.replica.membership.member_record import EXCLUDED_MESSAGE
+from twisted_kv.replica.membership.verdict import EXCLUDED, RIVAL
 from twisted_kv.state_machine.commands import GROUP_COMMANDS, Write
 from twisted_kv.storage.directory import open_directory
 
@@ -40,7 +39,7 @@ async def return_in_vain(harness, lost):
     for child, log in zip(lost, before, strict=True):
         await harness.wait_for_end(child)
         assert child.status == 1
-        assert EXCLUDED_MESSAGE in harness.read_log(child)[len(log) :]
+        assert EXCLUDED in harness.read_log(child)[len(log) :]
 
 
 @pytest.mark.parametrize("consensus", ["raft", "paxos"])
@@ -73,7 +72,7 @@ async def test_a_group_loses_two_of_three_servers_for_good(tmp_path, consensus):
             return not all(child.running for child in lost)
 
         await harness.wait_until(one_has_stopped)
-        assert any(EXCLUDED_MESSAGE in harness.read_log(child) for child in lost)
+        assert any(EXCLUDED in harness.read_log(child) for child in lost)
         await harness.kill(*lost)
         harness.restart(left)
         for node in (4, 5):

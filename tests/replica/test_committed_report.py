@@ -14,6 +14,7 @@ from twisted_kv.consensus.types import Entry, HardState, Position, Restored
 from twisted_kv.errors import StartRefused, Unavailable
 from twisted_kv.interfaces import LostAnswer
 from twisted_kv.replica.membership.committed_report import ReportCheck
+from twisted_kv.replica.membership.verdict import StopReason
 from twisted_kv.state_machine.commands import Done
 from twisted_kv.state_machine.configuration import GroupEntry, empty_configuration
 from twisted_kv.state_machine.controller_commands import CONFIGURATION_QUERIES, ConfigurationAnswer, QueryConfiguration
@@ -97,7 +98,7 @@ def test_the_only_voter_is_refused_if_a_copy_runs_where_clients_look(voters: dic
     answer = replace(REPORTED, configuration=replace(empty_configuration(), members=(GroupEntry(7, 1, ("new",)),)))
     parts: Any = SimpleNamespace(gid=7, ask_controllers=lambda *_: succeed(answer), log_fields={})
     record: Any = SimpleNamespace(members=formed_members(voters, {}, "ours"), cluster="cluster")
-    greetings: Any = SimpleNamespace(find_copy=lambda endpoints: succeed(f"a copy at {endpoints[0]}"))
+    greetings: Any = SimpleNamespace(find_copy=lambda endpoints: succeed(StopReason(f"a copy at {endpoints[0]}")))
     found: list[Any] = []
     checked = ensureDeferred(ReportCheck(parts, record, greetings, LOG).run())
     checked.addErrback(lambda failure: failure.trap(StartRefused) and failure.value.text).addCallback(found.append)

@@ -6,7 +6,8 @@ from test_recovery import recover_from
 from twisted.internet.defer import ensureDeferred, succeed
 
 from twisted_kv.errors import StartRefused
-from twisted_kv.replica.membership.lost_servers import RIVAL, check_recovery, lost_endpoints
+from twisted_kv.replica.membership.lost_servers import check_recovery, lost_endpoints
+from twisted_kv.replica.membership.verdict import RIVAL
 from twisted_kv.state_machine.members import Membership
 from twisted_kv.transport.protocol import HELLO, PEER_HELLO
 
@@ -32,7 +33,9 @@ def test_a_recovered_server_is_refused_while_the_majority_runs(make_group, runni
         assert refused.check(StartRefused) and "node 1, 2 still run" in refused.value.text
         group.stop(1)
         group.stop(2)
-        assert "have gone on without it" in check(group.members[3]).value.text, "it can boot first"
+        group.stop(3)
+        with pytest.raises(StartRefused, match="have gone on without it"):
+            group.start(3)  # it can boot first
         return
     assert refused is None
     group.start(2)

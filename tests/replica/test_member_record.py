@@ -4,7 +4,7 @@ import pytest
 from changing_group import ChangingGroup
 
 from twisted_kv.errors import StartRefused
-from twisted_kv.replica.membership.member_record import OUTDATED
+from twisted_kv.replica.membership.verdict import OUTDATED_FACT
 from twisted_kv.state_machine.members import read_membership
 
 
@@ -18,7 +18,7 @@ def test_a_directory_keeps_its_random_id(make_group):
 
 def test_an_older_copy_of_a_directory_is_refused(make_group):
     group = make_group(size=1)
-    group.members[1].parts.directory.log.bind({OUTDATED: "12"})
+    group.members[1].parts.directory.log.bind({OUTDATED_FACT: "12"})
     group.stop(1)
     with pytest.raises(StartRefused, match="lacks entries up to 12"):
         group.start(1)

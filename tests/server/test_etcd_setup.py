@@ -9,7 +9,8 @@ from twisted.internet.task import Clock
 
 from twisted_kv.server import client_cache
 from twisted_kv.server.auth_stats import RefusalCounters
-from twisted_kv.server.etcd_setup import EtcdSetup, HttpListeners
+from twisted_kv.server.common_setup import CommonSetup
+from twisted_kv.server.etcd_setup import EtcdSetup
 from twisted_kv.server.settings import Settings
 from twisted_kv.state_machine.commands import Position
 from twisted_kv.state_machine.users import Users
@@ -87,9 +88,11 @@ def test_a_clerk_whose_user_waits_for_changes_stays_open(tmp_path: Path, monkeyp
 
 def test_several_listeners_start_and_stop_together() -> None:
     events: list[str] = []
-    listeners = HttpListeners(FakeServer(events, OSError("in use")), FakeServer(events))
+    listeners = CommonSetup.__new__(CommonSetup)
+    listeners.web, listeners.etcd = FakeServer(events, OSError("in use")), FakeServer(events)
+    listeners.redis = FakeServer(events)
     failures: list[Any] = []
     listeners.listen(None).addErrback(failures.append)
     assert failures[0].check(OSError)
     assert listeners.close().called
-    assert events[-2:] == ["close", "close"]
+    assert events[-3:] == ["close"] * 3

@@ -4,9 +4,12 @@ from types import SimpleNamespace
 
 import pytest
 from twisted.internet.defer import succeed
+from twisted.internet.task import Clock
 
 from twisted_kv.errors import StartRefused
-from twisted_kv.server.grown_node import GROWN, refuse_if_grown, stop_if_grown
+from twisted_kv.replica.membership.greetings import Greetings
+from twisted_kv.replica.membership.verdict import GROWN, refusal_of
+from twisted_kv.server.node import stop_if_grown
 from twisted_kv.state_machine.members import GroupMember, Membership, formed_members
 from twisted_kv.transport.protocol import HELLO, Hello
 
@@ -30,14 +33,17 @@ def greeting(identity, is_later=True):
 )
 def test_only_a_later_record_of_its_own_controller_stops_it(request_body, answer, stops):
     facts, failures = {}, []
-    record = SimpleNamespace(members=formed_members({1: "a"}, {}, "own"), mark=lambda new: succeed(facts.update(new)))
-    greetings = SimpleNamespace(ask=lambda endpoint: succeed(answer if endpoint == "e2" else None))
+    record = SimpleNamespace(members=formed_members({1: "a"}, {}, "own"))
+
+    def stop_for_good(verdict):
+        facts.update(verdict.facts)
+        raise StartRefused(verdict.message)
+
+    record.stop_for_good = stop_for_good
+    greetings = Greetings(SimpleNamespace(clock=Clock()), record)
+    greetings.own = lambda: greeting("own", is_later=False)
+    greetings.ask = lambda endpoint: succeed(answer if endpoint == "e2" else None)
     handle = stop_if_grown(lambda _: succeed(b"hello"), record, greetings, failures.append)
     assert handle(request_body).result == b"hello"
     assert [failure.value.text for failure in failures] == [GROWN.format("e2")] * stops
-    log = SimpleNamespace(identity=lambda: facts)
-    if stops:
-        with pytest.raises(StartRefused, match="has grown to a cluster, with a controller at e2"):
-            refuse_if_grown(log)
-    else:
-        refuse_if_grown(log)
+    assert refusal_of(facts, "own", is_node=True) == (GROWN.format("e2") if stops else None)

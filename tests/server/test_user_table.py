@@ -9,7 +9,7 @@ import pytest
 
 from twisted_kv.consensus.types import Role, SoftState
 from twisted_kv.errors import NotAuthorized, Unavailable
-from twisted_kv.server.user_table import UserTable
+from twisted_kv.server.factory import UserTable
 from twisted_kv.state_machine.group.shard_group import GroupMachine
 from twisted_kv.state_machine.users import User, Users
 from twisted_kv.testing import SimulatedCluster

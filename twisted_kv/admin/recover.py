@@ -13,8 +13,8 @@ from contextlib import ExitStack, suppress
 from typing import Any
 
 from twisted_kv.interfaces import SaveRefused
-from twisted_kv.replica.membership.member_record import EXCLUDED
 from twisted_kv.replica.membership.recovery import Survivor, check_survivors, read_survivor, recover, save_recovery
+from twisted_kv.replica.membership.verdict import EXCLUDED_FACT
 from twisted_kv.storage.directory import ReplicaDirectory, open_directory
 from twisted_kv.storage.schema import DATA, LOG
 
@@ -99,7 +99,7 @@ class LostGroup:
         for path, directory in self._directories.items():
             if path != self._recovery.survivor.path:
                 with suppress(SaveRefused):  # its server would learn that from the recovered one
-                    directory.log.bind({EXCLUDED: self._recovery.identity})
+                    directory.log.bind({EXCLUDED_FACT: self._recovery.identity})
 
 
 def _written_at(path: str) -> float:

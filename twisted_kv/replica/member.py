@@ -266,7 +266,7 @@ class Member:
         asking = None if hello is None else hello.membership
         if self.parts.kind == "controller" and asking is not None and self.record.members.is_rival(asking.members):
             # Also while this one starts: of two that start together, at least one is refused
-            # (replica/membership/lost_servers).
+            # (replica/membership/verdict).
             answer = self.greetings.own(membership=self.record.membership)
         return succeed(HELLO.encode(answer))
 

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Mapping
+from collections.abc import Callable
 from functools import partial
 from typing import Any, Final, Protocol, cast
 
@@ -21,7 +21,7 @@ from twisted_kv.consensus.types import (
     SoftState,
 )
 from twisted_kv.constants import MIB
-from twisted_kv.errors import Overloaded, StartRefused
+from twisted_kv.errors import Overloaded
 from twisted_kv.interfaces import SaveRefused
 from twisted_kv.replica.handlers.long_poll import LongPolls
 from twisted_kv.replica.log.checkpoints import Checkpoints
@@ -30,8 +30,9 @@ from twisted_kv.replica.member_parts import MemberParts
 from twisted_kv.replica.membership.epochs import Epochs
 from twisted_kv.replica.membership.greetings import Greetings
 from twisted_kv.replica.membership.member_changes import MemberChanges
-from twisted_kv.replica.membership.member_record import OUTDATED, MemberRecord, outdated_message
+from twisted_kv.replica.membership.member_record import MemberRecord
 from twisted_kv.replica.membership.pair import Pair
+from twisted_kv.replica.membership.verdict import OUTDATED, OUTDATED_FACT, StopReason
 from twisted_kv.replica.tasks.expiry_clock import ExpiryClock
 from twisted_kv.replica.tasks.level_raiser import LevelRaiser
 from twisted_kv.replica.tasks.reconciler import ClaimState, Reconciler, Tasks
@@ -182,12 +183,10 @@ class RunningMember:
                 self._watched.add((node, endpoint))
                 self._parts.network.watch(endpoint, partial(self.replica.step, PeerUnreachable(node)))
 
-    def _stop_for_good(self, reason: str, facts: Mapping[str, str]) -> None:
-        """Stop, and mark the directory with facts so that it is never used again."""
+    def _stop_for_good(self, verdict: StopReason) -> None:
         self.stop()
         self.replica.stop()
-        marked = ensureDeferred(self._record.mark(facts))
-        marked.addCallback(lambda _: self.on_failed(Failure(StartRefused(reason))))
+        ensureDeferred(self._record.stop_for_good(verdict)).addErrback(self.on_failed)
 
     # ── notifications of the replica (ready_loop) ──────────────────────────────────────────────────
 
@@ -217,7 +216,7 @@ class RunningMember:
         self.checkpoints.install_snapshot(source, self._parts.peers[abs(source.peer)])
 
     def on_directory_outdated(self, index: int) -> None:
-        self._stop_for_good(outdated_message(str(index)), {OUTDATED: str(index)})
+        self._stop_for_good(StopReason(OUTDATED.format(index), {OUTDATED_FACT: str(index)}))
 
     def on_failed(self, failure: Failure) -> None:
         self._server.on_failed(failure)

@@ -11,8 +11,10 @@ from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import contextmanager
 from functools import partial
 from random import Random
-from typing import TYPE_CHECKING, Any, NamedTuple
+from typing import TYPE_CHECKING, Any, Final, NamedTuple
 
+import msgspec
+from twisted.logger import Logger
 from twisted.python.failure import Failure
 
 from twisted_kv.client.clerk import Clerk
@@ -24,23 +26,24 @@ from twisted_kv.consensus.paxos.node import PaxosNode
 from twisted_kv.consensus.raft.messages import MESSAGES as RAFT_MESSAGES
 from twisted_kv.consensus.raft.node import RaftNode
 from twisted_kv.consensus.settings import settings_for
+from twisted_kv.consensus.types import NOBODY
 from twisted_kv.constants import SHARDS_DEFAULT, VALUE_BYTES_DEFAULT
 from twisted_kv.credentials import load_security
 from twisted_kv.errors import BadRequest, StartRefused, Unavailable
 from twisted_kv.interfaces import Handler, INetwork, IStateMachine
 from twisted_kv.replica.assembly import assemble_controller, assemble_group
 from twisted_kv.replica.handlers.history_limits import HistoryLimits
+from twisted_kv.replica.handlers.long_poll import LongPolls
 from twisted_kv.replica.member import Member
 from twisted_kv.replica.member_parts import MemberParts
 from twisted_kv.server.auth_stats import RefusalCounters
-from twisted_kv.server.ineffective_options import warn_about_ineffective_options
 from twisted_kv.server.open_files import connections_max
 from twisted_kv.server.settings import Settings
 from twisted_kv.server.state_machine_events import event_logger
-from twisted_kv.server.user_table import UserTable
 from twisted_kv.state_machine.controller.config_controller import ControllerMachine
+from twisted_kv.state_machine.controller_commands import ConfigurationAnswer, QueryConfiguration
 from twisted_kv.state_machine.group.shard_group import GroupMachine
-from twisted_kv.state_machine.users import Users
+from twisted_kv.state_machine.users import OutdatedUsers, Users
 from twisted_kv.storage.directory import ReplicaDirectory, open_directory
 from twisted_kv.storage.disk_executor import choose_disks, disk_for_long_work
 from twisted_kv.transport.dispatcher import Authenticate
@@ -177,11 +180,6 @@ def make_group_member(
         return assemble_group(parts, failed, machine, settings.controllers, pool, settings.compare_seconds, limits)
 
 
-def users_of(member: Member) -> Callable[[], Users]:
-    """Return a function that returns the table of users, as applied by this member."""
-    return UserTable(member)
-
-
 def fresh_random() -> Random:
     """Return a generator with a seed from the operating system."""
     return Random(os.urandom(32))
@@ -227,3 +225,70 @@ def _open_parts(
         for disk in (log_disk, data_disk, read_disk):
             disk.close()
         raise
+
+
+class UserTable:
+    """Returns the table of users for logins and calls, as a member has applied it.
+
+    A member that starts knows only the users in its last checkpoint, which can be old. Until it is up to date, a
+    refusal is not final.
+    """
+
+    def __init__(self, member: Member) -> None:
+        self._member = member
+        self._newest = Users()
+        self._outdated = OutdatedUsers()
+        self._current_in_term = 0
+
+    def __call__(self) -> Users:
+        machine: Any = self._member.machine
+        found: Users = machine.users
+        # While a snapshot is installed, the machine is empty.
+        if found.version > self._newest.version:
+            self._newest, self._outdated = found, OutdatedUsers(*msgspec.structs.astuple(found))
+        return self._newest if self._is_current() else self._outdated
+
+    def _is_current(self) -> bool:
+        replica, machine = self._member.replica, self._member.machine
+        if replica is None or replica.standing.leader == NOBODY:
+            return False
+        term = replica.standing.term
+        if term != self._current_in_term and not replica.is_replaced and replica.status().up_to_date:
+            # A group gets the table when it joins.
+            has_table = not isinstance(machine, GroupMachine) or machine.configuration.num > 0
+            self._current_in_term = term if has_table else 0
+        return term == self._current_in_term
+
+
+_FIRST_CONFIGURATION: Final = QueryConfiguration(0)
+_FOREVER_SECONDS: Final = 1e9
+
+_options_logger = Logger("twisted_kv.server.ineffective_options")
+
+
+def warn_about_ineffective_options(settings: Settings, machine: ControllerMachine, waits: LongPolls) -> None:
+    """Once the cluster exists, warn about each option whose value differs from the one it was created with."""
+
+    def is_created() -> bool:
+        answer = machine.query(_FIRST_CONFIGURATION)
+        return isinstance(answer, ConfigurationAnswer) and answer.cluster != ""
+
+    def compare(created: bool) -> None:
+        if not created:
+            return
+        beginning = machine.query(_FIRST_CONFIGURATION).configuration
+        facts = {
+            "shards": (settings.shards, len(beginning.shards)),
+            "value-bytes-max": (settings.value_bytes_max, beginning.value_bytes_max),
+        }
+        for option, (given, there) in facts.items():
+            if given not in (None, there):
+                _options_logger.warn(
+                    "--{option} {given} has no effect: the cluster was created with {there}",
+                    event="option_without_effect",
+                    option=option,
+                    given=given,
+                    there=there,
+                )
+
+    waits.wait_until(is_created, _FOREVER_SECONDS).addCallback(compare)

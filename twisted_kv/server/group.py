@@ -12,7 +12,7 @@ from twisted_kv.replica.tasks.known_controllers import KnownControllers
 from twisted_kv.server.client_cache import ClientCache
 from twisted_kv.server.common_setup import CommonSetup, make_service
 from twisted_kv.server.event_buffer import RecentEvents
-from twisted_kv.server.factory import key_clerk, make_group_member, users_of
+from twisted_kv.server.factory import UserTable, key_clerk, make_group_member
 from twisted_kv.server.options import ControllersOption, PeerOptions, flags_of, parameters_of
 from twisted_kv.server.reactor_lag import ReactorLag
 from twisted_kv.server.script_api import ScriptFunction, group_functions
@@ -63,8 +63,8 @@ def group_server(settings: Settings, reactor: Any, failed: Callable[[Failure], N
         web.set_members(lag, (settings, member), redis=redis.listener)
         timed = web.with_timing(member)
         local = LocalCalls(network, reactor, lambda: (member.peers.get(settings.node),), timed.handlers)
-        etcd.connect(local, lambda: controllers, users_of(member), cluster)
-        redis.connect(local, lambda: controllers, users_of(member), cluster)
+        etcd.connect(local, lambda: controllers, UserTable(member), cluster)
+        redis.connect(local, lambda: controllers, UserTable(member), cluster)
         own: dict[str, ScriptFunction] = {
             "status": lag.add_to(partial(group_status, member)),
             "loads": partial(group_loads, member, web.slow_requests),
@@ -73,7 +73,7 @@ def group_server(settings: Settings, reactor: Any, failed: Callable[[Failure], N
             (timed,),
             (clerks, lag, announcer, events),
             lambda caller: {**clerks.names(caller), **own},
-            users_of(member),
+            UserTable(member),
             events.handlers,
         )
 

@@ -9,6 +9,7 @@ from __future__ import annotations
 
 import os
 from collections.abc import Callable
+from contextlib import suppress
 from dataclasses import replace
 from functools import partial
 from types import MappingProxyType
@@ -23,19 +24,21 @@ from twisted.python.failure import Failure
 
 from twisted_kv.client.controller_clerk import ControllerClerk
 from twisted_kv.codec import Malformed
-from twisted_kv.errors import KVError
+from twisted_kv.errors import KVError, StartRefused
 from twisted_kv.interfaces import Handler
+from twisted_kv.replica.membership.greetings import Greetings
+from twisted_kv.replica.membership.member_record import MemberRecord
+from twisted_kv.replica.membership.verdict import Moment, refusal_of
 from twisted_kv.server.client_cache import ClientCache
 from twisted_kv.server.common_setup import CommonSetup, make_service
 from twisted_kv.server.event_buffer import RecentEvents
 from twisted_kv.server.factory import (
+    UserTable,
     controller_clerk,
     key_clerk,
     make_controller,
     make_group_member,
-    users_of,
 )
-from twisted_kv.server.grown_node import refuse_if_grown, stop_if_grown
 from twisted_kv.server.options import ServiceOptions, flags_of, parameters_of
 from twisted_kv.server.reactor_lag import ReactorLag
 from twisted_kv.server.script_api import ScriptFunction, controller_functions, group_functions
@@ -50,6 +53,7 @@ from twisted_kv.transport.protocol import (
     ADM_MEMBERS,
     ANSWERS,
     CHANGE_MEMBERS,
+    HELLO,
     PEER_HELLO,
     ChangeMember,
     WrongCluster,
@@ -95,7 +99,8 @@ def node_server(settings: Settings, reactor: Any, failed: Callable[[Failure], No
             replica_settings(settings, "group", endpoint),
         )
         opened = setup.directories.open_or_create()
-        refuse_if_grown(opened[for_controller.data].log)
+        if refusal := refusal_of(opened[for_controller.data].log.identity(), "", is_node=True):
+            raise StartRefused(refusal)
         controller = make_controller(for_controller, reactor, network, failed, opened[for_controller.data])
         group = make_group_member(for_group, reactor, network, failed, opened[for_group.data], web.refusal_counters)
         admin = controller_clerk((endpoint,), reactor, network)
@@ -108,8 +113,8 @@ def node_server(settings: Settings, reactor: Any, failed: Callable[[Failure], No
         local = LocalCalls(
             network, reactor, lambda: (endpoint, settings.advertise), {**controller.handlers, **timed.handlers}
         )
-        etcd.connect(local, lambda: (endpoint,), users_of(controller))
-        redis.connect(local, lambda: (endpoint,), users_of(controller))
+        etcd.connect(local, lambda: (endpoint,), UserTable(controller))
+        redis.connect(local, lambda: (endpoint,), UserTable(controller))
         announcement = Announcement(admin, settings.advertise or endpoint, reactor, failed)
 
         controller_fields = unjoined.add_to(lag.add_to(partial(controller_status, controller)))
@@ -126,7 +131,7 @@ def node_server(settings: Settings, reactor: Any, failed: Callable[[Failure], No
         members = single_members(controller.handlers[ADM_MEMBERS], group.handlers[ADM_MEMBERS])
         greet = stop_if_grown(group.handlers[PEER_HELLO], controller.record, controller.greetings, failed)
         others = {**unjoined.handlers, **events.handlers, ADM_MEMBERS: members, PEER_HELLO: greet}
-        return ServerParts((controller, timed), helpers, plain, users_of(controller), others)
+        return ServerParts((controller, timed), helpers, plain, UserTable(controller), others)
 
     return setup.server(make_parts)
 
@@ -217,3 +222,29 @@ def client_endpoint(host: Any, closed: bool = False) -> str:
     if isinstance(host, UNIXAddress):
         return f"unix:{quoteStringArgument(os.fsdecode(host.name or b''))}"
     return f"{'tls' if closed else 'tcp'}:{quoteStringArgument(_LOOPBACK_FOR.get(host.host, host.host))}:{host.port}"
+
+
+def stop_if_grown(
+    greet: Handler, record: MemberRecord, greetings: Greetings, failed: Callable[[Failure], None]
+) -> Handler:
+    """Return a handler of PEER_HELLO that answers like ``greet``, and stops a node whose copy has grown to a cluster.
+
+    The node learns of that cluster if it has the address of a controller, because the other controllers greet it.
+
+    Args:
+        record, greetings: of the controller.
+    """
+
+    async def check(endpoint: str) -> None:
+        if verdict := greetings.judge(Moment.NODE, {endpoint: await greetings.ask(endpoint)}):  # only answers count
+            await record.stop_for_good(verdict)
+
+    def handle(body: bytes) -> Deferred[bytes]:
+        with suppress(Malformed):
+            hello = HELLO.decode(body)
+            endpoint = hello.membership.members.endpoints.get(hello.node, "") if hello.membership else ""
+            if greetings.judge(Moment.NODE, {endpoint: hello}):
+                ensureDeferred(check(endpoint)).addErrback(failed)
+        return greet(body)
+
+    return handle

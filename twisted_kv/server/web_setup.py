@@ -21,7 +21,7 @@ from twisted_kv.replica.member import Member
 from twisted_kv.replica.tasks.known_controllers import KnownControllers
 from twisted_kv.server.auth_stats import RefusalCounters
 from twisted_kv.server.client_cache import ClientCache, IClosable
-from twisted_kv.server.factory import controller_clerk, key_clerk, users_of
+from twisted_kv.server.factory import UserTable, controller_clerk, key_clerk
 from twisted_kv.server.reactor_lag import ReactorLag
 from twisted_kv.server.server import IMember, close_in_order
 from twisted_kv.server.server_changes import ServerChanges
@@ -129,7 +129,7 @@ class WebSetup:
         return ConsoleAccess(
             is_open,
             None if own is None else own.label,
-            users_of(members[0][1]),
+            UserTable(members[0][1]),
             is_open or "controller" in kinds,
             is_open or (own is not None and "group" in kinds),
         )

@@ -102,8 +102,8 @@ class ReportCheck:
         if isinstance(answer, ConfigurationAnswer):
             # No other member could tell the only voter where it has moved.
             expected = answer.configuration.groups.get(parts.gid, ())
-            if len(self._record.members.voters) == 1 and (reason := await self._greetings.find_copy(expected)):
-                raise StartRefused(reason)
+            if len(self._record.members.voters) == 1 and (verdict := await self._greetings.find_copy(expected)):
+                raise StartRefused(verdict.message)
             term, index = answer.committed
             return Position(index, term) if answer.claimed_by in ("", identity) else Position()
         for endpoint in sorted({*parts.peers.values(), *self._record.listed.values()}):

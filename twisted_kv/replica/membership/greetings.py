@@ -5,7 +5,7 @@ Only answers count, since they come from an address that the server has chosen. 
 
 from __future__ import annotations
 
-from collections.abc import Collection, Iterable
+from collections.abc import Collection, Iterable, Mapping
 from typing import Any, Final
 
 import msgspec
@@ -17,16 +17,13 @@ from twisted_kv.codec import Malformed
 from twisted_kv.interfaces import LostAnswer, NotSent
 from twisted_kv.replica.member_parts import MemberParts
 from twisted_kv.replica.membership.member_record import MemberRecord
+from twisted_kv.replica.membership.verdict import Evidence, Moment, StopReason, must_stop
 from twisted_kv.state_machine.members import CONTROLLERS
 from twisted_kv.transport.protocol import HELLO, PEER_HELLO, Hello
 
 _log: Final = Logger("twisted_kv.replica.greetings.Greetings")
 CALL_SECONDS: Final = 1.0
 OTHER_VERSION: Final = "runs a version of twisted-kv that cannot be in a group with this one: upgrade it"
-COPIED: Final = (
-    "this member already runs at {}, with a copy of this directory. If it was moved there, delete this directory; to "
-    "move it here, stop that server, and copy its directory again"
-)
 
 
 def group_name(gid: int) -> str:
@@ -105,18 +102,19 @@ class Greetings:
         asked = gatherResults([ensureDeferred(self.ask(endpoint)) for endpoint in endpoints], consumeErrors=True)
         return asked.addErrback(_first_error)
 
-    async def find_copy(self, endpoints: Collection[str]) -> str | None:
+    def judge(self, moment: Moment, answers: Mapping[str, Hello | None]) -> StopReason | None:
+        """Return why this server must stop, given the answers to its greetings by endpoint; None if it may go on."""
+        received = {endpoint: hello for endpoint, hello in answers.items() if hello is not None}
+        return must_stop(moment, Evidence(self.own(), self._record.members, received))
+
+    async def find_copy(self, endpoints: Collection[str]) -> StopReason | None:
         """Return why this server must stop, if another one has its directory at an address where it is expected.
 
         Args:
             endpoints: those addresses. None is asked if the options of this server have one of them as its own.
         """
-        own = self.own()
-        for endpoint in () if own.endpoint in endpoints else endpoints:
-            hello = await self.ask(endpoint)
-            if hello is not None and hello.incarnation == own.incarnation and hello.started_at != own.started_at:
-                return COPIED.format(endpoint)
-        return None
+        others = () if self.own().endpoint in endpoints else endpoints
+        return self.judge(Moment.OWN_ADDRESS, {endpoint: await self.ask(endpoint) for endpoint in others})
 
     def _is_for_this_group(self, hello: Hello) -> bool:
         parts = self._parts

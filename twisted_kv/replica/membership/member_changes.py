@@ -8,8 +8,7 @@ goes to a spare. Each step follows from the record, so a new leader continues.
 
 from __future__ import annotations
 
-from collections import Counter
-from collections.abc import Awaitable, Callable, Collection, Coroutine, Mapping
+from collections.abc import Awaitable, Callable, Collection, Coroutine
 from contextlib import suppress
 from typing import Any, Final
 
@@ -27,7 +26,8 @@ from twisted_kv.replica.membership.epochs import Epochs
 from twisted_kv.replica.membership.greetings import Greetings
 from twisted_kv.replica.membership.lost_servers import lost_endpoints
 from twisted_kv.replica.membership.member_progress import MemberProgress
-from twisted_kv.replica.membership.member_record import EXCLUDED, EXCLUDED_MESSAGE, MemberRecord
+from twisted_kv.replica.membership.member_record import MemberRecord
+from twisted_kv.replica.membership.verdict import Moment, StopReason
 from twisted_kv.state_machine.commands import GROUP_COMMANDS, SetMembers
 from twisted_kv.state_machine.controller_commands import CONFIGURATION_QUERIES, ConfigurationAnswer, QueryConfiguration
 from twisted_kv.state_machine.members import Members, Relation
@@ -38,10 +38,6 @@ LEADERLESS_SECONDS: Final = 1.5
 """A member without a leader for so long asks the others."""
 LOST_SECONDS: Final = 10.0
 """A recovered server greets the lost ones so often, in case they come back."""
-OTHER_GROUP: Final = (
-    "this directory belongs to another group of the same gid than its peers'. Keep it until you know which of them has "
-    "the data. If the peers were started with empty directories, stop them, and start this server again"
-)
 
 
 class MemberChanges:
@@ -49,7 +45,7 @@ class MemberChanges:
 
     Args:
         may_act: returns False while the group was recovered, and has not got the claim of its gid.
-        stop_server: stops this server for a reason, and marks its directory with facts.
+        stop_server: stops this server for good.
     """
 
     def __init__(
@@ -59,7 +55,7 @@ class MemberChanges:
         greetings: Greetings,
         epochs: Epochs,
         may_act: Callable[[], bool],
-        stop_server: Callable[[str, Mapping[str, str]], None],
+        stop_server: Callable[[StopReason], None],
     ) -> None:
         self._parts = parts
         self._record = record
@@ -104,11 +100,10 @@ class MemberChanges:
         """Ask a member, and use its record if that is later. Return its answer."""
         hello = await self._greetings.ask(endpoint)
         if hello is not None and hello.membership is not None and not self._stopped:
-            relation = self._record.members.relation_of(hello.membership.members)
-            if relation is Relation.SAME:
+            if verdict := self._greetings.judge(Moment.RUNNING, {endpoint: hello}):
+                self._stop_server(verdict)
+            elif self._record.members.relation_of(hello.membership.members) is Relation.SAME:
                 self._epochs.learn(hello.membership)
-            elif relation is Relation.SUCCESSOR:
-                self._stop_server(EXCLUDED_MESSAGE, {EXCLUDED: hello.membership.members.identity})
         return hello
 
     def _check(self) -> None:
@@ -141,17 +136,14 @@ class MemberChanges:
 
     async def _ask_members(self, further: str = "") -> None:
         others = [endpoint for node, endpoint in self._parts.peers.items() if node != self._parts.node]
-        answers = await gatherResults([ensureDeferred(self.ask(each)) for each in dict.fromkeys([further, *others])])
-        members = self._record.members
-        voters = [hello.membership for hello in answers if hello is not None and hello.node in members.incarnations]
-        groups = [membership.members for membership in voters if membership is not None]
-        foreign = Counter(group.identity for group in groups if members.relation_of(group) is Relation.OTHER)
-        # A copy would miss the later reports to the controllers, and help a member that is behind to lead.
-        reason = await self._greetings.find_copy([members.endpoints.get(self._parts.node, "")])
-        if 2 * max(foreign.values(), default=0) > len(members.voters) and not await self._may_have_claim():
-            reason = OTHER_GROUP
-        if reason is not None and not self._stopped:
-            self._stop_server(reason, {})
+        endpoints = dict.fromkeys([further, *others])
+        answers = await gatherResults([ensureDeferred(self.ask(each)) for each in endpoints])
+        other_group = self._greetings.judge(Moment.PEERS, dict(zip(endpoints, answers, strict=True)))
+        verdict = await self._greetings.find_copy([self._record.members.endpoints.get(self._parts.node, "")])
+        if other_group and not await self._may_have_claim():
+            verdict = other_group
+        if verdict and not self._stopped:
+            self._stop_server(verdict)
 
     async def _may_have_claim(self) -> bool:
         """Return whether the controllers may count on the data of this group. Then it yields to no other one."""

@@ -8,7 +8,7 @@ from __future__ import annotations
 from collections.abc import Callable, Mapping
 from contextlib import suppress
 from functools import partial
-from typing import Final
+from typing import Final, NoReturn
 
 from twisted.internet.task import deferLater
 from twisted.logger import Logger
@@ -18,31 +18,15 @@ from twisted_kv.errors import StartRefused
 from twisted_kv.interfaces import SaveRefused
 from twisted_kv.replica.log.log_writer import SAVE_RETRY_SECONDS
 from twisted_kv.replica.member_parts import MemberParts
+from twisted_kv.replica.membership.verdict import StopReason, refusal_of
 from twisted_kv.state_machine.members import REMOVED_FACT, Members, Membership, read_membership
 from twisted_kv.transport.protocol import Phase
 
 _log: Final = Logger("twisted_kv.replica.member_record.MemberRecord")
-OUTDATED: Final = "outdated"
-"""Name of the fact that marks a directory as unusable; its value is the index up to which entries are missing."""
-EXCLUDED: Final = "excluded"
-"""Name of the fact that marks a directory of a group that was recovered without it; "": this was undone."""
 LEFT: Final = "left"
 """Name of the fact with the last epoch that this directory has left, to end it alone (replica/membership/pair)."""
 CLUSTER: Final = "cluster"
 """Name of the fact with the id of the cluster: a restarted server needs it before it applies its log."""
-EXCLUDED_MESSAGE: Final = (
-    "this group was recovered without this server (twisted-kv recover), so it cannot come back with this directory. To "
-    "add it again, start it with an empty directory, --join and a new --node. If this directory has later writes, keep "
-    "it for recover --again"
-)
-
-
-def outdated_message(index: str) -> str:
-    """Return the error message for a directory with the fact OUTDATED."""
-    return (
-        f"this directory is an older copy: it lacks entries up to {index} that this member had acknowledged. Move it "
-        "away and start with an empty one; the member then comes back as a copy of the others"
-    )
 
 
 class MemberRecord:
@@ -148,10 +132,11 @@ class MemberRecord:
         save = self._parts.directory.log.begin_epoch
         await self._save_when_there_is_room(partial(save, facts, restored.hard_state, first, unsaved))
 
-    async def mark(self, facts: Mapping[str, str]) -> None:
-        """Try to save why this server stops. If the disk is full or broken, it finds that out again at its start."""
+    async def stop_for_good(self, verdict: StopReason) -> NoReturn:
+        """Save why this server stops, and raise StartRefused. If the save fails, the next start finds it again."""
         with suppress(Exception):
-            await self._parts.log_disk.run(partial(self._parts.directory.log.bind, facts))
+            await self._parts.log_disk.run(partial(self._parts.directory.log.bind, verdict.facts))
+        raise StartRefused(verdict.message)
 
     def _facts(self, membership: Membership) -> Mapping[str, str]:
         return membership.facts | ({} if self.is_in(membership.members) else {REMOVED_FACT: "yes"})
@@ -186,10 +171,9 @@ def _bind(parts: MemberParts) -> Mapping[str, str]:
     """Return the facts of a directory, if it belongs to this member or to none yet."""
     log = parts.directory.log
     facts = dict(log.identity())
-    if OUTDATED in facts:
-        raise StartRefused(outdated_message(facts[OUTDATED]))
-    if facts.get(EXCLUDED):
-        raise StartRefused(EXCLUDED_MESSAGE)
+    stored = read_membership(facts)
+    if refusal := refusal_of(facts, "" if stored is None else stored.members.identity):
+        raise StartRefused(refusal)
     wanted = {"kind": parts.kind, "gid": str(parts.gid), "node": str(parts.node), "consensus": parts.consensus}
     if "incarnation" not in facts:
         wanted["incarnation"] = f"{parts.random.getrandbits(128):032x}"

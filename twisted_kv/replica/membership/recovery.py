@@ -21,7 +21,7 @@ from twisted_kv.consensus.types import NOBODY, Entry, HardState, NodeID, Positio
 from twisted_kv.errors import StartRefused
 from twisted_kv.interfaces import IDataStore, ILogStore
 from twisted_kv.replica.membership.lost_servers import LOST_FACT
-from twisted_kv.replica.membership.member_record import EXCLUDED, OUTDATED
+from twisted_kv.replica.membership.verdict import EXCLUDED_FACT, OUTDATED_FACT
 from twisted_kv.state_machine.commands import GROUP_COMMANDS, SetMembers
 from twisted_kv.state_machine.group.old_commands import unmarked
 from twisted_kv.state_machine.members import GroupMember, Members, Membership, Relation, read_membership
@@ -54,7 +54,7 @@ class Survivor:
         membership = read_membership(facts)
         if membership is None:
             raise StartRefused(f"{path} never belonged to a group: leave it out")
-        if OUTDATED in facts:
+        if OUTDATED_FACT in facts:
             raise StartRefused(f"{path} cannot be used any more: a server that starts with it says why")
         self.path, self.facts, self.position, self.hard_state = path, facts, position, restored.hard_state
         self.node: NodeID = int(facts["node"])
@@ -146,7 +146,7 @@ def check_survivors(survivors: Sequence[Survivor], again: bool = False) -> None:
             raise StartRefused(f"{later.path} was recovered already: start its server, or leave it out and add --again")
         if other.node == first.node:
             raise StartRefused(f"{first.path} and {other.path} both belong to node {first.node}")
-    excluded = [each.path for each in survivors if each.facts.get(EXCLUDED)]
+    excluded = [each.path for each in survivors if each.facts.get(EXCLUDED_FACT)]
     if excluded and not again:
         raise StartRefused(
             f"the group was recovered without {excluded[0]}: if this is the better directory, stop the recovered "
@@ -205,7 +205,7 @@ def recover(survivors: Sequence[Survivor], incarnation: str, identity: str) -> R
     facts = {
         **Membership(following, (index, term), (index, term)).facts,
         "incarnation": incarnation,
-        EXCLUDED: "",
+        EXCLUDED_FACT: "",
         LOST_FACT: msgspec.json.encode([each.endpoint for each in members.voters if each != known]).decode(),
     }
     hard_state, end = last_entry(following, Position(index, term), is_paxos)

@@ -13,7 +13,7 @@ from typing import Final
 from twisted.logger import Logger
 
 from twisted_kv.errors import StartRefused
-from twisted_kv.replica.membership.member_record import EXCLUDED_MESSAGE
+from twisted_kv.replica.membership.verdict import EXCLUDED
 from twisted_kv.replica.tasks.reconciler import ClaimState, NotReady
 from twisted_kv.state_machine.configuration import NO_GROUP, GroupEntry
 from twisted_kv.state_machine.controller_commands import ConfigurationAnswer
@@ -118,7 +118,7 @@ class ClaimCheck:
                 )
             raise NotReady
         if has_served:
-            self._on_failed(StartRefused(EXCLUDED_MESSAGE))
+            self._on_failed(StartRefused(EXCLUDED))
             raise NotReady
 
     def _has_served_as(self, member: GroupEntry) -> bool:

@@ -1,0 +1,181 @@
+"""Decides whether a server must stop, from what other servers answer to its greetings and from its stored facts.
+
+Directories can be copied, and a group can be recovered while its old servers still exist. Two servers then believe that
+they have the same place, and one of them must stop before it acknowledges writes. ``RULES`` lists which checks apply at
+which moment; the moment matters, because otherwise the wrong one of the two would stop. ``REFUSALS`` lists the stored
+facts that also refuse every later start. See "When a server must stop" in docs/membership.md.
+"""
+
+from __future__ import annotations
+
+from collections import Counter
+from collections.abc import Callable, Mapping
+from enum import Enum, auto
+from typing import Final, NamedTuple
+
+from twisted_kv.consensus.quorum import is_quorum
+from twisted_kv.state_machine.members import Members, Relation
+from twisted_kv.transport.protocol import Hello
+
+EXCLUDED_FACT: Final = "excluded"
+"""The identity of a group that was recovered without this directory; "": this was undone."""
+REFUSED_FACT: Final = "refused"
+"""The identity of a recovery that was refused, because the lost servers were running."""
+GROWN_FACT: Final = "grown"
+"""In the directory of the controller of a kv-node: the address of a controller of the cluster."""
+OUTDATED_FACT: Final = "outdated"
+"""The index up to which this directory lacks entries that it had acknowledged. The consensus core finds that."""
+
+COPIED: Final = (
+    "this member already runs at {}, with a copy of this directory. If it was moved there, delete this directory; to "
+    "move it here, stop that server, and copy its directory again"
+)
+EXCLUDED: Final = (
+    "this group was recovered without this server (twisted-kv recover), so it cannot come back with this directory. To "
+    "add it again, start it with an empty directory, --join and a new --node. If this directory has later writes, keep "
+    "it for recover --again"
+)
+OTHER_GROUP: Final = (
+    "this directory belongs to another group of the same gid than its peers'. Keep it until you know which of them has "
+    "the data. If the peers were started with empty directories, stop them, and start this server again"
+)
+RIVAL: Final = (
+    "the controllers were recovered twice, and the other recovery runs at {}: keep only one. If this is the better "
+    "one, stop that server, and delete its directory; else delete this directory"
+)
+NOT_LOST: Final = (
+    "this directory was recovered, but node {} still run, with all data, and are a majority: move it away, and start "
+    "with an empty one"
+)
+REFUSED_BEFORE: Final = (
+    "this directory was recovered, but the other controllers have gone on without it: start them, and this one with an "
+    "empty directory. If they are lost for good, recover --again"
+)
+GROWN: Final = (
+    "a copy of this directory has grown to a cluster, with a controller at {}: this kv-node has older data; disable "
+    "its service"
+)
+OUTDATED: Final = (
+    "this directory is an older copy: it lacks entries up to {} that this member had acknowledged. Move it away and "
+    "start with an empty one; the member then comes back as a copy of the others"
+)
+
+
+class Moment(Enum):
+    """When a server greets others, and which ones."""
+
+    RUNNING = auto()
+    """A running member has greeted any other member."""
+    PEERS = auto()
+    """A member has greeted all its peers, because it has just started or has no leader."""
+    OWN_ADDRESS = auto()
+    """A member has greeted the address at which the others expect it, and which is not its own."""
+    RECOVERED_FIRST_START = auto()
+    """A recovered controller has greeted the lost servers before its first start."""
+    RECOVERED_START = auto()
+    """The same before a later start."""
+    NODE = auto()
+    """A kv-node has greeted a controller that had greeted it."""
+
+
+class StopReason(NamedTuple):
+    """Why a server must stop, and the facts that its directory stores about that."""
+
+    message: str
+    facts: Mapping[str, str] = {}
+
+
+class Evidence(NamedTuple):
+    """What a server knows after its greetings.
+
+    Attributes:
+        own: its own greeting.
+        members: by its own record.
+        answers: endpoint → the answer of the server there.
+    """
+
+    own: Hello
+    members: Members
+    answers: Mapping[str, Hello]
+
+    @property
+    def records(self) -> list[tuple[str, int, Members]]:
+        """Endpoint, node number and record of each server that has sent its record."""
+        return [(at, hello.node, hello.membership.members) for at, hello in self.answers.items() if hello.membership]
+
+
+def _is_copied(seen: Evidence) -> StopReason | None:
+    """Another process has the same directory. A copy would help a member that is behind to become leader."""
+    for endpoint, hello in seen.answers.items():
+        if hello.incarnation == seen.own.incarnation and hello.started_at != seen.own.started_at:
+            return StopReason(COPIED.format(endpoint))
+    return None
+
+
+def _is_excluded(seen: Evidence) -> StopReason | None:
+    """The group was recovered without this server."""
+    for _, _, found in seen.records:
+        if seen.members.relation_of(found) is Relation.SUCCESSOR:
+            return StopReason(EXCLUDED, {EXCLUDED_FACT: found.identity})
+    return None
+
+
+def _is_of_other_group(seen: Evidence) -> StopReason | None:
+    """A majority of the voters' places belongs to one unrelated group."""
+    voters = [found for _, node, found in seen.records if node in seen.members.incarnations]
+    foreign = Counter(found.identity for found in voters if seen.members.relation_of(found) is Relation.OTHER)
+    return StopReason(OTHER_GROUP) if 2 * max(foreign.values(), default=0) > len(seen.members.voters) else None
+
+
+def _has_rival(seen: Evidence) -> StopReason | None:
+    """The same group was also recovered from another directory. Nothing is stored: that one may be stopped."""
+    for endpoint, _, found in seen.records:
+        if seen.members.is_rival(found):
+            return StopReason(RIVAL.format(endpoint))
+    return None
+
+
+def _was_not_lost(seen: Evidence) -> StopReason | None:
+    """A majority of the group from which this one was recovered still runs, and has all writes."""
+    former = {node: found for _, node, found in seen.records if found.identity == seen.members.former_identities[-1]}
+    newest = max(former.values(), key=lambda found: found.epoch, default=None)
+    if newest is None or not is_quorum(former.keys(), frozenset(newest.incarnations)):
+        return None
+    return StopReason(NOT_LOST.format(", ".join(map(str, sorted(former)))), {REFUSED_FACT: seen.members.identity})
+
+
+def _has_grown(seen: Evidence) -> StopReason | None:
+    """A copy of a kv-node has become a cluster. Clients would trust the old node, since it has the same cluster id."""
+    for endpoint, _, found in seen.records:
+        if seen.members.relation_of(found) is not Relation.OTHER and found.epoch > seen.members.epoch:
+            return StopReason(GROWN.format(endpoint), {GROWN_FACT: endpoint})
+    return None
+
+
+RULES: Final[Mapping[Moment, tuple[Callable[[Evidence], StopReason | None], ...]]] = {
+    Moment.RUNNING: (_is_excluded,),
+    Moment.PEERS: (_is_of_other_group,),
+    Moment.OWN_ADDRESS: (_is_copied,),
+    Moment.RECOVERED_FIRST_START: (_has_rival, _was_not_lost),
+    Moment.RECOVERED_START: (_has_rival,),
+    Moment.NODE: (_has_grown,),
+}
+REFUSALS: Final = {OUTDATED_FACT: OUTDATED, EXCLUDED_FACT: EXCLUDED, REFUSED_FACT: REFUSED_BEFORE, GROWN_FACT: GROWN}
+"""Stored fact → the message with which a start is refused; it is formatted with the value of the fact."""
+
+
+def must_stop(moment: Moment, seen: Evidence) -> StopReason | None:
+    """Return why a server must stop; None if it may go on."""
+    return next(filter(None, (rule(seen) for rule in RULES[moment])), None)
+
+
+def refusal_of(facts: Mapping[str, str], identity: str, is_node: bool = False) -> str | None:
+    """Return why a directory with these facts cannot be started; None if it can.
+
+    Args:
+        identity: of its group. A recovery that was refused does not prevent the start after a later recovery.
+        is_node: whether it is started as a part of a kv-node.
+    """
+    applies = {REFUSED_FACT: facts.get(REFUSED_FACT) == identity, GROWN_FACT: is_node}
+    found = (text.format(facts[name]) for name, text in REFUSALS.items() if facts.get(name) and applies.get(name, True))
+    return next(found, None)
