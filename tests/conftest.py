@@ -22,7 +22,7 @@ from typing import Any
 
 import pytest
 import tiers
-from hypothesis import HealthCheck, settings
+from hypothesis import HealthCheck, given, settings, strategies
 from twisted.logger import globalLogPublisher
 
 SETTLING_SECONDS = 60.0
@@ -110,6 +110,9 @@ def pytest_collection_modifyitems(config: pytest.Config, items: list[pytest.Item
 @pytest.hookimpl(trylast=True)
 def pytest_collection_finish() -> None:
     """Exempt the collected tests from garbage collection: to walk over them would take most of the time."""
+    # In its first test, Hypothesis warns unless it finds an object that refers to its generator. Frozen ones are
+    # hidden.
+    given(strategies.none())(lambda _: None)()
     gc.collect()
     gc.freeze()
 

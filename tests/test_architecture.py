@@ -1,10 +1,13 @@
-"""Checks the layers of the package, read from its source: docs/design.md describes them."""
+"""Holds the source of the package against its map, docs/packages.md."""
 
 from __future__ import annotations
 
 import ast
+import re
+from collections import defaultdict
 from collections.abc import Iterator
 from functools import cache
+from graphlib import TopologicalSorter
 from pathlib import Path
 from typing import NamedTuple
 
@@ -14,86 +17,14 @@ ROOT = Path(__file__).resolve().parent.parent
 PACKAGE = ROOT / "twisted_kv"
 
 SHARED, PURE, IO, REPLICAS, TOP = range(5)
-LAYERS = {
-    "interfaces": SHARED,
-    "codec": SHARED,
-    "errors": SHARED,
-    "entry": SHARED,
-    "constants": SHARED,
-    "deadlines": SHARED,
-    "fast_deferred": SHARED,
-    "subclassable": SHARED,
-    "_version": SHARED,
-    "consensus": PURE,
-    "state_machine": PURE,
-    "storage": IO,
-    "transport": IO,
-    "replica": REPLICAS,
-    "client": REPLICAS,
-    "cluster_status": REPLICAS,
-    "server": TOP,
-    "admin": TOP,
-    "cli": TOP,
-    "web": TOP,
-    "etcd": TOP,
-    "redis": TOP,
-    "simulation": TOP,
-    "credentials": TOP,
-    "client_environment": TOP,
-    "testing": TOP,
-    "real_store": TOP,
-    "pytest_plugin": TOP,
-    "adapters": TOP,
-    "asyncio": TOP,
-    "blocking": TOP,
-    "mapreduce": TOP,
-    "dask": TOP,
-    "": TOP,
-}
-WITHIN_A_LAYER = {
-    # The error ``Conflict`` contains the present entry.
-    ("errors", "entry"),
-    # The command line offers the simulator, and uses the public names.
-    ("cli", "simulation"),
-    *[(user, "admin") for user in ("cli", "server", "simulation")],
-    # ``twisted-kv init`` writes configuration files, and checks them with the server's own reader.
-    ("admin", "server"),
-    ("cli", "server"),
-    ("testing", "simulation"),
-    ("testing", "real_store"),
-    ("pytest_plugin", "real_store"),
-    # A server on the private reactor of the asyncio client.
-    ("real_store", "server"),
-    ("real_store", "adapters"),
-    ("real_store", ""),
-    # The services start the web server, which does not import them.
-    ("server", "web"),
-    ("server", "etcd"),
-    # Both serve HTTP, with the same limits.
-    ("etcd", "web"),
-    ("server", "redis"),
-    # Secrets are checked as in the console.
-    ("redis", "web"),
-    ("cli", ""),
-    ("", "credentials"),
-    ("", "adapters"),
-    ("client_environment", "credentials"),
-    *[(user, "client_environment") for user in ("adapters", "cli", "pytest_plugin")],
-    ("cli", "credentials"),
-    ("server", "credentials"),
-    # The asyncio and blocking clients wrap the public Clerks; their modules only re-export them.
-    ("adapters", ""),
-    ("adapters", "credentials"),
-    ("asyncio", "adapters"),
-    ("blocking", "adapters"),
-    # Jobs are programs with a blocking Clerk.
-    ("mapreduce", "blocking"),
-    ("mapreduce", "credentials"),
-    ("mapreduce", "client_environment"),
-    ("dask", "mapreduce"),
-    ("dask", "credentials"),
-    ("cli", "mapreduce"),
-}
+_SECTIONS = (ROOT / "docs" / "packages.md").read_text().partition("## Other folders")[0].split("\n### ")[1:]
+ROWS = [
+    (layer, re.findall(r"`([\w/]+)`", cell))
+    for layer, section in enumerate(_SECTIONS)
+    for cell in re.findall(r"^\| (`.+?) \|", section, re.MULTILINE)
+]
+LAYERS = {name: layer for layer, names in ROWS for name in names} | {"": TOP}
+ORDER = [name for _, names in ROWS for name in names]
 MESSAGES = "twisted_kv.transport.protocol"
 """All that replicas and clients import of storage and transport; the rest is given to them by interface."""
 
@@ -106,6 +37,9 @@ FORMER_NAMES = {
     "twisted_kv.transport.wire": MESSAGES,
 }
 """Modules that only import others under a name of the first release."""
+
+PUBLIC_TWICE = ("Entry", "Append")
+"""Names of public classes of the clients that the documented consensus library has, too."""
 
 ENTRY_POINTS = (
     "twisted_kv",
@@ -143,12 +77,14 @@ class Source(NamedTuple):
     """What the tests need of a module. Its syntax tree would slow down garbage collection in all later tests.
 
     Attributes:
-        imports: all imported modules, also those imported in functions, but not those for type checkers only.
+        imports: all imported modules, also those imported in functions or for type checkers.
+        classes: names of the classes that it defines.
         calls: names of called functions, with their lines.
         names: all names of variables and attributes.
     """
 
     imports: frozenset[str]
+    classes: tuple[str, ...]
     calls: tuple[tuple[str, int], ...]
     names: frozenset[str]
 
@@ -166,6 +102,7 @@ def source_of(module: str) -> Source:
     nodes = list(ast.walk(tree))
     return Source(
         frozenset(imports_in(tree, module)),
+        tuple(node.name for node in tree.body if isinstance(node, ast.ClassDef)),
         tuple((name_in(node.func), node.lineno) for node in nodes if isinstance(node, ast.Call)),
         frozenset(getattr(node, "id", getattr(node, "attr", "")) for node in nodes),
     )
@@ -183,9 +120,7 @@ def imports_in(tree: ast.Module, module: str) -> Iterator[str]:
     waiting: list[ast.AST] = [tree]
     while waiting:
         node = waiting.pop()
-        if isinstance(node, ast.If) and isinstance(node.test, ast.Name) and node.test.id == "TYPE_CHECKING":
-            waiting += node.orelse
-        elif isinstance(node, ast.Import):
+        if isinstance(node, ast.Import):
             yield from (alias.name for alias in node.names)
         elif isinstance(node, ast.ImportFrom):
             assert node.level == 0, f"{module} imports relatively"
@@ -205,23 +140,47 @@ def package_imports_of(module: str) -> set[str]:
     return {name for name in imports_of(module) if name in MODULES} - {module}
 
 
-def test_every_package_has_a_layer() -> None:
-    assert {package_of(module) for module in MODULES} <= LAYERS.keys()
+def row_of(module: str) -> str:
+    """Return the name under which the map lists a module: its folder, or else its package."""
+    folder = "/".join(module.split(".")[1:3])
+    return folder if folder in ORDER else package_of(module)
+
+
+def test_the_map_lists_every_package_and_folder() -> None:
+    folders = {"/".join(module.split(".")[1:3]) for module, path in MODULES.items() if path.name == "__init__.py"}
+    assert (folders | {package_of(module) for module in MODULES}) - {"", "mapreduce/examples"} == set(ORDER)
 
 
 def test_imports_go_down() -> None:
-    pairs = [(module, imported) for module in MODULES for imported in package_imports_of(module)]
-    for module, imported in pairs:
-        package, other = package_of(module), package_of(imported)
-        if other == "" and any(name.startswith("twisted_kv.") and name in MODULES for name in imports_of(module)):
-            # "from twisted_kv.x import y" names the package too; only names taken from it count.
-            names = [name for name in imports_of(module) if name.startswith("twisted_kv.") and name not in MODULES]
-            if not any(name.count(".") == 1 for name in names):
-                continue
-        allowed = other == package or LAYERS[other] < LAYERS[package] or (package, other) in WITHIN_A_LAYER
-        assert allowed, f"{module} imports {imported}"
-        if LAYERS[package] == REPLICAS and LAYERS[other] == IO:
-            assert imported in {MESSAGES, f"twisted_kv.{other}"}, f"{module} imports {imported}"
+    """``twisted_kv/__init__.py`` is exempt: it imports each public name when it is first used."""
+    for module in MODULES.keys() - {"twisted_kv"}:
+        for imported in package_imports_of(module) - {"twisted_kv"}:
+            own, other = row_of(module), row_of(imported)
+            assert own == package_of(imported) or ORDER.index(other) <= ORDER.index(own), f"{module} imports {imported}"
+            if LAYERS[own] == REPLICAS and LAYERS[other] == IO and other != "interfaces":
+                assert imported in {MESSAGES, f"twisted_kv.{other}"}, f"{module} imports {imported}"
+
+
+def test_no_imports_form_a_circle() -> None:
+    """``from package import module`` counts as an import of the module only."""
+    packages = {module for module, path in MODULES.items() if path.name == "__init__.py"}
+    TopologicalSorter({module: package_imports_of(module) - packages for module in MODULES}).prepare()
+
+
+def test_no_two_classes_have_the_same_name() -> None:
+    """The exceptions are counterparts: of the client styles, of Raft and Paxos, and of the services for twistd."""
+    modules = defaultdict(list)
+    for module in MODULES:
+        for name in source_of(module).classes:
+            modules[name].append(module)
+    counterparts = ({"client", "adapters"}, {"consensus/raft", "consensus/paxos"})
+    repeated = {
+        name
+        for name, found in modules.items()
+        if len(found) > 1
+        and not any(all({row_of(each), package_of(each)} & kind for each in found) for kind in counterparts)
+    }
+    assert repeated == {"Options", *PUBLIC_TWICE}
 
 
 def test_former_names_only_import() -> None:
@@ -233,10 +192,9 @@ def test_former_names_only_import() -> None:
         assert not any(former in imports_of(module) for module in MODULES), former
 
 
-def test_the_command_line_imports_only_the_settings_of_the_servers() -> None:
-    for module in (module for module in MODULES if package_of(module) in ("admin", "cli")):
-        of_server = {name for name in package_imports_of(module) if package_of(name) == "server"}
-        assert of_server <= {"twisted_kv.server", "twisted_kv.server.settings"}, module
+def test_the_command_line_does_not_import_the_servers() -> None:
+    for module in (module for module in MODULES if package_of(module) == "cli"):
+        assert not [name for name in package_imports_of(module) if package_of(name) == "server"], module
 
 
 def test_administration_is_a_library() -> None:
@@ -309,15 +267,6 @@ def test_the_login_of_perspective_broker_is_not_used() -> None:
 def test_secrets_come_from_the_operating_system(module: str) -> None:
     """Secrets, nonces, salts and tokens: the numbers of ``random`` can be predicted from those before."""
     assert "random" not in {name.partition(".")[0] for name in imports_of(f"twisted_kv.{module}")}
-
-
-def test_layers_of_the_simulation() -> None:
-    """Checkers do not import faults, and neither of them the runner."""
-    order = ["world", "checkers", "nemesis", "cores", "cluster", "workloads", "runner"]
-    for module in (module for module in MODULES if module.startswith("twisted_kv.simulation.")):
-        for name in package_imports_of(module):
-            if name.startswith("twisted_kv.simulation."):
-                assert order.index(name.split(".")[2]) <= order.index(module.split(".")[2]), f"{module} imports {name}"
 
 
 def test_every_module_is_reachable() -> None:

@@ -33,7 +33,7 @@ def read(
     Args:
         controllers, credentials, timeout: as for a Clerk. Workers need the same endpoints and files.
     """
-    store = partitions.Store(controllers, credentials, timeout)
+    store = partitions.ClerkArguments(controllers, credentials, timeout)
     with store.connect() as clerk:
         shards = len(clerk.configuration().shards)
     found = partitions.measure(store, prefix, shards).compute()

@@ -117,7 +117,7 @@ class IConsensus(Protocol):
         """End the election timeout, so that this node campaigns at the next tick."""
 
     def status(self) -> Any:
-        """Return a ``consensus/types.Status``: node, role, term, leader, commit, applied, last, voter, peers."""
+        """Return a ``consensus/types.CoreStatus``: node, role, term, leader, commit, applied, last, voter, peers."""
 
 
 class IStateMachine(Protocol):

@@ -13,7 +13,7 @@ import twisted_kv
 import twisted_kv.asyncio
 import twisted_kv.blocking
 from twisted_kv.adapters.blocking_client import Futures
-from twisted_kv.adapters.signatures import ClerkOptions, Options, copy_signature
+from twisted_kv.adapters.signatures import ClerkOptions, ClientOptions, copy_signature
 
 APIS = [
     (twisted_kv.Clerk, twisted_kv.asyncio.Clerk, "{}"),
@@ -79,7 +79,7 @@ def test_every_method_exists_with_the_same_signature(deferred_api: Any, api: Any
 def test_options_contains_every_keyword_argument_of_the_constructors(kind: str) -> None:
     parameters = inspect.signature(getattr(twisted_kv, kind)).parameters
     assert list(parameters)[:2] == ["controllers", "reactor"]
-    assert set(list(parameters)[2:]) == set((ClerkOptions if kind == "Clerk" else Options).__annotations__)
+    assert set(list(parameters)[2:]) == set((ClerkOptions if kind == "Clerk" else ClientOptions).__annotations__)
     for module in (twisted_kv.asyncio, twisted_kv.blocking):
         [controllers, options] = inspect.signature(getattr(module, kind)).parameters.values()
         assert (controllers.name, options.kind) == ("controllers", inspect.Parameter.VAR_KEYWORD)

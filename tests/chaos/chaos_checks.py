@@ -13,7 +13,7 @@ from typing import Final
 
 from chaos_servers import Fleet, ProcessRun, Server
 
-from twisted_kv.simulation.checkers.history import History
+from twisted_kv.simulation.checkers.history import CallHistory
 from twisted_kv.simulation.checkers.invariants import check_exactly_once
 from twisted_kv.simulation.checkers.linearizability import Verdict, findings
 
@@ -29,7 +29,7 @@ EXPECTED_ERRORS: Final[Mapping[str, str]] = {
 }
 
 
-def check_history(history: History, final: Mapping[str, str | None]) -> Iterator[str]:
+def check_history(history: CallHistory, final: Mapping[str, str | None]) -> Iterator[str]:
     """Return the violations in the clients' history.
 
     Args:

@@ -16,7 +16,7 @@ from twisted.internet.defer import DeferredList
 from twisted.logger import Logger
 
 from twisted_kv import Clerk, ControllerClerk
-from twisted_kv.simulation.checkers.history import Call, History, Verb
+from twisted_kv.simulation.checkers.history import CallHistory, RecordedCall, Verb
 from twisted_kv.simulation.workloads.workload import (
     CALLS_PER_KEY_MAX,
     FULL_MIX,
@@ -56,7 +56,7 @@ class ClientPool:
         self.final_reader = Clerk(controllers, reactor)
         self.admin = ControllerClerk(controllers, reactor)
 
-    def load(self, name: str, history: History) -> Load:
+    def load(self, name: str, history: CallHistory) -> Load:
         """Return new clients that use the same Clerks."""
         load = Load(self._reactor)
         load.clients = list(self._clients(name, history, load))
@@ -77,7 +77,7 @@ class ClientPool:
         clerks = [*self._clerks, *self._admins, self.final_reader, self.admin]
         await DeferredList([clerk.close() for clerk in clerks])
 
-    def _clients(self, name: str, history: History, load: Load) -> Iterator[Client]:
+    def _clients(self, name: str, history: CallHistory, load: Load) -> Iterator[Client]:
         keys = SharedKeys(name)
         mix = one_of(self._random, (LAB_MIX, FULL_MIX))
         kinds: list[tuple[type[Client], dict[str, Any]]] = [(TimedSingleWriter, {})] * SINGLE_WRITERS
@@ -148,7 +148,7 @@ class TimedSingleWriter(SingleWriterClient):
 
     load: Load
 
-    def succeeded(self, call: Call) -> None:
+    def succeeded(self, call: RecordedCall) -> None:
         super().succeeded(call)
         self.load.on_success()
 
@@ -158,7 +158,7 @@ class TimedRandomClient(RandomClient):
 
     load: Load
 
-    def succeeded(self, call: Call) -> None:
+    def succeeded(self, call: RecordedCall) -> None:
         super().succeeded(call)
         self.load.on_success()
 

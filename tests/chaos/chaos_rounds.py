@@ -27,7 +27,7 @@ from twisted.internet.threads import deferToThread
 from twisted.logger import globalLogPublisher
 
 from twisted_kv import KVError
-from twisted_kv.simulation.checkers.history import History
+from twisted_kv.simulation.checkers.history import CallHistory
 
 RECOVERY_SECONDS_MAX: Final = 240.0
 """Limit for the recovery after the last fault; only a cluster that is stuck takes so long, even on a slow machine."""
@@ -204,7 +204,7 @@ class ChaosRun:
     async def round(self, number: int) -> Round:
         """Run one round and return its result."""
         result = Round(self._settings.seed, self._cluster, number, plant=self._settings.plant)
-        history, final = History(), dict[str, str | None]()
+        history, final = CallHistory(), dict[str, str | None]()
         started = self._reactor.seconds()
         counted, elections = Counter(self._nemesis.count), self._record.elections
         try:
@@ -226,7 +226,7 @@ class ChaosRun:
             self._keep_evidence(result, history, started)
         return result
 
-    async def _run_round(self, result: Round, history: History, final: dict[str, str | None]) -> None:
+    async def _run_round(self, result: Round, history: CallHistory, final: dict[str, str | None]) -> None:
         seconds = self._reactor.seconds
         load = self._load = self._client_pool.load(f"c{result.cluster}r{result.number}", history)
         administrators = self._client_pool.administrators() if self._settings.churn else []
@@ -303,7 +303,7 @@ class ChaosRun:
             except KVError:
                 await deferLater(self._reactor, POLL_SECONDS)
 
-    async def _read_everything(self, history: History, final: dict[str, str | None]) -> None:
+    async def _read_everything(self, history: CallHistory, final: dict[str, str | None]) -> None:
         async def read(key: str) -> None:
             call = history.begin("final reader", "get", key, None, self._reactor.seconds())
             try:
@@ -338,7 +338,7 @@ class ChaosRun:
         if failure is not None:
             self._logged.append(failure.getTraceback())
 
-    def _keep_evidence(self, result: Round, history: History, started: float) -> None:
+    def _keep_evidence(self, result: Round, history: CallHistory, started: float) -> None:
         self._keep = True
         result.evidence = str(self._directory)
         with open(self._directory / "history.txt", "w") as file:

@@ -10,7 +10,7 @@ import pytest
 from chaos_checks import LogChecker, check_history
 from chaos_servers import ProcessRun, Server
 
-from twisted_kv.simulation.checkers.history import History
+from twisted_kv.simulation.checkers.history import CallHistory
 
 STAMP = "2026-11-21T15:00:00+0000 "
 LEADS = STAMP + "[x#info] Standing: leader in term {term}, leader {node}\n"
@@ -107,7 +107,7 @@ def test_expected_ends_of_a_server(fleet, ending_signal, status, faults, expecte
 
 
 def test_a_lost_write_is_found():
-    history, clock = History(), SimpleNamespace(seconds=lambda: 0.0)
+    history, clock = CallHistory(), SimpleNamespace(seconds=lambda: 0.0)
     call = history.begin("c", "append", "k", "<c.1>", clock.seconds())
     history.succeeded(call, None)
     assert list(check_history(history, {"k": "<c.1>"})) == []

@@ -7,7 +7,7 @@ from collections.abc import Callable
 import pytest
 from twisted.internet.task import Clock
 
-from twisted_kv.client.batching.pending_calls import SEQUENCES_IN_FLIGHT_MAX, Call, Calls, Session
+from twisted_kv.client.batching.pending_calls import SEQUENCES_IN_FLIGHT_MAX, Call, PendingCalls, Session
 from twisted_kv.constants import SESSION_RESULTS_MAX
 
 MakeCalls = Callable[[int], list[Call]]
@@ -15,7 +15,7 @@ MakeCalls = Callable[[int], list[Call]]
 
 @pytest.fixture
 def calls():
-    calls = Calls(Clock())
+    calls = PendingCalls(Clock())
     return lambda count: [calls.begin("p", "k", "v", None, 10.0) for _ in range(count)]
 
 

@@ -8,7 +8,7 @@ import pytest
 from fake_cluster import FakeCluster
 
 from twisted_kv.client.batching.group_client import GroupClient
-from twisted_kv.client.batching.pending_calls import READ, Calls, Session
+from twisted_kv.client.batching.pending_calls import READ, PendingCalls, Session
 from twisted_kv.client.routing.leader_client import LeaderClient
 from twisted_kv.errors import Overloaded
 from twisted_kv.state_machine.commands import CLOSE_SESSIONS, CloseSessions
@@ -21,14 +21,14 @@ class Router:
     caller = cluster = ""
 
 
-Env = tuple[FakeCluster, Calls, GroupClient]
+Env = tuple[FakeCluster, PendingCalls, GroupClient]
 
 
 @pytest.fixture
 def env():
     cluster = FakeCluster()
     seeker = LeaderClient(cluster.groups[1].endpoints, cluster.clock, random.Random(1), cluster.network)
-    return cluster, Calls(cluster.clock), GroupClient(Router(), 1, seeker, cluster.clock)
+    return cluster, PendingCalls(cluster.clock), GroupClient(Router(), 1, seeker, cluster.clock)
 
 
 def test_reads_and_writes_have_separate_queues(env: Env):

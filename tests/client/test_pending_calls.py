@@ -7,7 +7,7 @@ from twisted.internet.defer import CancelledError
 from twisted.internet.task import Clock
 
 from twisted_kv.client.batching.load_shedding import QueueEstimator
-from twisted_kv.client.batching.pending_calls import READ, Call, Calls, Session
+from twisted_kv.client.batching.pending_calls import READ, Call, PendingCalls, Session
 from twisted_kv.errors import Closed, OutcomeUnknown, Overloaded, Unavailable
 
 
@@ -18,10 +18,10 @@ def clock():
 
 @pytest.fixture
 def calls(clock: Clock):
-    return Calls(clock)
+    return PendingCalls(clock)
 
 
-def begin(calls: Calls, timeout=10.0, verb="p"):
+def begin(calls: PendingCalls, timeout=10.0, verb="p"):
     call = calls.begin(verb, "k", None if verb == READ else "v", "", timeout)
     results = []
     call.deferred.addBoth(results.append)
@@ -36,7 +36,7 @@ def numbered(call: Call):
     return call
 
 
-def test_each_call_ends_at_its_own_deadline(clock: Clock, calls: Calls):
+def test_each_call_ends_at_its_own_deadline(clock: Clock, calls: PendingCalls):
     _, late = begin(calls, 3.0)
     _, early = begin(calls, 1.0)
     _, middle = begin(calls, 2.0)
@@ -46,7 +46,7 @@ def test_each_call_ends_at_its_own_deadline(clock: Clock, calls: Calls):
     assert clock.getDelayedCalls() == []
 
 
-def test_a_call_that_times_out_in_a_long_queue_is_overloaded(clock: Clock, calls: Calls):
+def test_a_call_that_times_out_in_a_long_queue_is_overloaded(clock: Clock, calls: PendingCalls):
     """Unlike Unavailable, Overloaded has a retry_after."""
     call, results = begin(calls, 1.0)
     call.estimator = QueueEstimator(clock)
@@ -61,7 +61,7 @@ def test_a_call_that_times_out_in_a_long_queue_is_overloaded(clock: Clock, calls
     assert call.estimator.waiting == 9_999
 
 
-def test_all_calls_share_one_timer(clock: Clock, calls: Calls):
+def test_all_calls_share_one_timer(clock: Clock, calls: PendingCalls):
     for _ in range(100):
         begin(calls)[0].succeed(None)
         assert len(clock.getDelayedCalls()) == 1
@@ -70,7 +70,7 @@ def test_all_calls_share_one_timer(clock: Clock, calls: Calls):
     assert calls.pending.waiting == {}
 
 
-def test_a_call_can_begin_while_another_one_times_out(clock: Clock, calls: Calls):
+def test_a_call_can_begin_while_another_one_times_out(clock: Clock, calls: PendingCalls):
     again = []
     first, _ = begin(calls, 1.0)
     first.deferred.addBoth(lambda _: again.append(begin(calls, 0.5)[1]))
@@ -92,7 +92,7 @@ def test_a_call_can_begin_while_another_one_times_out(clock: Clock, calls: Calls
     ],
 )
 def test_the_error_shows_whether_a_call_may_have_been_executed(
-    clock: Clock, calls: Calls, flying, unsettled, busy, error
+    clock: Clock, calls: PendingCalls, flying, unsettled, busy, error
 ):
     """Scenario 20."""
     call, results = begin(calls)
@@ -110,14 +110,14 @@ def test_the_error_shows_whether_a_call_may_have_been_executed(
         assert "repeat it only if that is safe" in str(results[0].value), "the text says what to do"
 
 
-def test_a_read_never_fails_with_outcome_unknown(clock: Clock, calls: Calls):
+def test_a_read_never_fails_with_outcome_unknown(clock: Clock, calls: PendingCalls):
     call, results = begin(calls, verb=READ)
     call.in_flight = call.maybe_executed = True
     clock.advance(10.0)
     assert type(results[0].value) is Unavailable
 
 
-def test_a_cancelled_call_is_removed(calls: Calls):
+def test_a_cancelled_call_is_removed(calls: PendingCalls):
     call, results = begin(calls)
     session = numbered(call).session
     call.deferred.cancel()
@@ -127,7 +127,7 @@ def test_a_cancelled_call_is_removed(calls: Calls):
     assert session.floor == 2
 
 
-def test_removing_the_ids_of_a_call(calls: Calls):
+def test_removing_the_ids_of_a_call(calls: PendingCalls):
     call, _ = begin(calls)
     session = numbered(call).session
     call.clear_ids()
@@ -137,7 +137,7 @@ def test_removing_the_ids_of_a_call(calls: Calls):
         call.clear_ids()
 
 
-def test_close_ends_every_call(clock: Clock, calls: Calls):
+def test_close_ends_every_call(clock: Clock, calls: PendingCalls):
     outcomes = [begin(calls)[1] for _ in range(3)]
     calls.close()
     assert [type(results[0].value) for results in outcomes] == [Closed] * 3

@@ -10,10 +10,10 @@ from twisted.internet.task import Clock
 from twisted_kv.client.coordination.shard_changes import UNAVAILABLE_SECONDS, next_changes
 from twisted_kv.client.routing.failed_attempts import NoAnswer
 from twisted_kv.errors import NotAuthorized, Unavailable
-from twisted_kv.state_machine.commands import WATCHES, ChangesPage, Position
+from twisted_kv.state_machine.commands import WATCHES, ChangesPage, ShardPosition
 from twisted_kv.transport.protocol import NotLeading, Rejected
 
-PAGE = ChangesPage((), (Position(3, 8),), revisions=(7,))
+PAGE = ChangesPage((), (ShardPosition(3, 8),), revisions=(7,))
 MOVED = ChangesPage((), (), missing=(3,))
 
 
@@ -32,7 +32,7 @@ class Routes:
 
     def attempt(self, verb: str, body: bytes, seconds_max: float) -> Deferred[Any]:
         query = WATCHES.decode(body)
-        assert (query.positions, query.caller, query.cluster) == ((Position(3, 5),), "user:bob", "ours")
+        assert (query.positions, query.caller, query.cluster) == ((ShardPosition(3, 5),), "user:bob", "ours")
         answer = self.answers.pop(0)
         return answer if isinstance(answer, Deferred) else succeed(answer)
 
@@ -46,7 +46,7 @@ class Routes:
         self.clock.advance(1.0)
 
     def ask(self) -> Deferred[ChangesPage]:
-        return ensureDeferred(next_changes(self, self.clock, ("a", "b"), [Position(3, 5)]))
+        return ensureDeferred(next_changes(self, self.clock, ("a", "b"), [ShardPosition(3, 5)]))
 
 
 def result(asked: Deferred[Any]) -> Any:

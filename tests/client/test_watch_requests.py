@@ -12,7 +12,7 @@ from twisted.internet.task import Clock
 from twisted.python.failure import Failure
 
 from twisted_kv.client.coordination import watch_requests
-from twisted_kv.client.coordination.watch_requests import Answer, Positions, Waiting, WatchRequests
+from twisted_kv.client.coordination.watch_requests import Positions, Waiting, WatchAnswer, WatchRequests
 from twisted_kv.constants import WATCH_HELD_SECONDS
 from twisted_kv.errors import Closed, Unavailable
 from twisted_kv.state_machine.commands import (
@@ -20,9 +20,9 @@ from twisted_kv.state_machine.commands import (
     WATCHES,
     ChangesPage,
     KeyRange,
-    Position,
+    ReadChanges,
     ShardChange,
-    Watch,
+    ShardPosition,
 )
 from twisted_kv.state_machine.key_ranges import range_of
 
@@ -40,7 +40,7 @@ class Group:
         self.revisions = dict.fromkeys(shards, 0)
         self.changes: list[ShardChange] = []
         self.beginning = 0
-        self.held: dict[Deferred[Any], Watch] = {}
+        self.held: dict[Deferred[Any], ReadChanges] = {}
 
     def attempt(self, verb: str, body: bytes, seconds_max: float) -> Deferred[Any]:
         answer: Deferred[Any] = Deferred(lambda _: self.held.pop(answer))
@@ -69,18 +69,18 @@ class Group:
                 waiting.callback(page)
         self.clock.advance(0)
 
-    def page(self, query: Watch) -> ChangesPage:
+    def page(self, query: ReadChanges) -> ChangesPage:
         changes: list[ShardChange] = []
-        positions: list[Position] = []
+        positions: list[ShardPosition] = []
         lost = [at.shard for at in query.positions if FROM_NOW_ON < at.revision <= self.beginning]
         for shard, revision, key in [(at.shard, at.revision, at.key) for at in query.positions if at.shard not in lost]:
-            reached = Position(shard, self.revisions[shard] + 1)
+            reached = ShardPosition(shard, self.revisions[shard] + 1)
             for change in self.changes if revision != FROM_NOW_ON else ():
                 is_new = change.shard == shard and (change.revision, change.key) > (revision, key)
                 if is_new and range_of(query.ranges or ((query.start, query.end),), change.key):
                     if len(changes) == PAGE_CHANGES_MAX:
                         last = changes[-1]
-                        reached = Position(
+                        reached = ShardPosition(
                             shard, *((last.revision, last.key) if last.shard == shard else (revision, key))
                         )
                         break
@@ -92,7 +92,7 @@ class Group:
 class Watching:
     """A watch of some keys, and what it has received."""
 
-    def __init__(self, group: Group, start: str, end: str, *positions: Position) -> None:
+    def __init__(self, group: Group, start: str, end: str, *positions: ShardPosition) -> None:
         self.group = group
         self.bounds: KeyRange = start, end
         self.positions: Positions = {position.shard: position for position in positions}
@@ -107,7 +107,7 @@ class Watching:
     def wait(self) -> None:
         self.waiting = self.group.requests.wait(self.positions, self.bounds, self.receive)
 
-    def receive(self, answer: Answer | Failure) -> bool:
+    def receive(self, answer: WatchAnswer | Failure) -> bool:
         if isinstance(answer, Failure):
             self.failure = answer
             return False
@@ -117,7 +117,7 @@ class Watching:
         for shard in answer.lost:
             # It reads the present state.
             self.begun[shard] = self.group.revisions[shard] + 1
-            self.positions = {**self.positions, shard: Position(shard, self.begun[shard])}
+            self.positions = {**self.positions, shard: ShardPosition(shard, self.begun[shard])}
             self.received = [each for each in self.received if each[0] != shard]
         if not self.goes_on or answer.lost:
             self.waiting = None
@@ -131,22 +131,22 @@ def ranges(group: Group) -> list[tuple[KeyRange, ...]]:
 
 def test_watches_share_a_request_and_its_answer() -> None:
     group = Group(1)
-    first, second, third = (Watching(group, key, f"{key}0", Position(1, 1)) for key in ("a", "a", "c"))
+    first, second, third = (Watching(group, key, f"{key}0", ShardPosition(1, 1)) for key in ("a", "a", "c"))
     assert ranges(group) == []
     group.clock.advance(0)
     assert ranges(group) == [(("a", "a0"), ("c", "c0"))]
     group.change(1, "a", "b")
     group.answer()
     assert first.received == second.received == [(1, 1, "a")] and third.received == []
-    assert [query.positions for query in group.held.values()] == [(Position(1, 2),)], "all continue together"
+    assert [query.positions for query in group.held.values()] == [(ShardPosition(1, 2),)], "all continue together"
 
 
 def test_a_watch_joins_a_request_that_covers_its_keys() -> None:
     group = Group(1)
-    early = Watching(group, "a", "z", Position(1, 1))
+    early = Watching(group, "a", "z", ShardPosition(1, 1))
     group.clock.advance(0)
     group.change(1, "k")
-    late = Watching(group, "k", "l", Position(1, 2))
+    late = Watching(group, "k", "l", ShardPosition(1, 2))
     group.clock.advance(0)
     assert len(group.held) == 1
     group.answer()
@@ -156,7 +156,7 @@ def test_a_watch_joins_a_request_that_covers_its_keys() -> None:
 def test_requests_that_end_together_become_one() -> None:
     group = Group(1)
     for key in "abc":
-        Watching(group, key, f"{key}0", Position(1, 1))
+        Watching(group, key, f"{key}0", ShardPosition(1, 1))
         group.clock.advance(0)
         group.clock.advance(5.0)
     assert len(group.held) == 3
@@ -176,7 +176,7 @@ def test_who_is_far_behind_delays_nobody(monkeypatch: pytest.MonkeyPatch) -> Non
     for _ in range(20):
         group.change(1, "k")
     group.beginning = 8
-    behind, present = Watching(group, "a", "z", Position(1, 5)), Watching(group, "a", "z", Position(1, 21))
+    behind, present = Watching(group, "a", "z", ShardPosition(1, 5)), Watching(group, "a", "z", ShardPosition(1, 21))
     group.clock.advance(0)
     assert len(group.held) == 2
     group.answer()
@@ -188,9 +188,9 @@ def test_only_those_whose_changes_are_lost_get_to_know_it() -> None:
     for _ in range(3):
         group.change(1, "k")
     group.beginning = 2
-    begun = Position(2, 3)
-    behind = Watching(group, "a", "z", Position(1, 2), begun)
-    present = Watching(group, "a", "z", Position(1, 4), begun)
+    begun = ShardPosition(2, 3)
+    behind = Watching(group, "a", "z", ShardPosition(1, 2), begun)
+    present = Watching(group, "a", "z", ShardPosition(1, 4), begun)
     group.clock.advance(0)
     group.answer()
     assert (behind.lost, present.lost, behind.waiting) == ([1], [], None)
@@ -202,7 +202,7 @@ def test_only_those_whose_changes_are_lost_get_to_know_it() -> None:
 def test_a_new_watch_does_not_use_an_older_request_for_the_present_positions() -> None:
     """It would return changes that were made before it began."""
     group = Group(1)
-    start = Position(1, FROM_NOW_ON)
+    start = ShardPosition(1, FROM_NOW_ON)
     first, second = Watching(group, "a", "b", start), Watching(group, "c", "d", start)
     first.goes_on = second.goes_on = False
     group.clock.advance(0)
@@ -211,7 +211,7 @@ def test_a_new_watch_does_not_use_an_older_request_for_the_present_positions() -
     group.clock.advance(0)
     assert len(group.held) == 2
     group.answer()
-    assert first.positions == second.positions == {1: Position(1, 1)}
+    assert first.positions == second.positions == {1: ShardPosition(1, 1)}
 
 
 def test_a_watch_that_begins_while_others_get_an_answer_waits_for_its_own() -> None:
@@ -221,13 +221,13 @@ def test_a_watch_that_begins_while_others_get_an_answer_waits_for_its_own() -> N
     begun: list[Watching] = []
 
     class Beginning(Watching):
-        def receive(self, answer: Answer | Failure) -> bool:
-            begun.append(Watching(group, "b", "c", Position(1, 1)))
+        def receive(self, answer: WatchAnswer | Failure) -> bool:
+            begun.append(Watching(group, "b", "c", ShardPosition(1, 1)))
             self.goes_on = False
             return super().receive(answer)
 
-    Beginning(group, "a", "b", Position(1, 2))
-    known = Watching(group, "b", "c", Position(1, 2))
+    Beginning(group, "a", "b", ShardPosition(1, 2))
+    known = Watching(group, "b", "c", ShardPosition(1, 2))
     group.clock.advance(0)
     group.change(1, "a", "b")
     group.answer()
@@ -239,7 +239,7 @@ def test_a_watch_that_begins_while_others_get_an_answer_waits_for_its_own() -> N
 def test_very_many_ranges_are_not_sent(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(watch_requests, "RANGES_CHARACTERS_MAX", 5)
     group = Group(1)
-    first, second = (Watching(group, key, f"{key}0", Position(1, 1)) for key in "ac")
+    first, second = (Watching(group, key, f"{key}0", ShardPosition(1, 1)) for key in "ac")
     group.clock.advance(0)
     assert ranges(group) == [(("a", "c0"),)]
     group.change(1, "b")
@@ -250,9 +250,9 @@ def test_very_many_ranges_are_not_sent(monkeypatch: pytest.MonkeyPatch) -> None:
 
 def test_nothing_is_left_when_the_clerk_is_closed() -> None:
     group = Group(1)
-    sent = Watching(group, "a", "b", Position(1, 1))
+    sent = Watching(group, "a", "b", ShardPosition(1, 1))
     group.clock.advance(0)
-    unsent = Watching(group, "c", "d", Position(1, 1))
+    unsent = Watching(group, "c", "d", ShardPosition(1, 1))
     group.requests.close()
     assert not group.held and not group.clock.getDelayedCalls()
     assert all(watch.failure is not None and watch.failure.check(Closed) for watch in (sent, unsent))
@@ -260,7 +260,7 @@ def test_nothing_is_left_when_the_clerk_is_closed() -> None:
 
 def test_the_last_watch_that_leaves_ends_the_request() -> None:
     group = Group(1)
-    watches = [Watching(group, key, f"{key}0", Position(1, 1)) for key in "ab"]
+    watches = [Watching(group, key, f"{key}0", ShardPosition(1, 1)) for key in "ab"]
     group.clock.advance(0)
     for watch in watches:
         assert group.held and watch.waiting is not None
@@ -278,7 +278,7 @@ def test_every_watch_gets_each_change_once_and_in_order(seed: int) -> None:
             case 0:
                 start = random.choice("abcde")
                 positions = [
-                    Position(shard, max(group.beginning, revision - random.randrange(3)) + 1)
+                    ShardPosition(shard, max(group.beginning, revision - random.randrange(3)) + 1)
                     for shard, revision in group.revisions.items()
                 ]
                 watches.append(Watching(group, start, chr(ord(start) + random.randrange(1, 4)), *positions))

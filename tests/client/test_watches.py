@@ -17,7 +17,7 @@ from twisted_kv.client.coordination.watched_changes import encode_position
 from twisted_kv.client.coordination.watches import KeyWatch
 from twisted_kv.constants import WATCH_HELD_SECONDS
 from twisted_kv.entry import Entry
-from twisted_kv.state_machine.commands import FROM_NOW_ON, WATCHES, ChangesPage, Position, RangePage, ShardChange
+from twisted_kv.state_machine.commands import FROM_NOW_ON, WATCHES, ChangesPage, RangePage, ShardChange, ShardPosition
 from twisted_kv.state_machine.configuration import shard_of
 from twisted_kv.testing import SimulatedClerk, SimulatedCluster
 from twisted_kv.transport.protocol import Rejected
@@ -291,7 +291,7 @@ class ScriptedLeader:
 
     def __init__(self, clock: Clock) -> None:
         self.clock = clock
-        self.asked: list[tuple[Position, ...]] = []
+        self.asked: list[tuple[ShardPosition, ...]] = []
         self.waiting: Deferred[Any] = Deferred()
 
     def attempt(self, verb: str, body: bytes, seconds_max: float) -> Deferred[Any]:
@@ -299,7 +299,7 @@ class ScriptedLeader:
         self.waiting = Deferred()
         return self.waiting
 
-    def answer(self, position: Position, *changes: ShardChange, lost: tuple[int, ...] = ()) -> None:
+    def answer(self, position: ShardPosition, *changes: ShardChange, lost: tuple[int, ...] = ()) -> None:
         self.give(ChangesPage(changes, () if lost else (position,), lost))
 
     def give(self, answer: Any) -> None:
@@ -345,25 +345,28 @@ def test_nothing_is_returned_before_every_shard_has_a_position() -> None:
     watch = routes.watch()
     received: list[Change] = []
     watch.next().addCallback(received.append)
-    first.answer(Position(0, 5))
+    first.answer(ShardPosition(0, 5))
     assert len(first.asked) == 1 and not watch.started.called
-    second.answer(Position(1, 5))
+    second.answer(ShardPosition(1, 5))
     assert watch.started.called
-    assert first.asked[1:] == [(Position(0, 5),)] and second.asked[1:] == [(Position(1, 5),)]
-    second.answer(Position(1, 5), lost=(1,))
-    first.answer(Position(0, 9))
-    assert (first.asked[2:], second.asked[2:]) == ([(Position(0, FROM_NOW_ON),)], [(Position(1, FROM_NOW_ON),)])
+    assert first.asked[1:] == [(ShardPosition(0, 5),)] and second.asked[1:] == [(ShardPosition(1, 5),)]
+    second.answer(ShardPosition(1, 5), lost=(1,))
+    first.answer(ShardPosition(0, 9))
+    assert (first.asked[2:], second.asked[2:]) == (
+        [(ShardPosition(0, FROM_NOW_ON),)],
+        [(ShardPosition(1, FROM_NOW_ON),)],
+    )
     assert not routes.pages
-    second.answer(Position(1, 8))
+    second.answer(ShardPosition(1, 8))
     assert len(first.asked) == 3 and len(routes.pages) == 1
     routes.pages[0].callback(RangePage((), (), 0, None))
     routes.clock.advance(0)
-    first.answer(Position(0, 9))
-    second.answer(Position(1, 8))
-    assert (first.asked[4:], second.asked[4:]) == ([(Position(0, 9),)], [(Position(1, 8),)])
-    first.answer(Position(0, 9))
+    first.answer(ShardPosition(0, 9))
+    second.answer(ShardPosition(1, 8))
+    assert (first.asked[4:], second.asked[4:]) == ([(ShardPosition(0, 9),)], [(ShardPosition(1, 8),)])
+    first.answer(ShardPosition(0, 9))
     assert received == []
-    second.answer(Position(1, 8))
+    second.answer(ShardPosition(1, 8))
     assert [(change.key, change.resync, change.complete) for change in received] == [("", True, True)]
     watch.close()
 
@@ -373,7 +376,7 @@ def test_a_watch_can_be_closed_when_it_has_started() -> None:
     watch = routes.watch(after="")
     watch.started.addCallback(lambda _: watch.close())
     for leader in routes.leaders:
-        leader.answer(Position(routes.leaders.index(leader), 5))
+        leader.answer(ShardPosition(routes.leaders.index(leader), 5))
     assert watch.is_closed and not routes.pages
     assert not routes._watch_requests._requests and not routes.clock.getDelayedCalls()
 
@@ -399,15 +402,15 @@ def test_a_watch_that_the_program_has_dropped_ends(is_awaited: bool) -> None:
     if is_awaited:
         watch.next().addCallback(received.append)
     for number, leader in enumerate(routes.leaders):
-        leader.answer(Position(number, 5))
+        leader.answer(ShardPosition(number, 5))
     del watch
     gc.collect()
     routes.clock.advance(WATCH_HELD_SECONDS + 1)
     for number, leader in enumerate(routes.leaders):
-        leader.answer(Position(number, 5))
+        leader.answer(ShardPosition(number, 5))
     assert routes._watch_requests.is_waiting == is_awaited
     if is_awaited:
-        routes.leaders[0].answer(Position(0, 6), ShardChange(0, 5, "k", None, None))
+        routes.leaders[0].answer(ShardPosition(0, 6), ShardChange(0, 5, "k", None, None))
         assert [change.key for change in received] == ["k"]
         routes._watch_requests.close()
 
@@ -445,19 +448,19 @@ def test_the_position_is_known_after_the_last_present_key() -> None:
         routes.clock.advance(0)
 
     read()
-    first.answer(Position(0, 5))
-    second.answer(Position(1, 5))
+    first.answer(ShardPosition(0, 5))
+    second.answer(ShardPosition(1, 5))
     routes.pages[0].callback(RangePage((two,), ([two, "2", 6, 1, 2],), 1, None))
     read()
-    first.answer(Position(0, 6))
-    second.answer(Position(1, 7))
+    first.answer(ShardPosition(0, 6))
+    second.answer(ShardPosition(1, 7))
     old = Entry(two, "1", 5, 1, 1)
-    second.answer(Position(1, 7), ShardChange(1, 5, two, old, None), ShardChange(1, 6, two, old, old))
-    first.answer(Position(0, 6), ShardChange(0, 5, one, Entry(one, "1", 5, 5, 1), None))
+    second.answer(ShardPosition(1, 7), ShardChange(1, 5, two, old, None), ShardChange(1, 6, two, old, old))
+    first.answer(ShardPosition(0, 6), ShardChange(0, 5, one, Entry(one, "1", 5, 5, 1), None))
     assert [change.position for change in received] == ["", ""] and watch.position == ""
     read()
     assert [(change.key, change.revision) for change in received] == [("", 0), (two, 6), (one, 5)]
-    assert received[-1].position == watch.position == encode_position("", [Position(0, 6), Position(1, 7)])
+    assert received[-1].position == watch.position == encode_position("", [ShardPosition(0, 6), ShardPosition(1, 7)])
     watch.close()
 
 
@@ -471,17 +474,17 @@ def test_the_present_state_is_not_newer_than_the_position_after_it() -> None:
     received: list[Change] = []
     watch.next().addCallback(received.append)
     routes.clock.advance(0)
-    first.answer(Position(0, 5))
-    second.answer(Position(1, 5))
+    first.answer(ShardPosition(0, 5))
+    second.answer(ShardPosition(1, 5))
     routes.pages[0].callback(RangePage((key,), ([key, "2", 5, 1, 2],), 1, None))
     watch.next().addCallback(received.append)
     routes.clock.advance(0)
-    first.answer(Position(0, 5))
-    first.answer(Position(0, 5))
-    second.answer(Position(1, 6))
-    second.answer(Position(1, 5))
+    first.answer(ShardPosition(0, 5))
+    first.answer(ShardPosition(0, 5))
+    second.answer(ShardPosition(1, 6))
+    second.answer(ShardPosition(1, 5))
     assert len(received) == 1, "the position would be before the change"
-    second.answer(Position(1, 6), ShardChange(1, 5, key, Entry(key, "2", 5, 1, 2), Entry(key, "1", 4, 1, 1)))
+    second.answer(ShardPosition(1, 6), ShardChange(1, 5, key, Entry(key, "2", 5, 1, 2), Entry(key, "1", 4, 1, 1)))
     assert [(change.key, change.complete) for change in received] == [("", False), (key, True)]
-    assert watch.position == encode_position("", [Position(0, 5), Position(1, 6)])
+    assert watch.position == encode_position("", [ShardPosition(0, 5), ShardPosition(1, 6)])
     watch.close()

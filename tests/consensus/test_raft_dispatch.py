@@ -32,7 +32,7 @@ def test_every_kind_of_message_has_a_handler_for_every_role():
 def test_every_local_event_has_a_handler():
     """Local events are the structs of consensus/types that are nothing else."""
     values = {types.Entry, types.HardState, types.Position, types.Restored, types.Ticket, types.ReadIndex}
-    values |= {types.SnapshotSource, types.SoftState, types.Ready, types.PeerStatus, types.Status}
+    values |= {types.SnapshotSource, types.SoftState, types.Ready, types.PeerStatus, types.CoreStatus}
     structs = {each for each in vars(types).values() if isinstance(each, type) and issubclass(each, msgspec.Struct)}
     assert structs - values == set(EVENT_HANDLERS)
 

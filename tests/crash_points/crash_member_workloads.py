@@ -64,8 +64,8 @@ from twisted_kv.transport.protocol import (
     SHARD_DROP,
     STEP,
     Hello,
+    PeerStep,
     RowsAnswer,
-    Step,
 )
 
 _LOG_BYTES_MAX: Final = 3_000
@@ -232,7 +232,7 @@ class Leader(EmptyNetwork):
         sender = message.sender
         self.received.clear()
         incarnation = dict(self._voters)[sender]
-        step = Step(GID, sender, 0, incarnation, 1, MESSAGES.encode((message,)))
+        step = PeerStep(GID, sender, 0, incarnation, 1, MESSAGES.encode((message,)))
         driver.member.handlers[PEER_STEP](STEP.encode(step))
         driver.wait_until(lambda: bool(self.received))
         return self.received[-1]

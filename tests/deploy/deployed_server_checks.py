@@ -8,7 +8,7 @@ from pathlib import Path
 from typing import Any
 
 from twisted_kv.server import controller, group, node
-from twisted_kv.server.settings import Settings
+from twisted_kv.server_settings import Settings
 from twisted_kv.transport.endpoints import split_list
 
 DEPLOY = Path(__file__).resolve().parents[2] / "docs" / "deploy"

@@ -11,8 +11,8 @@ import yaml
 from deployed_server_checks import DEPLOY, check_join, check_no_secrets, check_peers, port_of, settings_of
 
 from twisted_kv._version import __version__
-from twisted_kv.server.settings import Settings
 from twisted_kv.server.twistd_service import STOP_SECONDS
+from twisted_kv.server_settings import Settings
 from twisted_kv.web.server import INDEX
 
 FOLDER = DEPLOY / "kubernetes"

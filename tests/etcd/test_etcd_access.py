@@ -13,7 +13,7 @@ from etcd_server import CLUSTER, Connection, EtcdTestServer, b64
 from twisted.internet.defer import ensureDeferred, succeed
 from twisted.internet.task import Clock
 
-from twisted_kv.etcd.access import TOKEN_SECONDS, Access
+from twisted_kv.etcd.access import TOKEN_SECONDS, EtcdAccess
 from twisted_kv.etcd.errors import EtcdError
 from twisted_kv.state_machine.commands import AdoptUsers
 from twisted_kv.state_machine.users import OutdatedUsers, User, Users, Verifier
@@ -165,7 +165,7 @@ def test_a_token_ends_without_use_and_with_its_secret(closed: EtcdTestServer) ->
 
 
 def test_certificates() -> None:
-    access = Access("prod", lambda: Users(1, (ANN,)), Clock(), lambda work: succeed(work()))
+    access = EtcdAccess("prod", lambda: Users(1, (ANN,)), Clock(), lambda work: succeed(work()))
     for kind, label, caller in (("admin", "prod", "admin:x"), ("client", "prod", "user:x"), ("group", "prod", None)):
         shown = SimpleNamespace(kind=kind, label=label, name="x")
         if caller is not None:
@@ -178,7 +178,7 @@ def test_certificates() -> None:
 def test_the_number_of_remembered_tokens_is_limited(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr("twisted_kv.etcd.access.TOKENS_MAX", 2)
     clock = Clock()
-    access = Access("prod", lambda: Users(1, (ANN,)), clock, lambda work: succeed(work()), wall_time=clock.seconds)
+    access = EtcdAccess("prod", lambda: Users(1, (ANN,)), clock, lambda work: succeed(work()), wall_time=clock.seconds)
     tokens: list[str] = []
     for _ in range(3):
         clock.advance(1)

@@ -9,11 +9,11 @@ import pytest
 from etcd_server import b64
 from twisted.internet.defer import CancelledError, ensureDeferred, succeed
 
-from twisted_kv.etcd.access import Access
+from twisted_kv.etcd.access import EtcdAccess
 from twisted_kv.etcd.gateway import Asked, Gateway
 from twisted_kv.etcd.messages import Fields
 from twisted_kv.etcd.space import Space
-from twisted_kv.etcd.store import Store
+from twisted_kv.etcd.store import EtcdStore
 from twisted_kv.state_machine.configuration import shard_of
 from twisted_kv.state_machine.users import Users
 from twisted_kv.testing import SimulatedCluster
@@ -30,8 +30,8 @@ def cluster(new_seed: int) -> Iterator[SimulatedCluster]:
 
 def listener(cluster: SimulatedCluster, name: str) -> Gateway:
     clerk = cluster.clerk(name)
-    access = Access(None, Users, cluster.clock, lambda work: succeed(work()))
-    return Gateway(Store(Space("default"), cluster.clock, lambda caller: clerk), access, name)
+    access = EtcdAccess(None, Users, cluster.clock, lambda work: succeed(work()))
+    return Gateway(EtcdStore(Space("default"), cluster.clock, lambda caller: clerk), access, name)
 
 
 def test_a_watch_gets_every_change_once_and_in_order(cluster: SimulatedCluster) -> None:

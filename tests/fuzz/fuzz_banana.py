@@ -14,7 +14,7 @@ from fuzz_servers import Finding
 from fuzz_targets import Target, Verdict
 from fuzz_values import mutate, one_of, up_to
 
-from twisted_kv.transport.banana import Budget, Decoder, Violation
+from twisted_kv.transport.banana import Budget, Decoder, ProtocolViolation
 
 BUDGETS = (Budget(256, 8, 1), Budget(2000, 12, 8), Budget(1 << 20, 16_384, 16))
 
@@ -56,7 +56,7 @@ def _decoded(data: bytes, budget: Budget, step: int) -> tuple[list[Any], str]:
     try:
         for start in range(0, len(data), step):
             decoder.feed(data[start : start + step])
-    except Violation as error:
+    except ProtocolViolation as error:
         return expressions, str(error)
     if decoder._held > budget.bytes_max + step:
         raise Finding(f"{decoder._held} bytes are buffered, with a limit of {budget.bytes_max}")

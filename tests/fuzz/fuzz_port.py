@@ -17,7 +17,7 @@ from fuzz_targets import Target, Verdict
 from twisted.internet.protocol import Protocol
 
 from twisted_kv.codec import Malformed
-from twisted_kv.transport.banana import Budget, Decoder, Violation
+from twisted_kv.transport.banana import Budget, Decoder, ProtocolViolation
 from twisted_kv.transport.chunks import TRANSFER_BYTES_MAX, WHOLE
 from twisted_kv.transport.protocol import ANSWERS
 from twisted_kv.transport.wire_errors import from_wire
@@ -192,7 +192,7 @@ class HostileClient(Protocol):
             calls.append((request, name.decode("utf-8", "replace") if type(name) is bytes else "", wants_answer))
             try:
                 message(request, target, name, wants_answer, args, kw)
-            except Violation:
+            except ProtocolViolation:
                 calls.pop()
                 raise
 
@@ -213,7 +213,7 @@ class HostileClient(Protocol):
     def dataReceived(self, data: bytes) -> None:
         try:
             self._decoder.feed(data)
-        except Violation as error:
+        except ProtocolViolation as error:
             raise Finding(f"the server sends invalid data: {error}") from None
 
     def _received(self, expression: Any) -> None:

@@ -51,7 +51,7 @@ CLIENT_BODIES: dict[str, Any] = {
 }
 PEER_BODIES: dict[str, Any] = {
     protocol.PEER_HELLO: protocol.Hello,
-    protocol.PEER_STEP: protocol.Step,
+    protocol.PEER_STEP: protocol.PeerStep,
     protocol.PEER_ROWS: protocol.RowsRequest,
     **{FORWARDED + verb: body for verb, body in CLIENT_BODIES.items() if verb.startswith("ctl_")},
 }
@@ -243,7 +243,7 @@ class InputGenerator:
         """Return a valid body for a verb, with random values."""
         shape = CLIENT_BODIES.get(verb) or PEER_BODIES[verb]
         value = self.values.of(shape)
-        if isinstance(value, protocol.Step):
+        if isinstance(value, protocol.PeerStep):
             value = self._step(value)
         elif isinstance(value, protocol.Hello):
             value = self._hello(value)
@@ -254,7 +254,7 @@ class InputGenerator:
             value = commands.Open(value.shards, bytes(16))
         return ANY.encode(value)
 
-    def _step(self, step: protocol.Step) -> protocol.Step:
+    def _step(self, step: protocol.PeerStep) -> protocol.PeerStep:
         """Return messages most of which reach the consensus core."""
         random, values = self.random, self._consensus
         sender, to = one_of(random, (1, 2, 3, -1, -2, -3)), one_of(random, (1, 2, 3))
@@ -264,7 +264,7 @@ class InputGenerator:
             fields = [values.of_kind(field.type) for field in _fields(kind)[3:]]
             messages.append(kind(sender, to, values.number(), *fields))
         incarnation = values.text() if random.random() < 0.3 else f"{sender}"
-        return protocol.Step(GID, sender, 0, incarnation, to, MESSAGES.encode(tuple(messages)))
+        return protocol.PeerStep(GID, sender, 0, incarnation, to, MESSAGES.encode(tuple(messages)))
 
     def _hello(self, hello: protocol.Hello) -> protocol.Hello:
         """Return a greeting of a member, with at most one wrong value."""

@@ -33,7 +33,7 @@ from twisted_kv.replica.handlers.group_handlers import GroupHandlers
 from twisted_kv.server.authentication import ConnectionPermissions
 from twisted_kv.state_machine import commands, move_commands
 from twisted_kv.transport import banana, chunks
-from twisted_kv.transport.banana import Budget, Decoder, Violation
+from twisted_kv.transport.banana import Budget, Decoder, ProtocolViolation
 
 COUNTS = {"banana": 4000, "codec": 4000, "parts": 5000, "files": 300, "commands": 150, "port": 1500, "gate": 1000}
 COUNTS |= {"grpc": 400, "redis": 3000}
@@ -151,7 +151,7 @@ def test_a_decoder_without_a_limit_of_items_is_found(monkeypatch: pytest.MonkeyP
     def opened(self: Decoder, count: int) -> None:
         self._on_item([]) if count == 0 else self._lists.append((count, []))
         if len(self._lists) > self.budget.depth_max:
-            raise Violation("nested")
+            raise ProtocolViolation("nested")
 
     monkeypatch.setattr(banana.Decoder, "_on_list", opened)
     findings = findings_of(BY_NAME["banana"], tmp_path)
@@ -173,7 +173,7 @@ def test_unbounded_parts_are_found(monkeypatch: pytest.MonkeyPatch, tmp_path: Pa
 @pytest.mark.usefixtures("quick")
 def test_a_traceback_on_the_command_line_is_found(monkeypatch: pytest.MonkeyPatch, tmp_path: Path) -> None:
     """Operators get one clear line."""
-    from twisted_kv.server import settings as settings_module
+    from twisted_kv import server_settings as settings_module
 
     options = tuple(
         option
@@ -272,6 +272,6 @@ def test_streams_decode_equally_in_any_pieces(stream: bytes, step: int) -> None:
     decoder = Decoder(Budget(64, 4, 2), lambda expression: None)
     try:
         decoder.feed(stream)
-    except Violation:
+    except ProtocolViolation:
         return
     assert decoder._held <= 64 + 200

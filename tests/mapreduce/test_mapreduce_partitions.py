@@ -10,7 +10,7 @@ import pytest
 
 from twisted_kv.constants import CONTROLLERS_VARIABLE
 from twisted_kv.mapreduce import partitions
-from twisted_kv.mapreduce.partitions import ITEM_BYTES, Partition, Store, combine, measure, read
+from twisted_kv.mapreduce.partitions import ITEM_BYTES, ClerkArguments, Partition, combine, measure, read
 from twisted_kv.state_machine.configuration import shard_of
 
 
@@ -18,8 +18,8 @@ from twisted_kv.state_machine.configuration import shard_of
 def store(clerk, monkeypatch):
     """A Store that uses the Clerk of the test; a partition has room for about ten small keys."""
     monkeypatch.setattr(partitions, "PARTITION_BYTES_MAX", 11 * ITEM_BYTES)
-    monkeypatch.setattr(Store, "connect", lambda _: clerk)
-    return Store(None, None, 120)
+    monkeypatch.setattr(ClerkArguments, "connect", lambda _: clerk)
+    return ClerkArguments(None, None, 120)
 
 
 def test_a_large_shard_is_divided(clerk, store):
@@ -55,7 +55,7 @@ def test_the_tasks_of_a_worker_share_their_connections(kv_store, two_workers):
         return [(os.getpid(), each.laddr.port) for each in psutil.Process().net_connections() if port in each.raddr]
 
     with two_workers.client():
-        used = set(read(Store(None, None, 120), runs, sockets).compute())
+        used = set(read(ClerkArguments(None, None, 120), runs, sockets).compute())
     assert 0 < len(used) <= 4
 
 
@@ -66,7 +66,7 @@ def test_no_run_is_larger_than_a_partition():
 
 def test_workers_get_the_controllers_of_the_driver(clerk, monkeypatch):
     clerk.put("k", "v")
-    sent = pickle.dumps(Store(None, None, 120))
+    sent = pickle.dumps(ClerkArguments(None, None, 120))
     monkeypatch.setenv(CONTROLLERS_VARIABLE, "nonsense")
     with pickle.loads(sent).connect() as other:
         assert other.get("k") == "v"

@@ -43,7 +43,7 @@ from twisted_kv.state_machine.revisions import RaiseRevisions
 from twisted_kv.state_machine.rows import Cursor, RowKey
 from twisted_kv.state_machine.runs import Run
 from twisted_kv.transport import protocol
-from twisted_kv.transport.protocol import Hello, RowsRequest, Step, Who
+from twisted_kv.transport.protocol import Hello, PeerStep, RowsRequest, Who
 
 pytestmark = pytest.mark.process
 
@@ -306,7 +306,7 @@ def bodies():
             AdminCommand(1, 1, 1, Join(((number, ("tcp:h:1", "")),))), AdminCommand(1, 1, 1, Readdress(number, ())),
             AdminCommand(1, 1, 1, Leave((number, number))),
             RowsRequest(number, number, None, number), RowsRequest(1, 0, RowKey(number, number, "", ""), number),
-            Step(number, number, number, "x", number, b"x"), Step(1, 1, 0, "x", 1, valid), Who(),
+            PeerStep(number, number, number, "x", number, b"x"), PeerStep(1, 1, 0, "x", 1, valid), Who(),
             Hello("group", 1, number, "x", "raft", "waiting", None, (number,)),
             Hello("controller", 0, 1, "", "", "member"),
         ))  # fmt: skip

@@ -59,7 +59,7 @@ from twisted_kv.transport import protocol, scram
 from twisted_kv.transport.chunks import WHOLE
 from twisted_kv.transport.connection import TIMEOUTS
 from twisted_kv.transport.network import PBNetwork
-from twisted_kv.transport.protocol import ANSWERS, HELLO, STEP, Busy, Hello, NotLeading, Step, Unsettled
+from twisted_kv.transport.protocol import ANSWERS, HELLO, STEP, Busy, Hello, NotLeading, PeerStep, Unsettled
 from twisted_kv.transport.tls import Identity
 
 pytestmark = pytest.mark.process
@@ -258,7 +258,10 @@ async def test_invalid_server_certificates_are_refused(harness, logged_errors):
 async def test_internal_calls_need_a_server_certificate(harness):
     """Users, administrators, servers of other groups and of other clusters are refused."""
     [controller], [member, *_] = harness.cluster.controllers, harness.cluster.groups[GID]
-    step, hello = STEP.encode(Step(GID, 2, 0, "x", 1, b"")), HELLO.encode(Hello("group", GID, 2, "x", "raft", "member"))
+    step, hello = (
+        STEP.encode(PeerStep(GID, 2, 0, "x", 1, b"")),
+        HELLO.encode(Hello("group", GID, 2, "x", "raft", "member")),
+    )
     peers = [
         (member, protocol.PEER_STEP, step),
         (member, protocol.PEER_HELLO, hello),
@@ -315,7 +318,7 @@ async def test_a_server_cannot_impersonate_another(harness):
     [controller], [member, *_] = harness.cluster.controllers, harness.cluster.groups[GID]
     async with harness.other_clients_served(), harness.network_with(harness.by_certificate("group-100-2")) as network:
         for sender in (1, 3, -3):
-            step = STEP.encode(Step(GID, sender, 0, "x", 1, b""))
+            step = STEP.encode(PeerStep(GID, sender, 0, "x", 1, b""))
             text = await refusal(
                 network.call(member.endpoint, protocol.PEER_STEP, step, TIMEOUT_SECONDS), CallNotAuthorized
             )

@@ -11,10 +11,10 @@ from twisted.internet.defer import succeed
 from twisted.internet.testing import StringTransportWithDisconnection
 
 from twisted_kv.client.clerk import Clerk
-from twisted_kv.redis.access import Access
+from twisted_kv.redis.access import RedisAccess
 from twisted_kv.redis.connection import RedisFactory
-from twisted_kv.redis.state import Listener
-from twisted_kv.redis.store import Store
+from twisted_kv.redis.state import RedisListener
+from twisted_kv.redis.store import RedisStore
 from twisted_kv.state_machine.users import Users
 from twisted_kv.testing import SimulatedCluster
 
@@ -89,17 +89,17 @@ class SimulatedRedis:
         self.users = Users()
         self.refusals: list[tuple[str, str]] = []
         self.hash_count = 0
-        self.stores: dict[str, Store] = {}
+        self.stores: dict[str, RedisStore] = {}
         self._host = cluster.clerk(name)
-        access = Access(label, lambda: self.users, cluster.clock, self._hash, self._count_refusal, **limits)
-        self.factory = RedisFactory(Listener(access, self.store_of, cluster.clock))
+        access = RedisAccess(label, lambda: self.users, cluster.clock, self._hash, self._count_refusal, **limits)
+        self.factory = RedisFactory(RedisListener(access, self.store_of, cluster.clock))
 
-    def store_of(self, caller: str) -> Store:
+    def store_of(self, caller: str) -> RedisStore:
         if caller not in self.stores:
             host, random = self._host, Random(f"{self.name}/{caller}")
             endpoints = self.cluster._open_cluster.endpoints(0)
             clerk = Clerk(endpoints, host._clock, random, host._network, caller)
-            self.stores[caller] = Store(clerk, host._clock, lambda: self.now, lambda: self.store_of(""))
+            self.stores[caller] = RedisStore(clerk, host._clock, lambda: self.now, lambda: self.store_of(""))
         return self.stores[caller]
 
     def connect(self, database: int = 0) -> Connection:

@@ -7,7 +7,7 @@ from simulated_redis import Connection, SimulatedRedis
 from twisted.logger import capturedLogs
 
 from twisted_kv.redis import connection
-from twisted_kv.redis.store import Store
+from twisted_kv.redis.store import RedisStore
 
 
 def test_a_protocol_error_ends_the_connection(client: Connection) -> None:
@@ -69,7 +69,7 @@ def test_a_bug_ends_only_its_connection(
     server: SimulatedRedis, client: Connection, monkeypatch: pytest.MonkeyPatch, logged_errors: list[Any]
 ) -> None:
     with monkeypatch.context() as patch:
-        patch.setattr(Store, "count", None)
+        patch.setattr(RedisStore, "count", None)
         assert client.ask_all("PING", "DBSIZE", "PING") == ["PONG"]
     assert logged_errors.pop()["event"] == "redis_broke" and not client.transport.connected
     assert server.connect().ask("DBSIZE") == 0

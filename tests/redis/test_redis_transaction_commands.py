@@ -4,7 +4,7 @@ import pytest
 from simulated_redis import Connection, SimulatedRedis
 
 from twisted_kv.redis import dispatch
-from twisted_kv.redis.requests import Limits
+from twisted_kv.redis.requests import RequestLimits
 from twisted_kv.redis.view import KEYS_MAX
 
 ABORTED = "-EXECABORT Transaction discarded because of previous errors."
@@ -18,7 +18,7 @@ def test_an_error_of_a_command_does_not_stop_the_others(client: Connection) -> N
 
 @pytest.mark.parametrize("refused", ["HSET a b c", "GET", "FLUSHDB", "WATCH", ["SET", "a", bytes(2000)]], ids=range(5))
 def test_a_refused_command_discards_all(client: Connection, refused: str, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(dispatch, "LIMITS", Limits(10, 2000))
+    monkeypatch.setattr(dispatch, "LIMITS", RequestLimits(10, 2000))
     assert client.ask_all("MULTI", "SET a 1", refused, "SET b 1", "EXEC", "DBSIZE")[-2:] == [ABORTED, 0]
 
 

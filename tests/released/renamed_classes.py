@@ -63,6 +63,8 @@ RENAMED: dict[str, str] = {
     "twisted_kv.machines.register:Owed": "twisted_kv.state_machine.group.group_state:PendingDrop",
     "twisted_kv.machines.register:Position": "twisted_kv.state_machine.group.group_state:AppliedConfiguration",
     "twisted_kv.transport.wire": "twisted_kv.transport.protocol",
+    "twisted_kv.transport.wire:Step": "twisted_kv.transport.protocol:PeerStep",
+    "twisted_kv.transport.wire:Verdict": "twisted_kv.transport.protocol:MajorityHashes",
     "twisted_kv.web.metrics": "twisted_kv.web.metric_definitions",
 }
 """Released name → today's: ``MODULE``, ``MODULE:NAME`` or ``MODULE:CLASS.FIELD``, both complete."""

@@ -19,7 +19,7 @@ def systems():
             continue
         for value in vars(importlib.import_module(found.name)).values():
             if isinstance(value, type) and value.__module__ == found.name:
-                value = getattr(value, "log", None) or Logger(getattr(value, "log_system", ""))
+                value = getattr(value, "log", None) or Logger(getattr(value, "_log_system", ""))
             if isinstance(value, Logger) and value.namespace:
                 yield value.namespace
 

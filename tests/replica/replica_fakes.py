@@ -7,7 +7,7 @@ from collections import deque
 from twisted.internet.defer import Deferred, fail, succeed
 from twisted.internet.task import Clock
 
-from twisted_kv.consensus.types import NotLeader, Ready, Role, SoftState, Status, Ticket
+from twisted_kv.consensus.types import CoreStatus, NotLeader, Ready, Role, SoftState, Ticket
 from twisted_kv.interfaces import NotSent
 
 LEADING = Ready(standing=SoftState(Role.LEADER, 1, 1))
@@ -56,7 +56,7 @@ class ScriptedCore:
         self.compacted.append(index)
 
     def status(self):
-        return Status(1, Role.LEADER, 1, 1, 0, 0, 0, 1, True)
+        return CoreStatus(1, Role.LEADER, 1, 1, 0, 0, 0, 1, True)
 
 
 class RecordingMachine:

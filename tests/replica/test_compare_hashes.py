@@ -8,7 +8,7 @@ from itertools import product
 import pytest
 
 from twisted_kv.replica.tasks.consistency_check import compare, differing_shards, must_stop, next_index
-from twisted_kv.transport.protocol import CopyDigest, Digests, Verdict
+from twisted_kv.transport.protocol import CopyDigest, Digests, MajorityHashes
 
 THREE = frozenset({1, 2, 3})
 FIVE = frozenset({1, 2, 3, 4, 5})
@@ -72,12 +72,12 @@ def test_a_member_differs_only_from_a_majority(voters: tuple[int, ...]) -> None:
 
 
 def test_when_a_verdict_stops_a_member() -> None:
-    verdict = Verdict(7, 1, 9, (1, 3), copies(5))
+    verdict = MajorityHashes(7, 1, 9, (1, 3), copies(5))
     assert must_stop(verdict, copies(6), 2, THREE)
     assert not must_stop(verdict, copies(5), 2, THREE), "same contents"
     assert not must_stop(verdict, copies(6), 3, THREE), "the verdict lists it as agreeing"
     assert not must_stop(verdict, copies(6), 2, FIVE), "two of five are no majority"
-    assert not must_stop(Verdict(7, 1, 9, (1, 1), copies(5)), copies(6), 2, THREE), "one of three is no majority"
+    assert not must_stop(MajorityHashes(7, 1, 9, (1, 1), copies(5)), copies(6), 2, THREE), "one of three is no majority"
 
 
 def test_a_shard_that_only_one_member_has_differs() -> None:

@@ -23,7 +23,7 @@ from twisted_kv.state_machine.commands import GROUP_COMMANDS, Configure, Open, O
 from twisted_kv.state_machine.configuration import GroupEntry as Listed
 from twisted_kv.state_machine.configuration import empty_configuration, next_configuration, shard_of
 from twisted_kv.state_machine.group.shard_group import GroupMachine
-from twisted_kv.transport.protocol import ANSWERS, PEER_DIGESTS, PEER_VERDICT, VERDICT, Rejected, Verdict
+from twisted_kv.transport.protocol import ANSWERS, PEER_DIGESTS, PEER_VERDICT, VERDICT, MajorityHashes, Rejected
 
 GID = 7
 SHARDS = 4
@@ -328,7 +328,7 @@ def test_unexpected_verdicts_are_ignored(groups: Any) -> None:
             "agreed": (1, 3),
             "copies": (),
         } | changes
-        member.handlers[PEER_VERDICT](VERDICT.encode(Verdict(**fields)))
+        member.handlers[PEER_VERDICT](VERDICT.encode(MajorityHashes(**fields)))
 
     def request_hash() -> None:
         member.machine.content_hashes.advance(10_000)

@@ -2,7 +2,7 @@
 
 import pytest
 
-from twisted_kv.consensus.types import PeerStatus, Role, Status
+from twisted_kv.consensus.types import CoreStatus, PeerStatus, Role
 from twisted_kv.replica.membership.member_progress import MemberProgress
 from twisted_kv.state_machine.members import GroupMember, formed_members
 
@@ -14,7 +14,7 @@ def progress(members, start, matched):
     peers = tuple(
         [PeerStatus(node=node, voter=node > 0, matched=index, active=True) for node, index in matched.items()]
     )
-    return MemberProgress(1, Status(1, Role.LEADER, 1, 1, 5000, 5000, 1, 5000, True, peers), members, start)
+    return MemberProgress(1, CoreStatus(1, Role.LEADER, 1, 1, 5000, 5000, 1, 5000, True, peers), members, start)
 
 
 @pytest.mark.parametrize(("last", "start"), [(10, 0), (4500, 4800)])

@@ -23,8 +23,8 @@ from twisted_kv.state_machine.commands import (
     ChangesPage,
     Done,
     KeepHistory,
-    Position,
-    Watch,
+    ReadChanges,
+    ShardPosition,
 )
 from twisted_kv.state_machine.keys.history import History
 from twisted_kv.transport.protocol import KV_WATCH, NotLeading, Rejected, WrongCluster
@@ -51,7 +51,7 @@ class Member:
         self.replica: Any = FakeReplica()
         self.replica.is_replaced = False
         self.replica.answer = Done(True)
-        self.replica.held = ChangesPage((), (Position(1, 6),), revisions=(5,))
+        self.replica.held = ChangesPage((), (ShardPosition(1, 6),), revisions=(5,))
         self.machine = FakeMachine()
         self.clock = Clock()
         self.long_polls = LongPolls(self.clock)
@@ -59,8 +59,8 @@ class Member:
         handlers = WatchHandlers(1, lambda: self.replica, self.machine, self.clock, self.long_polls, self.stats)
         self.watch = handlers.handlers[KV_WATCH]
 
-    def ask(self, *positions: Position, cluster: str = "") -> Any:
-        return self.watch(WATCHES.encode(Watch(positions, "", None, "", cluster)))
+    def ask(self, *positions: ShardPosition, cluster: str = "") -> Any:
+        return self.watch(WATCHES.encode(ReadChanges(positions, "", None, "", cluster)))
 
 
 @pytest.fixture
@@ -69,7 +69,7 @@ def member() -> Member:
 
 
 def test_recording_begins_with_the_first_watch(member: Member) -> None:
-    waiting = member.ask(Position(1, 6), Position(2, 6), Position(3, 6))
+    waiting = member.ask(ShardPosition(1, 6), ShardPosition(2, 6), ShardPosition(3, 6))
     assert [GROUP_COMMANDS.decode(command) for command in member.replica.submitted] == [KeepHistory((2,))]
     assert not waiting.called
     member.replica.held = ChangesPage((), (), lost=(2,))
@@ -81,12 +81,12 @@ def test_recording_begins_with_the_first_watch(member: Member) -> None:
 def test_the_first_request_is_answered_at_once_by_a_quorum(member: Member) -> None:
     """The client needs positions, so that it can continue if the next answer is lost."""
     member.replica.answer = member.replica.held
-    assert decoded(member.ask(Position(1, FROM_NOW_ON))) == member.replica.held
-    assert member.replica.submitted == [Watch((Position(1, FROM_NOW_ON),), "", None)]
+    assert decoded(member.ask(ShardPosition(1, FROM_NOW_ON))) == member.replica.held
+    assert member.replica.submitted == [ReadChanges((ShardPosition(1, FROM_NOW_ON),), "", None)]
 
 
 def test_held_requests_are_counted(member: Member) -> None:
-    answered, left = member.ask(Position(1, 6)), member.ask(Position(1, 6))
+    answered, left = member.ask(ShardPosition(1, 6)), member.ask(ShardPosition(1, 6))
     assert member.stats.watches == 2
     left.addErrback(lambda failure: failure.trap(CancelledError))
     left.cancel()
@@ -96,12 +96,12 @@ def test_held_requests_are_counted(member: Member) -> None:
 
 
 def test_only_the_leader_answers(member: Member) -> None:
-    waiting = member.ask(Position(1, 6))
+    waiting = member.ask(ShardPosition(1, 6))
     member.replica.is_leader = False
     member.long_polls.check()
-    assert decoded(waiting) == decoded(member.ask(Position(1, 6))) == NotLeading(1, 2)
+    assert decoded(waiting) == decoded(member.ask(ShardPosition(1, 6))) == NotLeading(1, 2)
     member.replica.error = NotLeader()
-    assert decoded(member.ask(Position(2, 6))) == NotLeading(1, 2)
+    assert decoded(member.ask(ShardPosition(2, 6))) == NotLeading(1, 2)
     member.clock.advance(CHECK_SECONDS)
     assert not member.clock.getDelayedCalls()
 
@@ -109,7 +109,7 @@ def test_only_the_leader_answers(member: Member) -> None:
 @pytest.mark.parametrize("stops", [False, True])
 def test_the_loss_of_the_leadership_does_not_block_the_reactor(member: Member, stops: bool) -> None:
     """Thousands of answers in one turn would keep this member from following the new leader."""
-    waiting = [member.ask(Position(1, 6)) for _ in range(2 * ANSWERS_PER_TURN)]
+    waiting = [member.ask(ShardPosition(1, 6)) for _ in range(2 * ANSWERS_PER_TURN)]
     member.replica.is_leader = False
     member.long_polls.check()
     assert sum(each.called for each in waiting) == ANSWERS_PER_TURN
@@ -125,7 +125,7 @@ def test_the_loss_of_the_leadership_does_not_block_the_reactor(member: Member, s
 
 
 def test_refused_requests(member: Member) -> None:
-    assert isinstance(decoded(member.ask(Position(1, 6), cluster="another")), WrongCluster)
+    assert isinstance(decoded(member.ask(ShardPosition(1, 6), cluster="another")), WrongCluster)
     assert isinstance(decoded(member.watch(b"garbage")), Rejected)
     member.replica.is_leader = False
-    assert decoded(member.ask(Position(1, 6))) == NotLeading(1, 2)
+    assert decoded(member.ask(ShardPosition(1, 6))) == NotLeading(1, 2)

@@ -11,7 +11,7 @@ from twisted.internet.task import Clock
 from twisted_kv.constants import WATCH_HELD_SECONDS
 from twisted_kv.replica.handlers import watch_handlers as watch_polls
 from twisted_kv.replica.handlers.watch_handlers import ANSWERS_PER_TURN, HISTORY_KEPT_SECONDS, WatchPolls
-from twisted_kv.state_machine.commands import ChangesPage, Position, ShardChange, Watch
+from twisted_kv.state_machine.commands import ChangesPage, ReadChanges, ShardChange, ShardPosition
 
 
 class FakeGroup:
@@ -22,7 +22,7 @@ class FakeGroup:
         self.present = {1: 5, 2: 5}
         self.beginning = 0
         self.leads = True
-        self.read: list[Position] = []
+        self.read: list[ShardPosition] = []
         self.stopped: list[tuple[int, ...]] = []
         self.polls = WatchPolls(self, self.clock, self.answer, self.stopped.append)
 
@@ -37,7 +37,7 @@ class FakeGroup:
     def shards_with_history(self) -> Iterable[int]:
         return self.present
 
-    def answer(self, query: Watch) -> ChangesPage | None:
+    def answer(self, query: ReadChanges) -> ChangesPage | None:
         if not self.leads:
             return None
         self.read += query.positions
@@ -50,7 +50,7 @@ class FakeGroup:
             for revision in range(first, self.present[shard] + 1)
             if query.start <= key_of(revision) and (query.end is None or key_of(revision) < query.end)
         ]
-        reached = [Position(shard, self.present[shard] + 1) for shard in shards]
+        reached = [ShardPosition(shard, self.present[shard] + 1) for shard in shards]
         return ChangesPage(tuple(changes), tuple(reached), (), (), self.revisions(shards))
 
     def change(self, shard: int, times: int = 1) -> None:
@@ -58,15 +58,15 @@ class FakeGroup:
             self.present[shard] += 1
             self.polls.check()
 
-    def watch(self, *positions: Position, seconds: float = 0.0) -> Deferred[ChangesPage | None]:
-        return self.polls.wait(Watch(positions, "k", "l", seconds=seconds))
+    def watch(self, *positions: ShardPosition, seconds: float = 0.0) -> Deferred[ChangesPage | None]:
+        return self.polls.wait(ReadChanges(positions, "k", "l", seconds=seconds))
 
 
 def key_of(revision: int) -> str:
     return "other" if revision % 10 else "k"
 
 
-def tuple_of(position: Position) -> tuple[int, int, str]:
+def tuple_of(position: ShardPosition) -> tuple[int, int, str]:
     return position.shard, position.revision, position.key
 
 
@@ -82,34 +82,34 @@ def revisions_of(answer: Deferred[ChangesPage | None]) -> list[int]:
 
 
 def test_a_request_is_answered_when_its_keys_change(group: FakeGroup) -> None:
-    waiting = group.watch(Position(1, 6))
+    waiting = group.watch(ShardPosition(1, 6))
     group.change(2, 10)
     group.change(1, 4)
     assert not waiting.called and len(group.polls) == 1
     group.change(1)
     assert revisions_of(waiting) == [10]
     assert len(group.polls) == 0 and not group.clock.getDelayedCalls()
-    assert revisions_of(group.watch(Position(1, 6))) == [10], "what has happened already is returned at once"
+    assert revisions_of(group.watch(ShardPosition(1, 6))) == [10], "what has happened already is returned at once"
 
 
 def test_changes_of_other_keys_cost_nothing(group: FakeGroup) -> None:
     """Else every change of a busy shard would cost as much as all requests that are held."""
-    waiting = group.watch(Position(1, 6))
+    waiting = group.watch(ShardPosition(1, 6))
     group.change(1, 4)
-    assert group.read == [Position(1, 6)]
+    assert group.read == [ShardPosition(1, 6)]
     group.clock.advance(WATCH_HELD_SECONDS)
     page = waiting.result
-    assert isinstance(page, ChangesPage) and page.positions == (Position(1, 10),)
+    assert isinstance(page, ChangesPage) and page.positions == (ShardPosition(1, 10),)
 
 
 def test_requests_for_other_shards_cost_nothing(group: FakeGroup, monkeypatch: pytest.MonkeyPatch) -> None:
     """After an election, the new leader gets the requests of all clients at once."""
     group.present = dict.fromkeys(range(50), 5)
-    waiting = [group.watch(Position(shard, 6)) for shard in group.present]
+    waiting = [group.watch(ShardPosition(shard, 6)) for shard in group.present]
     asked: list[int] = []
     revisions = group.revisions
     monkeypatch.setattr(group, "revisions", lambda shards: (asked.extend(shards), revisions(shards))[1])
-    waiting.append(group.watch(Position(7, 6)))
+    waiting.append(group.watch(ShardPosition(7, 6)))
     assert set(asked) == {7}
     monkeypatch.undo()
     group.change(7, 5)
@@ -119,18 +119,18 @@ def test_requests_for_other_shards_cost_nothing(group: FakeGroup, monkeypatch: p
 
 
 def test_a_change_is_read_once_for_all(group: FakeGroup) -> None:
-    waiting = [group.watch(Position(1, 6)) for _ in range(5)]
+    waiting = [group.watch(ShardPosition(1, 6)) for _ in range(5)]
     group.change(1, 4)
     del group.read[:]
     group.change(1)
     assert [revisions_of(each) for each in waiting] == [[10]] * 5
-    assert group.read == [Position(1, 10)], "from where the others had come, not from the position of the request"
+    assert group.read == [ShardPosition(1, 10)], "from where the others had come, not from the position of the request"
 
 
 @pytest.mark.parametrize("is_deposed", [False, True])
 def test_very_many_answers_do_not_stall_the_server(group: FakeGroup, is_deposed: bool) -> None:
     """A leader that is busy with them for too long would be replaced."""
-    *waiting, canceled = [group.watch(Position(1, 6)) for _ in range(3 * ANSWERS_PER_TURN)]
+    *waiting, canceled = [group.watch(ShardPosition(1, 6)) for _ in range(3 * ANSWERS_PER_TURN)]
     group.change(1, 5)
     assert sum(each.called for each in waiting) == ANSWERS_PER_TURN and len(group.polls) == 0
     canceled.addErrback(lambda _: None)
@@ -140,7 +140,7 @@ def test_very_many_answers_do_not_stall_the_server(group: FakeGroup, is_deposed:
 
 
 def test_all_are_told_that_changes_are_lost(group: FakeGroup) -> None:
-    waiting = [group.watch(Position(1, 6)), group.polls.wait(Watch((Position(1, 6),), "a", "b"))]
+    waiting = [group.watch(ShardPosition(1, 6)), group.polls.wait(ReadChanges((ShardPosition(1, 6),), "a", "b"))]
     group.beginning = 20
     group.change(1)
     assert [each.result for each in waiting] == [ChangesPage((), (), lost=(1,))] * 2
@@ -148,7 +148,7 @@ def test_all_are_told_that_changes_are_lost(group: FakeGroup) -> None:
 
 def test_changes_of_a_former_leader_are_not_repeated(group: FakeGroup) -> None:
     """A new leader may have to apply some entries that clients already know the effects of."""
-    waiting = group.watch(Position(1, 11))
+    waiting = group.watch(ShardPosition(1, 11))
     group.change(1, 5)
     assert not waiting.called
     group.change(1, 10)
@@ -156,7 +156,7 @@ def test_changes_of_a_former_leader_are_not_repeated(group: FakeGroup) -> None:
 
 
 def test_a_request_can_limit_the_time(group: FakeGroup) -> None:
-    short, long = group.watch(Position(1, 6), seconds=2.5), group.watch(Position(1, 6), seconds=1e9)
+    short, long = group.watch(ShardPosition(1, 6), seconds=2.5), group.watch(ShardPosition(1, 6), seconds=1e9)
     group.clock.advance(2.5)
     assert short.called and not long.called
     group.clock.advance(WATCH_HELD_SECONDS)
@@ -164,22 +164,22 @@ def test_a_request_can_limit_the_time(group: FakeGroup) -> None:
 
 
 def test_a_member_that_does_not_lead_any_more_answers_all(group: FakeGroup) -> None:
-    waiting = [group.watch(Position(1, 6)), group.watch(Position(1, 6), Position(2, 6))]
+    waiting = [group.watch(ShardPosition(1, 6)), group.watch(ShardPosition(1, 6), ShardPosition(2, 6))]
     group.polls.release()
     assert [answer.result for answer in waiting] == [None, None]
     group.leads = False
-    assert group.watch(Position(1, 6)).result is None
+    assert group.watch(ShardPosition(1, 6)).result is None
     assert not group.clock.getDelayedCalls()
 
 
 def test_a_request_may_name_a_shard_twice(group: FakeGroup) -> None:
-    waiting = group.watch(Position(1, 6), Position(1, 6))
+    waiting = group.watch(ShardPosition(1, 6), ShardPosition(1, 6))
     group.change(1, 5)
     assert waiting.called and len(group.polls) == 0
 
 
 def test_a_request_can_be_cancelled(group: FakeGroup) -> None:
-    waiting = group.watch(Position(1, 6))
+    waiting = group.watch(ShardPosition(1, 6))
     waiting.addErrback(lambda _: None)
     waiting.cancel()
     assert len(group.polls) == 0 and not group.clock.getDelayedCalls()
@@ -188,17 +188,17 @@ def test_a_request_can_be_cancelled(group: FakeGroup) -> None:
 
 def test_the_number_is_limited(group: FakeGroup, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(watch_polls, "HELD_MAX", 1)
-    waiting = group.watch(Position(1, 6))
-    assert revisions_of(group.watch(Position(1, 6))) == []
+    waiting = group.watch(ShardPosition(1, 6))
+    assert revisions_of(group.watch(ShardPosition(1, 6))) == []
     waiting.cancel()
     waiting.addErrback(lambda _: None)
 
 
 def test_a_history_ends_when_nobody_has_watched_for_a_while(group: FakeGroup) -> None:
-    group.watch(Position(1, 6))
+    group.watch(ShardPosition(1, 6))
     group.clock.advance(WATCH_HELD_SECONDS)
     group.clock.advance(HISTORY_KEPT_SECONDS)
-    waiting = group.watch(Position(2, 6))
+    waiting = group.watch(ShardPosition(2, 6))
     group.change(1)
     assert group.stopped == [(1,)]
     waiting.cancel()

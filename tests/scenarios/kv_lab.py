@@ -18,7 +18,7 @@ from twisted.internet.defer import Deferred, ensureDeferred
 
 from twisted_kv.client.clerk import Clerk
 from twisted_kv.errors import KVError
-from twisted_kv.simulation.checkers.history import Call, History, Verb
+from twisted_kv.simulation.checkers.history import CallHistory, RecordedCall, Verb
 from twisted_kv.simulation.checkers.linearizability import findings
 from twisted_kv.simulation.cluster.cluster import Cluster, ClusterOptions
 from twisted_kv.simulation.workloads.workload import LAB_MIX, Client
@@ -50,7 +50,7 @@ class KvLab(SimulatedLabCluster):
     ) -> None:
         self.nodes = range(1, servers + 1)
         self._shards = shards
-        self.history = History()
+        self.history = CallHistory()
         super().__init__(Settings(str(path), log_bytes_max, (GID,), consensus=consensus, seed=seed))
 
     def run_checked(self, scenario: Callable[[KvLab], Coroutine[Any, Any, None]]) -> None:
@@ -305,7 +305,7 @@ class SoleWriter(LabClient):
             return "append", self.key, self.token()
         return "get", self.key, None
 
-    def succeeded(self, call: Call) -> None:
+    def succeeded(self, call: RecordedCall) -> None:
         if call.verb == "put":
             self.tokens = []
         elif call.verb == "append":

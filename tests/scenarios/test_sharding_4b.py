@@ -30,7 +30,7 @@ from lab_cluster import (
 )
 
 from twisted_kv.client.clerk import Clerk
-from twisted_kv.simulation.checkers.history import Call, History
+from twisted_kv.simulation.checkers.history import CallHistory, RecordedCall
 from twisted_kv.simulation.checkers.linearizability import findings
 from twisted_kv.state_machine.configuration import shard_of
 
@@ -356,7 +356,7 @@ async def test_unreliable3(lab: LabCluster) -> None:
     Fails if a server answers gets from its own state without a quorum, or serves shards that it has lost.
     """
     lab.set_unreliable(True)
-    history = History()
+    history = CallHistory()
     await lab.join(100)
     first = RandomClient(lab, history, "first")
     for key in KEYS:
@@ -460,7 +460,7 @@ async def test_challenge2_partial(lab: LabCluster) -> None:
 class RandomClient:
     """Makes random calls on all keys and records them."""
 
-    def __init__(self, lab: LabCluster, history: History, name: str) -> None:
+    def __init__(self, lab: LabCluster, history: CallHistory, name: str) -> None:
         self._lab = lab
         self._history = history
         self._name = name
@@ -484,7 +484,7 @@ class RandomClient:
         """Make and record one call."""
         begin, now = self._history.begin, self._lab.clock.seconds()
         if verb == "get":
-            call: Call = begin(self._name, "get", key, None, now)
+            call: RecordedCall = begin(self._name, "get", key, None, now)
             self._history.succeeded(call, await self._clerk.get(key, None, timeout=TIMEOUT_SECONDS))
             return
         self._tokens += 1

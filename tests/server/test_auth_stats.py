@@ -5,7 +5,7 @@ from __future__ import annotations
 import pytest
 
 from twisted_kv.server.auth_stats import REASONS, ROLES, UNAUTHENTICATED, RefusalCounters
-from twisted_kv.server.authorization import Role
+from twisted_kv.server.authorization import CallerRole
 
 
 def test_counts_grow() -> None:
@@ -19,7 +19,7 @@ def test_counts_grow() -> None:
 
 def test_only_known_roles_and_reasons_are_counted() -> None:
     """Roles and reasons are labels of a metric: a name that a client chose must not become one."""
-    assert {*ROLES} == {UNAUTHENTICATED, *(role.name.lower() for role in Role)}
+    assert {*ROLES} == {UNAUTHENTICATED, *(role.name.lower() for role in CallerRole)}
     for role, reason in (("bob", REASONS[0]), (UNAUTHENTICATED, "bob")):
         with pytest.raises(AssertionError):
             RefusalCounters().count(role, reason)

@@ -11,7 +11,7 @@ from twisted.internet.defer import Deferred, succeed
 
 from twisted_kv.errors import BadRequest, NotAuthorized, Unavailable
 from twisted_kv.replica.handlers.controller_handlers import FORWARDED
-from twisted_kv.server.authorization import ALLOWED_ROLES, Role, RolePermissions, caller_of, role_of
+from twisted_kv.server.authorization import ALLOWED_ROLES, CallerRole, RolePermissions, caller_of, role_of
 from twisted_kv.server.script_api import controller_functions, group_functions
 from twisted_kv.state_machine.commands import (
     CLOSE_SESSIONS,
@@ -22,9 +22,9 @@ from twisted_kv.state_machine.commands import (
     CloseSessions,
     Operation,
     Read,
+    ReadChanges,
     ReadSteps,
     Scan,
-    Watch,
     Write,
 )
 from twisted_kv.state_machine.controller_commands import (
@@ -76,7 +76,7 @@ class RecordedCalls:
     def plain(self, caller: str) -> dict[str, Any]:
         return {name: lambda name=name: (name, caller) for name in PLAIN}
 
-    def permissions(self, role: Role, name: str = "x", identity: Identity | None = None) -> RolePermissions:
+    def permissions(self, role: CallerRole, name: str = "x", identity: Identity | None = None) -> RolePermissions:
         return RolePermissions(role, identity, name, self.handlers, self.plain, lambda: self.users)
 
 
@@ -88,21 +88,21 @@ def test_every_verb_has_allowed_roles() -> None:
 
 WRITING = " ".join(OPERATION_NAMES.values())
 EXPECTED = {
-    Role.USER: "kv_write kv_read kv_open kv_close kv_scan kv_watch kv_controllers"
+    CallerRole.USER: "kv_write kv_read kv_open kv_close kv_scan kv_watch kv_controllers"
     f" ctl_query get entry transact items watch query {WRITING}",
-    Role.ADMIN: "kv_write kv_read kv_open kv_close kv_scan kv_watch kv_controllers"
+    CallerRole.ADMIN: "kv_write kv_read kv_open kv_close kv_scan kv_watch kv_controllers"
     " ctl_query ctl_enroll ctl_change ctl_users ctl_audit"
     " adm_cut adm_rows adm_revisions adm_digests adm_events adm_members who get entry transact"
     f" query items watch join leave move readdress status loads {WRITING}",
-    Role.GROUP: "kv_write kv_read kv_open kv_close kv_scan kv_watch kv_controllers"
+    CallerRole.GROUP: "kv_write kv_read kv_open kv_close kv_scan kv_watch kv_controllers"
     " ctl_query ctl_next ctl_claim ctl_end_epoch shard_pull shard_drop"
     " who who_waits status loads",
-    Role.CONTROLLER: "ctl_query ctl_enroll ctl_change adm_members who status loads",
+    CallerRole.CONTROLLER: "ctl_query ctl_enroll ctl_change adm_members who status loads",
 }
 
 
 @pytest.mark.parametrize(("role", "name"), [*itertools.product(EXPECTED, sorted(ALLOWED_ROLES))])
-def test_which_role_may_call_what(role: Role, name: str) -> None:
+def test_which_role_may_call_what(role: CallerRole, name: str) -> None:
     """Clients cannot take part in consensus or migrations."""
     permissions = RecordedCalls().permissions(role, identity=Identity("l", "group", "2/1"))
     find = permissions.plain_function if name in PLAIN else permissions.handler
@@ -115,19 +115,19 @@ def test_which_role_may_call_what(role: Role, name: str) -> None:
 
 @pytest.mark.parametrize("name", sorted(ALLOWED_ROLES.keys() - PLAIN))
 def test_members_of_a_group_may_make_all_calls_between_servers(name: str) -> None:
-    allowed = Role.PEER in ALLOWED_ROLES[name]
+    allowed = CallerRole.PEER in ALLOWED_ROLES[name]
     for_administrators = name in ("ctl_users", "ctl_audit") or (name.startswith("adm_") and name != "adm_members")
     assert allowed == (not for_administrators)
 
 
 def test_unknown_calls_are_not_found() -> None:
-    permissions = RecordedCalls().permissions(Role.ADMIN)
+    permissions = RecordedCalls().permissions(CallerRole.ADMIN)
     assert permissions.handler("unknown") is None and permissions.plain_function("unknown") is None
 
 
 def test_a_user_has_the_rights_of_administrators_while_being_one() -> None:
     calls = RecordedCalls()
-    permissions = calls.permissions(Role.USER, "root")
+    permissions = calls.permissions(CallerRole.USER, "root")
     assert permissions.handler("ctl_change") is not None and permissions.plain_function("join") is not None
     calls.users = Users(3, ())
     with pytest.raises(NotAuthorized):
@@ -149,7 +149,7 @@ COMMANDS = [
     (protocol.KV_READ, READS, Read(("k",), "user:alice")),
     (protocol.KV_SCAN, SCANS, Scan(0, None, 10, "")),
     (protocol.KV_SCAN, SCANS, ReadSteps("k", b"", "")),
-    (protocol.KV_WATCH, WATCHES, Watch((), "", None, "user:root")),
+    (protocol.KV_WATCH, WATCHES, ReadChanges((), "", None, "user:root")),
     (protocol.KV_CLOSE, CLOSE_SESSIONS, CloseSessions(((1, 1),), "")),
     (protocol.CTL_CHANGE, ADMIN_COMMANDS, AdminCommand(1, 1, 1, Leave((1,)), "admin:other")),
 ]
@@ -158,7 +158,7 @@ COMMANDS = [
 @pytest.mark.parametrize(("verb", "codec", "command"), COMMANDS)
 def test_the_caller_in_a_command_is_that_of_the_connection(verb: str, codec: Any, command: Any) -> None:
     """The server replaces the caller in a command."""
-    for role, name, caller in ((Role.USER, "root", "user:root"), (Role.ADMIN, "alice", "admin:alice")):
+    for role, name, caller in ((CallerRole.USER, "root", "user:root"), (CallerRole.ADMIN, "alice", "admin:alice")):
         calls = RecordedCalls()
         calls.permissions(role, name).handler(verb)(codec.encode(command))
         ((_, body),) = calls.received
@@ -168,32 +168,32 @@ def test_the_caller_in_a_command_is_that_of_the_connection(verb: str, codec: Any
 def test_the_server_adds_a_random_pepper_to_new_users() -> None:
     calls = RecordedCalls()
     permissions = RolePermissions(
-        Role.ADMIN, None, "alice", calls.handlers, calls.plain, lambda: TABLE, lambda size: b"r" * size
+        CallerRole.ADMIN, None, "alice", calls.handlers, calls.plain, lambda: TABLE, lambda size: b"r" * size
     )
     for change, pepper in ((SetUser(User("bob")), b"r" * 32), (RemoveUser("bob"), b""), (Leave((1,)), b"")):
         permissions.handler(protocol.CTL_CHANGE)(ADMIN_COMMANDS.encode(AdminCommand(1, 1, 1, change, pepper=b"m" * 32)))  # type: ignore[misc]
         assert ADMIN_COMMANDS.decode(calls.received[-1][1]).pepper == pepper
-    fresh = {calls.permissions(Role.ADMIN, "alice")._random_bytes(32) for _ in range(3)}
+    fresh = {calls.permissions(CallerRole.ADMIN, "alice")._random_bytes(32) for _ in range(3)}
     assert len(fresh) == 3
 
 
 @pytest.mark.parametrize(("verb", "codec", "command"), COMMANDS[:6])
 def test_servers_forward_the_caller_of_a_command(verb: str, codec: Any, command: Any) -> None:
     calls = RecordedCalls()
-    calls.permissions(Role.GROUP, "2/1", Identity("l", "group", "2/1")).handler(verb)(codec.encode(command))
+    calls.permissions(CallerRole.GROUP, "2/1", Identity("l", "group", "2/1")).handler(verb)(codec.encode(command))
     assert calls.received == [(verb, codec.encode(command))]
 
 
 def test_malformed_requests_are_answered_by_the_handler() -> None:
     calls = RecordedCalls()
-    calls.permissions(Role.USER, "bob").handler(protocol.KV_WRITE)(b"nonsense")
+    calls.permissions(CallerRole.USER, "bob").handler(protocol.KV_WRITE)(b"nonsense")
     assert calls.received == [(protocol.KV_WRITE, b"nonsense")]
 
 
 def test_plain_calls_have_the_caller_of_the_client() -> None:
-    assert RecordedCalls().permissions(Role.USER, "bob").plain_function("put")() == ("put", "user:bob")
-    assert RecordedCalls().permissions(Role.ADMIN, "alice").plain_function("put")() == ("put", "admin:alice")
-    assert [caller_of(role, "x") for role in (Role.PEER, Role.GROUP, Role.CONTROLLER)] == [None] * 3
+    assert RecordedCalls().permissions(CallerRole.USER, "bob").plain_function("put")() == ("put", "user:bob")
+    assert RecordedCalls().permissions(CallerRole.ADMIN, "alice").plain_function("put")() == ("put", "admin:alice")
+    assert [caller_of(role, "x") for role in (CallerRole.PEER, CallerRole.GROUP, CallerRole.CONTROLLER)] == [None] * 3
 
 
 # ── senders ────────────────────────────────────────────────────────────────────────────────────────
@@ -204,7 +204,7 @@ def hello(gid: int, node: int) -> bytes:
 
 
 def step(gid: int, node: int) -> bytes:
-    return protocol.STEP.encode(protocol.Step(gid, node, 0, "i", 1, b"x"))
+    return protocol.STEP.encode(protocol.PeerStep(gid, node, 0, "i", 1, b"x"))
 
 
 MESSAGES = [
@@ -212,7 +212,7 @@ MESSAGES = [
     (protocol.PEER_STEP, step, True),
     (
         protocol.PEER_VERDICT,
-        lambda gid, node: protocol.VERDICT.encode(protocol.Verdict(gid, node, 9, (1, 2), ())),
+        lambda gid, node: protocol.VERDICT.encode(protocol.MajorityHashes(gid, node, 9, (1, 2), ())),
         True,
     ),
     (protocol.SHARD_PULL, lambda gid, node: PULLS.encode(PullRows(0, 1, BEGINNING, 9, True, 300, gid)), False),
@@ -228,7 +228,7 @@ MESSAGES = [
 def test_a_message_names_the_server_that_sent_it(verb: str, body: Any, names_a_node: bool) -> None:
     """Its sender must be the one in the certificate."""
     calls = RecordedCalls()
-    handler = calls.permissions(Role.PEER, "100/2", Identity("l", "group", "100/2")).handler(verb)
+    handler = calls.permissions(CallerRole.PEER, "100/2", Identity("l", "group", "100/2")).handler(verb)
     handler(body(100, 2))
     assert len(calls.received) == 1
     with pytest.raises(NotAuthorized, match="claims to be"):
@@ -244,7 +244,7 @@ def test_a_message_names_the_server_that_sent_it(verb: str, body: Any, names_a_n
 def test_migration_requests_name_the_group_that_sends_them() -> None:
     """The state machine checks whether the copy is for this group."""
     calls = RecordedCalls()
-    permissions = calls.permissions(Role.GROUP, "200/1", Identity("l", "group", "200/1"))
+    permissions = calls.permissions(CallerRole.GROUP, "200/1", Identity("l", "group", "200/1"))
     for verb, codec, command in (
         (protocol.SHARD_PULL, PULLS, PullRows(0, 1, BEGINNING, 9, True)),
         (protocol.SHARD_DROP, DROPS, Drop(0, 1)),
@@ -253,19 +253,19 @@ def test_migration_requests_name_the_group_that_sends_them() -> None:
             permissions.handler(verb)(codec.encode(command))
         permissions.handler(verb)(codec.encode(msgspec.structs.replace(command, taker=200)))
     assert len(calls.received) == 2
-    node = calls.permissions(Role.GROUP, "1", Identity("l", "node", "1"))
+    node = calls.permissions(CallerRole.GROUP, "1", Identity("l", "node", "1"))
     node.handler(protocol.SHARD_PULL)(PULLS.encode(PullRows(0, 1, BEGINNING, 9, True, 100, 1)))
 
 
 def test_messages_of_controllers_and_nodes_are_checked_too() -> None:
     calls = RecordedCalls()
-    handler = calls.permissions(Role.PEER, "2", Identity("l", "controller", "2")).handler(protocol.PEER_STEP)
+    handler = calls.permissions(CallerRole.PEER, "2", Identity("l", "controller", "2")).handler(protocol.PEER_STEP)
     handler(step(0, 2))
     with pytest.raises(NotAuthorized):
         handler(step(0, 3))
     with pytest.raises(NotAuthorized):
         handler(step(2, 2))
-    node = RecordedCalls().permissions(Role.PEER, "1", Identity("l", "node", "1"))
+    node = RecordedCalls().permissions(CallerRole.PEER, "1", Identity("l", "node", "1"))
     for gid in (0, 1):
         node.handler(protocol.PEER_STEP)(step(gid, 1))
     node.handler(protocol.CTL_NEXT)(CONFIGURATION_QUERIES.encode(QueryConfiguration(1, 1)))
@@ -276,13 +276,13 @@ def test_messages_of_controllers_and_nodes_are_checked_too() -> None:
 @pytest.mark.parametrize(
     ("identity", "role"),
     [
-        (Identity("l", "group", "100/2"), Role.PEER),
-        (Identity("l", "group", "100/1"), Role.PEER),
-        (Identity("l", "group", "1001/1"), Role.GROUP),
-        (Identity("l", "group", "200/1"), Role.GROUP),
-        (Identity("l", "controller", "1"), Role.CONTROLLER),
-        (Identity("l", "admin", "alice"), Role.ADMIN),
-        (Identity("l", "client", "bob"), Role.USER),
+        (Identity("l", "group", "100/2"), CallerRole.PEER),
+        (Identity("l", "group", "100/1"), CallerRole.PEER),
+        (Identity("l", "group", "1001/1"), CallerRole.GROUP),
+        (Identity("l", "group", "200/1"), CallerRole.GROUP),
+        (Identity("l", "controller", "1"), CallerRole.CONTROLLER),
+        (Identity("l", "admin", "alice"), CallerRole.ADMIN),
+        (Identity("l", "client", "bob"), CallerRole.USER),
         (Identity("l", "node", "1"), None),
         (Identity("l", "root", "x"), None),
         (Identity("m", "group", "100/2"), None),
@@ -290,5 +290,5 @@ def test_messages_of_controllers_and_nodes_are_checked_too() -> None:
         (Identity("", "admin", "alice"), None),
     ],
 )
-def test_roles_of_certificates(identity: Identity, role: Role | None) -> None:
+def test_roles_of_certificates(identity: Identity, role: CallerRole | None) -> None:
     assert role_of(identity, Identity("l", "group", "100/1")) is role

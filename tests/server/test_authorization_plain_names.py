@@ -3,7 +3,7 @@
 import pytest
 
 from twisted_kv.errors import NotAuthorized
-from twisted_kv.server.authorization import Role, RolePermissions
+from twisted_kv.server.authorization import CallerRole, RolePermissions
 from twisted_kv.server.client_cache import CALLERS_MAX, ClientCache
 from twisted_kv.state_machine.users import Users
 from twisted_kv.transport.tls import Identity
@@ -31,7 +31,7 @@ def test_other_calls_neither_make_nor_close_a_clerk():
     clerks = ClientCache(make, lambda clerk: {"get": lambda: clerk.caller, "join": lambda: clerk.caller})
 
     def permissions(name):
-        return RolePermissions(Role.USER, Identity("prod", "client", name), name, {}, clerks.names, Users)
+        return RolePermissions(CallerRole.USER, Identity("prod", "client", name), name, {}, clerks.names, Users)
 
     bob = permissions("bob")
     assert bob.plain_function("get")() == "user:bob"

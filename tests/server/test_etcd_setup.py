@@ -11,8 +11,8 @@ from twisted_kv.server import client_cache
 from twisted_kv.server.auth_stats import RefusalCounters
 from twisted_kv.server.common_setup import CommonSetup
 from twisted_kv.server.etcd_setup import EtcdSetup
-from twisted_kv.server.settings import Settings
-from twisted_kv.state_machine.commands import Position
+from twisted_kv.server_settings import Settings
+from twisted_kv.state_machine.commands import ShardPosition
 from twisted_kv.state_machine.users import Users
 
 
@@ -79,7 +79,7 @@ def test_a_clerk_whose_user_waits_for_changes_stays_open(tmp_path: Path, monkeyp
     setup._server = server  # type: ignore[assignment]
     setup.connect(Network(), lambda: ("tcp:c:1",), Users)
     bob = server.clerk_of("user:bob")
-    bob._watch_requests.wait({0: Position(0, 7)}, ("k", None), lambda answer: False)
+    bob._watch_requests.wait({0: ShardPosition(0, 7)}, ("k", None), lambda answer: False)
     eve = server.clerk_of("user:eve")
     server.clerk_of("user:ann")
     assert eve.is_closed and not bob.is_closed

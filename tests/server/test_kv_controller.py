@@ -9,7 +9,7 @@ from twisted.internet.task import Clock
 from twisted.python.failure import Failure
 
 from twisted_kv.server import controller
-from twisted_kv.server.settings import Settings
+from twisted_kv.server_settings import Settings
 from twisted_kv.storage.directory import ReplicaDirectory
 
 PEERS = {1: "tcp:a:1", 2: "tcp:b:1", 3: "tcp:c:1"}
@@ -44,7 +44,7 @@ def test_the_parts_of_a_controller_server(tmp_path: Path, monkeypatch: pytest.Mo
     opened: list[ReplicaDirectory] = []
 
     failures: list[Failure] = []
-    monkeypatch.setattr(controller, "make_network", lambda *args: parts)
+    monkeypatch.setattr("twisted_kv.server.common_setup.make_network", lambda *args: parts)
     monkeypatch.setattr(
         controller, "make_controller", lambda *args: made.append(args[:4]) or opened.append(args[4]) or parts
     )
@@ -67,7 +67,7 @@ def test_a_controller_that_is_added_to_others_gets_their_calls(tmp_path: Path, m
     parts = FakeParts()
     parts.peers = {}
     opened: list[ReplicaDirectory] = []
-    monkeypatch.setattr(controller, "make_network", lambda *args: parts)
+    monkeypatch.setattr("twisted_kv.server.common_setup.make_network", lambda *args: parts)
     monkeypatch.setattr(controller, "make_controller", lambda *args: opened.append(args[4]) or parts)
     monkeypatch.setattr(controller, "controller_clerk", lambda *args: parts)
     settings = Settings("controller", tmp_path / "d", "tcp:0:interface=127.0.0.1", node=4, joins=True)

@@ -10,7 +10,7 @@ from twisted.python.failure import Failure
 
 from twisted_kv._version import __version__, is_compiled
 from twisted_kv.server import group
-from twisted_kv.server.settings import Settings
+from twisted_kv.server_settings import Settings
 from twisted_kv.state_machine.group.shard_group import GroupMachine
 from twisted_kv.state_machine.operations import OPERATION_NAMES
 from twisted_kv.storage.directory import ReplicaDirectory
@@ -49,7 +49,7 @@ def test_the_parts_of_a_group_server(tmp_path: Path, monkeypatch: pytest.MonkeyP
     opened: list[ReplicaDirectory] = []
 
     failures: list[Failure] = []
-    monkeypatch.setattr(group, "make_network", lambda *args: parts)
+    monkeypatch.setattr("twisted_kv.server.common_setup.make_network", lambda *args: parts)
     monkeypatch.setattr(
         group, "make_group_member", lambda *args: made.append(args[:4]) or opened.append(args[4]) or parts
     )

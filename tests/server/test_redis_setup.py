@@ -13,7 +13,7 @@ from twisted.internet.protocol import Protocol
 from twisted_kv.errors import StartRefused
 from twisted_kv.server.auth_stats import RefusalCounters
 from twisted_kv.server.redis_setup import RedisSetup
-from twisted_kv.server.settings import Settings
+from twisted_kv.server_settings import Settings
 
 
 class Network:

@@ -8,7 +8,6 @@ from twisted.internet.task import Clock
 from twisted.python.failure import Failure
 
 from twisted_kv.errors import BadRequest
-from twisted_kv.server.settings import Settings
 from twisted_kv.server.unjoined_groups import (
     ANNOUNCE_SECONDS,
     EXPIRY_SECONDS,
@@ -16,6 +15,7 @@ from twisted_kv.server.unjoined_groups import (
     UnjoinedAnnouncer,
     UnjoinedGroups,
 )
+from twisted_kv.server_settings import Settings
 from twisted_kv.state_machine.configuration import Configuration, GroupEntry
 from twisted_kv.transport.protocol import WAITS, WHO_WAITS, Waits
 

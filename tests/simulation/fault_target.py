@@ -19,7 +19,7 @@ from twisted_kv.simulation.world.disk import NORMAL_SECONDS, SimulatedDisk
 from twisted_kv.simulation.world.links import RELIABLE
 from twisted_kv.simulation.world.network import Hub
 from twisted_kv.state_machine.members import formed_members
-from twisted_kv.transport.protocol import STEP, Step
+from twisted_kv.transport.protocol import STEP, PeerStep
 
 
 class FakeCluster:
@@ -153,7 +153,7 @@ class FakeCluster:
 
     def withholds_messages(self):
         body = MESSAGES.encode(tuple(ONE_OF_EACH))
-        step = STEP.encode(Step(100, 1, 0, "", 2, body))
+        step = STEP.encode(PeerStep(100, 1, 0, "", 2, body))
         return any(self.hub.must_withhold(name, step) for name in self.alive for _ in range(200))
 
 

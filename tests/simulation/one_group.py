@@ -9,9 +9,9 @@ from pathlib import Path
 from typing import Any
 
 from twisted_kv.client.clerk import Clerk
-from twisted_kv.simulation.checkers.history import History
+from twisted_kv.simulation.checkers.history import CallHistory
 from twisted_kv.simulation.cluster.cluster import Cluster, ClusterOptions
-from twisted_kv.simulation.runner.recovery import Recovery
+from twisted_kv.simulation.runner.recovery import RecoveryPhase
 from twisted_kv.simulation.world.world import World
 
 SHARDS = 10
@@ -28,7 +28,7 @@ class OneGroup:
     def __init__(self, path: Path, members: int = 1, wire: bool = False) -> None:
         self.world = World(1)
         self.cluster = Cluster(self.world, str(path), ClusterOptions(1, {100: members}, wire=wire))
-        self.recovery = Recovery(self.world, self.cluster, {100}, History(), [])
+        self.recovery = RecoveryPhase(self.world, self.cluster, {100}, CallHistory(), [])
         self.recovery.form_cluster()
         self.names = count()
 

@@ -14,9 +14,14 @@ from twisted_kv.consensus.raft.state import State
 from twisted_kv.consensus.settings import CoreSettings
 from twisted_kv.consensus.types import Entry, Position
 from twisted_kv.simulation.checkers import checkers
-from twisted_kv.simulation.cores.fuzzer.checks import CoreClusterChecker
-from twisted_kv.simulation.cores.fuzzer.cluster import ClusterSettings, CoreCluster, RequestRates
-from twisted_kv.simulation.cores.fuzzer.node import CoreMember, MachineState
+from twisted_kv.simulation.cores.fuzzer.cluster import (
+    ClusterSettings,
+    CoreCluster,
+    CoreClusterChecker,
+    CoreMember,
+    MachineState,
+    RequestRates,
+)
 from twisted_kv.simulation.cores.model_checker.core_adapters import RaftAdapter
 from twisted_kv.simulation.cores.model_checker.node import CoreView, Disk
 from twisted_kv.simulation.world.world import World

@@ -11,8 +11,7 @@ from twisted_kv.consensus.types import Role
 from twisted_kv.simulation.checkers.core_kinds import CoreKind
 from twisted_kv.simulation.checkers.paxos_kind import PAXOS
 from twisted_kv.simulation.checkers.raft_kind import RAFT
-from twisted_kv.simulation.cores.fuzzer.cluster import ClusterSettings, CoreCluster, RequestRates
-from twisted_kv.simulation.cores.fuzzer.node import CoreMember, Killed
+from twisted_kv.simulation.cores.fuzzer.cluster import ClusterSettings, CoreCluster, CoreMember, Killed, RequestRates
 from twisted_kv.simulation.world.world import World
 
 SETTING = ClusterSettings(3, CoreSettings(), 1.0, False, 0, ())

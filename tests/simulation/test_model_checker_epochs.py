@@ -10,7 +10,7 @@ from twisted_kv.simulation.cores.model_checker import model as model_module
 from twisted_kv.simulation.cores.model_checker.core_adapters import CORE_ADAPTERS, RaftAdapter
 from twisted_kv.simulation.cores.model_checker.engine import exhaust, explore
 from twisted_kv.simulation.cores.model_checker.epochs import EpochRunner, Later
-from twisted_kv.simulation.cores.model_checker.model import ClusterModel, Step
+from twisted_kv.simulation.cores.model_checker.model import ClusterModel, ModelStep
 from twisted_kv.simulation.cores.model_checker.run import PLANS
 
 pytestmark = pytest.mark.pure
@@ -49,7 +49,7 @@ def test_a_wiped_node_votes_again_in_the_plan_of_replacements(core: str) -> None
     assert model.views(state)[0].is_leader and len({view.commit for view in model.views(state)}) == 1
 
 
-def unheld_steps(model: ClusterModel, state: bytes) -> list[tuple[Step, bytes]]:
+def unheld_steps(model: ClusterModel, state: bytes) -> list[tuple[ModelStep, bytes]]:
     return [(step, after) for step, after in model.steps(state) if not step.held]
 
 

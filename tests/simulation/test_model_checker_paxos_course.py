@@ -19,7 +19,7 @@ from twisted_kv.consensus.paxos.messages import Accept, Accepted, BallotRefused,
 from twisted_kv.consensus.types import Entry, HardState
 from twisted_kv.simulation.cores.model_checker.core_adapters import PaxosAdapter
 from twisted_kv.simulation.cores.model_checker.engine import Path, explore, walk
-from twisted_kv.simulation.cores.model_checker.model import ClusterModel, Step
+from twisted_kv.simulation.cores.model_checker.model import ClusterModel, ModelStep
 from twisted_kv.simulation.cores.model_checker.node import Disk
 
 pytestmark = pytest.mark.pure
@@ -48,7 +48,7 @@ class PaxosCluster(ClusterModel):
         self._cut = cut
         self._only = only
 
-    def steps(self, state: bytes) -> Iterator[tuple[Step, bytes]]:
+    def steps(self, state: bytes) -> Iterator[tuple[ModelStep, bytes]]:
         for step, after in super().steps(state):
             message = step.event[1] if step.event[0] in ("step", "late") else None
             if frozenset({getattr(message, "sender", 0), step.node}) not in self._cut:

@@ -31,7 +31,7 @@ from twisted_kv.replica.tasks.group_tasks import GroupTasks
 from twisted_kv.replica.tasks.reconciler import NotReady
 from twisted_kv.simulation.checkers import checkers
 from twisted_kv.simulation.checkers.checkers import CHECKERS, Violation
-from twisted_kv.simulation.checkers.history import History
+from twisted_kv.simulation.checkers.history import CallHistory
 from twisted_kv.simulation.checkers.invariants import InvariantChecker, check_exactly_once
 from twisted_kv.simulation.nemesis.nemesis import Nemesis
 from twisted_kv.simulation.nemesis.plans import PLANS
@@ -428,7 +428,7 @@ def change_what_is_read(monkeypatch):
 
 
 def store_a_token_twice(monkeypatch):
-    history = History()
+    history = CallHistory()
     history.succeeded(history.begin("a", "append", "k", "<1>", 0.0), None)
     return check_exactly_once(history, {"k": "<1><1>"})
 
@@ -439,7 +439,7 @@ def give_up_searching(monkeypatch):
 
 
 def lose_an_acknowledged_token(monkeypatch):
-    history = History()
+    history = CallHistory()
     history.succeeded(history.begin("a", "append", "k", "<1>", 0.0), None)
     return check_exactly_once(history, {"k": ""})
 

@@ -1,10 +1,10 @@
 """The record of client calls."""
 
-from twisted_kv.simulation.checkers.history import NEVER, History
+from twisted_kv.simulation.checkers.history import NEVER, CallHistory
 
 
 def test_events_are_numbered_in_the_order_of_real_time():
-    history = History()
+    history = CallHistory()
     first = history.begin("a", "append", "k", "x", 0.0)
     second = history.begin("b", "get", "k", None, 0.0)
     history.succeeded(second, "")
@@ -13,7 +13,7 @@ def test_events_are_numbered_in_the_order_of_real_time():
 
 
 def test_a_failed_call_is_removed_and_an_unknown_one_has_no_return():
-    history = History()
+    history = CallHistory()
     history.failed(history.begin("a", "put", "k", "x", 0.0))
     unknown = history.begin("a", "put", "k", "y", 0.0)
     history.unknown(unknown)
@@ -24,7 +24,7 @@ def test_a_failed_call_is_removed_and_an_unknown_one_has_no_return():
 
 
 def test_calls_without_a_result_are_open():
-    history = History()
+    history = CallHistory()
     hanging = history.begin("a", "get", "k", None, 0.0)
     history.succeeded(history.begin("b", "get", "j", None, 0.0), None)
     assert history.open == [hanging]
@@ -33,7 +33,7 @@ def test_calls_without_a_result_are_open():
 
 def test_each_event_is_reported_with_its_number():
     events = []
-    history = History(lambda client, text: events.append((client, text)))
+    history = CallHistory(lambda client, text: events.append((client, text)))
     history.succeeded(history.begin("a", "put", "k", "v" * 100, 0.0), None)
     history.failed(history.begin("a", "get", "k", None, 0.0))
     history.unknown(history.begin("b", "delete", "k", None, 0.0))
@@ -50,7 +50,7 @@ def test_each_event_is_reported_with_its_number():
 
 def test_after_a_loss_only_the_writes_that_remain_have_a_known_outcome():
     """And a call that was in flight can return what was true before."""
-    history = History()
+    history = CallHistory()
     for argument in ("kept", "lost"):
         history.succeeded(history.begin("a", "append", "k", argument, 0.0), None)
     history.succeeded(history.begin("a", "get", "k", None, 0.0), "keptlost")

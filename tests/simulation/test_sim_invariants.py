@@ -9,7 +9,7 @@ from twisted_kv.consensus.raft.invariants import Invariants, InvariantViolated
 from twisted_kv.consensus.raft.messages import MESSAGES, AppendAck, HeartbeatAck, VoteAnswer, VoteRequest
 from twisted_kv.consensus.types import Entry, HardState, Position, Ready, Restored, Role, SoftState
 from twisted_kv.simulation.checkers.checkers import LOG_MATCHING, ONE_OWNER, Violation
-from twisted_kv.simulation.checkers.history import History
+from twisted_kv.simulation.checkers.history import CallHistory
 from twisted_kv.simulation.checkers.invariants import (
     DIGEST_INTERVAL,
     VIOLATIONS_MAX,
@@ -17,7 +17,7 @@ from twisted_kv.simulation.checkers.invariants import (
     check_exactly_once,
 )
 from twisted_kv.simulation.nemesis.observed_member import ObservedNetwork
-from twisted_kv.transport.protocol import PEER_STEP, STEP, Step
+from twisted_kv.transport.protocol import PEER_STEP, STEP, PeerStep
 
 CORE = SimpleNamespace(log=SimpleNamespace(boundary=Position(0, 0)))
 """A core whose log begins at index 0."""
@@ -152,7 +152,7 @@ def test_a_promise_before_it_is_durable(message, kept):
     save(checker, Ready(hard_state=HardState(4, 2), entries=(Entry(7, 4),)))
     real = SimpleNamespace(send=lambda *what: sent.append(what), call="call", watch="watch", close="close")
     network = ObservedNetwork(real, observed(checker, "a"), lambda: 0)
-    network.send("sim:b", PEER_STEP, STEP.encode(Step(1, 1, 0, "", 2, MESSAGES.encode((message,)))))
+    network.send("sim:b", PEER_STEP, STEP.encode(PeerStep(1, 1, 0, "", 2, MESSAGES.encode((message,)))))
     network.send("sim:b", "another verb", b"")
     assert (checker.violations == []) is kept
     assert (len(sent), network.close) == (2, "close")
@@ -266,7 +266,7 @@ def test_the_number_of_violations_is_limited():
 )
 def test_lost_duplicated_and_reordered_tokens(final, complaint):
     """The outcome of <3> is unknown: it may be missing or anywhere, but not twice."""
-    history = History()
+    history = CallHistory()
     for token in ("<1>", "<2>", "<3>"):
         call = history.begin("a", "append", "k", token, 0.0)
         if token == "<3>":
@@ -279,7 +279,7 @@ def test_lost_duplicated_and_reordered_tokens(final, complaint):
 
 
 def test_only_keys_with_appends_are_checked():
-    history = History()
+    history = CallHistory()
     history.succeeded(history.begin("a", "append", "k", "<1>", 0.0), None)
     history.succeeded(history.begin("a", "put", "k", "<2>", 0.0), None)
     assert check_exactly_once(history, {"k": "<2>"}) == []

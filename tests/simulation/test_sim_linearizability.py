@@ -6,7 +6,7 @@ import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from twisted_kv.simulation.checkers.history import Call, History
+from twisted_kv.simulation.checkers.history import CallHistory, RecordedCall
 from twisted_kv.simulation.checkers.linearizability import (
     Verdict,
     check_key,
@@ -24,7 +24,7 @@ def calls(*operations):
     unknown."""
     calls_made = []
     for client, verb, argument, invoked, returned, result in sorted(operations, key=lambda one: one[3]):
-        call = Call(client, verb, "k", argument, invoked, float(invoked))
+        call = RecordedCall(client, verb, "k", argument, invoked, float(invoked))
         if returned is not None:
             call.returned, call.result = returned, result
         calls_made.append(call)
@@ -145,7 +145,7 @@ def test_a_search_beyond_the_limit_is_reported_as_undecided():
     operations.append(("z", "get", None, 500, 501, "no such value"))
     finding = check_key("k", calls(*operations), steps_max=1000)
     assert finding.verdict is Verdict.UNDECIDED
-    history = History()
+    history = CallHistory()
     calls_made = [history.begin(f"c{i}", "put", "k", str(i), 0.0) for i in range(16)]
     for call in calls_made:
         history.succeeded(call, None)
@@ -210,7 +210,7 @@ def small_histories(draw):
         invoked, returned = sorted(moments[2 * i : 2 * i + 2])
         verb = draw(st.sampled_from(["get", "get", "append", "append", "put", "delete", "put_hash"]))
         argument = None if verb in ("get", "delete") else draw(st.sampled_from(["a", "b", "c"]))
-        call = Call(f"c{i}", verb, "k", argument, invoked, 0.0)
+        call = RecordedCall(f"c{i}", verb, "k", argument, invoked, 0.0)
         if draw(st.integers(0, 3)):
             call.returned = returned
             if verb == "get":
@@ -231,7 +231,7 @@ def test_the_search_agrees_with_trying_every_order(calls_made):
 
 @pytest.mark.parametrize(("seen", "is_right"), [("a", True), ("ab", True), (None, False), ("b", False)])
 def test_only_lost_writes_may_be_missing_after_a_loss(seen, is_right):
-    history = History()
+    history = CallHistory()
     for argument in ("a", "b"):
         history.succeeded(history.begin("x", "append", "k", argument, 0.0), None)
     history.succeeded(history.begin("x", "get", "k", None, 0.0), "ab")
@@ -241,7 +241,7 @@ def test_only_lost_writes_may_be_missing_after_a_loss(seen, is_right):
 
 
 def test_the_calls_before_a_loss_are_checked_too():
-    history = History()
+    history = CallHistory()
     history.succeeded(history.begin("x", "put", "k", "a", 0.0), None)
     history.succeeded(history.begin("x", "get", "k", None, 0.0), "b")
     history.lose(lambda key: True, lambda call: True)

@@ -18,15 +18,15 @@ from twisted_kv.state_machine.commands import (
     KeepHistory,
     Open,
     Operation,
-    Position,
-    Watch,
+    ReadChanges,
+    ShardPosition,
     Write,
 )
 from twisted_kv.state_machine.configuration import GroupEntry, empty_configuration, next_configuration
 from twisted_kv.state_machine.group.shard_group import GroupMachine
 from twisted_kv.state_machine.keys import history
 
-QUERY = Watch((Position(0, 2),), "", None)
+QUERY = ReadChanges((ShardPosition(0, 2),), "", None)
 
 
 class Group:
@@ -54,7 +54,7 @@ class Group:
         self.apply(KeepHistory((0,), is_kept))
         self.model.check_history(KeepHistory((0,), is_kept), self.machine, "g1-1")
 
-    def check(self, query: Watch = QUERY, **altered: Any) -> None:
+    def check(self, query: ReadChanges = QUERY, **altered: Any) -> None:
         page: Any = self.machine.query(query)
         self.model.check_query(query, msgspec.structs.replace(page, **altered), self.machine, "g1-1")
 
@@ -65,10 +65,16 @@ def group() -> Group:
 
 
 def test_right_answers(group: Group) -> None:
-    for position in (Position(0, 2), Position(0, 3, "b"), Position(0, FROM_NOW_ON), Position(0, 9), Position(0, 0)):
-        group.check(Watch((position,), "", None))
-    group.check(Watch((Position(0, 2),), "b", "c"))
-    group.check(Watch((Position(0, 2), Position(1, 2)), "", None))
+    for position in (
+        ShardPosition(0, 2),
+        ShardPosition(0, 3, "b"),
+        ShardPosition(0, FROM_NOW_ON),
+        ShardPosition(0, 9),
+        ShardPosition(0, 0),
+    ):
+        group.check(ReadChanges((position,), "", None))
+    group.check(ReadChanges((ShardPosition(0, 2),), "b", "c"))
+    group.check(ReadChanges((ShardPosition(0, 2), ShardPosition(1, 2)), "", None))
     assert group.found == [] and group.model.lost_changes == 1
 
 
@@ -78,8 +84,8 @@ def test_right_answers(group: Group) -> None:
         (lambda page: {"changes": page.changes[1:]}, "has the changes"),
         (lambda page: {"changes": (page.changes[0], *page.changes)}, "has the changes"),
         (lambda page: {"changes": page.changes[::-1]}, "has the changes"),
-        (lambda page: {"changes": (), "positions": (Position(0, 2),)}, "goes from"),
-        (lambda page: {"positions": (Position(0, 9),)}, "goes from"),
+        (lambda page: {"changes": (), "positions": (ShardPosition(0, 2),)}, "goes from"),
+        (lambda page: {"positions": (ShardPosition(0, 9),)}, "goes from"),
         (lambda page: {"positions": ()}, "no position"),
         (lambda page: {"lost": (0,)}, "must not be lost"),
         (lambda page: {"missing": (0,)}, "called missing"),

@@ -4,10 +4,10 @@ import pytest
 
 from twisted_kv.consensus.types import TransferLeadership
 from twisted_kv.simulation.checkers.checkers import EQUAL_DIGESTS, LITTLE_IDLE_TRAFFIC, ONE_ELECTION, SETTLES
-from twisted_kv.simulation.checkers.history import History
+from twisted_kv.simulation.checkers.history import CallHistory
 from twisted_kv.simulation.cluster.cluster import Cluster, ClusterOptions
 from twisted_kv.simulation.runner import recovery
-from twisted_kv.simulation.runner.recovery import GRACE_SECONDS, Recovery, RecoveryTimeout
+from twisted_kv.simulation.runner.recovery import GRACE_SECONDS, RecoveryPhase, RecoveryTimeout
 from twisted_kv.simulation.world.world import World
 from twisted_kv.transport.protocol import PEER_STEP
 
@@ -19,9 +19,9 @@ class RecoverySetup:
         self.world = World(1)
         self.cluster = Cluster(self.world, str(path), ClusterOptions(3, {100: members}))
         self.cluster.checker.now = self.world.clock.seconds
-        self.history = History()
+        self.history = CallHistory()
         self.wrong = []
-        self.recovery = Recovery(self.world, self.cluster, {100}, self.history, self.wrong)
+        self.recovery = RecoveryPhase(self.world, self.cluster, {100}, self.history, self.wrong)
         self.recovery.form_cluster()
         clerk = self.cluster.clerk("clerk")
         done = clerk.put("k", "v", timeout=5)

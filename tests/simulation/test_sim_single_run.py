@@ -18,7 +18,7 @@ from twisted_kv.simulation.nemesis.plans import PLANS
 from twisted_kv.simulation.runner import single_run
 from twisted_kv.simulation.runner.many_runs import plan_of
 from twisted_kv.simulation.runner.run_parameters import ENDINGS
-from twisted_kv.simulation.runner.single_run import Run, run_seed
+from twisted_kv.simulation.runner.single_run import SingleRun, run_seed
 from twisted_kv.simulation.workloads.workload import Administrator
 from twisted_kv.simulation.world.world import World
 from twisted_kv.storage.log_store import LogStore
@@ -152,7 +152,7 @@ def test_notable_events_are_readable(small_runs):
 
 def test_log_events_of_a_killed_process_are_ignored(tmp_path):
     """A fault can happen in the middle of a call, which then continues to its end."""
-    run = Run(World(1), PLANS["calm"], SMALL, str(tmp_path))
+    run = SingleRun(World(1), PLANS["calm"], SMALL, str(tmp_path))
     event = {"log_level": LogLevel.critical, "log_format": "broke", "log_failure": Failure(ValueError("x"))}
     run.world.run_for(1.0)
     run.world.clock.callLater(0.0, run._cluster.kill, "g100-1")

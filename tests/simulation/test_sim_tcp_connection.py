@@ -5,7 +5,7 @@ from tcp_harness import LARGE, TcpSetup
 from twisted.internet.error import ConnectionAborted, ConnectionDone, ConnectionLost, TCPTimedOutError
 
 from twisted_kv.simulation.world.links import Conditions
-from twisted_kv.simulation.world.tcp_connection import GIVE_UP_SECONDS, WINDOW_BYTES
+from twisted_kv.simulation.world.tcp_reactor import GIVE_UP_SECONDS, WINDOW_BYTES
 
 
 @pytest.fixture

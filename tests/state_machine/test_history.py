@@ -15,8 +15,8 @@ from twisted_kv.state_machine.commands import (
     ChangesPage,
     KeepHistory,
     Operation,
-    Position,
-    Watch,
+    ReadChanges,
+    ShardPosition,
 )
 from twisted_kv.state_machine.keys import history
 from twisted_kv.state_machine.keys.history import ChangedKey, History, row_name
@@ -167,8 +167,10 @@ def write(group: Group, sequence: int, *steps: Step) -> None:
     group.write(Operation("t", TAG, TRANSACTIONS.encode(Transaction((), steps)), 1, sequence, sequence))
 
 
-def watch(group: Group, position: Position, start: str = "", end: str | None = None, caller: str = "") -> ChangesPage:
-    page = group.machine.query(Watch((position,), start, end, caller))
+def watch(
+    group: Group, position: ShardPosition, start: str = "", end: str | None = None, caller: str = ""
+) -> ChangesPage:
+    page = group.machine.query(ReadChanges((position,), start, end, caller))
     assert isinstance(page, ChangesPage)
     return page
 
@@ -183,16 +185,16 @@ def told(page: ChangesPage) -> list[tuple[int, str, object, object]]:
 def test_a_watch_returns_every_change_once_wherever_the_shard_is() -> None:
     configurations, groups = ready()
     group = groups[1]
-    (position,) = watch(group, Position(0, FROM_NOW_ON)).positions
-    assert position == Position(0, 4)
+    (position,) = watch(group, ShardPosition(0, FROM_NOW_ON)).positions
+    assert position == ShardPosition(0, 4)
     write(group, 2, Step("p", TAG + "b", "1"), Step("p", TAG + "a", "2"))
     group.checkpoint()
     write(group, 3, Step("d", TAG + "a"), Step("p", TAG + "c", "gone"), Step("d", TAG + "c"))
     group.restart()
     expected = [(4, "a", "2", None), (4, "b", "1", None), (5, "a", None, "2")]
     page = watch(group, position)
-    assert (told(page), page.positions, page.revisions) == (expected, (Position(0, 6),), (5,))
-    assert told(watch(group, Position(0, 4, TAG + "a"))) == expected[1:]
+    assert (told(page), page.positions, page.revisions) == (expected, (ShardPosition(0, 6),), (5,))
+    assert told(watch(group, ShardPosition(0, 4, TAG + "a"))) == expected[1:]
     assert told(watch(group, position, TAG + "b", TAG + "c")) == expected[1:2]
     configurations.assign(2, 1)
     settle(groups, configurations)
@@ -207,10 +209,10 @@ def test_several_ranges_can_be_watched_together() -> None:
     group = ready()[1][1]
     write(group, 2, *[Step("p", TAG + key, "1") for key in "abcde"])
     ranges = ((f"{TAG}b", f"{TAG}c"), (f"{TAG}d", f"{TAG}e"))
-    page = group.machine.query(Watch((Position(0, 4),), f"{TAG}b", f"{TAG}e", ranges=ranges))
+    page = group.machine.query(ReadChanges((ShardPosition(0, 4),), f"{TAG}b", f"{TAG}e", ranges=ranges))
     assert isinstance(page, ChangesPage)
     assert [key for _, key, *_ in told(page)] == ["b", "d"]
-    assert page.positions == (Position(0, 5),)
+    assert page.positions == (ShardPosition(0, 5),)
 
 
 def test_changed_keys() -> None:
@@ -229,18 +231,18 @@ def test_changed_keys() -> None:
 def test_what_is_not_kept_is_called_lost() -> None:
     group = ready()[1][1]
     write(group, 2, Step("p", TAG, "1"))
-    assert watch(group, Position(0, 2)).lost == (0,)
+    assert watch(group, ShardPosition(0, 2)).lost == (0,)
     group.apply(KeepHistory((0,), is_kept=False))
-    assert watch(group, Position(0, 4)).lost == (0,)
+    assert watch(group, ShardPosition(0, 4)).lost == (0,)
     group.apply(KeepHistory((0,)))
-    assert watch(group, Position(0, 4)).lost == (0,)
-    assert watch(group, Position(0, 5)).lost == ()
+    assert watch(group, ShardPosition(0, 4)).lost == (0,)
+    assert watch(group, ShardPosition(0, 5)).lost == ()
 
 
 def test_a_member_that_is_behind_does_not_move_a_position_back() -> None:
     """Else the changes of that revision would be returned again by the next leader."""
     group = ready()[1][1]
-    ahead = Position(0, 10, "k")
+    ahead = ShardPosition(0, 10, "k")
     assert watch(group, ahead).positions == (ahead,)
 
 
@@ -248,8 +250,8 @@ def test_changes_of_keys_that_the_caller_may_not_read_are_left_out() -> None:
     group = ready()[1][1]
     group.apply(AdoptUsers("cluster-a", Users(1, (User("bob", reads=(TAG + "b",)),))))
     write(group, 2, Step("p", TAG + "a", "1"), Step("p", TAG + "b", "2"))
-    page = watch(group, Position(0, 4), caller="user:bob")
-    assert (told(page), page.positions) == ([(4, "b", "2", None)], (Position(0, 5),))
+    page = watch(group, ShardPosition(0, 4), caller="user:bob")
+    assert (told(page), page.positions) == ([(4, "b", "2", None)], (ShardPosition(0, 5),))
 
 
 @pytest.mark.pure
@@ -261,7 +263,7 @@ def test_pages_are_limited_and_complete(seed: int, monkeypatch: pytest.MonkeyPat
         write(group, sequence, *[Step("p", f"{TAG}{int(random.random() * 9)}", "x" * 9) for _ in range(4)])
     kept = group.machine._shard_table.serving[0].contents.keys.history
     expected = [(revision, change.key) for revision, change in kept.after(3, "")]
-    position, found = Position(0, 3), []
+    position, found = ShardPosition(0, 3), []
     while (page := watch(group, position)).changes:
         found += [(change.revision, change.key) for change in page.changes]
         assert len(page.changes) < 4

@@ -8,7 +8,7 @@ from hypothesis import strategies as st
 from twisted.spread.banana import SIZE_LIMIT, Banana, BananaError, encode
 
 from twisted_kv.transport import banana
-from twisted_kv.transport.banana import PREFIX_MAX, Budget, Decoder, Violation
+from twisted_kv.transport.banana import PREFIX_MAX, Budget, Decoder, ProtocolViolation
 
 WIDE = Budget(1 << 20, 1 << 14, 16)
 
@@ -73,19 +73,19 @@ def test_refuses_to_encode_what_twisted_refuses(expression):
 def test_vocabulary_of_the_pb_dialect():
     for word, number in Banana.outgoingVocabulary.items():
         assert decoded(bytes([number, 0x87])) == [word]
-    with pytest.raises(Violation):
+    with pytest.raises(ProtocolViolation):
         decoded(b"\x7f\x87")
 
 
 @given(st.binary(max_size=200), st.lists(st.integers(1, 20), max_size=10))
 def test_any_bytes_are_decoded_or_a_violation(data, pieces):
     """Nothing else is raised."""
-    with contextlib.suppress(Violation):
+    with contextlib.suppress(ProtocolViolation):
         decoded(data, pieces=pieces)
 
 
 def test_refuses_an_unknown_type_byte():
-    with pytest.raises(Violation):
+    with pytest.raises(ProtocolViolation):
         decoded(b"\x01\x90")
 
 
@@ -93,9 +93,9 @@ def test_integers_have_at_most_ten_digits():
     """Hazard S3: so a message cannot contain thousands of integers with equal hashes."""
     assert decoded(encode(2 ** (7 * PREFIX_MAX) - 1)) == [2 ** (7 * PREFIX_MAX) - 1]
     for huge in (encode(2 ** (7 * PREFIX_MAX)), b"\x01" * (PREFIX_MAX + 1)):
-        with pytest.raises(Violation):
+        with pytest.raises(ProtocolViolation):
             decoded(huge)
-        with pytest.raises(Violation):
+        with pytest.raises(ProtocolViolation):
             decoded(huge, pieces=[1] * PREFIX_MAX)
 
 
@@ -117,7 +117,7 @@ def test_limits_are_exact(expression, budget):
     if isinstance(expression, list):
         tighter += [exact._replace(items_max=exact.items_max - 1), exact._replace(depth_max=exact.depth_max - 1)]
     for budget in tighter:
-        with pytest.raises(Violation):
+        with pytest.raises(ProtocolViolation):
             decoded(data, budget)
 
 
@@ -126,7 +126,7 @@ def test_a_string_or_list_is_refused_by_its_declared_size():
     for opener in (encode(b"x" * 2_000)[:3], encode([1] * 2_000)[:3]):
         assert opener[-1] in (0x80, 0x82)
         decoded(opener, Budget(3_000, 3_000, 4))
-        with pytest.raises(Violation):
+        with pytest.raises(ProtocolViolation):
             decoded(opener, Budget(1_000, 1_000, 4))
 
 

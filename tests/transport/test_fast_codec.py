@@ -7,7 +7,7 @@ from hypothesis import strategies as st
 
 from twisted_kv.constants import WIRE_PART_BYTES
 from twisted_kv.transport import fast_codec
-from twisted_kv.transport.banana import Budget, Decoder, Violation, encode
+from twisted_kv.transport.banana import Budget, Decoder, ProtocolViolation, encode
 
 BUDGET = Budget(4096, 64, 8)
 NAMES = st.sampled_from([b"kv_write", b"peer_step", b"x", b"copy", b"message", b"p2p"])
@@ -27,7 +27,7 @@ def read(stream, pieces, budget, **recognizing):
         for piece in pieces(stream):
             decoder.feed(piece)
             results.append(decoder.unfinished)
-    except Violation as violation:
+    except ProtocolViolation as violation:
         results.append(str(violation))
     return results
 

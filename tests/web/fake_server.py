@@ -10,7 +10,7 @@ from typing import Any, ClassVar
 from twisted.internet.defer import Deferred, fail, succeed
 from twisted.internet.task import Clock
 
-from twisted_kv.consensus.types import PeerStatus, Role, SoftState, Status
+from twisted_kv.consensus.types import CoreStatus, PeerStatus, Role, SoftState
 from twisted_kv.interfaces import NotSent
 from twisted_kv.replica.stats import Stats
 from twisted_kv.state_machine.shards.status import ShardStats
@@ -38,9 +38,9 @@ class Replica:
         self.role = Role.LEADER
         vars(self).update(facts)
 
-    def status(self) -> Status:
+    def status(self) -> CoreStatus:
         peers = (PeerStatus(2, 110, True, True), PeerStatus(3, 40, True, False))
-        return Status(1, self.role, 4, 1, self.commit, self.applied, 110, 11, True, peers, self.commit)
+        return CoreStatus(1, self.role, 4, 1, self.commit, self.applied, 110, 11, True, peers, self.commit)
 
 
 class Machine:

@@ -19,7 +19,7 @@ from twisted_kv.adapters.asyncio_collections import JobQueue, LiveDict
 from twisted_kv.adapters.asyncio_coordination import Lock, NewLease, Once, Watch
 from twisted_kv.adapters.asyncio_reactor import C_co, LoopClient
 from twisted_kv.adapters.client_base import ClientBase
-from twisted_kv.adapters.signatures import ClerkOptions, Options, copied_from, copy_signature
+from twisted_kv.adapters.signatures import ClerkOptions, ClientOptions, copied_from, copy_signature
 from twisted_kv.client.calls.key_scans import KeyIterator
 from twisted_kv.client.coordination import locks
 from twisted_kv.client.routing.failed_attempts import closed_error
@@ -181,7 +181,7 @@ class ControllerClerk(AsyncioClient[twisted_kv.ControllerClerk]):
         options: as for twisted_kv.ControllerClerk.
     """
 
-    def __init__(self, controllers: Endpoints | None = None, **options: Unpack[Options]) -> None:
+    def __init__(self, controllers: Endpoints | None = None, **options: Unpack[ClientOptions]) -> None:
         super().__init__(twisted_kv.ControllerClerk, controllers, options)
 
     join = as_coroutine(twisted_kv.ControllerClerk.join)

@@ -26,7 +26,7 @@ from twisted_kv.adapters.asyncio_reactor import C_co, LoopClient
 from twisted_kv.adapters.blocking_collections import JobQueue, LiveDict
 from twisted_kv.adapters.blocking_coordination import Lease, Lock, Once, Watch
 from twisted_kv.adapters.client_base import ClientBase
-from twisted_kv.adapters.signatures import ClerkOptions, Options, copied_from, copy_signature
+from twisted_kv.adapters.signatures import ClerkOptions, ClientOptions, copied_from, copy_signature
 from twisted_kv.client.batching.pending_calls import check_timeout
 from twisted_kv.client.calls.key_scans import KeyIterator
 from twisted_kv.client.calls.leases import SECONDS_LEFT_MIN
@@ -403,7 +403,7 @@ class ControllerClerk(BlockingClient[twisted_kv.ControllerClerk]):
         options: as for twisted_kv.ControllerClerk.
     """
 
-    def __init__(self, controllers: Endpoints | None = None, **options: Unpack[Options]) -> None:
+    def __init__(self, controllers: Endpoints | None = None, **options: Unpack[ClientOptions]) -> None:
         super().__init__(twisted_kv.ControllerClerk, controllers, options)
 
     join = as_blocking(twisted_kv.ControllerClerk.join)

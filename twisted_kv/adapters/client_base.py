@@ -9,7 +9,7 @@ from typing import Any, Generic
 from twisted.internet.task import Clock
 
 from twisted_kv.adapters.asyncio_reactor import C_co, LoopClient
-from twisted_kv.adapters.signatures import Options
+from twisted_kv.adapters.signatures import ClientOptions
 from twisted_kv.transport.endpoints import Endpoints
 
 
@@ -22,7 +22,7 @@ class ClientBase(Generic[C_co]):
         make: class of the Deferred client.
     """
 
-    def __init__(self, make: Callable[..., C_co], controllers: Endpoints | None, options: Options) -> None:
+    def __init__(self, make: Callable[..., C_co], controllers: Endpoints | None, options: ClientOptions) -> None:
         self._make = partial(make, controllers, **options)
         self._reset()
 

@@ -56,7 +56,7 @@ class Clerk(clerk.Clerk):
     - NotAuthorized: the user lacks the right; nothing happened.
     """
 
-    log_system = "twisted_kv.deferred.Clerk"
+    _log_system = "twisted_kv.deferred.Clerk"
 
     def __init__(
         self,

@@ -18,14 +18,14 @@ RETURNS: Final = (("Fires with", "Returns"), ("Fire with", "Return"))
 BLOCKS: Final = (("async for ", "for "), ("async with ", "with "), ("await ", ""))
 
 
-class Options(TypedDict, total=False):
+class ClientOptions(TypedDict, total=False):
     """Keyword arguments of every client besides its controllers, as in twisted_kv."""
 
     credentials: Credentials | None
     timeout: float
 
 
-class ClerkOptions(Options, total=False):
+class ClerkOptions(ClientOptions, total=False):
     """Keyword arguments of a Clerk."""
 
     follow_any_cluster: bool

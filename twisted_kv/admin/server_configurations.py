@@ -1,7 +1,7 @@
 """``twisted-kv init``: derives the configuration files of all servers, and the commands that start them, from one
 description of the cluster.
 
-Each configuration is checked by the servers' own parser (``server.settings``). The same description always gives the
+Each configuration is checked by the servers' own parser (``server_settings``). The same description always gives the
 same files.
 """
 
@@ -22,7 +22,7 @@ from twisted.internet.endpoints import quoteStringArgument
 from twisted_kv.admin.atomic_file import write_atomically
 from twisted_kv.constants import CONTROLLERS_VARIABLE
 from twisted_kv.errors import CommandRefused
-from twisted_kv.server.settings import BadSettings, Kind, number, options_of, settings_from
+from twisted_kv.server_settings import BadSettings, Kind, number, options_of, settings_from
 from twisted_kv.state_machine.members import PAIR
 from twisted_kv.storage.text_files import read_toml
 
@@ -392,7 +392,7 @@ port = 7101
 hosts = ["alpha", "beta", "gamma"]
 port = 7201
 
-# Options for the files of all servers that have them: see "Options" in docs/operating.md. {name} stands for the name of
+# Options for the files of all servers that have them: see docs/options.md. {name} stands for the name of
 # the server, {host} for that of its host.
 [options]
 # No encryption or authentication: use this only if nobody else can reach these ports.

@@ -33,7 +33,7 @@ from twisted_kv.constants import (
 from twisted_kv.credentials import load_security, make_login
 from twisted_kv.errors import CommandRefused, NotAuthorized, Unavailable, ValueTooLarge
 from twisted_kv.interfaces import NotSent
-from twisted_kv.server.settings import plain
+from twisted_kv.server_settings import plain
 from twisted_kv.state_machine.controller_commands import CONFIGURATION_QUERIES, QueryConfiguration
 from twisted_kv.storage.home_paths import expand_home
 from twisted_kv.transport.endpoints import check_endpoint, check_secured, split_list

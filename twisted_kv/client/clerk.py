@@ -22,7 +22,7 @@ from twisted_kv.client.batching.pending_calls import (
     CONFIGURATION,
     READ_VERBS,
     Call,
-    Calls,
+    PendingCalls,
     Session,
     check_timeout,
     deadline_after,
@@ -79,7 +79,7 @@ class Clerk(CoordinationCalls):
     - NotAuthorized: the user lacks the right; nothing happened.
     """
 
-    log_system: ClassVar[str] = "twisted_kv.client.clerk.Clerk"
+    _log_system: ClassVar[str] = "twisted_kv.client.clerk.Clerk"
 
     def __init__(
         self,
@@ -101,7 +101,7 @@ class Clerk(CoordinationCalls):
             controllers, clock, random, network, self._servers, lambda: self.cluster, self._apply_configuration
         )
         self._controllers = self._search.controllers
-        self._calls = Calls(clock, self._describe_other_cluster)
+        self._calls = PendingCalls(clock, self._describe_other_cluster)
         self._followers = FollowerPages(network, clock)
         self._reader = RangeReader(self, clock, self._followers)
         self._watch_requests = WatchRequests(self, clock)
@@ -331,7 +331,7 @@ class Clerk(CoordinationCalls):
         The nonce must change, or the servers would return the number of the old session.
         """
         if self._sessions.get(session.shard) is session:
-            Logger(self.log_system).info(
+            Logger(self._log_system).info(
                 "The servers no longer know the session of shard {shard}",
                 event="session_forgotten",
                 shard=session.shard,
@@ -380,7 +380,7 @@ class Clerk(CoordinationCalls):
 
     def _on_refresh_failed(self, failure: Failure) -> None:
         self._refreshing = False
-        Logger(self.log_system).failure(
+        Logger(self._log_system).failure(
             "Bug: the search for a configuration failed", failure, event="configuration_search_failed"
         )
 
@@ -435,7 +435,7 @@ class Clerk(CoordinationCalls):
         ):
             return False
         text = "The controllers now belong to cluster {now}, not to {before}: continuing with the other cluster"
-        Logger(self.log_system).warn(text, event="cluster_changed", now=other, before=self.cluster)
+        Logger(self._log_system).warn(text, event="cluster_changed", now=other, before=self.cluster)
         self._forget_cluster()
         return True
 
@@ -468,7 +468,7 @@ class Clerk(CoordinationCalls):
         self.cluster = self.cluster or answer.cluster
         if self._closed or (current is not None and configuration.num <= current.num):
             return
-        Logger(self.log_system).info("Configuration {num}", event="configuration_known", num=configuration.num)
+        Logger(self._log_system).info("Configuration {num}", event="configuration_known", num=configuration.num)
         self._configuration = configuration
         self._value_bytes_max = configuration.value_bytes_max
         listed = {(member.gid, member.endpoints) for member in configuration.members + configuration.former}

@@ -12,6 +12,7 @@ from twisted_kv.consensus.roles import LeaderBase
 from twisted_kv.consensus.state import CoreState
 from twisted_kv.consensus.types import (
     NOBODY,
+    CoreStatus,
     Entry,
     HardState,
     NotLeader,
@@ -19,7 +20,6 @@ from twisted_kv.consensus.types import (
     Ready,
     Restored,
     SoftState,
-    Status,
     Ticket,
 )
 
@@ -143,7 +143,7 @@ class Core(Generic[S]):
         """End the election timeout, so that this node campaigns at the next tick."""
         self._state.elapsed = self._state.timeout
 
-    def status(self) -> Status:
+    def status(self) -> CoreStatus:
         """Return the status; for Paxos, ``term`` is the ballot."""
         state, role = self._state, self._state.role
         ticks = state.settings.election_ticks
@@ -153,7 +153,7 @@ class Core(Generic[S]):
                 PeerStatus(node, peer.saved_up_to, node in state.voters, peer.silent_ticks < ticks)
                 for node, peer in sorted(role.peers.items())
             )
-        return Status(
+        return CoreStatus(
             node=state.node,
             role=role.public_role,
             term=state.current_term,

@@ -205,7 +205,7 @@ class PeerStatus(msgspec.Struct, frozen=True):
     active: bool
 
 
-class Status(msgspec.Struct, frozen=True):
+class CoreStatus(msgspec.Struct, frozen=True):
     """State of a replica for operators and tests, read without a quorum.
 
     Attributes:

@@ -58,7 +58,7 @@ class ICertificateIdentity(Protocol):
     def name(self) -> str: ...
 
 
-class Access:
+class EtcdAccess:
     """The users of one listener.
 
     Args:

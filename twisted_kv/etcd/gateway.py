@@ -17,7 +17,7 @@ from twisted_kv.client.controller_clerk import ControllerClerk
 from twisted_kv.entry import Entry
 from twisted_kv.errors import BadRequest, KVError, NotAuthorized, WrongType
 from twisted_kv.etcd import large_results, operations
-from twisted_kv.etcd.access import Access
+from twisted_kv.etcd.access import EtcdAccess
 from twisted_kv.etcd.errors import (
     COMPACTED,
     FUTURE_REVISION,
@@ -35,10 +35,10 @@ from twisted_kv.etcd.errors import (
 from twisted_kv.etcd.leader_probe import PROBE_SECONDS
 from twisted_kv.etcd.lock_calls import LockCalls
 from twisted_kv.etcd.messages import Fields, ManyKeys, Receive, Send, key_value, message, to_json
-from twisted_kv.etcd.operations import ALL_KEYS, NOTHING_KEPT, Operation, Present, RangeRequest, if_unchanged
+from twisted_kv.etcd.operations import ALL_KEYS, NOTHING_KEPT, EtcdOperation, Present, RangeRequest, if_unchanged
 from twisted_kv.etcd.ranges import read_pages, read_request
 from twisted_kv.etcd.space import Space
-from twisted_kv.etcd.store import Store
+from twisted_kv.etcd.store import EtcdStore
 from twisted_kv.etcd.user_calls import UserCalls
 from twisted_kv.etcd.watch import WatchStream, serve_watch
 from twisted_kv.state_machine.commands import ReadAt
@@ -95,7 +95,11 @@ class Gateway:
     """
 
     def __init__(
-        self, store: Store, access: Access, member: str, admin_of: Callable[[str], ControllerClerk] | None = None
+        self,
+        store: EtcdStore,
+        access: EtcdAccess,
+        member: str,
+        admin_of: Callable[[str], ControllerClerk] | None = None,
     ) -> None:
         self._store = store
         self._access = access
@@ -162,13 +166,13 @@ class Gateway:
 
     # ── keys ───────────────────────────────────────────────────────────────────────────────────────
 
-    async def _execute(self, translate: Callable[[Space, Fields], Operation], asked: Asked) -> dict[str, Any]:
+    async def _execute(self, translate: Callable[[Space, Fields], EtcdOperation], asked: Asked) -> dict[str, Any]:
         operation = translate(self._store.space, asked.fields)
         done = await large_results.execute(self._store, asked.caller, operation)
         return operation.answer(self._header(done.revision), done if operation.step.steps else done.results[0])
 
     async def _execute_keeping(
-        self, translate: Callable[[Space, Fields, Present], Operation], asked: Asked
+        self, translate: Callable[[Space, Fields, Present], EtcdOperation], asked: Asked
     ) -> dict[str, Any]:
         """Execute a put or a transaction. Values and leases that it keeps are read before, and must not change."""
         kept = operations.kept_keys(self._store.space, asked.fields)

@@ -73,7 +73,7 @@ _SECONDS: Final = {b"H": 3600.0, b"M": 60.0, b"S": 1.0, b"m": 1e-3, b"u": 1e-6, 
 _UNQUOTED: Final = "".join(map(chr, range(32, 127))).replace("%", "")
 
 
-class _Frames(H2Connection):
+class _GrpcFrames(H2Connection):
     """The state of HTTP/2."""
 
     MAX_CLOSED_STREAMS = 2 * CALLS_MAX  # the default needs megabytes for each connection
@@ -114,7 +114,7 @@ class GrpcConnection(protocol.Protocol):
 
     def __init__(self, listener: IListener, clock: IReactorTime) -> None:
         self.listener = listener
-        self.frames = _Frames()
+        self.frames = _GrpcFrames()
         self.held_bytes = 0
         self.is_paused = False
         self.turn_bytes = 0

@@ -19,7 +19,7 @@ from twisted_kv.client.coordination.shard_changes import next_changes
 from twisted_kv.client.shared_work import SharedWork
 from twisted_kv.constants import CALL_TIMEOUT_SECONDS
 from twisted_kv.errors import KVError
-from twisted_kv.state_machine.commands import FROM_NOW_ON, ChangesPage, Position
+from twisted_kv.state_machine.commands import FROM_NOW_ON, ChangesPage, ShardPosition
 from twisted_kv.state_machine.configuration import shard_of
 
 
@@ -58,15 +58,15 @@ class HistoryKeeper:
     async def _start(self) -> None:
         shards = await self._routes().count_shards(self._clock.seconds() + CALL_TIMEOUT_SECONDS)
         shard = shard_of(self._bounds[0], shards)
-        page = await self._next(Position(shard, FROM_NOW_ON))
+        page = await self._next(ShardPosition(shard, FROM_NOW_ON))
         watching = self._watching = ensureDeferred(self._watch(shard, page))
         watching.addBoth(self._on_ended)
 
     async def _watch(self, shard: int, page: ChangesPage) -> None:
         while True:
-            page = await self._next(*page.positions or (Position(shard, FROM_NOW_ON),))
+            page = await self._next(*page.positions or (ShardPosition(shard, FROM_NOW_ON),))
 
-    async def _next(self, position: Position) -> ChangesPage:
+    async def _next(self, position: ShardPosition) -> ChangesPage:
         return await next_changes(self._routes(), self._clock, self._bounds, (position,))
 
     def _on_ended(self, result: Any) -> None:

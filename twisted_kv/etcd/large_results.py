@@ -13,15 +13,15 @@ from msgspec.structs import astuple, replace
 
 from twisted_kv.errors import KVError, ValueTooLarge
 from twisted_kv.etcd.errors import UNKNOWN, EtcdError
-from twisted_kv.etcd.operations import ALL_KEYS, DELETE, PUT, Operation
+from twisted_kv.etcd.operations import ALL_KEYS, DELETE, PUT, EtcdOperation
 from twisted_kv.etcd.ranges import read_pages
-from twisted_kv.etcd.store import Store
+from twisted_kv.etcd.store import EtcdStore
 from twisted_kv.state_machine.commands import ReadAt
 from twisted_kv.state_machine.keys.transaction_execution import RESULTS_TOO_LARGE
 from twisted_kv.state_machine.transactions import READ_STEP, Step, Transaction, TransactionResult
 
 
-async def execute(store: Store, caller: str, operation: Operation) -> TransactionResult:
+async def execute(store: EtcdStore, caller: str, operation: EtcdOperation) -> TransactionResult:
     """Execute an operation, whatever the size of its results."""
     try:
         return await store.execute(caller, operation)
@@ -49,7 +49,7 @@ class _ResultReader:
         before, after: the revisions around the transaction.
     """
 
-    def __init__(self, store: Store, caller: str, before: int, after: int) -> None:
+    def __init__(self, store: EtcdStore, caller: str, before: int, after: int) -> None:
         self._store = store
         self._caller = caller
         self._before = before

@@ -28,8 +28,8 @@ from twisted_kv.etcd.errors import (
     translated,
 )
 from twisted_kv.etcd.messages import Fields, Send, key_value, message
-from twisted_kv.etcd.operations import DELETE, PUT, Operation, text_or_data
-from twisted_kv.etcd.store import Store
+from twisted_kv.etcd.operations import DELETE, PUT, EtcdOperation, text_or_data
+from twisted_kv.etcd.store import EtcdStore
 from twisted_kv.state_machine.commands import KeyRange
 from twisted_kv.state_machine.keys.leases import LeaseChange
 from twisted_kv.state_machine.transactions import (
@@ -48,7 +48,7 @@ LEASE_SECONDS: Final = 60
 Header = Callable[[int], dict[str, int]]
 
 
-class Place(NamedTuple):
+class LockPlace(NamedTuple):
     """A place in a queue.
 
     Attributes:
@@ -76,7 +76,7 @@ class LockCalls:
         calls: path → function of caller and request.
     """
 
-    def __init__(self, store: Store, header: Header) -> None:
+    def __init__(self, store: EtcdStore, header: Header) -> None:
         self._store = store
         self._header = header
         calls: Mapping[str, Callable[[str, Fields], Awaitable[dict[str, Any]]]] = {
@@ -180,7 +180,7 @@ class LockCalls:
             await self._store.change_lease(caller, LeaseChange("grant", lease, 1000 * LEASE_SECONDS))
         return lease
 
-    async def _enter(self, caller: str, bounds: KeyRange, lease: int, value: bytes) -> Place:
+    async def _enter(self, caller: str, bounds: KeyRange, lease: int, value: bytes) -> LockPlace:
         """Create the key of a lease, or take the one that it has and put its value again."""
         if lease < 0:
             raise EtcdError(UNKNOWN, "etcdserver: requested lease not found")
@@ -189,9 +189,9 @@ class LockCalls:
         put = Step(PUT, key, text, data, lease=lease)
         done = await self._transact(caller, (), (put, Step(READ_STEP, key)))
         entry = Entry(*done.results[1])
-        return Place(key, entry.created, done.revision, entry.revision, entry.version == 1)
+        return LockPlace(key, entry.created, done.revision, entry.revision, entry.version == 1)
 
-    async def _wait(self, caller: str, bounds: KeyRange, place: Place) -> int:
+    async def _wait(self, caller: str, bounds: KeyRange, place: LockPlace) -> int:
         """Wait until this is the first place; return the revision at which that was so.
 
         If the client goes away, or no server answers, the place is given up, unless the client may hold it by another
@@ -239,7 +239,7 @@ class LockCalls:
     async def _transact(self, caller: str, when: Sequence[Condition], then: Sequence[Step]) -> TransactionResult:
         transaction = Transaction(tuple(when), tuple(then))
         step = Step(TRANSACT, self._store.space.prefix, steps=transaction)
-        return await self._store.execute(caller, Operation("", step, lambda header, result: {}))
+        return await self._store.execute(caller, EtcdOperation("", step, lambda header, result: {}))
 
 
 async def _with_errors(

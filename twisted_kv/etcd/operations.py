@@ -58,7 +58,7 @@ _NUMBERS: Final[Mapping[str, tuple[Literal["version", "created", "revision", "le
 _COMPARE_TARGETS: Final = ("VERSION", "CREATE", "MOD", "VALUE", "LEASE")
 
 
-class Operation(NamedTuple):
+class EtcdOperation(NamedTuple):
     """A request on keys.
 
     Attributes:
@@ -82,7 +82,7 @@ class Operation(NamedTuple):
         return any(isinstance(part, Step) and part.verb != READ_STEP for part in self.transaction.parts())
 
 
-def put(space: Space, asked: Fields, present: Present = NOTHING_KEPT) -> Operation:
+def put(space: Space, asked: Fields, present: Present = NOTHING_KEPT) -> EtcdOperation:
     """Translate a PutRequest. ``present``: of the ``kept_keys``."""
     key, _ = space.bounds(asked.octets("key"), b"")
     value, lease, keeps_end = asked.octets("value"), asked.number("lease"), asked.flag("ignore_lease")
@@ -96,7 +96,7 @@ def put(space: Space, asked: Fields, present: Present = NOTHING_KEPT) -> Operati
     text, data = text_or_data(value)
     entry = present.get(key)
     if (keeps_end or asked.flag("ignore_value")) and entry is None:
-        return Operation("response_put", _refused_step(key), lambda header, old: {})
+        return EtcdOperation("response_put", _refused_step(key), lambda header, old: {})
     if asked.flag("ignore_value"):
         assert entry is not None, "the entries of all kept keys were read"
         text, data = (entry.value, None) if isinstance(entry.value, str) else (None, entry.value)
@@ -105,7 +105,7 @@ def put(space: Space, asked: Fields, present: Present = NOTHING_KEPT) -> Operati
         return {"header": header} | message(prev_kv=_key_values(space, [old])[0] if tells_old and old else None)
 
     step = Step(PUT, key, text, data, 0, lease, None, tells_old, keeps_end=keeps_end)
-    return Operation("response_put", step, answer)
+    return EtcdOperation("response_put", step, answer)
 
 
 def kept_keys(space: Space, asked: Fields) -> set[str]:
@@ -123,7 +123,7 @@ def kept_keys(space: Space, asked: Fields) -> set[str]:
     return {key for each in inner for key in kept_keys(space, each)}
 
 
-def if_unchanged(operation: Operation, present: Present) -> Operation:
+def if_unchanged(operation: EtcdOperation, present: Present) -> EtcdOperation:
     """Return the operation with the condition that none of these entries has changed."""
     when = [Condition(key, "revision", "=", 0 if entry is None else entry.revision) for key, entry in present.items()]
     transaction = Transaction(tuple(when), (operation.step,))
@@ -135,7 +135,7 @@ def _refused_step(key: str) -> Step:
     return Step(TRANSACT, key, steps=Transaction((), (Step(PUT, key, "text"), Step("a", key, None, b"bytes"))))
 
 
-def delete_range(space: Space, asked: Fields) -> Operation:
+def delete_range(space: Space, asked: Fields) -> EtcdOperation:
     """Translate a DeleteRangeRequest."""
     key, end = space.bounds(asked.octets("key"), asked.octets("range_end"))
     tells_old = asked.flag("prev_kv")
@@ -146,7 +146,7 @@ def delete_range(space: Space, asked: Fields) -> Operation:
         old = deleted if end is not None else [deleted] if deleted else []
         return {"header": header} | message(deleted=len(old), prev_kvs=_key_values(space, old))
 
-    return Operation("response_delete_range", Step(DELETE, key, end=end, tells_old=tells_old), answer)
+    return EtcdOperation("response_delete_range", Step(DELETE, key, end=end, tells_old=tells_old), answer)
 
 
 class RangeRequest:
@@ -221,15 +221,15 @@ class RangeRequest:
         return _is_within(entry.revision, *self._revisions) and _is_within(entry.created, *self._created)
 
 
-def read_range(space: Space, asked: Fields) -> Operation:
+def read_range(space: Space, asked: Fields) -> EtcdOperation:
     """Translate a RangeRequest within a transaction, which reads the present revision only."""
     request = RangeRequest(space, asked)
     if request.revision:
         raise EtcdError(*COMPACTED)
-    return Operation("response_range", request.step, request.answer)
+    return EtcdOperation("response_range", request.step, request.answer)
 
 
-def transact(space: Space, asked: Fields, present: Present = NOTHING_KEPT) -> Operation:
+def transact(space: Space, asked: Fields, present: Present = NOTHING_KEPT) -> EtcdOperation:
     """Translate a TxnRequest. ``present``: of the ``kept_keys``."""
     operation = _transact(space, asked, present, STEPS_MAX)
     for steps in (operation.transaction.then, operation.transaction.otherwise):
@@ -237,7 +237,7 @@ def transact(space: Space, asked: Fields, present: Present = NOTHING_KEPT) -> Op
     return operation
 
 
-def _transact(space: Space, asked: Fields, present: Present, operations_max: int) -> Operation:
+def _transact(space: Space, asked: Fields, present: Present, operations_max: int) -> EtcdOperation:
     """Translate a TxnRequest, which can be within another one.
 
     Args:
@@ -261,10 +261,10 @@ def _transact(space: Space, asked: Fields, present: Present, operations_max: int
         responses = [{each.name: each.answer(revision, one)} for each, one in operations]
         return {"header": {} if is_inner else header} | message(succeeded=done.succeeded, responses=responses)
 
-    return Operation("response_txn", Step(TRANSACT, space.prefix, steps=transaction), answer)
+    return EtcdOperation("response_txn", Step(TRANSACT, space.prefix, steps=transaction), answer)
 
 
-def _operation(space: Space, asked: Fields, present: Present, operations_max: int) -> Operation:
+def _operation(space: Space, asked: Fields, present: Present, operations_max: int) -> EtcdOperation:
     if (range_request := asked.message("request_range")) is not None:
         return read_range(space, range_request)
     if (put_request := asked.message("request_put")) is not None:

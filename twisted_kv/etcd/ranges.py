@@ -9,7 +9,7 @@ from typing import NamedTuple
 from twisted_kv.entry import Entry
 from twisted_kv.etcd.errors import COMPACTED, FUTURE_REVISION, EtcdError
 from twisted_kv.etcd.operations import ALL_KEYS, RangeRequest
-from twisted_kv.etcd.store import Store
+from twisted_kv.etcd.store import EtcdStore
 from twisted_kv.state_machine.commands import ReadAt
 
 
@@ -29,7 +29,7 @@ class Found(NamedTuple):
     present: int
 
 
-async def read_pages(store: Store, caller: str, query: ReadAt) -> Found:
+async def read_pages(store: EtcdStore, caller: str, query: ReadAt) -> Found:
     """Return all keys that a query asks for.
 
     Raises:
@@ -54,7 +54,7 @@ async def read_pages(store: Store, caller: str, query: ReadAt) -> Found:
     return await read_pages(store, caller, query)
 
 
-async def read_request(store: Store, caller: str, request: RangeRequest) -> tuple[Sequence[Entry], bool, Found]:
+async def read_request(store: EtcdStore, caller: str, request: RangeRequest) -> tuple[Sequence[Entry], bool, Found]:
     """Return the entries for the answer to a request, whether there are more, and what was read first.
 
     If the keys are chosen by their numbers, these are read first, and then only the values of the chosen ones.

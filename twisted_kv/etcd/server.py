@@ -17,12 +17,12 @@ from twisted_kv.client.clerk import Clerk
 from twisted_kv.client.controller_clerk import ControllerClerk
 from twisted_kv.constants import CONNECTIONS_DEFAULT_MIN
 from twisted_kv.errors import StartRefused
-from twisted_kv.etcd.access import Access
+from twisted_kv.etcd.access import EtcdAccess
 from twisted_kv.etcd.errors import INVALID_TOKEN, EtcdError
 from twisted_kv.etcd.gateway import Gateway
 from twisted_kv.etcd.http_server import EtcdFactory
 from twisted_kv.etcd.space import Space
-from twisted_kv.etcd.store import Store
+from twisted_kv.etcd.store import EtcdStore
 from twisted_kv.state_machine.users import Users
 from twisted_kv.transport.endpoints import server_endpoint
 from twisted_kv.transport.network import ITlsContext
@@ -66,7 +66,7 @@ class EtcdServer:
         self._security: Any = security
         self._space = Space(space)
         self._count_refusal = count_refusal
-        self._access: Access | None = None
+        self._access: EtcdAccess | None = None
         self.gateway: Gateway | None = None
         self.held_bytes = 0
         self.call_counts: Counter[tuple[str, int]] = Counter()
@@ -91,8 +91,8 @@ class EtcdServer:
             admin_of: returns a ControllerClerk that acts for a caller; None: this server may not change users.
         """
         label = None if self._security is None else self._security.identity().label
-        self._access = Access(label, users, self._reactor, self._run_in_thread, self._count_refusal)
-        store = Store(self._space, self._reactor, clerk_of, users)
+        self._access = EtcdAccess(label, users, self._reactor, self._run_in_thread, self._count_refusal)
+        store = EtcdStore(self._space, self._reactor, clerk_of, users)
         self.gateway = Gateway(store, self._access, str(self._port.getHost()), admin_of)
 
     def disconnect(self) -> None:

@@ -17,9 +17,9 @@ from twisted_kv.entry import Entry
 from twisted_kv.errors import BadRequest, Closed, Unavailable, by_name
 from twisted_kv.etcd.history_keeper import HistoryKeeper
 from twisted_kv.etcd.leader_probe import NO_LEADER_SECONDS, PROBE_SECONDS, LeaderProbe
-from twisted_kv.etcd.operations import Operation
+from twisted_kv.etcd.operations import EtcdOperation
 from twisted_kv.etcd.space import Space
-from twisted_kv.state_machine.commands import FROM_NOW_ON, ChangesPage, KeyRange, PageAt, Position, ReadAt
+from twisted_kv.state_machine.commands import FROM_NOW_ON, ChangesPage, KeyRange, PageAt, ReadAt, ShardPosition
 from twisted_kv.state_machine.configuration import shard_of
 from twisted_kv.state_machine.keys.leases import LeaseChange
 from twisted_kv.state_machine.keys.transaction_checks import check_parts
@@ -30,7 +30,7 @@ READ_BYTES_MAX: Final = 32 * KIB
 """A longer transaction is executed through the log, even if it only reads."""
 
 
-class Store:
+class EtcdStore:
     """The keys, leases and changes of a space.
 
     Args:
@@ -80,7 +80,7 @@ class Store:
         """Set ``compacted``. The servers forget old changes by themselves."""
         self._compacted = (self.cluster, revision)
 
-    async def execute(self, caller: str, operation: Operation) -> TransactionResult:
+    async def execute(self, caller: str, operation: EtcdOperation) -> TransactionResult:
         """Execute an operation; without an entry in the log if it only reads."""
         await self._start()
         clerk, transaction = self._clerk_of(caller), operation.transaction
@@ -146,7 +146,7 @@ class Store:
         clerk = self._clerk_of(caller)
         shards = await clerk.count_shards(self.clock.seconds() + CALL_TIMEOUT_SECONDS)
         shard = shard_of(self.space.prefix, shards)
-        position = Position(shard, revision, key)
+        position = ShardPosition(shard, revision, key)
         cluster = clerk.cluster
         while waits:
             try:
@@ -161,7 +161,7 @@ class Store:
                 return ChangesPage(tuple(answer.changes), tuple(answer.positions.values()))
             waits = False  # perhaps only changes for other watches are lost
         # A request for present positions is always answered at once.
-        return await next_changes(clerk, self.clock, bounds, (position, Position(shard, FROM_NOW_ON)))
+        return await next_changes(clerk, self.clock, bounds, (position, ShardPosition(shard, FROM_NOW_ON)))
 
     def close(self) -> None:
         """Stop watching the space."""

@@ -18,7 +18,7 @@ from twisted.internet.defer import DeferredLock
 
 from twisted_kv.client.controller_clerk import ControllerClerk
 from twisted_kv.errors import NotAuthorized
-from twisted_kv.etcd.access import Access
+from twisted_kv.etcd.access import EtcdAccess
 from twisted_kv.etcd.errors import INVALID, NO_LEADER, PERMISSION_DENIED, REFUSED, UNIMPLEMENTED, EtcdError
 from twisted_kv.etcd.messages import Fields, message
 from twisted_kv.etcd.space import FROM_KEY, Space
@@ -53,7 +53,7 @@ class UserCalls:
         calls: path → function of caller and request, which returns the answer without its header.
     """
 
-    def __init__(self, space: Space, access: Access, admin_of: Callable[[str], ControllerClerk] | None) -> None:
+    def __init__(self, space: Space, access: EtcdAccess, admin_of: Callable[[str], ControllerClerk] | None) -> None:
         self._space = space
         self._access = access
         self._admin_of = admin_of

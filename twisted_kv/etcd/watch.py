@@ -12,7 +12,7 @@ from twisted.python.failure import Failure
 from twisted_kv.errors import NotAuthorized
 from twisted_kv.etcd.errors import COMPACTED, INVALID, PERMISSION_DENIED, TOO_MANY_REQUESTS, EtcdError
 from twisted_kv.etcd.messages import Fields, Receive, Send, key_value, message
-from twisted_kv.etcd.store import Store
+from twisted_kv.etcd.store import EtcdStore
 from twisted_kv.state_machine.commands import ReadAt, ShardChange
 from twisted_kv.state_machine.users import ANONYMOUS
 
@@ -30,7 +30,7 @@ Header = Callable[[int], dict[str, int]]
 """Returns the header for a revision."""
 
 
-class Watch:
+class EtcdWatch:
     """A watch. ``run`` can be cancelled, and then continues with the next call.
 
     Attributes:
@@ -40,7 +40,7 @@ class Watch:
         request: the WatchCreateRequest.
     """
 
-    def __init__(self, store: Store, caller: str, request: Fields, header: Header, send: Send) -> None:
+    def __init__(self, store: EtcdStore, caller: str, request: Fields, header: Header, send: Send) -> None:
         self.id = request.number("watch_id")
         self._store = store
         self._caller = caller
@@ -121,12 +121,12 @@ class Watch:
         return events
 
 
-async def serve_watch(store: Store, caller: str, asked: Fields, header: Header, send: Send) -> None:
+async def serve_watch(store: EtcdStore, caller: str, asked: Fields, header: Header, send: Send) -> None:
     """Serve the only watch of a stream, until it is cancelled. ``asked``: the WatchRequest."""
     request = asked.message("create_request")
     if request is None:
         raise EtcdError(INVALID, "etcdserver: a watch begins with a create_request")
-    watch = Watch(store, caller, request, header, send)
+    watch = EtcdWatch(store, caller, request, header, send)
     if await watch.create():
         await watch.run()
 
@@ -134,12 +134,12 @@ async def serve_watch(store: Store, caller: str, asked: Fields, header: Header, 
 class WatchStream:
     """The watches of a stream in which the client can send further requests."""
 
-    def __init__(self, store: Store, caller: str, header: Header, send: Send) -> None:
+    def __init__(self, store: EtcdStore, caller: str, header: Header, send: Send) -> None:
         self._store = store
         self._caller = caller
         self._header = header
         self._send = send
-        self._watches: dict[int, Watch] = {}
+        self._watches: dict[int, EtcdWatch] = {}
         self._running: dict[int, Deferred[None]] = {}
         self._next_id = 0
         self._failed: Deferred[None] = Deferred()
@@ -162,13 +162,13 @@ class WatchStream:
         while requests := await receive():
             for asked in requests:
                 if (request := asked.message("create_request")) is not None:
-                    await self._create(Watch(self._store, self._caller, request, self._header, self._send))
+                    await self._create(EtcdWatch(self._store, self._caller, request, self._header, self._send))
                 elif (request := asked.message("cancel_request")) is not None:
                     await self._cancel(request.number("watch_id"))
                 elif asked.message("progress_request") is not None:
                     await self._send_progress()
 
-    async def _create(self, watch: Watch) -> None:
+    async def _create(self, watch: EtcdWatch) -> None:
         refused = TOO_MANY_REQUESTS[1] if len(self._watches) >= WATCHES_MAX else ""
         is_numbered_here = watch.id == 0
         if is_numbered_here:
@@ -200,7 +200,7 @@ class WatchStream:
         for watch in [*self._watches.values()]:
             self._start(watch)
 
-    def _start(self, watch: Watch) -> None:
+    def _start(self, watch: EtcdWatch) -> None:
         if self._failed.called:
             return
         running = Deferred.fromCoroutine(self._run(watch)).addErrback(self._on_error)
@@ -211,7 +211,7 @@ class WatchStream:
         while self._running:
             self._running.popitem()[1].cancel()
 
-    async def _run(self, watch: Watch, last: int | None = None) -> None:
+    async def _run(self, watch: EtcdWatch, last: int | None = None) -> None:
         if not await watch.run(last):
             del self._watches[watch.id]
             self._running.pop(watch.id, None)

@@ -65,7 +65,7 @@ def run(
     try:
         check_prefixes(source, into)
         _check_workers(scheduler, workers)
-        store = partitions.Store(controllers, credentials, timeout)
+        store = partitions.ClerkArguments(controllers, credentials, timeout)
         with store.connect() as clerk, _progress_bars(progress) as bars:
             configuration = clerk.configuration()
             shards = len(configuration.shards)
@@ -89,7 +89,7 @@ def run(
 
 
 def _compute(
-    client: Client, store: partitions.Store, source: str, shards: int, functions: Functions, bars: Progress
+    client: Client, store: partitions.ClerkArguments, source: str, shards: int, functions: Functions, bars: Progress
 ) -> Iterator[tuple[str, Value]]:
     """Yield the keys and values to store."""
     if not client.nthreads() and sys.stderr is not None:

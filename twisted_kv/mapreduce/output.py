@@ -44,7 +44,7 @@ class Replaced(NamedTuple):
     deleted: int
 
 
-class Batch(NamedTuple):
+class ShardWrites(NamedTuple):
     """Writes to the keys of one shard."""
 
     shard: int
@@ -168,11 +168,11 @@ class Output:
         """Return the number of keys that were added."""
         return int(self._results.execute("SELECT count(*) FROM results").fetchone()[0])
 
-    def _state(self, state: str) -> Batch:
+    def _state(self, state: str) -> ShardWrites:
         key = self._prefix + "{state}"
-        return Batch(shard_of(key, self._shards), [Put(key, state)])
+        return ShardWrites(shard_of(key, self._shards), [Put(key, state)])
 
-    def _batches(self, skipped: int) -> Iterator[Batch]:
+    def _batches(self, skipped: int) -> Iterator[ShardWrites]:
         """Yield all writes but the first ``skipped`` ones."""
         steps: list[Put | Delete] = []
         current = size = 0
@@ -180,16 +180,16 @@ class Output:
         for shard, key, value in rows:
             more = len(key) + len(value or "")
             if steps and (shard != current or len(steps) == STEPS_MAX or size + more > BATCH_BYTES_MAX):
-                yield Batch(current, steps)
+                yield ShardWrites(current, steps)
                 steps, size = [], 0
             steps.append(Delete(key) if value is None else Put(key, value))
             current, size = shard, size + more
         if steps:
-            yield Batch(current, steps)
+            yield ShardWrites(current, steps)
 
-    def _write(self, batches: Iterable[Batch], on_written: Callable[[int], object] = int) -> None:
+    def _write(self, batches: Iterable[ShardWrites], on_written: Callable[[int], object] = int) -> None:
         """Write batches, several at a time. ``on_written`` gets the length of each, in their order."""
-        in_flight: deque[tuple[Batch, Future[Transacted]]] = deque()
+        in_flight: deque[tuple[ShardWrites, Future[Transacted]]] = deque()
         for batch in batches:
             in_flight.append((batch, self._send(batch)))
             if len(in_flight) == BATCHES_IN_FLIGHT_MAX:
@@ -197,12 +197,12 @@ class Output:
         while in_flight:
             on_written(self._wait(*in_flight.popleft()))
 
-    def _send(self, batch: Batch) -> Future[Transacted]:
+    def _send(self, batch: ShardWrites) -> Future[Transacted]:
         if self._lease.is_lost:
             raise self._lost()
         return self._clerk.futures.transact([Is(self._locks[batch.shard], value=self._job)], batch.steps)
 
-    def _wait(self, batch: Batch, sent: Future[Transacted]) -> int:
+    def _wait(self, batch: ShardWrites, sent: Future[Transacted]) -> int:
         """Repeat a batch until it is written, or the lock is lost; return its length."""
         while isinstance(error := sent.exception(), KVError) and (error.retryable or not error.definite):
             self._lease.lost.wait(REPEAT_SECONDS)

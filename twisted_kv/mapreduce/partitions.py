@@ -34,7 +34,7 @@ OUTAGE_TIMEOUTS: Final = 3
 """A job survives if a group does not answer for so many timeouts of a call."""
 
 
-class Store:
+class ClerkArguments:
     """The arguments of a Clerk. As a node of Dask's graph, it gives all tasks of a worker the same connections."""
 
     def __init__(self, controllers: Endpoints | None, credentials: Credentials | None, timeout: float) -> None:
@@ -44,7 +44,7 @@ class Store:
         self._timeout = timeout
 
     def __reduce__(self) -> tuple[Any, ...]:
-        return Store, (self._controllers, self._credentials, self._timeout)
+        return ClerkArguments, (self._controllers, self._credentials, self._timeout)
 
     @property
     def outage_seconds(self) -> float:
@@ -81,7 +81,7 @@ class Partition(msgspec.Struct, frozen=True):
     size: int = 0
 
 
-def measure(store: Store, prefix: str, shards: int) -> Bag:
+def measure(store: ClerkArguments, prefix: str, shards: int) -> Bag:
     """Return a bag of the partitions that contain all keys with a prefix; ``shards``: of the cluster.
 
     Raises:
@@ -93,7 +93,7 @@ def measure(store: Store, prefix: str, shards: int) -> Bag:
     return tasks
 
 
-def read(store: Store, runs: Sequence[Sequence[Partition]], consume: Consume = list) -> Bag:
+def read(store: ClerkArguments, runs: Sequence[Sequence[Partition]], consume: Consume = list) -> Bag:
     """Return a bag with one task for each run of partitions, which passes their keys and values to ``consume``."""
     tasks: Bag = from_sequence(runs, partition_size=1).map_partitions(_read, delayed(store), consume)
     return tasks
@@ -117,7 +117,7 @@ def combine(partitions: Sequence[Partition], tasks: int) -> list[list[Partition]
     return runs
 
 
-def _divide(whole: Partition, store: Store) -> list[Partition]:
+def _divide(whole: Partition, store: ClerkArguments) -> list[Partition]:
     """Return the partitions of a shard, without gaps. An empty shard has one too, since it can get keys later."""
     found: list[Partition] = []
     start, size = None, 0
@@ -130,5 +130,5 @@ def _divide(whole: Partition, store: Store) -> list[Partition]:
     return [*found, replace(whole, start=start, size=size)]
 
 
-def _read(runs: Iterable[Sequence[Partition]], store: Store, consume: Consume) -> list[Any]:
+def _read(runs: Iterable[Sequence[Partition]], store: ClerkArguments, consume: Consume) -> list[Any]:
     return consume(item for partition in chain.from_iterable(runs) for item in store.items(partition))

@@ -46,7 +46,7 @@ class Login(NamedTuple):
     verifier: Verifier | None = None
 
 
-class Access:
+class RedisAccess:
     """The users of one listener.
 
     Args:

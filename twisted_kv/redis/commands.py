@@ -11,7 +11,7 @@ from twisted_kv.redis import scripts
 from twisted_kv.redis import string_commands as strings
 from twisted_kv.redis.replies import RedisError, Reply, shown, wrong_arity
 from twisted_kv.redis.requests import Request
-from twisted_kv.redis.shard_queue import Job
+from twisted_kv.redis.shard_queue import QueuedCommand
 from twisted_kv.redis.view import View
 
 NO_KEY: Final = slice(0, 0, 1)
@@ -117,7 +117,7 @@ def check_arity(request: Request, arity: int) -> None:
         raise wrong_arity(shown(request[0].lower()))
 
 
-def make_job(command: Command, request: Request, prefix: str) -> Job:
+def make_job(command: Command, request: Request, prefix: str) -> QueuedCommand:
     """Return the job for a request in the database with this prefix; raises RedisError."""
     run, arity, places = command
     if len(request) != arity:
@@ -125,11 +125,11 @@ def make_job(command: Command, request: Request, prefix: str) -> Job:
     arguments: list[Any] = request[1:]
     if places is ONE_KEY:  # as below, faster
         key = arguments[0] = prefix + request[1].decode("latin-1")
-        return Job(run, arguments, [key])
+        return QueuedCommand(run, arguments, [key])
     if places is None:
         places = scripts.places_of_keys(arguments)
     stored = arguments[places] = [prefix + word.decode("latin-1") for word in arguments[places]]
-    return Job(run, arguments, stored)
+    return QueuedCommand(run, arguments, stored)
 
 
 def unknown_command(request: Request) -> RedisError:

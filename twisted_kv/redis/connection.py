@@ -24,7 +24,7 @@ from twisted_kv.errors import KVError
 from twisted_kv.redis.dispatch import execute_next
 from twisted_kv.redis.replies import RedisError, Reply, encode
 from twisted_kv.redis.requests import ProtocolError, Request, RequestParser
-from twisted_kv.redis.state import Client, Listener
+from twisted_kv.redis.state import RedisClient, RedisListener
 from twisted_kv.transport.early_write import writer
 from twisted_kv.transport.listener import log_connections_exceeded
 from twisted_kv.transport.rate_limited_log import RateLimitedLogger
@@ -53,7 +53,7 @@ class RedisConnection(Protocol):
     """
 
     transport: Any
-    client: Client
+    client: RedisClient
 
     def __init__(self, connections: RedisFactory) -> None:
         self._connections = connections
@@ -72,7 +72,7 @@ class RedisConnection(Protocol):
     def connectionMade(self) -> None:
         listener, transport = self._listener, self.transport
         listener.accepted += 1
-        self.client = Client(listener, listener.accepted, transport.getPeer(), transport.getHost())
+        self.client = RedisClient(listener, listener.accepted, transport.getPeer(), transport.getHost())
         self.client.login = self.client.certified = listener.access.first_login(None)
         self._write = writer(transport)
         if hasattr(self.client.peer, "port"):
@@ -250,7 +250,7 @@ class RedisFactory(Factory):
 
     noisy = False
 
-    def __init__(self, listener: Listener, connections_max: int = CONNECTIONS_DEFAULT_MIN) -> None:
+    def __init__(self, listener: RedisListener, connections_max: int = CONNECTIONS_DEFAULT_MIN) -> None:
         self.listener = listener
         self.connections_max = connections_max
         self.logger = RateLimitedLogger(listener.clock)

@@ -13,7 +13,7 @@ from twisted_kv.redis.arguments import integer
 from twisted_kv.redis.key_commands import database_of
 from twisted_kv.redis.patterns import Pattern
 from twisted_kv.redis.replies import OK, SYNTAX, RedisError, Reply, Text, shown
-from twisted_kv.redis.state import Client
+from twisted_kv.redis.state import RedisClient
 from twisted_kv.redis.stored_keys import DATABASES, PREFIXES
 from twisted_kv.transport.rate_limit import client_network
 
@@ -39,7 +39,7 @@ _NO_SECRET: Final = (
 _NAME: Final = re.compile(rb"[!-~]{0,256}")
 
 
-async def hello(client: Client, *words: bytes) -> Reply:
+async def hello(client: RedisClient, *words: bytes) -> Reply:
     """HELLO [version [AUTH user secret] [SETNAME name]]"""
     protocol = integer(words[0], "ERR Protocol version is not an integer or out of range") if words else client.protocol
     if protocol not in (2, 3):
@@ -63,7 +63,7 @@ async def hello(client: Client, *words: bytes) -> Reply:
     return facts | {b"mode": b"standalone", b"role": b"master", b"modules": []}
 
 
-async def auth(client: Client, *words: bytes) -> Reply:
+async def auth(client: RedisClient, *words: bytes) -> Reply:
     """AUTH [user] secret"""
     access = client.listener.access
     if len(words) > 2:
@@ -75,19 +75,19 @@ async def auth(client: Client, *words: bytes) -> Reply:
     return OK
 
 
-def select(client: Client, number: bytes) -> Reply:
+def select(client: RedisClient, number: bytes) -> Reply:
     """SELECT number"""
     client.database = database_of(number)
     return OK
 
 
-def quit_(client: Client, *_: bytes) -> Reply:
+def quit_(client: RedisClient, *_: bytes) -> Reply:
     """QUIT"""
     client.is_leaving = True
     return OK
 
 
-def reset(client: Client) -> Reply:
+def reset(client: RedisClient) -> Reply:
     """RESET"""
     client.login, client.database, client.protocol = client.certified, 0, 2
     client.multi, client.watched = None, {}
@@ -95,7 +95,7 @@ def reset(client: Client) -> Reply:
     return "RESET"
 
 
-def set_name(client: Client, name: bytes, field: bytes = b"name") -> Reply:
+def set_name(client: RedisClient, name: bytes, field: bytes = b"name") -> Reply:
     """CLIENT SETNAME name"""
     if _NAME.fullmatch(name) is None:
         raise RedisError("ERR Client names cannot contain spaces, newlines or special characters.")
@@ -103,32 +103,32 @@ def set_name(client: Client, name: bytes, field: bytes = b"name") -> Reply:
     return OK
 
 
-def set_info(client: Client, field: bytes, name: bytes) -> Reply:
+def set_info(client: RedisClient, field: bytes, name: bytes) -> Reply:
     """CLIENT SETINFO LIB-NAME | LIB-VER name"""
     if field.lower() not in (b"lib-name", b"lib-ver"):
         raise RedisError(f"ERR Unrecognized option '{shown(field)}'")
     return set_name(client, name, field.lower())
 
 
-def describe(client: Client) -> Reply:
+def describe(client: RedisClient) -> Reply:
     """CLIENT INFO"""
     return Text(_line_of(client))
 
 
-def _line_of(client: Client) -> bytes:
+def _line_of(client: RedisClient) -> bytes:
     host, port = _host_and_port(client.peer)
     names = [b"%b=%b" % (field, client.names.get(field, b"")) for field in (b"name", b"lib-name", b"lib-ver")]
     numbers = client.database, client.protocol
     return b"id=%d addr=%b:%d %b db=%d resp=%d\n" % (client.id, host, port, b" ".join(names), *numbers)
 
 
-def list_clients(client: Client) -> Reply:
+def list_clients(client: RedisClient) -> Reply:
     """CLIENT LIST: those of the same user."""
     others = client.listener.clients.values()
     return Text(b"".join([_line_of(other) for other in others if other.login and other.caller == client.caller]))
 
 
-def get_settings(client: Client, *texts: bytes) -> Reply:
+def get_settings(client: RedisClient, *texts: bytes) -> Reply:
     """CONFIG GET pattern…"""
     if len(texts) > PATTERNS_MAX:
         raise RedisError(f"ERR at most {PATTERNS_MAX} patterns")
@@ -136,7 +136,7 @@ def get_settings(client: Client, *texts: bytes) -> Reply:
     return {name: value for name, value in SETTINGS.items() if any(pattern.matches(name) for pattern in patterns)}
 
 
-async def info(client: Client, *sections: bytes) -> Reply:
+async def info(client: RedisClient, *sections: bytes) -> Reply:
     """INFO [section…]"""
     listener = client.listener
     facts: Mapping[str, Mapping[str, object]] = {
@@ -172,7 +172,7 @@ def _section(title: str, fields: Mapping[str, object]) -> str:
     return f"# {title}\r\n" + "".join([f"{name}:{value}\r\n" for name, value in fields.items()])
 
 
-def slots(client: Client) -> Reply:
+def slots(client: RedisClient) -> Reply:
     """CLUSTER SLOTS: this server has all of them, since it serves every key."""
     return [[0, SLOTS - 1, [*_host_and_port(client.host), b"0" * 40]]]
 

@@ -10,9 +10,9 @@ from twisted_kv.errors import NotAuthorized
 from twisted_kv.redis.arguments import integer
 from twisted_kv.redis.patterns import Pattern
 from twisted_kv.redis.replies import OK, SYNTAX, RedisError, Reply
-from twisted_kv.redis.shard_queue import Job
-from twisted_kv.redis.state import Client
-from twisted_kv.redis.store import Store
+from twisted_kv.redis.shard_queue import QueuedCommand
+from twisted_kv.redis.state import RedisClient
+from twisted_kv.redis.store import RedisStore
 from twisted_kv.redis.stored_keys import PREFIXES, key_of
 from twisted_kv.redis.view import KEYS_MAX, View
 from twisted_kv.state_machine.users import missing_right_text
@@ -25,7 +25,7 @@ PAGE_KEYS_MIN: Final = 100
 """COUNT is only a hint, and each page costs a round trip."""
 
 
-async def keys(client: Client, text: bytes) -> Reply:
+async def keys(client: RedisClient, text: bytes) -> Reply:
     """KEYS pattern"""
     pattern, found = Pattern(text), []
     with client.using_store() as store:
@@ -34,7 +34,7 @@ async def keys(client: Client, text: bytes) -> Reply:
     return found
 
 
-async def scan(client: Client, cursor: bytes, *words: bytes) -> Reply:
+async def scan(client: RedisClient, cursor: bytes, *words: bytes) -> Reply:
     """SCAN cursor [MATCH pattern] [COUNT number] [TYPE type]"""
     cursors, owner = client.listener.cursors, (client.caller, client.database)
     number = integer(cursor.lstrip(b"0") or cursor[:1], "ERR invalid cursor")
@@ -59,13 +59,13 @@ async def scan(client: Client, cursor: bytes, *words: bytes) -> Reply:
     return [b"%d" % number, _matching(client, page, pattern)]
 
 
-async def dbsize(client: Client) -> Reply:
+async def dbsize(client: RedisClient) -> Reply:
     """DBSIZE"""
     with client.using_store() as store:
         return await store.count(client.prefix)
 
 
-async def randomkey(client: Client) -> Reply:
+async def randomkey(client: RedisClient) -> Reply:
     """RANDOMKEY: one of the first page."""
     with client.using_store() as store:
         async for page in _read_pages(store, client.prefix):
@@ -74,17 +74,17 @@ async def randomkey(client: Client) -> Reply:
     return None
 
 
-async def flushdb(client: Client, *words: bytes) -> Reply:
+async def flushdb(client: RedisClient, *words: bytes) -> Reply:
     """FLUSHDB [ASYNC | SYNC]"""
     return await _flush(client, [client.prefix], words)
 
 
-async def flushall(client: Client, *words: bytes) -> Reply:
+async def flushall(client: RedisClient, *words: bytes) -> Reply:
     """FLUSHALL [ASYNC | SYNC]"""
     return await _flush(client, [*PREFIXES], words)
 
 
-async def _flush(client: Client, prefixes: list[str], words: tuple[bytes, ...]) -> Reply:
+async def _flush(client: RedisClient, prefixes: list[str], words: tuple[bytes, ...]) -> Reply:
     if [*map(bytes.upper, words)] not in ([], [b"ASYNC"], [b"SYNC"]):
         raise RedisError(SYNTAX)
     # Keys that the user may not read would be left without an error.
@@ -93,13 +93,13 @@ async def _flush(client: Client, prefixes: list[str], words: tuple[bytes, ...]) 
     with client.using_store() as store:
         for prefix in prefixes:
             async for page in _read_pages(store, prefix, with_expired=True):
-                for reply in await store.execute([Job(View.delete, (key,), (key,)) for key in page]):
+                for reply in await store.execute([QueuedCommand(View.delete, (key,), (key,)) for key in page]):
                     if reply is not None:
                         raise reply
     return OK
 
 
-async def _read_pages(store: Store, prefix: str, with_expired: bool = False) -> AsyncIterator[list[str]]:
+async def _read_pages(store: RedisStore, prefix: str, with_expired: bool = False) -> AsyncIterator[list[str]]:
     """Yield all keys with a prefix, at most KEYS_MAX at a time."""
     start: str | None = ""
     while start is not None:
@@ -107,5 +107,5 @@ async def _read_pages(store: Store, prefix: str, with_expired: bool = False) -> 
         yield keys
 
 
-def _matching(client: Client, stored: list[str], pattern: Pattern) -> list[bytes]:
+def _matching(client: RedisClient, stored: list[str], pattern: Pattern) -> list[bytes]:
     return [*filter(pattern.matches, [key_of(key, client.prefix) for key in stored])]

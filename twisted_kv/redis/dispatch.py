@@ -18,8 +18,8 @@ from twisted_kv.redis import transaction_commands as transaction
 from twisted_kv.redis.commands import COMMANDS, check_arity, make_job, unknown_command
 from twisted_kv.redis.replies import OK, RedisError, Reply, shown, translated
 from twisted_kv.redis.requests import LIMITS, Request
-from twisted_kv.redis.shard_queue import Job
-from twisted_kv.redis.state import Client, Multi
+from twisted_kv.redis.shard_queue import QueuedCommand
+from twisted_kv.redis.state import Multi, RedisClient
 from twisted_kv.redis.string_commands import put_all
 
 TOGETHER_MAX: Final = 256
@@ -33,7 +33,7 @@ _OF_HTTP: Final = (b"post", b"host:")
 """A web page can make a browser on this machine send a request whose body contains commands."""
 
 
-async def execute_next(client: Client, requests: deque[Request]) -> list[Reply]:
+async def execute_next(client: RedisClient, requests: deque[Request]) -> list[Reply]:
     """Remove the first requests, at least one, and return their replies.
 
     In place of a reply there can be an exception that is no RedisError: the outcome of that command is unknown.
@@ -59,7 +59,7 @@ async def execute_next(client: Client, requests: deque[Request]) -> list[Reply]:
         return [translated(error)] * (count - len(requests))
 
 
-def _take_gets(client: Client, requests: deque[Request]) -> list[str]:
+def _take_gets(client: RedisClient, requests: deque[Request]) -> list[str]:
     """Remove the next requests and return their keys, if they are all GET."""
     prefix, count = client.prefix, min(len(requests), TOGETHER_MAX)
     for words in islice(requests, count):
@@ -68,7 +68,7 @@ def _take_gets(client: Client, requests: deque[Request]) -> list[str]:
     return [prefix + requests.popleft()[1].decode("latin-1") for _ in range(count)]
 
 
-def _merge_sets(client: Client, requests: deque[Request]) -> Job | None:
+def _merge_sets(client: RedisClient, requests: deque[Request]) -> QueuedCommand | None:
     """Return one job for the next requests, if they are several SET without options in a database of one shard."""
     if len(requests) < 2 or not client.database:
         return None
@@ -78,23 +78,23 @@ def _merge_sets(client: Client, requests: deque[Request]) -> Job | None:
             return None
         keys.append(prefix + words[1].decode("latin-1"))
         values.append(words[2])
-    return Job(put_all, (keys, values), keys)
+    return QueuedCommand(put_all, (keys, values), keys)
 
 
-def _take_jobs(client: Client, requests: deque[Request]) -> list[Job]:
-    jobs: list[Job] = []
+def _take_jobs(client: RedisClient, requests: deque[Request]) -> list[QueuedCommand]:
+    jobs: list[QueuedCommand] = []
     prefix, keys = client.prefix, 0
     while requests and keys < TOGETHER_MAX and (command := COMMANDS.get(requests[0][0].lower())) is not None:
         try:
             job = make_job(command, requests.popleft(), prefix)
         except RedisError as error:
-            job = Job(lambda view, reply: reply, (error,))
+            job = QueuedCommand(lambda view, reply: reply, (error,))
         jobs.append(job)
         keys += len(job.keys)
     return jobs
 
 
-async def _execute_one(client: Client, request: Request) -> list[Reply]:
+async def _execute_one(client: RedisClient, request: Request) -> list[Reply]:
     name = request[0].lower()
     if name in _OF_HTTP:
         client.is_leaving = True
@@ -116,11 +116,11 @@ async def _execute_one(client: Client, request: Request) -> list[Reply]:
     return [await reply if iscoroutine(reply) else reply]
 
 
-def _queue(client: Client, multi: Multi, request: Request) -> Reply:
+def _queue(client: RedisClient, multi: Multi, request: Request) -> Reply:
     if request[0].lower() in COMMANDS:
         job = make_job(COMMANDS[request[0].lower()], request, client.prefix)
     elif _find(request) is transaction.unwatch:
-        job = Job(lambda view: OK, ())
+        job = QueuedCommand(lambda view: OK, ())
     else:
         raise RedisError("ERR Command not allowed inside a transaction")
     size = multi.size + sum(map(len, request)) + 100 * len(request)
@@ -139,7 +139,7 @@ def _find(request: Request) -> Callable[..., Reply]:
     return run
 
 
-def _run_subcommand(name: bytes, client: Client, subcommand: bytes, *words: bytes) -> Reply:
+def _run_subcommand(name: bytes, client: RedisClient, subcommand: bytes, *words: bytes) -> Reply:
     if subcommand.lower() not in connection.SUBCOMMANDS[name]:
         served = ", ".join(map(shown, connection.SUBCOMMANDS[name])).upper()
         raise RedisError(f"ERR unknown subcommand '{shown(subcommand)}'. twisted-kv has {shown(name).upper()} {served}")
@@ -148,7 +148,7 @@ def _run_subcommand(name: bytes, client: Client, subcommand: bytes, *words: byte
     return run(client, *words)
 
 
-def _describe_commands(client: Client, subcommand: bytes = b"info", *names: bytes) -> Reply:
+def _describe_commands(client: RedisClient, subcommand: bytes = b"info", *names: bytes) -> Reply:
     """COMMAND [COUNT | INFO [name…]]. Clients for clusters find the keys of a command by it."""
     rows = {name: [name, arity, [], 0, 0, 0] for name, (_, arity) in OTHER_COMMANDS.items()}
     for name, (_, arity, keys) in COMMANDS.items():

@@ -32,15 +32,15 @@ _ESCAPE: Final = re.compile(rb"\\(?:x([0-9a-fA-F]{2})|(.))", re.DOTALL)
 _ESCAPED: Final = {b"n": b"\n", b"r": b"\r", b"t": b"\t", b"b": b"\b", b"a": b"\a"}
 
 
-class Limits(NamedTuple):
+class RequestLimits(NamedTuple):
     """Limits of a request: the number of its words, and their size together."""
 
     words_max: int
     bytes_max: int
 
 
-LIMITS = Limits(200_000, 2 * VALUE_BYTES_CEILING)
-UNAUTHENTICATED_LIMITS: Final = Limits(10, 16 * KIB)
+LIMITS = RequestLimits(200_000, 2 * VALUE_BYTES_CEILING)
+UNAUTHENTICATED_LIMITS: Final = RequestLimits(10, 16 * KIB)
 
 
 class ProtocolError(Exception):
@@ -137,7 +137,7 @@ class RequestParser:
         requests += found
         return len(encoded)
 
-    def _take_one(self, limits: Limits) -> Request | None:
+    def _take_one(self, limits: RequestLimits) -> Request | None:
         """Return the next request, which can be empty; None if more bytes are needed."""
         buffer = self._buffer
         if not self._words_missing:

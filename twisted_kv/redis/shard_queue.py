@@ -35,7 +35,7 @@ one. Otherwise the transactions of other servers on this key could fail for ever
 PAUSE_SECONDS_MAX: Final = 0.2
 
 
-class Job:
+class QueuedCommand:
     """A command that is executed atomically: ``run(view, *arguments)`` returns its reply, or raises a RedisError.
 
     It can run several times, so it may change nothing but the view. ``keys`` are all that it can use.
@@ -96,7 +96,7 @@ class Replies:
         self._on_cancelled()
 
 
-_Queued = tuple[Job, Replies, int]
+_Queued = tuple[QueuedCommand, Replies, int]
 
 
 class ShardQueue:
@@ -137,7 +137,7 @@ class ShardQueue:
         self._streak_keys: set[str] = set()
         self._paused_until = 0.0
 
-    def add(self, job: Job, replies: Replies, place: int) -> None:
+    def add(self, job: QueuedCommand, replies: Replies, place: int) -> None:
         """Queue a job whose reply belongs at this place."""
         self._waiting.append((job, replies, place))
         if not self._is_running:

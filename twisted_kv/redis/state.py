@@ -9,14 +9,14 @@ from dataclasses import dataclass, field
 
 from twisted.internet.interfaces import IReactorTime
 
-from twisted_kv.redis.access import Access, Login
-from twisted_kv.redis.shard_queue import Job
-from twisted_kv.redis.store import Store
+from twisted_kv.redis.access import Login, RedisAccess
+from twisted_kv.redis.shard_queue import QueuedCommand
+from twisted_kv.redis.store import RedisStore
 from twisted_kv.redis.stored_keys import PREFIXES
 
 
 @dataclass
-class Listener:
+class RedisListener:
     """What the clients of a listener share.
 
     Attributes:
@@ -26,10 +26,10 @@ class Listener:
         accepted, commands: numbers of connections and of commands since the start.
     """
 
-    access: Access
-    store_of: Callable[[str], Store]
+    access: RedisAccess
+    store_of: Callable[[str], RedisStore]
     clock: IReactorTime
-    clients: dict[int, Client] = field(default_factory=dict)
+    clients: dict[int, RedisClient] = field(default_factory=dict)
     cursors: OrderedDict[tuple[str, int, int], str] = field(default_factory=OrderedDict)
     accepted: int = 0
     commands: int = 0
@@ -44,13 +44,13 @@ class Multi:
         is_refused: whether one of them was refused, so that none will be executed.
     """
 
-    jobs: list[Job] = field(default_factory=list)
+    jobs: list[QueuedCommand] = field(default_factory=list)
     size: int = 0
     is_refused: bool = False
 
 
 @dataclass
-class Client:
+class RedisClient:
     """The state of a connection.
 
     Attributes:
@@ -63,7 +63,7 @@ class Client:
         is_leaving: whether the connection is closed after the replies so far.
     """
 
-    listener: Listener
+    listener: RedisListener
     id: int
     peer: object
     host: object
@@ -88,7 +88,7 @@ class Client:
         return PREFIXES[self.database]
 
     @contextmanager
-    def using_store(self) -> Iterator[Store]:
+    def using_store(self) -> Iterator[RedisStore]:
         """Return the store of its user, which stays open within the block."""
         store = self.listener.store_of(self.caller)
         store.user_count += 1

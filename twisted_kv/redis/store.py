@@ -20,14 +20,14 @@ from twisted_kv.client.clerk import Clerk
 from twisted_kv.constants import CALL_TIMEOUT_SECONDS
 from twisted_kv.redis import key_commands, string_commands
 from twisted_kv.redis.replies import CROSS_SHARD, OK, RedisError, Reply
-from twisted_kv.redis.shard_queue import Job, Replies, ShardQueue
+from twisted_kv.redis.shard_queue import QueuedCommand, Replies, ShardQueue
 from twisted_kv.redis.shard_reads import ShardReads
 from twisted_kv.redis.stored_keys import DEADLINE_LENGTH_MAX, from_stored, values_of
 from twisted_kv.redis.view import KEYS_MAX, View
 from twisted_kv.state_machine.key_shards import shard_of, shards_of
 
 
-class Store:
+class RedisStore:
     """The keys, in their stored form. Methods raise the errors of a Clerk.
 
     Args:
@@ -39,7 +39,7 @@ class Store:
     """
 
     def __init__(
-        self, clerk: Clerk, clock: IReactorTime, now: Callable[[], int], own_store: Callable[[], Store]
+        self, clerk: Clerk, clock: IReactorTime, now: Callable[[], int], own_store: Callable[[], RedisStore]
     ) -> None:
         self._clerk = clerk
         self._clock = clock
@@ -68,9 +68,9 @@ class Store:
         now, count = self._now(), await self._count_shards()
         stored = await self._values.read(keys, shards_of(keys, count))
         values = None if stored is None else values_of(stored, now)
-        return values or await self.execute([Job(string_commands.get, (key,), (key,)) for key in keys])
+        return values or await self.execute([QueuedCommand(string_commands.get, (key,), (key,)) for key in keys])
 
-    async def execute(self, jobs: Sequence[Job]) -> list[Reply]:
+    async def execute(self, jobs: Sequence[QueuedCommand]) -> list[Reply]:
         """Return the replies to some jobs, as in ``Replies``. Those on the same shard are executed in their order.
 
         If this is cancelled, the jobs are not executed, unless they may have reached a leader already.
@@ -157,7 +157,7 @@ class Store:
         for queue in ready:
             queue.start()
 
-    def _route(self, job: Job, replies: Replies, place: int) -> None:
+    def _route(self, job: QueuedCommand, replies: Replies, place: int) -> None:
         keys = job.keys
         if not keys:
             replies.set(place, job.reply(View({}, self._now())))
@@ -173,10 +173,10 @@ class Store:
                 return
         self._queue_of(shard).add(job, replies, place)
 
-    def _divide(self, job: Job, replies: Replies, place: int) -> None:
+    def _divide(self, job: QueuedCommand, replies: Replies, place: int) -> None:
         width = 2 if job.run is string_commands.mset else 1
         if len(job.arguments) % width:
-            self._route(Job(job.run, job.arguments), replies, place)  # for its error
+            self._route(QueuedCommand(job.run, job.arguments), replies, place)  # for its error
             return
         by_shard: dict[int, list[Any]] = {}
         # Each value is read once, however often it is requested.
@@ -185,26 +185,26 @@ class Store:
             by_shard.setdefault(shard, []).extend((keys[number], job.arguments[width * number + width - 1])[:width])
         size = width * KEYS_MAX
         lists = [words[first : first + size] for words in by_shard.values() for first in range(0, len(words), size)]
-        parts = [Job(job.run, words, words[::width]) for words in lists]
+        parts = [QueuedCommand(job.run, words, words[::width]) for words in lists]
         of_parts = Replies(len(parts), replies.deadline, self._withdraw_cancelled, replies)
         of_parts.done.addCallback(_combine, job, parts).addCallback(partial(replies.set, place))
         for number, part in enumerate(parts):
             self._route(part, of_parts, number)
 
 
-def _combine(replies: list[Reply], job: Job, parts: Sequence[Job]) -> Reply:
+def _combine(replies: list[Reply], job: QueuedCommand, parts: Sequence[QueuedCommand]) -> Reply:
     errors = [reply for reply in replies if isinstance(reply, Exception)]
     if errors:
         return min(errors, key=lambda error: isinstance(error, RedisError))
     return _COMBINATIONS[job.run](replies, job, parts)
 
 
-def _in_order(replies: list[Reply], job: Job, parts: Sequence[Job]) -> Reply:
+def _in_order(replies: list[Reply], job: QueuedCommand, parts: Sequence[QueuedCommand]) -> Reply:
     values = dict(zip(chain(*[part.keys for part in parts]), chain(*replies), strict=True))
     return [values[key] for key in job.keys]
 
 
-_COMBINATIONS: dict[Callable[..., Reply], Callable[[list[Reply], Job, Sequence[Job]], Reply]] = {
+_COMBINATIONS: dict[Callable[..., Reply], Callable[[list[Reply], QueuedCommand, Sequence[QueuedCommand]], Reply]] = {
     string_commands.mget: _in_order,
     string_commands.mset: lambda *_: OK,
     key_commands.delete: lambda counts, *_: sum(counts),

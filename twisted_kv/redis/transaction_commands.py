@@ -10,12 +10,12 @@ from collections.abc import Mapping, Sequence
 
 from twisted_kv.redis.key_commands import delete
 from twisted_kv.redis.replies import NO_ARRAY, OK, RedisError, Reply
-from twisted_kv.redis.shard_queue import Job
-from twisted_kv.redis.state import Client, Multi
+from twisted_kv.redis.shard_queue import QueuedCommand
+from twisted_kv.redis.state import Multi, RedisClient
 from twisted_kv.redis.view import KEYS_MAX, View
 
 
-def multi(client: Client) -> Reply:
+def multi(client: RedisClient) -> Reply:
     """MULTI"""
     if client.multi is not None:
         raise RedisError("ERR MULTI calls can not be nested")
@@ -23,7 +23,7 @@ def multi(client: Client) -> Reply:
     return OK
 
 
-def discard(client: Client) -> Reply:
+def discard(client: RedisClient) -> Reply:
     """DISCARD"""
     if client.multi is None:
         raise RedisError("ERR DISCARD without MULTI")
@@ -31,7 +31,7 @@ def discard(client: Client) -> Reply:
     return OK
 
 
-async def exec_(client: Client) -> Reply:
+async def exec_(client: RedisClient) -> Reply:
     """EXEC"""
     queued, watched = client.multi, client.watched
     if queued is None:
@@ -45,11 +45,11 @@ async def exec_(client: Client) -> Reply:
         if len(keys) > KEYS_MAX and not watched and all(job.run is delete for job in queued.jobs):
             replies = await store.execute(queued.jobs)
             return next((reply for reply in replies if isinstance(reply, Exception)), replies)
-        (reply,) = await store.execute([Job(_run_all, (watched, queued.jobs), [*keys])])
+        (reply,) = await store.execute([QueuedCommand(_run_all, (watched, queued.jobs), [*keys])])
     return reply
 
 
-async def watch(client: Client, *keys: bytes) -> Reply:
+async def watch(client: RedisClient, *keys: bytes) -> Reply:
     """WATCH key…"""
     if client.multi is not None:
         raise RedisError("ERR WATCH inside MULTI is not allowed")
@@ -62,13 +62,13 @@ async def watch(client: Client, *keys: bytes) -> Reply:
     return OK
 
 
-def unwatch(client: Client) -> Reply:
+def unwatch(client: RedisClient) -> Reply:
     """UNWATCH"""
     client.watched = {}
     return OK
 
 
-def _run_all(view: View, watched: Mapping[str, int], jobs: Sequence[Job]) -> Reply:
+def _run_all(view: View, watched: Mapping[str, int], jobs: Sequence[QueuedCommand]) -> Reply:
     if {key: view.revision(key) for key in watched} != watched:
         return NO_ARRAY
     return [job.reply(view) for job in jobs]

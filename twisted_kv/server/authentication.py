@@ -29,7 +29,7 @@ from twisted_kv.errors import KVError, NotAuthorized, Overloaded
 from twisted_kv.interfaces import Handler
 from twisted_kv.server import auth_stats
 from twisted_kv.server.auth_stats import RefusalCounters
-from twisted_kv.server.authorization import SERVERS, Role, RolePermissions, is_admin_call, role_of
+from twisted_kv.server.authorization import SERVERS, CallerRole, RolePermissions, is_admin_call, role_of
 from twisted_kv.state_machine.users import NAME_PATTERN, PEPPER_BYTES, Users, Verifier
 from twisted_kv.transport import scram
 from twisted_kv.transport.dispatcher import ClientConnection
@@ -121,7 +121,7 @@ class ProofChecker:
         proven = scram.check_client_proof(verifier or _DUMMY_VERIFIER, credentials.proof_data, credentials.proof)
         if verifier is None or not proven:
             return fail(UnauthorizedLogin(LOGIN_FAILED))
-        return succeed((Role.USER, None, credentials.user))
+        return succeed((CallerRole.USER, None, credentials.user))
 
 
 @implementer(IRealm)

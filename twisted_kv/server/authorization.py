@@ -35,7 +35,7 @@ from twisted_kv.transport import protocol
 from twisted_kv.transport.tls import Identity
 
 
-class Role(Enum):
+class CallerRole(Enum):
     """What a client is to this server."""
 
     PEER = "a member of the same group"
@@ -45,16 +45,16 @@ class Role(Enum):
     USER = "a user"
 
 
-SERVERS: Final = frozenset({Role.PEER, Role.CONTROLLER, Role.GROUP})
-_PEERS: Final = frozenset({Role.PEER})
-_GROUPS: Final = frozenset({Role.PEER, Role.GROUP})
-_ADMINS: Final = frozenset({Role.ADMIN})
-_CONFIGURATION_CLIENTS: Final = frozenset({Role.ADMIN, Role.PEER, Role.CONTROLLER})
-_CLIENTS: Final = frozenset({Role.ADMIN, Role.USER})
+SERVERS: Final = frozenset({CallerRole.PEER, CallerRole.CONTROLLER, CallerRole.GROUP})
+_PEERS: Final = frozenset({CallerRole.PEER})
+_GROUPS: Final = frozenset({CallerRole.PEER, CallerRole.GROUP})
+_ADMINS: Final = frozenset({CallerRole.ADMIN})
+_CONFIGURATION_CLIENTS: Final = frozenset({CallerRole.ADMIN, CallerRole.PEER, CallerRole.CONTROLLER})
+_CLIENTS: Final = frozenset({CallerRole.ADMIN, CallerRole.USER})
 _DATA: Final = _GROUPS | _CLIENTS
-_ALL: Final = frozenset(Role)
+_ALL: Final = frozenset(CallerRole)
 
-ALLOWED_ROLES: Final[Mapping[str, frozenset[Role]]] = {
+ALLOWED_ROLES: Final[Mapping[str, frozenset[CallerRole]]] = {
     protocol.PEER_HELLO: _PEERS,
     protocol.PEER_STEP: _PEERS,
     protocol.PEER_ROWS: _PEERS,
@@ -126,10 +126,10 @@ def is_admin_call(name: str) -> bool:
     (True, True, False, False)
     """
     allowed = ALLOWED_ROLES.get(name, frozenset())
-    return Role.ADMIN in allowed and not allowed & {Role.USER, Role.GROUP}
+    return CallerRole.ADMIN in allowed and not allowed & {CallerRole.USER, CallerRole.GROUP}
 
 
-def role_of(identity: Identity, own: Identity) -> Role | None:
+def role_of(identity: Identity, own: Identity) -> CallerRole | None:
     """Return the role of a certificate's owner; None if it belongs to another cluster or is of an unknown kind.
 
     >>> me = Identity("prod", "group", "100/1")
@@ -141,21 +141,21 @@ def role_of(identity: Identity, own: Identity) -> Role | None:
     if identity.label != own.label:
         return None
     if identity.kind == own.kind and _gid_of(identity) == _gid_of(own):
-        return Role.PEER
+        return CallerRole.PEER
     roles = {
-        "controller": Role.CONTROLLER,
-        "group": Role.GROUP,
-        "admin": Role.ADMIN,
-        "client": Role.USER,
+        "controller": CallerRole.CONTROLLER,
+        "group": CallerRole.GROUP,
+        "admin": CallerRole.ADMIN,
+        "client": CallerRole.USER,
     }
     return roles.get(identity.kind)
 
 
-def caller_of(role: Role, name: str) -> str | None:
+def caller_of(role: CallerRole, name: str) -> str | None:
     """Return the caller whose rights apply to this client; None for a server, which names the caller itself."""
-    if role is Role.ADMIN:
+    if role is CallerRole.ADMIN:
         return f"{ADMIN_PREFIX}{name}"
-    return f"{USER_PREFIX}{name}" if role is Role.USER else None
+    return f"{USER_PREFIX}{name}" if role is CallerRole.USER else None
 
 
 class RolePermissions:
@@ -176,7 +176,7 @@ class RolePermissions:
 
     def __init__(
         self,
-        role: Role,
+        role: CallerRole,
         identity: Identity | None,
         name: str,
         handlers: Mapping[str, Handler],
@@ -243,7 +243,7 @@ class RolePermissions:
         if self.role in allowed:
             return
         text = f"{name} is not for {self.title}; an administrator can grant it"
-        if self._caller is None or Role.ADMIN not in allowed:
+        if self._caller is None or CallerRole.ADMIN not in allowed:
             raise NotAuthorized(text)
         users = self._users()
         if not users.has_all_rights(self._caller):

@@ -16,10 +16,10 @@ from twisted_kv.server.options import PeerOptions, flags_of, parameters_of
 from twisted_kv.server.reactor_lag import ReactorLag
 from twisted_kv.server.script_api import controller_functions
 from twisted_kv.server.server import ListeningServer, ServerParts
-from twisted_kv.server.settings import Kind, Settings
 from twisted_kv.server.status import controller_status
 from twisted_kv.server.twistd_service import ServerService
 from twisted_kv.server.unjoined_groups import UnjoinedGroups
+from twisted_kv.server_settings import Kind, Settings
 
 
 class Options(PeerOptions):

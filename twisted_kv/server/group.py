@@ -17,10 +17,10 @@ from twisted_kv.server.options import ControllersOption, PeerOptions, flags_of, 
 from twisted_kv.server.reactor_lag import ReactorLag
 from twisted_kv.server.script_api import ScriptFunction, group_functions
 from twisted_kv.server.server import ListeningServer, ServerParts
-from twisted_kv.server.settings import Kind, Settings
 from twisted_kv.server.status import group_loads, group_machine, group_status
 from twisted_kv.server.twistd_service import ServerService
 from twisted_kv.server.unjoined_groups import UnjoinedAnnouncer
+from twisted_kv.server_settings import Kind, Settings
 from twisted_kv.transport.local_calls import LocalCalls
 
 

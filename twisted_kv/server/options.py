@@ -14,7 +14,7 @@ from twisted.python import usage
 
 from twisted_kv._version import __version__, program_name
 from twisted_kv.server.json_log import JsonLogUnsupported, json_observer
-from twisted_kv.server.settings import BadSettings, Kind, Settings, options_of, settings_from
+from twisted_kv.server_settings import BadSettings, Kind, Settings, options_of, settings_from
 from twisted_kv.storage.text_files import read_toml
 
 

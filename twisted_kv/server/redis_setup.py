@@ -20,15 +20,15 @@ from twisted_kv.server.client_cache import ClientCache
 from twisted_kv.server.factory import key_clerk
 from twisted_kv.server.open_files import connections_max
 from twisted_kv.server.server import close_in_order
-from twisted_kv.server.settings import Settings
+from twisted_kv.server_settings import Settings
 from twisted_kv.state_machine.users import OutdatedUsers, Users
 from twisted_kv.transport.endpoints import server_endpoint
 from twisted_kv.transport.network import PBNetwork
 
 if TYPE_CHECKING:
     from twisted_kv.redis.connection import RedisFactory
-    from twisted_kv.redis.state import Listener
-    from twisted_kv.redis.store import Store
+    from twisted_kv.redis.state import RedisListener
+    from twisted_kv.redis.store import RedisStore
 
 
 class RedisSetup:
@@ -55,7 +55,7 @@ class RedisSetup:
         self._port: Any = None
 
     @property
-    def listener(self) -> Listener | None:
+    def listener(self) -> RedisListener | None:
         """Its clients and counts, once it listens."""
         return None if self._factory is None else self._factory.listener
 
@@ -89,13 +89,13 @@ class RedisSetup:
         return close_in_order(self._stores.close, lambda: stopped)
 
     async def _listen(self, endpoint: str) -> None:
-        from twisted_kv.redis.access import Access
+        from twisted_kv.redis.access import RedisAccess
         from twisted_kv.redis.connection import RedisFactory
-        from twisted_kv.redis.state import Listener
+        from twisted_kv.redis.state import RedisListener
 
         reactor = self._reactor
         security: Any = self._network.security
-        access = Access(
+        access = RedisAccess(
             None if security is None else security.identity().label,
             lambda: self._users(),
             reactor,
@@ -103,7 +103,7 @@ class RedisSetup:
             self._refusal_counters.count,
             self._settings.requests_per_second,
         )
-        self._factory = RedisFactory(Listener(access, self._store_of, reactor), connections_max(self._settings))
+        self._factory = RedisFactory(RedisListener(access, self._store_of, reactor), connections_max(self._settings))
         try:
             server = server_endpoint(reactor, endpoint)
             self._port = await (server if security is None else security.server_endpoint(server)).listen(self._factory)
@@ -111,16 +111,16 @@ class RedisSetup:
             raise StartRefused(f"cannot listen on --redis {endpoint}: {error}") from error
         self.log.info("Clients of Redis at {address}", event="redis_listening", address=str(self._port.getHost()))
 
-    def _store_of(self, caller: str) -> Store:
-        store: Store = self._stores.names(caller)["store"]()
+    def _store_of(self, caller: str) -> RedisStore:
+        store: RedisStore = self._stores.names(caller)["store"]()
         return store
 
-    def _make_store(self, caller: str) -> Store:
-        from twisted_kv.redis.store import Store
+    def _make_store(self, caller: str) -> RedisStore:
+        from twisted_kv.redis.store import RedisStore
 
         clerk = key_clerk(self._controllers(), self._reactor, self._calls, caller, self._cluster)
-        return Store(clerk, self._reactor, lambda: time.time_ns() // 1_000_000, lambda: self._store_of(""))
+        return RedisStore(clerk, self._reactor, lambda: time.time_ns() // 1_000_000, lambda: self._store_of(""))
 
 
-def _is_used(store: Store) -> bool:
+def _is_used(store: RedisStore) -> bool:
     return store.user_count > 0

@@ -1,4 +1,4 @@
-"""Remote functions for scripts that have only Twisted: plain values in, plain values out (docs/protocol.md).
+"""Remote functions for scripts that have only Twisted: plain values in, plain values out (docs/perspective-broker.md).
 
 Each call goes through a Clerk of this server, which finds the leader or the owner of the shard. The Clerk checks the
 arguments.

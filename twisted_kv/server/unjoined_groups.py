@@ -14,7 +14,7 @@ from twisted.internet.defer import Deferred, fail, succeed
 from twisted_kv.codec import Malformed
 from twisted_kv.errors import BadRequest
 from twisted_kv.interfaces import Handler, INetwork
-from twisted_kv.server.settings import Settings
+from twisted_kv.server_settings import Settings
 from twisted_kv.state_machine.group.shard_group import GroupMachine
 from twisted_kv.transport.protocol import WAITS, WHO_WAITS, Waits
 

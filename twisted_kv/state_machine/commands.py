@@ -369,7 +369,7 @@ class PageAt(msgspec.Struct, frozen=True, array_like=True, tag="at"):
     bytes: int = 0
 
 
-class Position(msgspec.Struct, frozen=True, array_like=True):
+class ShardPosition(msgspec.Struct, frozen=True, array_like=True):
     """How far the changes of a shard are known: all of earlier revisions, and of this one those up to ``key``.
 
     Attributes:
@@ -384,7 +384,7 @@ class Position(msgspec.Struct, frozen=True, array_like=True):
 FROM_NOW_ON: Final = -1
 
 
-class Watch(msgspec.Struct, frozen=True, array_like=True, tag="wa"):
+class ReadChanges(msgspec.Struct, frozen=True, array_like=True, tag="wa"):
     """Read the changes of keys after these positions. The answer may wait until there are some. Result: ChangesPage.
 
     Attributes:
@@ -395,7 +395,7 @@ class Watch(msgspec.Struct, frozen=True, array_like=True, tag="wa"):
         seconds: the answer waits at most so long, if this is above 0 and below what the server allows.
     """
 
-    positions: Annotated[tuple[Position, ...], msgspec.Meta(max_length=SHARDS_MAX)]
+    positions: Annotated[tuple[ShardPosition, ...], msgspec.Meta(max_length=SHARDS_MAX)]
     start: str
     end: str | None
     caller: str = ""
@@ -425,7 +425,7 @@ class ChangesPage(msgspec.Struct, frozen=True, array_like=True, tag="cp"):
     """
 
     changes: tuple[ShardChange, ...]
-    positions: tuple[Position, ...]
+    positions: tuple[ShardPosition, ...]
     lost: tuple[int, ...] = ()
     missing: tuple[int, ...] = ()
     revisions: tuple[int, ...] = ()
@@ -466,7 +466,7 @@ OPENS: Codec[Open] = Codec(Open, 1 << 16)
 CLOSE_SESSIONS: Codec[CloseSessions] = Codec(CloseSessions, 1 << 17)
 READS: Codec[Read] = Codec(Read, COMMAND_BYTES_MAX)
 SCANS: Codec[Scan | ReadRange | ReadSteps | ReadAt] = Codec(Scan | ReadRange | ReadSteps | ReadAt, 1 << 16)
-WATCHES: Codec[Watch] = Codec(Watch, 1 << 20)
+WATCHES: Codec[ReadChanges] = Codec(ReadChanges, 1 << 20)
 
 
 class _TextOperation(Operation, frozen=True, array_like=True):

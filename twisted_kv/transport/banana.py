@@ -50,7 +50,7 @@ DecodeFrequent = Callable[[bytes, int, Budget], tuple[int, Expression | None] | 
 """Decodes a frequent message in one step (transport/fast_codec)."""
 
 
-class Violation(Exception):
+class ProtocolViolation(Exception):
     """The other side violated the protocol or a limit; the connection must be closed."""
 
 
@@ -172,7 +172,7 @@ class Decoder:
                 if known is not None:
                     stop, expression = known
                     if stop - start > self.budget.bytes_max:
-                        raise Violation(f"an expression of more than {self.budget.bytes_max} bytes")
+                        raise ProtocolViolation(f"an expression of more than {self.budget.bytes_max} bytes")
                     if expression is None:
                         self._needed = stop - start
                         return start
@@ -191,7 +191,7 @@ class Decoder:
                 if byte >= LIST:
                     break
                 if shift >= 7 * PREFIX_MAX:
-                    raise Violation(f"more than {PREFIX_MAX} digits in an integer or a length")
+                    raise ProtocolViolation(f"more than {PREFIX_MAX} digits in an integer or a length")
                 number |= byte << shift
                 shift += 7
             stop = position + (number if byte == STRING else 8 if byte == FLOAT else 0)
@@ -199,7 +199,7 @@ class Decoder:
                 self.size = self._items = 0
             size = self.size + stop - start
             if size > self.budget.bytes_max:
-                raise Violation(f"an expression of more than {self.budget.bytes_max} bytes")
+                raise ProtocolViolation(f"an expression of more than {self.budget.bytes_max} bytes")
             if stop > end:
                 self._needed = stop - start
                 return start
@@ -218,20 +218,20 @@ class Decoder:
             elif byte == FLOAT:
                 self._on_item(struct.unpack("!d", data[position:stop])[0])
             else:
-                raise Violation(f"unknown type byte {byte:#x}")
+                raise ProtocolViolation(f"unknown type byte {byte:#x}")
         self._needed = 1
         return start
 
     def _on_list(self, count: int) -> None:
         self._items += count
         if self._items > self.budget.items_max:
-            raise Violation(f"an expression of more than {self.budget.items_max} items")
+            raise ProtocolViolation(f"an expression of more than {self.budget.items_max} items")
         if count == 0:
             self._on_item([])
             return
         self._lists.append((count, []))
         if len(self._lists) > self.budget.depth_max:
-            raise Violation(f"an expression nested more than {self.budget.depth_max} deep")
+            raise ProtocolViolation(f"an expression nested more than {self.budget.depth_max} deep")
 
     def _on_item(self, item: Expression) -> None:
         while self._lists:
@@ -247,5 +247,5 @@ class Decoder:
 def _word(number: int) -> bytes:
     word = _WORDS.get(number)
     if word is None:
-        raise Violation(f"unknown word {number} of the vocabulary")
+        raise ProtocolViolation(f"unknown word {number} of the vocabulary")
     return word

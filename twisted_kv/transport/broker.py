@@ -32,7 +32,7 @@ from twisted_kv.errors import BadRequest, KVError, Overloaded, ValueTooLarge, Wr
 from twisted_kv.fast_deferred import FastDeferred
 from twisted_kv.interfaces import LostAnswer, NotSent
 from twisted_kv.transport import fast_codec
-from twisted_kv.transport.banana import Budget, Decoder, Expression, Violation, encode
+from twisted_kv.transport.banana import Budget, Decoder, Expression, ProtocolViolation, encode
 from twisted_kv.transport.chunks import PING
 from twisted_kv.transport.early_write import writer
 from twisted_kv.transport.jelly import Jelly, PlainOnly, PlainValue, from_jelly, to_jelly
@@ -226,7 +226,7 @@ class LimitedBroker(pb.Broker):
             return
         try:
             self._decoder.feed(data)
-        except Violation as violation:
+        except ProtocolViolation as violation:
             self.cut(str(violation))
         except Exception:
             self._logger.failure(
@@ -243,7 +243,7 @@ class LimitedBroker(pb.Broker):
         elif not self.isClient and expression == b"pb":
             self._negotiated()
         else:
-            raise Violation("it does not speak Perspective Broker")
+            raise ProtocolViolation("it does not speak Perspective Broker")
 
     def _negotiated(self) -> None:
         self.currentDialect = b"pb"
@@ -252,15 +252,15 @@ class LimitedBroker(pb.Broker):
 
     def expressionReceived(self, expression: Expression) -> None:
         if type(expression) is not list or not expression or type(expression[0]) is not bytes:
-            raise Violation("an expression that is no command")
+            raise ProtocolViolation("an expression that is no command")
         length, act = self._commands.get(expression[0], (-1, _refuse_command))
         if len(expression) - 1 != length:
-            raise Violation("a command that has no place here")
+            raise ProtocolViolation("a command that has no place here")
         act(*expression[1:])
 
     def _version(self, version: Expression) -> None:
         if version != self.version:
-            raise Violation("another version of Perspective Broker")
+            raise ProtocolViolation("another version of Perspective Broker")
         self.is_negotiated = True
         self._decoder.budget = ANSWER if self.isClient else REQUEST if self.is_authenticated else UNAUTHENTICATED
         if self._welcome is not None:
@@ -275,7 +275,7 @@ class LimitedBroker(pb.Broker):
 
     def _message(self, request: Any, target: Any, name: Any, answered: Any, args: Jelly, kw: Jelly) -> None:
         if not (self.is_negotiated and type(request) is int and type(target) is bytes and type(name) is bytes):
-            raise Violation("a malformed call")
+            raise ProtocolViolation("a malformed call")
         size = self._decoder.size
         if name != _PING:
             self.called_at = self.received_at
@@ -384,7 +384,7 @@ class LimitedBroker(pb.Broker):
     def _waiting(self, request: Any) -> Deferred[PlainValue] | None:
         """Return the Deferred for an answer; None if nobody wants it, since the call was cancelled."""
         if type(request) is not int or not 0 < request <= self.currentRequestID:
-            raise Violation("an answer to nothing")
+            raise ProtocolViolation("an answer to nothing")
         waiting: Deferred[PlainValue] | None = self.waitingForAnswers.pop(request, None)
         return waiting or self._cancelled.pop(request, None)
 
@@ -495,4 +495,4 @@ class LimitedBroker(pb.Broker):
 
 
 def _refuse_command(*ignored: object) -> NoReturn:
-    raise Violation("an unknown command")
+    raise ProtocolViolation("an unknown command")

@@ -207,7 +207,7 @@ class Hello(msgspec.Struct, frozen=True, array_like=True):
     started_at: float = 0.0
 
 
-class Step(msgspec.Struct, frozen=True, array_like=True):
+class PeerStep(msgspec.Struct, frozen=True, array_like=True):
     """Messages between consensus cores, encoded in ``body``. ``sender`` is negative for a learner.
 
     The receiver drops it unless gid, receiver, incarnation and epoch are right.
@@ -317,7 +317,7 @@ class Digests(msgspec.Struct, frozen=True, array_like=True, tag="dg"):
     voter: bool = False
 
 
-class Verdict(msgspec.Struct, frozen=True, array_like=True):
+class MajorityHashes(msgspec.Struct, frozen=True, array_like=True):
     """The hashes of a majority of the voters as of the entry at ``at`` (replica/tasks/consistency_check).
 
     Attributes:
@@ -422,13 +422,13 @@ class Waits(msgspec.Struct, frozen=True, array_like=True):
 
 HELLO: Codec[Hello] = Codec(Hello, 1 << 16)
 CHANGE_MEMBERS: Codec[ChangeMember] = Codec(ChangeMember, 1 << 13)
-STEP: Codec[Step] = Codec(Step, WIRE_BODY_BYTES_MAX)
+STEP: Codec[PeerStep] = Codec(PeerStep, WIRE_BODY_BYTES_MAX)
 ROWS_REQUEST: Codec[RowsRequest] = Codec(RowsRequest, 1 << 20)
 ROWS_ANSWER: Codec[RowsAnswer] = Codec(RowsAnswer, WIRE_BODY_BYTES_MAX)
 CUT_REQUEST: Codec[CutRequest] = Codec(CutRequest, 1 << 10)
 DIGESTS_REQUEST: Codec[DigestsRequest] = Codec(DigestsRequest, 1 << 10)
 INDEX_REQUESTS: Codec[IndexRequest] = Codec(IndexRequest, 1 << 10)
-VERDICT: Codec[Verdict] = Codec(Verdict, 1 << 20)
+VERDICT: Codec[MajorityHashes] = Codec(MajorityHashes, 1 << 20)
 EVENTS_REQUEST: Codec[EventsRequest] = Codec(EventsRequest, 1 << 10)
 EVENTS: Codec[Events] = Codec(Events, 1 << 22)
 WHO_REQUEST: Codec[Who] = Codec(Who, 1 << 10)

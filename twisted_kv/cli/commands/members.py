@@ -18,7 +18,7 @@ from twisted_kv.cli.commands.groups import plan
 from twisted_kv.cli.options import ConnectionOptions, pass_connection_options, with_controllers
 from twisted_kv.client.routing.leader_pool import LeaderPool
 from twisted_kv.cluster_status.server_plan import plan_servers, server_plan_lines
-from twisted_kv.server.settings import split_numbered
+from twisted_kv.server_settings import split_numbered
 from twisted_kv.state_machine.members import CONTROLLERS, PAIR, MembersReport, ServerChange
 from twisted_kv.transport.endpoints import check_endpoint
 

@@ -109,7 +109,7 @@ class Batcher(ABC):
         level: as in Outcomes, known once a session was opened.
     """
 
-    log_system: ClassVar[str]
+    _log_system: ClassVar[str]
 
     def __init__(self, router: Router, gid: int, leader: LeaderClient, clock: IReactorTime) -> None:
         self._router = router
@@ -217,7 +217,7 @@ class Batcher(ABC):
                 self._router.refresh_configuration()
 
     def _log_bug(self, failure: Failure) -> None:
-        Logger(self.log_system).failure(
+        Logger(self._log_system).failure(
             "Bug: an answer of group {gid} could not be handled", failure, event="answer_broke", gid=self._gid
         )
 

@@ -138,7 +138,9 @@ class Call:
         "verb",
     )
 
-    def __init__(self, calls: Calls, verb: str, key: str, value: Value | None, default: Any, deadline: float) -> None:
+    def __init__(
+        self, calls: PendingCalls, verb: str, key: str, value: Value | None, default: Any, deadline: float
+    ) -> None:
         self._calls = calls
         self.number = calls.count
         self.verb = verb
@@ -238,7 +240,7 @@ def unsettled(calls: Iterable[Call]) -> Iterator[Call]:
             yield call
 
 
-class Calls:
+class PendingCalls:
     """The calls of one client.
 
     Args:

@@ -16,7 +16,7 @@ from twisted_kv.transport.protocol import KV_READ
 class ReadBatcher(Batcher):
     """Queue of reads, which need no session and can be repeated."""
 
-    log_system: ClassVar[str] = "twisted_kv.client.read_batcher.ReadBatcher"
+    _log_system: ClassVar[str] = "twisted_kv.client.read_batcher.ReadBatcher"
 
     def _next_request(self) -> Request | None:
         calls = self._take_batch()

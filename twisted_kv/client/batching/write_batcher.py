@@ -36,7 +36,7 @@ class WriteBatcher(Batcher):
     again are opened in advance as were opened so far. This takes few round trips and at most twice the needed sessions.
     """
 
-    log_system: ClassVar[str] = "twisted_kv.client.write_batcher.WriteBatcher"
+    _log_system: ClassVar[str] = "twisted_kv.client.write_batcher.WriteBatcher"
 
     def __init__(self, router: Router, gid: int, leader: LeaderClient, clock: IReactorTime) -> None:
         super().__init__(router, gid, leader, clock)

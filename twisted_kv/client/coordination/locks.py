@@ -32,7 +32,7 @@ from twisted_kv.errors import (
     Unavailable,
     WrongType,
 )
-from twisted_kv.state_machine.commands import Position
+from twisted_kv.state_machine.commands import ShardPosition
 from twisted_kv.state_machine.configuration import shard_of
 from twisted_kv.state_machine.key_ranges import end_of_prefix
 from twisted_kv.state_machine.transactions import READ_STEP, ByAge, Step, Transaction, TransactionResult
@@ -365,7 +365,7 @@ class Lock(NotAwaitable):
     async def _watch(self, prefix: str, revision: int) -> KeyWatch:
         """Watch the keys with a prefix after a revision."""
         shards = await self._routes.count_shards(self._clock.seconds() + self._timeout)
-        after = encode_position(self._routes.cluster, [Position(shard_of(self._prefix, shards), revision + 1)])
+        after = encode_position(self._routes.cluster, [ShardPosition(shard_of(self._prefix, shards), revision + 1)])
         return KeyWatch(self._routes, self._clock, prefix, after=after)
 
 

@@ -12,7 +12,7 @@ from twisted.internet.interfaces import IReactorTime
 
 from twisted_kv.client.calls.range_reader import Routes
 from twisted_kv.errors import Unavailable, by_name
-from twisted_kv.state_machine.commands import WATCHES, ChangesPage, KeyRange, Position, Watch
+from twisted_kv.state_machine.commands import WATCHES, ChangesPage, KeyRange, ReadChanges, ShardPosition
 from twisted_kv.transport.protocol import KV_WATCH, Rejected
 
 UNAVAILABLE_SECONDS: Final = 10.0
@@ -25,7 +25,7 @@ async def next_changes(
     routes: Routes,
     clock: IReactorTime,
     bounds: KeyRange,
-    positions: Sequence[Position],
+    positions: Sequence[ShardPosition],
     ranges: Sequence[KeyRange] = (),
     seconds: float = 0.0,
 ) -> ChangesPage:
@@ -46,7 +46,7 @@ async def next_changes(
     while cluster in ("", routes.cluster):
         asked_at = clock.seconds()
         leader = routes.leader_of(positions[0].shard)
-        query = Watch(tuple(positions), *bounds, routes.caller, routes.cluster, tuple(ranges), seconds)
+        query = ReadChanges(tuple(positions), *bounds, routes.caller, routes.cluster, tuple(ranges), seconds)
         answer = None if leader is None else await leader.attempt(KV_WATCH, WATCHES.encode(query), NO_LIMIT_SECONDS)
         if isinstance(answer, Rejected) and not isinstance(error := by_name(answer.error, answer.text), Unavailable):
             raise error

@@ -21,7 +21,7 @@ from twisted_kv.client.calls.range_reader import Routes
 from twisted_kv.client.coordination.shard_changes import next_changes
 from twisted_kv.client.routing.failed_attempts import closed_error
 from twisted_kv.constants import WATCH_HELD_SECONDS
-from twisted_kv.state_machine.commands import FROM_NOW_ON, ChangesPage, KeyRange, Position, ShardChange
+from twisted_kv.state_machine.commands import FROM_NOW_ON, ChangesPage, KeyRange, ShardChange, ShardPosition
 from twisted_kv.state_machine.key_ranges import merge_ranges, range_of
 from twisted_kv.state_machine.keys.range_index import RangeIndex
 
@@ -33,12 +33,12 @@ REVISIONS_APART_MAX: Final = 1000
 RANGES_CHARACTERS_MAX: Final = 1 << 17
 """A request with longer ranges asks for all keys from the first to the last one."""
 
-Positions = Mapping[int, Position]
+Positions = Mapping[int, ShardPosition]
 """Shard → position."""
 
 
 @dataclass(slots=True)
-class Answer:
+class WatchAnswer:
     """What some watches have waited for.
 
     Attributes:
@@ -59,7 +59,7 @@ class Answer:
     converted: Sequence[Any] | None = None
 
 
-Receive = Callable[[Answer | Failure], bool]
+Receive = Callable[[WatchAnswer | Failure], bool]
 """Returns whether the watch waits for the next changes, too; not after a Failure, or if shards are lost or missing."""
 
 
@@ -87,7 +87,7 @@ class Waiting:
             self.request.leave(self)
 
 
-def _ignore(_: Answer | Failure) -> bool:
+def _ignore(_: WatchAnswer | Failure) -> bool:
     return False
 
 
@@ -122,18 +122,18 @@ class WatchRequests:
         self.add(waiting)
         return waiting
 
-    async def next(self, positions: Positions, bounds: KeyRange) -> Answer:
+    async def next(self, positions: Positions, bounds: KeyRange) -> WatchAnswer:
         """Return the next answer for a watch, as ``wait`` does. Can be cancelled; raises the error of a Failure."""
         answered: Deferred[Any] = Deferred(lambda _: waiting.cancel())
 
-        def receive(answer: Answer | Failure) -> bool:
+        def receive(answer: WatchAnswer | Failure) -> bool:
             # If the program closes the Clerk because of the first answer, there is another one.
             if not answered.called:
                 answered.callback(answer)
             return False
 
         waiting = self.wait(positions, bounds, receive)
-        answer: Answer = await answered
+        answer: WatchAnswer = await answered
         return answer
 
     def add(self, waiting: Waiting) -> None:
@@ -295,7 +295,7 @@ class _Request:
             self._answered_all_at = now
             changed = {bounds: changed.get(bounds, []) for bounds in self._waiting}
         answers = {
-            bounds: Answer(asked, some, reached, page.revisions, page.lost, page.missing)
+            bounds: WatchAnswer(asked, some, reached, page.revisions, page.lost, page.missing)
             for bounds, some in changed.items()
         }
         if page.lost or page.missing:
@@ -340,7 +340,7 @@ class _Request:
         return taken
 
 
-def _unknown_of(answer: Answer, waiting: Waiting, asked: Positions) -> Answer:
+def _unknown_of(answer: WatchAnswer, waiting: Waiting, asked: Positions) -> WatchAnswer:
     """Return what a watch did not know of an answer. The request began at the earliest position of all watches."""
     known = waiting.known
     changes = [change for change in answer.changes if (change.revision, change.key) > _order(known[change.shard])]
@@ -348,10 +348,10 @@ def _unknown_of(answer: Answer, waiting: Waiting, asked: Positions) -> Answer:
     positions = _later(answer.positions, known)
     # The watches that have come equally far share this object, and are compared faster.
     reached = answer.positions if positions == answer.positions else positions
-    return Answer(known, changes, reached, answer.revisions, lost, answer.missing)
+    return WatchAnswer(known, changes, reached, answer.revisions, lost, answer.missing)
 
 
-def _order(position: Position) -> tuple[int, str]:
+def _order(position: ShardPosition) -> tuple[int, str]:
     return position.revision, position.key
 
 

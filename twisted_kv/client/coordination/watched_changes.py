@@ -11,14 +11,14 @@ import msgspec
 from twisted_kv.client.coordination.watch_requests import Positions
 from twisted_kv.entry import Entry
 from twisted_kv.errors import BadRequest, WrongType
-from twisted_kv.state_machine.commands import Position, ShardChange
+from twisted_kv.state_machine.commands import ShardChange, ShardPosition
 
 
 class _Positions(msgspec.Struct, frozen=True, array_like=True):
     """How far a watch has come. ``Change.position`` is its JSON."""
 
     cluster: str
-    shards: tuple[Position, ...]
+    shards: tuple[ShardPosition, ...]
 
 
 class _Page:
@@ -33,7 +33,7 @@ class _Page:
         self._known = known
         self._changes = changes
         # The latest result of position_after: number of changes, and the positions after them. Several threads can ask.
-        self._reached: tuple[int, Mapping[int, Position]] | None = None
+        self._reached: tuple[int, Mapping[int, ShardPosition]] | None = None
 
     def position_after(self, count: int) -> str:
         """Return the position after the first changes."""
@@ -41,7 +41,7 @@ class _Page:
         known, positions = (0, highest(self._known)) if latest is None or latest[0] > count else latest
         reached = dict(positions)
         for change in self._changes[known:count]:
-            reached[change.shard] = Position(change.shard, change.revision, change.key)
+            reached[change.shard] = ShardPosition(change.shard, change.revision, change.key)
         self._reached = count, reached
         return encode_position(self._cluster, reached.values())
 
@@ -106,9 +106,9 @@ def convert_last(present: Iterable[Change], changes: Iterable[ShardChange], posi
     return [*found, replace(last, _page=_PresentState(position), _count=1)]
 
 
-def highest(known: Iterable[Positions]) -> dict[int, Position]:
+def highest(known: Iterable[Positions]) -> dict[int, ShardPosition]:
     """Return the highest position of each shard."""
-    highest: dict[int, Position] = {}
+    highest: dict[int, ShardPosition] = {}
     for positions in known:
         for shard, position in positions.items():
             if shard not in highest or _order(position) > _order(highest[shard]):
@@ -116,16 +116,16 @@ def highest(known: Iterable[Positions]) -> dict[int, Position]:
     return highest
 
 
-def _order(position: Position) -> tuple[int, str]:
+def _order(position: ShardPosition) -> tuple[int, str]:
     return position.revision, position.key
 
 
-def encode_position(cluster: str, shards: Iterable[Position]) -> str:
+def encode_position(cluster: str, shards: Iterable[ShardPosition]) -> str:
     """Return the text for ``watch(after=)``."""
     return msgspec.json.encode(_Positions(cluster, tuple(shards))).decode()
 
 
-def parse_position(after: Any) -> tuple[str, dict[int, Position]]:
+def parse_position(after: Any) -> tuple[str, dict[int, ShardPosition]]:
     """Return the cluster and the positions of the shards in the text for ``watch(after=)``; none for "" and None."""
     if after in (None, ""):
         return "", {}

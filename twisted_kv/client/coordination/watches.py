@@ -21,7 +21,7 @@ from twisted.python.failure import Failure
 from twisted_kv.client.calls.key_scans import KeyScan, PageRequest, shards_of_prefix
 from twisted_kv.client.calls.range_reader import Routes
 from twisted_kv.client.coordination.shard_changes import next_changes
-from twisted_kv.client.coordination.watch_requests import Answer, Positions, Receive, Waiting, WatchRequests
+from twisted_kv.client.coordination.watch_requests import Positions, Receive, Waiting, WatchAnswer, WatchRequests
 from twisted_kv.client.coordination.watched_changes import (
     Change,
     convert,
@@ -34,7 +34,7 @@ from twisted_kv.client.routing.failed_attempts import closed_error
 from twisted_kv.client.routing.leader_client import LeaderClient
 from twisted_kv.entry import Entry
 from twisted_kv.errors import BadRequest, Closed, Unavailable
-from twisted_kv.state_machine.commands import FROM_NOW_ON, Position, RangePage, ShardChange
+from twisted_kv.state_machine.commands import FROM_NOW_ON, RangePage, ShardChange, ShardPosition
 
 PAGE_SECONDS: Final = 10.0
 AT_ONCE_SECONDS: Final = 0.001
@@ -231,7 +231,7 @@ class KeyWatch:
                 receive = _receiver(ref(self), shards)
                 self._waits[shards] = self._routes._watch_requests.wait(positions, self._bounds, receive)
 
-    def _on_answer(self, shards: tuple[int, ...], answer: Answer | Failure) -> bool:
+    def _on_answer(self, shards: tuple[int, ...], answer: WatchAnswer | Failure) -> bool:
         """Take an answer; return whether the next one is wanted already."""
         if isinstance(answer, Failure) or answer.lost or answer.missing:
             self._on_interrupted(shards, answer)
@@ -248,7 +248,7 @@ class KeyWatch:
             del self._waits[shards]
         return not self._found
 
-    def _on_interrupted(self, shards: tuple[int, ...], answer: Answer | Failure) -> None:
+    def _on_interrupted(self, shards: tuple[int, ...], answer: WatchAnswer | Failure) -> None:
         """Prepare again, as soon as the program waits for a change."""
         del self._waits[shards]
         self._is_ready = False
@@ -265,7 +265,7 @@ class KeyWatch:
         if self._waiting is not None:
             self._ask()
 
-    def _take(self, shards: tuple[int, ...], answer: Answer) -> None:
+    def _take(self, shards: tuple[int, ...], answer: WatchAnswer) -> None:
         known = self._positions[shards]
         if known is not answer.known or self._unwatched or len(self._positions) > 1:
             self._found += convert(self._cluster, self._known_positions(), answer.changes)
@@ -380,7 +380,7 @@ class KeyWatch:
     async def _present_positions(self, shards: Sequence[int]) -> Positions:
         if self._routes.is_closed:
             raise closed_error()
-        from_now_on = {shard: Position(shard, FROM_NOW_ON) for shard in shards}
+        from_now_on = {shard: ShardPosition(shard, FROM_NOW_ON) for shard in shards}
         answer = await self._routes._watch_requests.next(from_now_on, self._bounds)
         self._missing = (*self._missing, *answer.missing)
         return answer.positions
@@ -435,7 +435,7 @@ class KeyWatch:
 def _receiver(watch: ref[KeyWatch], shards: tuple[int, ...]) -> Receive:
     """Return what takes the answers for a watch, until the program has dropped it without closing it."""
 
-    def receive(answer: Answer | Failure) -> bool:
+    def receive(answer: WatchAnswer | Failure) -> bool:
         found = watch()
         return found is not None and found._on_answer(shards, answer)
 

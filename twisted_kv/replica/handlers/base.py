@@ -12,7 +12,7 @@ from twisted.internet.defer import Deferred, succeed
 from twisted.python.failure import Failure
 
 from twisted_kv.codec import Malformed
-from twisted_kv.consensus.types import NotLeader, SoftState, Status
+from twisted_kv.consensus.types import CoreStatus, NotLeader, SoftState
 from twisted_kv.constants import MIB, VALUE_BYTES_CEILING, WIRE_BODY_BYTES_MAX
 from twisted_kv.entry import Entry
 from twisted_kv.errors import Overloaded
@@ -69,7 +69,7 @@ class IRequestReplica(Protocol):
     @property
     def is_replaced(self) -> bool: ...
 
-    def status(self) -> Status: ...
+    def status(self) -> CoreStatus: ...
 
     def submit(self, command: bytes) -> Deferred[Any]: ...
 

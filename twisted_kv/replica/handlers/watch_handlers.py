@@ -28,8 +28,8 @@ from twisted_kv.state_machine.commands import (
     Done,
     KeepHistory,
     KeyRange,
-    Position,
-    Watch,
+    ReadChanges,
+    ShardPosition,
 )
 from twisted_kv.state_machine.group.shard_group import GroupMachine
 from twisted_kv.state_machine.keys.history import History
@@ -72,7 +72,7 @@ class WatchHandlers(Handlers):
         query = WATCHES.decode(body)
         return self._wrong_cluster(query.cluster) or ensureDeferred(self._watch(query))
 
-    async def _watch(self, query: Watch) -> Any:
+    async def _watch(self, query: ReadChanges) -> Any:
         shards = {position.shard for position in query.positions}
         starting = shards.intersection(self._machine.serving).difference(self._machine.shards_with_history())
         if starting:
@@ -92,7 +92,7 @@ class WatchHandlers(Handlers):
         replica = self._replica()
         return NotLeading(self._node, 0 if replica is None else replica.standing.leader)
 
-    def _read_changes(self, query: Watch) -> ChangesPage | None:
+    def _read_changes(self, query: ReadChanges) -> ChangesPage | None:
         replica = self._replica()
         if replica is None or not replica.is_leader or replica.is_replaced:
             return None
@@ -133,7 +133,9 @@ class _Poll:
         ahead: positions that this member has not reached: a former leader may have answered with later changes.
     """
 
-    def __init__(self, query: Watch, ahead: tuple[Position, ...], answer: Deferred[ChangesPage | None]) -> None:
+    def __init__(
+        self, query: ReadChanges, ahead: tuple[ShardPosition, ...], answer: Deferred[ChangesPage | None]
+    ) -> None:
         self.query = query
         self.ahead = ahead
         self.answer = answer
@@ -176,7 +178,7 @@ class WatchPolls:
         self,
         machine: GroupMachine,
         clock: IReactorTime,
-        read: Callable[[Watch], ChangesPage | None],
+        read: Callable[[ReadChanges], ChangesPage | None],
         stop_history: Callable[[tuple[int, ...]], None],
     ) -> None:
         self._machine = machine
@@ -197,7 +199,7 @@ class WatchPolls:
     def __len__(self) -> int:
         return self._count
 
-    def wait(self, query: Watch) -> Deferred[ChangesPage | None]:
+    def wait(self, query: ReadChanges) -> Deferred[ChangesPage | None]:
         """Fire with the next changes, or without any when the time is over; None: this member does not lead."""
         shards = tuple([position.shard for position in query.positions])
         self._watched_at.update(dict.fromkeys(shards, self._clock.seconds()))
@@ -285,12 +287,14 @@ class WatchPolls:
 
     def _read_new(self, held: _Held, poll: _Poll) -> ChangesPage | None:
         """Read what no request has got yet. So the history need not reach back to the request."""
-        positions = {shard: Position(shard, self._revisions[shard] + 1) for shard in held.shards}
+        positions = {shard: ShardPosition(shard, self._revisions[shard] + 1) for shard in held.shards}
         positions |= {at.shard: at for at in self._ahead(poll.ahead)}
         query = poll.query
-        return self._read(Watch(tuple(positions.values()), query.start, query.end, query.caller, ranges=query.ranges))
+        return self._read(
+            ReadChanges(tuple(positions.values()), query.start, query.end, query.caller, ranges=query.ranges)
+        )
 
-    def _ahead(self, positions: Iterable[Position]) -> tuple[Position, ...]:
+    def _ahead(self, positions: Iterable[ShardPosition]) -> tuple[ShardPosition, ...]:
         """Return those of the positions that this member has not reached."""
         return tuple([at for at in positions if (at.revision, at.key) > (self._revisions[at.shard] + 1, "")])
 

@@ -12,7 +12,7 @@ from typing import Any
 from twisted_kv.codec import Malformed
 from twisted_kv.consensus.types import NodeID
 from twisted_kv.replica.member_parts import MemberParts
-from twisted_kv.transport.protocol import PEER_STEP, STEP, Step
+from twisted_kv.transport.protocol import PEER_STEP, STEP, PeerStep
 
 
 class PeerMessenger:
@@ -66,7 +66,7 @@ class PeerMessenger:
             if endpoint is None:
                 continue
             body = self._codec.encode(tuple(bundle))
-            step = Step(self._gid, self._node, self._epoch, self._incarnation, receiver, body, self._feature_level)
+            step = PeerStep(self._gid, self._node, self._epoch, self._incarnation, receiver, body, self._feature_level)
             self._network.send(endpoint, PEER_STEP, STEP.encode(step))
 
     def decode(self, body: bytes) -> tuple[Any, ...]:

@@ -17,6 +17,7 @@ from twisted.python.failure import Failure
 
 from twisted_kv.consensus.types import (
     NOBODY,
+    CoreStatus,
     DiskFull,
     Entry,
     NotLeader,
@@ -27,7 +28,6 @@ from twisted_kv.consensus.types import (
     SaveResumed,
     SaveStalled,
     SoftState,
-    Status,
     TransferLeadership,
 )
 from twisted_kv.constants import APPLY_BYTES_MAX, HEARTBEAT_TICKS, TICK_SECONDS
@@ -161,9 +161,9 @@ class Replica:
         """Number of reads that are not answered."""
         return len(self._reads)
 
-    def status(self) -> Status:
+    def status(self) -> CoreStatus:
         """Return the status of the core."""
-        status: Status = self._core.status()
+        status: CoreStatus = self._core.status()
         return status
 
     def start(self) -> None:

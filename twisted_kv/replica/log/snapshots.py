@@ -54,7 +54,7 @@ def is_of_later_term(known: int, rows_term: int, sender_term: int) -> bool:
     return max(rows_term, sender_term) > known
 
 
-class SnapshotSource(Protocol):
+class ISnapshotStore(Protocol):
     """What is needed of a data store."""
 
     def snapshot(self) -> ISnapshot:
@@ -73,7 +73,7 @@ class Snapshots:
     def __init__(
         self,
         gid: int,
-        data_store: SnapshotSource,
+        data_store: ISnapshotStore,
         disk: IDisk,
         clock: IReactorTime,
         seconds_max: float = SNAPSHOT_SECONDS_MAX,

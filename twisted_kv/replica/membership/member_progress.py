@@ -5,7 +5,7 @@ from __future__ import annotations
 from typing import Final
 
 from twisted_kv.consensus.quorum import is_quorum
-from twisted_kv.consensus.types import NodeID, Status
+from twisted_kv.consensus.types import CoreStatus, NodeID
 from twisted_kv.state_machine.commands import Refused
 from twisted_kv.state_machine.members import Members, ServerProgress
 
@@ -23,7 +23,7 @@ class MemberProgress:
             entries up to there that most of the present voters lack.
     """
 
-    def __init__(self, leader: NodeID, status: Status, members: Members, start: int) -> None:
+    def __init__(self, leader: NodeID, status: CoreStatus, members: Members, start: int) -> None:
         self._leader = leader
         self._members = members
         self._commit = status.commit

@@ -132,10 +132,14 @@ class MemberRecord:
         save = self._parts.directory.log.begin_epoch
         await self._save_when_there_is_room(partial(save, facts, restored.hard_state, first, unsaved))
 
-    async def stop_for_good(self, verdict: StopReason) -> NoReturn:
-        """Save why this server stops, and raise StartRefused. If the save fails, the next start finds it again."""
+    async def mark(self, facts: Mapping[str, str]) -> None:
+        """Try to save why this server stops. If the disk is full or broken, it finds that out again at its start."""
         with suppress(Exception):
-            await self._parts.log_disk.run(partial(self._parts.directory.log.bind, verdict.facts))
+            await self._parts.log_disk.run(partial(self._parts.directory.log.bind, facts))
+
+    async def stop_for_good(self, verdict: StopReason) -> NoReturn:
+        """Save the facts of the reason, and raise StartRefused."""
+        await self.mark(verdict.facts)
         raise StartRefused(verdict.message)
 
     def _facts(self, membership: Membership) -> Mapping[str, str]:

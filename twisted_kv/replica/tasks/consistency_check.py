@@ -37,7 +37,7 @@ from twisted_kv.transport.protocol import (
     CopyDigest,
     Digests,
     DigestsRequest,
-    Verdict,
+    MajorityHashes,
 )
 
 _log: Final = Logger("twisted_kv.replica.consistency_check.ConsistencyCheck")
@@ -94,7 +94,7 @@ def compare(answers: Mapping[NodeID, Digests], voters: frozenset[NodeID]) -> Com
     return Comparison("undecided", (), tuple(sorted(answers)))
 
 
-def must_stop(verdict: Verdict, own: tuple[CopyDigest, ...], node: NodeID, voters: frozenset[NodeID]) -> bool:
+def must_stop(verdict: MajorityHashes, own: tuple[CopyDigest, ...], node: NodeID, voters: frozenset[NodeID]) -> bool:
     """Return whether a member must stop, because its own hashes differ from those of a majority.
 
     Args:
@@ -216,13 +216,13 @@ class ConsistencyCheck(Handlers):
         if not self._stopped:
             _log.failure("A comparison broke", failure, event="comparison_broke", **self._log_fields)
 
-    def _on_compared(self, verdict: Verdict | None) -> None:
+    def _on_compared(self, verdict: MajorityHashes | None) -> None:
         self._running = None
         if verdict is not None:
             self._check_own(verdict)
         self._wait(self._seconds)
 
-    async def compare(self) -> Verdict | None:
+    async def compare(self) -> MajorityHashes | None:
         """Compare all members once, and send the result to the others; return it if a majority agrees."""
         at, comparable = await self._collect_hashes()
         finding = compare(comparable, self._voters)
@@ -231,7 +231,9 @@ class ConsistencyCheck(Handlers):
         if not finding.agreed:
             return None
         assert self._running_replica is not None
-        verdict = Verdict(self._gid, self._node, at, finding.agreed, finding.copies, self._running_replica.identity)
+        verdict = MajorityHashes(
+            self._gid, self._node, at, finding.agreed, finding.copies, self._running_replica.identity
+        )
         for node, endpoint in self._peers.items():
             if node in comparable and node != self._node:
                 call = self._network.call(endpoint, PEER_VERDICT, VERDICT.encode(verdict), ANSWER_SECONDS)
@@ -314,7 +316,7 @@ class ConsistencyCheck(Handlers):
         self._check_own(verdict)
         return self._answer(Done(True))
 
-    def _check_own(self, verdict: Verdict) -> None:
+    def _check_own(self, verdict: MajorityHashes) -> None:
         own = self._own_hashes(verdict.at)
         if own is None or self._stopped:
             return
@@ -337,7 +339,7 @@ def _ignore(failure: Failure) -> None:
     failure.trap(NotSent, LostAnswer, Malformed)
 
 
-def _message(verdict: Verdict, own: tuple[CopyDigest, ...]) -> str:
+def _message(verdict: MajorityHashes, own: tuple[CopyDigest, ...]) -> str:
     """Return the error message of a member that must stop."""
     shards = differing_shards(own, verdict.copies)
     named = ", ".join(map(str, shards[:8])) + (" and others" if len(shards) > 8 else "")

@@ -20,7 +20,7 @@ NEVER: Final = float("inf")
 SHOWN_CHARS_MAX: Final = 40
 
 
-class Call(msgspec.Struct):
+class RecordedCall(msgspec.Struct):
     """One call of a client on one key.
 
     Attributes:
@@ -62,7 +62,7 @@ class Call(msgspec.Struct):
         return f"[{self.invoked} {self.verb}({self.key}{argument})"
 
 
-class History:
+class CallHistory:
     """All calls of a run. Each call is begun, and ended by one of ``succeeded``, ``failed`` and ``unknown``.
 
     Args:
@@ -76,22 +76,22 @@ class History:
     def __init__(self, on_event: Callable[[str, str], object] = lambda who, what: None) -> None:
         self._on_event = on_event
         self._events = 0
-        self._open: dict[int, Call] = {}
-        self._calls: dict[int, Call] = {}
+        self._open: dict[int, RecordedCall] = {}
+        self._calls: dict[int, RecordedCall] = {}
         self._outdated: set[int] = set()
         self.failed_count = 0
         self.unknown_count = 0
         self.writes_count = 0
-        self.before_losses: dict[str, list[Call]] = {}
+        self.before_losses: dict[str, list[RecordedCall]] = {}
 
-    def begin(self, client: str, verb: Verb, key: str, argument: str | None, at: float) -> Call:
+    def begin(self, client: str, verb: Verb, key: str, argument: str | None, at: float) -> RecordedCall:
         """Record the invocation of a call."""
-        call = Call(client, verb, key, argument, self._event(), at)
+        call = RecordedCall(client, verb, key, argument, self._event(), at)
         self._open[call.invoked] = self._calls[call.invoked] = call
         self._on_event(client, call.summary)
         return call
 
-    def succeeded(self, call: Call, result: str | bool | None) -> None:
+    def succeeded(self, call: RecordedCall, result: str | bool | None) -> None:
         """Record the result of a call."""
         if call.invoked in self._outdated:
             if call.verb == "get":
@@ -105,21 +105,21 @@ class History:
         shown = _short(result) if isinstance(result, str) else result
         self._on_event(call.client, f"{call.summary} {call.returned:.0f}] -> {shown!r}")
 
-    def failed(self, call: Call) -> None:
+    def failed(self, call: RecordedCall) -> None:
         """Remove a call that definitely had no effect, or a read without a result."""
         del self._open[call.invoked]
         del self._calls[call.invoked]
         self.failed_count += 1
         self._on_event(call.client, f"{call.summary} failed]")
 
-    def unknown(self, call: Call) -> None:
+    def unknown(self, call: RecordedCall) -> None:
         """Record that the client does not know the outcome: the call may have taken effect, or may do so later."""
         del self._open[call.invoked]
         self._event()
         self.unknown_count += 1
         self._on_event(call.client, f"{call.summary} unknown]")
 
-    def lose(self, is_affected: Callable[[str], bool], is_lost: Callable[[Call], bool]) -> None:
+    def lose(self, is_affected: Callable[[str], bool], is_lost: Callable[[RecordedCall], bool]) -> None:
         """Some writes may be lost at this moment, although they were acknowledged.
 
         The calls until now are one history. In the next one, each lost write may have taken effect or not, and nothing
@@ -140,13 +140,13 @@ class History:
                         call.returned, call.result = NEVER, None
 
     @property
-    def open(self) -> list[Call]:
+    def open(self) -> list[RecordedCall]:
         """Calls that have not returned yet."""
         return list(self._open.values())
 
-    def by_key(self) -> Mapping[str, list[Call]]:
+    def by_key(self) -> Mapping[str, list[RecordedCall]]:
         """Return the calls on each key, in the order of invocation."""
-        keys: defaultdict[str, list[Call]] = defaultdict(list)
+        keys: defaultdict[str, list[RecordedCall]] = defaultdict(list)
         for call in self._calls.values():
             keys[call.key].append(call)
         return keys

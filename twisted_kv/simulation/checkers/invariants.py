@@ -32,7 +32,7 @@ from twisted_kv.simulation.checkers.checkers import (
 )
 from twisted_kv.simulation.checkers.configurations import ConfigurationChecker
 from twisted_kv.simulation.checkers.core_kinds import CoreKind, DurableState, IInvariants
-from twisted_kv.simulation.checkers.history import Call, History
+from twisted_kv.simulation.checkers.history import CallHistory, RecordedCall
 from twisted_kv.simulation.checkers.migrations import LostWrites, MigrationChecker
 from twisted_kv.simulation.checkers.permissions import PermissionChecker
 from twisted_kv.simulation.checkers.raft_kind import RAFT
@@ -280,7 +280,7 @@ class InvariantChecker:
                 )
 
 
-def check_exactly_once(history: History, final_values: Mapping[str, str | None]) -> list[Violation]:
+def check_exactly_once(history: CallHistory, final_values: Mapping[str, str | None]) -> list[Violation]:
     """Check the final values of keys to which clients only appended.
 
     Every acknowledged token must be stored once, every other one at most once, and the acknowledged tokens of a client
@@ -294,7 +294,7 @@ def check_exactly_once(history: History, final_values: Mapping[str, str | None])
     ]
 
 
-def _check_tokens(key: str, appends: list[Call], value: str) -> list[Violation]:
+def _check_tokens(key: str, appends: list[RecordedCall], value: str) -> list[Violation]:
     wrong = []
     positions: dict[str, int] = {}
     for call in appends:

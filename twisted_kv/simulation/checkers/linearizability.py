@@ -18,7 +18,7 @@ from typing import Final, assert_never
 
 import msgspec
 
-from twisted_kv.simulation.checkers.history import NEVER, Call, History
+from twisted_kv.simulation.checkers.history import NEVER, CallHistory, RecordedCall
 
 STEPS_MAX: Final = 2_000_000
 UNOBSERVED: Final = "\0 a value that no client has observed"
@@ -51,14 +51,14 @@ class Finding(msgspec.Struct, frozen=True):
     at: float | None = None
 
 
-def findings(history: History, steps_max: int = STEPS_MAX) -> list[Finding]:
+def findings(history: CallHistory, steps_max: int = STEPS_MAX) -> list[Finding]:
     """Return the findings for all keys that are not OK. The list is empty if the history is linearizable."""
     histories = sorted([*history.by_key().items(), *history.before_losses.items()])
     findings = (check_key(key, calls, steps_max) for key, calls in histories)
     return [finding for finding in findings if finding.verdict is not Verdict.OK]
 
 
-def check_key(key: str, calls: Sequence[Call], steps_max: int = STEPS_MAX) -> Finding:
+def check_key(key: str, calls: Sequence[RecordedCall], steps_max: int = STEPS_MAX) -> Finding:
     """Check the calls on one key.
 
     Args:
@@ -72,7 +72,7 @@ def check_key(key: str, calls: Sequence[Call], steps_max: int = STEPS_MAX) -> Fi
     return _search(key, relevant, steps_max)
 
 
-def step(value: Value, call: Call) -> tuple[bool, Value]:
+def step(value: Value, call: RecordedCall) -> tuple[bool, Value]:
     """Apply one call to the register. Returns whether the client's result is right, and the new value."""
     match call.verb:
         case "get":
@@ -90,7 +90,7 @@ def step(value: Value, call: Call) -> tuple[bool, Value]:
             assert_never(unknown)
 
 
-def without_unobserved_writes(calls: Iterable[Call]) -> list[Call]:
+def without_unobserved_writes(calls: Iterable[RecordedCall]) -> list[RecordedCall]:
     """Leave out writes of unknown outcome that no client can have observed.
 
     If such a write is part of a valid order, no read comes between it and the next write that replaces the value,
@@ -105,7 +105,7 @@ def without_unobserved_writes(calls: Iterable[Call]) -> list[Call]:
     return [call for call in kept if call.known or not call.argument or call.argument in seen or call.verb == "delete"]
 
 
-def check_prefixes(calls: Sequence[Call]) -> tuple[str, float | None]:
+def check_prefixes(calls: Sequence[RecordedCall]) -> tuple[str, float | None]:
     """Check the reads of a key to which clients only append. Returns the violation and its time, or "" and None.
 
     These conditions are necessary, cheap to check, and give readable messages: of two reads the shorter is a prefix of
@@ -119,7 +119,7 @@ def check_prefixes(calls: Sequence[Call]) -> tuple[str, float | None]:
             reason = f"the reads {_short(_text(shorter))} and {_short(_text(longer))} have no common order of appends"
             return reason, max(shorter.at, longer.at)
     returned = sorted(reads, key=lambda read: read.returned)
-    longest: Call | None = None
+    longest: RecordedCall | None = None
     for read in reads:  # sorted by invocation
         while returned and returned[0].returned < read.invoked:
             earlier = returned.pop(0)
@@ -142,7 +142,7 @@ def fnv1a(octets: bytes) -> str:
     return str(digest)
 
 
-def _search(key: str, calls: Sequence[Call], steps_max: int) -> Finding:
+def _search(key: str, calls: Sequence[RecordedCall], steps_max: int) -> Finding:
     """Search depth first for a valid order, without recursion. Calls of unknown outcome are tried last."""
     timeline = _Timeline(calls)
     observed = _ObservableValues(calls)
@@ -201,7 +201,7 @@ class _ObservableValues:
     values are kept apart.
     """
 
-    def __init__(self, calls: Sequence[Call]) -> None:
+    def __init__(self, calls: Sequence[RecordedCall]) -> None:
         self._results = sorted({call.result for call in calls if isinstance(call.result, str)})
         self._exact = any(call.verb == "put_hash" and not call.known for call in calls)
 
@@ -235,7 +235,7 @@ class _Timeline:
     order of their removal.
     """
 
-    def __init__(self, calls: Sequence[Call]) -> None:
+    def __init__(self, calls: Sequence[RecordedCall]) -> None:
         self._calls = calls
         self._count = count = len(calls)
         self._unknown = [i for i, call in enumerate(calls) if not call.known]
@@ -287,7 +287,7 @@ class _Timeline:
         self._next[left], self._previous[right] = right, left
 
 
-def _text(read: Call) -> str:
+def _text(read: RecordedCall) -> str:
     return read.result if isinstance(read.result, str) else ""
 
 

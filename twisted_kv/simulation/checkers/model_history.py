@@ -8,7 +8,7 @@ from typing import Any, Final, NamedTuple
 
 from twisted_kv.entry import Entry
 from twisted_kv.simulation.checkers.independent_rules import is_permitted
-from twisted_kv.state_machine.commands import FROM_NOW_ON, ChangesPage, Position, Watch
+from twisted_kv.state_machine.commands import FROM_NOW_ON, ChangesPage, ReadChanges, ShardPosition
 from twisted_kv.state_machine.keys import history
 
 CHANGE_BYTES_MAX: Final = 500
@@ -78,7 +78,7 @@ def _bytes_of(change: LoggedChange) -> int:
 
 
 def wrong_changes(
-    query: Watch, page: ChangesPage, machine: Any, history_of: Callable[[int], ModelHistory]
+    query: ReadChanges, page: ChangesPage, machine: Any, history_of: Callable[[int], ModelHistory]
 ) -> Iterator[str]:
     """Yield what is wrong with the answer to a watch.
 
@@ -100,7 +100,12 @@ def wrong_changes(
 
 
 def _wrong_changes_of(
-    query: Watch, asked: Position, reached: Position, page: ChangesPage, machine: Any, changes: ModelHistory
+    query: ReadChanges,
+    asked: ShardPosition,
+    reached: ShardPosition,
+    page: ChangesPage,
+    machine: Any,
+    changes: ModelHistory,
 ) -> Iterator[str]:
     """Yield what is wrong with the changes of one shard: they must be all between both positions, in order."""
     answered = [(change.revision, change.key, change.new, change.old) for change in page.changes]

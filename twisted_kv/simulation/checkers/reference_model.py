@@ -28,12 +28,12 @@ from twisted_kv.state_machine.commands import (
     Open,
     Operation,
     Read,
+    ReadChanges,
     ReadRange,
     ReadSteps,
     Refused,
     Scan,
     Scanned,
-    Watch,
     Write,
     WrongGroup,
 )
@@ -213,7 +213,7 @@ class ReferenceModel:
             is_newest: whether no other member of the group has applied more commands.
         """
         shards: Sequence[int]
-        if isinstance(query, Watch):
+        if isinstance(query, ReadChanges):
             self._check_changes(query, answer, machine, name)
             return
         if isinstance(query, ReadRange):
@@ -238,7 +238,7 @@ class ReferenceModel:
         elif query.caller:
             self._check_read_permissions(query, answers, machine.users, name)
 
-    def _check_changes(self, query: Watch, answer: Any, machine: Any, name: str) -> None:
+    def _check_changes(self, query: ReadChanges, answer: Any, machine: Any, name: str) -> None:
         self.lost_changes += len(answer.lost)
         for text in wrong_changes(query, answer, machine, self.history_of):
             self._report(MATCHES_MODEL, f"{name}: {text}")
@@ -279,7 +279,7 @@ class _ShardModel:
         self._results_max = results_max
         self._opened = 0
         self._uses = 0
-        self._sessions: dict[int, _Session] = {}
+        self._sessions: dict[int, _ModelSession] = {}
 
     def skip_numbers(self, count: int) -> None:
         """Leave out numbers that may have been used."""
@@ -300,7 +300,7 @@ class _ShardModel:
         number = next((number for number, session in known if (session.nonce, session.caller) == (nonce, caller)), 0)
         if not number:
             number = self._opened = self._opened + 1
-            self._sessions[number] = _Session(nonce, caller)
+            self._sessions[number] = _ModelSession(nonce, caller)
         self._use(number)
         while len(self._sessions) > self._sessions_max:
             del self._sessions[self._find_evicted()]
@@ -352,7 +352,7 @@ class _ShardModel:
         self._sessions[number].used = self._uses
 
 
-class _Session:
+class _ModelSession:
     def __init__(self, nonce: bytes, caller: str) -> None:
         self.nonce = nonce
         self.caller = caller

@@ -41,7 +41,7 @@ from twisted_kv.simulation.cluster.member_factory import (
     ClusterOptions,
     MemberFactory,
     MemberSpec,
-    RunningMember,
+    SimulatedMember,
 )
 from twisted_kv.simulation.cluster.replaceable_members import ReplaceableMembers
 from twisted_kv.simulation.cluster.stray_servers import StrayServers
@@ -336,7 +336,7 @@ class Cluster(ReplaceableMembers):
             boot = self._running[name]
             boot.host.clock.callLater(0, self._replay_at_leader, boot, verb, command)
 
-    def _replay_at_leader(self, boot: RunningMember, verb: str, command: bytes) -> None:
+    def _replay_at_leader(self, boot: SimulatedMember, verb: str, command: bytes) -> None:
         member = boot.member
         if verb:
             member.handlers[verb](command).addErrback(self.hub.handler_errors.append)
@@ -449,7 +449,7 @@ class Cluster(ReplaceableMembers):
             if self.hub.is_listening(endpoint):
                 self.hub.stop_listening(endpoint)
 
-    def _start(self, name: str, boot: RunningMember) -> None:
+    def _start(self, name: str, boot: SimulatedMember) -> None:
         boot.member.start().addErrback(lambda failure: self._on_stopped(name, boot.host, failure))
 
     def _on_stopped(self, name: str, host: Host, failure: Failure) -> None:
@@ -467,12 +467,12 @@ class Cluster(ReplaceableMembers):
             self.checker.report_stopped(f"{name} stopped by itself: {failure.getTraceback()}")
         self.world.clock.callLater(0, self._finish_stop, name, boot)
 
-    def _finish_stop_and_wipe(self, name: str, boot: RunningMember, error: BaseException) -> None:
+    def _finish_stop_and_wipe(self, name: str, boot: SimulatedMember, error: BaseException) -> None:
         if self._running.get(name) is boot:
             self._wipe_refused(name, error)
             self.world.clock.callLater(SUPERVISOR_SECONDS, self._restart_if_dead, name)
 
-    async def _stop(self, name: str, boot: RunningMember) -> None:
+    async def _stop(self, name: str, boot: SimulatedMember) -> None:
         if boot.member.replica is not None:
             await boot.member.replica.transfer_leadership()
         if self._running.get(name) is boot:
@@ -481,7 +481,7 @@ class Cluster(ReplaceableMembers):
         await self.hub.close_host(boot.host)
         self._finish_stop(name, boot)
 
-    def _finish_stop(self, name: str, boot: RunningMember) -> None:
+    def _finish_stop(self, name: str, boot: SimulatedMember) -> None:
         if self._running.get(name) is boot:
             self.kill(name)
             self.world.clock.callLater(SUPERVISOR_SECONDS, self._restart_if_dead, name)

@@ -11,7 +11,7 @@ from twisted_kv.replica.log.ready_loop import Replica
 from twisted_kv.replica.membership.epochs import ALL_ENTRIES
 from twisted_kv.replica.membership.recovery import until_epoch_ends
 from twisted_kv.simulation.checkers.invariants import InvariantChecker
-from twisted_kv.simulation.cluster.member_factory import MemberSpec, RunningMember
+from twisted_kv.simulation.cluster.member_factory import MemberSpec, SimulatedMember
 from twisted_kv.simulation.world.disk import SimulatedDisk
 from twisted_kv.simulation.world.world import World
 from twisted_kv.state_machine.configuration import Configuration
@@ -35,7 +35,7 @@ class ClusterState:
         self.self_changing: set[int] = set()
         self._specs: dict[int, list[MemberSpec]] = {}
         self._by_name: dict[str, MemberSpec] = {}
-        self._running: dict[str, RunningMember] = {}
+        self._running: dict[str, SimulatedMember] = {}
         self._address_changes: dict[int, int] = {}
         self._leaving: set[str] = set()
         self._lost: set[str] = set()
@@ -57,7 +57,7 @@ class ClusterState:
         """Members that do not run, except lost ones."""
         return [name for name in self._by_name if name not in self._running and name not in self._lost]
 
-    def running(self, name: str) -> RunningMember:
+    def running(self, name: str) -> SimulatedMember:
         """Return the parts of a running member."""
         return self._running[name]
 

@@ -136,7 +136,7 @@ class MemberSpec(NamedTuple):
         return "group" if self.gid else "controller"
 
 
-class RunningMember(NamedTuple):
+class SimulatedMember(NamedTuple):
     """A running member."""
 
     host: Host
@@ -182,7 +182,7 @@ class MemberFactory:
 
     def create(
         self, spec: MemberSpec, process_name: str, peers: Mapping[NodeID, str], stopped: Callable[[Host, Failure], None]
-    ) -> RunningMember:
+    ) -> SimulatedMember:
         """Create a member on its directory, without starting it.
 
         Args:
@@ -277,7 +277,7 @@ class MemberFactory:
         except StartRefused:
             directory.close()
             raise
-        return RunningMember(host, member, machine, directory, (log_disk, data_disk))
+        return SimulatedMember(host, member, machine, directory, (log_disk, data_disk))
 
     def _make_disk(self, host: Host, process_name: str, purpose: str) -> SimulatedDisk:
         disk = SimulatedDisk(host, self._world.random_for(f"{process_name}/{purpose}"))

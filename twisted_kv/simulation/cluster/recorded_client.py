@@ -16,7 +16,7 @@ from twisted_kv.client import clerk
 from twisted_kv.client.batching.pending_calls import READ_VERBS
 from twisted_kv.errors import KVError
 from twisted_kv.interfaces import INetwork
-from twisted_kv.simulation.checkers.history import Call, History, Verb
+from twisted_kv.simulation.checkers.history import CallHistory, RecordedCall, Verb
 from twisted_kv.simulation.checkers.linearizability import findings
 from twisted_kv.state_machine.commands import Operation
 from twisted_kv.state_machine.transactions import keys_written
@@ -44,7 +44,7 @@ class RecordedHistory:
     """
 
     def __init__(self, clock: IReactorTime) -> None:
-        self._history = History()
+        self._history = CallHistory()
         self._clock = clock
         self._hashed: set[str] = set()
         self._binary: set[str] = set()
@@ -55,12 +55,12 @@ class RecordedHistory:
         return len(self._history)
 
     @property
-    def calls(self) -> Sequence[Call]:
+    def calls(self) -> Sequence[RecordedCall]:
         """All calls that took effect or may have, in the order of invocation. Bytes are shown as Latin-1."""
         return sorted([call for calls in self._history.by_key().values() for call in calls], key=_invoked)
 
     @property
-    def open(self) -> Sequence[Call]:
+    def open(self) -> Sequence[RecordedCall]:
         """Calls that have not returned."""
         return self._history.open
 
@@ -103,11 +103,11 @@ class RecordedHistory:
         call = self._history.begin(client, verb, key, _text(value), self._clock.seconds())
         return ask().addCallbacks(self._on_result, self._on_failure, callbackArgs=(call,), errbackArgs=(call,))
 
-    def _on_result(self, result: T, call: Call) -> T:
+    def _on_result(self, result: T, call: RecordedCall) -> T:
         self._history.succeeded(call, result if isinstance(result, bool) else _text(result))
         return result
 
-    def _on_failure(self, failure: Failure, call: Call) -> Failure:
+    def _on_failure(self, failure: Failure, call: RecordedCall) -> Failure:
         definite = isinstance(failure.value, KVError) and failure.value.definite
         if definite or call.verb == "get":
             self._history.failed(call)
@@ -186,5 +186,5 @@ def _text(value: Any) -> str | None:
     return value if isinstance(value, str) else None
 
 
-def _invoked(call: Call) -> int:
+def _invoked(call: RecordedCall) -> int:
     return call.invoked

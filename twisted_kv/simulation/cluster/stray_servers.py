@@ -15,7 +15,7 @@ from twisted_kv.errors import StartRefused
 from twisted_kv.simulation.checkers.core_kinds import CoreKind
 from twisted_kv.simulation.checkers.event_coverage import Coverage
 from twisted_kv.simulation.checkers.invariants import InvariantChecker
-from twisted_kv.simulation.cluster.member_factory import ClusterOptions, MemberFactory, MemberSpec, RunningMember
+from twisted_kv.simulation.cluster.member_factory import ClusterOptions, MemberFactory, MemberSpec, SimulatedMember
 from twisted_kv.simulation.nemesis.replayed_commands import ReplayedCommands
 from twisted_kv.simulation.world.network import Hub
 from twisted_kv.simulation.world.world import Host, World
@@ -37,7 +37,7 @@ class StrayServers:
         self._options = options
         self._report = report
         self._start_count = 0
-        self.running: dict[str, RunningMember] = {}
+        self.running: dict[str, SimulatedMember] = {}
 
     def start(
         self,

@@ -65,7 +65,7 @@ class Nemesis(Crashes, CrashPoints, NetworkFaults, ProcessFaults):
         it.
 
         That leader may have applied less of the log than its predecessor, and has to continue the copy of the shard
-        (docs/design.md).
+        (docs/moving-shards.md).
         """
 
         def isolate(member: str) -> None:

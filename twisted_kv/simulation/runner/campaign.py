@@ -29,7 +29,7 @@ class CampaignError(Exception):
     """The file is no campaign, or cannot be read or written. The text has the reason."""
 
 
-class Record(msgspec.Struct):
+class CampaignRecord(msgspec.Struct):
     """The result of several seeds.
 
     Attributes:
@@ -56,7 +56,7 @@ def program_digest() -> str:
     return sha.hexdigest()[:12]
 
 
-def read(file: Path) -> list[Record]:
+def read(file: Path) -> list[CampaignRecord]:
     """Return all records of a file; none if it does not exist.
 
     Raises:
@@ -67,14 +67,16 @@ def read(file: Path) -> list[Record]:
     try:
         text = file.read_text(encoding="utf-8")
         complete_lines = text[: text.rfind("\n") + 1]
-        return [msgspec.json.decode(line, type=Record) for line in complete_lines.splitlines()]
+        return [msgspec.json.decode(line, type=CampaignRecord) for line in complete_lines.splitlines()]
     except (UnicodeDecodeError, msgspec.DecodeError) as error:
         raise CampaignError(f"{file} is no campaign: {error}") from None
     except OSError as error:
         raise CampaignError(f"{file}: {error.strerror}") from None
 
 
-def remaining_seeds(records: Sequence[Record], program: str, plan: str, first: int, count: int) -> Iterator[int]:
+def remaining_seeds(
+    records: Sequence[CampaignRecord], program: str, plan: str, first: int, count: int
+) -> Iterator[int]:
     """Yield the seeds that this program version has not yet run with this plan."""
     recorded = [span for record in records if (record.program, record.plan) == (program, plan) for span in record.seeds]
     for seed in range(first, first + count):
@@ -130,11 +132,13 @@ class Campaign:
                 finally:
                     if finished:
                         seconds = self._seconds() - began
-                        self._write(Record(self._program, self._plan, list(seed_ranges(finished)), seconds, tally))
+                        self._write(
+                            CampaignRecord(self._program, self._plan, list(seed_ranges(finished)), seconds, tally)
+                        )
                 if len(finished) < RUNS_PER_RECORD:
                     return
 
-    def _write(self, record: Record) -> None:
+    def _write(self, record: CampaignRecord) -> None:
         self._remove_partial_line()
         self._append(msgspec.json.encode(record) + b"\n")
 
@@ -153,7 +157,7 @@ class Campaign:
                 self._file.write_bytes(text[: text.rfind(b"\n") + 1])
 
 
-def by_program(records: Sequence[Record]) -> dict[tuple[str, str], tuple[list[tuple[int, int]], float, Tally]]:
+def by_program(records: Sequence[CampaignRecord]) -> dict[tuple[str, str], tuple[list[tuple[int, int]], float, Tally]]:
     """Return (program, plan) → seeds, duration in seconds, and summary. The last one recorded comes last."""
     found: dict[tuple[str, str], tuple[list[tuple[int, int]], float, Tally]] = {}
     for record in records:

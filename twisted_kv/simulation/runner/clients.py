@@ -10,7 +10,7 @@ from typing import Any, Final
 
 from twisted_kv.client.clerk import Clerk
 from twisted_kv.simulation.checkers.checkers import KEYS_EXPIRE, LEASES, LOCKS, READ_YOUR_WRITES, WATCHES
-from twisted_kv.simulation.checkers.history import History
+from twisted_kv.simulation.checkers.history import CallHistory
 from twisted_kv.simulation.checkers.watched_changes import WatchedChanges
 from twisted_kv.simulation.cluster.authenticated_clients import ANONYMOUS, ClientIdentity, authenticated_admin
 from twisted_kv.simulation.cluster.cluster import Cluster
@@ -81,7 +81,7 @@ class RunClients:
     """
 
     def __init__(
-        self, world: World, cluster: Cluster, plan: Plan, shape: Shape, history: History, users: UserWorkload | None
+        self, world: World, cluster: Cluster, plan: Plan, shape: Shape, history: CallHistory, users: UserWorkload | None
     ) -> None:
         self._world = world
         self._cluster = cluster

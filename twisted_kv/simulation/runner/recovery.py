@@ -38,7 +38,7 @@ from twisted_kv.simulation.checkers.checkers import (
     WATCHES,
     Violation,
 )
-from twisted_kv.simulation.checkers.history import History
+from twisted_kv.simulation.checkers.history import CallHistory
 from twisted_kv.simulation.checkers.independent_rules import shard_of_key
 from twisted_kv.simulation.cluster.cluster import CONTROLLERS, Cluster
 from twisted_kv.simulation.workloads.admin_workload import CheckedControllerClerk
@@ -75,7 +75,7 @@ class RecoveryTimeout(AssertionError):
         self.violation = Violation(checker, text)
 
 
-class Recovery:
+class RecoveryPhase:
     """Checks the recovery of a cluster whose faults have ended.
 
     Args:
@@ -93,7 +93,7 @@ class Recovery:
         world: World,
         cluster: Cluster,
         groups: Collection[int],
-        history: History,
+        history: CallHistory,
         violations: list[Violation],
         drift: float = 0.0,
         settle_seconds: float = SETTLE_SECONDS,

@@ -34,7 +34,7 @@ from twisted_kv.simulation.checkers.checkers import (
     UNKNOWN_ERROR_UNKNOWN,
     Violation,
 )
-from twisted_kv.simulation.checkers.history import History
+from twisted_kv.simulation.checkers.history import CallHistory
 from twisted_kv.simulation.checkers.invariants import check_exactly_once
 from twisted_kv.simulation.checkers.linearizability import Verdict, findings
 from twisted_kv.simulation.checkers.raft_kind import RAFT
@@ -42,7 +42,7 @@ from twisted_kv.simulation.cluster.cluster import CONTROLLERS, Cluster, ClusterO
 from twisted_kv.simulation.nemesis.nemesis import Nemesis
 from twisted_kv.simulation.nemesis.plans import DISK_LOSSES, LOSING_DISKS, Plan
 from twisted_kv.simulation.runner.clients import SHARDS, SHORT_RUN_SHARE, RunClients, checker_of
-from twisted_kv.simulation.runner.recovery import RECOVERY_SECONDS, SETTLE_SECONDS, Recovery, RecoveryTimeout
+from twisted_kv.simulation.runner.recovery import RECOVERY_SECONDS, SETTLE_SECONDS, RecoveryPhase, RecoveryTimeout
 from twisted_kv.simulation.runner.reports import CHECKER, RUN, Report, shorten_events
 from twisted_kv.simulation.runner.run_parameters import Shape, draw_consensus, draw_shape
 from twisted_kv.simulation.workloads.hostile_clients import HostileClient
@@ -73,7 +73,7 @@ def run_seed(seed: int, plan: Plan, sink: Callable[[Event], None] | None = None)
     world = World(seed, sink)
     with tempfile.TemporaryDirectory(prefix="twisted-kv-", dir=_memory_directory()) as path:
         shape = draw_shape(world.random_for("shape"), plan)
-        run = Run(world, plan, shape, path)
+        run = SingleRun(world, plan, shape, path)
         with shape.knobs.patched(), _observing_logs(run), _collecting_afterwards():
             try:
                 run.execute()
@@ -97,7 +97,7 @@ def run_seed(seed: int, plan: Plan, sink: Callable[[Event], None] | None = None)
     )
 
 
-class Run:
+class SingleRun:
     """One run: the cluster, its clients, the nemesis, and the violations."""
 
     def __init__(self, world: World, plan: Plan, shape: Shape, path: str) -> None:
@@ -106,7 +106,7 @@ class Run:
         self._plan = plan
         self._shape = shape
         self._path = path
-        self._history = History(world.trace.record)
+        self._history = CallHistory(world.trace.record)
         self._consensus = draw_consensus(world.random_for("consensus"), plan.consensus, (CONTROLLERS, *shape.groups))
         self._cluster = Cluster(
             world,
@@ -146,7 +146,7 @@ class Run:
         self._availability = AvailabilityChecker(self._cluster, watch.wiped, watch.add_violation, 1 - shape.knobs.drift)
         # A recovered group gives up a lost shard only after a minute.
         settle_seconds = RECOVERY_SECONDS if shape.recoveries else SETTLE_SECONDS
-        self._recovery = Recovery(
+        self._recovery = RecoveryPhase(
             world,
             self._cluster,
             shape.groups,
@@ -352,7 +352,7 @@ class Run:
 
 
 @contextmanager
-def _observing_logs(run: Run) -> Iterator[None]:
+def _observing_logs(run: SingleRun) -> Iterator[None]:
     globalLogPublisher.addObserver(run.on_log_event)  # type: ignore[arg-type]
     try:
         yield

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from typing import Final
 
-from twisted_kv.simulation.checkers.history import Call, Verb
+from twisted_kv.simulation.checkers.history import RecordedCall, Verb
 from twisted_kv.simulation.workloads.workload import Client
 from twisted_kv.simulation.world.world import between, one_of
 
@@ -25,6 +25,6 @@ class LargeValueClient(Client):
             return "put", key, self.token() + "x" * int(between(self._random, *VALUE_CHARACTERS))
         return "get", key, None
 
-    def unsettled(self, call: Call) -> None:
+    def unsettled(self, call: RecordedCall) -> None:
         # Each unknown outcome makes the linearizability check slower, so other keys are used from now on.
         self._generation += 1

@@ -1,6 +1,6 @@
 """Operators who make a mistake while faults are injected, and undo it when the faults have ended.
 
-Some mistakes are refused only if the servers can reach each other (docs/recovery.md), so their last step comes after
+Some mistakes are refused only if the servers can reach each other (docs/rare-cases.md), so their last step comes after
 the faults, too.
 """
 
@@ -17,7 +17,7 @@ from twisted.internet.task import deferLater
 from twisted_kv.client.controller_clerk import ControllerClerk
 from twisted_kv.errors import BadRequest, StartRefused
 from twisted_kv.interfaces import Handler
-from twisted_kv.simulation.checkers.history import History
+from twisted_kv.simulation.checkers.history import CallHistory
 from twisted_kv.simulation.cluster.cluster import CONTROLLERS, Cluster
 from twisted_kv.simulation.cluster.lost_majority import recover_alone
 from twisted_kv.simulation.workloads.member_workload import CALL_SECONDS, Operator, ServerReplacer
@@ -274,7 +274,7 @@ def wipe_founder(world: World, cluster: Cluster) -> None:
     world.clock.callLater(between(random, *FOUNDING_SECONDS), wipe)
 
 
-MISTAKES: Final[Mapping[str, Callable[[World, Cluster, History], Operator]]] = {
+MISTAKES: Final[Mapping[str, Callable[[World, Cluster, CallHistory], Operator]]] = {
     "other group": lambda world, cluster, _: OtherGroup(world, cluster),
     "other cluster": lambda world, cluster, _: OtherCluster(world, cluster),
     "older copies": lambda world, cluster, _: OlderCopies(world, cluster),

@@ -7,7 +7,7 @@ from typing import Final
 
 from twisted.internet.task import deferLater
 
-from twisted_kv.simulation.checkers.history import History
+from twisted_kv.simulation.checkers.history import CallHistory
 from twisted_kv.simulation.checkers.independent_rules import shard_of_key
 from twisted_kv.simulation.checkers.migrations import LostWrites
 from twisted_kv.simulation.cluster.cluster import CONTROLLERS, Cluster
@@ -27,7 +27,7 @@ class GroupRecoverer(Operator):
 
     pause_seconds = (0.5, 4.0)
 
-    def __init__(self, world: World, cluster: Cluster, history: History, from_old_directories: bool) -> None:
+    def __init__(self, world: World, cluster: Cluster, history: CallHistory, from_old_directories: bool) -> None:
         super().__init__(world, cluster)
         self._history = history
         self._from_old_directories = from_old_directories

@@ -13,7 +13,7 @@ from twisted.internet.task import deferLater
 from twisted_kv.client.calls.key_scans import PAGE_KEYS, PageRequest
 from twisted_kv.client.clerk import Clerk
 from twisted_kv.errors import KVError
-from twisted_kv.simulation.checkers.history import History
+from twisted_kv.simulation.checkers.history import CallHistory
 from twisted_kv.simulation.workloads.workload import Actor, SharedKeys
 from twisted_kv.simulation.world.world import between, chance
 
@@ -28,7 +28,7 @@ class ScanningClient(Actor):
         self,
         name: str,
         make_clerk: Callable[[], Clerk],
-        history: History,
+        history: CallHistory,
         clock: IReactorTime,
         random: Random,
         keys: SharedKeys,

@@ -19,7 +19,7 @@ from twisted.internet.task import deferLater
 
 from twisted_kv.client.calls.transactions import AnyStep, Append, Delete, Get, Is
 from twisted_kv.errors import KVError
-from twisted_kv.simulation.checkers.history import Call, History, Verb
+from twisted_kv.simulation.checkers.history import CallHistory, RecordedCall, Verb
 from twisted_kv.simulation.world.world import between, chance, one_of, weighted
 
 CALLS_PER_KEY_MAX: Final = 300
@@ -197,7 +197,7 @@ class Client(Actor):
         self,
         name: str,
         clerk: IClerk,
-        history: History,
+        history: CallHistory,
         clock: IReactorTime,
         random: Random,
         pause_seconds: tuple[float, float] = (0.0, 0.05),
@@ -223,10 +223,10 @@ class Client(Actor):
 
     # Not every client needs these two.
 
-    def succeeded(self, call: Call) -> None:
+    def succeeded(self, call: RecordedCall) -> None:
         """Called after a call with a known result."""
 
-    def unsettled(self, call: Call) -> None:
+    def unsettled(self, call: RecordedCall) -> None:
         """Called after a call with an unknown outcome."""
 
     def token(self) -> str:
@@ -285,13 +285,13 @@ class SingleWriterClient(Client):
             return "append", key, self.token()
         return "get", key, None
 
-    def succeeded(self, call: Call) -> None:
+    def succeeded(self, call: RecordedCall) -> None:
         if call.verb == "append":
             self._value = (self._value or "") + (call.argument or "")
         elif call.result != self._value:
             self.violations.append(f"{self.name} read {call.result!r} from {call.key}, and had written {self._value!r}")
 
-    def unsettled(self, call: Call) -> None:
+    def unsettled(self, call: RecordedCall) -> None:
         self._take_another_key()
 
     def _take_another_key(self) -> None:
@@ -372,7 +372,7 @@ class RandomClient(Client):
         verb = weighted(self._random, self._mix)
         return verb, key, None if verb in ("get", "delete") else self.token()
 
-    def unsettled(self, call: Call) -> None:
+    def unsettled(self, call: RecordedCall) -> None:
         self._keys.unsettled(call.key)
 
     def _start_call(self, verb: Verb, key: str, argument: str) -> Deferred[Any]:

@@ -41,7 +41,7 @@ class VirtualClock:
         self._last_order = 0
         self._calls_this_instant = 0
         self._queue: list[tuple[float, int, Timer]] = []
-        self._world_calls = _Owner("world")
+        self._world_calls = _CallOwner("world")
         self.running = ""
 
     def seconds(self) -> float:
@@ -112,7 +112,7 @@ class VirtualClock:
             self._now, self._calls_this_instant = moment, 0
 
     def _schedule(
-        self, owner: _Owner, delay: float, work: Callable[..., Any], args: tuple[Any, ...], kwargs: dict[str, Any]
+        self, owner: _CallOwner, delay: float, work: Callable[..., Any], args: tuple[Any, ...], kwargs: dict[str, Any]
     ) -> Timer:
         assert delay >= 0, f"a call {-delay} s ago"
         timer = Timer(self, owner, work, args, kwargs)
@@ -142,7 +142,7 @@ class HostClock:
 
     def __init__(self, clock: VirtualClock, name: str = "", rate: float = 1.0) -> None:
         self._clock = clock
-        self._owner = _Owner(name)
+        self._owner = _CallOwner(name)
         self._rate = rate
         self._local_time = self._updated_at = clock.seconds()
         self._frozen: list[tuple[float, int, Timer]] | None = None
@@ -232,7 +232,7 @@ class Timer:
     def __init__(
         self,
         clock: VirtualClock,
-        owner: _Owner,
+        owner: _CallOwner,
         work: Callable[..., Any],
         args: tuple[Any, ...],
         kwargs: dict[str, Any],
@@ -297,7 +297,7 @@ class Timer:
 INACTIVE: Final = 0
 
 
-class _Owner:
+class _CallOwner:
     """The delayed calls of one host, in the order of request. While the host is paused, ``paused_calls`` has those
     that are due."""
 

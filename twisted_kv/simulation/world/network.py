@@ -64,7 +64,7 @@ class Hub(Links):
         self.random = world.random_for("network")
         self._listeners: dict[str, Listener] = {}
         self._host_names: dict[str, str] = {}
-        self._withheld: list[Request] = []
+        self._withheld: list[SimulatedRequest] = []
         self._watchers: dict[str, list[tuple[Host, Callable[[], None]]]] = {}
         self.must_withhold: Callable[[str, bytes], bool] = _withhold_nothing
 
@@ -151,7 +151,7 @@ class Hub(Links):
 
     # Called by Request and SimulatedNetwork only.
 
-    def send_request(self, request: Request) -> None:
+    def send_request(self, request: SimulatedRequest) -> None:
         """Send a request."""
         self.traffic.attempts[request.verb] += 1
         self.traffic.bytes += len(request.body)
@@ -178,10 +178,10 @@ class Hub(Links):
         """Return the host that listens at an endpoint, or was the last one to do so."""
         return self._host_names.get(endpoint, endpoint)
 
-    def _deliver_later(self, request: Request, delay: float) -> None:
+    def _deliver_later(self, request: SimulatedRequest, delay: float) -> None:
         self.world.clock.callLater(delay, self._deliver, request)
 
-    def _deliver(self, request: Request) -> None:
+    def _deliver(self, request: SimulatedRequest) -> None:
         listener = self._listeners.get(request.endpoint)
         if self.is_cut(request.source.name, request.target):
             request.lose("cut")
@@ -199,14 +199,14 @@ class Listener:
         self.host = host
         self._handlers = handlers
         self.closed = False
-        self.in_progress: dict[Request, None] = {}
+        self.in_progress: dict[SimulatedRequest, None] = {}
 
-    def accept(self, request: Request, hub: Hub) -> None:
+    def accept(self, request: SimulatedRequest, hub: Hub) -> None:
         """Accept a request. Its handler is called on the clock of the host, which may be held."""
         self.in_progress[request] = None
         self.host.clock.callLater(0, self._serve, request, hub)
 
-    def _serve(self, request: Request, hub: Hub) -> None:
+    def _serve(self, request: SimulatedRequest, hub: Hub) -> None:
         if not request.may_execute():
             del self.in_progress[request]
             return
@@ -217,12 +217,12 @@ class Listener:
         answer = maybeDeferred(self._handlers[request.verb], request.body)
         answer.addCallbacks(self._on_answer, self._on_error, callbackArgs=(request,), errbackArgs=(request, hub))
 
-    def _on_answer(self, reply: bytes, request: Request) -> None:
+    def _on_answer(self, reply: bytes, request: SimulatedRequest) -> None:
         if not self.closed:
             del self.in_progress[request]
             request.send_reply(reply)
 
-    def _on_error(self, failure: Failure, request: Request, hub: Hub) -> None:
+    def _on_error(self, failure: Failure, request: SimulatedRequest, hub: Hub) -> None:
         hub.handler_errors.append(failure)
         request.record("broke", error=failure.type.__name__ if failure.type is not None else "?")
         if not self.closed:
@@ -230,7 +230,7 @@ class Listener:
             request.lose("lost")
 
 
-class Request:
+class SimulatedRequest:
     """A request on its way, and its answer if the sender waits for one."""
 
     def __init__(self, hub: Hub, source: Host, endpoint: str, verb: str, body: bytes) -> None:
@@ -245,14 +245,14 @@ class Request:
         self.on_settled: Callable[[], None] = lambda: None
         self.after_election = False
         self._has_duplicate = False
-        self._original: Request | None = None
+        self._original: SimulatedRequest | None = None
         self._is_answered = False
         self._executed_again = False
 
-    def duplicate(self) -> Request:
+    def duplicate(self) -> SimulatedRequest:
         """Return a duplicate without an answer. From now on a failure of this request is never reported as NotSent."""
         self._has_duplicate = True
-        copy = Request(self._hub, self.source, self.endpoint, self.verb, self.body)
+        copy = SimulatedRequest(self._hub, self.source, self.endpoint, self.verb, self.body)
         copy._original = self if self.answer is not None else None
         return copy
 
@@ -341,15 +341,15 @@ class SimulatedNetwork:
     def __init__(self, hub: Hub, host: Host) -> None:
         self._hub = hub
         self._host = host
-        self._open_calls: dict[Request, IDelayedCall] = {}
+        self._open_calls: dict[SimulatedRequest, IDelayedCall] = {}
         self._closed = False
 
     def send(self, endpoint: str, verb: str, body: bytes) -> None:
         if not (self._closed or self._host.clock.stopped):
-            self._hub.send_request(Request(self._hub, self._host, endpoint, verb, body))
+            self._hub.send_request(SimulatedRequest(self._hub, self._host, endpoint, verb, body))
 
     def call(self, endpoint: str, verb: str, body: bytes, timeout: float) -> Deferred[bytes]:
-        request = Request(self._hub, self._host, endpoint, verb, body)
+        request = SimulatedRequest(self._hub, self._host, endpoint, verb, body)
         answer: Deferred[bytes] = Deferred(lambda _: self._end_call(request))
         request.answer = answer
         request.on_settled = lambda: self._end_call(request)
@@ -361,7 +361,7 @@ class SimulatedNetwork:
         return answer
 
     def _wait_for_answer(
-        self, request: Request, seconds: float, timed_out: LostAnswer, was_silent: bool = False
+        self, request: SimulatedRequest, seconds: float, timed_out: LostAnswer, was_silent: bool = False
     ) -> None:
         """End the call after so many seconds, or as soon as a ping would detect that the server is silent."""
         if seconds <= PING_SECONDS:
@@ -386,7 +386,7 @@ class SimulatedNetwork:
             request.fail(LostAnswer("this network was closed"))
         return succeed(None)
 
-    def _end_call(self, request: Request) -> None:
+    def _end_call(self, request: SimulatedRequest) -> None:
         request.answer = None
         timer = self._open_calls.pop(request, None)
         if timer is not None and timer.active():

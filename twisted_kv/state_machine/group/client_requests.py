@@ -20,17 +20,17 @@ from twisted_kv.state_machine.commands import (
     Operation,
     Outcome,
     PageAt,
-    Position,
     RangePage,
     Read,
     ReadAt,
+    ReadChanges,
     ReadRange,
     ReadSteps,
     Refused,
     Scan,
     Scanned,
     ShardChange,
-    Watch,
+    ShardPosition,
     Write,
     WrongGroup,
 )
@@ -208,12 +208,12 @@ class ClientRequests:
             return Refused("NotAuthorized", missing_right_text(caller, "read this key"))
         return read_at(query, copy.contents.keys)
 
-    def watch(self, query: Watch) -> ChangesPage:
+    def watch(self, query: ReadChanges) -> ChangesPage:
         """Return the changes after some positions, up to about ROWS_CHUNK_BYTES, but at least one if there are any."""
         users = self._group_state.users
         is_visible = None if users.has_all_rights(query.caller) else partial(users.may_read, query.caller)
         changes: list[ShardChange] = []
-        positions: list[Position] = []
+        positions: list[ShardPosition] = []
         lost: list[int] = []
         missing: list[int] = []
         revisions: list[int] = []
@@ -225,7 +225,7 @@ class ClientRequests:
                 continue
             keys = copy.contents.keys
             if position.revision == FROM_NOW_ON:
-                position = Position(position.shard, keys.revision + 1)
+                position = ShardPosition(position.shard, keys.revision + 1)
             elif _is_lost(query, keys.history.dropped_keys(position.revision), is_visible):
                 lost.append(position.shard)
                 continue
@@ -270,7 +270,7 @@ class ClientRequests:
         return WrongGroup(configuration.num if self._group_state.applied.mine else 0, 0)
 
 
-def _is_watched(query: Watch, key: str, is_visible: Callable[[str], bool] | None) -> bool:
+def _is_watched(query: ReadChanges, key: str, is_visible: Callable[[str], bool] | None) -> bool:
     if key < query.start or (query.end is not None and key >= query.end):
         return False
     if query.ranges and range_of(query.ranges, key) is None:
@@ -278,19 +278,19 @@ def _is_watched(query: Watch, key: str, is_visible: Callable[[str], bool] | None
     return is_visible is None or is_visible(key)
 
 
-def _is_lost(query: Watch, dropped: Iterable[str] | None, is_visible: Callable[[str], bool] | None) -> bool:
+def _is_lost(query: ReadChanges, dropped: Iterable[str] | None, is_visible: Callable[[str], bool] | None) -> bool:
     """Return whether a watch may have missed changes, given the keys of those that were dropped."""
     return dropped is None or any(_is_watched(query, key, is_visible) for key in dropped)
 
 
 def _read_changes(
-    query: Watch,
+    query: ReadChanges,
     keys: KeyTable,
-    position: Position,
+    position: ShardPosition,
     bytes_left: int,
     is_visible: Callable[[str], bool] | None,
     changes: list[ShardChange],
-) -> tuple[Position, int]:
+) -> tuple[ShardPosition, int]:
     """Add the changes of a shard after a position; return the new position, and what is left of the page."""
     shard = position.shard
     for revision, change in keys.history.after(position.revision, position.key):
@@ -303,7 +303,7 @@ def _read_changes(
         old = None if change.old is None else entry_of(key, change.old, None, change.old_lease)
         changes.append(ShardChange(shard, revision, key, new, old))
         bytes_left -= len(key) + len(change.record or "") + len(change.old or "")
-        position = Position(shard, revision, key)
-    present = Position(shard, keys.revision + 1)
+        position = ShardPosition(shard, revision, key)
+    present = ShardPosition(shard, keys.revision + 1)
     # A deposed leader can be behind.
     return (position if position.revision >= present.revision else present), bytes_left

@@ -1,7 +1,7 @@
 """Applies the commands that a converted directory has in its log, by the rules of the version that logged them.
 
 Members convert their checkpoints at different indexes (storage/conversion). To apply an old command here must therefore
-give the state that the conversion gives after the old version has applied it (docs/design.md, "Old directories").
+give the state that the conversion gives after the old version has applied it (docs/old-directories.md).
 
 The old versions had feature levels 0 to 5. Below level 4 they counted no revisions: such keys have the *first* revision
 of their copy until it begins to count.

@@ -32,7 +32,7 @@ def read_range(
         shards: number of shards of the cluster.
         visible: returns whether the caller may read a key; None: all.
     """
-    common = _Reader(query.shards, copies, shards, visible)
+    common = _ShardReader(query.shards, copies, shards, visible)
     page = common.page(query, query.bytes_max, query.length_max)
     if not query.others:
         return page
@@ -41,7 +41,7 @@ def read_range(
     for other in query.others:
         if keys_left <= 0 or characters_left <= 0:
             break
-        reader = _Reader(other.shards, copies, shards, visible) if other.shards else common
+        reader = _ShardReader(other.shards, copies, shards, visible) if other.shards else common
         others.append(reader.page(other, characters_left))
         keys_left -= reader.keys
         characters_left -= reader.characters
@@ -78,7 +78,7 @@ def read_at(query: ReadAt, keys: KeyTable) -> PageAt:
     return PageAt(tuple(entries), count, min(oldest, revision), keys.revision, keys.bytes)
 
 
-class _Reader:
+class _ShardReader:
     """Reads ranges of keys of some shards.
 
     Attributes:

@@ -26,13 +26,13 @@ from twisted_kv.state_machine.commands import (
     RangePage,
     Read,
     ReadAt,
+    ReadChanges,
     ReadRange,
     ReadSteps,
     Refused,
     Scan,
     Scanned,
     SetMembers,
-    Watch,
     Write,
     WrongGroup,
 )
@@ -111,7 +111,7 @@ class GroupMachine:
             ReadSteps: self._client_requests.read_steps,
             ReadAt: self._client_requests.read_at,
             Scan: self._client_requests.scan,
-            Watch: self._client_requests.watch,
+            ReadChanges: self._client_requests.watch,
             PullRows: self._moves.export_rows,
         }
         self.clear()
@@ -140,7 +140,7 @@ class GroupMachine:
         return self._commands[type(value)](value)
 
     def query(
-        self, query: Read | Scan | ReadRange | ReadSteps | ReadAt | Watch | PullRows
+        self, query: Read | Scan | ReadRange | ReadSteps | ReadAt | ReadChanges | PullRows
     ) -> tuple[Outcome, ...] | Outcome | Scanned | RangePage | PageAt | ChangesPage | PullAnswer:
         """Answer a query from the applied state. The classes of the queries describe their results."""
         answer: tuple[Outcome, ...] | Outcome | Scanned | RangePage | PageAt | ChangesPage | PullAnswer

@@ -114,7 +114,7 @@ groups:
           summary: "{{ $labels.kind }} {{ $labels.gid }} node {{ $labels.node }} does not vote"
           description: >-
             It has not caught up after it was added, was away from its group of two, or lost its directory. The group
-            survives fewer failures than it should. See "What you see" in docs/recovery.md.
+            survives fewer failures than it should. See "votes when it has caught up" in docs/symptoms.md.
 
       - alert: TwistedKvMigrationStuck
         expr: >-
@@ -126,7 +126,7 @@ groups:
           summary: "Shard migrations of group {{ $labels.gid }} make no progress"
           description: >-
             Shards are moving, but no data was received or sent for 15 minutes. The other group may be down, or have
-            other endpoints than configured: see "Correct the address of a group" in docs/recovery.md.
+            other endpoints than configured: see "Correct the address of a group" in docs/procedures.md.
 
       - alert: TwistedKvDiskFull
         expr: twisted_kv_disk_full == 1

@@ -11,8 +11,7 @@ from collections.abc import Callable, Mapping, Sequence
 from typing import Any, Final, TypeVar
 
 from twisted_kv.consensus.types import NOBODY, PeerUnreachable, Role, TransferLeadership
-from twisted_kv.simulation.cores.fuzzer.cluster import CoreCluster
-from twisted_kv.simulation.cores.fuzzer.node import CoreMember
+from twisted_kv.simulation.cores.fuzzer.cluster import CoreCluster, CoreMember
 from twisted_kv.simulation.cores.fuzzer.scripted_faults import SCRIPTED_FAULTS, ScriptedFault
 from twisted_kv.simulation.nemesis.crash_points import ELECTION_POINTS, LOG_POINTS
 from twisted_kv.simulation.world.world import between, chance, one_of, shuffled, weighted

@@ -12,8 +12,7 @@ from typing import Final, NamedTuple, Protocol
 from twisted_kv.consensus.paxos import messages as paxos
 from twisted_kv.consensus.raft import messages as raft
 from twisted_kv.consensus.types import TransferLeadership
-from twisted_kv.simulation.cores.fuzzer.cluster import CoreCluster
-from twisted_kv.simulation.cores.fuzzer.node import CoreMember
+from twisted_kv.simulation.cores.fuzzer.cluster import CoreCluster, CoreMember
 from twisted_kv.simulation.world.world import chance, one_of, shuffled
 
 

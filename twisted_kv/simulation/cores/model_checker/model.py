@@ -40,7 +40,7 @@ _READS, _PROPOSALS, _STALLS = BUDGET_POSITION["reads"], BUDGET_POSITION["proposa
 _INTERRUPTIONS = BUDGET_POSITION["interruptions"]
 
 
-class Step(NamedTuple):
+class ModelStep(NamedTuple):
     """An event at a node. ``held``: the save that it begins takes time."""
 
     node: int
@@ -102,7 +102,7 @@ class ClusterModel(NodeReactions):
         sent, left = self._message_sets[frozenset()], self._remaining_budgets[self._budget]
         return self._layout.pack(*nodes, self._histories[ConsensusHistory()], sent, left, self._no_violation)
 
-    def steps(self, state: bytes) -> Iterator[tuple[Step, bytes]]:
+    def steps(self, state: bytes) -> Iterator[tuple[ModelStep, bytes]]:
         """Yield every event at every node, with the next state."""
         *nodes, past, sent, left, wrong = self._layout.unpack(state)
         if wrong != self._no_violation:
@@ -124,12 +124,15 @@ class ClusterModel(NodeReactions):
                     without_effect.add(message)
                 for event, held, outcome in outcomes:
                     cost = self._spend(left, _STALLS) if held and budget[_STALLS] else left
-                    yield Step(place + 1, event, held), self._state_after(nodes, place, past, sent, cost, outcome, 0)
+                    yield (
+                        ModelStep(place + 1, event, held),
+                        self._state_after(nodes, place, past, sent, cost, outcome, 0),
+                    )
             yield from self._own_steps(nodes, place, past, sent, left, ways)
 
     def _own_steps(
         self, nodes: list[int], place: int, past: int, sent: int, left: int, ways: tuple[bool, ...]
-    ) -> Iterator[tuple[Step, bytes]]:
+    ) -> Iterator[tuple[ModelStep, bytes]]:
         budget, number = self._remaining_budgets.by_number[left], nodes[place]
         for kind, event, begun in self._possible_events(nodes, number, budget):
             paid = left if kind is None else self._spend(left, kind)
@@ -140,7 +143,7 @@ class ClusterModel(NodeReactions):
                     reached = outcome
                     cost = self._spend(paid, _STALLS) if held and budget[_STALLS] else paid
                     yield (
-                        Step(place + 1, event, held),
+                        ModelStep(place + 1, event, held),
                         self._state_after(nodes, place, past, sent, cost, outcome, begun),
                     )
 
@@ -167,7 +170,7 @@ class ClusterModel(NodeReactions):
                 if name is None or budget[BUDGET_POSITION[name]]:
                     yield None if name is None else BUDGET_POSITION[name], event, 0
 
-    def next_state(self, state: bytes, step: Step) -> bytes | None:
+    def next_state(self, state: bytes, step: ModelStep) -> bytes | None:
         """Return the state after this step, or None if it is impossible. Slow, because it tries all steps."""
         return next((after for other, after in self.steps(state) if other == step), None)
 
@@ -249,7 +252,7 @@ class ClusterModel(NodeReactions):
             self._contradictions[one, other] = found
         return found
 
-    def describe(self, state: bytes, step: Step) -> str:
+    def describe(self, state: bytes, step: ModelStep) -> str:
         """Return a description of the event and of the messages that it sends."""
         outcome = self._react(self._layout.unpack(state)[step.node - 1], self._events[step.event], step.held)
         assert outcome is not None
