@@ -32,7 +32,9 @@ def two_workers(shared_workers: DaskProcesses, kv_store: RealStore) -> Iterator[
     yield shared_workers
     # Tasks of a failed job may still run. Without their store they would block a worker for minutes.
     with shared_workers.client() as client:
+        deadline = time.monotonic() + SECONDS
         while any(client.run(lambda dask_worker: bool(dask_worker.state.executing)).values()):
+            assert time.monotonic() < deadline, "a task of the job is still running"
             time.sleep(0.05)
 
 
