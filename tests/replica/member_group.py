@@ -130,6 +130,7 @@ class Group:
         self.members = {}
         self.machines = {}
         self.tasks = {}
+        self._directories = []
         self.data_disks = {}
         self.failures = []
         self._starts = 1000 * seed
@@ -174,6 +175,7 @@ class Group:
         except StartRefused:
             parts.directory.close()
             raise
+        self._directories.append(parts.directory)
         self.members[node] = member
         self.machines[node] = machine
         self.network.handlers[f"e{node}"] = member.handlers
@@ -224,3 +226,5 @@ class Group:
     def close(self):
         for node in list(self.members):
             self.stop(node)
+        for directory in self._directories:  # also of members that a test has dropped, like killed processes
+            directory.close()
