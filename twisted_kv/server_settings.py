@@ -466,14 +466,14 @@ _WITH_GROUP: Final[tuple[Kind, ...]] = ("group", "node")
 _WITH_CONTROLLER: Final[tuple[Kind, ...]] = ("controller", "node")
 
 _OPTIONS: Final = (
-    Option("data", read_directory, "Directory of this replica, used by no other; created if missing."),
-    Option("listen", read_server_endpoint, "Server endpoint to bind.", _WITH_PEERS),
-    Option("listen", read_server_endpoint, f"Server endpoint to bind (default {NODE_LISTEN}).", ("node",), NODE_LISTEN),
+    Option("data", read_directory, "Data directory, which no other server may use. It is created if it is missing."),
+    Option("listen", read_server_endpoint, "Endpoint to listen on, such as tcp:PORT:interface=ADDRESS.", _WITH_PEERS),
+    Option("listen", read_server_endpoint, f"Endpoint to listen on (default {NODE_LISTEN}).", ("node",), NODE_LISTEN),
     Option("node", number(1), "Number of this replica among its peers, from 1.", _WITH_PEERS),
     Option(
         "peer",
         read_peers,
-        "N=ENDPOINT: client endpoint of replica N, this one included. Once per replica of a new group.",
+        "N=tcp:HOST:PORT: the endpoint of member N. Give it once for each member, including this one.",
         _WITH_PEERS,
         {},
         repeats=True,
@@ -510,7 +510,7 @@ _OPTIONS: Final = (
     Option(
         "controller",
         read_controllers,
-        "Client endpoint of a controller. Once per controller.",
+        "Endpoint of a controller, such as tcp:HOST:PORT. Give it once for each controller.",
         ("group",),
         repeats=True,
         attribute="controllers",
@@ -532,7 +532,7 @@ _OPTIONS: Final = (
     Option(
         "value-bytes-max",
         number(1, VALUE_BYTES_CEILING),
-        f"Limit of a value, set when the cluster is created (default {VALUE_BYTES_DEFAULT}, "
+        f"Largest size of a value in bytes, set when the cluster is created (default {VALUE_BYTES_DEFAULT}, "
         f"at most {VALUE_BYTES_CEILING}).",
         _WITH_CONTROLLER,
         None,
@@ -554,14 +554,15 @@ _OPTIONS: Final = (
     Option(
         "history-seconds",
         number(0),
-        f"Keep changes for so long, for watches and for reads at a revision (default {HISTORY_SECONDS_DEFAULT}).",
+        f"Seconds to keep changes, for watches and for reads at a revision (default {HISTORY_SECONDS_DEFAULT}).",
         _WITH_GROUP,
         HISTORY_SECONDS_DEFAULT,
     ),
     Option(
         "history-bytes",
         number(0),
-        f"Limit of these changes, in addition to 4 MiB of each watched shard (default {HISTORY_BYTES_DEFAULT}).",
+        "Limit of the bytes of changes that are kept for watches and for reads at a revision, in addition to 4 MiB of "
+        f"each watched shard (default {HISTORY_BYTES_DEFAULT}).",
         _WITH_GROUP,
         HISTORY_BYTES_DEFAULT,
     ),
@@ -608,7 +609,7 @@ _OPTIONS: Final = (
     Option(
         "insecure",
         read_flag,
-        "Bind beyond loopback without encryption and authentication.",
+        "Allow listening on other addresses than loopback, without encryption and authentication.",
         default=False,
         flag=True,
     ),
@@ -627,7 +628,8 @@ _OPTIONS: Final = (
     Option(
         "etcd-space",
         read_space,
-        f"Name of the space that the clients of --etcd use; its keys are in one shard (default {ETCD_SPACE}).",
+        f"Name of the space that the clients of --etcd use; its keys are in one shard. Without this option, they use "
+        f"the space named {ETCD_SPACE!r}.",
         default=ETCD_SPACE,
     ),
     Option("redis", read_server_endpoint, "Server endpoint for clients of Redis (default: none).", default=None),

@@ -110,6 +110,50 @@ def test_every_help_has_valid_examples(
         all_commands.cli.main(shlex.split(typed)[1:], standalone_mode=False)
 
 
+@pytest.mark.parametrize("path", list(helps(all_commands.cli)), ids=lambda path: " ".join(path) or "twisted-kv")
+def test_no_help_has_a_cut_summary_or_a_raw_range(command_line: CommandLine, path: tuple[str, ...]) -> None:
+    text = command_line.run(*path, "--help")[1].decode().partition("\nOptions:\n")[2]
+    assert text and not re.findall(r"\.\.\.$|x[<>]|RANGE", text, re.MULTILINE)
+
+
+@pytest.mark.parametrize("path", [("put",), ("member", "add"), ("plan", "member", "add")], ids=" ".join)
+def test_the_help_of_a_command_only_refers_to_the_common_options(
+    command_line: CommandLine, path: tuple[str, ...]
+) -> None:
+    own, _, common = command_line.run(*path, "--help")[1].decode().partition("Common options:")
+    assert "--help" in own and "--tls-ca" not in own and "--controller EP" not in own
+    assert "-c EP" in common and "tcp:HOST:PORT" in common
+
+
+def test_the_first_screen_explains_endpoints(command_line: CommandLine) -> None:
+    lines = command_line.run("--help")[1].decode().splitlines()
+    screen = " ".join(" ".join(lines[:24]).split())
+    assert "EP is the endpoint of a server: tcp:HOST:PORT" in screen and f"at {NODE_ENDPOINT}" in screen
+    assert any(line.startswith("  --tls-ca FILE") for line in lines)
+
+
+def test_shells_complete_the_common_options_after_a_command() -> None:
+    command = all_commands.cli.commands["get"]
+    context = click.Context(command, click.Context(all_commands.cli))
+    assert [item.value for item in command.shell_complete(context, "--tls-c")] == ["--tls-ca", "--tls-cert"]
+
+
+@pytest.mark.parametrize(
+    ("arguments", "expected"),
+    [
+        ("get k --timeout 0", "0 is out of range: it must be above 0 and at most 1,000,000,000 "),
+        ("get k --timeout soon", "'soon' is not a number"),
+        ("lock --wait 1e9 k true", "1e9 is out of range: it must be at least 0 and below 1,000,000,000 "),
+        ("scan --limit -1", "-1 is out of range: it must be at least 0 ("),
+        ("scan --limit 1.5", "'1.5' is not a whole number"),
+        ("audit --last 1001", "1001 is out of range: it must be at least 1 and at most 1,000 "),
+    ],
+)
+def test_a_refused_number_is_explained_in_words(command_line: CommandLine, arguments: str, expected: str) -> None:
+    status, _, errors = command_line.run(*arguments.split())
+    assert status == 2 and expected in errors
+
+
 def test_an_invalid_example_is_noticed(monkeypatch: pytest.MonkeyPatch) -> None:
     parse_only(monkeypatch)
     for line in (["plan", "joyn"], ["plan", "join"], ["get", "--nonsense", "k"], ["top", "--sort", "x"]):

@@ -78,6 +78,7 @@ def test_version(capsys: pytest.CaptureFixture[str]) -> None:
 @pytest.mark.parametrize("options", [ControllerOptions(), GroupOptions(), NodeOptions()], ids=lambda each: each.kind)
 def test_the_help_lists_every_option(options: ServiceOptions) -> None:
     text = " ".join(str(options).split())
+    assert "default default" not in text
     for option in options_of(options.kind):
         assert f"--{option.name}" in text
     assert "--config" in text

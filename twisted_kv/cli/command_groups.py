@@ -1,14 +1,15 @@
-"""The root command ``twisted-kv``, and a click group whose help is divided into sections."""
+"""The root command ``twisted-kv``, and the classes that lay out the help of all commands."""
 
 from __future__ import annotations
 
-from collections.abc import Callable
+import sys
+from collections.abc import Callable, Iterable
 from typing import Any, Final
 
 import click
 
 from twisted_kv._version import __version__, program_name
-from twisted_kv.cli.options import ConnectionOptions, check_utf8, connection_options, split_by_source
+from twisted_kv.cli.options import CommonOption, ConnectionOptions, check_utf8, connection_options, split_by_source
 
 COMMANDS_OF_OTHER_STORES: Final = {
     "set": "put",
@@ -24,6 +25,37 @@ COMMANDS_OF_OTHER_STORES: Final = {
     "snapshot": "backup",
 }
 """Command names of other stores → ours."""
+
+COMMON_OPTIONS_HELP: Final = (
+    "This command also takes -c EP, --timeout, --json, and the options for TLS and logins, which 'twisted-kv --help' "
+    "explains. EP is the endpoint of a server, such as tcp:HOST:PORT."
+)
+
+
+class Subcommand(click.Command):
+    """A command whose help lists its own options, and only refers to the common ones."""
+
+    def format_options(self, ctx: click.Context, formatter: click.HelpFormatter) -> None:
+        super().format_options(ctx, formatter)
+        if any(isinstance(parameter, CommonOption) for parameter in self.params):
+            with formatter.section("Common options"):
+                formatter.write_text(COMMON_OPTIONS_HELP)
+
+
+class SubcommandGroup(click.Group):
+    """A group of commands, such as ``twisted-kv member``."""
+
+    command_class = Subcommand
+    group_class = type
+
+    def format_commands(self, ctx: click.Context, formatter: click.HelpFormatter) -> None:
+        _write_summaries(formatter, "Commands", self.commands.values())
+
+
+def _write_summaries(formatter: click.HelpFormatter, title: str, commands: Iterable[click.Command]) -> None:
+    """List commands with the first sentence of their help. A long sentence is wrapped, where click would cut it."""
+    with formatter.section(title):
+        formatter.write_dl([(str(command.name), command.get_short_help_str(sys.maxsize)) for command in commands])
 
 
 class SectionedGroup(click.Group):
@@ -51,10 +83,8 @@ class SectionedGroup(click.Group):
             raise click.UsageError(f"No such command {args[0]!r}: use {ours!r}.", ctx) from None
 
     def format_commands(self, ctx: click.Context, formatter: click.HelpFormatter) -> None:
-        width = formatter.width - 6 - max(map(len, self.commands), default=0)
         for title, commands in self._sections:
-            with formatter.section(title):
-                formatter.write_dl([(str(command.name), command.get_short_help_str(width)) for command in commands])
+            _write_summaries(formatter, title, commands)
 
 
 class Section:
@@ -66,13 +96,13 @@ class Section:
 
     def command(self, name: str | None = None, **named: Any) -> Callable[[Callable[..., Any]], click.Command]:
         """Add a command; the arguments are those of ``click.Group.command``."""
-        return lambda function: self.add(click.command(name, **named)(function))
+        return lambda function: self.add(click.command(name, Subcommand, **named)(function))
 
     def group(self, name: str | None = None, **named: Any) -> Callable[[Callable[..., Any]], click.Group]:
         """Add a group of commands; the arguments are those of ``click.Group.group``."""
 
         def added(function: Callable[..., Any]) -> click.Group:
-            group: click.Group = click.group(name, **named)(function)
+            group: click.Group = click.group(name, SubcommandGroup, **named)(function)
             self.add(group)
             return group
 
@@ -96,6 +126,9 @@ def cli(ctx: click.Context, /, **options: Any) -> None:
     twistd -n kv-node --data DIR          start a store in one process
     twisted-kv put greeting hello         write a key
     twisted-kv demo                       try a cluster on this machine
+
+    EP is the endpoint of a server: tcp:HOST:PORT, or tls:HOST:PORT if the server uses TLS. Without -c, commands connect
+    to the kv-node of this machine, at tcp:127.0.0.1:7000. The options below can also follow the name of a command.
 
     Exit status: 0 done, 1 refused or not found, 2 wrong usage, 3 outcome unknown, 4 unavailable or overloaded.
     """

@@ -12,7 +12,7 @@ from collections.abc import AsyncIterator, Awaitable, Callable, Coroutine, Itera
 from contextlib import asynccontextmanager
 from dataclasses import dataclass, fields, replace
 from functools import cached_property, partial, wraps
-from typing import Any, Final
+from typing import Any, ClassVar, Final
 
 import click
 from twisted.internet.defer import Deferred, DeferredList, ensureDeferred
@@ -173,24 +173,63 @@ _LOGIN_METHODS: Final = (("tls_cert", "tls_key"), ("user", "secret_file"))
 _CREDENTIAL_OPTIONS: Final = (
     ("tls-ca", "FILE", "PEM file: certificate authority of the servers; turns on TLS."),
     ("tls-cert", "FILE", "PEM file: client certificate."),
-    ("tls-key", "FILE", "PEM file: its private key, readable by its owner only."),
+    ("tls-key", "FILE", "PEM file: private key of --tls-cert, readable by its owner only."),
     ("tls-label", "LABEL", "Name of the cluster, if no client certificate contains it."),
     ("user", "NAME", "Log in as this user, instead of using a certificate."),
-    ("secret-file", "FILE", "File with the secret of --user; - reads standard input."),
+    ("secret-file", "FILE", "File with the password of --user; - reads standard input."),
 )
 _OPTION_NAMES: Final = tuple(field.name for field in fields(ConnectionOptions))
 
 
-class NumberRange(click.FloatRange):
-    """A number in a range. Refuses nan, which passes every comparison with the bounds."""
+class NumberRange(click.ParamType):  # type: ignore[type-arg]  # of a later click than the oldest allowed
+    """A number in a range. Unlike the ranges of click, it refuses nan, and describes its bounds in words.
+
+    Args:
+        least, most: the bounds; None: no upper bound.
+        min_open, max_open: the bound itself is refused.
+    """
 
     name = "number"
+    _noun: ClassVar[str] = "a number"
+    _parse: ClassVar[type] = float
+
+    def __init__(self, least: float, most: float | None = None, min_open: bool = False, max_open: bool = False) -> None:
+        self._least, self._most = least, most
+        self._min_open, self._max_open = min_open, max_open
 
     def convert(self, value: Any, param: click.Parameter | None, ctx: click.Context | None) -> Any:
-        number = super().convert(value, param, ctx)
+        try:
+            number = self._parse(value)
+        except ValueError:
+            self.fail(f"{value!r} is not {self._noun}", param, ctx)
         if number != number:
             self.fail("it is not a number", param, ctx)
+        is_low = number < self._least or (self._min_open and number == self._least)
+        is_high = self._most is not None and (number > self._most or (self._max_open and number == self._most))
+        if is_low or is_high:
+            self.fail(f"{value} is out of range: it must be {self._bounds()}", param, ctx)
         return number
+
+    def _bounds(self) -> str:
+        lower = f"{'above' if self._min_open else 'at least'} {self._least:,.12g}"
+        if self._most is None:
+            return lower
+        return f"{lower} and {'below' if self._max_open else 'at most'} {self._most:,.12g}"
+
+
+class IntegerRange(NumberRange):
+    """A whole number in a range."""
+
+    name = "integer"
+    _noun = "a whole number"
+    _parse = int
+
+
+class CommonOption(click.Option):
+    """An option that all commands share. Only ``twisted-kv --help`` explains it; shells complete it everywhere."""
+
+    def get_help_record(self, ctx: click.Context) -> tuple[str, str] | None:
+        return super().get_help_record(ctx) if ctx.parent is None else None
 
 
 class _HomeExpanding(click.ParamType):  # type: ignore[type-arg]  # of a later click than the oldest allowed
@@ -213,25 +252,27 @@ class FileParameter(_HomeExpanding, click.File):
 
 def connection_options(function: Callable[..., Any]) -> Callable[..., Any]:
     """Add ``-c``, ``--timeout``, ``--json`` and the options of the credentials to a command."""
+    common = partial(click.option, cls=CommonOption)
     for option in (
         *(
-            click.option(f"--{name}", metavar=what, envvar=f"TWISTED_KV_{name.replace('-', '_').upper()}", help=text)
+            common(f"--{name}", metavar=what, envvar=f"TWISTED_KV_{name.replace('-', '_').upper()}", help=text)
             for name, what, text in reversed(_CREDENTIAL_OPTIONS)
         ),
-        click.option("--json", "as_json", is_flag=True, help="Answer in JSON."),
-        click.option(
+        common("--json", "as_json", is_flag=True, help="Print the result as JSON."),
+        common(
             "--timeout",
             type=NumberRange(0, SECONDS_MAX, min_open=True),
             metavar="SECONDS",
             help=f"Time limit of each call (default {CALL_TIMEOUT_SECONDS:g}).",
         ),
-        click.option(
+        common(
             "-c",
             "--controller",
             "controllers",
             multiple=True,
             metavar="EP",
-            help=f"Client endpoint of a controller; repeat it, or set {CONTROLLERS_VARIABLE} (comma-separated).",
+            help=f"Endpoint of a controller or kv-node (default {NODE_ENDPOINT}). Repeat it for each controller, or "
+            f"set {CONTROLLERS_VARIABLE} (comma-separated).",
         ),
     ):
         function = option(function)

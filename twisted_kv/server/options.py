@@ -97,7 +97,7 @@ class PeerOptions(ServiceOptions):
     """Options of a service whose replicas have a fixed list of peers."""
 
     def opt_peer(self, peer: str) -> None:
-        """N=ENDPOINT: client endpoint of replica N, this one included. Once per replica."""
+        """N=tcp:HOST:PORT: the endpoint of member N. Give it once for each member, including this one."""
         self._add("peer", peer)
 
 
@@ -105,7 +105,7 @@ class ControllersOption(ServiceOptions):
     """Option of a service that gets its configurations from controllers."""
 
     def opt_controller(self, endpoint: str) -> None:
-        """Client endpoint of a controller. Once per controller."""
+        """Endpoint of a controller, such as tcp:HOST:PORT. Give it once for each controller."""
         self._add("controller", endpoint)
 
 

@@ -29,10 +29,10 @@ _UNITS: Final = {"s": 1, "m": 60, "h": 3600, "d": 86400}
 @click.option("--after", metavar="POSITION", help="Continue after this change: its field position in --json.")
 @pass_connection_options
 def watch(options: ConnectionOptions, prefix: str, present: bool, after: str | None) -> int:
-    """Print the changes of keys that begin with PREFIX, until Ctrl-C.
+    """Print the changes of keys that begin with PREFIX.
 
-    Each line is "put", the key and the value, or "delete" and the key. After "resync" come all present keys, since
-    changes may have been missed.
+    Runs until Ctrl-C. Each line is "put", the key and the value, or "delete" and the key. After "resync" come all
+    present keys, since changes may have been missed.
 
     \b
     twisted-kv watch jobs/
@@ -130,10 +130,11 @@ class Duration(click.ParamType):  # type: ignore[type-arg]  # of a later click t
 def once(
     options: ConnectionOptions, name: str, command: tuple[str, ...], within: float, ttl: float, wait: float | None
 ) -> int:
-    """Run COMMAND on the first machine that asks, once in TIME; exit with its status.
+    """Run COMMAND on only one machine, once in TIME.
 
-    The other machines wait until it has ended, print which one ran it, and exit with 0. If COMMAND fails, or its
-    machine dies, the next one runs it. COMMAND is ended as by "lock" if others could begin.
+    The first machine that asks runs COMMAND, and exits with its status. The other machines wait until it has ended,
+    print which one ran it, and exit with 0. If COMMAND fails, or its machine dies, the next one runs it. COMMAND is
+    ended as by "lock" if others could begin.
 
     \b
     twisted-kv once nightly --for 12h -- ./backup.sh

@@ -15,6 +15,7 @@ from twisted_kv.cli.command_runner import ExitStatus, error_line, interruptible_
 from twisted_kv.cli.options import (
     ConnectionOptions,
     FileParameter,
+    IntegerRange,
     pass_connection_options,
     read_value,
     with_clerk,
@@ -105,7 +106,7 @@ _EXAMPLE = "\b\ntwisted-kv"
 
 def _put_options(command: Any) -> Any:
     condition = "Write only if the key has this revision, 0: if it does not exist."
-    command = click.option("--if-revision", type=click.IntRange(0), help=condition)(command)
+    command = click.option("--if-revision", type=IntegerRange(0), help=condition)(command)
     return click.option("--ttl", type=float, metavar="SECONDS", help="Delete the key after this time.")(command)
 
 
@@ -128,7 +129,7 @@ add_write_command(
 
 @DATA.command()
 @click.argument("key", callback=check_key)
-@click.option("--if-revision", type=click.IntRange(0), help="Delete only if the key has this revision.")
+@click.option("--if-revision", type=IntegerRange(0), help="Delete only if the key has this revision.")
 @pass_connection_options
 def delete(options: ConnectionOptions, key: str, if_revision: int | None) -> int:
     """Delete KEY; exit with 1 if it does not exist.
@@ -180,7 +181,7 @@ def increment(options: ConnectionOptions, key: str, by: int) -> int:
 @click.option("--end", metavar="KEY", help="End before this key.")
 @click.option("--keys", is_flag=True, help="Print only the keys.")
 @click.option("--count", is_flag=True, help="Print only their number.")
-@click.option("--limit", type=click.IntRange(0), help="Print so many at most.")
+@click.option("--limit", type=IntegerRange(0), help="Print so many at most.")
 @click.option("--reverse", is_flag=True, help="Print the last keys first.")
 @pass_connection_options
 def scan(
@@ -193,9 +194,9 @@ def scan(
     limit: int | None,
     reverse: bool,
 ) -> int:
-    """Print the keys that begin with PREFIX in order, each with its value.
+    """Print the keys that begin with PREFIX, and their values.
 
-    Control characters are printed as escapes and bytes as Python literals; --json is exact.
+    The keys are sorted. Control characters are printed as escapes and bytes as Python literals; --json is exact.
 
     \b
     twisted-kv scan user/
@@ -233,7 +234,9 @@ def scan(
 @click.argument("file", type=FileParameter("rb"))
 @pass_connection_options
 def transact(options: ConnectionOptions, file: BinaryIO) -> int:
-    """Execute the transaction in a JSON file; exit with 1 if its conditions do not hold, with 2 if it is invalid.
+    """Execute the transaction in a JSON file.
+
+    Exits with 1 if its conditions do not hold, and with 2 if it is invalid.
 
     Prints the results as JSON. Steps are put, append, delete, increment and get. Conditions are revision, created,
     version, value and exists. All keys need the same {tag}. If FILE is -, standard input is read.

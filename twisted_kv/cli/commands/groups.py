@@ -61,7 +61,7 @@ def join(options: ConnectionOptions, groups: tuple[str, ...], unchecked: bool) -
 
 @GROUPS.command()
 @click.argument("gids", nargs=-1, required=True, type=int, metavar="GID ...")
-@click.option("--yes", is_flag=True, help="Remove the last group without a question.")
+@click.option("--yes", is_flag=True, help="Do not ask for confirmation before removing the last group.")
 @pass_connection_options
 def leave(options: ConnectionOptions, gids: tuple[int, ...], yes: bool) -> int:
     """Remove groups; their shards move to the others.
@@ -185,7 +185,9 @@ def readdress(options: ConnectionOptions, group: str, unchecked: bool, newer_ser
 
 @GROUPS.group()
 def plan() -> None:
-    """Show what a change would do: which shards would move, how many failures a group would survive.
+    """Show what a change of groups or servers would do.
+
+    Shows which shards would move, or how many failures a group would survive.
 
     Changes nothing. Exits with 1 if the controllers would refuse the change. Unlike join, does not check the servers of
     the groups.

@@ -16,7 +16,7 @@ import click
 from twisted_kv.cli import render
 from twisted_kv.cli.command_groups import cli
 from twisted_kv.cli.command_runner import ExitStatus
-from twisted_kv.cli.options import ConnectionOptions, PathParameter, pass_connection_options
+from twisted_kv.cli.options import ConnectionOptions, IntegerRange, PathParameter, pass_connection_options
 from twisted_kv.errors import CommandRefused
 
 JOBS = cli.add_section("Jobs")
@@ -29,7 +29,7 @@ EXAMPLES_DIRECTORY: Final = Path(__file__).parents[2] / "mapreduce" / "examples"
 @click.option("--source", required=True, metavar="PREFIX", help="Read the keys that begin with it.")
 @click.option("--into", required=True, metavar="PREFIX", help="Replace all keys that begin with it by the results.")
 @click.option("--scheduler", metavar="ADDRESS", help="Use this Dask cluster instead of workers on this machine.")
-@click.option("--workers", type=click.IntRange(1), metavar="N", help="Workers on this machine (default: one per core).")
+@click.option("--workers", type=IntegerRange(1), metavar="N", help="Workers on this machine (default: one per core).")
 @click.option("--allow-empty", is_flag=True, help="Let a job without results succeed: it deletes all keys of --into.")
 @pass_connection_options
 def mapreduce_command(

@@ -15,7 +15,7 @@ from twisted_kv.cli import render
 from twisted_kv.cli.command_groups import cli
 from twisted_kv.cli.command_runner import ExitStatus, write_error
 from twisted_kv.cli.commands.groups import plan
-from twisted_kv.cli.options import ConnectionOptions, pass_connection_options, with_controllers
+from twisted_kv.cli.options import ConnectionOptions, IntegerRange, pass_connection_options, with_controllers
 from twisted_kv.client.routing.leader_pool import LeaderPool
 from twisted_kv.cluster_status.server_plan import plan_servers, server_plan_lines
 from twisted_kv.server_settings import split_numbered
@@ -147,7 +147,9 @@ def _replicas_text(members: MembersReport) -> str:
 @group_argument
 @pass_connection_options
 def list_members(options: ConnectionOptions, group: int) -> int:
-    """Print the servers of a group: number, endpoint, whether it votes, and how far behind the leader it is.
+    """Print the servers of a group.
+
+    Each line has the number of a server, its endpoint, whether it votes, and how far behind the leader it is.
 
     \b
     twisted-kv member list 100
@@ -161,7 +163,9 @@ def list_members(options: ConnectionOptions, group: int) -> int:
 @click.argument("server", type=ServerParameter(), metavar="N=ENDPOINT")
 @pass_connection_options
 def add_member(options: ConnectionOptions, group: int, server: tuple[int, str]) -> int:
-    """Add a server, which was started with --join or --spare, and an empty directory.
+    """Add a server to a group.
+
+    First start the server with an empty directory, and with --join or --spare.
 
     It copies the data, and then votes; a spare waits until a voter stays away. N must be higher than every number that
     was used in this group. If the command is interrupted, give it again.
@@ -174,12 +178,13 @@ def add_member(options: ConnectionOptions, group: int, server: tuple[int, str]) 
 
 @member.command("remove")
 @group_argument
-@click.argument("node", type=click.IntRange(1), metavar="N")
+@click.argument("node", type=IntegerRange(1), metavar="N")
 @pass_connection_options
 def remove_member(options: ConnectionOptions, group: int, node: int) -> int:
-    """Remove a server; it stops, and its directory cannot be used again.
+    """Remove server N from a group.
 
-    Refused if the others could not serve without it.
+    The server stops, and its directory cannot be used again. The command is refused if the other servers could not
+    serve without it.
 
     \b
     twisted-kv member remove 100 2
@@ -189,11 +194,13 @@ def remove_member(options: ConnectionOptions, group: int, node: int) -> int:
 
 @member.command("replace")
 @group_argument
-@click.argument("node", type=click.IntRange(1), metavar="N")
+@click.argument("node", type=IntegerRange(1), metavar="N")
 @click.argument("server", type=ServerParameter(), metavar="[NEW=]ENDPOINT")
 @pass_connection_options
 def replace_member(options: ConnectionOptions, group: int, node: int, server: tuple[int, str]) -> int:
-    """Replace server N, which may be dead, by one that was started with --join and an empty directory.
+    """Replace server N by a new server.
+
+    Server N may be dead. First start the new server with an empty directory and --join.
 
     A new server with the number N takes its place at once, and votes when it has the data. One with the number NEW is
     added as by `add`, and N votes until then.
@@ -207,7 +214,7 @@ def replace_member(options: ConnectionOptions, group: int, node: int, server: tu
 
 @member.command("lead")
 @group_argument
-@click.argument("node", type=click.IntRange(1), metavar="N")
+@click.argument("node", type=IntegerRange(1), metavar="N")
 @pass_connection_options
 def let_lead(options: ConnectionOptions, group: int, node: int) -> int:
     """Let server N lead the group.
@@ -220,10 +227,12 @@ def let_lead(options: ConnectionOptions, group: int, node: int) -> int:
 
 @member.command("set")
 @group_argument
-@click.option("--replicas", type=click.IntRange(1, 999), required=True, help="Voters that the group is meant to have.")
+@click.option("--replicas", type=IntegerRange(1, 999), required=True, help="Voters that the group is meant to have.")
 @pass_connection_options
 def set_replicas(options: ConnectionOptions, group: int, replicas: int) -> int:
-    """Set how many voters a group is meant to have; spares make up for missing ones.
+    """Set how many voters a group is meant to have.
+
+    Spares take the places of missing voters.
 
     With 2, either of two voters goes on alone when the other one is lost. With any other number, two voters need each
     other.
@@ -274,7 +283,7 @@ def plan_add(options: ConnectionOptions, group: int, server: tuple[int, str], sp
 
 @plan_member.command("remove")
 @group_argument
-@click.argument("node", type=click.IntRange(1), metavar="N")
+@click.argument("node", type=IntegerRange(1), metavar="N")
 @pass_connection_options
 def plan_remove(options: ConnectionOptions, group: int, node: int) -> int:
     """Show the effect of removing server N.
@@ -287,7 +296,7 @@ def plan_remove(options: ConnectionOptions, group: int, node: int) -> int:
 
 @plan_member.command("replace")
 @group_argument
-@click.argument("node", type=click.IntRange(1), metavar="N")
+@click.argument("node", type=IntegerRange(1), metavar="N")
 @click.argument("server", type=ServerParameter(), metavar="[NEW=]ENDPOINT")
 @pass_connection_options
 def plan_replace(options: ConnectionOptions, group: int, node: int, server: tuple[int, str]) -> int:

@@ -36,11 +36,18 @@ ONLY_ONE: Final = "If the controllers were recovered before, stop these servers,
     type=PathParameter(exists=True, file_okay=False, path_type=Path),
     metavar="DIR…",
 )
-@click.option("--again", is_flag=True, help="The group was recovered from a worse directory before.")
-@click.option("--yes", is_flag=True, help="Recover the group without a question.")
+@click.option(
+    "--again",
+    is_flag=True,
+    help="Replace an earlier recovery that used an older directory. Also needed for a first recovery if the "
+    "directories are a majority but are older copies, such as snapshots of machines.",
+)
+@click.option("--yes", is_flag=True, help="Do not ask for confirmation.")
 @pass_connection_options
 def recover_command(options: ConnectionOptions, directories: tuple[Path, ...], again: bool, yes: bool) -> int:
-    """Make a group of one server from what is left, if a majority of its directories is lost for good.
+    """Recover a group that has lost a majority of its directories.
+
+    Use it only if those directories are lost permanently. The recovered group has one server; add others afterwards.
 
     Give all directories that are left of one group, or of the controllers, while their servers are stopped, and run it
     as the user of the servers. The most advanced directory is used. Shows what it holds, and what may be missing,

@@ -77,7 +77,7 @@ def write_comparison(found: Mapping[str, Any], as_json: bool, write_line: Callab
 @click.argument("table", required=False)
 @click.option("--check", is_flag=True, help="Read and verify all data.")
 @click.option("--values", is_flag=True, help="With the table entries: also show what was written.")
-@click.option("--json", "as_json", is_flag=True, help="Answer in JSON, one line for each replica.")
+@click.option("--json", "as_json", is_flag=True, help="Print JSON, one line for each replica.")
 def inspect_command(directory: Path, table: str | None, check: bool, values: bool, as_json: bool) -> int:
     """Show the directory of a replica, also of a running one.
 

@@ -19,6 +19,7 @@ from twisted_kv.cli.command_groups import cli
 from twisted_kv.cli.command_runner import ExitStatus, write_error
 from twisted_kv.cli.options import (
     ConnectionOptions,
+    IntegerRange,
     PathParameter,
     pass_connection_options,
     read_secret,
@@ -55,7 +56,7 @@ USERS = cli.add_section("Users and certificates")
     "--days",
     default=365,
     show_default=True,
-    type=click.IntRange(1, 36500),
+    type=IntegerRange(1, 36500),
     help="Validity of new certificates, in days.",
 )
 @click.option("--renew", is_flag=True, help="Replace existing certificates; their hosts are kept.")
@@ -140,9 +141,9 @@ def user() -> None:
     "--writes", multiple=True, metavar="PREFIX", help='Allow writing of keys with this prefix; "" is every key.'
 )
 @click.option("--admin", "everything", is_flag=True, help="Grant all rights.")
-@click.option("--new-secret", is_flag=True, help="Generate a secret for the login, and print it once.")
-@click.option("--secret-from", metavar="FILE", help="Read the secret from a file; - reads standard input.")
-@click.option("--no-secret", is_flag=True, help="Allow certificates only; an existing secret is deleted.")
+@click.option("--new-secret", is_flag=True, help="Generate a password for the login, and print it once.")
+@click.option("--secret-from", metavar="FILE", help="Read the password from a file; - reads standard input.")
+@click.option("--no-secret", is_flag=True, help="Allow certificates only; an existing password is deleted.")
 @pass_connection_options
 def set_user(
     options: ConnectionOptions,
@@ -226,7 +227,9 @@ def list_users(options: ConnectionOptions) -> int:
 
 
 @USERS.command()
-@click.option("--last", default=20, show_default=True, type=click.IntRange(1, 1000), help="Number of records.")
+@click.option(
+    "--last", default=20, show_default=True, type=IntegerRange(1, 1000), help="Number of records, up to 1000."
+)
 @pass_connection_options
 def audit(options: ConnectionOptions, last: int) -> int:
     """Show the changes made by administrators.

@@ -44,7 +44,10 @@ INTERVAL = NumberRange(0.1, SECONDS_MAX)
     help=f"Repeat until Ctrl-C (default: every {INTERVAL_SECONDS:g} s).",
 )
 @click.option(
-    "--check", is_flag=True, help="Exit with 4 if the controllers or a group cannot serve, or a shard has no group."
+    "--check",
+    is_flag=True,
+    help="Exit with 4 if the controllers or a group cannot serve, a shard has no group, or the controllers have lost a "
+    "configuration.",
 )
 @pass_connection_options
 def status(options: ConnectionOptions, every: float | None, check: bool) -> int:
@@ -150,7 +153,9 @@ def shard() -> None:
 @click.option("--key", "is_key", is_flag=True, help="Take the argument for a key, even if it is a number.")
 @pass_connection_options
 def shard_explain(options: ConnectionOptions, key_or_num: str, is_key: bool) -> int:
-    """Show the shard of a key, its present and earlier groups, and what is still pending.
+    """Show where a shard, or the shard of a key, is stored.
+
+    Shows its present and earlier groups, and what is still pending.
 
     Without a quorum of the controllers, shows what single servers report.
 

@@ -38,7 +38,9 @@ def debug() -> None:
 @click.argument("file", type=PathParameter(dir_okay=False, path_type=Path), metavar="FILE.tar.gz")
 @pass_connection_options
 def bundle_command(options: ConnectionOptions, file: Path) -> int:
-    """Write a new FILE for a bug report: status, last events, configurations and versions, but no keys or values.
+    """Write a new FILE for a bug report.
+
+    The file contains the status, the last events, configurations and versions, but no keys or values.
 
     Its manifest lists what it contains and what was left out. It is written even if no server answers.
 

@@ -19,6 +19,7 @@ from twisted_kv.cli.command_groups import cli
 from twisted_kv.cli.command_runner import ExitStatus, write_error
 from twisted_kv.cli.options import (
     ConnectionOptions,
+    IntegerRange,
     NumberRange,
     PathParameter,
     pass_connection_options,
@@ -40,7 +41,9 @@ TESTS = cli.add_section("Tests")
     show_default=True,
     help="Consensus algorithm; mixed: Raft for one group, Paxos for all others.",
 )
-@click.option("--replicas", type=click.IntRange(2, 5), default=3, show_default=True, help="Servers of each group.")
+@click.option(
+    "--replicas", type=IntegerRange(2, 5), default=3, show_default=True, help="Servers of each group, 2 to 5."
+)
 def demo(keep: bool, consensus: str, replicas: int) -> int:
     """Start a cluster on this machine and show what it can do.
 
@@ -71,16 +74,16 @@ def demo(keep: bool, consensus: str, replicas: int) -> int:
 
 
 @TESTS.command("simulate")
-@click.option("--seeds", type=click.IntRange(1), help="Number of runs; 20 unless --minutes is given.")
-@click.option("--from", "first", type=click.IntRange(0), metavar="SEED", help="First seed (default 1).")
+@click.option("--seeds", type=IntegerRange(1), help="Number of runs; 20 unless --minutes is given.")
+@click.option("--from", "first", type=IntegerRange(0), metavar="SEED", help="First seed (default 1).")
 @click.option("--new-seeds", is_flag=True, help="Start with a random seed, which is printed.")
-@click.option("--seed", type=click.IntRange(0), help="Run only this seed.")
+@click.option("--seed", type=IntegerRange(0), help="Run only this seed.")
 @click.option(
     "--plan",
     metavar="NAME",
     help="Faults to simulate; all: each plan in turn. Add /paxos or /mixed for other cores.  [default: everything]",
 )
-@click.option("--jobs", type=click.IntRange(1), help="Number of processes.  [default: one for each processor]")
+@click.option("--jobs", type=IntegerRange(1), help="Number of processes.  [default: one for each processor]")
 @click.option("--minutes", type=NumberRange(0), help="Start no more runs after this time.")
 @click.option("--trace", is_flag=True, help="Print every event of a single run.")
 @click.option("--digests", is_flag=True, help="Print a digest of each run, which is the same on every Python.")
@@ -118,12 +121,10 @@ def simulate_command(**options: Any) -> int:
 @click.option("--core", default="raft", show_default=True, help="Consensus core.")
 @click.option("--plan", metavar="NAME", help="Run only this plan (default: all).")
 @click.option("--budget", metavar="KIND=N,…", help="Limits for each kind of event, instead of a plan.")
-@click.option("--depth", type=click.IntRange(0), help="Search breadth first, up to this many steps.")
+@click.option("--depth", type=IntegerRange(0), help="Search breadth first, up to this many steps.")
 @click.option("--minutes", type=NumberRange(0, min_open=True), help="Time limit for each plan.")
-@click.option(
-    "--walks", type=click.IntRange(0), default=0, show_default=True, help="Number of random walks afterwards."
-)
-@click.option("--walk-depth", type=click.IntRange(1), default=100, show_default=True, help="Steps of each random walk.")
+@click.option("--walks", type=IntegerRange(0), default=0, show_default=True, help="Number of random walks afterwards.")
+@click.option("--walk-depth", type=IntegerRange(1), default=100, show_default=True, help="Steps of each random walk.")
 @click.option("--seed", type=int, default=1, show_default=True, help="Seed of the random walks.")
 def explore_command(
     core: str,
@@ -165,19 +166,19 @@ def explore_command(
 
 
 @TESTS.command("bench")
-@click.option("--clients", type=click.IntRange(1, 100_000), default=64, show_default=True, help="Operations in flight.")
+@click.option("--clients", type=IntegerRange(1, 100_000), default=64, show_default=True, help="Operations in flight.")
 @click.option("--seconds", type=NumberRange(0, min_open=True), default=10.0, show_default=True, help="Duration.")
 @click.option("--mix", default="50/50", show_default=True, metavar="GETS/PUTS", help="Ratio of operations.")
 @click.option(
     "--value-bytes",
-    type=click.IntRange(0, VALUE_BYTES_CEILING),
+    type=IntegerRange(0, VALUE_BYTES_CEILING),
     default=256,
     show_default=True,
     help="Size of a value.",
 )
 @click.option(
     "--connections",
-    type=click.IntRange(1, 10_000),
+    type=IntegerRange(1, 10_000),
     default=1,
     show_default=True,
     help="Number of connections, shared by the clients.",
