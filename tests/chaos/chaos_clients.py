@@ -17,11 +17,11 @@ from twisted.logger import Logger
 
 from twisted_kv import Clerk, ControllerClerk
 from twisted_kv.simulation.checkers.history import CallHistory, RecordedCall, Verb
-from twisted_kv.simulation.workloads.workload import (
+from twisted_kv.simulation.workloads.administrators import Administrator
+from twisted_kv.simulation.workloads.keys import (
     CALLS_PER_KEY_MAX,
     FULL_MIX,
     LAB_MIX,
-    Administrator,
     Client,
     RandomClient,
     SingleWriterClient,

@@ -21,7 +21,7 @@ from twisted_kv.errors import KVError
 from twisted_kv.simulation.checkers.history import CallHistory, RecordedCall, Verb
 from twisted_kv.simulation.checkers.linearizability import findings
 from twisted_kv.simulation.cluster.cluster import Cluster, ClusterOptions
-from twisted_kv.simulation.workloads.workload import LAB_MIX, Client
+from twisted_kv.simulation.workloads.keys import LAB_MIX, Client
 from twisted_kv.simulation.world.network import Traffic
 from twisted_kv.simulation.world.world import World, between, one_of, weighted
 from twisted_kv.transport.protocol import PEER_ROWS

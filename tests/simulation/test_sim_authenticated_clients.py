@@ -12,7 +12,7 @@ from twisted_kv.simulation.cluster.authenticated_clients import (
     authenticated_user,
     forwarded_user,
 )
-from twisted_kv.simulation.workloads.user_workload import CheckedClerk
+from twisted_kv.simulation.workloads.users import CheckedClerk
 from twisted_kv.state_machine.commands import OPENS, READS, SCANS, WRITES, Open, Operation, Read, Scan, Write
 from twisted_kv.state_machine.controller_commands import ADMIN_COMMANDS, AdminCommand, RemoveUser, SetUser
 from twisted_kv.state_machine.users import PEPPER_BYTES, User

@@ -10,7 +10,7 @@ from twisted_kv.replica import member
 from twisted_kv.replica.handlers import group_reports
 from twisted_kv.simulation.nemesis.plans import PLANS
 from twisted_kv.simulation.runner.single_run import run_seed
-from twisted_kv.simulation.workloads.mistake_workload import MISTAKES
+from twisted_kv.simulation.workloads.mistakes import MISTAKES
 
 EVENTS = {
     "other group": "server of another group at an address",

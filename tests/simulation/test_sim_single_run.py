@@ -19,7 +19,7 @@ from twisted_kv.simulation.runner import single_run
 from twisted_kv.simulation.runner.many_runs import plan_of
 from twisted_kv.simulation.runner.run_parameters import ENDINGS
 from twisted_kv.simulation.runner.single_run import SingleRun, run_seed
-from twisted_kv.simulation.workloads.workload import Administrator
+from twisted_kv.simulation.workloads.administrators import Administrator
 from twisted_kv.simulation.world.world import World
 from twisted_kv.storage.log_store import LogStore
 

@@ -65,7 +65,7 @@ class ShapeHints(msgspec.Struct, frozen=True):
         recoveries: groups and controllers lose a majority of their servers for good, and an operator recovers them.
         old_directories: they are recovered from directories that may be old. So acknowledged writes can be lost, and no
             clients are used that would report this.
-        mistakes: an operator makes one of these (runner/mistake_workload), and a founder may lose its directory.
+        mistakes: an operator makes one of these (workloads/mistakes.py), and a founder may lose its directory.
         is_short: few clients call for a short time, so that thousands of runs are possible.
         self_changing: probability that the last group is one of two servers, or has a spare.
     """

@@ -16,29 +16,30 @@ from twisted_kv.simulation.cluster.authenticated_clients import ANONYMOUS, Clien
 from twisted_kv.simulation.cluster.cluster import Cluster
 from twisted_kv.simulation.nemesis.plans import Plan
 from twisted_kv.simulation.runner.run_parameters import TIMEOUT_SECONDS_MAX, Shape
-from twisted_kv.simulation.workloads.admin_workload import CheckedControllerClerk
-from twisted_kv.simulation.workloads.expiring_keys_workload import ExpiringKeyClient
-from twisted_kv.simulation.workloads.large_values_workload import LargeValueClient
-from twisted_kv.simulation.workloads.lease_workload import LeaseClient
-from twisted_kv.simulation.workloads.lock_workload import TTL_SECONDS, LockClient, ProtectedResource
-from twisted_kv.simulation.workloads.scan_workload import ScanningClient
-from twisted_kv.simulation.workloads.short_lived_keys_workload import ShortLivedKeyClient
-from twisted_kv.simulation.workloads.transaction_workload import TransactionClient
-from twisted_kv.simulation.workloads.user_workload import UserWorkload
-from twisted_kv.simulation.workloads.watch_workload import WatchingClient
-from twisted_kv.simulation.workloads.workload import (
+from twisted_kv.simulation.workloads.actor import Actor, ClientContext, IClerk, ReplaceableClerk
+from twisted_kv.simulation.workloads.administrators import Administrator, CheckedControllerClerk
+from twisted_kv.simulation.workloads.coordination import (
+    TTL_SECONDS,
+    LeaseClient,
+    LockClient,
+    ProtectedResource,
+    WatchingClient,
+)
+from twisted_kv.simulation.workloads.keys import (
     FULL_MIX,
     LAB_MIX,
-    Actor,
-    Administrator,
     Client,
-    IClerk,
+    ExpiringKeyClient,
+    LargeValueClient,
     RandomClient,
-    ReplaceableClerk,
+    ScanningClient,
     SharedKeys,
+    ShortLivedKeyClient,
     SingleWriterClient,
+    TransactionClient,
     with_reads,
 )
+from twisted_kv.simulation.workloads.users import UserWorkload
 from twisted_kv.simulation.world.world import World, between, chance, one_of
 from twisted_kv.state_machine.configuration import shard_of
 
@@ -158,12 +159,7 @@ class RunClients:
     def _make_scanning_clients(self) -> Iterator[Actor]:
         """Yield a client that reads pages of scans."""
         if self._users is None:
-            clock, random, make_clerk = (
-                self._world.clock,
-                self._world.random_for("scanner"),
-                self._clerk_maker("scanner"),
-            )
-            yield ScanningClient("scanner", make_clerk, self._history, clock, random, self._keys, self._timeout(0))
+            yield ScanningClient(self._context("scanner"), self._history, self._keys)
 
     def _choose(self, clients: Iterator[Actor]) -> Iterator[Actor]:
         """Yield only some of the clients in a short run, else all."""
@@ -174,29 +170,23 @@ class RunClients:
         """Yield clients that use watches, leases, transactions over ranges, and locks."""
         if not self._shape.coordination or self._users is not None:
             return
-        clock, random_for = self._world.clock, self._world.random_for
         model = self._cluster.checker.migrations.model
         for number, prefix in enumerate(WATCHED_PREFIXES):
-            name = f"watcher-{number}"
-            changes = WatchedChanges(model, SHARDS, prefix)
-            yield WatchingClient(self._clerk_maker(name), changes, prefix, clock, random_for(name))
+            yield WatchingClient(self._context(f"watcher-{number}"), WatchedChanges(model, SHARDS, prefix), prefix)
         ahead = inf if "jump_clock" in self._plan.faults else self._shape.knobs.drift
-        yield LeaseClient(
-            self._clerk_maker("leaser"),
-            [f"{{{tag}}}/leaser/" for tag in LEASED_TAGS],
-            clock,
-            random_for("leaser"),
-            ahead,
-            self._timeout(0),
-            self._plan.has_no_faults and self._plan.churn_seconds is None,
-        )
-        prefix = f"{{{SHARED_TAG}}}/ranges/"
-        yield TransactionClient(self._clerk_maker("ranger"), prefix, clock, random_for("ranger"), self._timeout(1))
-        resource = ProtectedResource(clock, one_of(random_for("locks"), HOLDERS_MAX), ahead * max(TTL_SECONDS))
+        is_undisturbed = self._plan.has_no_faults and self._plan.churn_seconds is None
+        yield LeaseClient(self._context("leaser"), [f"{{{tag}}}/leaser/" for tag in LEASED_TAGS], ahead, is_undisturbed)
+        yield TransactionClient(self._context("ranger", 1), f"{{{SHARED_TAG}}}/ranges/")
+        holders_max = one_of(self._world.random_for("locks"), HOLDERS_MAX)
+        resource = ProtectedResource(self._world.clock, holders_max, ahead * max(TTL_SECONDS))
         # Two wait, so that one of them can leave the queue before the other.
-        for number in range(resource.holders_max + 2):
-            name = f"holder-{number}"
-            yield LockClient(self._clerk_maker(name), "shared", resource, clock, random_for(name))
+        for number in range(holders_max + 2):
+            yield LockClient(self._context(f"holder-{number}"), "shared", resource)
+
+    def _context(self, name: str, number: int = 0) -> ClientContext:
+        """Return the context of a client that makes its own Clerks. The number selects its timeout."""
+        world = self._world
+        return ClientContext(name, world.clock, world.random_for(name), self._clerk_maker(name), self._timeout(number))
 
     def _timeout(self, number: int) -> float:
         """Return the timeout of a client or an administrator."""

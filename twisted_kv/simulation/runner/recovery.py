@@ -41,8 +41,8 @@ from twisted_kv.simulation.checkers.checkers import (
 from twisted_kv.simulation.checkers.history import CallHistory
 from twisted_kv.simulation.checkers.independent_rules import shard_of_key
 from twisted_kv.simulation.cluster.cluster import CONTROLLERS, Cluster
-from twisted_kv.simulation.workloads.admin_workload import CheckedControllerClerk
-from twisted_kv.simulation.workloads.watch_workload import WatchingClient
+from twisted_kv.simulation.workloads.administrators import CheckedControllerClerk
+from twisted_kv.simulation.workloads.coordination import WatchingClient
 from twisted_kv.simulation.world.world import World, one_of, shuffled
 from twisted_kv.transport.protocol import PEER_STEP
 

@@ -46,10 +46,9 @@ from twisted_kv.simulation.runner.recovery import RECOVERY_SECONDS, SETTLE_SECON
 from twisted_kv.simulation.runner.reports import CHECKER, RUN, Report, shorten_events
 from twisted_kv.simulation.runner.run_parameters import Shape, draw_consensus, draw_shape
 from twisted_kv.simulation.workloads.hostile_clients import HostileClient
-from twisted_kv.simulation.workloads.member_workload import Operator, ServerReplacer
-from twisted_kv.simulation.workloads.mistake_workload import MISTAKES, wipe_founder
-from twisted_kv.simulation.workloads.recovery_workload import GroupRecoverer
-from twisted_kv.simulation.workloads.user_workload import UserWorkload
+from twisted_kv.simulation.workloads.mistakes import MISTAKES, wipe_founder
+from twisted_kv.simulation.workloads.operators import GroupRecoverer, Operator, ServerReplacer
+from twisted_kv.simulation.workloads.users import UserWorkload
 from twisted_kv.simulation.world.disk import InjectedDiskFull, InjectedError
 from twisted_kv.simulation.world.tcp_network import TcpHub
 from twisted_kv.simulation.world.world import Event, World, chance

@@ -1,14 +1,15 @@
-"""A ``ControllerClerk`` whose results are checked against the history of configurations (``ConfigurationChecker``).
-
-It records the session and sequence of every change that the ``ControllerClerk`` sends, and changes nothing.
-"""
+"""Administrators who change the configuration, and a ``ControllerClerk`` whose results are checked."""
 
 from __future__ import annotations
 
 from collections.abc import Callable, Iterable, Mapping, Sequence
-from typing import Any
+from contextlib import suppress
+from random import Random
+from typing import Any, Final, Protocol
 
 from twisted.internet.defer import Deferred
+from twisted.internet.interfaces import IReactorTime
+from twisted.internet.task import deferLater
 from twisted.python.failure import Failure
 
 from twisted_kv.client.routing.leader_client import LeaderClient
@@ -17,12 +18,23 @@ from twisted_kv.simulation.checkers.checkers import ChangeId
 from twisted_kv.simulation.checkers.configurations import ConfigurationChecker
 from twisted_kv.simulation.cluster.authenticated_clients import ANONYMOUS, ClientIdentity
 from twisted_kv.simulation.cluster.cluster import Cluster
+from twisted_kv.simulation.workloads.actor import Actor
+from twisted_kv.simulation.world.world import between, one_of
 from twisted_kv.state_machine.configuration import Configuration
 from twisted_kv.transport.protocol import ADMINISTER, CTL_CHANGE
 
+FAVOURITE_SHARE: Final = 0.6
+FAVOURITE_PAUSE_FACTOR: Final = 0.3
+"""An ``Administrator`` with favourites: the share of changes that move one of them, and the factor for its pauses."""
+OLD_QUERY_SHARE: Final = 0.3
+"""Share of changes before which an ``Administrator`` also queries an old configuration."""
+
 
 class CheckedControllerClerk:
-    """The calls of one administrator, who makes one change at a time.
+    """Makes the calls of one administrator, who makes one change at a time.
+
+    The results are checked against the history of configurations (``ConfigurationChecker``), by the session and
+    sequence of every change that was sent.
 
     Args:
         name: of the administrator's host.
@@ -104,3 +116,73 @@ class RecordingLeaderClient:
             change = ADMINISTER.decode(body)
             self.sent_ids[change.session, change.sequence] = None
         return await self._leader.call(verb, body, deadline, is_write)
+
+
+class IControllerClerk(Protocol):
+    """The calls of a ControllerClerk that an ``Administrator`` uses."""
+
+    def join(self, groups: Mapping[int, Sequence[str]], *, timeout: float) -> Deferred[Any]: ...
+    def leave(self, gids: Iterable[int], *, timeout: float) -> Deferred[Any]: ...
+    def move(self, shard: int, gid: int, *, timeout: float) -> Deferred[Any]: ...
+    def query(self, num: int = -1, *, timeout: float) -> Deferred[Any]: ...
+
+
+class Administrator(Actor):
+    """Joins groups, lets them leave and moves shards, one change after the other. At times all groups leave.
+
+    Args:
+        groups: gid → endpoints of every group, joined or not.
+        shards: number of shards.
+        favourites: shards that it moves often; may be empty.
+    """
+
+    def __init__(
+        self,
+        clerk: IControllerClerk,
+        groups: Mapping[int, Sequence[str]],
+        shards: int,
+        clock: IReactorTime,
+        random: Random,
+        pause_seconds: tuple[float, float],
+        timeout: float = 10.0,
+        favourites: Sequence[int] = (),
+    ) -> None:
+        super().__init__(clock, random)
+        self._clerk = clerk
+        self._groups = groups
+        self._shards = shards
+        self._pause_seconds = pause_seconds
+        self._timeout = timeout
+        self._favourites = favourites
+        self._pause_factor = FAVOURITE_PAUSE_FACTOR if favourites else 1.0
+        self.changes = 0
+
+    async def _act(self) -> None:
+        await deferLater(self._clock, between(self._random, *self._pause_seconds) * self._pause_factor)
+        # After an error, the next change begins with a query, which shows whether this one was made.
+        with suppress(KVError):
+            await self._change()
+            self.changes += 1
+
+    async def _change(self) -> None:
+        newest = await self._clerk.query(-1, timeout=self._timeout)
+        if self._random.random() < OLD_QUERY_SHARE:
+            old_num = one_of(self._random, (0, int(self._random.random() * (newest.num + 1))))
+            await self._clerk.query(old_num, timeout=self._timeout)
+        joined = sorted(newest.groups)
+        others = [gid for gid in sorted(self._groups) if gid not in joined]
+        if len(joined) > 1 and self._favourites and self._random.random() < FAVOURITE_SHARE:
+            shard = one_of(self._random, self._favourites)
+            targets = [gid for gid in joined if gid != newest.shards[shard]]
+            await self._clerk.move(shard, one_of(self._random, targets), timeout=self._timeout)
+            return
+        drawn = self._random.random()
+        if others and (not joined or drawn < 0.4):
+            chosen = [gid for gid in others if self._random.random() < 0.5] or [one_of(self._random, others)]
+            await self._clerk.join({gid: self._groups[gid] for gid in chosen}, timeout=self._timeout)
+        elif drawn < 0.75:
+            leaving = [gid for gid in joined if self._random.random() < 0.4] or [one_of(self._random, joined)]
+            await self._clerk.leave(leaving, timeout=self._timeout)
+        else:
+            shard = one_of(self._random, range(self._shards))
+            await self._clerk.move(shard, one_of(self._random, joined), timeout=self._timeout)

@@ -20,8 +20,7 @@ from twisted_kv.interfaces import Handler
 from twisted_kv.simulation.checkers.history import CallHistory
 from twisted_kv.simulation.cluster.cluster import CONTROLLERS, Cluster
 from twisted_kv.simulation.cluster.lost_majority import recover_alone
-from twisted_kv.simulation.workloads.member_workload import CALL_SECONDS, Operator, ServerReplacer
-from twisted_kv.simulation.workloads.recovery_workload import GroupRecoverer
+from twisted_kv.simulation.workloads.operators import CALL_SECONDS, GroupRecoverer, Operator, ServerReplacer
 from twisted_kv.simulation.world.world import Host, World, between, chance, one_of, shuffled
 from twisted_kv.state_machine.controller_commands import CONFIGURATION_QUERIES
 from twisted_kv.transport.protocol import CTL_CHANGE, CTL_ENROLL, CTL_QUERY

@@ -30,18 +30,18 @@ from twisted_kv.simulation.cluster.authenticated_clients import (
     forwarded_user,
 )
 from twisted_kv.simulation.cluster.cluster import Cluster
-from twisted_kv.simulation.workloads.admin_workload import CheckedControllerClerk
-from twisted_kv.simulation.workloads.workload import Actor, ClerkWrapper, IClerk
+from twisted_kv.simulation.workloads.actor import Actor, ClerkWrapper, IClerk
+from twisted_kv.simulation.workloads.administrators import CheckedControllerClerk
 from twisted_kv.simulation.world.world import World, between, one_of, weighted
 
 NAMES: Final = ("u0", "u1", "u2")
 ALL: Final = ("",)
 PREFIXES: Final = ("{key", "{}key", "{key0}/", "{key0}/0", "{client-", "key", "client-0}", "{key0}/client-1/")
-"""Prefixes of keys that the clients of a run use (``workload``), and one that matches none of them."""
+"""Prefixes of keys that the clients of a run use (``keys``), and one that matches none of them."""
 PROBES: Final = ("{key0}/0", "{key0}/client-7/1", "{}key1/0", "{client-0}/0", "strange")
 """Similar keys that no client uses."""
 
-PAUSE_SECONDS: Final = (0.05, 0.6)
+USER_ADMIN_PAUSE_SECONDS: Final = (0.05, 0.6)
 ESCALATION_PAUSE_SECONDS: Final = (0.3, 1.5)
 PREPARE_SECONDS: Final = 30.0
 SCAN_BYTES: Final = 1 << 16
@@ -155,7 +155,7 @@ class EscalationClient(Actor):
 class UserAdmin(EscalationClient):
     """An administrator who changes permissions."""
 
-    pause_seconds = PAUSE_SECONDS
+    pause_seconds = USER_ADMIN_PAUSE_SECONDS
 
     async def permit_everything(self) -> None:
         """Give all users every permission."""
