@@ -21,6 +21,8 @@ NODE_ENDPOINT: Final = "tcp:127.0.0.1:7000"
 """Default client endpoint of a kv-node."""
 TLS_NODE_ENDPOINT: Final = "tls:127.0.0.1:7000"
 """The same endpoint with TLS, which credentials need."""
+CONNECTION_REFUSED: Final = "connection refused"
+"""The end of the error message if nothing listens at an endpoint. The Clerk adds advice to it."""
 
 # A log entry contains several commands of up to ENTRY_BYTES_MAX together, or a single larger one.
 ENTRY_BYTES_MAX: Final = 1 * MIB

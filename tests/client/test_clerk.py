@@ -454,7 +454,7 @@ def test_overloaded_has_the_retry_after_of_the_server(cluster: FakeCluster):
 def test_a_group_that_is_starting_is_unavailable_not_overloaded(cluster: FakeCluster):
     clerk = warm(cluster)
     cluster.faults = [fake.answering(Busy(1, 0.7))] * 10_000
-    with pytest.raises(Unavailable, match="node 1 was not ready: it starts, or waits for its peers"):
+    with pytest.raises(Unavailable, match="node 1 was not ready: it is starting, waits for its peers"):
         cluster.result(clerk.put("k", "v", timeout=2.0))
 
 

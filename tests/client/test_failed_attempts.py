@@ -2,7 +2,7 @@
 
 import pytest
 
-from twisted_kv.client.routing.failed_attempts import NoAnswer, NotReached, deadline_error
+from twisted_kv.client.routing.failed_attempts import NoAnswer, NotReached, controller_failure_text, deadline_error
 from twisted_kv.errors import OutcomeUnknown, Overloaded, Unavailable
 from twisted_kv.transport.protocol import Busy, NotLeading, Unsettled
 
@@ -14,7 +14,7 @@ from twisted_kv.transport.protocol import Busy, NotLeading, Unsettled
         (NotReached("no route"), True, OutcomeUnknown, "no route"),
         (NoAnswer("timeout"), True, OutcomeUnknown, "timeout"),
         (Unsettled(2, 0), True, OutcomeUnknown, "node 2 lost leadership"),
-        (NotLeading(2, 0), False, Unavailable, "node 2 does not lead"),
+        (NotLeading(2, 0), False, Unavailable, "node 2 is not the leader"),
         (Busy(2, 0.5), False, Unavailable, "node 2 was not ready"),
         (Busy(2, 0.5, leads=True), False, Overloaded, "node 2 was busy"),
     ],
@@ -22,6 +22,13 @@ from twisted_kv.transport.protocol import Busy, NotLeading, Unsettled
 def test_the_error_follows_from_the_last_answer_and_earlier_attempts(answer, maybe_executed, kind, reason):
     error = deadline_error(answer, maybe_executed)
     assert type(error) is kind and reason in error.text
+
+
+def test_a_refused_connection_to_a_controller_says_what_to_check():
+    text = controller_failure_text(NotReached("tcp:a:1 cannot be reached: connection refused"))
+    assert text.startswith("tcp:a:1 cannot be reached: connection refused; check that the server is running")
+    assert "TWISTED_KV_CONTROLLERS" in text
+    assert controller_failure_text(NotLeading(2, 0)) == "the controllers are unavailable: node 2 is not the leader"
 
 
 def test_a_busy_leader_says_when_to_retry():

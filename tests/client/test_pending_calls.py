@@ -8,7 +8,8 @@ from twisted.internet.task import Clock
 
 from twisted_kv.client.batching.load_shedding import QueueEstimator
 from twisted_kv.client.batching.pending_calls import READ, Call, PendingCalls, Session
-from twisted_kv.errors import Closed, OutcomeUnknown, Overloaded, Unavailable
+from twisted_kv.errors import Closed, NotAuthorized, OutcomeUnknown, Overloaded, Unavailable
+from twisted_kv.state_machine.outcomes import Refused
 
 
 @pytest.fixture
@@ -101,13 +102,20 @@ def test_the_error_shows_whether_a_call_may_have_been_executed(
         flying,
         unsettled,
         busy,
-        "node 2 does not lead",
+        "node 2 is not the leader",
     )
     clock.advance(10.0)
     assert type(results[0].value) is error
-    assert "node 2 does not lead" in str(results[0].value)
+    assert "the call timed out after 10 s; node 2 is not the leader" in str(results[0].value)
     if error is OutcomeUnknown:
         assert "repeat it only if that is safe" in str(results[0].value), "the text says what to do"
+
+
+def test_a_missing_right_is_reported_with_the_key(calls: PendingCalls):
+    call, results = begin(calls)
+    call.refuse(Refused("NotAuthorized", "user bob may not write this key"))
+    assert type(results[0].value) is NotAuthorized
+    assert results[0].value.text == "user bob may not write this key (the key is 'k')"
 
 
 def test_a_read_never_fails_with_outcome_unknown(clock: Clock, calls: PendingCalls):

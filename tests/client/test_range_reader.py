@@ -151,5 +151,5 @@ def test_one_shard_is_scanned_where_it_is() -> None:
     routes = FakeRoutes(Clock(), {1: gone}, {1: there})
     reader = RangeReader(routes, routes.clock)
     assert result(reader.scan(Scan(1, None, 100), 10.0), routes.clock) == Scanned(("k",), ("v",), True)
-    with pytest.raises(NoSuchShard, match="there are 4"):
+    with pytest.raises(NoSuchShard, match="this cluster has the shards 0 to 3"):
         result(reader.scan(Scan(4, None, 100), 10.0), routes.clock)

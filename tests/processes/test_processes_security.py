@@ -172,7 +172,7 @@ async def test_plaintext_and_old_tls_versions_are_refused(harness):
         assert "PROTOCOL_VERSION" in await harness.in_thread(old)
         network = PBNetwork(harness.reactor, TIMEOUTS._replace(connect=0.2))
         plain = controller.endpoint.replace("tls:", "tcp:")
-        assert "only one of both sides speaks TLS" in await refusal(
+        assert "if it uses TLS, connect with tls:HOST:PORT" in await refusal(
             network.call(plain, protocol.CTL_QUERY, b"", 5), NotSent
         )
         await network.close()

@@ -103,3 +103,9 @@ def test_an_operation_tells_and_changes_nothing_without_the_right(clerks: Clerks
         assert send(clerks.admin, verb, key, is_step) == outcome.value
         assert clerks.admin.get(key, None, timeout=SECONDS) == new
     assert told[0] == told[1]
+
+
+def test_a_refused_transaction_that_only_reads_names_the_key(clerks: Clerks) -> None:
+    """Locks, queues and ``once`` read in this way, from keys that the user has never seen."""
+    with pytest.raises(NotAuthorized, match=r"may not read this key.*\(the key is 'hidden'\)"):
+        clerks.writer.exists("hidden")

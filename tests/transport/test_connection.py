@@ -147,7 +147,7 @@ def test_errors_of_short_calls_contain_the_reason_of_the_last_attempt():
     assert error_within(0.0200105, env) == "there cannot be reached: no connection within 3 s"
     env.clock.advance(1.0)
     env.refuse()
-    assert "there cannot be reached: Connection was refused by other side" in error_within(0.0200105, env)
+    assert "there cannot be reached: connection refused" in error_within(0.0200105, env)
     env.clock.advance(1.0)
     assert len(env.attempts) == 3 and "refused" in error_within(0.0200105, env), (
         "the reason is kept during the next attempt"
@@ -631,7 +631,8 @@ def test_a_server_that_hangs_sends_no_greeting():
     env.call()
     env.accept(silent=True)
     assert error_within(0.5, env) == (
-        "there cannot be reached: no greeting within 0.5 s; perhaps only one of both sides speaks TLS"
+        "there cannot be reached: the server sent no handshake within 0.5 s; if it uses TLS, connect with "
+        "tls:HOST:PORT, otherwise it may hang"
     )
 
 
@@ -712,7 +713,7 @@ def test_a_login_times_out():
     assert error_within(0.5, env) == "there cannot be reached: no answer to the login within 1.5 s"
     env.advance(TIMEOUTS.connect - 1)
     assert type(fired[0].value) is NotSent
-    assert str(fired[0].value) == "there cannot be reached: it does not answer the login", "TLS is not the cause"
+    assert str(fired[0].value) == "there cannot be reached: the server did not answer the login", "TLS is not the cause"
 
 
 def test_a_call_without_the_right_is_not_authorized():
@@ -741,9 +742,9 @@ def test_the_reason_of_a_missing_connection_is_logged_at_growing_intervals():
 
     try:
         assert fail_for(MISSING_SECONDS - 1) == []
-        assert fail_for(3) == ["Connection was refused by other side"]
+        assert fail_for(3) == ["connection refused"]
         assert fail_for(8 * MISSING_SECONDS) == []
-        assert fail_for(4 * MISSING_SECONDS) == ["Connection was refused by other side"]
+        assert fail_for(4 * MISSING_SECONDS) == ["connection refused"]
         env.clock.advance(2)
         env.connection.send("step", b"")
         env.clock.advance(2)

@@ -51,7 +51,7 @@ async def client_error(server: TLSServer, client: Credentials, host: str = "127.
     for timeout in (1.0, 10.0):
         with pytest.raises((NotSent, LostAnswer)) as caught:
             await server.call_as(client, host, timeout=timeout)
-        if "no greeting within" not in str(caught.value):
+        if "no handshake within" not in str(caught.value):
             break
         # A busy machine may need longer for a handshake.
     return str(caught.value)

@@ -35,7 +35,7 @@ from twisted_kv.client.calls.range_reader import RangeReader
 from twisted_kv.client.coordination.coordination_calls import CoordinationCalls
 from twisted_kv.client.coordination.watch_requests import WatchRequests
 from twisted_kv.client.occurrence import Occurrence
-from twisted_kv.client.routing.failed_attempts import NotReached, closed_error, failure_text, outcome_unknown
+from twisted_kv.client.routing.failed_attempts import NotReached, closed_error, controller_failure_text, outcome_unknown
 from twisted_kv.client.routing.leader_client import LeaderClient
 from twisted_kv.client.routing.server_search import ServerSearch
 from twisted_kv.constants import VALUE_BYTES_CEILING, VALUE_BYTES_DEFAULT
@@ -414,7 +414,7 @@ class Clerk(CoordinationCalls):
             elif isinstance(answer, Rejected):
                 call.fail(by_name(answer.error, answer.text))
             else:
-                call.last_failure = f"no configuration: {failure_text(answer)}"
+                call.last_failure = controller_failure_text(answer)
                 self._waiting.append(call)
 
     async def _ask_for_newest(self, seconds_max: float) -> Any:

@@ -35,7 +35,7 @@ class SharedWork:
                 try:
                     await waiter.addTimeout(max(0.0, deadline - self._clock.seconds()), self._clock)
                 except TimeoutError:
-                    raise Unavailable("the time is up; another call still waits for the same answer") from None
+                    raise Unavailable("the call timed out; no server has answered an earlier request") from None
                 continue
             self._is_working = True
             try:

@@ -134,7 +134,7 @@ def role_of(identity: Identity, own: Identity) -> CallerRole | None:
 
     >>> me = Identity("prod", "group", "100/1")
     >>> role_of(Identity("prod", "group", "100/2"), me), role_of(Identity("prod", "group", "200/2"), me)
-    (<Role.PEER: 'a member of the same group'>, <Role.GROUP: 'a server of another group'>)
+    (<CallerRole.PEER: 'a member of the same group'>, <CallerRole.GROUP: 'a server of another group'>)
     >>> role_of(Identity("test", "group", "100/2"), me) is None
     True
     """

@@ -16,12 +16,18 @@ from collections.abc import Callable, Iterator
 from typing import TYPE_CHECKING, Any, ClassVar, Final, NamedTuple
 
 from twisted.internet.defer import CancelledError, Deferred, DeferredSemaphore, fail, maybeDeferred, succeed
-from twisted.internet.error import ConnectingCancelledError
+from twisted.internet.error import ConnectingCancelledError, ConnectionRefusedError
 from twisted.logger import Logger
 from twisted.python.failure import Failure
 from twisted.spread import pb
 
-from twisted_kv.constants import HEARTBEAT_TICKS, OUTBOX_BYTES_MAX, TICK_SECONDS, WIRE_BODY_BYTES_MAX
+from twisted_kv.constants import (
+    CONNECTION_REFUSED,
+    HEARTBEAT_TICKS,
+    OUTBOX_BYTES_MAX,
+    TICK_SECONDS,
+    WIRE_BODY_BYTES_MAX,
+)
 from twisted_kv.deadlines import Deadlines
 from twisted_kv.errors import NotAuthorized
 from twisted_kv.interfaces import CallNotAuthorized, LostAnswer, NotSent
@@ -72,9 +78,8 @@ Heartbeats overtake a large message, so a leader takes it for lost and repeats i
 each copy would delay the others, which causes still more copies."""
 MISSING_SECONDS: Final = 10.0
 """Without a connection for this long, the reason is logged, and again each time it has lasted ten times as long."""
-TLS_HINT: Final = "perhaps only one of both sides speaks TLS"
-NO_GREETING: Final = f"it does not greet: it may hang; {TLS_HINT}"
-NO_LOGIN: Final = "it does not answer the login"
+NO_HANDSHAKE: Final = "the server sent no handshake"
+NO_LOGIN: Final = "the server did not answer the login"
 
 Login = Callable[[Callable[..., "Deferred[Any]"], Any], "Deferred[Any]"]
 """Logs in, given a function that calls the server, and the transport; the Deferred fails if the login is refused."""
@@ -322,7 +327,7 @@ class Connection:
     def _on_timeout(self) -> None:
         self._timer = None
         if self._broker is not None:
-            self._broker.end_reason = NO_LOGIN if self._broker.is_negotiated else NO_GREETING
+            self._broker.end_reason = NO_LOGIN if self._broker.is_negotiated else self._no_handshake_text()
             self._broker.abort()
         elif self._attempt is not None:
             self._attempt.cancel()
@@ -330,6 +335,8 @@ class Connection:
     def _on_connect_failed(self, failure: Failure) -> None:
         if failure.check(CancelledError, ConnectingCancelledError):
             self._on_disconnected(f"no connection within {self._timeouts.connect:g} s")
+        elif failure.check(ConnectionRefusedError):
+            self._on_disconnected(CONNECTION_REFUSED)
         else:
             self._on_disconnected(failure.getErrorMessage().rstrip("."))
 
@@ -338,10 +345,20 @@ class Connection:
         if self._root is not None:
             return None
         broker = self._broker
-        missing = "connection" if broker is None else "answer to the login" if broker.is_negotiated else "greeting"
-        waited = round(self._clock.seconds() - self._attempted_at, 2)
-        hint = f"; {TLS_HINT}" if missing == "greeting" else ""
-        return self._error_because(self._last_error or f"no {missing} within {waited:g} s{hint}")
+        within = f" within {round(self._clock.seconds() - self._attempted_at, 2):g} s"
+        if broker is None:
+            reason = f"no connection{within}"
+        elif broker.is_negotiated:
+            reason = f"no answer to the login{within}"
+        else:
+            reason = self._no_handshake_text(within)
+        return self._error_because(self._last_error or reason)
+
+    def _no_handshake_text(self, within: str = "") -> str:
+        """Return the reason and advice for a server that has accepted the connection, and then sent nothing."""
+        if self._name.startswith(("tls:", "ssl:")):
+            return f"{NO_HANDSHAKE}{within}; check that it does not hang, and that it uses TLS"
+        return f"{NO_HANDSHAKE}{within}; if it uses TLS, connect with tls:HOST:PORT, otherwise it may hang"
 
     def _error_because(self, reason: str) -> NotSent:
         if reason == self._last_refusal:

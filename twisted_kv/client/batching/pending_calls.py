@@ -95,12 +95,28 @@ def check_scan(scan: Any) -> BadRequest | None:
     return None
 
 
+def refusal_error(outcome: Refused, key: str, transaction: Any = None) -> KVError:
+    """Return the error for the refusal of a call on a key, or of an encoded transaction.
+
+    A NotAuthorized gets the keys, which the user of a lock or a queue has never seen. The server's text has none: it is
+    stored in sessions, and must be the same in all versions.
+    """
+    text = outcome.text
+    if outcome.error == "NotAuthorized" and "this key" in text:
+        parts = () if transaction is None else TRANSACTIONS.decode(transaction).parts()
+        keys = [*dict.fromkeys([part.key for part in parts])] or [key]
+        named = ", ".join([quote(each) for each in keys[:3]]) + (", …" if len(keys) > 3 else "")
+        text += f" ({'one of the keys' if len(keys) > 1 else 'the key is'} {named})"
+    return by_name(outcome.error, text)
+
+
 class Call:
     """One call of a user.
 
     Attributes:
         number: position in the order of the calls.
         verb: as in ``commands.Operation``, or one of READ_VERBS.
+        timeout: seconds from its start to ``deadline``, for the error message.
         size: approximate bytes in a batch.
         shard: shard of the key.
         session, sequence: ids by which servers recognise a repeated write; None and 0 until assigned, and for reads.
@@ -134,12 +150,20 @@ class Call:
         "settled",
         "shard",
         "size",
+        "timeout",
         "value",
         "verb",
     )
 
     def __init__(
-        self, calls: PendingCalls, verb: str, key: str, value: Value | None, default: Any, deadline: float
+        self,
+        calls: PendingCalls,
+        verb: str,
+        key: str,
+        value: Value | None,
+        default: Any,
+        deadline: float,
+        timeout: float,
     ) -> None:
         self._calls = calls
         self.number = calls.count
@@ -148,6 +172,7 @@ class Call:
         self.value = value
         self.default = default
         self.deadline = deadline
+        self.timeout = timeout
         self.size = len(key) + 40 + (len(value) if value else 0)
         self.shard = 0
         self.session: Session | None = None
@@ -179,14 +204,8 @@ class Call:
         self.deferred.errback(error)
 
     def refuse(self, outcome: Refused) -> None:
-        """Settle the call with the refusal of a server. Its text has no key, since the server stores it."""
-        text = outcome.text
-        if outcome.error == "NotAuthorized" and "this key" in text:
-            parts = TRANSACTIONS.decode(self.value).parts() if self.verb == TRANSACT else ()
-            keys = [*dict.fromkeys([part.key for part in parts])] or [self.key]
-            named = ", ".join([quote(key) for key in keys[:3]]) + (", …" if len(keys) > 3 else "")
-            text += f" ({'one of the keys' if len(keys) > 1 else 'the key is'} {named})"
-        self.fail(by_name(outcome.error, text))
+        """Settle the call with the refusal of a server."""
+        self.fail(refusal_error(outcome, self.key, self.value if self.verb == TRANSACT else None))
 
     def give_up(self, why: str) -> None:
         """Settle the call with the error that fits its attempts; the text is ``why`` and the last failure."""
@@ -259,13 +278,13 @@ class PendingCalls:
 
     def _on_deadline(self, call: Call) -> None:
         call.last_failure = self._common_failure() or call.last_failure
-        call.give_up("the time is up")
+        call.give_up(f"the call timed out after {max(0.01, round(call.timeout, 2)):g} s")
 
     def begin(self, verb: str, key: str, value: Value | None, default: Any, timeout: float) -> Call:
         """Create a call that fails after ``timeout`` seconds."""
         deadline = self._clock.seconds() + timeout
         self.count += 1
-        call = Call(self, verb, key, value, default, deadline)
+        call = Call(self, verb, key, value, default, deadline, timeout)
         self.pending.add(call, deadline)
         return call
 

@@ -15,6 +15,7 @@ from msgspec.structs import replace
 from twisted.internet.defer import Deferred, DeferredList, ensureDeferred, succeed
 from twisted.internet.interfaces import IDelayedCall, IReactorTime
 
+from twisted_kv.client.batching.pending_calls import refusal_error
 from twisted_kv.client.calls.follower_pages import FollowerPages
 from twisted_kv.client.calls.key_scans import LONG_PAGES, PAGE_BYTES, PageRequest, merge_pages
 from twisted_kv.client.routing.leader_client import LeaderClient
@@ -90,7 +91,7 @@ class RangeReader:
         """Read the next keys of one shard."""
         shards = await self._routes.count_shards(deadline)
         if not 0 <= scan.shard < shards:
-            raise NoSuchShard(f"shard {scan.shard}: there are {shards}")
+            raise NoSuchShard(f"there is no shard {scan.shard}: this cluster has the shards 0 to {shards - 1}")
 
         return await self._read_shard(scan.shard, scan, Scanned, deadline)
 
@@ -147,6 +148,8 @@ class RangeReader:
         async def ask(leader: LeaderClient, asked: Sequence[int], until: float) -> Covered[T] | None:
             answer, _ = await leader.call(KV_SCAN, SCANS.encode(query), until, is_write=False)
             if isinstance(answer, Refused):
+                if isinstance(query, ReadSteps):
+                    raise refusal_error(answer, query.key, query.transaction)
                 raise by_name(answer.error, answer.text)
             return (answer, asked) if isinstance(answer, kind) else None
 

@@ -6,6 +6,7 @@ from typing import Any, Final
 
 import msgspec
 
+from twisted_kv.constants import CONNECTION_REFUSED, CONTROLLERS_VARIABLE
 from twisted_kv.errors import Closed, KVError, OutcomeUnknown, Overloaded, Unavailable
 from twisted_kv.transport.protocol import Busy, NotLeading, Rejected, Unsettled
 
@@ -34,15 +35,26 @@ def failure_text(answer: Any) -> str:
         case NotReached(text) | NoAnswer(text):
             return text
         case NotLeading(node):
-            return f"node {node} does not lead"
+            return f"node {node} is not the leader"
         case Unsettled(node):
             return f"node {node} lost leadership"
         case Busy(node, _, leads):
-            waits = "it starts, or waits for its peers, or for readdress after a recovery"
+            waits = "it is starting, waits for its peers, or waits for twisted-kv readdress after a recovery"
             return f"node {node} was busy" if leads else f"node {node} was not ready: {waits}"
         case Rejected(node, _, text):
             return f"node {node} rejected it: {text}"
     return f"an unexpected {type(answer).__name__}"
+
+
+def controller_failure_text(answer: Any) -> str:
+    """Return why a Clerk has not received its first configuration, with advice if nothing listens at the address."""
+    reason = failure_text(answer)
+    if reason.endswith(CONNECTION_REFUSED):
+        return (
+            f"{reason}; check that the server is running, and that this address (from the arguments or "
+            f"{CONTROLLERS_VARIABLE}) is right"
+        )
+    return f"the controllers are unavailable: {reason}"
 
 
 def busy_retry_after(answer: Any) -> float | None:
