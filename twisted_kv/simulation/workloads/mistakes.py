@@ -14,8 +14,9 @@ from typing import Final
 from twisted.internet.defer import Deferred, ensureDeferred
 from twisted.internet.task import deferLater
 
-from twisted_kv.client.controller_clerk import ControllerClerk
-from twisted_kv.errors import BadRequest, StartRefused
+from twisted_kv.admin.group_changes import find_recovered
+from twisted_kv.client.controller_clerk import ControllerClerk, NewClaim
+from twisted_kv.errors import BadRequest, CommandRefused, StartRefused, Unavailable
 from twisted_kv.interfaces import Handler
 from twisted_kv.simulation.checkers.history import CallHistory
 from twisted_kv.simulation.cluster.cluster import CONTROLLERS, Cluster
@@ -78,6 +79,26 @@ class _Mistaken(Operator):
             return False
         self._cluster.start_stray(name, path)
         return True
+
+    async def _is_claim_refused(self, gid: int, name: str) -> bool:
+        """Ask for the claim of a group for a recovered copy, and return whether controllers and command both refuse.
+
+        The checks of the command would hide a missing rule of the controllers, which any program can call directly.
+        """
+        is_refused = True
+        for request in (self._request_claim_unchecked, self._run_readdress_command):
+            with suppress(BadRequest, CommandRefused):
+                await request(gid, self._cluster.listening(name)[-1:])
+                is_refused = False
+        return is_refused
+
+    async def _request_claim_unchecked(self, gid: int, endpoints: Sequence[str]) -> None:
+        server = await find_recovered(self._clerk, endpoints)
+        if server is None:
+            raise Unavailable("the recovered server has not started yet")
+        for former, epoch in zip(server.former_identities, server.former_epochs, strict=True):
+            claim = NewClaim(former, server.identity, epoch, server.recovered_index)
+            await self._clerk.readdress(gid, endpoints, **claim._asdict(), timeout=CALL_SECONDS)
 
 
 class OtherGroup(_Mistaken):
@@ -149,9 +170,7 @@ class NeedlessRecovery(_Mistaken):
         cluster.bring_back(name)
 
     async def _expect_refusal(self, gid: int, name: str) -> None:
-        try:
-            await self._give_claim(gid, self._cluster.listening(name)[-1:])
-        except BadRequest:
+        if await self._is_claim_refused(gid, name):
             self._world.reach("needless recovery refused")
         else:
             self.violations.append(f"{name} was recovered and got the claim of group {gid}, whose majority runs")
@@ -180,8 +199,7 @@ class TwoRecoveries(_Mistaken, GroupRecoverer):
 
     async def _ask_in_vain(self, gid: int, name: str) -> None:
         if (server := self._cluster.strays.running.get(name)) is not None:
-            with suppress(BadRequest):
-                await self._give_claim(gid, self._cluster.listening(name)[-1:])
+            await self._is_claim_refused(gid, name)
             if self._cluster.report_of(gid).claimed_by == server.member.identity:
                 self.violations.append(f"{name} was recovered second, and took the claim of group {gid}")
 

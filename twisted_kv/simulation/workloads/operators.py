@@ -8,9 +8,11 @@ from typing import Any, Final
 
 from twisted.internet.task import deferLater
 
+from twisted_kv.admin import group_changes
 from twisted_kv.admin.member_admin import MemberAdmin
 from twisted_kv.client.routing.leader_pool import LeaderPool
-from twisted_kv.errors import KVError, Unavailable
+from twisted_kv.constants import CALL_TIMEOUT_SECONDS
+from twisted_kv.errors import CommandRefused, KVError, Unavailable
 from twisted_kv.simulation.checkers.history import CallHistory
 from twisted_kv.simulation.checkers.independent_rules import shard_of_key
 from twisted_kv.simulation.checkers.migrations import LostWrites
@@ -62,7 +64,7 @@ class Operator(Actor):
             try:
                 await work()
                 return
-            except KVError:
+            except (KVError, CommandRefused):
                 await deferLater(self._clock, RETRY_SECONDS)
 
     def _admin(self, gid: int) -> MemberAdmin:
@@ -74,15 +76,19 @@ class Operator(Actor):
         if (await self._clerk.query(-1, timeout=CALL_SECONDS)).groups.get(gid, endpoints) != endpoints:
             await self._clerk.readdress(gid, endpoints, timeout=CALL_SECONDS)
 
-    async def _give_claim(self, gid: int, endpoints: Sequence[str], newer_servers_lost: bool = False) -> None:
-        """Do what ``twisted-kv readdress`` does for a recovered group."""
-        [server] = (await self._clerk.probe(endpoints, timeout=CALL_SECONDS)).values()
-        if server is None or not server.identity:
-            raise Unavailable("the recovered server has not started yet")
-        for former, epoch in zip(server.former_identities, server.former_epochs, strict=True):
-            claim: Any = {"disclaimed": former, "claimant": server.identity}
-            claim |= {} if newer_servers_lost else {"known_epoch": epoch, "known_index": server.recovered_index}
-            await self._clerk.readdress(gid, endpoints, **claim, timeout=CALL_SECONDS)
+    async def _run_readdress_command(
+        self, gid: int, endpoints: Sequence[str], newer_servers_lost: bool = False
+    ) -> None:
+        """Run ``twisted-kv readdress``, and decline if it asks whether to continue without an answer of a server."""
+        await group_changes.readdress(
+            self._clerk,
+            self._clock,
+            gid,
+            endpoints,
+            CALL_TIMEOUT_SECONDS,
+            newer_servers_lost=newer_servers_lost,
+            accept_missing=lambda missing: False,
+        )
 
 
 class ServerReplacer(Operator):
@@ -189,7 +195,18 @@ class GroupRecoverer(Operator):
     async def _complete(self, gid: int, lost: Sequence[str]) -> None:
         """Let a recovered group serve."""
         if gid != CONTROLLERS:
-            await self._repeat(lambda: self._give_claim(gid, self._cluster.endpoints(gid), self._from_old_directories))
+            await self._repeat(lambda: self._readdress_recovered(gid))
+
+    async def _readdress_recovered(self, gid: int) -> None:
+        endpoints = self._cluster.endpoints(gid)
+        await self._run_readdress_command(gid, endpoints, self._from_old_directories)
+        # If the server stops answering during the checks, the command changes only the addresses.
+        recovered = await group_changes.find_recovered(self._clerk, endpoints)
+        if recovered is None:
+            raise Unavailable("the recovered server does not answer")
+        owner = await self._clerk.owner(gid, claimed_by=[recovered.identity], timeout=CALL_SECONDS)
+        if owner.identity != recovered.identity:
+            raise Unavailable(f"the recovered server does not have the claim of group {gid} yet")
 
     async def _return_in_vain(self, name: str) -> None:
         """Start a lost server, and wait until it has stopped by itself."""
