@@ -40,7 +40,7 @@ start()
 )
 def test_help_and_errors_know_all_commands(arguments: list[str]) -> None:
     program = "import sys; from twisted_kv.cli.main import *; import_commands(sys.argv[1:]); print(*cli.commands)"
-    assert run(program, *arguments).stdout.split() == [*cli.commands]
+    assert run(program, *arguments).stdout.split() == [name for names in COMMANDS.values() for name in names]
 
 
 INTERRUPTED = """

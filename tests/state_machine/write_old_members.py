@@ -19,13 +19,13 @@ from old_member_keys import CLUSTER, GIDS, KEYS, SHARDS, as_text, read_keys
 from twisted_kv.consensus.types import Entry, HardState
 from twisted_kv.state_machine import commands as group
 from twisted_kv.state_machine import controller_commands as control
+from twisted_kv.state_machine.config_controller import ControllerMachine
 from twisted_kv.state_machine.configuration import shard_of
-from twisted_kv.state_machine.controller.config_controller import ControllerMachine
 from twisted_kv.state_machine.feature_level import FEATURE_LEVEL, REVISIONS_LEVEL
-from twisted_kv.state_machine.group.shard_group import GroupMachine
 from twisted_kv.state_machine.leader_tasks import AskDrop, NextConfiguration, Pull
 from twisted_kv.state_machine.members import GroupMember
 from twisted_kv.state_machine.move_commands import Drop, Dropped, Freeze, Install, PullRows
+from twisted_kv.state_machine.shard_group import GroupMachine
 from twisted_kv.state_machine.transactions import TRANSACTIONS, Condition, Step, Transaction
 from twisted_kv.state_machine.users import User
 from twisted_kv.storage.directory import open_directory
