@@ -6,11 +6,11 @@ from typing import Any
 from consensus_world import Conditions, Host
 from consensus_world import SimulatedGroup as BaseGroup
 
-from twisted_kv.consensus.paxos.invariants import Invariants
 from twisted_kv.consensus.paxos.messages import Accept, ChosenRequest, Heartbeat, Prepare, PrePromiseRequest, TakeOver
 from twisted_kv.consensus.paxos.node import PaxosNode
 from twisted_kv.consensus.quorum import is_quorum
 from twisted_kv.consensus.types import Ready
+from twisted_kv.simulation.checkers.paxos_kind import PaxosInvariants
 
 __all__ = ["Conditions", "Host", "SimulatedGroup"]
 
@@ -19,7 +19,7 @@ class SimulatedGroup(BaseGroup):
     """A Paxos group."""
 
     make = PaxosNode
-    watch = Invariants
+    watch = PaxosInvariants
     asks = (Accept, ChosenRequest, Heartbeat, Prepare, PrePromiseRequest, TakeOver)
     keeps = True
 

@@ -3,9 +3,9 @@
 import pytest
 from paxos_single_node import Node, restored
 
-from twisted_kv.consensus.paxos.invariants import Invariants, InvariantViolated, check_cluster
 from twisted_kv.consensus.paxos.messages import Accept, Heartbeat
-from twisted_kv.consensus.types import Entry
+from twisted_kv.consensus.types import Entry, InvariantViolated
+from twisted_kv.simulation.checkers.paxos_kind import PaxosInvariants
 
 
 def violated(name):
@@ -22,12 +22,12 @@ def holding(number, chosen, *entries, ballot=1003):
 def test_a_correct_group_passes():
     leader, acceptor = Node(disk=restored(1001, 1001)), holding(2, 1, Entry(1, 1003, (b"x",)))
     leader.lead()
-    check_cluster([leader.core, acceptor.core])
+    PaxosInvariants().observe([leader.core, acceptor.core])
 
 
 def test_promises_are_kept():
     """Paxos Made Simple §2.2."""
-    watch, node = Invariants(), holding(1, 0)
+    watch, node = PaxosInvariants(), holding(1, 0)
     watch.observe([node.core])
     node.core._state.ballot = 2
     with violated("Promises Bind"):
@@ -36,7 +36,7 @@ def test_promises_are_kept():
 
 def test_a_former_leader_keeps_its_promise_after_a_restart():
     """§2.5."""
-    watch, node = Invariants(), Node()
+    watch, node = PaxosInvariants(), Node()
     node.lead()
     watch.observe([node.core])
     with violated("Promises Bind"):
@@ -49,12 +49,12 @@ def test_a_ballot_has_one_proposer():
     node.lead()
     node.core._state.ballot = 1002
     with violated("One Proposer"):
-        check_cluster([node.core])
+        PaxosInvariants().observe([node.core])
 
 
 def test_a_ballot_is_led_once():
     """§2.5: after a crash, a proposer no longer knows what it proposed."""
-    watch, first, again = Invariants(), Node(), Node()
+    watch, first, again = PaxosInvariants(), Node(), Node()
     first.lead()
     again.lead()
     watch.observe([first.core])
@@ -65,25 +65,27 @@ def test_a_ballot_is_led_once():
 def test_a_ballot_has_one_value_for_a_slot():
     """§2.2."""
     with violated("One Value per Ballot"):
-        check_cluster([holding(1, 0, Entry(2, 1003, (b"a",))).core, holding(2, 0, Entry(2, 1003, (b"b",))).core])
+        PaxosInvariants().observe(
+            [holding(1, 0, Entry(2, 1003, (b"a",))).core, holding(2, 0, Entry(2, 1003, (b"b",))).core]
+        )
 
 
 def test_one_value_is_chosen():
     """§2.1."""
     one, two = holding(1, 1, Entry(1, 1003, (b"a",))), holding(2, 1, Entry(1, 2003, (b"b",)), ballot=2003)
     with violated("One Value Chosen"):
-        check_cluster([one.core, two.core])
+        PaxosInvariants().observe([one.core, two.core])
 
 
 def test_a_node_has_all_entries_that_it_calls_chosen():
     node = holding(1, 0)
     node.core._state.commit = 1
     with violated("One Value Chosen"):
-        check_cluster([node.core])
+        PaxosInvariants().observe([node.core])
 
 
 def test_the_commit_index_never_decreases():
-    watch, node = Invariants(), holding(1, 1, Entry(1, 1003))
+    watch, node = PaxosInvariants(), holding(1, 1, Entry(1, 1003))
     watch.observe([node.core])
     node.core._state.commit = 0
     with violated("One Value Chosen"):
@@ -92,7 +94,7 @@ def test_the_commit_index_never_decreases():
 
 def test_chosen_entries_are_not_overwritten():
     """A checkpoint may refer to the entry by its ballot."""
-    watch, node = Invariants(), holding(1, 9, *(Entry(index, 1003) for index in range(1, 10)))
+    watch, node = PaxosInvariants(), holding(1, 9, *(Entry(index, 1003) for index in range(1, 10)))
     watch.observe([node.core])
     node.core.slots.put(Entry(8, 2003))
     with violated("Chosen Stays"):
@@ -102,7 +104,7 @@ def test_chosen_entries_are_not_overwritten():
 
 def test_a_leader_proposes_the_chosen_value_again():
     """§2.2, P2c."""
-    watch, leader = Invariants(), Node()
+    watch, leader = PaxosInvariants(), Node()
     watch.observe([holding(2, 2, Entry(1, 1003, (b"a",)), Entry(2, 1003, (b"b",))).core])
     leader.step(Heartbeat(3, 1, 1003, 0, 0, 1))
     leader.tick(leader.settings.election_ticks)

@@ -3,9 +3,9 @@
 import pytest
 from raft_single_node import Node, restored
 
-from twisted_kv.consensus.raft.invariants import Invariants, InvariantViolated, check_cluster
 from twisted_kv.consensus.raft.messages import Append, Heartbeat
-from twisted_kv.consensus.types import Entry
+from twisted_kv.consensus.types import Entry, InvariantViolated
+from twisted_kv.simulation.checkers.raft_kind import RaftInvariants
 
 
 def violated(name):
@@ -15,7 +15,7 @@ def violated(name):
 def test_a_correct_group_passes():
     leader, follower = Node(disk=restored(1, 1)), Node(node=2, disk=restored(1))
     leader.lead()
-    check_cluster([leader.core, follower.core])
+    RaftInvariants().observe([leader.core, follower.core])
 
 
 def test_election_safety():
@@ -23,11 +23,11 @@ def test_election_safety():
     one.lead()
     two.lead()
     with violated("Election Safety"):
-        check_cluster([one.core, two.core])
+        RaftInvariants().observe([one.core, two.core])
 
 
 def test_election_safety_includes_former_leaders():
-    watch, one, two = Invariants(), Node(), Node(node=2)
+    watch, one, two = RaftInvariants(), Node(), Node(node=2)
     one.lead()
     watch.observe([one.core])
     two.lead()
@@ -36,7 +36,7 @@ def test_election_safety_includes_former_leaders():
 
 
 def test_leader_append_only():
-    watch, node = Invariants(), Node()
+    watch, node = RaftInvariants(), Node()
     node.lead()
     watch.observe([node.core])
     node.core.log.truncate_from(1)
@@ -50,13 +50,13 @@ def test_log_matching_of_one_entry():
     one.step(Append(3, 1, 1, 0, 0, 0, (Entry(1, 1, (b"a",)),)))
     two.step(Append(3, 2, 1, 0, 0, 0, (Entry(1, 1, (b"b",)),)))
     with violated("Log Matching"):
-        check_cluster([one.core, two.core])
+        RaftInvariants().observe([one.core, two.core])
 
 
 def test_log_matching_of_earlier_entries():
     one, two = Node(disk=restored(1, 3)), Node(node=2, disk=restored(2, 3))
     with violated("Log Matching"):
-        check_cluster([one.core, two.core])
+        RaftInvariants().observe([one.core, two.core])
 
 
 def test_state_machine_safety():
@@ -64,11 +64,11 @@ def test_state_machine_safety():
     one.step(Heartbeat(3, 1, 2, 1, 0))
     two.step(Heartbeat(3, 2, 2, 1, 0))
     with violated("State Machine Safety"):
-        check_cluster([one.core, two.core])
+        RaftInvariants().observe([one.core, two.core])
 
 
 def test_the_commit_index_never_decreases():
-    watch, node = Invariants(), Node(disk=restored(1))
+    watch, node = RaftInvariants(), Node(disk=restored(1))
     node.step(Heartbeat(3, 1, 1, 1, 0))
     watch.observe([node.core])
     node.core._state.commit = 0
@@ -77,7 +77,7 @@ def test_the_commit_index_never_decreases():
 
 
 def test_leader_completeness():
-    watch, follower, leader = Invariants(), Node(disk=restored(1, 1)), Node(node=2, disk=restored(1, term=3))
+    watch, follower, leader = RaftInvariants(), Node(disk=restored(1, 1)), Node(node=2, disk=restored(1, term=3))
     follower.step(Heartbeat(3, 1, 1, 2, 0))
     watch.observe([follower.core])
     leader.lead()
@@ -87,7 +87,7 @@ def test_leader_completeness():
 
 
 def test_checks_continue_after_a_restart():
-    watch = Invariants()
+    watch = RaftInvariants()
     watch.observe([Node(disk=restored(1, 1, 1)).core])
     watch.observe([Node(disk=restored(1)).core])
     with violated("Log Matching"):

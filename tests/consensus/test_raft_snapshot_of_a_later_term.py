@@ -9,11 +9,11 @@ from random import Random
 
 import pytest
 
-from twisted_kv.consensus.raft.invariants import Invariants
 from twisted_kv.consensus.raft.messages import Append
 from twisted_kv.consensus.raft.node import RaftNode
 from twisted_kv.consensus.types import InvariantViolated, Restored, Role, SnapshotFailed, SnapshotInstalled
 from twisted_kv.replica.log.snapshots import is_of_later_term
+from twisted_kv.simulation.checkers.raft_kind import RaftInvariants
 
 A, B, C, D, F = VOTERS = (1, 2, 3, 4, 5)
 
@@ -23,7 +23,7 @@ class Schedule:
         self.cores = {node: RaftNode(node, frozenset(VOTERS), Restored(), Random(node)) for node in VOTERS}
         self.links = set()
         self.entries_lost = set()
-        self.invariants = Invariants()
+        self.invariants = RaftInvariants()
 
     def connect(self, *nodes):
         self.links = {(one, other) for one in nodes for other in nodes if one != other}

@@ -22,8 +22,7 @@ from twisted_kv.simulation.cores.fuzzer.cluster import (
     MachineState,
     RequestRates,
 )
-from twisted_kv.simulation.cores.model_checker.core_adapters import RaftAdapter
-from twisted_kv.simulation.cores.model_checker.node import CoreView, Disk
+from twisted_kv.simulation.cores.model_checker.core_adapters import CoreView, Disk, RaftAdapter
 from twisted_kv.simulation.world.world import World
 
 ONE, TWO = Entry(1, 1), Entry(2, 1, (b"1",))

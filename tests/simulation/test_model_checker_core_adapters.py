@@ -12,13 +12,16 @@ from twisted_kv.consensus.types import Entry, HardState, Position, Restored, Rol
 from twisted_kv.simulation.cores.model_checker.core_adapters import (
     CORE_ADAPTERS,
     ELECTION_TICKS,
+    CoreAdapter,
+    CoreView,
+    Disk,
     PaxosAdapter,
     RaftAdapter,
 )
 from twisted_kv.simulation.cores.model_checker.engine import exhaust
 from twisted_kv.simulation.cores.model_checker.freeze import freeze, thaw
 from twisted_kv.simulation.cores.model_checker.model import ClusterModel
-from twisted_kv.simulation.cores.model_checker.node import CoreView, Disk, EventRunner, ICoreAdapter, Node, Reaction
+from twisted_kv.simulation.cores.model_checker.node import EventRunner, Node, Reaction
 
 pytestmark = pytest.mark.pure
 
@@ -32,12 +35,12 @@ class RecordingCluster(ClusterModel):
 
 
 @pytest.fixture(scope="module", params=["raft", "paxos"])
-def core(request: pytest.FixtureRequest) -> ICoreAdapter:
+def core(request: pytest.FixtureRequest) -> CoreAdapter:
     return CORE_ADAPTERS[request.param]
 
 
 @pytest.fixture(scope="module")
-def nodes_with_messages(core: ICoreAdapter) -> list[tuple[Node, frozenset[object]]]:
+def nodes_with_messages(core: CoreAdapter) -> list[tuple[Node, frozenset[object]]]:
     """Return states of nodes that occur, each with the messages sent to the node in any of them."""
     model = RecordingCluster(core, {"elections": 1, "reads": 1})
     assert exhaust(model, clock=time.process_time).exhausted
@@ -61,7 +64,7 @@ def with_ticks(node: Node, elapsed: int, silent: int) -> Node:
 
 @pytest.mark.long
 def test_fields_with_ticks_have_no_effect(
-    core: ICoreAdapter, nodes_with_messages: list[tuple[Node, frozenset[object]]]
+    core: CoreAdapter, nodes_with_messages: list[tuple[Node, frozenset[object]]]
 ) -> None:
     """Up to ELECTION_TICKS, a message has the same effect at any time; after that, the effect of a "late" one."""
     runner = EventRunner(core, frozenset({1, 2, 3}))

@@ -19,16 +19,15 @@ from twisted_kv.consensus.raft import dispatch, election, replication
 from twisted_kv.consensus.raft.messages import Append, AppendAck, HeartbeatAck, VoteRequest
 from twisted_kv.consensus.raft.node import RaftNode
 from twisted_kv.consensus.types import NOBODY, Entry, HardState, Ready
-from twisted_kv.simulation.cores.model_checker.core_adapters import PaxosAdapter, RaftAdapter
+from twisted_kv.simulation.cores.model_checker.core_adapters import CoreAdapter, Disk, PaxosAdapter, RaftAdapter
 from twisted_kv.simulation.cores.model_checker.engine import Path, explore, replay
 from twisted_kv.simulation.cores.model_checker.model import ClusterModel
-from twisted_kv.simulation.cores.model_checker.node import Disk, ICoreAdapter
 
 pytestmark = pytest.mark.pure
 
 
 def find_path(
-    core: ICoreAdapter,
+    core: CoreAdapter,
     budgets: Mapping[str, int],
     disks: Mapping[int, Disk] | None = None,
     first_steps: Sequence[Any] = (),

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from twisted_kv.consensus.types import Entry, HardState, Position
-from twisted_kv.simulation.cores.model_checker.core_adapters import PaxosAdapter, RaftAdapter
+from twisted_kv.simulation.cores.model_checker.core_adapters import CoreView, Disk, PaxosAdapter, RaftAdapter
 from twisted_kv.simulation.cores.model_checker.history import (
     ConsensusHistory,
     DurableEntries,
@@ -13,7 +13,6 @@ from twisted_kv.simulation.cores.model_checker.history import (
     find_node_violation,
     update_history,
 )
-from twisted_kv.simulation.cores.model_checker.node import CoreView, Disk
 
 ONE, TWO = Entry(1, 1), Entry(2, 1, (b"1",))
 START = Position()

@@ -9,8 +9,8 @@ import pytest
 from twisted_kv.consensus.raft.messages import Append, AppendAck, PreVoteRequest, VoteAnswer, VoteRequest
 from twisted_kv.consensus.raft.node import RaftNode
 from twisted_kv.consensus.types import Entry, HardState, Position, Ready
-from twisted_kv.simulation.cores.model_checker.core_adapters import RaftAdapter
-from twisted_kv.simulation.cores.model_checker.node import Disk, EventRunner, ImpossibleEvent, Node, Reaction
+from twisted_kv.simulation.cores.model_checker.core_adapters import Disk, RaftAdapter
+from twisted_kv.simulation.cores.model_checker.node import EventRunner, ImpossibleEvent, Node, Reaction
 
 pytestmark = pytest.mark.pure
 

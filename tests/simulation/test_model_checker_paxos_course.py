@@ -17,10 +17,9 @@ import pytest
 from twisted_kv.consensus.paxos.ballots import owner_of
 from twisted_kv.consensus.paxos.messages import Accept, Accepted, BallotRefused, Prepare, PrePromiseRequest, Promise
 from twisted_kv.consensus.types import Entry, HardState
-from twisted_kv.simulation.cores.model_checker.core_adapters import PaxosAdapter
+from twisted_kv.simulation.cores.model_checker.core_adapters import Disk, PaxosAdapter
 from twisted_kv.simulation.cores.model_checker.engine import Path, explore, walk
 from twisted_kv.simulation.cores.model_checker.model import ClusterModel, ModelStep
-from twisted_kv.simulation.cores.model_checker.node import Disk
 
 pytestmark = pytest.mark.pure
 

@@ -2,8 +2,7 @@
 
 import pytest
 
-from twisted_kv.simulation.cores.model_checker.core_adapters import CORE_ADAPTERS
-from twisted_kv.simulation.cores.model_checker.node import Disk
+from twisted_kv.simulation.cores.model_checker.core_adapters import CORE_ADAPTERS, Disk
 from twisted_kv.simulation.cores.model_checker.reactions import NodeReactions
 
 pytestmark = pytest.mark.pure

@@ -9,10 +9,9 @@ import pytest
 from twisted_kv.consensus.types import Entry, HardState
 from twisted_kv.replica.membership import recovery
 from twisted_kv.simulation.cores.model_checker import recovery as checker
-from twisted_kv.simulation.cores.model_checker.core_adapters import CORE_ADAPTERS
+from twisted_kv.simulation.cores.model_checker.core_adapters import CORE_ADAPTERS, Disk
 from twisted_kv.simulation.cores.model_checker.engine import exhaust
 from twisted_kv.simulation.cores.model_checker.model import ClusterModel
-from twisted_kv.simulation.cores.model_checker.node import Disk
 
 pytestmark = pytest.mark.pure
 

@@ -5,9 +5,8 @@ from types import SimpleNamespace
 import pytest
 from core_harness import observed
 
-from twisted_kv.consensus.raft.invariants import Invariants, InvariantViolated
 from twisted_kv.consensus.raft.messages import MESSAGES, AppendAck, HeartbeatAck, VoteAnswer, VoteRequest
-from twisted_kv.consensus.types import Entry, HardState, Position, Ready, Restored, Role, SoftState
+from twisted_kv.consensus.types import Entry, HardState, InvariantViolated, Position, Ready, Restored, Role, SoftState
 from twisted_kv.simulation.checkers.checkers import LOG_MATCHING, ONE_OWNER, Violation
 from twisted_kv.simulation.checkers.history import CallHistory
 from twisted_kv.simulation.checkers.invariants import (
@@ -16,6 +15,7 @@ from twisted_kv.simulation.checkers.invariants import (
     InvariantChecker,
     check_exactly_once,
 )
+from twisted_kv.simulation.checkers.raft_kind import RaftInvariants
 from twisted_kv.simulation.nemesis.observed_member import ObservedNetwork
 from twisted_kv.transport.protocol import PEER_STEP, STEP, PeerStep
 
@@ -183,7 +183,7 @@ def test_the_invariants_are_checked_for_each_group(monkeypatch):
         checks.append((self, cores))
         raise InvariantViolated("Log Matching", "parted")
 
-    monkeypatch.setattr(Invariants, "observe", observe)
+    monkeypatch.setattr(RaftInvariants, "observe", observe)
     invariant_checker = InvariantChecker()
     watched(invariant_checker, leads(3), leads(4))
     watched(invariant_checker, leads(3), gid=2)
@@ -196,7 +196,7 @@ def test_the_invariants_are_checked_for_each_group(monkeypatch):
 @pytest.fixture(autouse=True)
 def scripted_cores(monkeypatch):
     """Scripted cores have no log to check."""
-    monkeypatch.setattr(Invariants, "observe", lambda self, cores: None)
+    monkeypatch.setattr(RaftInvariants, "observe", lambda self, cores: None)
 
 
 class Machine:

@@ -46,7 +46,7 @@ class InvariantViolated(AssertionError):
     """A safety property of a consensus core does not hold.
 
     Attributes:
-        name: the property, as the core's ``invariants`` module calls it.
+        name: of the property, such as "Log Matching".
     """
 
     def __init__(self, name: str, text: str) -> None:

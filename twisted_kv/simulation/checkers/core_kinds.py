@@ -52,7 +52,7 @@ class DurableState(msgspec.Struct):
 
 
 class IInvariants(Protocol):
-    """The invariants of one group, across all its members and restarts (``invariants`` of each core)."""
+    """The invariants of one group, across all its members and restarts."""
 
     def observe(self, nodes: Iterable[Any]) -> None:
         """Check the state of these cores.

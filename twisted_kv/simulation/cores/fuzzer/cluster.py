@@ -57,14 +57,13 @@ from twisted_kv.simulation.checkers.event_coverage import Coverage
 from twisted_kv.simulation.checkers.invariants import InvariantChecker
 from twisted_kv.simulation.checkers.raft_kind import RAFT
 from twisted_kv.simulation.cores.fuzzer.network import CoreNetwork
-from twisted_kv.simulation.cores.model_checker.core_adapters import CORE_ADAPTERS
+from twisted_kv.simulation.cores.model_checker.core_adapters import CORE_ADAPTERS, CoreAdapter, CoreView, Disk
 from twisted_kv.simulation.cores.model_checker.history import (
     ConsensusHistory,
     durable_entries,
     find_lost_entry,
     update_history,
 )
-from twisted_kv.simulation.cores.model_checker.node import CoreView, Disk, ICoreAdapter
 from twisted_kv.simulation.nemesis.observed_member import ObservedCore, ObservedLog, ObservedMember
 from twisted_kv.simulation.world.directory_copies import has_log_of_leader
 from twisted_kv.simulation.world.world import World, chance, one_of, shuffled
@@ -100,7 +99,7 @@ class MachineState(msgspec.Struct, frozen=True):
 class MemoryLog:
     """A log store in memory. ``core`` decides which entries an installed snapshot leaves."""
 
-    def __init__(self, core: ICoreAdapter) -> None:
+    def __init__(self, core: CoreAdapter) -> None:
         self.disk = Disk()
         self._adapter = core
 
@@ -135,7 +134,7 @@ class CoreMember:
         has_old_directory: its directory was replaced by such a copy.
     """
 
-    def __init__(self, cluster: CoreCluster, core: ICoreAdapter, number: int, stall_ticks: int) -> None:
+    def __init__(self, cluster: CoreCluster, core: CoreAdapter, number: int, stall_ticks: int) -> None:
         self._cluster = cluster
         self._adapter = core
         self.number = self.node = number
@@ -411,7 +410,7 @@ class CoreClusterChecker:
         done: number of commands and reads that were answered.
     """
 
-    def __init__(self, report: ReportViolation, core: ICoreAdapter, view_of: Callable[[CoreMember], CoreView]) -> None:
+    def __init__(self, report: ReportViolation, core: CoreAdapter, view_of: Callable[[CoreMember], CoreView]) -> None:
         self._report = report
         self._core = core
         self._view_of = view_of

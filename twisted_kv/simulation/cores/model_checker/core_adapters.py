@@ -7,9 +7,10 @@ the fields they leave out have no effect, and that node ids can be exchanged.
 
 from __future__ import annotations
 
+from abc import ABC, abstractmethod
 from collections import deque
 from collections.abc import Mapping
-from typing import Any, ClassVar, Final
+from typing import Any, ClassVar, Final, NamedTuple
 
 from twisted_kv.consensus.paxos import progress as paxos_progress
 from twisted_kv.consensus.paxos import roles as paxos_roles
@@ -22,11 +23,11 @@ from twisted_kv.consensus.raft import state as raft_state
 from twisted_kv.consensus.raft.messages import AppendAck, PreVoteRequest, VoteAnswer, VoteRequest
 from twisted_kv.consensus.raft.node import RaftNode
 from twisted_kv.consensus.settings import CoreSettings
-from twisted_kv.consensus.types import Entry, HardState, Position, Restored, Role
+from twisted_kv.consensus.types import Entry, HardState, Position, Ready, Restored, Role
 from twisted_kv.constants import MIB
 from twisted_kv.interfaces import IConsensus
 from twisted_kv.simulation.cores.model_checker.freeze import LARGEST_RANDOM, Normalizers
-from twisted_kv.simulation.cores.model_checker.node import CoreView, Disk, ICoreAdapter
+from twisted_kv.state_machine.members import Membership
 
 ELECTION_TICKS: Final = 8
 """The number does not matter, since states contain no ticks."""
@@ -41,14 +42,83 @@ def _unique(outbox: list[Any]) -> list[Any]:
     return sorted(dict.fromkeys(outbox), key=repr)
 
 
-class _CoreAdapter:
-    """What both kinds have in common: the clock.
+class CoreView(NamedTuple):
+    """The visible state of a core.
+
+    Attributes:
+        is_leader: it considers itself leader of ``term``.
+        commit: the highest index that it knows to be committed.
+        entries: its log after ``boundary``, saved or not, ascending.
+    """
+
+    is_leader: bool
+    term: int
+    commit: int
+    boundary: Position
+    entries: tuple[Entry, ...]
+
+
+class Disk(NamedTuple):
+    """What survives a crash: the log store, and a snapshot at its boundary.
+
+    Attributes:
+        membership: the record of its epoch; None: of the first one (epochs.py).
+        has_left: whether it has left that epoch.
+        won_epoch: the last one that it has begun alone.
+    """
+
+    hard_state: HardState = HardState()
+    boundary: Position = Position()
+    entries: tuple[Entry, ...] = ()
+    membership: Membership | None = None
+    has_left: bool = False
+    won_epoch: int = 0
+
+    @property
+    def last(self) -> int:
+        """The highest index."""
+        return self.entries[-1].index if self.entries else self.boundary.index
+
+    def after_save(self, ready: Ready) -> Disk:
+        """Return the disk after this Ready was saved."""
+        hard_state, held = ready.hard_state or self.hard_state, self.entries
+        if ready.cut is None and (not ready.entries or not held or ready.entries[0].index > held[-1].index):
+            return self._replace(hard_state=hard_state, entries=held + ready.entries)
+        entries = {entry.index: entry for entry in self.entries if ready.cut is None or entry.index < ready.cut}
+        entries.update((entry.index, entry) for entry in ready.entries)
+        ascending = tuple(entries[index] for index in sorted(entries))
+        return self._replace(hard_state=hard_state, entries=ascending)
+
+    def after_truncation(self, boundary: Position) -> Disk:
+        """Return the disk after a snapshot at the boundary was saved and the log truncated there."""
+        kept = tuple(entry for entry in self.entries if entry.index > boundary.index)
+        return self._replace(boundary=boundary, entries=kept)
+
+    def has_entry(self, index: int, term: int) -> bool:
+        """Whether the disk has the committed entry (index, term), also as part of the snapshot."""
+        if index <= self.boundary.index:
+            return True
+        return any(entry.index == index and entry.term == term for entry in self.entries)
+
+
+class CoreAdapter(ABC):
+    """What the model checker and the fuzzer must know about a kind of consensus core.
 
     Args:
         core_class: class of the core, if it is not the production class.
         append_bytes_max: a small value sends each entry in its own message.
+
+    Attributes:
+        name: as on the command line.
+        is_symmetric: nodes can be exchanged, so states that differ only in node ids are equivalent.
+        node_fields: names of the fields that contain node ids, in the core and in its messages.
+        normalizers: fields that are not stored as they are, above all those that contain time.
     """
 
+    name: ClassVar[str]
+    is_symmetric: ClassVar[bool]
+    node_fields: ClassVar[frozenset[str]]
+    normalizers: ClassVar[Normalizers]
     default_class: ClassVar[type[Any]]
 
     def __init__(self, core_class: type[Any] | None = None, append_bytes_max: int = MIB) -> None:
@@ -58,12 +128,20 @@ class _CoreAdapter:
         )
 
     def make_core(self, node: int, voters: frozenset[int], restored: Restored, applied: int) -> IConsensus:
+        """Return a core as after a start of the process."""
         core: IConsensus = self._core_class(
             node, voters, restored, LARGEST_RANDOM, applied=applied, settings=self._settings
         )
         return core
 
     def pass_time(self, core: IConsensus, what: str) -> bool:
+        """Let time pass until ``what`` happens: "timeout", "heartbeat", "silence" or "late". Returns False if that is
+        impossible now.
+
+        timeout: a node that is no leader starts an election. heartbeat: a leader sends heartbeats. silence: a leader
+        without answers steps down. late: a node that is no leader has waited long, but not long enough to start an
+        election.
+        """
         leads = core.status().role is Role.LEADER
         if leads != (what in ("heartbeat", "silence")):
             return False
@@ -76,8 +154,36 @@ class _CoreAdapter:
                 core.tick()
         return True
 
+    @abstractmethod
+    def view_of(self, core: Any) -> CoreView:
+        """Return the visible state of a core."""
 
-class RaftAdapter(_CoreAdapter):
+    @abstractmethod
+    def find_unsaved_promise(self, message: Any, disk: Disk) -> str:
+        """Return what a message promises without a saved state of its sender, or ""."""
+
+    @abstractmethod
+    def find_revoked_state(self, was: HardState, now: HardState) -> str:
+        """Return what the new state on disk revokes of the old one, or "". The term is not lower."""
+
+    @abstractmethod
+    def common_part(self, entry: Entry) -> Entry:
+        """Return the part of a committed entry that is equal at all nodes. Its term is 0 if terms may differ."""
+
+    @abstractmethod
+    def find_contradiction(self, one: CoreView, other: CoreView) -> str:
+        """Return an error if two nodes cannot have these logs at the same time, else ""."""
+
+    @abstractmethod
+    def log_fits(self, disk: Disk, rows: Position) -> bool:
+        """Whether the log found at a start has everything up to this snapshot, and the committed entries."""
+
+    @abstractmethod
+    def install_snapshot(self, disk: Disk, rows: Position) -> Disk:
+        """Return the disk after the snapshot of a peer has replaced the beginning of its log."""
+
+
+class RaftAdapter(CoreAdapter):
     """Raft.
 
     States contain no time. Each of these fields holds ticks; events of the model replace its effect:
@@ -153,7 +259,7 @@ class RaftAdapter(_CoreAdapter):
         return disk._replace(boundary=rows, entries=())
 
 
-class PaxosAdapter(_CoreAdapter):
+class PaxosAdapter(CoreAdapter):
     """Paxos.
 
     States contain no time, as in Raft. "waited" decides when missing entries are requested: here whenever time passes.
@@ -236,4 +342,4 @@ class PaxosAdapter(_CoreAdapter):
         return disk.after_truncation(rows)
 
 
-CORE_ADAPTERS: Final[Mapping[str, ICoreAdapter]] = {"raft": RaftAdapter(), "paxos": PaxosAdapter()}
+CORE_ADAPTERS: Final[Mapping[str, CoreAdapter]] = {"raft": RaftAdapter(), "paxos": PaxosAdapter()}

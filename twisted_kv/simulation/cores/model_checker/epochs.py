@@ -18,16 +18,9 @@ from twisted_kv.interfaces import IConsensus
 from twisted_kv.replica.membership.epoch_end import EpochEnd, end_alone
 from twisted_kv.replica.membership.epochs import ALL_ENTRIES
 from twisted_kv.replica.membership.recovery import until_epoch_ends
+from twisted_kv.simulation.cores.model_checker.core_adapters import CoreAdapter, CoreView, Disk
 from twisted_kv.simulation.cores.model_checker.history import ConsensusHistory, DurableEntries, find_lost_entry
-from twisted_kv.simulation.cores.model_checker.node import (
-    CoreView,
-    Disk,
-    EventRunner,
-    ICoreAdapter,
-    ImpossibleEvent,
-    Node,
-    OwnEvents,
-)
+from twisted_kv.simulation.cores.model_checker.node import EventRunner, ImpossibleEvent, Node, OwnEvents
 from twisted_kv.state_machine.commands import GROUP_COMMANDS, SetMembers
 from twisted_kv.state_machine.members import Members, Membership, formed_members
 
@@ -68,7 +61,7 @@ class EpochRunner(EventRunner):
         ValueError: the limits cannot be combined.
     """
 
-    def __init__(self, core: ICoreAdapter, node_ids: frozenset[int], budgets: Mapping[str, int]) -> None:
+    def __init__(self, core: CoreAdapter, node_ids: frozenset[int], budgets: Mapping[str, int]) -> None:
         if budgets.get("compactions"):
             raise ValueError("compactions: there can be none while the voters change")
         super().__init__(core, node_ids)

@@ -12,7 +12,7 @@ from typing import NamedTuple
 
 from twisted_kv.consensus.quorum import majority
 from twisted_kv.consensus.types import Entry
-from twisted_kv.simulation.cores.model_checker.node import CoreView, Disk, ICoreAdapter
+from twisted_kv.simulation.cores.model_checker.core_adapters import CoreAdapter, CoreView, Disk
 
 
 class TermLeader(NamedTuple):
@@ -27,7 +27,7 @@ class ConsensusHistory(NamedTuple):
 
     Attributes:
         leaders: all leaders, by term.
-        committed: all committed entries from index 1, as ``ICoreAdapter.common_part`` returns them.
+        committed: all committed entries from index 1, as ``CoreAdapter.common_part`` returns them.
         commit_terms: for each of them, the term in which a node first knew that it is committed.
         read_index_min: a read that begins now must not be answered from a state before this index.
         reads: token and ``read_index_min`` of each read that has begun.
@@ -41,7 +41,7 @@ class ConsensusHistory(NamedTuple):
 
 
 def update_history(
-    core: ICoreAdapter,
+    core: CoreAdapter,
     past: ConsensusHistory,
     node: int,
     view: CoreView,

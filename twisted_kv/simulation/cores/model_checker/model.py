@@ -21,6 +21,7 @@ from struct import Struct
 from typing import Any, NamedTuple
 
 from twisted_kv.consensus.types import Position
+from twisted_kv.simulation.cores.model_checker.core_adapters import CoreAdapter, CoreView, Disk
 from twisted_kv.simulation.cores.model_checker.epochs import CHANGES, EpochRunner
 from twisted_kv.simulation.cores.model_checker.format import event_text, message_text
 from twisted_kv.simulation.cores.model_checker.history import (
@@ -31,7 +32,7 @@ from twisted_kv.simulation.cores.model_checker.history import (
     find_node_violation,
     update_history,
 )
-from twisted_kv.simulation.cores.model_checker.node import CoreView, Disk, ICoreAdapter, Node
+from twisted_kv.simulation.cores.model_checker.node import Node
 from twisted_kv.simulation.cores.model_checker.reactions import BUDGET_POSITION, EVENT_KINDS, NodeReactions, Outcome
 from twisted_kv.simulation.cores.model_checker.recovery import RecoveryChecker
 from twisted_kv.simulation.cores.model_checker.symmetry import Renaming, Renamings, ValueNumbers
@@ -62,7 +63,7 @@ class ClusterModel(NodeReactions):
     """
 
     def __init__(
-        self, core: ICoreAdapter, budgets: Mapping[str, int], nodes: int = 3, disks: Mapping[int, Disk] | None = None
+        self, core: CoreAdapter, budgets: Mapping[str, int], nodes: int = 3, disks: Mapping[int, Disk] | None = None
     ) -> None:
         for kind, amount in budgets.items():
             if kind not in EVENT_KINDS:

@@ -10,13 +10,12 @@ from __future__ import annotations
 
 from collections.abc import Iterable, Sequence
 from traceback import extract_tb
-from typing import Any, ClassVar, Final, NamedTuple, Protocol
+from typing import Any, Final, NamedTuple
 
 import msgspec
 
 from twisted_kv.consensus.types import (
     Entry,
-    HardState,
     NotLeader,
     Position,
     ReadIndex,
@@ -27,121 +26,13 @@ from twisted_kv.consensus.types import (
     SnapshotSource,
 )
 from twisted_kv.interfaces import IConsensus
+from twisted_kv.simulation.cores.model_checker.core_adapters import CoreAdapter, CoreView, Disk
 from twisted_kv.simulation.cores.model_checker.freeze import Normalizers, freeze, thaw
-from twisted_kv.state_machine.members import Membership
 
 OwnEvents = tuple[tuple[str | None, tuple[Any, ...]], ...]
 """Events, and what each costs; None: nothing."""
 READYS_MAX: Final = 64
 """Readys after a single event."""
-
-
-class CoreView(NamedTuple):
-    """The visible state of a core.
-
-    Attributes:
-        is_leader: it considers itself leader of ``term``.
-        commit: the highest index that it knows to be committed.
-        entries: its log after ``boundary``, saved or not, ascending.
-    """
-
-    is_leader: bool
-    term: int
-    commit: int
-    boundary: Position
-    entries: tuple[Entry, ...]
-
-
-class ICoreAdapter(Protocol):
-    """What the model checker must know about a kind of consensus core.
-
-    Attributes:
-        name: as on the command line.
-        is_symmetric: nodes can be exchanged, so states that differ only in node ids are equivalent.
-        node_fields: names of the fields that contain node ids, in the core and in its messages.
-        normalizers: fields that are not stored as they are, above all those that contain time.
-    """
-
-    name: ClassVar[str]
-    is_symmetric: ClassVar[bool]
-    node_fields: ClassVar[frozenset[str]]
-    normalizers: ClassVar[Normalizers]
-
-    def make_core(self, node: int, voters: frozenset[int], restored: Restored, applied: int) -> IConsensus:
-        """Return a core as after a start of the process."""
-
-    def pass_time(self, core: Any, what: str) -> bool:
-        """Let time pass until ``what`` happens: "timeout", "heartbeat", "silence" or "late". Returns False if that is
-        impossible now.
-
-        timeout: a node that is no leader starts an election. heartbeat: a leader sends heartbeats. silence: a leader
-        without answers steps down. late: a node that is no leader has waited long, but not long enough to start an
-        election.
-        """
-
-    def view_of(self, core: Any) -> CoreView:
-        """Return the visible state of a core."""
-
-    def find_unsaved_promise(self, message: Any, disk: Disk) -> str:
-        """Return what a message promises without a saved state of its sender, or ""."""
-
-    def find_revoked_state(self, was: HardState, now: HardState) -> str:
-        """Return what the new state on disk revokes of the old one, or "". The term is not lower."""
-
-    def common_part(self, entry: Entry) -> Entry:
-        """Return the part of a committed entry that is equal at all nodes. Its term is 0 if terms may differ."""
-
-    def find_contradiction(self, one: CoreView, other: CoreView) -> str:
-        """Return an error if two nodes cannot have these logs at the same time, else ""."""
-
-    def log_fits(self, disk: Disk, rows: Position) -> bool:
-        """Whether the log found at a start has everything up to this snapshot, and the committed entries."""
-
-    def install_snapshot(self, disk: Disk, rows: Position) -> Disk:
-        """Return the disk after the snapshot of a peer has replaced the beginning of its log."""
-
-
-class Disk(NamedTuple):
-    """What survives a crash: the log store, and a snapshot at its boundary.
-
-    Attributes:
-        membership: the record of its epoch; None: of the first one (epochs.py).
-        has_left: whether it has left that epoch.
-        won_epoch: the last one that it has begun alone.
-    """
-
-    hard_state: HardState = HardState()
-    boundary: Position = Position()
-    entries: tuple[Entry, ...] = ()
-    membership: Membership | None = None
-    has_left: bool = False
-    won_epoch: int = 0
-
-    @property
-    def last(self) -> int:
-        """The highest index."""
-        return self.entries[-1].index if self.entries else self.boundary.index
-
-    def after_save(self, ready: Ready) -> Disk:
-        """Return the disk after this Ready was saved."""
-        hard_state, held = ready.hard_state or self.hard_state, self.entries
-        if ready.cut is None and (not ready.entries or not held or ready.entries[0].index > held[-1].index):
-            return self._replace(hard_state=hard_state, entries=held + ready.entries)
-        entries = {entry.index: entry for entry in self.entries if ready.cut is None or entry.index < ready.cut}
-        entries.update((entry.index, entry) for entry in ready.entries)
-        ascending = tuple(entries[index] for index in sorted(entries))
-        return self._replace(hard_state=hard_state, entries=ascending)
-
-    def after_truncation(self, boundary: Position) -> Disk:
-        """Return the disk after a snapshot at the boundary was saved and the log truncated there."""
-        kept = tuple(entry for entry in self.entries if entry.index > boundary.index)
-        return self._replace(boundary=boundary, entries=kept)
-
-    def has_entry(self, index: int, term: int) -> bool:
-        """Whether the disk has the committed entry (index, term), also as part of the snapshot."""
-        if index <= self.boundary.index:
-            return True
-        return any(entry.index == index and entry.term == term for entry in self.entries)
 
 
 class Node(NamedTuple):
@@ -196,7 +87,7 @@ class EventRunner:
 
     _core: Any
 
-    def __init__(self, core: ICoreAdapter, voters: frozenset[int]) -> None:
+    def __init__(self, core: CoreAdapter, voters: frozenset[int]) -> None:
         self._adapter = core
         self._voters = voters
         self._readys: dict[Ready, Ready] = {}

@@ -9,14 +9,8 @@ from collections.abc import Mapping
 from typing import Any, Final, NamedTuple
 
 from twisted_kv.consensus.types import PeerUnreachable, TransferLeadership
-from twisted_kv.simulation.cores.model_checker.node import (
-    CoreView,
-    EventRunner,
-    ICoreAdapter,
-    ImpossibleEvent,
-    Node,
-    OwnEvents,
-)
+from twisted_kv.simulation.cores.model_checker.core_adapters import CoreAdapter, CoreView
+from twisted_kv.simulation.cores.model_checker.node import EventRunner, ImpossibleEvent, Node, OwnEvents
 from twisted_kv.simulation.cores.model_checker.symmetry import ValueNumbers
 
 EVENT_KINDS: Final[Mapping[str, str]] = {
@@ -84,7 +78,7 @@ class NodeReactions:
         event_runner: computes the reactions; by default all nodes vote.
     """
 
-    def __init__(self, core: ICoreAdapter, node_ids: frozenset[int], event_runner: EventRunner | None = None) -> None:
+    def __init__(self, core: CoreAdapter, node_ids: frozenset[int], event_runner: EventRunner | None = None) -> None:
         self._adapter = core
         self._node_ids = node_ids
         self._event_runner = event_runner or EventRunner(core, node_ids)

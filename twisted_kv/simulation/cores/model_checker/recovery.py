@@ -17,9 +17,10 @@ from twisted_kv.consensus.types import Entry, HardState, Ready, Restored
 from twisted_kv.errors import StartRefused
 from twisted_kv.interfaces import ILogStore
 from twisted_kv.replica.membership.recovery import Recovery, Survivor, check_survivors, recover, save_recovery
+from twisted_kv.simulation.cores.model_checker.core_adapters import CoreAdapter, Disk
 from twisted_kv.simulation.cores.model_checker.epochs import CHANGES, EpochRunner
 from twisted_kv.simulation.cores.model_checker.history import ConsensusHistory, durable_entries
-from twisted_kv.simulation.cores.model_checker.node import Disk, ICoreAdapter, ImpossibleEvent
+from twisted_kv.simulation.cores.model_checker.node import ImpossibleEvent
 from twisted_kv.state_machine.members import read_membership
 
 
@@ -55,7 +56,7 @@ class RecoveryChecker:
         ValueError: the limits cannot be combined.
     """
 
-    def __init__(self, core: ICoreAdapter, node_ids: frozenset[int], budgets: Mapping[str, int]) -> None:
+    def __init__(self, core: CoreAdapter, node_ids: frozenset[int], budgets: Mapping[str, int]) -> None:
         if budgets.get("wipes"):
             raise ValueError("recoveries: there can be none with wipes, which do not give a directory a new id")
         self._facts = {"kind": "group", "gid": "1", "consensus": core.name}
