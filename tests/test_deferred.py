@@ -17,7 +17,7 @@ import twisted_kv
 @pytest.mark.parametrize("kind", [twisted_kv.Clerk, twisted_kv.ControllerClerk])
 def test_endpoints_without_tls_are_refused_with_credentials(kind, tmp_path):
     credentials = twisted_kv.Credentials(Certificates(tmp_path).ca, user="bob", secret="s")
-    with pytest.raises(twisted_kv.BadRequest, match="'tcp:b:2': with credentials it is tls:HOST:PORT"):
+    with pytest.raises(twisted_kv.BadRequest, match="'tcp:b:2': credentials need TLS, so write tls:HOST:PORT"):
         kind(["tls:a:1", "tcp:b:2"], Clock(), credentials=credentials)
 
 

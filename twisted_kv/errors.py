@@ -5,7 +5,7 @@ Class names are part of the protocol: a server sends the name, and ``by_name`` r
 
 from __future__ import annotations
 
-from typing import ClassVar
+from typing import ClassVar, Final
 
 from twisted_kv.entry import Entry
 
@@ -142,6 +142,13 @@ class LeaseLost(KVError):
 
 class StartRefused(KVError):
     """A server cannot start with this directory or these options; it changed nothing. Clients never get this error."""
+
+
+REPLACE_DIRECTORY_ADVICE: Final = (
+    "if the other members are a majority, start the server with an empty directory, and it receives the data from "
+    "them. Otherwise recover the group, or restore a backup"
+)
+"""What to do after a damaged directory was moved away."""
 
 
 def _all_kinds(root: type[KVError]) -> dict[str, type[KVError]]:

@@ -92,7 +92,9 @@ def number(least: int, most: int | None = None) -> Callable[[Any], int]:
         except ValueError:
             raise ValueError(f"{raw!r} is not a number") from None
         if read < least or (most is not None and read > most):
-            raise ValueError(f"{read} is out of range: {least} {'or more' if most is None else f'to {most}'}")
+            raise ValueError(
+                f"{read} is out of range: it must be {least} {'or more' if most is None else f'to {most}'}"
+            )
         return read
 
     return read
@@ -111,7 +113,7 @@ def read_seconds(raw: Any) -> int:
 def _or_never(raw: Any, unit: str) -> int:
     read = number(-1)(raw)
     if read == 0:
-        raise ValueError(f"0 is out of range: {unit}, or -1 for never")
+        raise ValueError(f"0 is out of range: give a positive number of {unit}, or -1 for never")
     return read
 
 
@@ -215,7 +217,7 @@ def read_space(raw: Any) -> str:
     """Return the name of a space of keys, which becomes a tag in braces."""
     text = read_text(raw)
     if _SPACE_NAME.fullmatch(text) is None:
-        raise ValueError(f"{text!r} is no name of 1 to 64 letters, digits and . _ -")
+        raise ValueError(f"{text!r} is not a valid name: use 1 to 64 letters, digits and . _ -")
     return text
 
 
@@ -346,7 +348,7 @@ def settings_from(kind: Kind, given: Mapping[str, Any], config: Mapping[str, Any
         raw = given.get(name, config.get(name))
         if raw is None:
             if option.default is _REQUIRED:
-                raise BadSettings(f"--{name} is missing")
+                raise BadSettings(f"--{name} is missing: give it on the command line, or in the file of --config")
             value = option.default
         else:
             try:
@@ -365,7 +367,10 @@ def _check_together(settings: Settings) -> None:
         option = "--spare" if settings.is_spare else "--join"
         raise BadSettings(f"{option} is for an existing group, which knows its members: leave out --peer")
     if settings.kind != "node" and not settings.joins and not settings.peers:
-        raise BadSettings("--peer is missing")
+        raise BadSettings(
+            "--peer is missing: give --peer N=tcp:HOST:PORT for each member of a new group, or --join if the group "
+            "exists already"
+        )
     if settings.kind != "node" and not settings.joins and settings.node not in settings.peers:
         raise BadSettings(
             f"--node {settings.node} is not among the peers: list it as --peer {settings.node}=ENDPOINT too, or give "

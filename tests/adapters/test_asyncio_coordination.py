@@ -73,7 +73,7 @@ def test_watches_leases_and_locks(node: str) -> None:
             assert job.done_by is None and job.seconds_left > 0
         async with other.once("a", 60, "node-8") as job:
             assert job.done_by == "node-7"
-        with pytest.raises(BadRequest, match="no braces"):
+        with pytest.raises(BadRequest, match="must not contain braces"):
             clerk.lock("a}")
 
     asyncio.run(main())

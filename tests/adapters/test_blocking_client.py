@@ -143,7 +143,7 @@ def test_the_function_of_an_update_runs_in_the_thread_of_the_caller(node: str) -
         assert clerk.update("update/sum", changed) == "2+1" == clerk.get("update/sum")
         assert threads == [threading.current_thread()] * 2, "again, since the key has changed meanwhile"
         assert clerk.update("update/sum", changed) is None is clerk.get("update/sum", None)
-        with pytest.raises(WrongType, match="a timeout is"):
+        with pytest.raises(WrongType, match="a timeout must be"):
             clerk.update("update/sum", changed, timeout="5")  # type: ignore[arg-type]
 
 

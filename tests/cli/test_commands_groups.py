@@ -317,7 +317,7 @@ def test_a_plan_is_refused_as_the_change_would_be(command_line: CommandLine) -> 
         (("move", "5", "100"), "NoSuchShard: shard 5 is not one of 0 … 1"),
         (("move", "0", "9"), "NoSuchGroup: group 9 is not in configuration 3"),
         (("join", "100=tcp:z:1"), "GroupExists: group 100 is there with other servers; see readdress"),
-        (("leave", "9" * 30), "BadRequest: the gid " + "9" * 30 + " is out of any range"),
+        (("leave", "9" * 30), "BadRequest: the gid " + "9" * 30 + " is out of range: it must fit into 64 bits"),
     ]:
         assert command_line.run("plan", *arguments) == (1, b"", f"twisted-kv: {text}\n")
     assert command_line.run("plan", "join", "nonsense")[0] == 2

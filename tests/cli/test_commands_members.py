@@ -186,7 +186,7 @@ def test_a_plan_that_would_be_refused_fails(command_line: CommandLine, group: Gr
         (("list", "0"), "'0' is neither"),
         (("list", "101"), "there is no group 101"),
         (("add", "100", "tcp:d:1"), "is not N=ENDPOINT"),
-        (("add", "100", "4=d:1"), "it is tcp:d:1, or tls:d:1"),
+        (("add", "100", "4=d:1"), "write tcp:d:1, or tls:d:1"),
     ],
 )
 def test_wrong_arguments_are_refused(

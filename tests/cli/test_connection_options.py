@@ -154,7 +154,7 @@ def test_credentials_need_endpoints_with_tls(monkeypatch: pytest.MonkeyPatch) ->
     assert ConnectionOptions().endpoints == ["tcp:127.0.0.1:7000"]
     assert ConnectionOptions(tls_ca="ca.pem").endpoints == ["tls:127.0.0.1:7000"]
     assert ConnectionOptions(("tls:a:1", "tls:b:2"), tls_ca="ca.pem").endpoints == ["tls:a:1", "tls:b:2"]
-    with pytest.raises(click.BadParameter, match="'tcp:b:2': with credentials it is tls:HOST:PORT"):
+    with pytest.raises(click.BadParameter, match="'tcp:b:2': credentials need TLS, so write tls:HOST:PORT"):
         assert ConnectionOptions(("tls:a:1,tcp:b:2",), tls_ca="ca.pem").endpoints
     monkeypatch.setenv(options.CONTROLLERS_VARIABLE, "tcp:c:3, tcp:d:4")
     with pytest.raises(click.BadParameter, match="'tcp:c:3'"):
@@ -222,10 +222,10 @@ def test_a_failed_login_reports_a_space_around_the_secret(
 ) -> None:
     assert CliRunner().invoke(cli, ["certs", "--out", str(tmp_path), "node/1"]).exit_code == 0
     (tmp_path / "secret").write_text(secret + "\n")
-    command_line.answer = NotAuthorized("the user or the secret is wrong")
+    command_line.answer = NotAuthorized("the user name or the password is wrong")
     words = ["--user", "bob", "--secret-file", str(tmp_path / "secret"), "--tls-ca", str(tmp_path / "ca.pem")]
     status, _, errors = command_line.run(*words, "get", "k")
-    assert status == 1 and errors.startswith("twisted-kv: NotAuthorized: the user or the secret is wrong")
+    assert status == 1 and errors.startswith("twisted-kv: NotAuthorized: the user name or the password is wrong")
     assert ("begins or ends with a space" in errors) is is_reported
 
 

@@ -84,7 +84,9 @@ def test_one_request_is_sent_with_the_given_timeout(monkeypatch: pytest.MonkeyPa
 
 def test_a_server_that_refuses_the_login_has_answered(monkeypatch: pytest.MonkeyPatch) -> None:
     """Exit status 4 would mean that it is down."""
-    status, _, error = FakeServer(monkeypatch, CallNotAuthorized("tcp:h:1: the user or the secret is wrong")).probe()
+    status, _, error = FakeServer(
+        monkeypatch, CallNotAuthorized("tcp:h:1: the user name or the password is wrong")
+    ).probe()
     assert (status, error.startswith("twisted-kv: NotAuthorized: tcp:h:1: the user")) == (1, True)
 
 

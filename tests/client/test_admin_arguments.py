@@ -22,8 +22,8 @@ def test_groups_are_sorted_so_that_equal_joins_are_equal_commands():
         ),
         (lambda: join_command({1: ["a"]}, {}, int), BadRequest, "invalid literal"),
         (lambda: leave_command("12"), WrongType, "gids must be a sequence of whole numbers, not str"),
-        (lambda: move_command(True, 1), WrongType, "a shard is a whole number, not bool"),
-        (lambda: move_command(1, 2**63), BadRequest, "out of any range"),
+        (lambda: move_command(True, 1), WrongType, "a shard must be a whole number, not bool"),
+        (lambda: move_command(1, 2**63), BadRequest, "out of range"),
     ],
 )
 def test_an_invalid_argument_is_named(make, kind, text):

@@ -72,11 +72,11 @@ def test_invalid_leases(cluster: SimulatedCluster) -> None:
 
     async def work() -> None:
         for ttl in (0, -1, float("nan"), 10**12):
-            with pytest.raises(BadRequest, match="a time to live is above 0"):
+            with pytest.raises(BadRequest, match="a time to live must be above 0"):
                 await clerk.lease(ttl)
         with pytest.raises(WrongType):
             await clerk.lease("5")  # type: ignore[arg-type]
-        with pytest.raises(WrongType, match="a lease is what"):
+        with pytest.raises(WrongType, match="a lease must be the result"):
             await clerk.put("k", "v", lease=7)  # type: ignore[arg-type]
         lease = await clerk.lease(5)
         with pytest.raises(BadRequest, match="not both"):

@@ -84,7 +84,7 @@ def test_invalid_parts(when: Any, then: Any, error: type[Exception]) -> None:
         (([Is("a", revision=1.0)], [Delete("a")], [Get("a"), Get("b")]), "when[0]: 1.0 is not a whole number"),  # type: ignore[arg-type]
         (([], [Get("a")], [Get("a"), Get("")]), "otherwise[1]: the key is empty; 1 to 4096 bytes are allowed"),
         (([], [Delete("a"), Put("a", "x" * 101)], []), "then[1]: the value has 101 bytes, the limit is 100"),
-        (([], [Put("a", "1", ttl=-1)], []), "a time to live is above 0 and at most 100 years"),
+        (([], [Put("a", "1", ttl=-1)], []), "a time to live must be above 0 and at most 100 years"),
     ],
 )
 def test_the_error_names_the_part_if_there_are_several(parts: Any, text: str) -> None:

@@ -74,7 +74,7 @@ def test_an_update_keeps_the_time_to_live(cluster: SimulatedCluster, clerk: Simu
     assert done.results[1].ttl <= 3
     cluster.pass_time(5)
     assert cluster.run(clerk.get("updated", None)) is None
-    fails(cluster, clerk.transact(then=[Put("updated", "3", ttl=3, keep_ttl=True)]), BadRequest, "or sets a new one")
+    fails(cluster, clerk.transact(then=[Put("updated", "3", ttl=3, keep_ttl=True)]), BadRequest, "cannot be combined")
 
 
 def test_steps_may_come_from_a_generator(cluster: SimulatedCluster, clerk: SimulatedClerk) -> None:
@@ -221,8 +221,8 @@ def test_a_transaction_takes_one_branch(cluster: SimulatedCluster, clerk: Simula
         (([], [Put("a", 1)]), WrongType, "not int"),
         (([], [Put("a", b"x" * (2**21 + 1))]), ValueTooLarge, ""),
         (([], [Put("a", b"x" * 2**21)] * 8), ValueTooLarge, "the transaction has 16777"),
-        (([], ["a"]), WrongType, "a step is a Put"),
-        ((["a"], []), WrongType, "a condition is an Is"),
+        (([], ["a"]), WrongType, "a step must be a Put"),
+        ((["a"], []), WrongType, "a condition must be an instance of Is"),
         (([], [Get("a")] * 129), BadRequest, ""),
     ],
 )

@@ -52,7 +52,7 @@ async def test_a_member_with_another_value_stops_with_one_line(tmp_path):
             for line in (tmp_path / f"{corrupted.name}.log").read_text().splitlines()
             if line.startswith("kv-group: ")
         ]
-        assert "is not what most of its group hold (members " in line and "move its directory away" in line
+        assert "differs from the majority of its group (members " in line and "move its directory away" in line
         assert [child.status for child in group if child is not corrupted] == [-9, -9], (
             "the others were only killed for the restart"
         )

@@ -65,7 +65,7 @@ from twisted_kv.transport.tls import Identity
 pytestmark = pytest.mark.process
 
 MIB = 1 << 20
-NO = "the user or the secret is wrong"
+NO = "the user name or the password is wrong"
 
 
 @pytest.fixture(scope="module")
@@ -123,7 +123,7 @@ async def test_invalid_client_certificates_are_refused(harness):
             "client-web", harness.make_certificate(web, same_authority=False)
         ),
         "alert certificate expired": harness.by_certificate("client-web", harness.make_certificate(web, age_days=3)),
-        "names twisted-kv://prod/controller/1, and we are twisted-kv://test": foreign,
+        "names twisted-kv://prod/controller/1, which belongs to another cluster than twisted-kv://test": foreign,
         "neither shown a certificate nor logged in": harness.anonymous,
     }
 
@@ -142,7 +142,7 @@ async def test_invalid_client_certificates_are_refused(harness):
         assert expected in text
     new_log = harness.new_log(controller)
     assert "TLS: certificate verify failed" in new_log
-    assert "the certificate names twisted-kv://test/client/web, this is twisted-kv://prod/controller/1" in new_log
+    assert "names twisted-kv://test/client/web, which this server (twisted-kv://prod/controller/1) does not" in new_log
     assert "ctl_query: this connection has neither shown a certificate nor logged in" in new_log
 
 
@@ -239,7 +239,7 @@ async def test_invalid_server_certificates_are_refused(harness, logged_errors):
             await listening.stop()
             await network.close()
 
-    with pytest.raises(BadRequest, match="with credentials it is tls:HOST:PORT"):
+    with pytest.raises(BadRequest, match="credentials need TLS, so write tls:HOST:PORT"):
         async with harness.clerk_with(harness.bob, ["tcp:127.0.0.1:1"]):
             pass
     texts = await gatherResults([ensureDeferred(refusal_for(*impostor)) for impostor in impostors.values()])
@@ -418,12 +418,12 @@ async def test_logins(harness):
         # Only once, in order, and with the right types.
         assert "no remote name" in await refusal(ask(network, LOGIN, "bob", b"n"), BadRequest)
         twice, _ = await challenged("eve")
-        assert "said once" in await refusal(ask(twice, LOGIN, "bob", b"n"), NotAuthorized)
+        assert "only once" in await refusal(ask(twice, LOGIN, "bob", b"n"), NotAuthorized)
         fresh = await connected()
-        assert "a proof follows a login" in await refusal(ask(fresh, PROVE, proof), NotAuthorized)
+        assert "a proof must follow a login" in await refusal(ask(fresh, PROVE, proof), NotAuthorized)
         for user in ("", "admin:alice", "user:bob", "bob\n", "bób", b"bob", 7, "b" * 65):
             assert NO in await refusal(ask(fresh, LOGIN, user, b"n"), NotAuthorized)
-        assert "with a nonce" in await refusal(ask(fresh, LOGIN, "bob", bytes(65)), NotAuthorized)
+        assert "needs a nonce" in await refusal(ask(fresh, LOGIN, "bob", bytes(65)), NotAuthorized)
         for name in ("get", "status", WHOLE, protocol.KV_READ, protocol.PEER_STEP, "", "nonsense"):
             assert "neither shown a certificate" in await refusal(ask(fresh, name, "bob/x"), NotAuthorized)
     new_log = harness.new_log(controller)
@@ -468,7 +468,9 @@ async def test_a_forwarded_login_is_refused(harness):
             # A client that names its cluster sends no login to a server of another one.
             elsewhere = Credentials(harness.folder / "ca.pem", user="bob", secret=SECRET, label="test")
             async with harness.clerk_with(elsewhere, [endpoint]) as clerk:
-                assert "which is not of test" in await final_error(clerk, "bob/x", "which is not of test")
+                assert "which does not belong to the cluster test" in await final_error(
+                    clerk, "bob/x", "which does not belong to the cluster test"
+                )
             assert forwarded == []
         finally:
             await listening.stop()
@@ -685,7 +687,7 @@ async def test_a_flood_of_unauthenticated_connections(harness):
         assert len(writer.acknowledged) > done
         after = await harness.status(leader)
         new_log = harness.new_log(leader)
-        assert "it has not said who it is, and there are too many connections" in new_log
+        assert "it has not authenticated, and there are too many connections" in new_log
         # Not one line per connection.
         assert new_log.count("cut the connection") <= LOG_BURST + 10 + harness.reactor.seconds() - began
         return [after[fact] for fact in ("role", "term")] == [before[fact] for fact in ("role", "term")]
@@ -701,7 +703,7 @@ async def test_a_flood_of_unauthenticated_connections(harness):
             quiet = (await harness.status(await harness.leader()))["term"] == term
             caused_by_flood += quiet
         assert caused_by_flood <= ROUNDS // 2
-    assert "it did not say who it is in time" in harness.new_log(controller)
+    assert "it did not authenticate in time" in harness.new_log(controller)
 
 
 @process_test

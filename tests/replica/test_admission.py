@@ -82,7 +82,7 @@ def test_a_group_that_forms_soon_logs_no_missing_peers(group, events):
         (Hello("group", GID, 2, "o", "raft", "waiting", None, (1, 2, 3)), "is node 2"),
         (Hello("group", GID, 3, "o", "raft", "waiting", None, (1, 3)), "lists the nodes 1, 3"),
         (Hello("group", GID, 3, "o", "raft", "member"), "is not ready"),
-        (Hello("group", GID, 3, "o", "raft", "waiting"), "starts, or has --join in place of --peer"),
+        (Hello("group", GID, 3, "o", "raft", "waiting"), "is starting, or has --join in place of --peer"),
     ],
 )
 def test_no_group_forms_with_a_server_that_has_other_options(group, events, other, reason):

@@ -193,7 +193,7 @@ def test_the_member_that_differs_stops_even_if_it_leads(groups: Any, odd: int, e
     assert failure.check(StartRefused)
     others = ", ".join(str(node) for node in (1, 2, 3) if node != odd)
     shard = shard_of("k1", SHARDS)
-    assert f"(members {others}, behind entry {group.members[1].applied}): shards {shard}. Start" in str(failure.value)
+    assert f"(members {others}, after entry {group.members[1].applied}): shards {shard}. Start" in str(failure.value)
     assert "v" not in str(failure.value).split() and "k1" not in str(failure.value)
     reported = {(event["event"], event["index"], *event["differ"]) for event in events}
     assert reported == {("replicas_differ", group.members[1].applied, odd)}

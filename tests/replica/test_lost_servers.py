@@ -30,11 +30,11 @@ def test_a_recovered_server_is_refused_while_the_majority_runs(make_group, runni
     group.start(3)
     refused = check(group.members[3])
     if len(running) == 2:
-        assert refused.check(StartRefused) and "node 1, 2 still run" in refused.value.text
+        assert refused.check(StartRefused) and "(node 1, 2) still runs" in refused.value.text
         group.stop(1)
         group.stop(2)
         group.stop(3)
-        with pytest.raises(StartRefused, match="have gone on without it"):
+        with pytest.raises(StartRefused, match="have continued without it"):
             group.start(3)  # it can boot first
         return
     assert refused is None

@@ -61,7 +61,7 @@ def test_a_server_at_another_address_takes_the_number_of_the_leader(changing):
     assert [(learner.node, learner.endpoint) for learner in members.learners] == [(node, "new")]
     assert node in changing.change(changing.admin.add(node, "new")).incarnations
     group.advance(2)
-    assert "a newer directory has its place" in group.failures.pop().value.text
+    assert "with a newer directory" in group.failures.pop().value.text
     del group.members[0]
     group.put(2)
     group.advance(1)
@@ -237,7 +237,7 @@ def test_a_lost_directory_that_turns_up_stops(changing):
     group.stop(lost)
     group.start(lost)
     group.advance(2)
-    assert "a newer directory has its place" in group.failures.pop().value.text
+    assert "with a newer directory" in group.failures.pop().value.text
 
 
 def test_hazard_37_a_directory_of_another_group_is_refused(make_group):

@@ -20,7 +20,7 @@ def test_an_older_copy_of_a_directory_is_refused(make_group):
     group = make_group(size=1)
     group.members[1].parts.directory.log.bind({OUTDATED_FACT: "12"})
     group.stop(1)
-    with pytest.raises(StartRefused, match="lacks entries up to 12"):
+    with pytest.raises(StartRefused, match="lacks log entries up to 12"):
         group.start(1)
 
 

@@ -43,7 +43,7 @@ def test_changes_that_are_impossible_are_refused(changing):
         (admin.add(3, "e4"), BadRequest, "e4 is node 4"),
         (admin.add(4, "e1"), BadRequest, "e1 is node 1"),
         (admin.remove(8), BadRequest, "there is no node 8"),
-        (admin.lead(8), BadRequest, "node 8 is no voter"),
+        (admin.lead(8), BadRequest, "node 8 is not a voter"),
     ):
         refused = changing.change(work)
         assert isinstance(refused, error) and text in refused.text

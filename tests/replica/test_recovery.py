@@ -285,7 +285,7 @@ def test_the_directory_of_a_removed_server_is_refused():
 def test_unusable_directories_are_refused():
     with pytest.raises(StartRefused, match="never belonged"):
         Survivor("d1", {"node": "1"}, Restored(), Position())
-    with pytest.raises(StartRefused, match="cannot be used any more"):
+    with pytest.raises(StartRefused, match="is an older copy"):
         survivor(1, [], facts={"outdated": "7"})
     check_survivors([survivor(1, []), survivor(2, [])])
 

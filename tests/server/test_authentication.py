@@ -250,7 +250,7 @@ def test_a_connection_can_log_in_once(server: AuthServer) -> None:
         log_in(client, "bob", "wrong")
     with pytest.raises(NotAuthorized):
         log_in(client, "bob", SECRET)
-    with pytest.raises(NotAuthorized, match="follows a login"):
+    with pytest.raises(NotAuthorized, match="must follow a login"):
         server.connect().plain_function(PROVE)(b"p" * 32)  # type: ignore[misc]
 
 

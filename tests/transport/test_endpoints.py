@@ -77,19 +77,19 @@ def test_invalid_client_endpoints_are_refused_with_a_line_that_contains_them(tex
 @pytest.mark.parametrize(
     ("text", "reason"),
     [
-        ("tcp:foo", "it is tcp:HOST:PORT"),
-        ("tcp", "it is tcp:HOST:PORT"),
-        ("tcp:foo:bar", "'bar' is not a number; it is tcp:HOST:PORT"),
-        ("http://foo:7000", "it is tcp:HOST:PORT, tls:HOST:PORT or unix:PATH"),
-        ("localhost", "it is tcp:HOST:PORT, tls:HOST:PORT or unix:PATH"),
-        ("tls:foo", "it is tls:HOST:PORT"),
-        ("unix", "it is unix:PATH"),
-        ("tcp:foo:1:bar=2", "it is tcp:HOST:PORT"),
-        ("ssl:foo", "too few or too many words, or such as ssl does not know"),
-        ("127.0.0.1:7000", "it is tcp:127.0.0.1:7000, or tls:127.0.0.1:7000"),
-        ("[::1]:7000", "it is tcp:[::1]:7000, or tls:[::1]:7000"),
-        ("tls:::1:7000", "it is tls:HOST:PORT; an IPv6 address is written in brackets: tls:[::1]:7001"),
-        ("tcp:::1:7000", "it is tcp:HOST:PORT; an IPv6 address is written in brackets: tcp:[::1]:7001"),
+        ("tcp:foo", "write tcp:HOST:PORT"),
+        ("tcp", "write tcp:HOST:PORT"),
+        ("tcp:foo:bar", "'bar' is not a number; write tcp:HOST:PORT"),
+        ("http://foo:7000", "write tcp:HOST:PORT, tls:HOST:PORT or unix:PATH"),
+        ("localhost", "write tcp:HOST:PORT, tls:HOST:PORT or unix:PATH"),
+        ("tls:foo", "write tls:HOST:PORT"),
+        ("unix", "write unix:PATH"),
+        ("tcp:foo:1:bar=2", "write tcp:HOST:PORT"),
+        ("ssl:foo", "it has too few or too many parts, or one that ssl does not accept"),
+        ("127.0.0.1:7000", "write tcp:127.0.0.1:7000, or tls:127.0.0.1:7000"),
+        ("[::1]:7000", "write tcp:[::1]:7000, or tls:[::1]:7000"),
+        ("tls:::1:7000", "write tls:HOST:PORT; an IPv6 address is written in brackets: tls:[::1]:7001"),
+        ("tcp:::1:7000", "write tcp:HOST:PORT; an IPv6 address is written in brackets: tcp:[::1]:7001"),
     ],
 )
 def test_errors_contain_the_expected_form(text, reason):
@@ -188,8 +188,8 @@ def test_whether_a_socket_of_systemd_is_on_loopback(family, address, loopback, m
 def test_credentials_require_a_tls_endpoint():
     check_secured("tls:h:1")
     for text, reason in (
-        ("tcp:h:1", "with credentials it is tls:HOST:PORT"),
-        ("unix:/x", "with credentials"),
+        ("tcp:h:1", "credentials need TLS, so write tls:HOST:PORT"),
+        ("unix:/x", "credentials need TLS"),
         ("tls:h", "bad endpoint"),
     ):
         with pytest.raises(ValueError, match=reason):

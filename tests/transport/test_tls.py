@@ -82,7 +82,7 @@ async def test_a_client_without_a_certificate_can_require_a_cluster(certificates
     """An authority may issue certificates for several clusters."""
     async with TLSServer(certificates.of("node/1")) as server:
         assert await server.call_as(Credentials(certificates.ca, label="prod")) == b"hello"
-        with pytest.raises(NotSent, match="names twisted-kv://prod/node/1, which is not of test"):
+        with pytest.raises(NotSent, match="names twisted-kv://prod/node/1, which does not belong to the cluster test"):
             await server.call_as(Credentials(certificates.ca, label="test"), timeout=0.5)
 
 

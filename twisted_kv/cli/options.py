@@ -347,7 +347,8 @@ async def _open(
         secret = options.credentials and options.credentials.secret
         if secret and secret != secret.strip():
             raise NotAuthorized(
-                f"{error.text}; the secret in {options.secret_file} begins or ends with a space, which is a part of it"
+                f"{error.text}; the password in {options.secret_file} begins or ends with a space, "
+                "which is a part of it"
             ) from None
         raise
     finally:

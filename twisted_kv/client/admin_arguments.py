@@ -57,9 +57,9 @@ def _integers(gids: Any) -> tuple[int, ...]:
 def checked_integer(what: str, number: Any) -> int:
     """Return a number of 64 bits; ``what`` names it in the error."""
     if not isinstance(number, int) or isinstance(number, bool):
-        raise WrongType(f"a {what} is a whole number, not {type(number).__name__}")
+        raise WrongType(f"a {what} must be a whole number, not {type(number).__name__}")
     if not -(2**63) <= number < 2**63:
-        raise BadRequest(f"the {what} {number} is out of any range")
+        raise BadRequest(f"the {what} {number} is out of range: it must fit into 64 bits")
     return number
 
 

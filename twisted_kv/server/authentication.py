@@ -44,7 +44,7 @@ LOGINS_PER_SECOND: Final = 0.2
 REFUSALS_AT_ONCE: Final = 200
 REFUSALS_PER_SECOND: Final = 10.0
 NONCE_BYTES_MAX: Final = 64
-LOGIN_FAILED: Final = "the user or the secret is wrong"
+LOGIN_FAILED: Final = "the user name or the password is wrong"
 _DUMMY_VERIFIER: Final = Verifier(bytes(scram.SALT_BYTES), scram.COST, bytes(32), bytes(32))
 
 
@@ -101,7 +101,12 @@ class CertificateChecker:
         identity = credentials.identity
         role = None if identity is None else role_of(identity, self._own)
         if identity is None or role is None:
-            return fail(UnauthorizedLogin(f"the certificate names {identity or 'nobody'}, this is {self._own}"))
+            return fail(
+                UnauthorizedLogin(
+                    f"the certificate names {identity or 'nobody'}, which this server ({self._own}) does not accept: "
+                    "use a certificate that twisted-kv certs has made for this cluster"
+                )
+            )
         return succeed((role, identity, identity.name))
 
 
@@ -278,7 +283,9 @@ class ConnectionPermissions:
         if not isinstance(user, str) or NAME_PATTERN.fullmatch(user) is None:
             raise self._log_error(NotAuthorized(LOGIN_FAILED), auth_stats.LOGIN)
         if not isinstance(nonce, bytes) or len(nonce) > NONCE_BYTES_MAX or self._started_login is not None:
-            raise self._log_error(NotAuthorized("a login is said once, with a nonce"), auth_stats.LOGIN)
+            raise self._log_error(
+                NotAuthorized("a connection can log in only once, and the login needs a nonce"), auth_stats.LOGIN
+            )
         binding = self._channel_binding(flag)
         # Before the proof: otherwise a client could begin many logins at once, and guess in all of them.
         wait = self._authenticator.login_limits.take(self._login_key(user))
@@ -292,7 +299,7 @@ class ConnectionPermissions:
 
     def _prove(self, proof: bytes) -> bytes:
         if self._started_login is None or not isinstance(proof, bytes) or self._refusal:
-            raise self._log_error(NotAuthorized(self._refusal or "a proof follows a login"), auth_stats.LOGIN)
+            raise self._log_error(NotAuthorized(self._refusal or "a proof must follow a login"), auth_stats.LOGIN)
         user, seen, users = self._started_login
         self.log_in(ProofCredentials(user, seen, proof))
         refusal = None if self._permissions is not None else users.refusal(LOGIN_FAILED)
@@ -357,7 +364,7 @@ class ConnectionPermissions:
         return wait
 
     def _check_secret_unchanged(self) -> None:
-        """Close the connection if its user was removed or has a new secret.
+        """Close the connection if its user was removed or has a new password.
 
         A client that knows the new secret connects again.
         """
@@ -366,7 +373,7 @@ class ConnectionPermissions:
         name, verifier = self._accepted_login
         user = self._authenticator.users().by_name.get(name)
         if user is None or user.verifier != verifier:
-            self._connection.cut(f"user {name} was removed or has a new secret")
+            self._connection.cut(f"user {name} was removed or has a new password")
             raise NotAuthorized(LOGIN_FAILED)
 
     def _with_logged_refusals(self, handler: Handler) -> Handler:

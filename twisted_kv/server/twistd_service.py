@@ -193,10 +193,12 @@ def shorten_error(line: str, bytes_max: int) -> str:
 
     >>> shorten_error("kv-node: /srv/twisted-kv/node-1/lock: Permission denied; name another directory", 50)
     'kv-node: .../lock: Permission denied'
+    >>> shorten_error("kv-group: this directory is an older copy. Move the directory away", 50)
+    'kv-group: this directory is an older copy'
     """
     whole = line.encode("ascii", "backslashreplace").decode("ascii")
     without_folders = _DIRECTORIES.sub(".../", whole)
-    without_advice = without_folders.partition("; ")[0]
+    without_advice = re.split(r"; |\. (?=[A-Z])", without_folders)[0]
     for text in (whole, without_folders, without_advice):
         if len(text) <= bytes_max:
             return text

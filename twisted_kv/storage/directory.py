@@ -21,7 +21,7 @@ from twisted.logger import Logger
 
 from twisted_kv.consensus.types import Position
 from twisted_kv.constants import KIB, MIB
-from twisted_kv.errors import StartRefused
+from twisted_kv.errors import REPLACE_DIRECTORY_ADVICE, StartRefused
 from twisted_kv.interfaces import SaveRefused
 from twisted_kv.state_machine.rows import MACHINE_SHARD, RowKey
 from twisted_kv.storage.ballast import Ballast
@@ -273,7 +273,7 @@ def _create_files(path: str, durable: bool) -> None:
         _sync(path, durable)
     for file in (log, data):
         if not os.path.isfile(file) or os.path.islink(file):
-            raise StartRefused(f"{file} is missing: move the whole directory away, it then comes back as a copy")
+            raise StartRefused(f"{file} is missing: move the whole directory away; {REPLACE_DIRECTORY_ADVICE}")
     for name in os.listdir(path):
         if name.endswith(UNFINISHED):
             os.unlink(os.path.join(path, name))
@@ -310,8 +310,8 @@ def _check_consistency(path: str, log: LogStore, data: DataStore) -> None:
     complaint = disagreement(index, term, log.boundary(), log.hard_state().term)
     if complaint:
         raise StartRefused(
-            f"{path}: {LOG.file} and {DATA.file} do not belong together ({complaint}): move the whole directory away, "
-            "it then comes back as a copy"
+            f"{path}: {LOG.file} and {DATA.file} do not belong together ({complaint}): move the whole directory away; "
+            f"{REPLACE_DIRECTORY_ADVICE}"
         )
     if not log.holds(Position(index, term)):
         _events.info("{path}: the log is begun anew behind {index}", event="log_begun_anew", path=path, index=index)

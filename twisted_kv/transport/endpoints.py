@@ -93,7 +93,7 @@ def check_endpoint(text: str) -> None:
         if host.startswith("//"):
             raise ValueError(f"bad endpoint {text!r}: it is written without //, as {kind}:{host[2:] or 'HOST'}:{port}")
         if not host or not 0 < port < 1 << 16:
-            raise ValueError(f"bad endpoint {text!r}: no host, or a port that is not in 1 … 65535")
+            raise ValueError(f"bad endpoint {text!r}: it needs a host, and a port from 1 to 65535")
 
 
 def check_secured(text: str) -> None:
@@ -104,7 +104,7 @@ def check_secured(text: str) -> None:
     """
     check_endpoint(text)
     if _split(text)[0] != "tls":
-        raise ValueError(f"bad endpoint {text!r}: with credentials it is tls:HOST:PORT")
+        raise ValueError(f"bad endpoint {text!r}: credentials need TLS, so write tls:HOST:PORT")
 
 
 def client_endpoint(
@@ -128,7 +128,7 @@ def client_endpoint(
     if security is not None and kind == "tls" and words.keys() <= {*_TLS_WORDS}:
         host, port, options = words["host"], words["port"], _connection_options(words)
         if not port.isdecimal():
-            raise ValueError(f"bad endpoint {text!r}: {port!r} is no port")
+            raise ValueError(f"bad endpoint {text!r}: {port!r} is not a port number")
         return security.client_endpoint(reactor, host.replace("\\:", ":"), int(port), **options)
     endpoint: IStreamClientEndpoint = _parse(_client, reactor, text)
     if resolver is not None and kind in ("tcp", "ssl"):
@@ -253,16 +253,16 @@ def _explain(error: Exception, text: str, client: bool) -> str:
     kind = _split(text)[0]
     shape = _SHAPES.get(kind) if client else None
     if shape and kind != "unix" and "::" in text:
-        return f"it is {shape}; an IPv6 address is written in brackets: {kind}:[::1]:7001"
+        return f"write {shape}; an IPv6 address is written in brackets: {kind}:[::1]:7001"
     if isinstance(error, TypeError):
         # Its text names functions of Twisted.
-        return f"it is {shape}" if shape else f"too few or too many words, or such as {kind} does not know"
+        return f"write {shape}" if shape else f"it has too few or too many parts, or one that {kind} does not accept"
     if isinstance(error, NameError):
         return TLS_MISSING  # without these packages Twisted does not define its TLS classes
     if client and _WITHOUT_KIND.fullmatch(text):
-        return f"it is tcp:{text}, or tls:{text}"
+        return f"write tcp:{text}, or tls:{text}"
     if shape and isinstance(error, ValueError) and (number := INT_ERROR.fullmatch(str(error))):
-        return f"{number[1]} is not a number; it is {shape}"
+        return f"{number[1]} is not a number; write {shape}"
     if client and str(error).startswith("Unknown endpoint type"):
-        return "it is {tcp}, {tls} or {unix}".format_map(_SHAPES)
+        return "write {tcp}, {tls} or {unix}".format_map(_SHAPES)
     return str(error)

@@ -143,10 +143,10 @@ class ServerFactory(pb.PBServerFactory):
             return True
         if not is_full:
             log_connections_exceeded(self._limit_logger, "--listen", self._limits.connections_max)
-        leaving, why = self._oldest_unauthenticated(), "it has not said who it is"
+        leaving, why = self._oldest_unauthenticated(), "it has not authenticated"
         if leaving is None:
             idle = (broker for broker in self._connections if not broker.calls)
-            leaving, why = min(idle, key=lambda broker: broker.received_at, default=None), "silent longest"
+            leaving, why = min(idle, key=lambda broker: broker.received_at, default=None), "it has been idle longest"
         if leaving is None:
             leaving, why = min(self._connections, key=lambda broker: broker.called_at, default=None), "it only waits"
             if leaving is None or self._clock.seconds() - leaving.called_at < WAITING_SECONDS:
@@ -197,7 +197,7 @@ class ServerFactory(pb.PBServerFactory):
                     broker.abort()  # it was idle, and the other side does not close its end
             elif not (broker.is_negotiated and broker.is_authenticated):
                 if now - made_at > self._limits.authentication_seconds:
-                    broker.cut(f"it did not {'say who it is' if broker.is_negotiated else 'negotiate'} in time")
+                    broker.cut(f"it did not {'authenticate' if broker.is_negotiated else 'negotiate'} in time")
                     overdue += 1
                     if overdue == CLOSED_PER_CHECK:
                         break
@@ -206,7 +206,7 @@ class ServerFactory(pb.PBServerFactory):
                     broker.cut("it does not read its answers")
             elif broker.has_partial_message:
                 if now - broker.received_at > self._limits.stuck_seconds:
-                    broker.cut("it does not end what it has begun to say")
+                    broker.cut("it has not completed a message in time")
             elif not broker.calls and now - broker.received_at > self._limits.idle_seconds:
                 broker.close()
         if overdue == CLOSED_PER_CHECK and self._next_check is not None:

@@ -191,11 +191,11 @@ class TlsContext:
         """
         shown, own = shown_by(transport), self.identity()
         if shown is None or shown.kind not in SERVERS:
-            return f"TLS: the certificate names {shown or 'nobody'}, which is no server"
+            return f"TLS: the certificate names {shown or 'nobody'}, which is not a server"
         if self._label not in (None, shown.label):
-            return f"TLS: the certificate names {shown}, which is not of {self._label}"
+            return f"TLS: the certificate names {shown}, which does not belong to the cluster {self._label}"
         if own is not None and own.label != shown.label:
-            return f"TLS: the certificate names {shown}, and we are {own}"
+            return f"TLS: the certificate names {shown}, which belongs to another cluster than {own}"
         return ""
 
     def _newest(self) -> tuple[Files, Context]:

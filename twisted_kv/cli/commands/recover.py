@@ -20,7 +20,7 @@ from twisted_kv.cli.options import ConnectionOptions, PathParameter, pass_connec
 from twisted_kv.errors import CommandRefused, KVError, StartRefused
 from twisted_kv.interfaces import SaveRefused
 
-NOT_ASKED: Final = "warning: it is not checked whether the other servers still run"
+NOT_ASKED: Final = "warning: this command has not checked whether the other servers still run"
 HANDED_OVER: Final = (
     "If the group has served since an earlier recovery, first move back the shards that have left it since: else they "
     "keep their present data, and those in these directories are deleted."

@@ -47,12 +47,12 @@ def check_timeout(seconds: Any) -> BadRequest | None:
     """Return the error for an invalid timeout, or None. It must be a number above 0; infinity and NaN are invalid.
 
     >>> check_timeout(0.5), check_timeout("5")
-    (None, WrongType('a timeout is a number of seconds, not str'))
+    (None, WrongType('a timeout must be a number of seconds, not str'))
     """
     if type(seconds) is not float and (not isinstance(seconds, int | float) or isinstance(seconds, bool)):
-        return WrongType(f"a timeout is a number of seconds, not {type(seconds).__name__}")
+        return WrongType(f"a timeout must be a number of seconds, not {type(seconds).__name__}")
     if not 0 < seconds < SECONDS_MAX:
-        return BadRequest(f"a timeout is above 0 and below {SECONDS_MAX:,.0f} seconds")
+        return BadRequest(f"a timeout must be above 0 and below {SECONDS_MAX:,.0f} seconds")
     return None
 
 
@@ -80,7 +80,7 @@ def check_scan(scan: Any) -> BadRequest | None:
     """Return the error for a ``Scan`` with invalid arguments, or None."""
     for what, number in (("shard", scan.shard), ("number of bytes", scan.bytes_max)):
         if not isinstance(number, int) or isinstance(number, bool):
-            return WrongType(f"a {what} is a whole number, not {type(number).__name__}")
+            return WrongType(f"a {what} must be a whole number, not {type(number).__name__}")
         if not -(2**63) <= number < 2**63:
             return BadRequest(f"the {what} is out of range")
     after: Any = scan.after

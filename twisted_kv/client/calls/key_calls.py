@@ -180,9 +180,9 @@ class KeyCalls(ShardCalls):
                 than 64 bits with BadRequest; then it changes nothing.
         """
         if not isinstance(by, int) or isinstance(by, bool):
-            return fail(WrongType(f"an increment is a whole number, not {type(by).__name__}"))
+            return fail(WrongType(f"an increment must be a whole number, not {type(by).__name__}"))
         if by.bit_length() > 64:  # Python does not convert every number to text
-            return fail(WrongType("an increment is a whole number of at most 64 bits"))
+            return fail(WrongType("an increment must be a whole number of at most 64 bits"))
         return self._begin("i", key, str(int(by)), None, timeout).addCallback(int)
 
     def update(
@@ -221,7 +221,7 @@ class KeyCalls(ShardCalls):
         try:
             when, then, otherwise = tuple(when), tuple(then), tuple(otherwise)
         except TypeError:
-            return fail(WrongType("conditions and steps are given as lists"))
+            return fail(WrongType("conditions and steps must be given as lists"))
         try:
             first, second = ([part for step in steps for part in self._parts_of(step)] for steps in (then, otherwise))
         except KVError as error:
@@ -368,7 +368,9 @@ class KeyCalls(ShardCalls):
                 return await changing
             except Conflict:
                 if self._clock.seconds() >= deadline:
-                    raise Unavailable(f"others changed {key!r} all the time") from None
+                    raise Unavailable(
+                        f"other clients changed {key!r} during every attempt, until the call timed out; try again"
+                    ) from None
 
     def _replace(self, key: str, entry: Entry | None, changed: Any, *, timeout: float | None) -> Deferred[Any]:
         """Store the value that an update has computed; None: delete the key. Conflict: ``entry`` is outdated."""

@@ -79,7 +79,7 @@ class KeyScan:
         prefix = _bound(prefix)
         start, end = (None if text is None else _bound(text) for text in (start, end))
         if limit is not None and (not isinstance(limit, int) or isinstance(limit, bool) or limit < 0):
-            raise BadRequest("a limit is a whole number from 0 on")
+            raise BadRequest("a limit must be a whole number of 0 or more")
         last = end_of_prefix(prefix)
         first = max(prefix, start or "")
         last = end if last is None else last if end is None else min(last, end)

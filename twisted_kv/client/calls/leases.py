@@ -46,9 +46,9 @@ def to_ms(seconds: Any, name: str = "a time to live") -> int:
         WrongType, BadRequest: it is none.
     """
     if not isinstance(seconds, int | float) or isinstance(seconds, bool):
-        raise WrongType(f"{name} is a number of seconds, not {type(seconds).__name__}")
+        raise WrongType(f"{name} must be a number of seconds, not {type(seconds).__name__}")
     if not 0 < 1000 * seconds <= TTL_MS_MAX:
-        raise BadRequest(f"{name} is above 0 and at most 100 years")
+        raise BadRequest(f"{name} must be above 0 and at most 100 years")
     return ceil(1000 * seconds)
 
 

@@ -149,7 +149,7 @@ def encode_transaction(
             except KVError as error:
                 raise type(error)(f"{name}[{number}]: {error.text}" if several else error.text) from None
             if len(converted) > STEPS_MAX:
-                raise BadRequest(f"a transaction has at most {STEPS_MAX} conditions and as many steps")
+                raise BadRequest(f"a transaction can have at most {STEPS_MAX} conditions and as many steps")
         lists.append(tuple(converted))
     transaction = Transaction(*lists)
     for part in transaction.parts():
@@ -178,7 +178,7 @@ def decode_result(encoded: bytes, then: Sequence[AnyStep], otherwise: Sequence[A
 
 def _conditions(part: Is) -> Sequence[Condition]:
     if not isinstance(part, Is):
-        raise WrongType(f"a condition is an Is, not {type(part).__name__}")
+        raise WrongType(f"a condition must be an instance of Is, not {type(part).__name__}")
     key, found = plain_text(part.key), []
     for fact in ("revision", "created", "version"):
         number = getattr(part, fact)
@@ -187,7 +187,7 @@ def _conditions(part: Is) -> Sequence[Condition]:
     if part.value is not None:
         found.append(Condition(key, "value", "=", 0, *_text_or_data(part.value)))
     if not isinstance(part.exists, bool | None):
-        raise WrongType(f"exists is True or False, not {type(part.exists).__name__}")
+        raise WrongType(f"exists must be True or False, not {type(part.exists).__name__}")
     if part.exists is not None:
         found.append(Condition(key, "revision", ">" if part.exists else "=", 0))
     if not found:
@@ -202,7 +202,7 @@ def _steps(step: AnyStep) -> Sequence[Step]:
 def _step(step: AnyStep) -> Step:
     verb = _VERBS.get(type(step))
     if verb is None:
-        raise WrongType(f"a step is a Put, Append, Delete, Increment, Get or Enqueue, not {type(step).__name__}")
+        raise WrongType(f"a step must be a Put, Append, Delete, Increment, Get or Enqueue, not {type(step).__name__}")
     key = plain_text(step.key)
     if isinstance(step, Increment):
         return Step(verb, key, str(_whole(step.by)))
@@ -210,13 +210,13 @@ def _step(step: AnyStep) -> Step:
         if step.keep_ttl and step.ttl is None and step.lease is None:
             return Step(verb, key, *_text_or_data(step.value), keeps_end=True)
         if step.keep_ttl:
-            raise BadRequest("a put keeps the time to live, or sets a new one")
+            raise BadRequest("keep_ttl cannot be combined with ttl or lease")
         if step.lease is None:
             return Step(verb, key, *_text_or_data(step.value), 0 if step.ttl is None else to_ms(step.ttl))
         if not isinstance(getattr(step.lease, "wrapped", None), Lease):
-            raise WrongType(f"a lease is what Clerk.lease returned, not {type(step.lease).__name__}")
+            raise WrongType(f"a lease must be the result of Clerk.lease, not {type(step.lease).__name__}")
         if step.ttl is not None:
-            raise BadRequest("a key has a time to live or a lease, not both")
+            raise BadRequest("a key can have a time to live or a lease, but not both")
         return Step(verb, key, *_text_or_data(step.value), 0, step.lease.wrapped.number)
     return Step(verb, key, *_text_or_data(step.value) if isinstance(step, Append) else ())
 
@@ -263,9 +263,9 @@ def queue_prefix(kind: str, name: str) -> str:
     'lock/{deploy}/'
     """
     if not isinstance(name, str):
-        raise WrongType(f"a name is text, not {type(name).__name__}")
+        raise WrongType(f"a name must be text, not {type(name).__name__}")
     if not name or "{" in name or "}" in name:
-        raise BadRequest("a name has at least one character, and no braces")
+        raise BadRequest(f"{name!r} is not a valid name: it needs at least one character, and must not contain braces")
     refused = check_key(name)
     if refused is not None:
         raise by_name(refused.error, refused.text)

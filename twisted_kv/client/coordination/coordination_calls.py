@@ -102,7 +102,7 @@ class CoordinationCalls(BulkCalls):
         ``name``, ``ttl``, ``wait`` and ``timeout`` are those of ``lock``.
         """
         if not isinstance(holders_max, int) or holders_max < 1:
-            raise BadRequest("a semaphore has at least one holder")
+            raise BadRequest("a semaphore must allow at least one holder")
         return Lock(self, self._clock, queue_prefix("semaphore", name), ttl, wait, "", holders_max, timeout)
 
     def election(

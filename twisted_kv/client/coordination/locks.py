@@ -373,9 +373,9 @@ def _check_wait(wait: Any) -> None:
     if wait is None:
         return
     if not isinstance(wait, int | float) or isinstance(wait, bool):
-        raise WrongType(f"wait is a number of seconds, not {type(wait).__name__}")
+        raise WrongType(f"wait must be a number of seconds, not {type(wait).__name__}")
     if not 0 <= wait < SECONDS_MAX:
-        raise BadRequest(f"wait is at least 0 and below {SECONDS_MAX:,.0f} seconds; None: without a limit")
+        raise BadRequest(f"wait must be at least 0 and below {SECONDS_MAX:,.0f} seconds, or None for no limit")
 
 
 def _ignore_timeout(failure: Failure) -> None:

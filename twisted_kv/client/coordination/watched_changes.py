@@ -134,7 +134,7 @@ def parse_position(after: Any) -> tuple[str, dict[int, ShardPosition]]:
     try:
         position = msgspec.json.decode(str.__str__(after), type=_Positions)
     except (msgspec.DecodeError, UnicodeEncodeError):
-        raise BadRequest("this is not the position of a change") from None
+        raise BadRequest("this is not the position of a change: give the position that a watch has returned") from None
     return position.cluster, {each.shard: each for each in position.shards}
 
 

@@ -16,7 +16,7 @@ from twisted_kv.consensus.paxos.slots import Slots
 from twisted_kv.consensus.paxos.state import State
 from twisted_kv.consensus.settings import DEFAULTS, CoreSettings
 from twisted_kv.consensus.types import Entry, HardState, NodeID, Position, Ready, Restored
-from twisted_kv.errors import StartRefused
+from twisted_kv.errors import REPLACE_DIRECTORY_ADVICE, StartRefused
 
 __all__ = ["PaxosNode"]
 
@@ -55,7 +55,7 @@ class PaxosNode(Core[State]):
             if state.slots.get(index) is None:
                 raise StartRefused(
                     f"the log has no entry {index}, which was applied: "
-                    "move the whole directory away, it then comes back as a copy"
+                    f"move the whole directory away; {REPLACE_DIRECTORY_ADVICE}"
                 )
         super().__init__(state, restored.hard_state, SEND_AFTER_SAVE)
 

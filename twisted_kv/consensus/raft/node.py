@@ -17,7 +17,7 @@ from twisted_kv.consensus.raft.roles import Candidate, Leader
 from twisted_kv.consensus.raft.state import State
 from twisted_kv.consensus.settings import DEFAULTS, CoreSettings
 from twisted_kv.consensus.types import Entry, HardState, NodeID, Ready, Restored
-from twisted_kv.errors import StartRefused
+from twisted_kv.errors import REPLACE_DIRECTORY_ADVICE, StartRefused
 
 __all__ = ["RaftNode"]
 
@@ -54,7 +54,7 @@ class RaftNode(Core[State]):
             if entry.index != place:
                 raise StartRefused(
                     f"the log has no entry {place}, but later ones: "
-                    "move the whole directory away, it then comes back as a copy"
+                    f"move the whole directory away; {REPLACE_DIRECTORY_ADVICE}"
                 )
         state = State(node, voters, restored, random, applied or 0, settings)
         super().__init__(state, restored.hard_state, SEND_AFTER_SAVE)

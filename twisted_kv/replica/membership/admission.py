@@ -157,7 +157,7 @@ class Admission:
             self._found_if_all_wait()
         else:
             listed = ", ".join(map(str, answer.founds_with))
-            reason = "is not ready" if answer.phase != "waiting" else "starts, or has --join in place of --peer"
+            reason = "is not ready" if answer.phase != "waiting" else "is starting, or has --join in place of --peer"
             self._problems[node] = f"{endpoint} lists the nodes {listed}" if listed else f"{endpoint} {reason}"
         self._report_problems()
 

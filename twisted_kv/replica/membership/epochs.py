@@ -145,7 +145,8 @@ class Epochs:
         await self._listener.cancel_snapshot()
         await record.leave_epoch(self.replica.restored(ALL_ENTRIES))
         _log.warn(
-            "The other server is silent: this one has left epoch {epoch}, and asks the controllers to go on alone",
+            "The other server is silent: this one has left epoch {epoch}, and asks the controllers to let it "
+            "continue alone",
             event="epoch_left",
             **self._parts.log_fields,
             epoch=epoch,

@@ -63,7 +63,7 @@ class Greetings:
         if not self._has_logged_other_group:  # only once: anybody can send such a greeting
             self._has_logged_other_group = True
             _log.error(
-                "Node {node} is of {kind} {gid} with {consensus}, not of this group; it is not listened to",
+                "Node {node} is of {kind} {gid} with {consensus}, not of this group; its messages are ignored",
                 event="stranger_heard",
                 node=hello.node,
                 kind=hello.kind,

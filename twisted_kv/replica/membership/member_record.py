@@ -57,7 +57,10 @@ class MemberRecord:
             # The record of a group that has never changed contains no endpoints.
             if self.listed and not stored.members.num and self.listed.keys() != voters.keys():
                 nodes = ", ".join(map(str, voters))
-                raise StartRefused(f"this directory belongs to a group of nodes {nodes}; the peers listed are others")
+                raise StartRefused(
+                    f"this directory belongs to a group of nodes {nodes}, but --peer lists other nodes; "
+                    "correct --peer, or name another directory with --data"
+                )
             self.use(stored)
 
     @property
@@ -188,5 +191,8 @@ def _bind(parts: MemberParts) -> Mapping[str, str]:
         facts |= wanted
     for name, value in wanted.items():
         if facts[name] != value:
-            raise StartRefused(f"the directory belongs to {name} {facts[name]}, not {value}")
+            raise StartRefused(
+                f"the directory belongs to {name} {facts[name]}, not {value}; "
+                "start the server as it was started before, or name another directory with --data"
+            )
     return facts

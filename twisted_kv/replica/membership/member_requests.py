@@ -127,7 +127,7 @@ class MemberRequests(Handlers):
 
     def _transfer(self, replica: Replica, members: Members, node: NodeID) -> None:
         if node not in members.incarnations:
-            raise ValueError(f"node {node} is no voter")
+            raise ValueError(f"node {node} is not a voter, and only a voter can become the leader")
         if node != self._node:
             replica.step(TransferLeadership(node))
 
@@ -165,7 +165,10 @@ class MemberRequests(Handlers):
         if isinstance(hello, str):
             return await self._refuse_silent(request.endpoint)
         if hello.node != request.node:
-            return Refused("BadRequest", f"{request.endpoint} is node {hello.node}, not {request.node}")
+            return Refused(
+                "BadRequest",
+                f"{request.endpoint} is node {hello.node}, not {request.node}: give the number of its option --node",
+            )
         if hello.phase != "waiting":
             return Refused("BadRequest", f"{request.endpoint} belongs to a group already: it needs an empty directory")
         if await self._has_outdated_address(members):
@@ -187,9 +190,11 @@ class MemberRequests(Handlers):
 
     def _with_replicas(self, members: Members, replicas: int) -> Members:
         if self._parts.kind == "controller":
-            raise ValueError("the controllers always need a majority: nobody could decide which of two goes on")
+            raise ValueError(
+                "the number of replicas can be set only for groups: the controllers always need a majority"
+            )
         if replicas < 1:
-            raise ValueError("a group has at least one replica")
+            raise ValueError("a group needs at least one replica")
         return members.with_replicas(replicas)
 
     async def _refuse_silent(self, endpoint: str) -> Refused:
@@ -205,7 +210,7 @@ class MemberRequests(Handlers):
             )
         problem = await self._greetings.answer_of(endpoint)
         if not isinstance(problem, str):
-            return Refused("Unavailable", f"{endpoint} has only just begun to listen")
+            return Refused("Unavailable", f"{endpoint} has only just begun to listen: try again")
         if (server.gid, server.node) == (self._parts.gid, self._node):
             return Refused("BadRequest", f"{endpoint} is the server that leads this group")
         if server.gid != self._parts.gid:

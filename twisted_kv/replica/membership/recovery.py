@@ -55,7 +55,9 @@ class Survivor:
         if membership is None:
             raise StartRefused(f"{path} never belonged to a group: leave it out")
         if OUTDATED_FACT in facts:
-            raise StartRefused(f"{path} cannot be used any more: a server that starts with it says why")
+            raise StartRefused(
+                f"{path} is an older copy, which lacks log entries that its server had acknowledged: leave it out"
+            )
         self.path, self.facts, self.position, self.hard_state = path, facts, position, restored.hard_state
         self.node: NodeID = int(facts["node"])
         self._recorded, self.start = membership.members, Position(*membership.start)
@@ -140,12 +142,14 @@ def check_survivors(survivors: Sequence[Survivor], again: bool = False) -> None:
         same = [other.facts[name] == first.facts[name] for name in ("kind", "gid", "consensus")]
         relation = first.members.relation_of(other.members)
         if not all(same) or relation is Relation.OTHER:
-            raise StartRefused(f"{first.path} and {other.path} belong to different groups")
+            raise StartRefused(f"{first.path} and {other.path} belong to different groups: recover one group at a time")
         if relation is not Relation.SAME:
             later = other if relation is Relation.SUCCESSOR else first
             raise StartRefused(f"{later.path} was recovered already: start its server, or leave it out and add --again")
         if other.node == first.node:
-            raise StartRefused(f"{first.path} and {other.path} both belong to node {first.node}")
+            raise StartRefused(
+                f"{first.path} and {other.path} both belong to node {first.node}: give only the newer one"
+            )
     excluded = [each.path for each in survivors if each.facts.get(EXCLUDED_FACT)]
     if excluded and not again:
         raise StartRefused(

@@ -24,8 +24,9 @@ ASK_SECONDS: Final = 0.5
 KNOWN: Final = "known"
 """Value of REMOVED_FACT when the others know of the removal."""
 REMOVED: Final = (
-    "this server was removed from its group, or a newer directory has its place; it cannot serve with this directory. "
-    "To add it, start it with an empty directory and --join, and with a new --node if it was removed"
+    "this server was removed from its group, or has returned with a newer directory; this directory "
+    "cannot be used again. To add the server again, start it with an empty directory and --join. If it was removed, "
+    "also give it a new --node"
 )
 
 

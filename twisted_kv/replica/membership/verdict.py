@@ -27,37 +27,40 @@ OUTDATED_FACT: Final = "outdated"
 """The index up to which this directory lacks entries that it had acknowledged. The consensus core finds that."""
 
 COPIED: Final = (
-    "this member already runs at {}, with a copy of this directory. If it was moved there, delete this directory; to "
-    "move it here, stop that server, and copy its directory again"
+    "this member already runs at {}, with a copy of this directory. If the member was moved there, delete this "
+    "directory. To move it here, stop that server, and copy its directory again"
 )
 EXCLUDED: Final = (
-    "this group was recovered without this server (twisted-kv recover), so it cannot come back with this directory. To "
-    "add it again, start it with an empty directory, --join and a new --node. If this directory has later writes, keep "
-    "it for recover --again"
+    "this group was recovered without this server (twisted-kv recover), so the server cannot return with this "
+    "directory. To add the server again, start it with an empty directory, --join and a new --node. If this directory "
+    "has writes that the recovered group lacks, keep it for twisted-kv recover --again"
 )
 OTHER_GROUP: Final = (
-    "this directory belongs to another group of the same gid than its peers'. Keep it until you know which of them has "
-    "the data. If the peers were started with empty directories, stop them, and start this server again"
+    "most peers of this server belong to another group of the same gid. Keep this directory until twisted-kv status "
+    "has shown which group has the data. If the peers were started with empty directories, stop them, and start this "
+    "server again"
 )
 RIVAL: Final = (
-    "the controllers were recovered twice, and the other recovery runs at {}: keep only one. If this is the better "
-    "one, stop that server, and delete its directory; else delete this directory"
+    "the controllers were recovered twice, and a controller of the other recovery runs at {}. Only one recovery can "
+    "remain. If this directory has the newer data, stop that server and delete its directory. Otherwise delete this "
+    "directory"
 )
 NOT_LOST: Final = (
-    "this directory was recovered, but node {} still run, with all data, and are a majority: move it away, and start "
-    "with an empty one"
+    "this directory was recovered, but a majority of the original controllers (node {}) still runs and has all data, "
+    "so no recovery was needed. Move this directory away, and start this server with an empty one"
 )
 REFUSED_BEFORE: Final = (
-    "this directory was recovered, but the other controllers have gone on without it: start them, and this one with an "
-    "empty directory. If they are lost for good, recover --again"
+    "this directory was recovered, but the other controllers have continued without it. Start the other controllers, "
+    "and start this one with an empty directory. If their directories are lost permanently, run twisted-kv recover "
+    "--again"
 )
 GROWN: Final = (
-    "a copy of this directory has grown to a cluster, with a controller at {}: this kv-node has older data; disable "
-    "its service"
+    "a copy of this directory has grown to a cluster, with a controller at {}. This kv-node has older data than that "
+    "cluster and must not run: disable its service"
 )
 OUTDATED: Final = (
-    "this directory is an older copy: it lacks entries up to {} that this member had acknowledged. Move it away and "
-    "start with an empty one; the member then comes back as a copy of the others"
+    "this directory is an older copy: it lacks log entries up to {} that this member had acknowledged. Move the "
+    "directory away, and start the server with an empty one. It then receives the data from the other members"
 )
 
 

@@ -244,7 +244,7 @@ class ConsistencyCheck(Handlers):
         differ = list(finding.differ)
         if finding.result == "differ":
             _log.error(
-                "Members {differ} hold something else than {agreed} behind entry {index}, and are to stop",
+                "The data of members {differ} differs from that of {agreed} after entry {index}, so they must stop",
                 event="replicas_differ",
                 **self._log_fields,
                 index=at,
@@ -253,7 +253,7 @@ class ConsistencyCheck(Handlers):
             )
         elif finding.result == "undecided":
             _log.error(
-                "Members {differ} do not hold the same behind entry {index}, and no majority does: nobody stops",
+                "Members {differ} have different data after entry {index}. No majority agrees, so no member stops",
                 event="replicas_undecided",
                 **self._log_fields,
                 index=at,
@@ -344,8 +344,9 @@ def _message(verdict: MajorityHashes, own: tuple[CopyDigest, ...]) -> str:
     shards = differing_shards(own, verdict.copies)
     named = ", ".join(map(str, shards[:8])) + (" and others" if len(shards) > 8 else "")
     return (
-        f"what this replica holds is not what most of its group hold (members {', '.join(map(str, verdict.agreed))}, "
-        f"behind entry {verdict.at}): shards {named}. Start it again; if it stops for this once more, move its "
-        "directory away, and it comes back as a copy of the others. But if these were started with older copies of "
-        "their directories, only this one is complete: keep it"
+        "the data of this server differs from the majority of its group (members "
+        f"{', '.join(map(str, verdict.agreed))}, after entry {verdict.at}): shards {named}. Start the server again. If "
+        "it stops with this error again, move its directory away, and start it with an empty one; it then receives the "
+        "data from the other members. But if those members were started with older copies of their directories, only "
+        "this directory is complete: keep it"
     )
