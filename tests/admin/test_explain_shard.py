@@ -18,6 +18,7 @@ from twisted_kv.admin.explain_shard import (
     hash_tag,
     parse_target,
 )
+from twisted_kv.cluster_status.report import ClusterReport, from_plain
 from twisted_kv.errors import KeyTooLong, NoSuchShard
 from twisted_kv.state_machine.configuration import shard_of
 from twisted_kv.state_machine.controller_commands import Leave, Move
@@ -113,9 +114,11 @@ def line(phase: str, gid: int, num: int, shard: int = 7, **facts: Any) -> dict[s
     return {"shard": shard, "num": num, "phase": phase, "gid": gid, "keys": 3, "bytes": 30, **facts}
 
 
-def report(groups: dict[int, list[dict[str, Any]]], *unreachable: str, num: int = 5) -> dict[str, Any]:
+def report(groups: dict[int, list[dict[str, Any]]], *unreachable: str, num: int = 5) -> ClusterReport:
     config = {"num": num, "shards": [2] * 10, "groups": {gid: ["tcp:x:1"] for gid in groups}}
-    return {"controller": [], "groups": groups, "config": config, "unreachable": list(unreachable)}
+    return from_plain(
+        ClusterReport, {"controller": [], "groups": groups, "config": config, "unreachable": list(unreachable)}
+    )
 
 
 def explain(groups: dict[int, list[dict[str, Any]]], *owners: Ownership, num: int | None = 5) -> list[str]:

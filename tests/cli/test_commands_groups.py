@@ -13,6 +13,7 @@ from twisted.internet.defer import succeed
 from twisted_kv.admin import group_changes
 from twisted_kv.client.controller_clerk import Owner
 from twisted_kv.cluster_status import collector
+from twisted_kv.cluster_status.report import ClusterReport, from_plain
 from twisted_kv.errors import NotAuthorized, Overloaded
 from twisted_kv.state_machine.configuration import Configuration, GroupEntry, ShardOwner
 from twisted_kv.transport.protocol import Iam
@@ -211,7 +212,8 @@ def test_empty_servers_do_not_join_at_the_addresses_of_a_group_that_is_needed(
     """The shards could move only if each set of directories ran there in turn."""
 
     async def collect(_: Any) -> Any:
-        return {"config": {"groups": groups}, "left": left}
+        report = {"controller": [], "groups": {}, "config": {"groups": groups}, "left": left, "unreachable": []}
+        return from_plain(ClusterReport, report)
 
     monkeypatch.setattr(collector.StatusCollector, "collect", collect)
     monkeypatch.setattr(command_line, "owner", lambda *_, **__: succeed(Owner("ours", "x", ("tcp:a:1",))))
@@ -284,9 +286,9 @@ def test_readdress_gives_the_claim_to_a_recovered_group(
 
 @pytest.fixture
 def status_report(monkeypatch: pytest.MonkeyPatch) -> None:
-    async def look(self: Any) -> dict[str, Any]:
+    async def look(self: Any) -> ClusterReport:
         member = {"role": "leader", "applied": 1, "copies": 2, "bytes": 1000, "pending": []}
-        return {"controller": [], "groups": {100: [member]}, "config": {}, "unreachable": []}
+        return from_plain(ClusterReport, {"controller": [], "groups": {100: [member]}, "config": {}, "unreachable": []})
 
     monkeypatch.setattr(collector.StatusCollector, "collect", look)
 

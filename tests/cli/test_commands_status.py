@@ -13,6 +13,7 @@ from fake_command_line import CommandLine
 
 from twisted_kv.admin.local_cluster import free_ports, twistd
 from twisted_kv.cluster_status import collector
+from twisted_kv.cluster_status.report import ClusterReport, from_plain
 from twisted_kv.errors import NotAuthorized, Unavailable
 from twisted_kv.state_machine.configuration import Configuration, GroupEntry, ShardOwner
 
@@ -25,8 +26,8 @@ def test_status_exits_with_4_if_no_controller_answers(
         {"controller": [{"node": 1}], "groups": {}, "config": {}, "unreachable": []},
     ]
 
-    async def found(*args: Any) -> dict[str, Any]:
-        return reports.pop(0)
+    async def found(*args: Any) -> ClusterReport:
+        return from_plain(ClusterReport, reports.pop(0))
 
     monkeypatch.setattr(collector, "cluster_status", found)
     status, out, errors = command_line.run("status", "--json")
@@ -40,8 +41,8 @@ UNSERVED = [{"group": 100, "servers": 3, "voters": 1, "leader": True}]
 def test_status_of_a_group_that_cannot_serve(command_line: CommandLine, monkeypatch: pytest.MonkeyPatch) -> None:
     """It is shown, but the exit status is 4 only with --check."""
 
-    async def found(*args: Any) -> dict[str, Any]:
-        return REPORT | {"unserved": UNSERVED, "not_joined": {101: ["tcp:d:1", "tcp:e:1"]}}
+    async def found(*args: Any) -> ClusterReport:
+        return from_plain(ClusterReport, REPORT | {"unserved": UNSERVED, "not_joined": {101: ["tcp:d:1", "tcp:e:1"]}})
 
     monkeypatch.setattr(collector, "cluster_status", found)
     status, out, errors = command_line.run("status")
@@ -59,8 +60,8 @@ def test_status_of_a_group_that_cannot_serve(command_line: CommandLine, monkeypa
 def test_status_of_shards_without_a_group(command_line: CommandLine, monkeypatch: pytest.MonkeyPatch) -> None:
     """This is so before the first join, and after the last group has left."""
 
-    async def found(*args: Any) -> dict[str, Any]:
-        return REPORT | {"ownerless": 128}
+    async def found(*args: Any) -> ClusterReport:
+        return from_plain(ClusterReport, REPORT | {"ownerless": 128})
 
     monkeypatch.setattr(collector, "cluster_status", found)
     status, out, _ = command_line.run("status")
@@ -105,8 +106,8 @@ def report(monkeypatch: pytest.MonkeyPatch) -> dict[str, Any]:
     """Return the status report of the cluster; tests can change it."""
     report = dict(REPORT)
 
-    async def look(self: Any) -> dict[str, Any]:
-        return dict(report)
+    async def look(self: Any) -> ClusterReport:
+        return from_plain(ClusterReport, report)
 
     monkeypatch.setattr(collector.StatusCollector, "collect", look)
     return report
@@ -130,6 +131,20 @@ def test_top_until_ctrl_c(command_line: CommandLine, report: dict[str, Any]) -> 
     assert out.decode().count("configuration 1") == 2
     status, out, _ = command_line.run("top", "--json")
     assert [json.loads(line)["seconds"] for line in out.splitlines()] == [None, 2.0, 2.0]
+
+
+def test_top_prints_the_findings_of_status(command_line: CommandLine, report: dict[str, Any]) -> None:
+    command_line.seconds = 10
+    arriving = [{"shard": 7, "from": 9, "bytes": 2_000_000, "total_bytes": 8_000_000}]
+    report["groups"] = {9: [], 100: [{"node": 1, "role": "leader", "endpoint": "tcp:g:1", "arriving": arriving}]}
+    report |= {"left": {100: "free", 9: "needed"}, "strangers": [{"endpoint": "tcp:x:1", "listed": 100, "gid": 0}]}
+    assert command_line.run("top", "--once")[1].decode().splitlines()[-6:-1] == [
+        "shard 7 moves from group 9 to 100: 2.0 of 8.0 MB, 0.00 MB/s",
+        "group 100 has left and holds nothing more: it may be shut down",
+        "group 9 has left and is still needed for data that it holds; none of its servers answers",
+        "not of group 100, though listed there: tcp:x:1 is a controller",
+        "unreachable: tcp:b:1",
+    ]
 
 
 def test_top_once_prints_one_frame_with_rates(command_line: CommandLine, report: dict[str, Any]) -> None:

@@ -14,14 +14,15 @@ from twisted.internet.defer import Deferred, succeed
 
 from twisted_kv.admin.debug_bundle import CONFIGURATIONS_MAX
 from twisted_kv.cluster_status import collector
+from twisted_kv.cluster_status.report import ClusterReport, from_plain
 from twisted_kv.errors import Unavailable
 from twisted_kv.state_machine.configuration import Configuration
 
 
 @pytest.fixture
 def status_report(monkeypatch: pytest.MonkeyPatch) -> None:
-    async def look(self: Any) -> dict[str, Any]:
-        return {"controller": [], "groups": {}, "config": {}, "unreachable": ["tcp:c:1"]}
+    async def look(self: Any) -> ClusterReport:
+        return from_plain(ClusterReport, {"controller": [], "groups": {}, "config": {}, "unreachable": ["tcp:c:1"]})
 
     monkeypatch.setattr(collector.StatusCollector, "collect", look)
 

@@ -8,6 +8,7 @@ from typing import Any
 import pytest
 
 from twisted_kv.cli import render
+from twisted_kv.cluster_status.report import ClusterReport, from_plain
 from twisted_kv.state_machine.configuration import Configuration, GroupEntry
 
 CONFIGURATION = Configuration(num=3, shards=(100, 100, 0, 100), members=(GroupEntry(100, 1, ("tcp:a:1", "tcp:b:1")),))
@@ -29,6 +30,10 @@ REPORT: dict[str, Any] = {
     "config": {"num": 3, "shards": [100, 100], "groups": {100: ["tcp:a:1"]}},
     "unreachable": ["tcp:c:1"],
 }
+
+
+def report(**fields: Any) -> ClusterReport:
+    return from_plain(ClusterReport, REPORT | fields)
 
 
 class Terminal(io.TextIOWrapper):
@@ -84,14 +89,14 @@ def test_a_configuration_as_text(capfd: pytest.CaptureFixture[str]) -> None:
 
 def test_a_status_in_json_is_the_report(capsys: pytest.CaptureFixture[str]) -> None:
     """With the fields controller, groups, config and unreachable."""
-    render.write_status(REPORT, as_json=True)
+    render.write_status(report(), as_json=True)
     found = json.loads(capsys.readouterr().out)
     assert found.keys() == {"controller", "groups", "config", "unreachable"}
     assert found["groups"]["100"][0]["voter"] is False
 
 
 def test_a_status_as_text_has_a_line_per_member(capfd: pytest.CaptureFixture[str]) -> None:
-    render.write_status(REPORT, as_json=False)
+    render.write_status(report(), as_json=False)
     lines = capfd.readouterr().out.splitlines()
     assert lines[0].split() == list(render.MEMBER_COLUMNS)
     assert lines[1].split() == ["controller", "1", "leader", "2", "1", "9", "5", "50", "4", "0", "yes"]
@@ -107,7 +112,7 @@ def test_a_status_as_text_lists_moving_shards(capfd: pytest.CaptureFixture[str])
         MEMBER | {"arriving": [shard | {"bytes_per_second": 500_000, "seconds_left": 12.0}]},
         MEMBER,
     ]
-    render.write_status(REPORT | {"groups": {100: members}}, as_json=False)
+    render.write_status(report(groups={100: members}), as_json=False)
     found = [line for line in capfd.readouterr().out.splitlines() if line.startswith("shard ")]
     assert found == ["shard 7 moves from group 101 to 100: 2.0 of 8.0 MB, 0.50 MB/s, 12 s left"]
 
@@ -122,13 +127,13 @@ def test_a_terminal_gets_a_table(monkeypatch: pytest.MonkeyPatch) -> None:
 
 
 def test_a_status_without_any_answer(capfd: pytest.CaptureFixture[str]) -> None:
-    render.write_status({"controller": [], "groups": {}, "config": {}, "unreachable": ["tcp:a:1"]}, as_json=False)
+    render.write_status(report(controller=[], groups={}, config={}, unreachable=["tcp:a:1"]), as_json=False)
     assert "unreachable: tcp:a:1" in capfd.readouterr().out
 
 
 def test_a_status_lists_servers_of_another_group(capfd: pytest.CaptureFixture[str]) -> None:
     strangers = [{"endpoint": "tcp:a:1", "listed": 100, "gid": 7}, {"endpoint": "tcp:b:1", "listed": 100, "gid": 0}]
-    render.write_status(REPORT | {"strangers": strangers}, as_json=False)
+    render.write_status(report(strangers=strangers), as_json=False)
     out = capfd.readouterr().out
     assert "not of group 100, though listed there: tcp:a:1 is a server of group 7\n" in out
     assert "not of group 100, though listed there: tcp:b:1 is a controller\n" in out
@@ -138,7 +143,7 @@ def test_a_status_shows_whether_a_removed_group_is_needed(capfd: pytest.CaptureF
     """Also that it can be shut down, which its absence from the report would not show."""
     groups = {7: [MEMBER], 8: [], 9: []}
     left = {7: "free", 8: "needed", 9: "unknown"}
-    render.write_status(REPORT | {"groups": groups, "left": left}, as_json=False)
+    render.write_status(report(groups=groups, left=left), as_json=False)
     lines = capfd.readouterr().out.splitlines()
     assert [line for line in lines if "has left" in line] == [
         "group 7 has left and holds nothing more: it may be shut down",
@@ -186,11 +191,11 @@ def test_a_terminal_is_cleared_before_each_status(
     raw = io.BytesIO()
     terminal = Terminal(raw, encoding="utf-8")
     monkeypatch.setattr(sys, "stdout", terminal)
-    render.write_next_status(REPORT, as_json=False)
-    render.write_next_status(REPORT, as_json=True)
+    render.write_next_status(report(), as_json=False)
+    render.write_next_status(report(), as_json=True)
     assert raw.getvalue().startswith(b"\x1b[2J") and raw.getvalue().count(b"\x1b[2J") == 1
     monkeypatch.undo()
-    render.write_next_status(REPORT, as_json=False)
+    render.write_next_status(report(), as_json=False)
     output = capfd.readouterr().out
     assert "\x1b" not in output and output.endswith("unreachable: tcp:c:1\n\n")
 

@@ -23,6 +23,8 @@ FRAME: dict[str, Any] = {
     "unreachable": ["tcp:c:1"],
 }
 
+BELOW = ["shard 7 moves from group 101 to 100: 2.0 of 8.0 MB", "unreachable: tcp:c:1"]
+
 
 class Terminal(io.TextIOWrapper):
     def isatty(self) -> bool:
@@ -31,8 +33,8 @@ class Terminal(io.TextIOWrapper):
 
 def test_without_a_terminal_frames_are_text(capfd: pytest.CaptureFixture[str]) -> None:
     with open_view() as show:
-        show(FRAME, "12:00:00")
-        show(FRAME, "12:00:02")
+        show(FRAME, BELOW, "12:00:00")
+        show(FRAME, BELOW, "12:00:02")
     lines = capfd.readouterr().out.splitlines()
     assert lines[0] == "12:00:00  configuration 7, 1 groups, 1 unreachable"
     assert lines[1].split() == " ".join(HEADER).split()
@@ -48,28 +50,15 @@ def test_without_a_terminal_frames_are_text(capfd: pytest.CaptureFixture[str]) -
 def test_a_removed_group_is_marked(capfd: pytest.CaptureFixture[str]) -> None:
     """It is listed as long as its servers run."""
     with open_view() as show:
-        show({**FRAME, "groups": [{**GROUP, "listed": False}]}, "12:00:00")
+        show({**FRAME, "groups": [{**GROUP, "listed": False}]}, BELOW, "12:00:00")
     output = capfd.readouterr().out
     assert "configuration 7, 0 groups" in output and "group 100, left" in output
-
-
-def test_findings_are_below_the_table(capfd: pytest.CaptureFixture[str]) -> None:
-    """The same lines as in ``status``."""
-    found = {"left": {100: "free", 9: "needed"}, "strangers": [{"endpoint": "tcp:x:1", "listed": 100, "gid": 0}]}
-    with open_view() as show:
-        show({**FRAME, **found, "groups": [{**GROUP, "group": 9, "up": 0}, GROUP]}, "12:00:00")
-    output = capfd.readouterr().out.splitlines()
-    assert output[-5:-2] == [
-        "group 100 has left and holds nothing more: it may be shut down",
-        "group 9 has left and is still needed for data that it holds; none of its servers answers",
-        "not of group 100, though listed there: tcp:x:1 is a controller",
-    ]
 
 
 def test_a_frame_before_the_first_answer(capfd: pytest.CaptureFixture[str]) -> None:
     nothing = {"seconds": None, "configuration": None, "groups": [], "arriving": [], "unreachable": ["tcp:c:1"]}
     with open_view() as show:
-        show(nothing, "12:00:00")
+        show(nothing, BELOW, "12:00:00")
     output = capfd.readouterr().out
     assert "no controller has answered yet" in output and "unreachable: tcp:c:1" in output
 
@@ -83,8 +72,8 @@ def test_on_a_terminal_frames_are_replaced_and_the_last_one_stays(
     terminal = Terminal(raw, encoding="utf-8")
     monkeypatch.setattr(sys, "stdout", terminal)
     with pytest.raises(CancelledError), open_view() as show:
-        show(FRAME, "12:00:00")
-        show(FRAME, "12:00:02")
+        show(FRAME, BELOW, "12:00:00")
+        show(FRAME, BELOW, "12:00:02")
         raise CancelledError  # as Ctrl-C does
     terminal.flush()
     drawn = raw.getvalue().decode()

@@ -4,11 +4,12 @@ from typing import Any
 
 import pytest
 
-from twisted_kv.cluster_status.availability import find_outages, outage_text
+from twisted_kv.cluster_status.availability import find_full_disks, find_outages, outage_text
+from twisted_kv.cluster_status.report import AffectedServer, MemberStatus, Outage, from_plain
 
 
-def members(*nodes: int, **fields: Any) -> list[dict[str, Any]]:
-    return [{"node": node, "leader": 1, "voter": True, **fields} for node in nodes]
+def members(*nodes: int, **fields: Any) -> list[MemberStatus]:
+    return [from_plain(MemberStatus, {"node": node, "leader": 1, "voter": True, **fields}) for node in nodes]
 
 
 @pytest.mark.parametrize(
@@ -26,13 +27,13 @@ def members(*nodes: int, **fields: Any) -> list[dict[str, Any]]:
     ],
     ids=["a majority", "all", "one", "none", "the same one", "no leader", "one knows", "wiped copies", "forming"],
 )
-def test_a_group_needs_a_majority_of_voters_and_a_leader(answering: list[dict[str, Any]], lack: Any) -> None:
-    expected = [] if lack is None else [{"group": 7, "servers": 3, "voters": lack[0], "leader": lack[1]}]
+def test_a_group_needs_a_majority_of_voters_and_a_leader(answering: list[MemberStatus], lack: Any) -> None:
+    expected = [] if lack is None else [Outage(7, servers=3, voters=lack[0], leader=lack[1])]
     assert find_outages(1, members(1), {7: 3}, {7: answering}) == expected
 
 
 def test_half_of_the_servers_is_not_a_majority() -> None:
-    assert [lack["group"] for lack in find_outages(4, members(1, 2), {7: 4, 8: 4}, {7: members(1, 2, 3)})] == [
+    assert [lack.group for lack in find_outages(4, members(1, 2), {7: 4, 8: 4}, {7: members(1, 2, 3)})] == [
         "controller",
         8,
     ]
@@ -41,14 +42,14 @@ def test_half_of_the_servers_is_not_a_majority() -> None:
 def test_servers_with_new_directories_are_not_the_group_that_joined() -> None:
     """They have a majority and a leader, but no data, and serve nothing."""
     [lack] = find_outages(1, members(1), {7: 3}, {7: members(1, 2, 3, other_group_joined=True)})
-    assert lack == {"group": 7, "servers": 3, "voters": 3, "leader": True, "other_group_joined": True}
+    assert lack == Outage(7, servers=3, voters=3, leader=True, other_group_joined=True)
     assert "other directories" in outage_text(lack)
 
 
 def test_clients_cannot_find_a_leader_that_is_not_listed() -> None:
     """``readdress`` was given two of three addresses."""
     [lack] = find_outages(1, members(1), {7: 2}, {7: members(1, 2, leader=3)})
-    assert lack["unlisted"] == 3 and "node 3, is missing" in outage_text(lack)
+    assert lack.unlisted == 3 and "node 3, is missing" in outage_text(lack)
     assert find_outages(1, members(1), {7: 2}, {7: members(1, 2, leader=2)}) == []
     # The third one may only be slow.
     assert find_outages(1, members(1), {7: 3}, {7: members(1, 2, leader=3)}) == []
@@ -58,7 +59,7 @@ def test_a_single_recovered_server_does_not_stop_its_group() -> None:
     recovered = members(1, other_group_joined=True)
     assert find_outages(1, members(1), {7: 3}, {7: [*recovered, *members(2, 3)]}) == []
     [lack] = find_outages(1, members(1), {7: 3}, {7: [*recovered, *members(2)]})
-    assert lack["other_group_joined"]
+    assert lack.other_group_joined
 
 
 def test_a_recovered_group_serves_only_after_some_time() -> None:
@@ -68,14 +69,14 @@ def test_a_recovered_group_serves_only_after_some_time() -> None:
 
 def test_a_group_without_its_last_entries_does_not_serve() -> None:
     old = [
-        member | {"last": member["node"], "missing": 9 - member["node"]}
+        member.updated(last=member.node, missing=9 - member.node)
         for member in members(1, 2, 3, leader=0, configuration=0)
     ]
     [lack] = find_outages(1, members(1), {7: 3}, {7: old})
-    assert lack == {"group": 7, "servers": 3, "voters": 3, "leader": False, "missing": 6}
+    assert lack == Outage(7, servers=3, voters=3, leader=False, missing=6)
     assert "last 6 entries" in outage_text(lack)
     [lack] = find_outages(1, members(1), {7: 3}, {7: [*old[:2], *members(3, leader=0, last=9)]})
-    assert "missing" not in lack, "the third one has all"
+    assert not lack.missing, "the third one has all"
 
 
 def test_messages() -> None:
@@ -87,7 +88,12 @@ def test_messages() -> None:
 def test_a_group_that_reaches_no_controller_serves_nothing() -> None:
     """As one whose options name controllers that were replaced."""
     [lack] = find_outages(1, members(1), {7: 3}, {7: members(1, 2, 3, configuration=0)})
-    assert lack["unconfigured"] and "reaches no controller" in outage_text(lack)
+    assert lack.unconfigured and "reaches no controller" in outage_text(lack)
     assert (
         find_outages(1, members(1), {7: 3}, {7: [*members(1, 2, configuration=0), *members(3, configuration=4)]}) == []
     )
+
+
+def test_full_disks_of_controllers_and_groups() -> None:
+    found = find_full_disks(members(1, disk_full=True), {7: [*members(1), *members(2, disk_full=True)]})
+    assert found == [AffectedServer("controller", 1), AffectedServer(7, 2)]

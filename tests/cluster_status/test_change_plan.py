@@ -6,6 +6,7 @@ import pytest
 from controller_machine import JOIN_1, JOIN_2, JOIN_3, SHARDS, Controller
 
 from twisted_kv.cluster_status.change_plan import plan_change, plan_lines
+from twisted_kv.cluster_status.report import MemberStatus, from_plain
 from twisted_kv.errors import GroupExists, KVError, NoSuchGroup, NoSuchShard
 from twisted_kv.state_machine.commands import Refused
 from twisted_kv.state_machine.controller_commands import Change, Join, Leave, Move
@@ -52,8 +53,8 @@ def test_a_plan_fails_with_the_error_of_the_controller(change: Change, kind: typ
     assert isinstance(caught.value, KVError) and caught.value.text == refused.text
 
 
-def member(**facts: Any) -> dict[str, Any]:
-    return {"role": "leader", "applied": 9, "copies": 10, "bytes": 1_000_000, "pending": [], **facts}
+def member(**facts: Any) -> MemberStatus:
+    return from_plain(MemberStatus, {"role": "leader", "applied": 9, "copies": 10, "bytes": 1_000_000, **facts})
 
 
 def test_bytes_are_estimated_from_the_mean_of_the_source() -> None:

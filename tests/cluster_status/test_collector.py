@@ -10,6 +10,7 @@ from twisted.python.failure import Failure
 from twisted_kv.cluster_status.availability import outage_text
 from twisted_kv.cluster_status.collector import RATE_SECONDS, StatusCollector, cluster_status
 from twisted_kv.cluster_status.query import RETRY_SECONDS
+from twisted_kv.cluster_status.report import ClusterReport, Outage, from_plain, to_plain
 from twisted_kv.errors import CommandRefused
 from twisted_kv.interfaces import NotSent
 
@@ -37,6 +38,10 @@ class FakeServers:
         return succeed(self.statuses[endpoint])
 
     def status(self, *controllers: str, timeout: float = 5) -> Any:
+        """Return the report as ``status --json`` prints it."""
+        return to_plain(self.report(*controllers, timeout=timeout))
+
+    def report(self, *controllers: str, timeout: float = 5) -> ClusterReport:
         ended: list[Any] = []
         ensureDeferred(cluster_status(self, self.clock, controllers, timeout)).addBoth(ended.append)
         while not ended:
@@ -269,7 +274,7 @@ def test_controllers_that_lead_side_by_side_cannot_serve() -> None:
     """Each makes its own configurations. A leader that was deposed is another matter."""
     one, other = (controller(node) | {"role": "leader", "peers": {node: f"c{node}"}} for node in (1, 3))
     (outage,) = FakeServers(c1=one, c3=other).status("c1", "c2", "c3")["unserved"]
-    assert outage["rivals"] == ["c1", "c3"] and "c1 and c3 lead side by side" in outage_text(outage)
+    assert outage["rivals"] == ["c1", "c3"] and "c1 and c3 lead side by side" in outage_text(from_plain(Outage, outage))
     grown = other | {"peers": PEERS}
     assert FakeServers(c1=one, c3=grown).status("c1", "c2", "c3")["unserved"][0]["rivals"] == ["c1", "c3"]
     assert "unserved" not in FakeServers(c1=one | {"peers": PEERS}, c3=grown).status("c1", "c2", "c3")
@@ -385,7 +390,7 @@ def test_without_controllers_the_groups_of_the_last_configuration_are_queried() 
     def look() -> Any:
         reports: list[Any] = []
         ensureDeferred(collector.collect()).addBoth(reports.append)
-        return reports[0]
+        return to_plain(reports[0])
 
     assert [member["node"] for member in look()["groups"][100]] == [1, 2]
     del servers.statuses["c1"], servers.statuses["b"]
@@ -441,3 +446,15 @@ def test_older_copies_are_named_also_beside_an_empty_directory() -> None:
         c1=controller(1, 5, g100=["a", "b", "c"]), a=copy | {"node": 1}, b=copy | {"node": 2}, c=empty
     )
     assert servers.status("c1")["unserved"][-1]["missing"] == 13
+
+
+def test_fields_of_newer_servers_are_passed_on() -> None:
+    """Unknown fields and fields of another type reach the JSON, and missing fields stay missing."""
+    learner = {"node": 4, "answers": True, "behind": 7, "rack": "r2"}
+    pending = {"shard": 0, "phase": "parked", "since": 3}
+    member = {"node": 1, "role": "leader", "zone": "z1", "level": [1, 2], "learners": [learner], "pending": [pending]}
+    servers = FakeServers(c1=controller(1, g100=["a"]), a=member)
+    servers.statuses["c1"]["config"]["zones"] = ["z1"]
+    report = servers.status("c1")
+    assert report["groups"] == {100: [member | {"endpoint": "a"}]}
+    assert report["joining"] == [{"group": 100, **learner}] and report["config"]["zones"] == ["z1"]

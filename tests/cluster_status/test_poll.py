@@ -6,6 +6,7 @@ from twisted.internet.defer import CancelledError, Deferred, ensureDeferred
 from twisted.internet.task import Clock, deferLater
 
 from twisted_kv.cluster_status.poll import StatusSample, poll_status, poll_twice
+from twisted_kv.cluster_status.report import ArrivingShard, ClusterReport, from_plain
 
 COPY = {"shard": 7, "from": 1, "total_bytes": 900}
 
@@ -18,16 +19,16 @@ class FakeCollector:
         self.takes = 0.0
         self.looks: list[float] = []
 
-    async def look(self) -> dict[str, Any]:
+    async def look(self) -> ClusterReport:
         self.looks.append(self.clock.seconds())
         arriving = [{**COPY, "bytes": round(100 * self.clock.seconds())}]
         await deferLater(self.clock, self.takes)
-        return {"groups": {100: [{"endpoint": "a", "arriving": arriving}]}}
+        groups = {100: [{"endpoint": "a", "arriving": arriving}]}
+        return from_plain(ClusterReport, {"controller": [], "groups": groups, "config": {}, "unreachable": []})
 
 
-def arriving(sample: StatusSample) -> dict[str, Any]:
-    copy: dict[str, Any] = sample.report["groups"][100][0]["arriving"][0]
-    return copy
+def arriving(sample: StatusSample) -> ArrivingShard:
+    return sample.report.groups[100][0].arriving[0]
 
 
 def test_reports_come_at_once_and_then_once_per_interval_until_cancelled() -> None:
@@ -38,7 +39,7 @@ def test_reports_come_at_once_and_then_once_per_interval_until_cancelled() -> No
     assert collector.looks == [0.0, 2.0, 4.0]
     assert [sample.seconds for sample in shown] == [0.0, 2.0, 2.0]
     assert shown[0].before is None and shown[1].before == shown[0].report
-    assert arriving(shown[2])["bytes_per_second"] == 100
+    assert arriving(shown[2]).bytes_per_second == 100
     running.cancel()
     assert ended[0].check(CancelledError)
     collector.clock.advance(10)
@@ -54,7 +55,7 @@ def test_a_slow_report_is_followed_by_the_next_one_at_once() -> None:
     collector.clock.pump([0.5] * 14)
     assert collector.looks == [0.0, 3.0, 6.0]
     assert [sample.seconds for sample in shown] == [0.0, 3.0]
-    assert arriving(shown[1])["bytes_per_second"] == 100
+    assert arriving(shown[1]).bytes_per_second == 100
     running.cancel()
 
 
@@ -68,4 +69,4 @@ def test_a_single_sample_takes_two_reports() -> None:
     collector.clock.advance(0.1)
     [sample] = found
     assert sample.seconds == 2.0
-    assert arriving(sample)["bytes_per_second"] == 100
+    assert arriving(sample).bytes_per_second == 100

@@ -7,8 +7,8 @@ from typing import Any
 import pytest
 from test_collector import FakeServers, controller
 
+from twisted_kv.cluster_status.problems import warning_lines
 from twisted_kv.cluster_status.redundancy import survived_lines
-from twisted_kv.cluster_status.warnings import warning_lines
 
 SPARE = {"role": "copy", "voter": False, "spare": True}
 
@@ -24,11 +24,11 @@ def status(listed: int, servers: dict[int, dict[str, Any]], controllers: int = 3
     for node, fields in servers.items():
         role = "leader" if node == 1 else "follower"
         answers[f"s{node}"] = {"node": node, "role": role, "leader": 1, "voter": True, **common, **fields}
-    return FakeServers(**answers).status("c1")
+    return FakeServers(**answers).report("c1")
 
 
 def lines(report: Any) -> list[str]:
-    return [*survived_lines(report), *warning_lines(report, [])]
+    return [*survived_lines(report), *warning_lines(report)]
 
 
 def test_two_servers_survive_a_failure_as_a_pair_with_controllers() -> None:
@@ -52,7 +52,7 @@ def test_a_former_leader_does_not_count() -> None:
     """It is cut off from the other server, but not from the administrator."""
     lone = {"role": "leader", "leader": 2, "term": 3, "voters": 1, "alone": True, "learners": [learner(1, "returns")]}
     report = status(2, {1: {"term": 2, "voters": 2}, 2: lone}, replicas=2)
-    assert (report["alone"], report["survives"][0]["now"], "unserved" in report) == ([7], 0, False)
+    assert (report.alone, report.survives[0].now, report.unserved) == ([7], 0, [])
 
 
 @pytest.mark.parametrize(
@@ -85,4 +85,4 @@ def test_the_leader_that_a_spare_remembers_does_not_count() -> None:
 
 def test_a_spare_needs_an_address() -> None:
     report = status(2, {1: {"learners": [learner(3, "spare")]}, 2: {}}, voters=2, replicas=2)
-    assert report["missing_addresses"] == {7: 3}
+    assert report.missing_addresses == {7: 3}

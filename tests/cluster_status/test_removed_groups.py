@@ -5,17 +5,18 @@ from typing import Any
 import pytest
 
 from twisted_kv.cluster_status.removed_groups import FREE, NEEDED, UNKNOWN, DataNeeds, find_needs, removed_group_state
+from twisted_kv.cluster_status.report import MemberStatus, from_plain
 
 
-def member(configuration: int = 5, **fields: Any) -> dict[str, Any]:
-    return {"configuration": configuration, "pending": [], **fields}
+def member(configuration: int = 5, **fields: Any) -> MemberStatus:
+    return from_plain(MemberStatus, {"configuration": configuration, **fields})
 
 
-def waits(phase: str, gid: int) -> dict[str, Any]:
+def waits(phase: str, gid: int) -> MemberStatus:
     return member(pending=[{"shard": 1, "num": 4, "phase": phase, "gid": gid}])
 
 
-NO_ANSWER: list[dict[str, Any]] = []
+NO_ANSWER: list[MemberStatus] = []
 
 
 @pytest.mark.parametrize(

@@ -5,6 +5,7 @@ from typing import Any
 import pytest
 
 from twisted_kv.cluster_status.poll import StatusSample
+from twisted_kv.cluster_status.report import ClusterReport, from_plain, to_plain
 from twisted_kv.cluster_status.top import SORTS, frame
 
 CONFIG = {"num": 5, "shards": [100, 101], "groups": {100: ["a", "b"], 101: ["x"]}}
@@ -19,9 +20,12 @@ def member(endpoint: str, **facts: Any) -> dict[str, Any]:
 CONTROLLER = {"kind": "controller", "node": 1, "role": "leader", "term": 7, "applied": 4, "commit": 4, "endpoint": "c"}
 
 
-def report(*controllers: dict[str, Any], unreachable: tuple[str, ...] = (), **groups: Any) -> dict[str, Any]:
+def report(*controllers: dict[str, Any], unreachable: tuple[str, ...] = (), **groups: Any) -> ClusterReport:
     by_gid = {int(name[1:]): members for name, members in groups.items()}
-    return {"controller": list(controllers), "groups": by_gid, "config": CONFIG, "unreachable": list(unreachable)}
+    return from_plain(
+        ClusterReport,
+        {"controller": list(controllers), "groups": by_gid, "config": CONFIG, "unreachable": list(unreachable)},
+    )
 
 
 def lines(found: dict[str, Any]) -> dict[str, Any]:
@@ -104,7 +108,7 @@ def test_a_group_that_left_is_not_listed() -> None:
 
 def test_other_fields_of_the_report_are_included() -> None:
     found = {"left": {99: "free"}, "strangers": [{"endpoint": "b", "listed": 100, "gid": 7}], "not_joined": {8: ["d"]}}
-    sample = frame(StatusSample(report(CONTROLLER, g100=[]) | found), "group")
+    sample = frame(StatusSample(from_plain(ClusterReport, to_plain(report(CONTROLLER, g100=[])) | found)), "group")
     assert {name: sample[name] for name in found} == found
     assert "unserved" not in sample
 

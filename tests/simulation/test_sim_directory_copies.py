@@ -4,6 +4,7 @@ import pytest
 from test_sim_cluster import ClusterSetup
 
 from twisted_kv.cluster_status.availability import find_outages
+from twisted_kv.cluster_status.report import MemberStatus, from_plain
 from twisted_kv.consensus.types import Entry, HardState, Position, Restored
 from twisted_kv.errors import Unavailable
 from twisted_kv.replica.tasks.reporter import REPORT_SECONDS
@@ -150,5 +151,5 @@ def test_an_older_copy_makes_no_majority_with_a_member_that_was_paused(consensus
         inner.resume(paused)
         with pytest.raises(Unavailable):
             cluster.run(clerk.get("key"))
-        statuses = [inner.running(name).member.status() for name in (copied, paused)]
-        assert find_outages(0, [], {100: 3}, {100: statuses})[-1]["missing"] >= 20
+        statuses = [from_plain(MemberStatus, inner.running(name).member.status()) for name in (copied, paused)]
+        assert find_outages(0, [], {100: 3}, {100: statuses})[-1].missing >= 20

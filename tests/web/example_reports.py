@@ -5,6 +5,7 @@ from __future__ import annotations
 from typing import Any
 
 from twisted_kv.cluster_status.poll import StatusSample
+from twisted_kv.cluster_status.report import ClusterReport, from_plain
 
 
 def member(gid: int, node: int, leader: int = 1, **fields: Any) -> dict[str, Any]:
@@ -46,4 +47,6 @@ def healthy(shards: int = 4, gids: tuple[int, ...] = (100, 200)) -> dict[str, An
 
 
 def sample(now: dict[str, Any], before: dict[str, Any] | None = None, seconds: float = 1.0) -> StatusSample:
-    return StatusSample(now, before, seconds if before else 0.0)
+    if before is None:
+        return StatusSample(from_plain(ClusterReport, now))
+    return StatusSample(from_plain(ClusterReport, now), from_plain(ClusterReport, before), seconds)

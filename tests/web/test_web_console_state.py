@@ -29,20 +29,23 @@ def test_a_healthy_cluster_has_no_trouble() -> None:
     json.dumps(parts)
 
 
-@pytest.mark.parametrize(
-    ("shards", "text"), [([0] * 4, "no shard has a group"), ([0, 100], "1 of 2 shards have no group")]
-)
-def test_shards_without_a_group_need_attention(shards: list[int], text: str) -> None:
+def test_shards_without_a_group_need_attention() -> None:
     """For example, after the only group has left."""
-    trouble = state_of(report({}, shards))["cluster"]["trouble"]
-    assert text in trouble and "until a group joins" in trouble
+    assert state_of(report({}, [0] * 4) | {"ownerless": 4})["cluster"]["trouble"] == "4 shards belong to no group"
+
+
+def test_a_group_that_cannot_serve_needs_attention_unless_it_has_left() -> None:
+    now = healthy() | {"unserved": [{"group": 100, "servers": 3, "voters": 3, "leader": True, "recovering": True}]}
+    assert group(state_of(now), 100)["trouble"].startswith("group 100 cannot serve yet: it was recovered")
+    del now["config"]["groups"][100]
+    assert group(state_of(now), 100)["trouble"] is None
 
 
 def test_before_the_first_answer() -> None:
     silent = {"controller": [], "groups": {}, "config": {}, "unreachable": ["tcp:c:1"]}
-    parts = state_of(silent)
+    parts = state_of(silent | {"unserved": [{"group": "controller", "servers": 3, "voters": 0, "leader": False}]})
     assert (parts["cluster"]["configuration"], parts["cluster"]["trouble"]) == (None, None)
-    assert group(parts, "controller")["trouble"] == "no server of the controller answers"
+    assert group(parts, "controller")["trouble"].endswith("cannot serve: of its 3 servers none answers as a voter")
     [line] = group(parts, "controller")["members"]
     assert (line["endpoint"], line["role"], line["wrong"]) == ("tcp:c:1", "silent", "does not answer")
 
@@ -112,7 +115,7 @@ def test_each_move_is_listed_once() -> None:
         100: [member(100, 1, pending=[pulling, waiting], arriving=arriving)],
         200: [member(200, 1, pending=[handing, leaving, parked])],
     }
-    moves = moving_shards(report(reported, [100] * 4))
+    moves = moving_shards(sample(report(reported, [100] * 4)).report)
     assert [(each["shard"], each["from"], each["to"], each["phase"]) for each in moves] == [
         (0, 200, 100, "coming"),
         (2, 200, 100, "coming"),

@@ -100,7 +100,7 @@ def make_bundle(
     """Return file name → contents, the manifest first.
 
     Args:
-        report: status report of ``cluster_status.collector``.
+        report: a ``ClusterReport`` as plain values, since fields that the structs lack must be filtered too.
         configurations: the last ones, ascending; None if no quorum of the controllers answered.
         events: endpoint → last events of the server, each a JSON object; None if it did not answer.
         options: those of the command, which must contain no secret.

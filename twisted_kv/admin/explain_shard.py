@@ -12,9 +12,17 @@ from collections.abc import Awaitable, Callable, Mapping, Sequence
 from dataclasses import asdict, dataclass
 from typing import Any, Final
 
-from twisted_kv.cluster_status.fields import MOVING, has_configuration, pending, representative_member
 from twisted_kv.cluster_status.migration_progress import format_progress
 from twisted_kv.cluster_status.number_ranges import format_ranges
+from twisted_kv.cluster_status.report import (
+    MOVING,
+    NO_MEMBER,
+    ArrivingShard,
+    ClusterReport,
+    MemberStatus,
+    from_plain,
+    representative_member,
+)
 from twisted_kv.errors import NoSuchShard, by_name
 from twisted_kv.state_machine.configuration import NO_GROUP, Configuration, shard_of
 from twisted_kv.state_machine.operations import check_key
@@ -116,34 +124,33 @@ def hash_tag(key: str) -> str | None:
     return key[opened + 1 : closed] if 0 <= opened < closed - 1 else None
 
 
-def explain_shard(shard: int, num: int | None, past: Sequence[Ownership], report: Mapping[str, Any]) -> dict[str, Any]:
+def explain_shard(shard: int, num: int | None, past: Sequence[Ownership], report: ClusterReport) -> dict[str, Any]:
     """Return all facts about a shard, as plain values.
 
     Args:
         num: number of the newest configuration; None if no quorum of the controllers answered.
         past: result of ``find_owners``; empty without a quorum.
-        report: status report of ``cluster_status.collector``.
     Returns:
         ``owner`` and ``configuration``: the last known ones; ``quorum``: whether a quorum answered; ``find_owners``:
         gid, since, until, endpoints; ``copies``: phase of the shard in each group; ``groups``: progress of each group
         that is involved; ``untold``: gid → number of moving shards that its status does not list.
     """
-    config = report["config"]
-    present = config["shards"][shard] if shard < len(config.get("shards", ())) else None
-    representatives = {gid: representative_member(members) for gid, members in report["groups"].items()}
+    config = report.config
+    present = config.shards[shard] if shard < len(config.shards) else None
+    representatives = {gid: representative_member(members) for gid, members in report.groups.items()}
     copies = [
-        {"gid": gid, **{name: value for name, value in line.items() if name not in ("shard", "gid")}}
-        | {"with": line["gid"]}
+        {"gid": gid, **{name: value for name, value in copy.raw.items() if name not in ("shard", "gid")}}
+        | {"with": copy.gid}
         for gid, member in representatives.items()
-        for line in member.get("pending", ())
-        if line["shard"] == shard
+        for copy in member.pending
+        if copy.shard == shard
     ]
-    newest = config.get("num") if num is None else num
+    newest = config.num if num is None else num
     if num is not None:
         present = past[0].gid if past and past[0].until is None else NO_GROUP
     if present:
         since = past[0].since if past else None
-        copies = [*_serving_copy(present, since, newest, representatives.get(present, {}), copies), *copies]
+        copies = [*_serving_copy(present, since, newest, representatives.get(present, NO_MEMBER), copies), *copies]
     concerned = {present, *(copy["gid"] for copy in copies), *(copy["with"] for copy in copies)}
     concerned |= {owner.gid for owner in past[:1]}
     return {
@@ -154,36 +161,32 @@ def explain_shard(shard: int, num: int | None, past: Sequence[Ownership], report
         "owners": None if num is None else [asdict(owner) for owner in past],
         "copies": copies,
         "groups": {
-            str(gid): _group_progress(representatives.get(gid, {}), newest)
+            str(gid): _group_progress(representatives.get(gid, NO_MEMBER), newest)
             for gid in sorted(concerned - {None, NO_GROUP})
         },
-        "untold": {
-            str(gid): member["pending_untold"]
-            for gid, member in representatives.items()
-            if member.get("pending_untold")
-        },
-        "unreachable": list(report["unreachable"]),
+        "untold": {str(gid): member.pending_untold for gid, member in representatives.items() if member.pending_untold},
+        "unreachable": list(report.unreachable),
     }
 
 
 def _serving_copy(
-    gid: int, since: int | None, newest: int | None, member: Mapping[str, Any], copies: Sequence[Mapping[str, Any]]
+    gid: int, since: int | None, newest: int | None, member: MemberStatus, copies: Sequence[Mapping[str, Any]]
 ) -> list[dict[str, Any]]:
     """Return the unlisted copy that the owner serves, if it has applied the configuration that assigned the shard."""
     listed = any(copy["gid"] == gid and copy["phase"] != "owed" and since in (None, copy["num"]) for copy in copies)
     needed = newest if since is None else since
-    if listed or not has_configuration(member, needed):
+    if listed or not member.has_configuration(needed):
         return []
     return [{"gid": gid, "num": since, "phase": "serving", "with": NO_GROUP}]
 
 
-def _group_progress(member: Mapping[str, Any], newest: int | None) -> dict[str, Any]:
-    moving = sorted({line["shard"] for line in pending((member,), MOVING)})
-    at = member.get("configuration")
+def _group_progress(member: MemberStatus, newest: int | None) -> dict[str, Any]:
+    moving = sorted({copy.shard for copy in member.pending if copy.phase in MOVING})
+    at = member.configuration
     behind = at is not None and newest is not None and at < newest
     return {
-        "answers": bool(member),
-        "leads": member.get("leader") or None,
+        "answers": member is not NO_MEMBER,
+        "leads": member.leader or None,
         "configuration": at,
         "behind": behind,
         "held_back_by": moving if behind else [],
@@ -251,7 +254,7 @@ def _copy_line(copy: Mapping[str, Any], copies: Sequence[Mapping[str, Any]]) -> 
     if copy["phase"] == "serving":
         return f"{here} serves it"
     if copy["phase"] == "pulling":
-        begun = format_progress(copy) if copy["total_bytes"] else "nothing has arrived yet"
+        begun = format_progress(from_plain(ArrivingShard, copy)) if copy["total_bytes"] else "nothing has arrived yet"
         source_phases = {each["phase"] for each in copies if each["gid"] == copy["with"]}
         meanwhile = (
             f"{there} serves it meanwhile"

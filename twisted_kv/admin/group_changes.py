@@ -265,9 +265,9 @@ async def find_majority(
         identities: servers of other groups do not count.
     """
     report = await StatusCollector(network, controllers).collect()
-    members = report["controller"] if name == "controller" else report["groups"].get(name, ())
+    members = report.groups.get(name, []) if isinstance(name, int) else report.controller
     servers: dict[str, Iam] = {}
-    for endpoint in [member["endpoint"] for member in members]:
+    for endpoint in [member.endpoint for member in members]:
         with suppress(NotSent, LostAnswer, Malformed):
             servers[endpoint] = IAM.decode(await network.call(endpoint, WHO, WHO_REQUEST.encode(Who()), QUERY_SECONDS))
     for identity in identities:
@@ -280,7 +280,7 @@ async def find_majority(
 async def refuse_if_needed(network: Any, controllers: Sequence[str], gid: int) -> None:
     """Refuse new servers at the addresses of a group, unless that has left and holds nothing more."""
     report = await StatusCollector(network, controllers).collect()
-    if gid in report["config"].get("groups", ()) or report.get("left", {}).get(gid) == NEEDED:
+    if gid in report.config.groups or report.left.get(gid) == NEEDED:
         raise CommandRefused(
             f"these servers have the addresses of group {gid}, but not its directories, which are still needed: put "
             "these back; nothing was changed"

@@ -9,10 +9,11 @@ from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import contextmanager
 from typing import Any
 
-from twisted_kv.cluster_status import warnings
 from twisted_kv.cluster_status.migration_progress import arriving_shards, format_progress
 from twisted_kv.cluster_status.number_ranges import format_ranges
+from twisted_kv.cluster_status.problems import warning_lines
 from twisted_kv.cluster_status.redundancy import survived_lines
+from twisted_kv.cluster_status.report import ClusterReport, MemberStatus, to_plain
 from twisted_kv.entry import Entry
 from twisted_kv.state_machine.configuration import NO_GROUP, Configuration
 
@@ -96,33 +97,37 @@ def write_configuration(configuration: Configuration, as_json: bool) -> None:
             write_line(f"group {gid}: {len(shards)} shards {format_ranges(shards)} at {endpoints}")
 
 
-def write_status(report: Mapping[str, Any], as_json: bool) -> None:
-    """Write a status report of ``cluster_status.collector``."""
+def write_status(report: ClusterReport, as_json: bool) -> None:
+    """Write the report of a cluster."""
     if as_json:
-        write_json(report)
+        write_json(to_plain(report))
         return
-    titles = {"controller": report["controller"]}
-    titles |= {f"group {gid}": members for gid, members in report["groups"].items()}
+    titles = {"controller": report.controller} | {f"group {gid}": members for gid, members in report.groups.items()}
     rows = [[title, *_member_cells(member)] for title, members in titles.items() for member in members]
     write_table(["", *MEMBER_COLUMNS], rows)
-    config = report["config"]
-    if config and (config["num"] or not report.get("unconfirmed")):
-        write_line(f"configuration {config['num']}, {len(config['groups'])} groups, {len(config['shards'])} shards")
-    for line in survived_lines(report):
-        write_line(line)
-    for gid, members in report["groups"].items():
-        for shard in arriving_shards(members):
-            write_line(moving_shard_line({**shard, "to": gid}))
-    for line in warnings.warning_lines(report, [gid for gid, members in report["groups"].items() if not members]):
+    config = report.config
+    if config.num is not None and (config.num or not report.unconfirmed):
+        write_line(f"configuration {config.num}, {len(config.groups)} groups, {len(config.shards)} shards")
+    for line in lines_below_table(report):
         write_line(line)
 
 
-def _member_cells(member: Mapping[str, Any]) -> list[str]:
-    shown = {**member, "role": "spare"} if member.get("spare") else member
-    return [format_cell(shown.get(name)) for name in MEMBER_COLUMNS]
+def lines_below_table(report: ClusterReport) -> list[str]:
+    """Return what ``status`` and ``top`` print below their tables: redundancy, moving shards and problems."""
+    moves = [
+        f"shard {shard.shard} moves from group {shard.source} to {gid}: {format_progress(shard)}"
+        for gid, members in report.groups.items()
+        for shard in arriving_shards(members)
+    ]
+    return [*survived_lines(report), *moves, *warning_lines(report)]
 
 
-def write_next_status(report: Mapping[str, Any], as_json: bool) -> None:
+def _member_cells(member: MemberStatus) -> list[str]:
+    shown = member.updated(role="spare") if member.spare else member
+    return [format_cell(shown.raw.get(name)) for name in MEMBER_COLUMNS]
+
+
+def write_next_status(report: ClusterReport, as_json: bool) -> None:
     """Write one of many status reports: clears a terminal before it, and ends a text with an empty line."""
     if sys.stdout.isatty() and not as_json:
         sys.stdout.write("\x1b[2J\x1b[H")
@@ -130,11 +135,6 @@ def write_next_status(report: Mapping[str, Any], as_json: bool) -> None:
     if not as_json:
         write_line("")
     sys.stdout.flush()
-
-
-def moving_shard_line(shard: Mapping[str, Any]) -> str:
-    """Return the progress of a shard that moves to the group ``to``."""
-    return f"shard {shard['shard']} moves from group {shard['from']} to {shard['to']}: {format_progress(shard)}"
 
 
 def write_bench_result(figures: Mapping[str, Any], as_json: bool) -> None:

@@ -3,20 +3,18 @@
 from __future__ import annotations
 
 import sys
-from collections.abc import Callable, Iterator, Mapping
+from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import contextmanager
 from typing import Any, Final
 
-from twisted_kv.cli.render import columns, moving_shard_line, write_line
-from twisted_kv.cluster_status.redundancy import survived_lines
-from twisted_kv.cluster_status.warnings import warning_lines
+from twisted_kv.cli.render import columns, write_line
 
 HEADER: Final = (
     "", "node", "role", "term", "lag", "keys", "bytes", "shards", "ops/s", "stall ms", "pending", "endpoint"
 )  # fmt: skip
 
-Show = Callable[[Mapping[str, Any], str], None]
-"""Shows a frame; the text is the time of day."""
+Show = Callable[[Mapping[str, Any], Sequence[str], str], None]
+"""Shows a frame, the lines below its table, and the time of day."""
 
 
 @contextmanager
@@ -31,8 +29,8 @@ def open_view() -> Iterator[Show]:
     console = Console()
     shown: list[Any] = []
 
-    def show(frame: Mapping[str, Any], at: str) -> None:
-        shown[:] = [draw_frame(frame, at)]
+    def show(frame: Mapping[str, Any], below: Sequence[str], at: str) -> None:
+        shown[:] = [draw_frame(frame, below, at)]
         live.update(shown[0], refresh=True)
 
     try:
@@ -44,13 +42,13 @@ def open_view() -> Iterator[Show]:
             console.print(last)
 
 
-def write_frame(frame: Mapping[str, Any], at: str) -> None:
+def write_frame(frame: Mapping[str, Any], below: Sequence[str], at: str) -> None:
     """Write a frame as plain text, followed by an empty line."""
-    for line in (frame_title(frame, at), *columns(HEADER, table_rows(frame)), *lines_below(frame), ""):
+    for line in (frame_title(frame, at), *columns(HEADER, table_rows(frame)), *below, ""):
         write_line(line)
 
 
-def draw_frame(frame: Mapping[str, Any], at: str) -> Any:
+def draw_frame(frame: Mapping[str, Any], below: Sequence[str], at: str) -> Any:
     """Return a frame for rich: groups are bold, and a narrow terminal cuts off the endpoints first."""
     from rich.console import Group
     from rich.table import Column, Table
@@ -61,7 +59,7 @@ def draw_frame(frame: Mapping[str, Any], at: str) -> Any:
     for row in table_rows(frame):
         cells = (Text(cell, no_wrap=True, overflow="ellipsis") for cell in row)
         table.add_row(*cells, style="bold" if row[0] else None)
-    return Group(Text(frame_title(frame, at)), table, *map(Text, lines_below(frame)))
+    return Group(Text(frame_title(frame, at)), table, *map(Text, below))
 
 
 def frame_title(frame: Mapping[str, Any], at: str) -> str:
@@ -105,9 +103,3 @@ def format_number(name: str, value: Any) -> str:
     if name == "bytes":
         return f"{value / 1e6:.1f} MB" if value >= 1e5 else f"{value / 1e3:.1f} kB"
     return f"{value:.0f}" if isinstance(value, float) else str(value)
-
-
-def lines_below(frame: Mapping[str, Any]) -> list[str]:
-    """Return the lines below the table."""
-    silent = [group["group"] for group in frame["groups"] if not group["up"]]
-    return [*survived_lines(frame), *map(moving_shard_line, frame["arriving"]), *warning_lines(frame, silent)]

@@ -10,8 +10,8 @@ from collections import Counter
 from collections.abc import Mapping, Sequence
 from typing import Any
 
-from twisted_kv.cluster_status.fields import Groups, representative_member
 from twisted_kv.cluster_status.number_ranges import format_ranges
+from twisted_kv.cluster_status.report import NO_MEMBER, Groups, representative_member
 from twisted_kv.errors import by_name
 from twisted_kv.state_machine.commands import Refused
 from twisted_kv.state_machine.configuration import NO_GROUP, Configuration
@@ -62,10 +62,10 @@ def _bytes(shards: Sequence[int], source: int | None, destination: int, groups: 
     if not source or destination == NO_GROUP:
         return 0
     member = representative_member(groups.get(source, ()))
-    if not member.get("copies"):
-        return 0 if member else None
-    known_bytes: dict[int, int] = {copy["shard"]: copy["bytes"] for copy in member["pending"] if "bytes" in copy}
-    mean: float = member["bytes"] / member["copies"]
+    if not member.copies:
+        return None if member is NO_MEMBER else 0
+    known_bytes = {copy.shard: copy.bytes for copy in member.pending if copy.bytes is not None}
+    mean = member.bytes / member.copies
     return round(sum(known_bytes.get(shard, mean) for shard in shards))
 
 

@@ -2,16 +2,14 @@
 
 from __future__ import annotations
 
-from collections.abc import Awaitable, Callable, Mapping
+from collections.abc import Awaitable, Callable
 from dataclasses import dataclass
 from typing import Any
 
 from twisted.internet.task import deferLater
 
 from twisted_kv.cluster_status.migration_progress import all_with_rates
-
-Report = Mapping[str, Any]
-"""Returned by cluster_status/collector."""
+from twisted_kv.cluster_status.report import ClusterReport
 
 
 @dataclass(frozen=True)
@@ -24,13 +22,16 @@ class StatusSample:
         seconds: between the two.
     """
 
-    report: Report
-    before: Report | None = None
+    report: ClusterReport
+    before: ClusterReport | None = None
     seconds: float = 0.0
 
 
 async def poll_status(
-    look: Callable[[], Awaitable[Report]], clock: Any, interval_seconds: float, show: Callable[[StatusSample], None]
+    look: Callable[[], Awaitable[ClusterReport]],
+    clock: Any,
+    interval_seconds: float,
+    show: Callable[[StatusSample], None],
 ) -> None:
     """Call ``show`` with a report at once and then once per interval, until cancelled."""
     seen, began = None, 0.0
@@ -40,7 +41,7 @@ async def poll_status(
         await deferLater(clock, max(0.0, began + interval_seconds - clock.seconds()))
 
 
-async def poll_twice(look: Callable[[], Awaitable[Report]], clock: Any, interval_seconds: float) -> StatusSample:
+async def poll_twice(look: Callable[[], Awaitable[ClusterReport]], clock: Any, interval_seconds: float) -> StatusSample:
     """Return the second of two reports: rates need both."""
     first, began = await _poll_once(look, clock, None, 0.0)
     await deferLater(clock, max(0.0, began + interval_seconds - clock.seconds()))
@@ -48,7 +49,7 @@ async def poll_twice(look: Callable[[], Awaitable[Report]], clock: Any, interval
 
 
 async def _poll_once(
-    look: Callable[[], Awaitable[Report]], clock: Any, last: StatusSample | None, last_began: float
+    look: Callable[[], Awaitable[ClusterReport]], clock: Any, last: StatusSample | None, last_began: float
 ) -> tuple[StatusSample, float]:
     began = clock.seconds()
     report = await look()

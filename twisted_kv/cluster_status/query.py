@@ -7,7 +7,7 @@ from typing import Any, Final, Protocol
 
 from twisted.internet.defer import CancelledError, Deferred, DeferredList
 
-from twisted_kv.cluster_status.fields import Members, node_of
+from twisted_kv.cluster_status.report import Members, MemberStatus, from_plain
 from twisted_kv.errors import CommandRefused, NotAuthorized
 from twisted_kv.interfaces import CallNotAuthorized
 from twisted_kv.state_machine.configuration import is_other_cluster
@@ -15,6 +15,9 @@ from twisted_kv.transport.protocol import ADM_EVENTS, EVENTS, EVENTS_REQUEST, Ev
 
 QUERY_SECONDS: Final = 2.0
 RETRY_SECONDS: Final = 0.2
+
+Statuses = dict[str, MemberStatus | Exception]
+"""Endpoint → status, or the reason why there is none."""
 
 
 class IPlainNetwork(Protocol):
@@ -48,16 +51,25 @@ async def query_all(network: IPlainNetwork, endpoints: Sequence[str], name: str)
     }
 
 
-async def query_controllers(network: IPlainNetwork, endpoints: Sequence[str]) -> dict[str, Any]:
-    """Return the status of the controllers, as ``query_all``.
+async def query_statuses(network: IPlainNetwork, endpoints: Sequence[str], kind: str) -> Statuses:
+    """Return the status of each server; of a kv-node, that of its member of this kind: "controller" or "group"."""
+    answers = await query_all(network, endpoints, "status")
+    return {
+        at: from_plain(MemberStatus, {**member_status(answer, kind), "endpoint": at}) if is_status(answer) else answer
+        for at, answer in answers.items()
+    }
+
+
+async def query_controllers(network: IPlainNetwork, endpoints: Sequence[str]) -> Statuses:
+    """Return the status of the controllers.
 
     Raises:
         CommandRefused: one of them is a server of a group.
     """
-    answers = await query_all(network, endpoints, "status")
+    answers = await query_statuses(network, endpoints, "controller")
     for endpoint, answer in answers.items():
-        if is_status(answer) and not is_controller_status(answer):
-            raise CommandRefused(f"{endpoint} is a server of group {answer.get('gid')}, not a controller")
+        if isinstance(answer, MemberStatus) and answer.config is None:
+            raise CommandRefused(f"{endpoint} is a server of group {answer.gid}, not a controller")
     return answers
 
 
@@ -77,7 +89,12 @@ async def query_events(network: IHandlerNetwork, endpoints: Sequence[str]) -> di
     }
 
 
-def unqueried_controllers(answers: Mapping[str, Any]) -> list[str]:
+def controllers_in(answers: Statuses) -> dict[str, MemberStatus]:
+    """Return the answers that are the status of a controller; only those contain a configuration."""
+    return {at: each for at, each in answers.items() if isinstance(each, MemberStatus) and each.config is not None}
+
+
+def unqueried_controllers(answers: Statuses) -> list[str]:
     """Return the endpoints of controllers that were not asked, from the peers that the others report.
 
     Behind proxies the peers use other endpoints than this client. Then the result is empty if as many were asked as
@@ -86,9 +103,7 @@ def unqueried_controllers(answers: Mapping[str, Any]) -> list[str]:
     peers = _controller_peers(answers)
     if len(answers) >= len(peers) and not _uses_same_endpoints(answers, peers):
         return []
-    asked = {
-        node_of(member_status(answer, "controller")) for answer in answers.values() if is_controller_status(answer)
-    }
+    asked = {member.node for member in controllers_in(answers).values()}
     return [endpoint for node, endpoint in sorted(peers.items()) if node not in asked and endpoint not in answers]
 
 
@@ -97,64 +112,47 @@ def unqueried_members(members: Members, asked: Container[str]) -> list[str]:
 
     Behind proxies the peers use other endpoints than this client; then the result is empty.
 
-    >>> unqueried_members([{"node": 1, "endpoint": "a", "peers": {1: "a", 2: "b", 3: "moved"}}], ["a", "b", "c"])
+    >>> unqueried_members([MemberStatus(node=1, endpoint="a", peers={1: "a", 2: "b", 3: "moved"})], ["a", "b", "c"])
     ['moved']
     """
-    peers = {peer for member in members for peer in member.get("peers", {}).items()}
-    if not any((node_of(member), member["endpoint"]) in peers for member in members):
+    peers = {peer for member in members for peer in member.peers.items()}
+    if not any((member.node, member.endpoint) in peers for member in members):
         return []
-    answering = {*map(node_of, members)}
+    answering = {member.node for member in members}
     return sorted({at for node, at in peers if at and node not in answering and at not in asked})
 
 
-def without_former_controllers(answers: Mapping[str, Any]) -> dict[str, Any]:
+def without_former_controllers(answers: Statuses) -> Statuses:
     """Return the answers without endpoints at which no controller is any more, because it was replaced."""
     peers = _controller_peers(answers)
     if not _uses_same_endpoints(answers, peers):
-        return dict(answers)
-    present = set(peers.values())
-    return {at: answer for at, answer in answers.items() if is_controller_status(answer) or at in present}
+        return answers
+    present = {*peers.values(), *controllers_in(answers)}
+    return {at: answer for at, answer in answers.items() if at in present}
 
 
-def find_foreign_controllers(answers: Mapping[str, Any]) -> dict[str, str]:
+def find_foreign_controllers(answers: Statuses) -> dict[str, str]:
     """Return endpoint → cluster of the controllers that belong to another cluster than most."""
-    clusters = {
-        at: str(member_status(answer, "controller").get("cluster", ""))
-        for at, answer in answers.items()
-        if is_controller_status(answer)
-    }
-    known = [cluster for cluster in clusters.values() if cluster]
-
-    def size(at: str) -> tuple[int, int]:
-        return known.count(clusters[at]), len(_controller_peers({at: answers[at]}))
-
+    members = controllers_in(answers).values()
+    known = [member.cluster for member in members if member.cluster]
     # Of two with as many answers, it is the one with more controllers: often the other one is a kv-node.
-    own = clusters[max(clusters, key=size)] if known else ""
-    return {at: cluster for at, cluster in clusters.items() if is_other_cluster(own, cluster)}
+    own = max(members, key=lambda member: (known.count(member.cluster), len(member.peers))).cluster if known else ""
+    return {member.endpoint: member.cluster for member in members if is_other_cluster(own, member.cluster)}
 
 
-def _controller_peers(answers: Mapping[str, Any]) -> dict[int, str]:
+def _controller_peers(answers: Statuses) -> dict[int, str]:
     """Return node → endpoint of all controllers, as the answering ones report them."""
-    peers: dict[int, str] = {}
-    for answer in answers.values():
-        if is_controller_status(answer):
-            peers |= member_status(answer, "controller").get("peers", {})
-    return peers
+    return {node: at for member in controllers_in(answers).values() for node, at in member.peers.items()}
 
 
-def _uses_same_endpoints(answers: Mapping[str, Any], peers: Mapping[int, str]) -> bool:
+def _uses_same_endpoints(answers: Statuses, peers: Mapping[int, str]) -> bool:
     """Return whether this client reaches a controller at the endpoint that the other controllers use."""
-    return any(is_controller_status(answer) and at in peers.values() for at, answer in answers.items())
+    return any(at in peers.values() for at in controllers_in(answers))
 
 
 def is_status(answer: Any) -> bool:
     """Return whether this is a status, not an exception."""
     return isinstance(answer, dict)
-
-
-def is_controller_status(answer: Any) -> bool:
-    """Return whether this is the status of a controller; only those contain a configuration."""
-    return is_status(answer) and "config" in member_status(answer, "controller")
 
 
 def member_status(answer: Mapping[str, Any], kind: str) -> Mapping[str, Any]:

@@ -3,9 +3,8 @@
 from __future__ import annotations
 
 from collections.abc import Container, Mapping
-from typing import Any
 
-from twisted_kv.cluster_status.fields import Member, Members, is_ready_spare, leader_of
+from twisted_kv.cluster_status.report import ClusterReport, GroupName, Members, MemberStatus, Redundancy, leader_of
 from twisted_kv.state_machine.members import PAIR
 
 
@@ -32,53 +31,49 @@ def survived_with_spares(at_once: int, places: int, spares: int, is_pair: bool) 
     return at_once + spares if at_once >= 0 and survived_at_once(places, places, is_pair) else at_once
 
 
-def count_places(leader: Member) -> int:
+def count_places(leader: MemberStatus) -> int:
     """Return the number of voters, with the learners that get the vote without a command."""
-    return int(leader.get("voters", 0)) + sum("returns" in learner for learner in leader.get("learners", ()))
+    return leader.voters + sum(learner.returns for learner in leader.learners)
 
 
-def count_ready_spares(leader: Member) -> int:
+def count_ready_spares(leader: MemberStatus) -> int:
     """Return the number of spares that could take over now."""
-    return sum(map(is_ready_spare, leader.get("learners", ())))
+    return sum(learner.is_ready_spare for learner in leader.learners)
 
 
-def find_survived(groups: Mapping[Any, Members], unserved: Container[Any]) -> list[dict[str, Any]]:
-    """Return ``group``, ``now`` and ``with_spares`` for each group that serves: how many more servers may fail.
-
-    Args:
-        groups: "controller" or gid → status of its members that answered.
-    """
+def find_survived(groups: Mapping[GroupName, Members], unserved: Container[GroupName]) -> list[Redundancy]:
+    """Return for each group that serves how many more servers may fail."""
     found = []
     for name, members in groups.items():
         leader = leader_of(members)
-        if name in unserved or "voters" not in leader:
+        if name in unserved or "voters" not in leader.raw:
             continue
         # A server that has lost its vote may not know that yet.
-        learners = {learner["node"] for learner in leader.get("learners", ())}
-        following = [member for member in members if member["voter"] and member["leader"] == leader["node"]]
-        working = {member["node"] for member in following if not member.get("disk_full")} - learners
-        is_pair = leader.get("replicas") == PAIR and "controller" not in unserved
-        now = 0 if leader.get("alone") else max(0, survived_at_once(leader["voters"], len(working), is_pair))
+        learners = {learner.node for learner in leader.learners}
+        following = [member for member in members if member.voter and member.leader == leader.node]
+        working = {member.node for member in following if not member.disk_full} - learners
+        is_pair = leader.replicas == PAIR and "controller" not in unserved
+        now = 0 if leader.alone else max(0, survived_at_once(leader.voters, len(working), is_pair))
         later = survived_with_spares(now, count_places(leader), count_ready_spares(leader), is_pair)
-        found.append({"group": name, "now": now, "with_spares": later})
+        found.append(Redundancy(name, now, later))
     return found
 
 
-def survived_text(survived: Mapping[str, Any]) -> str:
+def survived_text(survived: Redundancy) -> str:
     """Return one result of ``find_survived`` for people.
 
-    >>> survived_text({"now": 0, "with_spares": 0}), survived_text({"now": 1, "with_spares": 2})
+    >>> survived_text(Redundancy(7, 0, 0)), survived_text(Redundancy(7, 1, 2))
     ('survives no further failure', 'survives 1 further failure, 2 with spares')
     """
-    now, later = survived["now"], survived["with_spares"]
+    now, later = survived.now, survived.with_spares
     text = f"survives {now or 'no'} further failure{'s' if now > 1 else ''}"
     return f"{text}, {later} with spares" if later > now else text
 
 
-def survived_lines(report: Mapping[str, Any]) -> list[str]:
+def survived_lines(report: ClusterReport) -> list[str]:
     """Return a line for each number of failures, with the groups that survive so many."""
     groups: dict[str, list[str]] = {}
-    for each in report.get("survives", ()):
-        name = "controller" if each["group"] == "controller" else f"group {each['group']}"
+    for each in report.survives:
+        name = "controller" if each.group == "controller" else f"group {each.group}"
         groups.setdefault(survived_text(each), []).append(name)
     return [f"{', '.join(names)}: {text}" for text, names in groups.items()]

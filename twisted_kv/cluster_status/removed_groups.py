@@ -9,7 +9,7 @@ from __future__ import annotations
 from collections.abc import Iterable
 from typing import Final, NamedTuple
 
-from twisted_kv.cluster_status.fields import WAITING, Groups, Members, has_configuration, pending
+from twisted_kv.cluster_status.report import WAITING, Groups, Members
 
 NEEDED: Final = "needed"
 FREE: Final = "free"
@@ -19,7 +19,7 @@ UNKNOWN: Final = "unknown"
 class DataNeeds(NamedTuple):
     """Attributes:
     gids: groups whose data another group needs.
-    all_told: whether every group that could need data has reported.
+    complete: whether every group that could need data has reported.
     """
 
     gids: frozenset[int]
@@ -46,14 +46,14 @@ def removed_group_states(
 
 def find_needs(num: int, listed: Iterable[int], keepers: Iterable[int], groups: Groups) -> DataNeeds:
     """Return the groups whose data is needed."""
-    named = {line["gid"] for members in groups.values() for line in pending(members, WAITING)}
+    named = {copy.gid for gid in groups for member in groups[gid] for copy in member.pending if copy.phase in WAITING}
     gids = frozenset(named | {*keepers})
     return DataNeeds(gids, all(_has_reported(num, groups.get(gid, ())) for gid in {*listed} | gids))
 
 
 def removed_group_state(gid: int, num: int, members: Members, known: DataNeeds) -> str:
     """Return whether a group that left is needed: NEEDED, FREE, or UNKNOWN while other groups do not answer."""
-    if gid in known.gids or any(member.get("copies") or member.get("migrations") for member in members):
+    if gid in known.gids or any(member.copies or member.migrations for member in members):
         return NEEDED
     if known.complete and (not members or _has_reported(num, members)):
         return FREE
@@ -61,4 +61,4 @@ def removed_group_state(gid: int, num: int, members: Members, known: DataNeeds) 
 
 
 def _has_reported(num: int, members: Members) -> bool:
-    return any(has_configuration(member, num) for member in members)
+    return any(member.has_configuration(num) for member in members)

@@ -5,17 +5,30 @@ Members report counters, so a rate needs two reports. It is None after the first
 
 from __future__ import annotations
 
-from collections.abc import Mapping, Sequence
+from collections.abc import Sequence
 from operator import itemgetter
 from typing import Any, Final
 
-from twisted_kv.cluster_status.fields import representative_member
 from twisted_kv.cluster_status.migration_progress import arriving_shards
 from twisted_kv.cluster_status.poll import StatusSample
-from twisted_kv.cluster_status.warnings import OPTIONAL_FIELDS
+from twisted_kv.cluster_status.report import (
+    NO_MEMBER,
+    GroupName,
+    Members,
+    MemberStatus,
+    lag_of,
+    representative_member,
+    to_plain,
+)
 
 SORTS: Final = ("group", "lag", "keys", "bytes", "shards", "operations", "stall", "pending")
 _FIELDS: Final = {"operations": "operations_per_second", "stall": "stall_ms"}
+_FINDINGS_ORDER: Final = (
+    "unconfirmed", "other_controllers", "foreign", "left", "strangers", "not_joined", "ahead", "unserved",
+    "missing_addresses", "moved", "without_room", "ownerless", "gone", "joining", "spares", "alone", "cut_off",
+    "certificates", "unreached", "survives",
+)  # fmt: skip
+"""The order of these fields in ``top --json``; other findings follow them."""
 
 Line = dict[str, Any]
 
@@ -26,83 +39,71 @@ def frame(seen: StatusSample, sort: str) -> dict[str, Any]:
     Returns:
         ``seconds``: between the reports, None at the first; ``configuration``: its number, None if unknown; ``groups``:
         each with its own figures and its ``members``, the controller first unless they are sorted by a figure;
-        ``arriving``: moving shards; ``unreachable``: endpoints; and the fields of ``warnings.OPTIONAL_FIELDS``.
+        ``arriving``: moving shards; ``unreachable``: endpoints; and the other findings of the report.
     """
     report = seen.report
-    members_of = {"controller": report["controller"], **report["groups"]}
-    servers: dict[Any, int | None] = {
-        "controller": None,
-        **{gid: len(ends) for gid, ends in report["config"].get("groups", {}).items()},
+    groups = [group_line(name, members, seen) for name, members in report.all_groups.items()]
+    findings = {
+        name: value for name, value in to_plain(report).items() if name not in ("controller", "groups", "config")
     }
-    groups = [
-        {"group": title, "listed": title in servers, **_group(members, servers.get(title), seen)}
-        for title, members in members_of.items()
-    ]
     return {
         "seconds": round(seen.seconds, 3) if seen.before is not None else None,
-        "configuration": report["config"].get("num"),
+        "configuration": report.config.num,
         "groups": _sorted([{**group, "members": _sorted(group["members"], sort)} for group in groups], sort),
         "arriving": [
-            {**copy, "to": gid} for gid, members in report["groups"].items() for copy in arriving_shards(members)
+            {**copy.raw, "to": gid} for gid, members in report.groups.items() for copy in arriving_shards(members)
         ],
-        "unreachable": list(report["unreachable"]),
-        **{name: report[name] for name in OPTIONAL_FIELDS if name in report},
+        "unreachable": report.unreachable,
+        **{name: findings[name] for name in _FINDINGS_ORDER if name in findings},
+        **findings,
     }
 
 
-def _group(members: Sequence[Mapping[str, Any]], servers: int | None, seen: StatusSample) -> Line:
-    lines = [_member(member, members, seen) for member in members]
+def group_line(name: GroupName, members: Members, seen: StatusSample) -> Line:
+    """Return the figures of a group, with those of its ``members`` in the given order."""
+    lines = [_member_line(member, members, seen) for member in members]
     # All members have the same keys: show those of one member.
-    representative = representative_member(members).get("endpoint")
-    shown: Mapping[str, Any] = next((line for line in lines if line["endpoint"] == representative), {})
+    shown = lines[members.index(representative_member(members))] if members else {}
+    listed = None if name == "controller" else seen.report.config.groups.get(name)
     return {
+        "group": name,
+        "listed": seen.report.is_listed(name),
         "up": len(members),
-        "servers": servers,
-        "leader": next((line["node"] for line in lines if line["role"] == "leader"), None),
-        "term": max((line["term"] for line in lines if line["term"] is not None), default=None),
-        "lag": max((line["lag"] for line in lines if line["lag"] is not None), default=None),
-        **{name: shown.get(name) for name in ("keys", "bytes", "shards", "operations_per_second", "pending")},
-        "stall_ms": max((line["stall_ms"] for line in lines if line["stall_ms"] is not None), default=None),
+        "servers": None if listed is None else len(listed),
+        "leader": next((member.node for member in members if member.role == "leader"), None),
+        "term": _largest(lines, "term"),
+        "lag": _largest(lines, "lag"),
+        **{field: shown.get(field) for field in ("keys", "bytes", "shards", "operations_per_second", "pending")},
+        "stall_ms": _largest(lines, "stall_ms"),
         "members": lines,
     }
 
 
-def _member(member: Mapping[str, Any], group: Sequence[Mapping[str, Any]], seen: StatusSample) -> Line:
-    holds = member.get("kind") != "controller"
-    line = {name: member.get(name) for name in ("node", "endpoint", "role", "term", "voter")}
-    line |= {"spare": True} if member.get("spare") else {}
-    line["lag"] = _lag(member, group)
-    line |= {name: member.get(name) if holds else None for name in ("keys", "bytes", "shards")}
-    line["operations_per_second"] = _rate(member, seen)
-    line["stall_ms"] = member.get("stall_ms")
-    line["pending"] = len(member["pending"]) + member.get("pending_untold", 0) if "pending" in member else None
-    line["configuration"] = member.get("configuration")
-    return line
+def _member_line(member: MemberStatus, group: Members, seen: StatusSample) -> Line:
+    """Return the figures of a member; those that it has not sent are None."""
+    return {
+        **{name: member.raw.get(name) for name in ("node", "endpoint", "role", "term", "voter")},
+        **({"spare": True} if member.spare else {}),
+        "lag": lag_of(member, group),
+        **{name: None if member.kind == "controller" else member.raw.get(name) for name in ("keys", "bytes", "shards")},
+        "operations_per_second": _rate(member, seen),
+        "stall_ms": member.raw.get("stall_ms"),
+        "pending": len(member.pending) + member.pending_untold if "pending" in member.raw else None,
+        "configuration": member.configuration,
+    }
 
 
-def _lag(member: Mapping[str, Any], group: Sequence[Mapping[str, Any]]) -> int | None:
-    """Return how many entries are committed, as far as any member knows, but not applied by this one."""
-    commits = [int(each["commit"]) for each in group if "commit" in each]
-    if not commits or "commit" not in member:
+def _rate(member: MemberStatus, seen: StatusSample) -> float | None:
+    groups = () if seen.before is None else seen.before.groups.values()
+    before = next((each for group in groups for each in group if each.endpoint == member.endpoint), NO_MEMBER)
+    if before.writes is None or member.writes is None or not seen.seconds:
         return None
-    return max(0, max(commits) - int(member["applied"]))
+    operations = member.writes + member.reads - before.writes - before.reads
+    return round(operations / seen.seconds, 1) if operations >= 0 else None
 
 
-def _rate(member: Mapping[str, Any], seen: StatusSample) -> float | None:
-    before = None
-    if seen.before is not None:
-        members = [each for group in seen.before["groups"].values() for each in group]
-        before = _operations(next((each for each in members if each["endpoint"] == member["endpoint"]), {}))
-    now = _operations(member)
-    if before is None or now is None or now < before or not seen.seconds:
-        return None
-    return round((now - before) / seen.seconds, 1)
-
-
-def _operations(member: Mapping[str, Any]) -> int | None:
-    if "writes" not in member:
-        return None
-    return int(member["writes"]) + int(member["reads"])
+def _largest(lines: Sequence[Line], name: str) -> Any:
+    return max((line[name] for line in lines if line[name] is not None), default=None)
 
 
 def _sorted(lines: Sequence[Line], sort: str) -> list[Line]:

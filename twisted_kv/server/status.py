@@ -1,7 +1,8 @@
 """What ``status`` returns for a controller or a member of a group, as plain values.
 
 A controller adds the newest configuration that it has applied, which may be outdated: from it ``twisted-kv status``
-finds the groups without a quorum.
+finds the groups without a quorum. Clients read these values as a ``MemberStatus`` (cluster_status/report), which must
+have every field that is sent.
 """
 
 from __future__ import annotations

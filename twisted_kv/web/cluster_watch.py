@@ -14,9 +14,9 @@ from twisted.internet.task import LoopingCall, deferLater
 from twisted.logger import Logger
 
 from twisted_kv.cluster_status.collector import StatusCollector
-from twisted_kv.cluster_status.fields import representative_member
 from twisted_kv.cluster_status.poll import StatusSample, poll_status
 from twisted_kv.cluster_status.query import IPlainNetwork, query_all
+from twisted_kv.cluster_status.report import ClusterReport, Groups, representative_member
 from twisted_kv.errors import CommandRefused, KVError
 from twisted_kv.web.console_state import Parts, state_parts
 from twisted_kv.web.timeline import Timeline
@@ -72,7 +72,7 @@ class ClusterWatch:
         self._loads_before: dict[int, dict[int, Sequence[int]]] = {}
         self._loads_from: dict[int, str] = {}
         self._slow: list[dict[str, Any]] = []
-        self.report: Mapping[str, Any] = {}
+        self.groups: Groups = {}
 
     @property
     def browser_count(self) -> int:
@@ -122,17 +122,17 @@ class ClusterWatch:
                 self._send_changes({"trouble": str(error), **self._common_parts()})
             await deferLater(self._clock, SAMPLE_SECONDS)
 
-    async def _collect(self) -> Mapping[str, Any]:
+    async def _collect(self) -> ClusterReport:
         self._collector.controllers = self._controllers()
         report = await self._collector.collect()
         await self._query_members(report)
         return report
 
-    async def _query_members(self, report: Mapping[str, Any]) -> None:
+    async def _query_members(self, report: ClusterReport) -> None:
         """Fetch the load of the shards from the leaders, which answer their reads, and the slow requests from all."""
-        representatives = {gid: representative_member(members) for gid, members in report["groups"].items() if members}
-        leaders = {gid: member["endpoint"] for gid, member in representatives.items() if member.get("role") == "leader"}
-        endpoints = [member["endpoint"] for members in report["groups"].values() for member in members]
+        representatives = {gid: representative_member(members) for gid, members in report.groups.items() if members}
+        leaders = {gid: member.endpoint for gid, member in representatives.items() if member.role == "leader"}
+        endpoints = [member.endpoint for members in report.groups.values() for member in members]
         answers = await query_all(self._network, list(dict.fromkeys(endpoints)), "loads")
         answered = {at: answer for at, answer in answers.items() if isinstance(answer, dict)}
         same = {gid: self._loads[gid] for gid, at in leaders.items() if self._loads_from.get(gid) == at}
@@ -140,15 +140,15 @@ class ClusterWatch:
         self._loads = {gid: _loads_by_shard(answered[at]["loads"]) for gid, at in leaders.items() if at in answered}
         self._loads_from = {gid: at for gid, at in leaders.items() if at in answered}
         slow = [
-            {**each, "gid": gid, "endpoint": member["endpoint"]}
-            for gid, members in report["groups"].items()
+            {**each, "gid": gid, "endpoint": member.endpoint}
+            for gid, members in report.groups.items()
             for member in members
-            for each in answered.get(member["endpoint"], {}).get("slow") or ()
+            for each in answered.get(member.endpoint, {}).get("slow") or ()
         ]
         self._slow = sorted(slow, key=lambda each: -each["at"])[:SLOW_REQUESTS_MAX]
 
     def _on_sample(self, seen: StatusSample) -> None:
-        self.report = seen.report
+        self.groups = seen.report.groups
         parts = state_parts(seen, _loads_of_owners(self._loads, seen), _loads_of_owners(self._loads_before, seen))
         self._timeline.add_sample(parts, self._wall_clock())
         self._send_changes(
@@ -186,7 +186,7 @@ def _loads_by_shard(flat: Sequence[int]) -> dict[int, Sequence[int]]:
 
 def _loads_of_owners(loads: Mapping[int, Mapping[int, Sequence[int]]], seen: StatusSample) -> dict[int, Sequence[int]]:
     """Return the load of each shard as reported by its owner."""
-    owners = enumerate(seen.report["config"].get("shards", ()))
+    owners = enumerate(seen.report.config.shards)
     return {shard: loads[gid][shard] for shard, gid in owners if gid in loads and shard in loads[gid]}
 
 

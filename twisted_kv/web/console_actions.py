@@ -14,7 +14,7 @@ from twisted.internet.defer import Deferred
 
 from twisted_kv.client.admin_arguments import leave_command, move_command
 from twisted_kv.cluster_status.change_plan import plan_change, plan_lines
-from twisted_kv.cluster_status.fields import Groups
+from twisted_kv.cluster_status.report import Groups
 from twisted_kv.cluster_status.server_plan import plan_servers, server_plan_lines
 from twisted_kv.errors import BadRequest, WrongType
 from twisted_kv.state_machine.configuration import Configuration

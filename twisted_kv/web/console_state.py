@@ -1,7 +1,7 @@
 """Prepares the status of a cluster for the console: groups, moving shards, load of each shard, problems.
 
 The result has several parts, since only changed parts are sent to the browsers. cluster_status/ calculates lag, rates
-and progress.
+and progress, and finds the problems.
 """
 
 from __future__ import annotations
@@ -9,17 +9,30 @@ from __future__ import annotations
 from collections.abc import Mapping, Sequence
 from typing import Any, Final
 
-from twisted_kv.cluster_status.fields import is_ready_spare, leader_of, representative_member
 from twisted_kv.cluster_status.poll import StatusSample
+from twisted_kv.cluster_status.problems import Problem, ProblemKind, problems
 from twisted_kv.cluster_status.redundancy import survived_text
-from twisted_kv.cluster_status.top import frame
-from twisted_kv.cluster_status.warnings import alone_text, learner_text
-from twisted_kv.state_machine.configuration import NO_GROUP
+from twisted_kv.cluster_status.report import (
+    ClusterReport,
+    GroupName,
+    LearnerStatus,
+    MemberStatus,
+    group_title,
+    leader_of,
+    representative_member,
+    to_plain,
+)
+from twisted_kv.cluster_status.top import group_line
 from twisted_kv.state_machine.members import PAIR
 
-LAG_MAX: Final = 1000
-STALL_MS_MAX: Final = 400.0
-"""A longer block of the reactor causes an election."""
+_GROUP_TROUBLES: Final = (
+    ProblemKind.UNSERVED,
+    ProblemKind.ALONE,
+    ProblemKind.NO_LEADER,
+    ProblemKind.SILENT_SERVERS,
+    ProblemKind.MEMBER,
+)
+"""The kinds of problems that the console shows for a group. It shows only one, of the first kind that occurs."""
 
 _FIGURES: Final = ("term", "voter", "lag", "keys", "bytes", "shards", "operations_per_second", "stall_ms", "pending")
 _NO_FIGURES: Final = dict.fromkeys((*_FIGURES, "configuration", "node"))
@@ -36,152 +49,103 @@ def state_parts(seen: StatusSample, loads: Loads, loads_before: Loads) -> Parts:
         loads: as reported by the leaders now.
         loads_before: as reported one sample earlier, if by the same server.
     """
-    config = seen.report["config"]
-    shown = frame(seen, "group")
-    groups = [_group(group, seen.report) for group in shown["groups"]]
+    report, found = seen.report, problems(seen.report)
     return {
         "cluster": {
-            "configuration": config.get("num"),
-            "shards": list(config.get("shards", ())),
-            "unreachable": shown["unreachable"],
-            "strangers": list(seen.report.get("strangers", ())),
-            "trouble": _unowned_shards_text(config.get("shards", ())),
+            "configuration": report.config.num,
+            "shards": report.config.shards,
+            "unreachable": report.unreachable,
+            "strangers": to_plain(report.strangers),
+            "trouble": next((each.details for each in found if each.kind is ProblemKind.OWNERLESS), None),
         },
-        "groups": groups,
-        "moves": moving_shards(seen.report),
-        "loads": _loads(len(config.get("shards", ())), loads, loads_before, seen.seconds),
+        "groups": [_group(name, seen, [each for each in found if each.group == name]) for name in report.all_groups],
+        "moves": moving_shards(report),
+        "loads": _loads(len(report.config.shards), loads, loads_before, seen.seconds),
     }
 
 
-def moving_shards(report: Mapping[str, Any]) -> list[dict[str, Any]]:
+def moving_shards(report: ClusterReport) -> list[dict[str, Any]]:
     """Return the moving shards, sorted; ``bytes`` is None until data has arrived.
 
     ``phase``: "coming", from the destination; "handing" or "leaving" if only the source reports the move.
     """
     moves: dict[tuple[int, int], dict[str, Any]] = {}
-    for gid, members in report["groups"].items():
+    for gid, members in report.groups.items():
         member = representative_member(members)
-        arriving = {copy["shard"]: copy for copy in member.get("arriving", ())}
-        for line in member.get("pending", ()):
-            if line["phase"] == "pulling":
-                copy = arriving.get(line["shard"], {})
-                moves[line["shard"], gid] = {
-                    "shard": line["shard"],
-                    "from": line["gid"],
-                    "to": gid,
-                    "phase": "coming",
-                    "bytes": copy.get("bytes"),
-                    "total_bytes": copy.get("total_bytes") or line.get("total_bytes"),
-                    "bytes_per_second": copy.get("bytes_per_second"),
-                    "seconds_left": copy.get("seconds_left"),
-                }
-    for gid, members in report["groups"].items():
-        for line in representative_member(members).get("pending", ()):
-            destination = line.get("gid", NO_GROUP)
-            if line["phase"] in ("handing", "leaving") and (line["shard"], destination) not in moves:
-                moves[line["shard"], destination] = {
-                    "shard": line["shard"],
-                    "from": gid,
-                    "to": destination,
-                    "phase": line["phase"],
-                    "bytes": line.get("bytes"),
-                    "total_bytes": None,
-                    "bytes_per_second": None,
-                    "seconds_left": None,
-                }
+        arriving = {copy.shard: copy for copy in member.arriving}
+        for copy in member.pending:
+            if copy.phase == "pulling":
+                move = _move(copy.shard, copy.gid, gid, "coming") | {"total_bytes": copy.total_bytes}
+                if progress := arriving.get(copy.shard):
+                    move |= {"bytes": progress.bytes, "total_bytes": progress.total_bytes or copy.total_bytes}
+                    move |= {"bytes_per_second": progress.bytes_per_second, "seconds_left": progress.seconds_left}
+                moves[copy.shard, gid] = move
+            elif copy.phase in ("handing", "leaving"):
+                move = _move(copy.shard, gid, copy.gid, copy.phase) | {"bytes": copy.bytes}
+                moves.setdefault((copy.shard, copy.gid), move)
     return [moves[name] for name in sorted(moves)]
 
 
-def _group(group: Mapping[str, Any], report: Mapping[str, Any]) -> dict[str, Any]:
-    gid = group["group"]
-    is_controller = gid == "controller"
-    left = None if is_controller else report.get("left", {}).get(gid)
-    joining = {each["node"]: each for each in report.get("joining", ()) if each["group"] == gid}
-    late = [each for each in report.get("spares", ()) if each["group"] == gid and not is_ready_spare(each)]
-    lines = [_member(line, joining.get(line["node"])) for line in group["members"]]
-    answering = {line["endpoint"] for line in lines}
-    configured = report["config"].get("groups", {})
-    if is_controller:
-        of_groups = {at for endpoints in configured.values() for at in endpoints}
-        listed = [at for at in report["unreachable"] if at not in of_groups]
-    else:
-        listed = configured.get(gid, ())
-    silent = [_silent_member(at) for at in listed if at not in answering and at in report["unreachable"]]
-    shown = {line["node"] for line in lines}
-    unlisted = [each for each in joining.values() if each["endpoint"] not in listed]
-    lines += [_joining_member(each) for each in unlisted if each["node"] not in shown]
-    own = {name: value for name, value in group.items() if name != "members"}
-    members = sorted([*lines, *silent], key=lambda line: (line["node"] is None, line["node"] or 0, line["endpoint"]))
-    is_alone = gid in report.get("alone", ())
+def _move(shard: int, source: int, destination: int, phase: str) -> dict[str, Any]:
+    unknown = dict.fromkeys(("bytes", "total_bytes", "bytes_per_second", "seconds_left"))
+    return {"shard": shard, "from": source, "to": destination, "phase": phase, **unknown}
+
+
+def _group(name: GroupName, seen: StatusSample, found: Sequence[Problem]) -> dict[str, Any]:
+    """Return the figures of ``top`` for a group, with its problems and with all its servers."""
+    report = seen.report
+    members = report.controller if name == "controller" else report.groups[name]
+    group = group_line(name, members, seen)
+    joining = {learner.node: learner for learner in report.joining if learner.group == name}
+    wrong = {each.endpoint: each.details for each in found if each.kind is ProblemKind.MEMBER}
+    lines = [
+        {**line, "role": _role(member, joining.get(member.node)), "wrong": wrong.get(member.endpoint)}
+        for member, line in zip(members, group.pop("members"), strict=True)
+    ]
+    silent = report.silent_servers(name)
+    listed = silent if name == "controller" else report.config.groups.get(name, [])
+    answering = {member.node for member in members}
+    lines += [
+        _joining_member(each) for each in joining.values() if each.endpoint not in listed and each.node not in answering
+    ]
+    lines += map(_silent_member, silent)
     return {
-        **own,
-        "servers": len(members) if is_controller else group["servers"],
-        "left": left,
-        "is_pair": leader_of(report["groups"].get(gid, ())).get("replicas") == PAIR,
-        "survives": next((survived_text(each) for each in report.get("survives", ()) if each["group"] == gid), None),
-        "under_way": [learner_text(each) for each in (*joining.values(), *late)],
-        "trouble": alone_text(gid) if is_alone else _group_problem(group, lines, len(silent), is_controller),
-        "members": members,
+        **group,
+        "servers": len(lines) if name == "controller" else group["servers"],
+        "left": None if name == "controller" else report.left.get(name),
+        "is_pair": name != "controller" and leader_of(members).replicas == PAIR,
+        "survives": next((survived_text(each) for each in report.survives if each.group == name), None),
+        "under_way": [each.details for each in found if each.kind is ProblemKind.LEARNER],
+        "trouble": _trouble(name, report.is_listed(name), found),
+        "members": sorted(lines, key=lambda line: (line["node"] is None, line["node"] or 0, line["endpoint"])),
     }
 
 
-def _unowned_shards_text(shards: Sequence[int]) -> str | None:
-    """Return the problem if shards have no group, else None."""
-    count = sum(gid == NO_GROUP for gid in shards)
-    if not count:
-        return None
-    which = "no shard has a group" if count == len(shards) else f"{count} of {len(shards)} shards have no group"
-    return f"{which}: their keys cannot be read or written until a group joins"
-
-
-def _group_problem(
-    group: Mapping[str, Any], lines: Sequence[Mapping[str, Any]], silent: int, is_controller: bool
-) -> str | None:
-    """Return the first problem of a group, or None."""
-    if not group["listed"]:
-        return None
-    name = "the controller" if is_controller else f"group {group['group']}"
-    if group["up"] == 0:
-        return f"no server of {name} answers"
-    if group["leader"] is None:
-        return f"{name} has no leader"
-    if silent:
-        return f"{silent} of the servers of {name} {'does' if silent == 1 else 'do'} not answer"
-    worst = next((line["wrong"] for line in lines if line["wrong"] and line["role"] != "joining"), None)
-    return f"{name}: {worst}" if worst else None
-
-
-def _member(line: Mapping[str, Any], learner: Mapping[str, Any] | None) -> dict[str, Any]:
-    if learner is not None and "returns" not in learner:
-        return {**line, "role": "joining", "wrong": None}
-    role = line["role"]
-    if line["voter"] is False and role not in ("forming", "stopped"):
-        role = "spare" if line.get("spare") else "copy"
-    return {**line, "role": role, "wrong": _member_problem(line, role)}
-
-
-def _member_problem(line: Mapping[str, Any], role: str) -> str | None:
-    if role == "forming":
-        return f"node {line['node']} waits for its peers"
-    if role == "stopped":
-        return f"node {line['node']} has stopped"
-    if role == "copy":
-        return f"node {line['node']} is a copy and does not vote"
-    if (line["lag"] or 0) > LAG_MAX:
-        return f"node {line['node']} is {line['lag']} entries behind"
-    if (line["stall_ms"] or 0) >= STALL_MS_MAX:
-        return f"node {line['node']} was blocked for {line['stall_ms']:.0f} ms"
+def _trouble(name: GroupName, is_listed: bool, found: Sequence[Problem]) -> str | None:
+    """Return the message for the first problem of a group, or None. A group that left may be shut down."""
+    for kind in _GROUP_TROUBLES if is_listed else (ProblemKind.ALONE,):
+        for problem in found:
+            if problem.kind is kind:
+                return f"{group_title(name)}: {problem.details}" if kind is ProblemKind.MEMBER else problem.details
     return None
+
+
+def _role(member: MemberStatus, learner: LearnerStatus | None) -> str:
+    if learner is not None and not learner.returns:
+        return "joining"
+    if member.voter or member.role in ("forming", "stopped"):
+        return member.role
+    return "spare" if member.spare else "copy"
 
 
 def _silent_member(endpoint: str) -> dict[str, Any]:
     return {**_NO_FIGURES, "endpoint": endpoint, "role": "silent", "wrong": "does not answer"}
 
 
-def _joining_member(learner: Mapping[str, Any]) -> dict[str, Any]:
+def _joining_member(learner: LearnerStatus) -> dict[str, Any]:
     """Return the line of a server that is being added and is in no configuration yet."""
-    known = {"node": learner["node"], "endpoint": learner["endpoint"], "lag": learner["behind"]}
-    return {**_NO_FIGURES, **known, "role": "joining", "wrong": None if learner["answers"] else "does not answer"}
+    known = {"node": learner.node, "endpoint": learner.endpoint, "lag": learner.behind}
+    return {**_NO_FIGURES, **known, "role": "joining", "wrong": None if learner.answers else "does not answer"}
 
 
 def _loads(shards: int, loads: Loads, before: Loads, seconds: float) -> dict[str, list[Any]]:

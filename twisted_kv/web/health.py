@@ -6,9 +6,10 @@ with the leader and votes: a rolling restart stops the next member as soon as th
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterator, Mapping, Sequence
-from typing import Any, Final, NamedTuple
+from collections.abc import Callable, Iterator, Sequence
+from typing import Final, NamedTuple
 
+from twisted_kv.cluster_status.report import MemberStatus, from_plain
 from twisted_kv.consensus.types import NOBODY
 from twisted_kv.constants import BEHIND_ENTRIES_MAX
 from twisted_kv.replica.log.ready_loop import Replica
@@ -47,13 +48,13 @@ def all_passed(checks: Sequence[Check]) -> bool:
 def _checks(view: MemberView, probes: Probes) -> Iterator[Check]:
     of = f"{view.kind} {view.gid} node {view.node}" if view.gid else f"{view.kind} node {view.node}"
     replica = view.member.replica
-    status = view.member.status()
-    yield Check(of, "directory", "the replica has stopped" if status["role"] == "stopped" else None)
+    status = from_plain(MemberStatus, view.member.status())
+    yield Check(of, "directory", "the replica has stopped" if status.role == "stopped" else None)
     yield Check(of, "formed", NOT_FORMED if replica is None else None)
     checks: dict[str, Callable[[Replica], str | None]] = {"leader": _leader, "applied": _applied, "disk": _disk}
     for name, check in checks.items():
         yield Check(of, name, NOT_FORMED if replica is None else check(replica))
-    yield Check(of, "vote", None if status["voter"] or status.get("spare") else "it does not vote yet")
+    yield Check(of, "vote", None if status.voter or status.spare else "it does not vote yet")
     if view.kind == "group":
         yield Check(of, "configuration", _configuration(status))
         yield Check(of, "controllers", _controllers(view, probes))
@@ -77,10 +78,10 @@ def _disk(replica: Replica) -> str | None:
     return "a write to disk does not finish" if replica.stalled else None
 
 
-def _configuration(status: Mapping[str, Any]) -> str | None:
-    if status.get("other_group_joined"):
+def _configuration(status: MemberStatus) -> str | None:
+    if status.other_group_joined:
         return "other servers have joined with its gid"
-    return None if status["configuration"] else "no configuration is known yet: no group has joined"
+    return None if status.configuration else "no configuration is known yet: no group has joined"
 
 
 def _controllers(view: MemberView, probes: Probes) -> str | None:

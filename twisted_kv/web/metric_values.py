@@ -12,11 +12,12 @@ import sqlite3
 import time
 from collections.abc import Iterable, Iterator, Mapping
 from pathlib import Path
-from typing import Any, Final, NamedTuple
+from typing import Final, NamedTuple
 
 import twisted
 from twisted_kv._version import __version__
 from twisted_kv.cluster_status.redundancy import count_ready_spares
+from twisted_kv.cluster_status.report import MemberStatus, from_plain
 from twisted_kv.consensus.types import NOBODY, Role
 from twisted_kv.replica.log.ready_loop import Replica
 from twisted_kv.replica.stats import Histogram, Stats
@@ -106,7 +107,7 @@ def _of_refusals(guard: IRefusalCounters | None) -> Values:
 
 
 def _of_member(view: MemberView, server: ServerView, probes: Probes) -> Values:
-    replica, status = view.member.replica, view.member.status()
+    replica, status = view.member.replica, from_plain(MemberStatus, view.member.status())
     yield "formed", (), replica is not None
     yield from _of_counts(view.member.stats, view.member.handlers.keys() - NOT_COUNTED)
     yield from _of_directory(view.data)
@@ -116,14 +117,14 @@ def _of_member(view: MemberView, server: ServerView, probes: Probes) -> Values:
         yield "peer_round_trip_seconds", (str(peer),), probes.round_trips(endpoint)
     if replica is not None:
         yield from _of_replica(replica)
-    yield "voter", (), status["voter"]
-    yield "spare", (), status.get("spare", False)
-    if status["role"] == "leader":
+    yield "voter", (), status.voter
+    yield "spare", (), status.spare
+    if status.role == "leader":
         yield "spares_ready", (), count_ready_spares(status)
-    yield "snapshot_arrived_bytes", (), status.get("fetched_bytes", 0)
-    yield "sessions", (), status["sessions"]
+    yield "snapshot_arrived_bytes", (), status.fetched_bytes
+    yield "sessions", (), status.sessions
     if view.kind == "controller":
-        yield "configuration", (), status["configurations"]
+        yield "configuration", (), status.configurations
     else:
         yield from _of_group(view, status, probes)
 
@@ -185,20 +186,20 @@ def _of_replica(replica: Replica) -> Values:
             yield "peer_lag_entries", (str(peer.node),), core.last - peer.matched
 
 
-def _of_group(view: MemberView, status: Mapping[str, Any], probes: Probes) -> Values:
+def _of_group(view: MemberView, status: MemberStatus, probes: Probes) -> Values:
     counts = view.member.stats
-    yield "configuration", (), status["configuration"]
-    yield "alone", (), status.get("alone", False)
+    yield "configuration", (), status.configuration or 0
+    yield "alone", (), status.alone
     yield "controllers", (), len(view.controllers)
     yield "controllers_reachable", (), sum(probes.answers(endpoint) is True for endpoint in view.controllers)
-    yield "keys", (), status["keys"]
-    yield "data_bytes", (), status["bytes"]
-    yield "shards", (), status["shards"]
-    yield "migrations", (), status["migrations"]
-    yield "expiring_keys", (), status["expiring"]
-    yield "leases", (), status["leases"]
+    yield "keys", (), status.keys
+    yield "data_bytes", (), status.bytes
+    yield "shards", (), status.shards
+    yield "migrations", (), status.migrations
+    yield "expiring_keys", (), status.expiring
+    yield "leases", (), status.leases
     yield "watches", (), counts.watches
-    yield "watch_history_bytes", (), status["history_bytes"]
+    yield "watch_history_bytes", (), status.history_bytes
     operations = view.operations()
     for name in ("transactions", "lease_changes"):
         if name in operations:
@@ -209,8 +210,8 @@ def _of_group(view: MemberView, status: Mapping[str, Any], probes: Probes) -> Va
     yield "migration_bytes_total", ("taken",), counts.shard_bytes_received
     yield "migration_bytes_total", ("given",), counts.shard_bytes_sent
     yield "migration_pause_seconds", (), counts.move_pauses
-    yield "migration_arrived_bytes", (), sum(copy["bytes"] for copy in status["arriving"])
-    yield "migration_expected_bytes", (), sum(copy["total_bytes"] for copy in status["arriving"])
+    yield "migration_arrived_bytes", (), sum(copy.bytes for copy in status.arriving)
+    yield "migration_expected_bytes", (), sum(copy.total_bytes for copy in status.arriving)
     yield from _of_shards(view)
 
 

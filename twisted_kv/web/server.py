@@ -17,7 +17,7 @@ from twisted.logger import Logger
 from twisted.web.server import Request
 
 from twisted_kv._version import __version__
-from twisted_kv.cluster_status.fields import Groups
+from twisted_kv.cluster_status.report import Groups
 from twisted_kv.errors import StartRefused
 from twisted_kv.transport.endpoints import server_endpoint
 from twisted_kv.transport.listener import ListeningPort
@@ -175,7 +175,7 @@ class WebServer:
             self._server.refusal_counters.count(UNAUTHENTICATED, reason)
 
     def _groups(self) -> Groups:
-        return {} if self._watch is None else self._watch.report.get("groups", {})
+        return {} if self._watch is None else self._watch.groups
 
     def _own_state(self) -> dict[str, Any]:
         """Return the state of this server that the console shows beside that of the cluster."""

@@ -242,7 +242,7 @@ def show_plan(options: ConnectionOptions, change: Callable[[], ConfigurationChan
     async def work(_: Any, admin: Any, network: Any, controllers: list[str]) -> int:
         newest = await admin.query(-1, timeout=options.timeout_seconds)
         report = await collector.StatusCollector(network, controllers).collect()
-        found = change_plan.plan_change(newest, change(), report["groups"])
+        found = change_plan.plan_change(newest, change(), report.groups)
         if options.as_json:
             render.write_json(found)
         else:

@@ -24,6 +24,8 @@ from twisted_kv.cli.options import (
 )
 from twisted_kv.client.batching.pending_calls import SECONDS_MAX
 from twisted_kv.cluster_status import collector, poll, top
+from twisted_kv.cluster_status.problems import Severity, problems
+from twisted_kv.cluster_status.report import ClusterReport
 from twisted_kv.errors import Overloaded, Unavailable
 
 STATUS = cli.add_section("Status")
@@ -64,10 +66,9 @@ def status(options: ConnectionOptions, every: float | None, check: bool) -> int:
     twisted-kv status --check
     """
 
-    def outcome(report: poll.Report) -> ExitStatus:
-        failed = not report["controller"] or (
-            check and not report.keys().isdisjoint(("unserved", "ownerless", "ahead"))
-        )
+    def outcome(report: ClusterReport) -> ExitStatus:
+        has_outage = any(problem.severity is Severity.OUTAGE for problem in problems(report))
+        failed = not report.controller or (check and has_outage)
         return ExitStatus.UNAVAILABLE if failed else ExitStatus.DONE
 
     async def work(reactor: Any, network: Any, controllers: list[str]) -> int:
@@ -122,19 +123,20 @@ def top_command(options: ConnectionOptions, sort: str, interval: float, once: bo
         collect = collector.StatusCollector(network, controllers).collect
         if once:
             sample = await poll.poll_twice(collect, reactor, interval)
-            show_frame(top.frame(sample, sort), top_view.write_frame)
-            found = sample.report["controller"] or any(sample.report["groups"].values())
+            show_frame(sample, top_view.write_frame)
+            found = sample.report.controller or any(sample.report.groups.values())
             return ExitStatus.DONE if found else ExitStatus.UNAVAILABLE
         with nullcontext(top_view.write_frame) if options.as_json else top_view.open_view() as show:
-            await poll.poll_status(collect, reactor, interval, lambda sample: show_frame(top.frame(sample, sort), show))
+            await poll.poll_status(collect, reactor, interval, lambda sample: show_frame(sample, show))
         return ExitStatus.DONE
 
-    def show_frame(frame: dict[str, Any], show: top_view.Show) -> None:
+    def show_frame(sample: poll.StatusSample, show: top_view.Show) -> None:
+        frame = top.frame(sample, sort)
         if options.as_json:
             render.write_json(frame)
             sys.stdout.flush()
         else:
-            show(frame, time.strftime("%H:%M:%S"))
+            show(frame, render.lines_below_table(sample.report), time.strftime("%H:%M:%S"))
 
     return with_network(options, work, endless=not once)
 
@@ -171,7 +173,7 @@ def shard_explain(options: ConnectionOptions, key_or_num: str, is_key: bool) -> 
         except (Unavailable, Overloaded):
             newest = None
         report = await collector.StatusCollector(network, controllers).collect()
-        shards = len(newest.shards if newest is not None else report["config"].get("shards", ()))
+        shards = len(newest.shards if newest is not None else report.config.shards)
         if not shards:
             raise Unavailable("no controller answered")
         about = explain_shard.parse_target(key_or_num, is_key, shards)

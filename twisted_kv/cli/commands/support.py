@@ -20,6 +20,7 @@ from twisted_kv.cli.command_runner import ExitStatus
 from twisted_kv.cli.options import ConnectionOptions, PathParameter, pass_connection_options, with_clerk_and_network
 from twisted_kv.cluster_status import collector
 from twisted_kv.cluster_status import query as asking
+from twisted_kv.cluster_status.report import to_plain
 from twisted_kv.errors import Overloaded, Unavailable
 
 SUPPORT = cli.add_section("Support")
@@ -57,11 +58,11 @@ def bundle_command(options: ConnectionOptions, file: Path) -> int:
             history = [*await wait_for_all([query(num) for num in range(first, newest.num)]), newest]
         except (Unavailable, Overloaded):
             history = None
-        members = [*report["controller"], *(each for members in report["groups"].values() for each in members)]
-        events = await asking.query_events(network, list(dict.fromkeys(member["endpoint"] for member in members)))
+        endpoints = dict.fromkeys(member.endpoint for members in report.all_groups.values() for member in members)
+        events = await asking.query_events(network, list(endpoints))
         taken_at = datetime.now(UTC).isoformat(timespec="seconds")
         given = {"controllers": list(options.controllers), "timeout": options.timeout}
-        contents = debug_bundle.make_bundle(report, history, events, given, os.environ, taken_at)
+        contents = debug_bundle.make_bundle(to_plain(report), history, events, given, os.environ, taken_at)
         debug_bundle.write(file, contents)
         if options.as_json:
             render.write_json(json.loads(contents["manifest.json"]))

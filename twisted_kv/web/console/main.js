@@ -78,7 +78,7 @@ function drawFigures(cluster, groupList) {
   const up = members.filter((line) => line.role !== "silent").length;
   const lines = [
     ["configuration", formatInteger(cluster.configuration), false],
-    ["groups", formatInteger(listedGroups.length), false],
+    [listedGroups.length === 1 ? "group" : "groups", formatInteger(listedGroups.length), false],
     ["members up", `${up} / ${members.length}`, up < members.length],
     ["shards", formatInteger(cluster.shards.length), false],
     ["keys", formatInteger(sum("keys")), false],
@@ -88,7 +88,8 @@ function drawFigures(cluster, groupList) {
   ];
   const container = byId("figures");
   lines.forEach(([name, value, wrong], index) => {
-    if (!container.children[index]) container.append(h("div", {}, h("dt", {}, name), h("dd")));
+    if (!container.children[index]) container.append(h("div", {}, h("dt"), h("dd")));
+    setText(container.children[index].firstChild, name);
     setText(container.children[index].lastChild, value);
     container.children[index].classList.toggle("is-wrong", wrong);
   });

@@ -2,12 +2,34 @@ from __future__ import annotations
 
 from typing import Any
 
+from twisted_kv.cluster_status.problems import ProblemKind, Severity, problems, warning_lines
 from twisted_kv.cluster_status.removed_groups import FREE, UNKNOWN
-from twisted_kv.cluster_status.warnings import OPTIONAL_FIELDS, warning_lines
+from twisted_kv.cluster_status.report import ClusterReport, from_plain
+
+LEADER = {"node": 1, "role": "leader", "endpoint": "tcp:k:1"}
+HEALTHY: dict[str, Any] = {
+    "controller": [LEADER],
+    "groups": {7: [LEADER]},
+    "config": {"num": 1, "shards": [7], "groups": {7: ["tcp:k:1", "tcp:d:1"]}},
+    "unreachable": [],
+}
+
+
+def test_a_healthy_cluster_has_no_problem() -> None:
+    assert problems(from_plain(ClusterReport, HEALTHY)) == []
+
+
+def test_a_problem_names_its_group_and_server() -> None:
+    report = from_plain(ClusterReport, HEALTHY | {"groups": {7: [LEADER | {"stall_ms": 900.0}]}})
+    [problem] = problems(report)
+    assert (problem.kind, problem.group, problem.node, problem.endpoint) == (ProblemKind.MEMBER, 7, 1, "tcp:k:1")
+    assert problem.details == "node 1 was blocked for 900 ms"
+    assert warning_lines(report) == [], "the table shows it"
 
 
 def test_every_problem_has_a_message() -> None:
-    found: dict[str, Any] = {
+    found = HEALTHY | {
+        "groups": {7: [LEADER | {"role": "stopped"}], 8: []},
         "unconfirmed": True,
         "other_controllers": ["tcp:h:1", "tcp:i:1"],
         "foreign": {"tcp:g:1": "5f00"},
@@ -36,7 +58,8 @@ def test_every_problem_has_a_message() -> None:
         "survives": [{"group": 7, "now": 0, "with_spares": 1}],
         "unreachable": ["tcp:d:1"],
     }
-    assert warning_lines(found, [8]) == [
+    report = from_plain(ClusterReport, found)
+    assert warning_lines(report) == [
         "the newest configuration is unknown until the controllers have a leader",
         "WARNING: tcp:h:1, tcp:i:1: no answer, and no controllers of the cluster shown here. Unless they were "
         "replaced or left out of a recovery, this is another cluster than yours, such as an old kv-node",
@@ -66,5 +89,7 @@ def test_every_problem_has_a_message() -> None:
         "node 2 of group 7 hears nothing of its leader: if it has moved, stop its old machine, and list the present "
         "addresses of its group as peer in its file",
     ]
-    assert set(found) == {*OPTIONAL_FIELDS, "unreachable"}
-    assert warning_lines({"unreachable": []}, []) == []
+    assert set(found) == set(ClusterReport.__struct_fields__)
+    assert {problem.kind for problem in problems(report)} == set(ProblemKind)
+    outages = {problem.kind for problem in problems(report) if problem.severity is Severity.OUTAGE}
+    assert outages == {ProblemKind.UNSERVED, ProblemKind.OWNERLESS, ProblemKind.AHEAD}, "these fail status --check"

@@ -1,0 +1,273 @@
+"""Lists the problems in the report of a cluster, each with a message of one line.
+
+The command line and the console choose by its kind which problems they show.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Container, Iterator, Sequence
+from enum import Enum, IntEnum, auto
+from typing import Final
+
+from msgspec import Struct
+
+from twisted_kv.cluster_status import removed_groups
+from twisted_kv.cluster_status.availability import outage_text
+from twisted_kv.cluster_status.number_ranges import format_ranges
+from twisted_kv.cluster_status.report import (
+    NO_MEMBER,
+    AffectedServer,
+    ClusterReport,
+    GroupName,
+    LearnerStatus,
+    Members,
+    MemberStatus,
+    Stranger,
+    group_title,
+    lag_of,
+    leader_of,
+)
+from twisted_kv.state_machine.configuration import NO_GROUP
+from twisted_kv.state_machine.controller.config_changes import lost_configurations_text
+
+LAG_MAX: Final = 1000
+STALL_MS_MAX: Final = 400.0
+"""A longer block of the reactor causes an election."""
+
+
+class Severity(IntEnum):
+    """How much a problem matters."""
+
+    NOTICE = auto()  # a change is in progress
+    DEGRADED = auto()  # something is broken, but clients may still be served
+    DANGER = auto()  # writes may be lost; the command line prints "WARNING"
+    OUTAGE = auto()  # keys cannot be read or written; ``status --check`` fails
+
+
+class ProblemKind(Enum):
+    """What is wrong. The kinds before NO_LEADER are explained at their fields in ``ClusterReport``."""
+
+    UNCONFIRMED = auto()
+    OTHER_CONTROLLERS = auto()
+    FOREIGN = auto()
+    LEFT = auto()
+    STRANGER = auto()
+    NOT_JOINED = auto()
+    AHEAD = auto()
+    UNREACHABLE = auto()
+    CERTIFICATE = auto()
+    UNSERVED = auto()
+    MISSING_ADDRESSES = auto()
+    MOVED = auto()
+    WITHOUT_ROOM = auto()
+    OWNERLESS = auto()
+    GONE = auto()
+    LEARNER = auto()
+    ALONE = auto()
+    CUT_OFF = auto()
+    UNREACHED = auto()
+    NO_LEADER = auto()  # no server that answers is the leader
+    SILENT_SERVERS = auto()  # some servers of a group are unreachable
+    MEMBER = auto()  # a member answers, but has stopped, does not vote, lags or was blocked
+
+
+SHOWN_IN_TABLES: Final = (ProblemKind.NO_LEADER, ProblemKind.SILENT_SERVERS, ProblemKind.MEMBER)
+"""The command line prints no message for these kinds, since its tables show them."""
+
+
+class Problem(Struct, frozen=True):
+    """A problem, with the group and the server that it concerns, if any. ``details`` is the message for people."""
+
+    kind: ProblemKind
+    severity: Severity
+    details: str
+    group: GroupName | None = None
+    node: int | None = None
+    endpoint: str | None = None
+
+
+def problems(report: ClusterReport) -> list[Problem]:
+    """Return all problems, in the order in which the command line prints them."""
+    return [*_of_configuration(report), *_of_service(report), *_of_redundancy(report), *_of_members(report)]
+
+
+def warning_lines(report: ClusterReport) -> list[str]:
+    """Return the messages that ``status`` and ``top`` print."""
+    return [
+        f"WARNING: {problem.details}" if problem.severity is Severity.DANGER else problem.details
+        for problem in problems(report)
+        if problem.kind not in SHOWN_IN_TABLES
+    ]
+
+
+def _of_configuration(report: ClusterReport) -> Iterator[Problem]:
+    """Yield the differences between the configuration and the servers that run."""
+    if report.unconfirmed:
+        text = "the newest configuration is unknown until the controllers have a leader"
+        yield Problem(ProblemKind.UNCONFIRMED, Severity.DEGRADED, text, "controller")
+    if report.other_controllers:
+        yield Problem(ProblemKind.OTHER_CONTROLLERS, Severity.DANGER, _other_controllers_text(report.other_controllers))
+    for at, cluster in report.foreign.items():
+        text = f"{at} is a controller of another cluster, {cluster}: stop it, or correct the address"
+        yield Problem(ProblemKind.FOREIGN, Severity.DEGRADED, text, endpoint=at)
+    for gid, state in report.left.items():
+        text = _removed_group_text(gid, state, bool(report.groups.get(gid)))
+        yield Problem(ProblemKind.LEFT, Severity.NOTICE, text, gid)
+    for server in report.strangers:
+        text = _wrong_group_text(server, report.left)
+        yield Problem(ProblemKind.STRANGER, Severity.DEGRADED, text, server.listed, endpoint=server.endpoint)
+    for gid, endpoints in report.not_joined.items():
+        yield Problem(ProblemKind.NOT_JOINED, Severity.NOTICE, f"not joined: group {gid} at {','.join(endpoints)}", gid)
+    for gid, num in report.ahead.items():
+        yield Problem(ProblemKind.AHEAD, Severity.OUTAGE, lost_configurations_text(gid, num), gid)
+
+
+def _of_service(report: ClusterReport) -> Iterator[Problem]:
+    """Yield what keeps clients from servers, groups or shards."""
+    for at in report.unreachable:
+        yield Problem(ProblemKind.UNREACHABLE, Severity.DEGRADED, f"unreachable: {at}", endpoint=at)
+    for at, reason in report.certificates.items():
+        yield Problem(ProblemKind.CERTIFICATE, Severity.DEGRADED, reason, endpoint=at)
+    for outage in report.unserved:
+        yield Problem(ProblemKind.UNSERVED, Severity.OUTAGE, outage_text(outage), outage.group)
+    for gid, servers in report.missing_addresses.items():
+        text = (
+            f"group {gid} has {servers} servers, but fewer addresses, so clients may not find its leader: name all "
+            "with readdress"
+        )
+        yield Problem(ProblemKind.MISSING_ADDRESSES, Severity.DEGRADED, text, gid)
+    for server in report.moved:
+        text = f"runs at {server.endpoint}, where clients do not look for it: name all addresses with readdress"
+        yield _of_server(ProblemKind.MOVED, server, f"{_server_title(server)} {text}")
+    for server in report.without_room:
+        text = f"the disk of {_server_title(server)} is full: until there is room it neither leads nor votes"
+        yield _of_server(ProblemKind.WITHOUT_ROOM, server, text)
+    if report.ownerless:
+        text = f"{report.ownerless} shard{' belongs' if report.ownerless == 1 else 's belong'} to no group"
+        yield Problem(ProblemKind.OWNERLESS, Severity.OUTAGE, text)
+    for gid, shards in report.gone.items():
+        yield Problem(ProblemKind.GONE, Severity.DEGRADED, _gone_shards_text(gid, shards), gid)
+
+
+def _of_redundancy(report: ClusterReport) -> Iterator[Problem]:
+    """Yield what makes the next failure more dangerous."""
+    for learner in (*report.joining, *(spare for spare in report.spares if not spare.is_ready_spare)):
+        text = _learner_text(learner)
+        yield Problem(ProblemKind.LEARNER, Severity.NOTICE, text, learner.group, learner.node, learner.endpoint)
+    for group in report.alone:
+        text = f"group {group} lives on one server: until a second one votes, new writes are on one disk only"
+        yield Problem(ProblemKind.ALONE, Severity.DANGER, text, group)
+    for gid in report.cut_off:
+        text = "reaches no controller, so it follows no changes and notices no older copies: see its --controller"
+        yield Problem(ProblemKind.CUT_OFF, Severity.DANGER, f"group {gid} {text}", gid)
+    for server in report.unreached:
+        text = (
+            f"{_server_title(server)} hears nothing of its leader: if it has moved, stop its old machine, and list "
+            "the present addresses of its group as peer in its file"
+        )
+        yield _of_server(ProblemKind.UNREACHED, server, text)
+
+
+def _of_members(report: ClusterReport) -> Iterator[Problem]:
+    """Yield the problems of the kinds SHOWN_IN_TABLES."""
+    being_added = {(learner.group, learner.node) for learner in report.joining if not learner.returns}
+    for group, members in report.all_groups.items():
+        title = group_title(group)
+        if leader_of(members) is NO_MEMBER:
+            yield Problem(ProblemKind.NO_LEADER, Severity.DEGRADED, f"{title} has no leader", group)
+        if silent := len(report.silent_servers(group)):
+            text = f"{silent} of the servers of {title} {'does' if silent == 1 else 'do'} not answer"
+            yield Problem(ProblemKind.SILENT_SERVERS, Severity.DEGRADED, text, group)
+        for member in members:
+            if (group, member.node) not in being_added and (state := _member_state(member, members)):
+                text = f"node {member.node} {state}"
+                yield Problem(ProblemKind.MEMBER, Severity.DEGRADED, text, group, member.node, member.endpoint)
+
+
+def _of_server(kind: ProblemKind, server: AffectedServer, text: str) -> Problem:
+    return Problem(kind, Severity.DEGRADED, text, server.group, server.node, server.endpoint or None)
+
+
+# ── messages ───────────────────────────────────────────────────────────────────────────────────────
+
+
+def _server_title(server: AffectedServer) -> str:
+    return f"node {server.node} of {group_title(server.group)}"
+
+
+def _member_state(member: MemberStatus, group: Members) -> str | None:
+    """Return what is wrong with a member that answers, or None."""
+    if member.role == "forming":
+        return "waits for its peers"
+    if member.role == "stopped":
+        return "has stopped"
+    if not member.voter and not member.spare:
+        return "is a copy and does not vote"
+    if (lag := lag_of(member, group) or 0) > LAG_MAX:
+        return f"is {lag} entries behind"
+    return f"was blocked for {member.stall_ms:.0f} ms" if member.stall_ms >= STALL_MS_MAX else None
+
+
+def _learner_text(server: LearnerStatus) -> str:
+    """Return the message for a server that does not vote yet, or for a spare that could not take over."""
+    to = "the controllers" if server.group == "controller" else f"group {server.group}"
+    progress = "it copies the data" if server.behind is None else f"{server.behind} entries behind"
+    state = f" is being added to {to}"
+    if server.spare:
+        state = f", a spare of {to}, is not ready"
+    elif server.returns:
+        state = f" of {to} votes when it has caught up"
+    return f"node {server.node}{state}: {progress if server.answers else 'it does not answer'}"
+
+
+def _other_controllers_text(endpoints: Sequence[str]) -> str:
+    return (
+        f"{', '.join(endpoints)}: no answer, and no controllers of the cluster shown here. Unless they were "
+        "replaced or left out of a recovery, this is another cluster than yours, such as an old kv-node"
+    )
+
+
+def _gone_shards_text(gid: int, shards: Sequence[int]) -> str:
+    """Return the message for shards that a group should receive, and nobody has.
+
+    >>> _gone_shards_text(7, [3]).partition(":")[0]
+    'group 7 waits for shard 3, which its last group no longer has'
+    """
+    named = f"shard{'s' if len(shards) > 1 else ''} {format_ranges([*shards])}"
+    whose = "their last groups no longer have" if len(shards) > 1 else "its last group no longer has"
+    advice = (
+        "if that group was started with other directories, put its own back; else correct its address, or restore a "
+        f"backup. If lost servers of group {gid} had taken the data over, the recovered group goes on after a minute"
+    )
+    return f"group {gid} waits for {named}, which {whose}: {advice}"
+
+
+def _wrong_group_text(server: Stranger, left: Container[int] = ()) -> str:
+    """Return the message for a server of another group than the one that lists it.
+
+    >>> _wrong_group_text(Stranger("tcp:a:1", listed=7, gid=8))
+    'not of group 7, though listed there: tcp:a:1 is a server of group 8'
+    >>> _wrong_group_text(Stranger("tcp:a:1", listed=7, gid=7))
+    'not of group 7, though listed there: tcp:a:1 is a server of another group with this gid'
+    >>> _wrong_group_text(Stranger("tcp:a:1", listed=7, gid=7), left=[7]).partition("; ")[2]
+    'if it was recovered, readdress it'
+    """
+    actual = "a controller" if server.gid == NO_GROUP else f"a server of group {server.gid}"
+    if server.gid == server.listed:
+        advice = "; if it was recovered, readdress it" if server.gid in left else ""
+        actual = f"a server of another group with this gid{advice}"
+    return f"not of group {server.listed}, though listed there: {server.endpoint} is {actual}"
+
+
+def _removed_group_text(gid: int, state: str, answers: bool) -> str:
+    """Return the message for a group that left.
+
+    >>> _removed_group_text(7, removed_groups.FREE, True)
+    'group 7 has left and holds nothing more: it may be shut down'
+    """
+    messages = {
+        removed_groups.FREE: "holds nothing more: it may be shut down",
+        removed_groups.NEEDED: "is still needed for data that it holds",
+        removed_groups.UNKNOWN: "may still be needed: not all tell what they wait for",
+    }
+    return f"group {gid} has left and {messages[state]}" + ("" if answers else "; none of its servers answers")

@@ -1,0 +1,366 @@
+"""The status of a member and the report of a cluster as structs, and their conversion from and to plain values.
+
+Servers send their status as a dictionary (server/status). A new field needs a line in ``MemberStatus``, with a default
+for older servers. A new finding needs a line in ``ClusterReport``, its value in ``collector``, and a message in
+``problems``.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Mapping, Sequence
+from typing import Any, Final, Literal, Self, TypeVar
+
+import msgspec
+from msgspec import Struct
+
+from twisted_kv.constants import BEHIND_ENTRIES_MAX
+
+GroupName = int | Literal["controller"]
+"""A gid, or "controller" for the group of the controllers."""
+
+MOVING: Final = ("pulling", "handing")
+"""Phases of shard copies that delay the next configuration."""
+WAITING: Final = ("pulling", "owed")
+"""Phases in which another group is needed: it sends the shard, or must still be told to delete its copy."""
+
+_S = TypeVar("_S", bound=Struct)
+
+
+# ── what a server sends ────────────────────────────────────────────────────────────────────────────
+
+
+class ServerFields(Struct, kw_only=True):
+    """A part of the status of a server, which may be older or newer than this program.
+
+    Attributes:
+        raw: the fields as they were sent. Output is made from these, so that it contains unknown fields and does not
+            contain the defaults of missing ones.
+    """
+
+    raw: dict[str, Any] = {}
+
+    def updated(self, **changes: Any) -> Self:
+        """Return a copy with these fields changed, also in the output."""
+        return msgspec.structs.replace(self, **changes, raw=self.raw | to_plain(changes))
+
+
+class ConfigurationStatus(ServerFields):
+    """The newest configuration that a controller has applied; ``num`` is None if no controller has answered."""
+
+    num: int | None = None
+    shards: list[int] = []  # the gid of each shard
+    groups: dict[int, list[str]] = {}  # gid → endpoints
+
+
+class ArrivingShard(ServerFields, rename={"source": "from"}):
+    """A shard of which a group has received a part. ``migration_progress`` adds the rate and the remaining time."""
+
+    shard: int = 0
+    source: int = 0
+    bytes: int = 0
+    total_bytes: int = 0
+    bytes_per_second: int | None = None
+    seconds_left: float | None = None
+
+
+class PendingShard(ServerFields):
+    """A shard copy that is not simply served (state_machine/shards/status); ``gid`` is that of the other group."""
+
+    shard: int = 0
+    num: int = 0
+    phase: str = ""
+    gid: int = 0
+    keys: int | None = None
+    bytes: int | None = None
+    total_bytes: int | None = None
+
+
+class LearnerStatus(ServerFields):
+    """A server that does not vote, as its leader sees it."""
+
+    group: GroupName = 0  # added by the collector
+    node: int = 0
+    endpoint: str = ""
+    answers: bool = False
+    behind: int | None = None  # entries; None while it copies the data or does not answer
+    spare: bool = False
+    returns: bool = False  # it gets the vote without a command when it has caught up
+
+    @property
+    def is_ready_spare(self) -> bool:
+        """Whether it is a spare that has caught up."""
+        return self.spare and self.behind is not None and self.behind <= BEHIND_ENTRIES_MAX
+
+
+class MemberStatus(ServerFields):
+    """The status of a controller or of a member of a group."""
+
+    # Added by the collector
+    endpoint: str = ""
+    moved: bool = False  # it answers at an address that the configuration lacks
+
+    # The server (server/status, server/reactor_lag)
+    version: str = ""
+    compiled: bool = False
+    stall_ms: float = 0.0
+    stall_longest_ms: float = 0.0
+    peers: dict[int, str] = {}  # node → endpoint at which it connects to that member
+
+    # The member and its log (replica/member, replica/running_member, replica/log/checkpoints)
+    node: int = 0
+    gid: int | None = None
+    kind: str = ""
+    role: str = ""
+    term: int = 0
+    leader: int | None = None  # 0: it knows no leader
+    applied: int = 0
+    commit: int | None = None
+    behind: int | None = None
+    last: int = 0  # the last index of its log; sent only without a leader
+    missing: int = 0  # entries that the group has reported as committed, and its log lacks
+    voter: bool = True
+    spare: bool = False
+    voters: int = 0
+    replicas: int = 0
+    learners: list[LearnerStatus] = []
+    alone: bool = False  # it leads a group of two without the other server
+    disk_full: bool = False
+    unchecked: bool = False  # it has started, and waits for the controllers
+    checkpoints: int = 0
+    checkpoint_rows: int = 0
+    checkpoint_ms: float = 0.0
+    fetched_bytes: int = 0
+
+    # Both state machines
+    cluster: str = ""
+    level: int = 0
+    users: int = 0
+    sessions: int = 0
+    keys: int = 0
+    bytes: int = 0
+    shards: int = 0
+    migrations: int = 0
+
+    # Only controllers (server/status, server/unjoined_groups)
+    configurations: int = 0
+    config: ConfigurationStatus | None = None
+    former: dict[int, list[str]] = {}
+    earlier: dict[int, list[str]] = {}
+    keepers: list[int] = []
+    waiting: dict[int, list[str]] = {}
+
+    # Only groups (state_machine/shards/status, replica/tasks/group_tasks)
+    configuration: int | None = None
+    copies: int = 0
+    arriving: list[ArrivingShard] = []
+    pending: list[PendingShard] = []
+    pending_untold: int = 0
+    expiring: int = 0
+    leases: int = 0
+    history_bytes: int = 0
+    writes: int | None = None
+    reads: int = 0
+    transactions: int = 0
+    lease_changes: int = 0
+    other_group_joined: bool = False  # other servers have joined with its gid
+    recovering: bool = False  # its group was recovered, and does not know the newest configuration yet
+    cut_off: bool = False  # it leads, and reaches no controller
+    contradicted: bool = False  # the controllers have another configuration with the number of its own
+    gone: list[int] = []  # shards that it should receive, and their old owners no longer have
+
+    def has_configuration(self, num: int | None) -> bool:
+        """Return whether it has applied this configuration and its status lists all its shard copies."""
+        if num is None or self.configuration is None:
+            return False
+        return self.configuration >= num and not self.pending_untold
+
+
+Members = Sequence[MemberStatus]
+Groups = Mapping[int, Members]
+"""gid → status of its members that answered."""
+
+NO_MEMBER: Final = MemberStatus()
+"""Takes the place of a member if there is none; all its fields have their defaults."""
+
+
+def representative_member(members: Members) -> MemberStatus:
+    """Return the leader, else the member that has applied most, else NO_MEMBER."""
+    return max(members, key=lambda member: (member.role == "leader", member.applied), default=NO_MEMBER)
+
+
+def leader_of(members: Members) -> MemberStatus:
+    """Return the leader, or NO_MEMBER. A former leader may not know yet that it was replaced."""
+    leaders = [member for member in members if member.role == "leader"]
+    return max(leaders, key=lambda member: member.term, default=NO_MEMBER)
+
+
+def knows_leader(members: Members) -> bool:
+    """Return whether a voter knows a leader. A learner keeps its leader when that is silent."""
+    return any(member.leader != 0 for member in members if member.voter)
+
+
+def lag_of(member: MemberStatus, group: Members) -> int | None:
+    """Return how many entries are committed, as far as any member knows, but not applied by this one."""
+    return None if member.commit is None else max(0, max(each.commit or 0 for each in group) - member.applied)
+
+
+# ── what the collector finds ───────────────────────────────────────────────────────────────────────
+
+
+class Outage(Struct):
+    """A group that cannot serve. At most one of the reasons from ``rivals`` on is set."""
+
+    group: GroupName
+    servers: int
+    voters: int  # how many servers answer and vote
+    leader: bool  # whether one of them knows a leader
+    needed: int = 0  # the majority of its voters, if that is less than the majority of its servers
+    pair: bool = False  # it is a group of two
+    rivals: list[str] = []  # endpoints of controllers that lead side by side
+    missing: int = 0  # committed entries that no server which answers has
+    unchecked: bool = False  # its servers have started, and wait for the controllers
+    other_group_joined: bool = False  # its servers are not those that joined, as after the loss of their disks
+    recovering: bool = False  # it was recovered, and does not know the newest configuration yet
+    unconfigured: bool = False  # it has received no configuration since it joined
+    unlisted: int = 0  # the node of its leader, if the configuration lacks that server
+
+
+class AffectedServer(Struct):
+    """The server that a finding is about."""
+
+    group: GroupName
+    node: int
+    endpoint: str = ""
+
+
+class Stranger(Struct):
+    """A server of another group than the one that lists it; a controller has the gid NO_GROUP."""
+
+    endpoint: str
+    listed: int
+    gid: int
+
+
+class Redundancy(Struct):
+    """How many more servers of a group may fail: at once, and one after another if spares take over."""
+
+    group: GroupName
+    now: int
+    with_spares: int
+
+
+class ClusterReport(Struct, kw_only=True):
+    """What ``twisted-kv status --json`` prints. Fields with a default are printed only if they are not empty."""
+
+    controller: list[MemberStatus]
+    groups: dict[int, list[MemberStatus]]
+    config: ConfigurationStatus
+    unconfirmed: bool = False  # the controllers have no leader, so there may be a later configuration
+    foreign: dict[str, str] = {}  # endpoint → cluster of the controllers that belong to another cluster
+    left: dict[int, str] = {}  # gid → state of the groups that left (removed_groups)
+    strangers: list[Stranger] = []
+    unserved: list[Outage] = []
+    missing_addresses: dict[int, int] = {}  # gid → number of servers, if the configuration has fewer addresses
+    without_room: list[AffectedServer] = []  # their disks are full
+    ownerless: int = 0  # the number of shards without a group
+    gone: dict[int, list[int]] = {}  # gid → shards that it should receive, and their old owners no longer have
+    not_joined: dict[int, list[str]] = {}  # gid → endpoints of running servers whose group is in no configuration
+    ahead: dict[int, int] = {}  # gid → number of the configuration that the group has and no controller knows
+    joining: list[LearnerStatus] = []
+    spares: list[LearnerStatus] = []
+    other_controllers: list[str] = []  # given endpoints that are silent and not of this cluster, if at least half are
+    moved: list[AffectedServer] = []  # voters that answer at an address which the configuration lacks
+    alone: list[GroupName] = []  # groups of two that live on one server
+    cut_off: list[int] = []  # groups whose leaders reach no controller, although the controllers have a leader
+    certificates: dict[str, str] = {}  # endpoint → reason, for servers with which TLS fails for a certificate
+    unreached: list[AffectedServer] = []  # they hear nothing of the leader of their group
+    survives: list[Redundancy] = []
+    unreachable: list[str]
+
+    @property
+    def all_groups(self) -> dict[GroupName, list[MemberStatus]]:
+        """The members that answered, by group, with the controllers first."""
+        return with_controllers(self.controller, self.groups)
+
+    def is_listed(self, group: GroupName) -> bool:
+        """Return whether this is the group of the controllers or a group of the configuration."""
+        return group == "controller" or group in self.config.groups
+
+    def silent_servers(self, group: GroupName) -> list[str]:
+        """Return the endpoints of the servers of a group that do not answer."""
+        members, listed = self.controller, self.unreachable
+        if group == "controller":
+            listed = [at for at in listed if not any(at in endpoints for endpoints in self.config.groups.values())]
+        else:
+            members, listed = self.groups[group], self.config.groups.get(group, [])
+        answering = {member.endpoint for member in members}
+        return [at for at in listed if at in self.unreachable and at not in answering]
+
+
+def with_controllers(controllers: Members, groups: Groups) -> dict[GroupName, list[MemberStatus]]:
+    """Return the groups with that of the controllers before them."""
+    return {"controller": list(controllers), **{gid: list(members) for gid, members in groups.items()}}
+
+
+def group_title(group: GroupName) -> str:
+    """Return the name of a group in a sentence.
+
+    >>> group_title(7), group_title("controller")
+    ('group 7', 'the controller')
+    """
+    return "the controller" if group == "controller" else f"group {group}"
+
+
+# ── conversion ─────────────────────────────────────────────────────────────────────────────────────
+
+
+def from_plain(kind: type[_S], fields: Mapping[str, Any]) -> _S:
+    """Return plain values as a struct of this module.
+
+    A field whose type a newer server has changed is treated like an unknown one: it is only passed on to the output.
+    """
+    try:
+        struct = msgspec.convert(fields, kind)
+    except msgspec.ValidationError:
+        struct = msgspec.convert({name: value for name, value in fields.items() if _fits(kind, name, value)}, kind)
+    _keep_raw(struct, fields)
+    return struct
+
+
+def to_plain(value: Any) -> Any:
+    """Return structs of this module as plain values for JSON.
+
+    >>> to_plain([AffectedServer(7, 2), from_plain(MemberStatus, {"node": 1, "new": 2})])
+    [{'group': 7, 'node': 2}, {'node': 1, 'new': 2}]
+    """
+    if isinstance(value, ServerFields):
+        return value.raw
+    if isinstance(value, Struct):
+        found = [(field, getattr(value, field.name)) for field in msgspec.structs.fields(value)]
+        return {field.name: to_plain(each) for field, each in found if each or field.required}
+    if isinstance(value, dict):
+        return {name: to_plain(each) for name, each in value.items()}
+    return [to_plain(each) for each in value] if isinstance(value, list) else value
+
+
+def _fits(kind: type[Struct], name: str, value: Any) -> bool:
+    try:
+        msgspec.convert({name: value}, kind)
+    except msgspec.ValidationError:
+        return False
+    return True
+
+
+def _keep_raw(value: Any, raw: Any) -> None:
+    """Set ``raw`` in all ServerFields within a value that was converted from these plain values."""
+    if isinstance(value, Struct) and isinstance(raw, dict):
+        if isinstance(value, ServerFields):
+            value.raw = raw
+        for name in (raw.keys() & value.__struct_fields__) - {"raw"}:
+            _keep_raw(getattr(value, name), raw[name])
+    elif isinstance(value, dict):
+        for name, each in value.items():
+            _keep_raw(each, raw[name])
+    elif isinstance(value, list) and value:
+        for each, raw_each in zip(value, raw, strict=True):
+            _keep_raw(each, raw_each)
