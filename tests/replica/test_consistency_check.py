@@ -113,7 +113,7 @@ class Group:
 
     def lead(self, node: int) -> None:
         self.members[node].is_leader = True
-        self.members[node].check.on_role_change()
+        self.members[node].check.on_role_change(self.members[node].is_leader)
 
     def compare(self) -> None:
         """Wait for the leader's next comparison."""
@@ -374,7 +374,7 @@ def test_frequent_leader_changes_do_not_postpone_comparisons(groups: Any) -> Non
         group.lead(1)
         group.clock.pump([FIRST_SECONDS / 8])
         group.members[1].is_leader = False
-        group.members[1].check.on_role_change()
+        group.members[1].check.on_role_change(group.members[1].is_leader)
         if group.hash_requests:
             break
         group.lead(1)

@@ -186,10 +186,9 @@ class ConsistencyCheck(Handlers):
         if self._running is not None:
             self._running.cancel()
 
-    def on_role_change(self) -> None:
-        """The role of this member may have changed."""
-        assert self._running_replica is not None
-        before, self._was_leader = self._was_leader, self._running_replica.is_leader
+    def on_role_change(self, is_leader: bool) -> None:
+        """The role of this member may have changed; that can happen before ``start``."""
+        before, self._was_leader = self._was_leader, is_leader
         if self._was_leader and not before and self._next is not None and self._next.active():
             left = self._next.getTime() - self._clock.seconds()
             if left > FIRST_SECONDS:

@@ -124,7 +124,7 @@ class GroupTasks(Tasks):
         self._consistency_check.stop()
 
     def on_role_change(self) -> None:
-        self._consistency_check.on_role_change()
+        self._consistency_check.on_role_change(self._replica.is_leader)
 
     def on_members_changed(self) -> None:
         self._consistency_check.set_voters(frozenset(self._replica.members.incarnations))

@@ -55,7 +55,7 @@ class RecordedCall(msgspec.Struct):
     def summary(self) -> str:
         """A short text with the number of the call and the operation.
 
-        >>> Call("client-1", "put", "k", "value", 7, 0.5).summary
+        >>> RecordedCall("client-1", "put", "k", "value", 7, 0.5).summary
         "[7 put(k, 'value')"
         """
         argument = "" if self.argument is None else f", {_short(self.argument)!r}"
