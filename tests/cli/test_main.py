@@ -10,7 +10,7 @@ import pytest
 from terminal import Terminal
 
 from twisted_kv.cli.all_commands import cli
-from twisted_kv.cli.main import COMMANDS
+from twisted_kv.cli.command_groups import COMMANDS
 
 
 def run(program: str, *arguments: str) -> subprocess.CompletedProcess[str]:

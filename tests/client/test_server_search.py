@@ -4,7 +4,7 @@ import fake_cluster as fake
 import pytest
 from fake_cluster import FakeCluster, FakeGroup, warm
 
-from twisted_kv.client.routing.server_search import QUERY_SECONDS_MAX
+from twisted_kv.client.routing.controller_list import QUERY_SECONDS_MAX
 from twisted_kv.interfaces import NotSent
 from twisted_kv.transport.protocol import CTL_QUERY
 

@@ -30,6 +30,24 @@ COMMON_OPTIONS_HELP: Final = (
     "This command also takes -c EP, --timeout, --json, and the options for TLS and logins, which 'twisted-kv --help' "
     "explains. EP is the endpoint of a server, such as tcp:HOST:PORT."
 )
+COMMANDS: Final = {
+    "data": ("get", "put", "append", "puthash", "delete", "incr", "scan", "txn"),
+    "backups": ("load", "dump", "backup", "restore"),
+    "coordination": ("watch", "lock", "once", "elect"),
+    "jobs": ("mapreduce",),
+    "groups": ("join", "leave", "move", "query", "readdress", "plan"),
+    "members": ("member",),
+    "recover": ("recover",),
+    "security": ("certs", "user", "audit"),
+    "init": ("init",),
+    "status": ("status", "top", "shard"),
+    "probe": ("probe",),
+    "replicas": ("hash", "inspect"),
+    "testing": ("demo", "simulate", "explore", "bench"),
+    "support": ("debug", "completion"),
+}
+"""Module in ``cli/commands`` → its commands. The help lists them in this order."""
+_ORDER: Final = [name for names in COMMANDS.values() for name in names]
 
 
 class Subcommand(click.Command):
@@ -58,15 +76,19 @@ def _write_summaries(formatter: click.HelpFormatter, title: str, commands: Itera
         formatter.write_dl([(str(command.name), command.get_short_help_str(sys.maxsize)) for command in commands])
 
 
+def _position(command: click.Command) -> int:
+    return _ORDER.index(str(command.name))
+
+
 class SectionedGroup(click.Group):
-    """A click group whose help lists the commands by section, in the order in which they were added."""
+    """A click group whose help lists the commands by section, in the order of ``COMMANDS``, however they were imported."""
 
     def __init__(self, *arguments: Any, **named: Any) -> None:
         super().__init__(*arguments, **named)
         self._sections: list[tuple[str, list[click.Command]]] = []
 
     def add_section(self, title: str) -> Section:
-        """Add a section at the end of the help, and return it."""
+        """Add a section to the help, and return it."""
         commands: list[click.Command] = []
         self._sections.append((title, commands))
         return Section(self, commands)
@@ -83,7 +105,7 @@ class SectionedGroup(click.Group):
             raise click.UsageError(f"No such command {args[0]!r}: use {ours!r}.", ctx) from None
 
     def format_commands(self, ctx: click.Context, formatter: click.HelpFormatter) -> None:
-        for title, commands in self._sections:
+        for title, commands in sorted(self._sections, key=lambda section: _position(section[1][0])):
             _write_summaries(formatter, title, commands)
 
 
@@ -111,7 +133,9 @@ class Section:
     def add(self, command: click.Command) -> click.Command:
         """Add a command that exists already."""
         self._root.add_command(command)
+        self._root.commands = dict(sorted(self._root.commands.items(), key=lambda item: _position(item[1])))
         self._commands.append(command)
+        self._commands.sort(key=_position)
         return command
 
 

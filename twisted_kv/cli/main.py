@@ -5,32 +5,14 @@ from __future__ import annotations
 import sys
 from collections.abc import Collection, Sequence
 from importlib import import_module
-from typing import Final, NoReturn
+from typing import NoReturn
 
 import click
 
-from twisted_kv.cli.command_groups import cli
+from twisted_kv.cli.command_groups import COMMANDS, cli
 from twisted_kv.cli.command_runner import ExitStatus, error_line, exit_status, write_error
 from twisted_kv.cli.stdio import prepare_streams, restart_in_utf8
 from twisted_kv.errors import CommandRefused, KVError
-
-COMMANDS: Final = {
-    "data": ("get", "put", "append", "puthash", "delete", "incr", "scan", "txn"),
-    "backups": ("load", "dump", "backup", "restore"),
-    "coordination": ("watch", "lock", "once", "elect"),
-    "jobs": ("mapreduce",),
-    "groups": ("join", "leave", "move", "query", "readdress", "plan"),
-    "members": ("member",),
-    "recover": ("recover",),
-    "security": ("certs", "user", "audit"),
-    "init": ("init",),
-    "status": ("status", "top", "shard"),
-    "probe": ("probe",),
-    "replicas": ("hash", "inspect"),
-    "testing": ("demo", "simulate", "explore", "bench"),
-    "support": ("debug", "completion"),
-}
-"""Module in ``cli/commands`` → its commands. The help lists them in this order."""
 
 
 def import_commands(arguments: Collection[str] = ()) -> None:

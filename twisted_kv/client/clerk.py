@@ -35,9 +35,9 @@ from twisted_kv.client.calls.range_reader import RangeReader
 from twisted_kv.client.coordination.coordination_calls import CoordinationCalls
 from twisted_kv.client.coordination.watch_requests import WatchRequests
 from twisted_kv.client.occurrence import Occurrence
+from twisted_kv.client.routing.controller_list import ControllerList
 from twisted_kv.client.routing.failed_attempts import NotReached, closed_error, controller_failure_text, outcome_unknown
 from twisted_kv.client.routing.leader_client import LeaderClient
-from twisted_kv.client.routing.server_search import ServerSearch
 from twisted_kv.constants import VALUE_BYTES_CEILING, VALUE_BYTES_DEFAULT
 from twisted_kv.errors import Unavailable, by_name
 from twisted_kv.interfaces import INetwork, Random
@@ -97,7 +97,7 @@ class Clerk(CoordinationCalls):
         self._clock = clock
         self._random = random
         self._network = network
-        self._search = ServerSearch(
+        self._search = ControllerList(
             controllers, clock, random, network, self._servers, lambda: self.cluster, self._apply_configuration
         )
         self._controllers = self._search.controllers

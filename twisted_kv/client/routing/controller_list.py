@@ -31,7 +31,7 @@ QUERY_SECONDS_MAX: Final = 10.0
 """A Clerk that makes calls asks the controllers again after this time."""
 
 
-class ServerSearch:
+class ControllerList:
     """The controllers of one Clerk.
 
     Args:
