@@ -6,7 +6,7 @@ from click.testing import CliRunner
 from twisted_kv.cli.command_groups import SectionedGroup
 
 
-@click.group(cls=SectionedGroup)
+@click.group(cls=SectionedGroup, order=["pear", "berries", "rye"])
 def shop() -> None:
     """Sells things."""
 

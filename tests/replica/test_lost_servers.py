@@ -33,9 +33,7 @@ def test_a_recovered_server_is_refused_while_the_majority_runs(make_group, runni
         assert refused.check(StartRefused) and "(node 1, 2) still runs" in refused.value.text
         group.stop(1)
         group.stop(2)
-        group.stop(3)
-        with pytest.raises(StartRefused, match="have continued without it"):
-            group.start(3)  # it can boot first
+        assert "have continued without it" in check(group.members[3]).value.text, "it can boot first"
         return
     assert refused is None
     group.start(2)

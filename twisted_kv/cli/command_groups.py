@@ -3,7 +3,8 @@
 from __future__ import annotations
 
 import sys
-from collections.abc import Callable, Iterable
+from collections.abc import Callable, Iterable, Sequence
+from itertools import groupby
 from typing import Any, Final
 
 import click
@@ -47,7 +48,6 @@ COMMANDS: Final = {
     "support": ("debug", "completion"),
 }
 """Module in ``cli/commands`` → its commands. The help lists them in this order."""
-_ORDER: Final = [name for names in COMMANDS.values() for name in names]
 
 
 class Subcommand(click.Command):
@@ -76,22 +76,27 @@ def _write_summaries(formatter: click.HelpFormatter, title: str, commands: Itera
         formatter.write_dl([(str(command.name), command.get_short_help_str(sys.maxsize)) for command in commands])
 
 
-def _position(command: click.Command) -> int:
-    return _ORDER.index(str(command.name))
-
-
 class SectionedGroup(click.Group):
-    """A click group whose help lists the commands by section, in the order of ``COMMANDS``, however they were imported."""
+    """A click group whose help lists the commands by section.
 
-    def __init__(self, *arguments: Any, **named: Any) -> None:
+    Args:
+        order: the names of all commands. Commands and sections are kept in this order, however they were imported.
+    """
+
+    def __init__(self, *arguments: Any, order: Sequence[str], **named: Any) -> None:
         super().__init__(*arguments, **named)
-        self._sections: list[tuple[str, list[click.Command]]] = []
+        self._order = order
+        self._titles: dict[str, str] = {}
 
     def add_section(self, title: str) -> Section:
-        """Add a section to the help, and return it."""
-        commands: list[click.Command] = []
-        self._sections.append((title, commands))
-        return Section(self, commands)
+        """Return a section of the help, to which commands can be added."""
+        return Section(self, title)
+
+    def add_to_section(self, title: str, command: click.Command) -> None:
+        """Add a command."""
+        self.add_command(command)
+        self._titles[str(command.name)] = title
+        self.commands = dict(sorted(self.commands.items(), key=lambda item: self._order.index(item[0])))
 
     def resolve_command(
         self, ctx: click.Context, args: list[str]
@@ -105,16 +110,16 @@ class SectionedGroup(click.Group):
             raise click.UsageError(f"No such command {args[0]!r}: use {ours!r}.", ctx) from None
 
     def format_commands(self, ctx: click.Context, formatter: click.HelpFormatter) -> None:
-        for title, commands in sorted(self._sections, key=lambda section: _position(section[1][0])):
+        for title, commands in groupby(self.commands.values(), lambda command: self._titles[str(command.name)]):
             _write_summaries(formatter, title, commands)
 
 
 class Section:
     """A section of the help, to which commands are added."""
 
-    def __init__(self, root: click.Group, commands: list[click.Command]) -> None:
+    def __init__(self, root: SectionedGroup, title: str) -> None:
         self._root = root
-        self._commands = commands
+        self._title = title
 
     def command(self, name: str | None = None, **named: Any) -> Callable[[Callable[..., Any]], click.Command]:
         """Add a command; the arguments are those of ``click.Group.command``."""
@@ -132,14 +137,15 @@ class Section:
 
     def add(self, command: click.Command) -> click.Command:
         """Add a command that exists already."""
-        self._root.add_command(command)
-        self._root.commands = dict(sorted(self._root.commands.items(), key=lambda item: _position(item[1])))
-        self._commands.append(command)
-        self._commands.sort(key=_position)
+        self._root.add_to_section(self._title, command)
         return command
 
 
-@click.group(cls=SectionedGroup, context_settings={"help_option_names": ["-h", "--help"]})
+@click.group(
+    cls=SectionedGroup,
+    order=[name for names in COMMANDS.values() for name in names],
+    context_settings={"help_option_names": ["-h", "--help"]},
+)
 @click.version_option(__version__, prog_name=program_name())
 @connection_options
 @click.pass_context

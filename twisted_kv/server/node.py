@@ -99,7 +99,7 @@ def node_server(settings: Settings, reactor: Any, failed: Callable[[Failure], No
             replica_settings(settings, "group", endpoint),
         )
         opened = setup.directories.open_or_create()
-        if refusal := refusal_of(opened[for_controller.data].log.identity(), "", is_node=True):
+        if refusal := refusal_of(opened[for_controller.data].log.identity(), is_node=True):
             raise StartRefused(refusal)
         controller = make_controller(for_controller, reactor, network, failed, opened[for_controller.data])
         group = make_group_member(for_group, reactor, network, failed, opened[for_group.data], web.refusal_counters)

@@ -8,10 +8,11 @@ from typing import Final
 
 import msgspec
 
+from twisted_kv.errors import StartRefused
 from twisted_kv.replica.member_parts import MemberParts
 from twisted_kv.replica.membership.greetings import Greetings
 from twisted_kv.replica.membership.member_record import MemberRecord
-from twisted_kv.replica.membership.verdict import Moment
+from twisted_kv.replica.membership.verdict import Moment, refusal_of
 
 LOST_FACT: Final = "lost"
 """Name of the fact with the endpoints of the servers without which a group was recovered, as far as they were known."""
@@ -35,6 +36,8 @@ async def check_recovery(parts: MemberParts, record: MemberRecord, greetings: Gr
     log, members, lost = parts.directory.log, record.members, lost_endpoints(parts, record)
     if not lost:
         return
+    if refusal := refusal_of(log.identity(), members.identity):
+        raise StartRefused(refusal)
     is_first = log.identity().get(CHECKED_FACT) != members.identity
     answers = dict(zip(lost, await greetings.ask_all(lost), strict=True))
     if verdict := greetings.judge(Moment.RECOVERED_FIRST_START if is_first else Moment.RECOVERED_START, answers):

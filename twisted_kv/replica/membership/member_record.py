@@ -178,8 +178,7 @@ def _bind(parts: MemberParts) -> Mapping[str, str]:
     """Return the facts of a directory, if it belongs to this member or to none yet."""
     log = parts.directory.log
     facts = dict(log.identity())
-    stored = read_membership(facts)
-    if refusal := refusal_of(facts, "" if stored is None else stored.members.identity):
+    if refusal := refusal_of(facts):
         raise StartRefused(refusal)
     wanted = {"kind": parts.kind, "gid": str(parts.gid), "node": str(parts.node), "consensus": parts.consensus}
     if "incarnation" not in facts:
