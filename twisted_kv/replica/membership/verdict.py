@@ -176,7 +176,8 @@ def refusal_of(facts: Mapping[str, str], identity: str = "", is_node: bool = Fal
     """Return why a directory with these facts cannot be started; None if it can.
 
     Args:
-        identity: of its group, if it was recovered. A recovery that was refused does not prevent the start after a later recovery.
+        identity: of its group, if that was recovered. A recovery that was refused does not prevent the start after a
+            later recovery.
         is_node: whether it is started as a part of a kv-node.
     """
     applies = {REFUSED_FACT: facts.get(REFUSED_FACT) == identity, GROWN_FACT: is_node}
