@@ -172,7 +172,7 @@ def test_leases_locks_and_watches_in_blocks() -> None:
             assert (await asyncio.create_task(clerk.lease(60))).ttl == 60
             with pytest.raises(TypeError, match="a lock cannot be awaited"):
                 await clerk.lock("l")
-            with pytest.raises(twisted_kv.WrongType, match="within is a number of seconds"):
+            with pytest.raises(twisted_kv.WrongType, match="within must be a number of seconds"):
                 await clerk.once("x", "12h").acquire()
         assert [change async for change in watch] == []
 

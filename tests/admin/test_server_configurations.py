@@ -141,7 +141,7 @@ def test_placeholders_are_replaced_by_server_and_host(monkeypatch: pytest.Monkey
         ({"controllers": {"hosts": THREE, "port": "seven"}}, "'seven' is not a number"),
         ({"controllers": {"hosts": THREE, "port": 7.5}}, "7.5 is not a whole number"),
         ({"controllers": {"hosts": THREE}}, "controllers: port is missing"),
-        ({"controllers": {"hosts": THREE, "port": 0}}, "0 is out of range: 1 to 65535"),
+        ({"controllers": {"hosts": THREE, "port": 0}}, "0 is out of range: it must be 1 to 65535"),
         ({"controllers": {"hosts": THREE, "port": 65536}}, "65536 is out of range"),
         ({"controllers": {"hosts": THREE, "port": 7001, "shards": 3}}, "unknown key 'shards'"),
         (

@@ -167,7 +167,7 @@ def test_a_timeout_is_a_number_of_seconds(cluster: FakeCluster, timeout, kind, t
         cluster.controller_clerk().query(timeout=timeout),
     ):
         error = failed(call)
-        assert (type(error), error.text) == (kind, f"a timeout is {text}")
+        assert (type(error), error.text) == (kind, f"a timeout must be {text}")
     assert cluster.network.calls == []
 
 

@@ -2,7 +2,6 @@
 
 import pytest
 from task_fakes import INSTALL, LAST, PULL, Env, chunk_at, old_owner_at
-from twisted.logger import Logger
 
 from twisted_kv.errors import BadRequest, Unavailable
 from twisted_kv.replica.tasks.reconciler import PAUSE_SECONDS
@@ -112,12 +111,13 @@ def test_the_new_endpoints_of_the_old_owner_are_found_only_once():
     assert env.logged()[-1].last
 
 
-def test_an_old_owner_of_an_older_version_is_named_once_in_the_log(monkeypatch):
+def test_an_old_owner_of_an_older_version_is_named_once_in_the_log(events):
     """Its rows have another form."""
     answer = ANSWERS.decode(ANSWERS.encode(("pa", "rows", (), (None, True, 0, True), True, True, 10, ())))
-    env, events = Env([PULL], **{SHARD_PULL: answer}), []
-    monkeypatch.setattr("twisted_kv.replica.handlers.group_handlers._log", Logger(observer=events.append))
+    env = Env([PULL], **{SHARD_PULL: answer})
     env.reconciler.start()
     env.clock.pump([0.1] * 5)
     assert len(env.client.requests) > 1 and env.logged() == []
-    assert [event["reason"] for event in events] == [OTHER_FORMAT.format(PULL.source.gid)]
+    assert [event["reason"] for event in events if event.get("event") == "older_group"] == [
+        OTHER_FORMAT.format(PULL.source.gid)
+    ]

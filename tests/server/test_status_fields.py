@@ -64,6 +64,7 @@ def test_the_status_of_running_members_has_known_fields_and_types(monkeypatch: p
             msgspec.convert(sent, MemberStatus)
 
 
+@pytest.mark.pure
 def test_fields_that_are_sent_only_at_times_are_known() -> None:
     """A healthy cluster does not send them, so they are read from the source."""
     of_members = keys_written_by(

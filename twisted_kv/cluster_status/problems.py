@@ -143,7 +143,8 @@ def _of_service(report: ClusterReport) -> Iterator[Problem]:
         text = f"the disk of {_server_title(server)} is full: until there is room it neither leads nor votes"
         yield _of_server(ProblemKind.WITHOUT_ROOM, server, text)
     if report.ownerless:
-        text = f"{report.ownerless} shard{' belongs' if report.ownerless == 1 else 's belong'} to no group"
+        count = report.ownerless
+        text = "1 shard belongs to no group" if count == 1 else f"{count} shards belong to no group"
         yield Problem(ProblemKind.OWNERLESS, Severity.OUTAGE, text)
     for gid, shards in report.gone.items():
         yield Problem(ProblemKind.GONE, Severity.DEGRADED, _gone_shards_text(gid, shards), gid)
