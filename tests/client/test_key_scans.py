@@ -6,7 +6,7 @@ import random
 from typing import Any
 
 import pytest
-from hypothesis import given, settings
+from hypothesis import example, given, settings
 from hypothesis import strategies as st
 from twisted.internet.defer import Deferred, ensureDeferred
 
@@ -29,9 +29,12 @@ from twisted_kv.state_machine.shards.shard_table import ShardTable
 
 SHARDS = 4
 KEYS = st.text("ab/", min_size=1, max_size=4)
+MANY_KEYS = {a + b + c for a in "ab/" for b in "ab/" for c in "ab/"}
 
 
 @settings(max_examples=200)
+@example(MANY_KEYS, "", None, None, False, None, 4, 0)  # few random examples have several pages from several groups
+@example(MANY_KEYS, "", None, None, True, None, 4, 0)
 @given(
     st.sets(KEYS, max_size=60),
     st.sampled_from(["", "a", "a/", "{b}"]),
