@@ -28,6 +28,7 @@ from benchmarks.peers.pysyncobj import PySyncObj
 from benchmarks.peers.redis import Redis
 from benchmarks.report import Report
 from benchmarks.rounds import Plan, Record, Run
+from benchmarks.sample_statistics import summarize_cells
 
 PEERS: Final[dict[str, type[Peer]]] = {
     peer.name: peer for peer in (Ours, OursWithPaxos, OursByGrpc, Etcd, PySyncObj, Redis, Fsync, Overwrite, Echo)
@@ -110,7 +111,10 @@ def write(report: Report, out: Path) -> None:
     """Write the files of a report, and print its text."""
     text, markdown = report.text(), report.markdown()
     try:
-        plot.draw(report, out)
+        titles = {peer.name: peer.title for peer in report.peers}
+        plot.draw(
+            summarize_cells(report.record.samples), report.plan.rows, titles, [out / "plot.svg", out / "plot.png"]
+        )
     except Missing as missing:
         text += f"no plot: {missing}\n"
         markdown += f"- no plot: {missing}\n"

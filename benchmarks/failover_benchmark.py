@@ -6,10 +6,7 @@ signal, and is started again one second later.
 
 from __future__ import annotations
 
-import json
-import shutil
 import signal
-import tempfile
 import time
 from collections.abc import Callable, Sequence
 from dataclasses import asdict, dataclass, field
@@ -19,9 +16,9 @@ from typing import Final
 import click
 
 from benchmarks.child_processes import Children, Failed
-from benchmarks.command_line import Interrupted, list_of
+from benchmarks.command_line import list_of
 from benchmarks.load_task_and_outcome import TIMEOUT_SECONDS, Outcome, Task
-from benchmarks.machine import Machine, describe_machine
+from benchmarks.measurement import Results, Workspace, run_measurement
 from benchmarks.outages import Outage, Summary, outage_of
 from benchmarks.peers.etcd import Etcd
 from benchmarks.peers.measured_system import Missing, Replicated
@@ -193,7 +190,7 @@ class Run:
 
 def table(peers: Sequence[Replicated], record: Record) -> Table:
     """Return a table with a line for each system."""
-    head = ("time to the next acknowledged put, ms", "times", "median", "p90", "greatest", "longest gap", "p99 of puts")
+    head = ("time to the next acknowledged put, ms", "times", "median", "p90", "highest", "longest gap", "p99 of puts")
     lines: list[tuple[str, ...]] = []
     for peer in peers:
         outages = [each for each in record.outages if each.system == peer.name]
@@ -207,15 +204,12 @@ def table(peers: Sequence[Replicated], record: Record) -> Table:
     return Table(head, lines)
 
 
-def description(plan: Plan, machine: Machine, record: Record) -> str:
-    """Return lines that describe the run."""
-    name = next(name for name, signum in SIGNALS.items() if signum == plan.signum)
-    about = (
-        f"SIG{name} to the {plan.role} every {plan.period_seconds:g} s, {plan.rounds} × {plan.times} times, under puts "
-        f"of {plan.clients} clients, {plan.value_bytes} bytes; it is started again {DOWN_SECONDS:g} s later"
+def description(plan: Plan) -> str:
+    """Return a sentence that describes the run."""
+    return (
+        f"the {plan.role} gets {signal.Signals(plan.signum).name} every {plan.period_seconds:g} s while {plan.clients} "
+        f"clients put, and is started again {DOWN_SECONDS:g} s later"
     )
-    versions = [f"{system}: {version}" for system, version in record.versions.items()]
-    return "\n".join([*machine.lines(), about, *versions]) + "\n"
 
 
 @click.command(context_settings={"help_option_names": ["-h", "--help"], "show_default": True})
@@ -243,28 +237,14 @@ def command(
 
     Results go to a directory: failover.txt, failover.md, failover.json, and the logs of all processes.
     """
-    out = Path(tempfile.mkdtemp(prefix="twisted-kv-failover-")) if out is None else out.resolve()
-    servers, logs = out / "servers", out / "logs"
-    shutil.rmtree(servers, ignore_errors=True)
-    for directory in (servers, logs):
-        directory.mkdir(parents=True, exist_ok=True)
     plan = Plan(rounds, times, SIGNALS[signal_name], period, clients, value, role)
-    chosen = [PEERS[name]() for name in peers]
-    record, children, status = Record(), Children(logs), 0
-    machine = describe_machine(servers)
-    try:
-        Run(plan, chosen, servers, children, record, lambda line: click.echo(line, err=True)).run()
-        status = 1 if record.reasons else 0
-    except Interrupted as ended:
-        status = 128 + ended.signum
-        for peer in chosen:
-            record.reasons.setdefault(peer.name, "the run was ended early")
-    finally:
-        children.stop()
-        shutil.rmtree(servers, ignore_errors=True)
-    about, found = description(plan, machine, record), table(chosen, record)
-    (out / "failover.txt").write_text(f"{about}\n{found.text()}")
-    (out / "failover.md").write_text("".join(f"- {line}\n" for line in about.splitlines()) + f"\n{found.markdown()}")
-    (out / "failover.json").write_text(json.dumps(asdict(record), indent=1) + "\n")
-    click.echo(f"{about}\n{found.text()}\nresults: {out}")
-    return status
+    chosen, record = [PEERS[name]() for name in peers], Record()
+
+    def measure(workspace: Workspace) -> None:
+        Run(plan, chosen, workspace.servers, workspace.children, record, workspace.log).run()
+        if record.reasons:
+            raise Failed("; ".join(f"{system}: {reason}" for system, reason in record.reasons.items()))
+
+    return run_measurement(
+        "failover", out, measure, lambda: Results([description(plan)], [table(chosen, record)], asdict(record))
+    )

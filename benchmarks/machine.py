@@ -145,11 +145,6 @@ def memory_bytes_of(pid: int) -> int:
     return 1024 * _number_of(_text(f"/proc/{pid}/status"), "VmRSS:")
 
 
-def written_bytes_of(pid: int) -> int:
-    """Return the bytes that a process caused to be written to disks; 0 if it has ended."""
-    return _number_of(_text(f"/proc/{pid}/io"), "write_bytes:")
-
-
 def bytes_on_disk(directory: Path) -> dict[str, int]:
     """Return name → allocated bytes of each file in a directory."""
     return {path.name: 512 * path.stat().st_blocks for path in sorted(directory.iterdir()) if path.is_file()}

@@ -108,7 +108,7 @@ def command(rounds: int, texts: int, out: Path | None) -> int:
                 clerk.put(f"text/{number}", text)
             for number in range(1, rounds + 1):
                 expected = on_files("sequential program", 0)
-                about[:] = [f"{size / 1e6:.0f} MB, {sum(expected.values()):,} words, {len(expected):,} different ones"]
+                about[:] = [f"the texts have {size / 1e6:.0f} MB and {sum(expected.values()):,} words"]
                 for workers in WORKERS:
                     for title, count in (("Dask on files", on_files), ("twisted-kv", in_store)):
                         if count(f"{title}, workers: {workers}", workers) != expected:

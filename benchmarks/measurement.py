@@ -6,7 +6,7 @@ import json
 import shutil
 import tempfile
 from collections.abc import Callable, Sequence
-from dataclasses import dataclass
+from dataclasses import asdict, dataclass
 from pathlib import Path
 from typing import Any
 
@@ -53,7 +53,7 @@ class Results:
 def run_measurement(
     name: str, out: Path | None, measure: Callable[[Workspace], object], get_results: Callable[[], Results]
 ) -> int:
-    """Run a measurement and write NAME.txt, NAME.md and NAME.json.
+    """Run a measurement and write NAME.txt, NAME.md, NAME.json, and tables.json for ``publish.py``.
 
     Args:
         out: directory for the results; None: a new one.
@@ -86,5 +86,6 @@ def run_measurement(
     (out / f"{name}.txt").write_text(text)
     (out / f"{name}.md").write_text(markdown)
     (out / f"{name}.json").write_text(json.dumps({"about": about, "samples": results.samples}, indent=1) + "\n")
+    (out / "tables.json").write_text(json.dumps({"about": results.about, "tables": [*map(asdict, results.tables)]}))
     click.echo(f"{text}\nresults: {out}")
     return status

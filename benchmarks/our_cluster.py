@@ -16,7 +16,7 @@ import twisted_kv
 from benchmarks.child_processes import Children, Failed
 from benchmarks.load_task_and_outcome import TIMEOUT_SECONDS
 from benchmarks.peers.measured_system import python
-from twisted_kv._version import __version__
+from twisted_kv._version import __version__, is_compiled
 from twisted_kv.admin.local_cluster import free_ports, twistd
 
 REPLICAS: Final = 3
@@ -25,10 +25,10 @@ REPLICAS: Final = 3
 def version() -> str:
     """Return the versions of twisted-kv and its dependencies."""
     where = Path(twisted_kv.__file__).resolve().parent.parent
-    revision = subprocess.run(
-        ["git", "-C", str(where), "describe", "--always", "--dirty"], capture_output=True, text=True, check=False
-    ).stdout.strip()
-    return f"{__version__} ({revision or 'installed'}), Twisted {twisted.__version__}, msgspec {msgspec.__version__}"
+    describe = ["git", f"--git-dir={where / '.git'}", f"--work-tree={where}", "describe", "--always", "--dirty"]
+    revision = subprocess.run(describe, capture_output=True, text=True, check=False).stdout.strip()
+    build = ("compiled" if is_compiled() else "pure Python") + (f", {revision}" if revision else "")
+    return f"{__version__} ({build}), Twisted {twisted.__version__}, msgspec {msgspec.__version__}"
 
 
 class Cluster:
@@ -103,7 +103,7 @@ class Cluster:
         return json.loads(self.run_command("status"))
 
     def leader(self, gid: int) -> str:
-        """Return the process name of a group's leader. Waits while it lives on one server, which must not fail.
+        """Return the process name of a group's leader. Waits while the group is degraded.
 
         Raises:
             Failed: there is none.
@@ -111,7 +111,7 @@ class Cluster:
         deadline = time.monotonic() + TIMEOUT_SECONDS
         while gid in (report := self.status()).get("alone", ()):
             if time.monotonic() > deadline:
-                raise Failed(f"group {gid} still lives on one server")
+                raise Failed(f"group {gid} is still degraded")
         for member in report["groups"][str(gid)]:
             if member["role"] == "leader":
                 return _process(f"group-{gid}", member["node"])

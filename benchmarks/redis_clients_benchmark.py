@@ -103,7 +103,8 @@ def run_load(workspace: Workspace, system: System, load: tuple[str, int], count:
     if ended.returncode != 0:
         raise Failed(f"redis-benchmark on {system.title}: {ended.stderr.strip()}")
     rate = float([*csv.reader(ended.stdout.splitlines())][-1][1])
-    return Sample(system.title, f"{name.upper()}, pipelines of {pipeline}", rate, 1e6 * used / count)
+    title = name.upper() + (f", pipelines of {pipeline}" if pipeline > 1 else "")
+    return Sample(system.title, title, rate, 1e6 * used / count)
 
 
 def tables(samples: Sequence[Sample]) -> list[Table]:
@@ -141,13 +142,13 @@ def command(rounds: int, seconds: float, keys: int, value: int, out: Path | None
 
     Results go to a directory: redis.txt, redis.md, redis.json, and the logs of all processes.
     """
-    about = [f"redis-benchmark with {CONNECTIONS} connections; {keys:,} keys, values of {value} bytes"]
+    about = [f"the load is redis-benchmark with {CONNECTIONS} connections, {keys:,} keys, and values of {value} bytes"]
     options = ["-r", str(keys), "-d", str(value)]
     samples: list[Sample] = []
 
     def measure(workspace: Workspace) -> None:
         version, systems = start_systems(workspace)
-        about.append(f"{version}, appendfsync always")
+        about.append(f"{version.partition(' sha=')[0]} runs with appendfsync always")
         rates: dict[tuple[System, tuple[str, int]], float] = {}
         # Round 0 stores most of the keys, and finds how many operations take the requested time.
         for number in range(rounds + 1):

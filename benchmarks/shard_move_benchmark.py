@@ -27,6 +27,7 @@ SOURCE, TARGET = 100, 200
 GIDS: Final = {"source": SOURCE, "target": TARGET}
 DOWN_SECONDS: Final = 1.0
 NO_KILL: Final = "none"
+KEY_BYTES: Final = len("{t00}00000000")
 
 
 @dataclass(frozen=True)
@@ -125,30 +126,31 @@ def peak_bytes(pid: int) -> int:
     return next((1024 * int(line.split()[1]) for line in lines if line.startswith("VmHWM:")), 0)
 
 
-def table(samples: Sequence[Sample]) -> Table:
-    """Return a table with a column for each round."""
+def table(samples: Sequence[Sample], megabytes: float) -> Table:
+    """Return a table with a column for each round, for a shard of this size."""
     rows: list[tuple[str, list[str]]] = [
-        ("rate of puts/s (of what a closed loop reached)", [_rate(each.moved) for each in samples]),
+        ("puts per second (share of the highest rate)", [_rate(each.moved) for each in samples]),
         ("duration of the move, s", [f"{each.moved['move_seconds']:.1f}" for each in samples]),
+        ("keys and values moved, MB/s", [f"{megabytes / each.moved['move_seconds']:.1f}" for each in samples]),
         ("longest time without an answer for its keys, ms", [f"{each.moved['gap_ms']:.0f}" for each in samples]),
-        ("greatest latency of its keys, ms", [f"{each.moved['during']['moved']['max_ms']:.0f}" for each in samples]),
+        ("highest latency of its keys, ms", [f"{each.moved['during']['moved']['max_ms']:.0f}" for each in samples]),
     ]
     for stream, title in (("source", "source group"), ("target", "target group")):
         rows.append(
-            (f"p99 of others, {title}: before → during the move, ms", [_p99(each.moved, stream) for each in samples])
+            (
+                f"p99 of other keys, {title}: before → during the move, ms",
+                [_p99(each.moved, stream) for each in samples],
+            )
         )
-    for stream, title in (("source", "source group"), ("target", "target group")):
-        ratios = [_ratio(each.moved, stream) for each in samples]
-        rows.append((f"p99 of others, {title}: ratio", ratios))
     rows += [
-        ("longest stall of a server, ms", [f"{max(each.moved['stalls_ms'].values()):.0f}" for each in samples]),
+        ("longest pause of a server, ms", [f"{max(each.moved['stalls_ms'].values()):.0f}" for each in samples]),
         ("most memory of a server, MB", [f"{max(each.rss.values()) / 1e6:.0f}" for each in samples]),
         ("keys checked, with a wrong value", [f"{each.moved['checked']:,}, {each.moved['lost']}" for each in samples]),
         ("appends, wrong", [f"{each.moved['appends']:,}, {each.moved['appends_wrong']}" for each in samples]),
         ("failed calls", [", ".join(f"{n} {k}" for k, n in each.moved["errors"].items()) or "0" for each in samples]),
     ]
     head = ("killed leader", *(each.killed for each in samples))
-    return Table(head, [(title, *summarize_cells) for title, summarize_cells in rows])
+    return Table(head, [(title, *cells) for title, cells in rows])
 
 
 def _rate(moved: Any) -> str:
@@ -157,10 +159,6 @@ def _rate(moved: Any) -> str:
 
 def _p99(moved: Any, stream: str) -> str:
     return f"{moved['before'][stream]['p99_ms']:.1f} → {moved['during'][stream]['p99_ms']:.1f}"
-
-
-def _ratio(moved: Any, stream: str) -> str:
-    return f"{moved['during'][stream]['p99_ms'] / moved['before'][stream]['p99_ms']:.2f}"
 
 
 @click.command(context_settings={"help_option_names": ["-h", "--help"], "show_default": True})
@@ -195,12 +193,12 @@ def command(
             measurement.log(f"round {number}, {killed} killed: {samples[-1].moved['gap_ms']:.0f} ms")
 
     about = [
-        f"a shard of {keys:,} values of {value} bytes moves while puts go on at {share:.0%} of what a closed loop "
-        "reaches, a third of them to its keys"
+        f"a shard of {keys:,} values of {value} bytes moves while puts go on at {share:.0%} of the highest rate, "
+        "a third of them to its keys"
     ]
 
     def get_results() -> Results:
         facts = {"plan": asdict(plan), "rounds": [asdict(sample) for sample in samples]}
-        return Results(about, [table(samples)] if samples else [], facts)
+        return Results(about, [table(samples, keys * (KEY_BYTES + value) / 1e6)] if samples else [], facts)
 
     return run_measurement("moving", out, measure, get_results)

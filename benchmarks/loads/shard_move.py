@@ -35,7 +35,7 @@ AT_ONCE: Final = 256
 OTHER_KEYS: Final = 1_000
 CHAINS: Final = 8
 CHAIN_SECONDS: Final = 0.05
-POLL_SECONDS: Final = 0.5
+POLL_SECONDS: Final = 0.25
 SETTLE_SECONDS: Final = 1.0
 STRIDE: Final = 1_000_003
 """A prime, so that consecutive puts go to distant keys."""

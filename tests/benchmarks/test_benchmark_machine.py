@@ -14,7 +14,6 @@ from benchmarks.machine import (
     file_system,
     memory_bytes_of,
     processor,
-    written_bytes_of,
 )
 
 MOUNTS = """\
@@ -68,7 +67,7 @@ def test_sizes_of_processes_and_directories(tmp_path: Path) -> None:
     assert _number_of("VmPeak:\t 9 kB\nVmRSS:\t 12 kB\n", "VmRSS:") == 12
     assert _number_of("", "VmRSS:") == 0
     assert memory_bytes_of(os.getpid()) > 1_000_000
-    assert memory_bytes_of(-1) == written_bytes_of(-1) == 0
+    assert memory_bytes_of(-1) == 0
     (tmp_path / "a").write_bytes(b"x" * 10_000)
     (tmp_path / "inside").mkdir()
     found = bytes_on_disk(tmp_path)

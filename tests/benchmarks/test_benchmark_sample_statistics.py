@@ -6,7 +6,7 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from benchmarks import comparison_rows, machine, many_keys_figures, outages, sample_statistics
+from benchmarks import comparison_rows, machine, outages, sample_statistics
 from benchmarks.load_task_and_outcome import Outcome
 from benchmarks.loads import closed_loop, resp, shard_move
 from benchmarks.sample_statistics import BASE, Sample, Spread, percentile, sample_of, summarize_cells
@@ -19,7 +19,7 @@ def sample(system: str, number: int, rate: float, row: str = "put 1", **others: 
 
 
 @pytest.mark.parametrize(
-    "module", [sample_statistics, many_keys_figures, machine, outages, comparison_rows, closed_loop, shard_move, resp]
+    "module", [sample_statistics, machine, outages, comparison_rows, closed_loop, shard_move, resp]
 )
 def test_examples_in_docstrings(module: object) -> None:
     found = doctest.testmod(module)  # type: ignore[arg-type]

@@ -1,0 +1,205 @@
+"""Installs the checked-out commit in both builds, runs PROGRAMS on them, and writes the results into the manual.
+
+To add a program, give it a line in PROGRAMS, and put ``<!-- measured: NAME -->`` and ``<!-- end -->`` on two lines of
+docs/benchmarks.md. The program must take ``--out DIRECTORY``, and write its tables by ``measurement.run_measurement``.
+"""
+
+from __future__ import annotations
+
+import hashlib
+import json
+import os
+import shutil
+import subprocess
+import sys
+import time
+from collections.abc import Iterator, Sequence
+from dataclasses import dataclass
+from pathlib import Path
+from typing import Final
+
+import click
+
+from benchmarks import published_text
+from benchmarks.child_processes import ROOT, Failed
+from benchmarks.command_line import Interrupted
+from benchmarks.machine import describe_machine
+from benchmarks.published_text import COMPILED, PURE, Turn
+
+PACKAGE_SOURCES: Final = ("twisted_kv", "twisted", "setup.py", "pyproject.toml")
+PAGES: Final = ("README.md", "docs/benchmarks.md")
+PLOT: Final = "docs/benchmark.svg"
+
+
+@dataclass(frozen=True)
+class Program:
+    """One section of the page.
+
+    Attributes:
+        name: of its marker in the page.
+        command: a file in benchmarks/ and its options.
+        tiny: options that ``--tiny`` appends.
+        builds: build → further options for it. The builds take turns, ``rounds`` times.
+    """
+
+    name: str
+    command: str
+    tiny: str
+    builds: dict[str, str]
+    rounds: int = 1
+
+
+BOTH: Final = {COMPILED: "", PURE: ""}
+COMPARISON: Final = "run.py --rounds 1 --seconds 1.5 --warmup 0.5 --keys 10000"
+SHORT: Final = "--seconds 0.1 --warmup 0"
+PROGRAMS: Final = (
+    Program(
+        "throughput",
+        f"{COMPARISON} --clients 1,64",
+        f"{SHORT} --keys 100",
+        {COMPILED: "--peers ours,paxos,grpc,etcd", PURE: "--peers ours,grpc"},
+        rounds=3,
+    ),
+    Program("data-calls", f"{COMPARISON} --data-calls", SHORT, {COMPILED: "--peers ours,etcd", PURE: "--peers ours"}),
+    Program(
+        "redis", "redis_clients.py --rounds 3 --seconds 0.4 --keys 10000", "--rounds 1 --seconds 0 --keys 99", BOTH
+    ),
+    Program("failover", "failover.py --peers ours,etcd --rounds 1 --times 10 --period 4", "--times 1", {COMPILED: ""}),
+    Program("many-keys", "many_keys.py --keys 1000000", "--keys 1000", {COMPILED: ""}),
+    Program(
+        "shard-move",
+        "shard_move.py --kill none --keys 300000 --share 0.25 --quiet 3 --saturation 2",
+        "--keys 2000 --quiet 1 --saturation 1",
+        {COMPILED: ""},
+    ),
+    Program("mapreduce", "mapreduce.py --rounds 1 --texts 300", "--texts 2", {COMPILED: ""}),
+)
+
+
+def turns_of(programs: Sequence[Program], results: Path, is_tiny: bool) -> Iterator[Turn]:
+    """Yield all runs of programs in their order. A run with other options has another directory."""
+    for program in programs:
+        for number in range(1 if is_tiny else program.rounds):
+            for build, options in program.builds.items():
+                words = f"{program.command} {options} {program.tiny if is_tiny else ''}".split()
+                directory = results / f"{program.name}-{build}-{number + 1}-{_digest(' '.join(words))}"
+                yield Turn(program.name, build, number, tuple(words), directory)
+
+
+def run_turn(turn: Turn, installation: Path) -> bool:
+    """Run a program on an installation unless it has finished before; return whether it has finished now."""
+    finished = turn.directory / "finished"
+    if finished.exists():
+        return True
+    click.echo(f"{turn.name}, {turn.build}, round {turn.round + 1} … ", nl=False)
+    turn.directory.mkdir(parents=True, exist_ok=True)
+    script, *options = turn.words
+    words = [sys.executable, str(installation / "benchmarks" / script), *options, f"--out={turn.directory}"]
+    environment, started = os.environ | {"PYTHONPATH": str(installation)}, time.monotonic()
+    output = turn.directory / "output.txt"
+    with output.open("w") as log, subprocess.Popen(words, stdout=log, stderr=log, env=environment) as process:
+        try:
+            process.wait()
+        finally:
+            process.terminate()  # after a signal: the program then stops its servers
+    if process.returncode != 0:
+        click.echo(f"failed, see {output}")
+        return False
+    finished.touch()
+    click.echo(f"{time.monotonic() - started:.0f} s")
+    return True
+
+
+def install(build: str, target: Path) -> None:
+    """Install the package of the commit without its dependencies, unless that was done before, and add benchmarks/.
+
+    Raises:
+        Failed: pip has failed.
+    """
+    if not target.exists():
+        click.echo(f"installing the {build} package in {target} …")
+        source, unfinished = target.with_suffix(".source"), target.with_suffix(".unfinished")
+        for directory in (source, unfinished):
+            shutil.rmtree(directory, ignore_errors=True)
+        _git("checkout-index", "--all", f"--prefix={source}/")
+        pip = [sys.executable, "-m", "pip", "install", "--quiet", "--no-deps", f"--target={unfinished}", str(source)]
+        setting = {"TWISTED_KV_COMPILED": "required" if build == COMPILED else "0"}
+        if subprocess.run(pip, env=os.environ | setting, check=False).returncode != 0:
+            raise Failed(f"pip could not install the {build} package; its output is above")
+        unfinished.rename(target)
+        shutil.rmtree(source)
+    shutil.rmtree(target / "benchmarks", ignore_errors=True)
+    shutil.copytree(ROOT / "benchmarks", target / "benchmarks")
+
+
+def _git(*words: str) -> str:
+    ended = subprocess.run(["git", *words], cwd=ROOT, capture_output=True, text=True, check=False)
+    if ended.returncode != 0:
+        raise Failed(f"git {words[0]} failed in {ROOT}, which must be a clone: {ended.stderr.strip()}")
+    return ended.stdout.strip()
+
+
+def _digest(text: str) -> str:
+    return hashlib.sha256(text.encode()).hexdigest()[:8]
+
+
+def publish(work: Path, prepare: bool, tiny: bool) -> None:
+    """Do all that the command does.
+
+    Raises:
+        Failed: the pages were not written.
+    """
+    if changed := _git("status", "--porcelain", "--untracked-files=no", *PACKAGE_SOURCES, "benchmarks"):
+        raise Failed(f"the figures must be those of a commit; commit or undo these changes first:\n{changed}")
+    # A commit that changes only other files can use the same installations and results.
+    work /= _digest(_git("ls-tree", "HEAD", *PACKAGE_SOURCES) + sys.version)
+    installations = {COMPILED: work / (PURE if tiny else COMPILED), PURE: work / PURE}
+    for installation in sorted(set(installations.values())):
+        install(installation.name, installation)
+    if prepare:
+        return
+    results = work / ("tiny" if tiny else "results")
+    results.mkdir(exist_ok=True)
+    description = results / "description.json"
+    if not description.exists():
+        machine = describe_machine(results)
+        if machine.is_in_memory and not tiny:
+            raise Failed(f"{results} is in memory, where a sync costs nothing: give --work a directory on a disk")
+        commit = f"commit {_git('rev-parse', '--short=8', 'HEAD')}, measured on {time.strftime('%Y-%m-%d')}"
+        description.write_text(json.dumps([commit, *machine.lines()]))
+    turns = list(turns_of(PROGRAMS, results, tiny))
+    if failed := {turn.name for turn in turns if not run_turn(turn, installations[turn.build])}:
+        raise Failed(f"{', '.join(sorted(failed))} failed, so no page was changed; the same command goes on from here")
+    pages = results if tiny else ROOT
+    (pages / "docs").mkdir(exist_ok=True)
+    sections = published_text.sections(turns, json.loads(description.read_text()))
+    for page in PAGES:
+        (pages / page).write_text(published_text.fill((ROOT / page).read_text(), sections))
+    published_text.draw(turns, pages / PLOT)
+    click.echo(f"wrote {', '.join([*PAGES, PLOT])} in {pages}")
+
+
+@click.command(context_settings={"help_option_names": ["-h", "--help"]})
+@click.option(
+    "--work",
+    default=ROOT / "build" / "benchmarks",
+    type=click.Path(file_okay=False, path_type=Path),
+    help="Directory for installations, servers and results; default: build/benchmarks.",
+)
+@click.option("--prepare", is_flag=True, help="Only install both builds, for a later run.")
+@click.option("--tiny", is_flag=True, help="Check the programs: tiny sizes, pure Python only, pages written to --work.")
+def command(work: Path, prepare: bool, tiny: bool) -> int:
+    """Run the benchmarks of the manual on the checked-out commit, and write their results into the manual.
+
+    Installations and finished runs are kept in --work. If a program fails or you interrupt the command, run it again,
+    and it goes on from there. To measure the same package anew, delete the folder "results" below --work.
+    """
+    try:
+        publish(work.resolve(), prepare, tiny)
+    except Failed as failed:
+        click.echo(f"Error: {failed}", err=True)
+        return 1
+    except Interrupted as ended:
+        click.echo("interrupted; the same command goes on from here", err=True)
+        return 128 + ended.signum
+    return 0
