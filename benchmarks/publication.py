@@ -51,7 +51,7 @@ class Program:
 
 BOTH: Final = {COMPILED: "", PURE: ""}
 COMPARISON: Final = "run.py --rounds 1 --seconds 1.5 --warmup 0.5 --keys 10000"
-SHORT: Final = "--seconds 0.1 --warmup 0"
+SHORT: Final = "--seconds 0.7 --warmup 0.3"
 PROGRAMS: Final = (
     Program(
         "throughput",
