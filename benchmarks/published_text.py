@@ -101,11 +101,11 @@ def _own_tables(turns: Sequence[Turn]) -> str:
     tables = []
     for same in zip(*(turn.tables() for turn in turns), strict=True):
         lines = [
-            (f"{title} ({BUILDS[turn.build]})" if len(turns) > 1 else title, *figures)
+            (title, *figures, *([BUILDS[turn.build]] if len(turns) > 1 else []))
             for turn, table in zip(turns, same, strict=True)
             for title, *figures in table.lines
         ]
-        tables.append(Table(same[0].head, lines).markdown())
+        tables.append(Table((*same[0].head, *(["our build"] if len(turns) > 1 else [])), lines).markdown())
     about = [line[0].upper() + line[1:] + ".\n" for line in turns[0].read("tables.json")["about"]]
     return "\n".join(["".join(about), *tables])
 

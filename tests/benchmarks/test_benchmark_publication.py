@@ -49,8 +49,8 @@ def test_the_tables_of_both_builds_become_one_and_replace_the_old_section(tmp_pa
         tables = [{"head": ["rate", "put"], "lines": [["node", figure]]}]
         (turn.directory / "tables.json").write_text(json.dumps({"about": ["few keys"], "tables": tables}))
     assert fill("a\n<!-- measured: name -->\nold\n<!-- end -->\nb\n", {"name": _own_tables(turns)}) == (
-        "a\n<!-- measured: name -->\n\nFew keys.\n\n| rate | put |\n| --- | ---: |\n"
-        "| node (compiled) | 2 |\n| node (pure Python) | 1 |\n\n<!-- end -->\nb\n"
+        "a\n<!-- measured: name -->\n\nFew keys.\n\n| rate | put | our build |\n| --- | ---: | ---: |\n"
+        "| node | 2 | compiled |\n| node | 1 | pure Python |\n\n<!-- end -->\nb\n"
     )
 
 
