@@ -81,7 +81,7 @@ def read_secret(path: str) -> str:
     except OSError as error:
         raise ValueError(f"{path}: {error.strerror}") from None
     except ValueError as error:
-        raise ValueError(f"{path} holds no secret: {error}") from None
+        raise ValueError(f"{path} holds no valid password: {error}") from None
     return secret
 
 

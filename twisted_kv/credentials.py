@@ -59,7 +59,7 @@ class Credentials:
         if self.key is not None and self.certificate is None:
             raise BadRequest("credentials with a key need a certificate, too")
         if (self.user is None) != (self.secret is None):
-            raise BadRequest("credentials need both a user and a secret, or neither")
+            raise BadRequest("credentials need both a user and a password (the argument secret), or neither")
 
     def __repr__(self) -> str:
         return f"Credentials(authority={str(self.authority)!r}, certificate={self.certificate!r}, user={self.user!r})"
@@ -114,7 +114,9 @@ class _Login:
         transcript = scram.proof_data(self._user, nonce, challenge, flag, binding)
         answer = await call(PROVE, scram.client_proof(salted, transcript))
         if type(answer) is not bytes or not scram.check_server_proof(salted, transcript, answer):
-            raise NotAuthorized("the server could not prove that it knows this user")
+            raise NotAuthorized(
+                "the server could not prove that it knows this user: check that the address is that of your cluster"
+            )
 
     def _binding(self, transport: Any) -> tuple[str, bytes]:
         from twisted_kv.transport.tls import binding_of
@@ -130,7 +132,9 @@ class _Login:
     def _salted(self, challenge: scram.Challenge) -> bytes:
         key = (challenge.salt, challenge.cost)
         if challenge.cost < scram.COST_MIN:
-            raise NotAuthorized(f"the server asks for a cost of {challenge.cost}, which gives the secret away")
+            raise NotAuthorized(
+                f"the server asks for a cost of {challenge.cost}, which is too low to protect the password"
+            )
         if key not in self._hashed:
             try:
                 self._hashed = {key: scram.hash_secret(self._secret, *key)}
@@ -141,7 +145,7 @@ class _Login:
 
 def _challenge_in(answer: Any) -> scram.Challenge:
     if type(answer) is not tuple or [type(part) for part in answer] != [bytes, bytes, int]:
-        raise NotAuthorized("the server does not support logins")
+        raise NotAuthorized("the server does not support logins: start it with certificates, or connect without a user")
     return scram.Challenge(*answer)
 
 
@@ -202,7 +206,7 @@ class _FileReader:
         private = b"" if key is None else _contents(key, private=True)
         own = b"" if certificate is None else _contents(certificate)
         if certificate is not None and not own.strip():
-            raise ValueError(f"{os.fspath(certificate)} is empty")
+            raise ValueError(f"{os.fspath(certificate)} is empty: name a certificate in PEM format")
         files = Files(_contents(authority), own, private)
         TlsContext(lambda: files).check()
         self._files, self._stamps = files, stamps

@@ -11,6 +11,7 @@ import pytest
 from controller_machine import JOIN_1, JOIN_2, Controller
 
 from twisted_kv.admin.debug_bundle import configuration_fields, make_bundle, summary_lines, versions, write
+from twisted_kv.cluster_status.report import ClusterReport
 from twisted_kv.state_machine.controller_commands import Leave
 
 MEMBER = {
@@ -33,6 +34,24 @@ REPORT: dict[str, Any] = {
     "strangers": [{"endpoint": "tcp:g:3", "listed": 100, "gid": 7}],
     "unserved": [{"group": "controller", "servers": 3, "voters": 1, "leader": True}],
     "not_joined": {8: ["tcp:w:1"]},
+    "unconfirmed": True,
+    "foreign": {"tcp:f:1": "5f00"},
+    "missing_addresses": {100: 3},
+    "without_room": [{"group": 100, "node": 2}],
+    "ownerless": 1,
+    "gone": {100: [3]},
+    "ahead": {100: 4},
+    "joining": [{"group": 100, "node": 4, "endpoint": "tcp:g:4", "behind": None}],
+    "spares": [{"group": 100, "node": 5, "endpoint": "tcp:g:5", "spare": True}],
+    "other_controllers": ["tcp:o:1"],
+    "moved": [{"group": 100, "node": 3, "endpoint": "tcp:m:1"}],
+    "alone": [100],
+    "cut_off": [100],
+    "certificates": {"tcp:g:2": "its certificate has expired"},
+    "unreached": [{"group": 100, "node": 2}],
+    "survives": [{"group": 100, "now": 1, "with_spares": 2}],
+    "survives_hosts": [{"group": 100, "now": 0, "with_spares": 0}],
+    "hosts": [{"address": "g", "servers": [{"group": 100, "node": 1, "endpoint": "tcp:g:1", "answers": True}]}],
     "unreachable": ["tcp:g:2"],
 }
 
@@ -54,6 +73,7 @@ def files(report: dict[str, Any], **others: Any) -> dict[str, Any]:
 
 
 def test_a_status_with_known_fields_is_copied() -> None:
+    assert set(REPORT) == set(ClusterReport.__struct_fields__)
     found = files(REPORT)
     assert found["status.json"] == json.loads(json.dumps(REPORT))
     assert found["manifest.json"]["unreachable"] == ["tcp:g:2"]
@@ -71,6 +91,7 @@ def test_a_status_with_known_fields_is_copied() -> None:
         {"pending": [{"shard": {"SECRET": 1}, "7": "SECRET"}]},
         {"arriving": [{"7": {"SECRET": 1}}]},
         {"groups": "SECRET"},
+        {"hosts": ["SECRET"]},
     ],
 )
 def test_unknown_fields_are_left_out_and_listed(field: dict[str, Any]) -> None:

@@ -197,6 +197,23 @@ def test_a_recovered_group_cannot_replace_one_that_has_its_majority(running: str
         assert ended[0].claims == [{"disclaimed": "X", "claimant": "Z", "known_epoch": 0, "known_index": None}]
 
 
+@pytest.mark.parametrize(("identities", "refused"), [([""], True), (["", "X"], False)])
+def test_servers_that_are_still_loading_cannot_be_readdressed(identities: list[str], refused: bool) -> None:
+    """One that was recovered would get no claim. A server with a lost disk beside a running one is no obstacle."""
+
+    class Loading(Admin):
+        def owner(self, gid: int, *, timeout: float) -> Deferred[Owner]:
+            return succeed(Owner("ours", "X"))
+
+    ended: list[Any] = []
+    admin, endpoints = Loading([iam(identity) for identity in identities]), ["a", "b"][: len(identities)]
+    ensureDeferred(verify_readdress(admin, Clock(), 100, endpoints, 0.0, False)).addBoth(ended.append)
+    if refused:
+        assert ended[0].check(CommandRefused) and "at a do not know their group yet" in ended[0].getErrorMessage()
+    else:
+        assert ended[0].claims == [{}]
+
+
 class RecoveredTwice:
     """The gid belongs to Y, which is down. Both Y and Z were recovered from X, and Z answers at a."""
 

@@ -86,6 +86,41 @@ def test_only_the_files_of_new_servers_are_written(description: Path, tmp_path: 
     assert (out / "alpha" / "controller-1.toml").exists()
 
 
+def files_in(directory: Path) -> dict[Path, str]:
+    return {path: path.read_text() for path in directory.rglob("*.*")}
+
+
+def test_the_steps_for_a_new_group_concern_only_that_group(description: Path, tmp_path: Path) -> None:
+    arguments = (str(description), "--out", str(tmp_path / "out"))
+    assert "has no files of controllers" in run_init(*arguments, "--only-new")[2]
+    assert run_init(*arguments)[0] == 0
+    description.write_text(EXAMPLE + '[groups.102]\nhosts = ["beta", "gamma"]\nport = 7301\n')
+    status, steps, _ = run_init(*arguments, "--only-new")
+    assert status == 0 and "copy gamma/group-102-2.toml to" in steps and "join '102=" in steps
+    assert [word for word in ("alpha", "group-100", "100=", "kv-controller") if word in steps] == []
+
+
+@pytest.mark.parametrize(
+    ("old", "new", "title"),
+    [
+        ('"alpha", "beta", "gamma"]\nport = 7001', '"beta", "gamma", "alpha"]\nport = 7001', "the controllers"),
+        ('"gamma"]\nport = 7101', '"beta"]\nport = 7101', "group 100"),
+        ('"gamma"]\nport = 7201', '"gamma", "beta"]\nport = 7201', "group 101"),
+        ("port = 7201", "port = 7301", "group 101"),
+        ("10.0.0.3", "10.0.0.4", "the controllers"),
+    ],
+)
+def test_only_new_refuses_other_servers_for_a_group(description: Path, old: str, new: str, title: str) -> None:
+    """Running servers would get other numbers, or be told to join again."""
+    out = description.with_name("out")
+    assert run_init(str(description), "--out", str(out))[0] == 0
+    before = files_in(out)
+    description.write_text(EXAMPLE.replace(old, new))
+    status, output, errors = run_init(str(description), "--out", str(out), "--only-new")
+    assert (status, output, files_in(out)) == (1, "", before)
+    assert f"the servers of {title} in the description differ" in errors and "twisted-kv member" in errors
+
+
 def test_a_broken_link_is_not_overwritten(tmp_path: Path) -> None:
     (tmp_path / "x").symlink_to(tmp_path / "elsewhere")
     with pytest.raises(CommandRefused):

@@ -171,11 +171,11 @@ def test_an_invalid_description_is_refused_with_its_cause(changes: dict[str, Any
 def test_hosts_that_a_majority_depends_on_are_reported() -> None:
     assert find_critical_hosts(parse_description(described())) == []
     assert find_critical_hosts(parse_description(described(controllers={"hosts": ["a", "a", "c"], "port": 1}))) == [
-        "the controllers: 2 of 3 are on a, and without it nobody has a majority"
+        "the controllers: 2 of 3 are on a, so the failure of that host leaves no majority"
     ]
     groups = {"7": {"hosts": ["a", "a", "b", "c"], "port": 1}, "8": {"hosts": ["a", "a", "b", "b", "c"], "port": 90}}
     assert find_critical_hosts(parse_description(described(groups=groups))) == [
-        "group 7: 2 of 4 are on a, and without it nobody has a majority"
+        "group 7: 2 of 4 are on a, so the failure of that host leaves no majority"
     ]
 
 

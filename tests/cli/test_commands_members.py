@@ -136,7 +136,7 @@ def test_a_group_of_two_and_its_spare_are_listed(command_line: CommandLine, grou
     assert (status, out.splitlines()[-1]) == (0, b"4\ttcp:inner4:1\tspare")
     assert errors == "twisted-kv: replicas = 2: either voter can go on alone\n"
     group.members = group.members.without_vote_of(2)
-    assert "lives on one server" in command_line.run("member", "list", "100")[2]
+    assert "is degraded" in command_line.run("member", "list", "100")[2]
     found = json.loads(command_line.run("member", "list", "100", "--json")[1])
     assert (found["replicas"], [row.get("spare") for row in found["members"]]) == (2, [None, None, True])
 
@@ -203,7 +203,11 @@ def test_a_number_that_no_server_can_have_is_refused(
     command_line: CommandLine, group: Group, arguments: tuple[str, ...]
 ) -> None:
     status, out, errors = command_line.run("member", *arguments)
-    assert (status, out, errors) == (1, b"", f"twisted-kv: BadRequest: {2**64} is not the number of a server\n")
+    assert (status, out, errors) == (
+        1,
+        b"",
+        f"twisted-kv: BadRequest: {2**64} is not the number of a server: twisted-kv member list shows the numbers\n",
+    )
 
 
 def test_a_gid_with_thousands_of_digits_is_refused(command_line: CommandLine) -> None:

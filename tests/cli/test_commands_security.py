@@ -124,7 +124,7 @@ def test_a_secret_from_a_file(command_line: CommandLine, tmp_path: Path) -> None
     assert scram.make_verifier("open sesame", verifier.salt) == verifier  # type: ignore[attr-defined]
     path.write_text("\n")
     status, _, errors = command_line.run("user", "set", "bob", "--secret-from", str(path))
-    assert status == 1 and "holds no secret" in errors
+    assert status == 1 and "holds no valid password" in errors
     assert command_line.run("user", "set", "bob", "--secret-from", str(tmp_path / "nowhere"))[0] == 1
     assert command_line.run("user", "set", "bob", "--secret-from", str(path), "--no-secret")[0] == 2
 

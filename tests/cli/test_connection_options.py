@@ -49,7 +49,7 @@ def test_input_is_read_up_to_the_limit_of_a_value(monkeypatch: pytest.MonkeyPatc
     monkeypatch.setattr("sys.stdin", io.TextIOWrapper(io.BufferedReader(endless)))
     with pytest.raises(ValueTooLarge, match=f"more than {VALUE_BYTES_CEILING} bytes"):
         options.read_value("-")
-    with pytest.raises(CommandRefused, match="- holds no secret: it has more than 4096 bytes"):
+    with pytest.raises(CommandRefused, match="- holds no valid password: it has more than 4096 bytes"):
         options.read_secret("-")
 
 
@@ -63,7 +63,7 @@ def test_a_large_file_is_refused_as_a_secret(tmp_path: Path) -> None:
     file.write_bytes(b"x" * SECRET_FILE_BYTES_MAX)
     assert len(options.read_secret(str(file))) == SECRET_FILE_BYTES_MAX
     file.write_bytes(b"x" * (SECRET_FILE_BYTES_MAX + 1))
-    with pytest.raises(CommandRefused, match="holds no secret"):
+    with pytest.raises(CommandRefused, match="holds no valid password"):
         options.read_secret(str(file))
 
 
@@ -212,7 +212,7 @@ def test_a_secret_may_have_any_line_ends_and_encoding(tmp_path: Path, content: b
 def test_a_file_without_a_secret_is_refused(tmp_path: Path, content: bytes, cause: str) -> None:
     file = tmp_path / "secret"
     file.write_bytes(content)
-    with pytest.raises(CommandRefused, match=f"secret holds no secret: .*{cause}"):
+    with pytest.raises(CommandRefused, match=f"secret holds no valid password: .*{cause}"):
         options.read_secret(str(file))
 
 

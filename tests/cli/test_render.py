@@ -82,7 +82,7 @@ def test_a_configuration_as_text(capfd: pytest.CaptureFixture[str]) -> None:
     render.write_configuration(CONFIGURATION, as_json=False)
     assert capfd.readouterr().out.splitlines() == [
         "configuration 3: 4 shards",
-        "no group: 1 shards 2",
+        "no group: 1 shard 2",
         "group 100: 3 shards 0-1,3 at tcp:a:1,tcp:b:1",
     ]
 
@@ -148,7 +148,8 @@ def test_a_status_shows_whether_a_removed_group_is_needed(capfd: pytest.CaptureF
     assert [line for line in lines if "has left" in line] == [
         "group 7 has left and holds nothing more: it may be shut down",
         "group 8 has left and is still needed for data that it holds; none of its servers answers",
-        "group 9 has left and may still be needed: not all tell what they wait for; none of its servers answers",
+        "group 9 has left and may still be needed: some groups have not reported which shards they wait for;"
+        " none of its servers answers",
     ]
 
 

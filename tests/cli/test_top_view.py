@@ -36,12 +36,12 @@ def test_without_a_terminal_frames_are_text(capfd: pytest.CaptureFixture[str]) -
         show(FRAME, BELOW, "12:00:00")
         show(FRAME, BELOW, "12:00:02")
     lines = capfd.readouterr().out.splitlines()
-    assert lines[0] == "12:00:00  configuration 7, 1 groups, 1 unreachable"
+    assert lines[0] == "12:00:00  configuration 7, 1 group, 1 unreachable"
     assert lines[1].split() == " ".join(HEADER).split()
     assert lines[2].split()[:4] == ["controller", "0", "no", "leader"]
     assert lines[3].split() == ["group", "100", "2", "of", "3", "3", "0", "12345", "2.5", "MB", "64", "1234", "12", "1"]
     assert lines[4].split() == ["2", "leader", "3", "0", "12345", "2.5", "MB", "64", "1234", "12", "1", "tcp:a:1"]
-    assert lines[5].split() == ["3", "copy", "3", *["-"] * 7, "tcp:a:2"]
+    assert lines[5].split() == ["3", "learner", "3", *["-"] * 7, "tcp:a:2"]
     assert lines[6] == "shard 7 moves from group 101 to 100: 2.0 of 8.0 MB"
     assert lines[7:9] == ["unreachable: tcp:c:1", ""]
     assert lines[9].startswith("12:00:02")

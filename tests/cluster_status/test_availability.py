@@ -81,7 +81,7 @@ def test_a_group_without_its_last_entries_does_not_serve() -> None:
 
 def test_messages() -> None:
     [controller, group] = find_outages(3, members(1), {7: 3}, {7: members(1, 2, leader=0)})
-    assert outage_text(controller) == "the controller cannot serve: of its 3 servers one answers as a voter"
+    assert outage_text(controller) == "the controllers cannot serve: of their 3 servers one answers as a voter"
     assert outage_text(group) == "group 7 cannot serve: it has no leader"
 
 

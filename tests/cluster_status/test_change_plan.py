@@ -84,7 +84,7 @@ def test_messages() -> None:
     two = Controller(JOIN_1, JOIN_2).newest
     assert plan_lines(plan_change(two, JOIN_3, {1: [member(copies=5)], 2: []})) == [
         "configuration 3 would follow 2; 3 shards would get another owner",
-        "from group 1 to group 3: 1 shards 4, 0.2 MB if all are of mean size",
+        "from group 1 to group 3: 1 shard 4, 0.2 MB if all are of mean size",
         "from group 2 to group 3: 2 shards 8-9, of unknown size",
         "then: group 1 has 4, group 2 has 3, group 3 has 3",
         "most and fewest differ by 1",

@@ -56,7 +56,12 @@ def test_every_problem_has_a_message() -> None:
         "certificates": {"tcp:d:1": "tcp:d:1: its certificate is not for this host"},
         "unreached": [{"group": 7, "node": 2}],
         "survives": [{"group": 7, "now": 0, "with_spares": 1}],
-        "unreachable": ["tcp:d:1"],
+        "survives_hosts": [{"group": 7, "now": 0, "with_spares": 0}],
+        "hosts": [
+            {"address": "k", "servers": [{"group": 7, "answers": True} | LEADER], "critical_for": [7]},
+            {"address": "l", "servers": [{"group": 7, "node": 0, "endpoint": "tcp:l:1", "answers": False}] * 2},
+        ],
+        "unreachable": ["tcp:d:1", "tcp:l:1"],
     }
     report = from_plain(ClusterReport, found)
     assert warning_lines(report) == [
@@ -65,17 +70,19 @@ def test_every_problem_has_a_message() -> None:
         "replaced or left out of a recovery, this is another cluster than yours, such as an old kv-node",
         "tcp:g:1 is a controller of another cluster, 5f00: stop it, or correct the address",
         "group 7 has left and holds nothing more: it may be shut down",
-        "group 8 has left and may still be needed: not all tell what they wait for; none of its servers answers",
+        "group 8 has left and may still be needed: some groups have not reported which shards they wait for;"
+        " none of its servers answers",
         "not of group 7, though listed there: tcp:a:1 is a server of group 8",
         "not joined: group 9 at tcp:b:1,tcp:c:1",
         "group 7 has configuration 5, which the controllers have lost: recover these from newer directories",
+        "unreachable: host l, with a server of group 7, a server of group 7",
         "unreachable: tcp:d:1",
         "tcp:d:1: its certificate is not for this host",
-        "the controller cannot serve: it has no leader",
+        "the controllers cannot serve: they have no leader",
         "group 7 has 3 servers, but fewer addresses, so clients may not find its leader: name all with readdress",
         "node 3 of group 7 runs at tcp:j:1, where clients do not look for it: name all addresses with readdress",
         "the disk of node 2 of group 7 is full: until there is room it neither leads nor votes",
-        "the disk of node 1 of the controller is full: until there is room it neither leads nor votes",
+        "the disk of node 1 of the controllers is full: until there is room it neither leads nor votes",
         "128 shards belong to no group",
         "group 7 waits for shard 3, which its last group no longer has: if that group was started with other "
         "directories, put its own back; else correct its address, or restore a backup. If lost servers of group 7 had "
@@ -83,7 +90,8 @@ def test_every_problem_has_a_message() -> None:
         "node 4 is being added to group 7: it copies the data",
         "node 5 is being added to the controllers: it does not answer",
         "node 6, a spare of group 7, is not ready: 1001 entries behind",
-        "WARNING: group 7 lives on one server: until a second one votes, new writes are on one disk only",
+        "WARNING: group 7 is degraded: until its second server votes again, new writes are on one disk only",
+        "WARNING: the failure of host k alone would stop group 7: spread the voters and controllers over more hosts",
         "WARNING: group 7 reaches no controller, so it follows no changes and notices no older copies: see its "
         "--controller",
         "node 2 of group 7 hears nothing of its leader: if it has moved, stop its old machine, and list the present "

@@ -44,7 +44,7 @@ def test_a_lone_server_serves() -> None:
         "group 7: survives no further failure, 1 with spares",
         "unreachable: s2",
         "node 2 of group 7 votes when it has caught up: it does not answer",
-        "WARNING: group 7 lives on one server: until a second one votes, new writes are on one disk only",
+        "WARNING: group 7 is degraded: until its second server votes again, new writes are on one disk only",
     ]
 
 

@@ -16,6 +16,7 @@ from example_reports import controller, member
 from twisted.internet import reactor as installed
 from twisted.internet.defer import Deferred, fail, succeed
 
+from twisted_kv.cluster_status.report import NO_REPORT
 from twisted_kv.interfaces import NotSent
 from twisted_kv.web.cluster_watch import ClusterWatch
 from twisted_kv.web.console_api import ConsoleApi
@@ -56,7 +57,7 @@ def main() -> None:
     here = {"names": ["controller node 1"], "version": "test", "wrong": []}
     watch = ClusterWatch(FakeNetwork(groups, shards), lambda: ["tcp:c:1"], reactor, time.time, lambda: here)
     root = Root(lambda _: HttpAnswer(b"test\n"), {})
-    api = ConsoleApi(lambda: None, lambda caller: {}, dict, reactor, lambda reason: None)
+    api = ConsoleApi(lambda: None, lambda caller: {}, lambda: NO_REPORT, reactor, lambda reason: None)
     root.putChild(b"console", Console(lambda: watch, reactor, api.pages))
     port = reactor.listenTCP(0, make_factory(root, reactor), interface="127.0.0.1")
     sys.stdout.write(f"{port.getHost().port}\n")

@@ -197,7 +197,7 @@ def test_a_move_without_a_login(cluster: ServedCluster, console: Any) -> None:
     page.wait_for_selector("#mover:visible")
     page.locator("#taker").select_option("200")
     page.get_by_role("button", name="Plan the move").click()
-    page.wait_for_selector('#plan-lines:has-text("from group 100 to group 200: 1 shards 5")')
+    page.wait_for_selector('#plan-lines:has-text("from group 100 to group 200: 1 shard 5")')
     assert page.locator("#s5").inner_text().strip() == "100", "a plan changes nothing"
     dialog(page, "plan").get_by_role("button", name="Make the change").click()
     page.wait_for_selector('#s5:text-is("200")')
@@ -349,7 +349,7 @@ def test_a_server_with_tls_needs_a_login(tls_node: TlsNode, console: Any) -> Non
     page.get_by_label("Name").fill("root")
     page.get_by_label("Secret").fill("wrong")
     dialog(page, "login-dialog").get_by_role("button", name="Log in").click()
-    page.wait_for_selector('#login-error:has-text("the name or the secret is wrong")')
+    page.wait_for_selector('#login-error:has-text("the name or the password is wrong")')
     page.get_by_label("Secret").fill(tls_node.secret)
     dialog(page, "login-dialog").get_by_role("button", name="Log in").click()
     page.wait_for_selector('#enter:has-text("Log out root")')
@@ -380,7 +380,7 @@ def test_a_group_of_two_with_a_spare_loses_a_server(console: Any, tmp_path: Path
         page.wait_for_selector('#g100:has-text("group of two"):has-text("survives 1 further failure, 2 with spares")')
         page.wait_for_selector('#g100 .role[data-role="spare"]')
         cluster.kill("100-2")
-        page.wait_for_selector('#troubles:has-text("group 100 lives on one server")')
+        page.wait_for_selector('#troubles:has-text("group 100 is degraded")')
         assert page.locator("#g100 tbody tr").count() == 3
         page.close()  # else it logs the end of its server
     finally:

@@ -205,7 +205,7 @@ def test_a_group_of_two_is_restarted_and_gets_a_spare(tmp_path: Path) -> None:
     with working_directory(tmp_path) as directory:
         *_, added, status = run_blocks(script.split("\0"), directory)
     assert "with spares" in added and "\tspare" in added
-    assert "WARNING: group 100 lives on one server" in status and "cannot serve" not in status
+    assert "WARNING: group 100 is degraded" in status and "cannot serve" not in status
 
 
 LOSE_DISKS = """

@@ -217,7 +217,7 @@ async def test_invalid_server_certificates_are_refused(harness, logged_errors):
             harness.bob,
             "controller-1",
             harness.folder,
-            "which gives the secret away",
+            "which is too low to protect the password",
         ),
     }
     received = []

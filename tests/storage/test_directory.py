@@ -304,7 +304,7 @@ def test_a_log_that_begins_after_the_data_refuses_the_start(open_replica):
     directory = open_replica()
     directory.log.reset(5, 1)
     directory.close()
-    assert "the log begins behind 5, the data end at 0" in refusal(open_replica)
+    assert "the log begins after entry 5, but the data end at entry 0" in refusal(open_replica)
 
 
 def test_a_log_whose_term_is_below_the_data_refuses_the_start(open_replica):
@@ -489,7 +489,7 @@ def test_a_read_only_file_refuses_the_start(open_replica, copy_crashed, tmp_path
 
 
 def test_no_directory_is_created_unless_requested(open_replica, tmp_path):
-    assert "is no directory" in refusal(open_replica, create=False)
+    assert "is not a directory" in refusal(open_replica, create=False)
     (tmp_path / "replica").mkdir()
     assert "holds no replica" in refusal(open_replica, create=False)
     assert [*(tmp_path / "replica").iterdir()] == []

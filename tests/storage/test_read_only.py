@@ -108,7 +108,7 @@ def test_the_process_that_uses_a_directory(tmp_path: Path) -> None:
 def test_a_file_of_another_kind_is_refused(tmp_path: Path) -> None:
     make_group_directory(tmp_path)
     path = str(tmp_path / LOG.file)
-    with open_read_only(path, False, Clock(), 1) as connection, pytest.raises(Damaged, match=r"no data\.sqlite3"):
+    with open_read_only(path, False, Clock(), 1) as connection, pytest.raises(Damaged, match=r"not a data\.sqlite3"):
         read_format(connection, DATA, path)
 
 

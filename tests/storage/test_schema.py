@@ -41,9 +41,9 @@ def test_an_empty_file_is_a_database_in_wal_mode(kind, open_image):
 
 
 def test_a_file_of_another_kind_is_refused(open_image):
-    with pytest.raises(StartRefused, match=r"is no log\.sqlite3"):
+    with pytest.raises(StartRefused, match=r"is not a log\.sqlite3"):
         migrate(open_image(empty_file(DATA)), LOG, "here")
-    with closing(sqlite3.connect(":memory:")) as empty, pytest.raises(StartRefused, match=r"is no data\.sqlite3"):
+    with closing(sqlite3.connect(":memory:")) as empty, pytest.raises(StartRefused, match=r"is not a data\.sqlite3"):
         migrate(empty, DATA, "here")
 
 

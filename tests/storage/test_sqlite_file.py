@@ -192,7 +192,7 @@ def test_hazard_34_a_damaged_write_ahead_log_is_refused_and_not_changed(tmp_path
         damaged = bytearray(log.read())
     damaged[32 + 24 + 500] ^= 4
     wal.write_bytes(damaged)
-    with pytest.raises(Damaged, match="a commit stands behind it"):
+    with pytest.raises(Damaged, match="a commit follows it"):
         SqliteFile(str(copy), LOG, "FULL")
     assert wal.read_bytes() == damaged
 
@@ -202,7 +202,7 @@ def test_hazard_34_a_damaged_write_ahead_log_is_refused_and_not_changed(tmp_path
     [
         (b"this is no database" * 500, "not a database"),
         (empty_file(LOG)[:5000], "malformed"),
-        (b"", r"is no log\.sqlite3"),
+        (b"", r"is not a log\.sqlite3"),
     ],
 )
 def test_hazard_34_an_invalid_database_is_refused(path, content, message):

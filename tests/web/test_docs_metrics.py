@@ -103,6 +103,7 @@ def test_expressions_use_existing_metrics(place: str, expression: str) -> None:
         names = series_of(expression)
     assert names and all(map(exists, names)), (place, names)
     known = {"le", "job", "instance"} | {label for name in names for label in labels_with(name)}
+    known |= {*re.findall(r'label_replace\([^"]+, "(\w+)"', expression)}
     assert labels_of(expression) <= known, place
 
 

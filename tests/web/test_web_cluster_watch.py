@@ -90,7 +90,18 @@ def test_a_browser_gets_everything_and_then_changes(env: Env) -> None:
     env.watch.add(env.browser)
     env.wait_for_samples(2)
     first, second, third = env.browser.events
-    assert {"cluster", "groups", "moves", "loads", "timeline", "slow", "here", "seen", "trouble"} == first.keys()
+    assert {
+        "cluster",
+        "hosts",
+        "groups",
+        "moves",
+        "loads",
+        "timeline",
+        "slow",
+        "here",
+        "seen",
+        "trouble",
+    } == first.keys()
     assert first["here"] == {"names": ["me"]}
     assert first["trouble"] is None
     assert second.keys() == {"groups", "seen"}, "rates need a second sample"

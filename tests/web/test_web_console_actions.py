@@ -4,8 +4,10 @@ from typing import Any
 
 import pytest
 from controller_machine import JOIN_1, JOIN_2, SHARDS, Controller
+from msgspec.structs import replace
 from twisted.internet.defer import Deferred, ensureDeferred, succeed
 
+from twisted_kv.cluster_status.report import NO_REPORT, Outage
 from twisted_kv.errors import BadRequest, NoSuchGroup, WrongType
 from twisted_kv.state_machine.configuration import Configuration
 from twisted_kv.state_machine.controller_commands import Leave, Move
@@ -57,15 +59,21 @@ def result_of(coroutine: Any) -> Any:
 
 def test_a_plan_shows_the_effect_and_changes_nothing(clerk: Clerk) -> None:
     shard = clerk.controller.newest.shards.index(1)
-    planned = result_of(plan(clerk.names, {"kind": "move", "shard": shard, "gid": 2}, {}))
+    planned = result_of(plan(clerk.names, {"kind": "move", "shard": shard, "gid": 2}, NO_REPORT))
     assert (planned["configuration"], planned["changes"]) == (2, True)
-    assert f"from group 1 to group 2: 1 shards {shard}, of unknown size" in planned["lines"]
+    assert f"from group 1 to group 2: 1 shard {shard}, of unknown size" in planned["lines"]
     assert clerk.controller.newest.num == 2
+
+
+def test_the_plan_warns_if_a_group_without_a_majority_is_to_leave(clerk: Clerk) -> None:
+    report = replace(NO_REPORT, unserved=[Outage(1, servers=3, voters=1, leader=False)])
+    down, sound = (result_of(plan(clerk.names, {"kind": "leave", "gid": gid}, report))["lines"] for gid in (1, 2))
+    assert down[-1].startswith("warning: group 1 cannot serve") and "warning" not in "".join(sound)
 
 
 def test_a_plan_without_effect(clerk: Clerk) -> None:
     shard = clerk.controller.newest.shards.index(1)
-    planned = result_of(plan(clerk.names, {"kind": "move", "shard": shard, "gid": 1}, {}))
+    planned = result_of(plan(clerk.names, {"kind": "move", "shard": shard, "gid": 1}, NO_REPORT))
     assert (planned["changes"], planned["lines"]) == (False, ["nothing would change: configuration 2 stays"])
 
 
@@ -88,7 +96,7 @@ REPLACE: dict[str, Any] = {"kind": "servers", "gid": 7, "removed": 3, "node": 4,
 
 
 def test_the_servers_of_a_group_are_changed(clerk: Clerk) -> None:
-    planned = result_of(plan(clerk.names, REPLACE, {}))
+    planned = result_of(plan(clerk.names, REPLACE, NO_REPORT))
     assert (planned["configuration"], planned["changes"]) == (0, True)
     assert planned["lines"][1] == "afterwards: voters 1, 2, 4; survives the failure of 1"
     assert clerk.changes == []
@@ -128,7 +136,7 @@ def test_the_configuration_of_a_plan_must_be_an_integer(num: Any) -> None:
 
 def test_a_plan_that_the_controller_would_refuse(clerk: Clerk) -> None:
     with pytest.raises(NoSuchGroup):
-        result_of(plan(clerk.names, {"kind": "move", "shard": 0, "gid": 9}, {}))
+        result_of(plan(clerk.names, {"kind": "move", "shard": 0, "gid": 9}, NO_REPORT))
 
 
 @pytest.mark.parametrize(

@@ -17,6 +17,7 @@ from twisted.internet.task import Clock
 from twisted.internet.testing import StringTransportWithDisconnection
 from twisted.logger import globalLogPublisher
 
+from twisted_kv.cluster_status.report import NO_REPORT
 from twisted_kv.entry import Entry
 from twisted_kv.errors import Unavailable
 from twisted_kv.state_machine.commands import RangePage
@@ -57,7 +58,12 @@ class Env:
             ConsoleAccess(True, None, Users), self.clock, lambda work: succeed(work())
         )
         desk = ConsoleApi(
-            lambda: self.gate, self.names, dict, self.clock, self.counted.append, lambda caller: self.readers[caller]
+            lambda: self.gate,
+            self.names,
+            lambda: NO_REPORT,
+            self.clock,
+            self.counted.append,
+            lambda caller: self.readers[caller],
         )
         root = Root(lambda _: HttpAnswer(b"index\n"), {})
         root.putChild(b"console", Console(lambda: None, self.clock, desk.pages))

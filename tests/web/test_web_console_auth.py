@@ -116,7 +116,7 @@ async def test_an_administrator_logs_in_with_name_and_secret(closed: Env) -> Non
 def test_all_failed_logins_get_the_same_answer_after_a_delay(closed: Env, name: str, secret: str) -> None:
     asked = closed.log_in(name, secret)
     closed.clock.advance(REFUSED_SECONDS)
-    assert refusal(asked) == "the name or the secret is wrong, or the user is not an administrator"
+    assert refusal(asked) == "the name or the password is wrong, or the user is not an administrator"
 
 
 def test_a_failed_login_is_not_final_while_users_may_be_missing(closed: Env) -> None:

@@ -34,18 +34,20 @@ def test_shards_without_a_group_need_attention() -> None:
     assert state_of(report({}, [0] * 4) | {"ownerless": 4})["cluster"]["trouble"] == "4 shards belong to no group"
 
 
-def test_a_group_that_cannot_serve_needs_attention_unless_it_has_left() -> None:
+def test_a_group_that_cannot_serve_needs_attention_also_while_it_leaves() -> None:
+    """The report has the outage of a group that has left only while its data is needed."""
     now = healthy() | {"unserved": [{"group": 100, "servers": 3, "voters": 3, "leader": True, "recovering": True}]}
     assert group(state_of(now), 100)["trouble"].startswith("group 100 cannot serve yet: it was recovered")
     del now["config"]["groups"][100]
-    assert group(state_of(now), 100)["trouble"] is None
+    assert group(state_of(now), 100)["trouble"].startswith("group 100 cannot serve yet")
+    assert group(state_of(now | {"unserved": []}), 100)["trouble"] is None
 
 
 def test_before_the_first_answer() -> None:
     silent = {"controller": [], "groups": {}, "config": {}, "unreachable": ["tcp:c:1"]}
     parts = state_of(silent | {"unserved": [{"group": "controller", "servers": 3, "voters": 0, "leader": False}]})
     assert (parts["cluster"]["configuration"], parts["cluster"]["trouble"]) == (None, None)
-    assert group(parts, "controller")["trouble"].endswith("cannot serve: of its 3 servers none answers as a voter")
+    assert group(parts, "controller")["trouble"].endswith("cannot serve: of their 3 servers none answers as a voter")
     [line] = group(parts, "controller")["members"]
     assert (line["endpoint"], line["role"], line["wrong"]) == ("tcp:c:1", "silent", "does not answer")
 
@@ -94,7 +96,7 @@ def test_problems_of_groups(fields: dict[str, Any], trouble: str) -> None:
     [
         ({"role": "forming", "voter": False}, "forming", "node 2 waits for its peers"),
         ({"role": "stopped", "voter": True}, "stopped", "node 2 has stopped"),
-        ({"voter": False}, "copy", "node 2 is a copy and does not vote"),
+        ({"voter": False}, "learner", "node 2 is a learner and does not vote"),
     ],
 )
 def test_members_that_do_not_vote(fields: dict[str, Any], role: str, wrong: str) -> None:
@@ -158,5 +160,5 @@ def test_a_group_of_two_with_a_spare() -> None:
     del now["groups"][100][1]
     away = {"group": 100, "node": 2, "endpoint": "tcp:g100:2", "answers": False, "behind": None, "returns": True}
     shown = group(state_of(now | {"alone": [100], "joining": [away], "unreachable": ["tcp:g100:2"]}), 100)
-    assert shown["trouble"].startswith("group 100 lives on one server")
+    assert shown["trouble"].startswith("group 100 is degraded")
     assert [line["role"] for line in shown["members"]] == ["leader", "spare", "silent"]

@@ -71,7 +71,10 @@ def env() -> Any:
 async def test_without_members_it_is_alive_and_not_ready(env: Env) -> None:
     """It listens before the directories are open."""
     assert await env.ask("/livez") == (200, "alive\n")
-    assert await env.ask("/readyz") == (503, "not ready: server: directory: the directories are not open yet\n")
+    assert await env.ask("/readyz") == (
+        503,
+        "not ready: server: directory: the server has not opened its directories yet\n",
+    )
     status, text = await env.ask("/metrics")
     assert status == 200
     assert "twisted_kv_build_info" in text

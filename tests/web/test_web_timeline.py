@@ -58,7 +58,7 @@ def test_new_leaders_and_silent_members() -> None:
     without = {100: [member(100, node, leader=0, term=4) for node in (2, 3)], 200: healthy()["groups"][200]}
     unreachable = report(without, [100, 200] * 2, unreachable=("tcp:g100:1",))
     assert samples.add(unreachable) == [
-        ("leader", 100, "group 100 has no leader; node 1 led in term 3"),
+        ("leader", 100, "group 100: no leader; node 1 led in term 3"),
         ("member", 100, "group 100: tcp:g100:1 does not answer"),
     ]
     without[100] = [member(100, node, leader=2, term=4) for node in (2, 3)]
@@ -87,7 +87,11 @@ def test_a_time_without_samples_is_an_event() -> None:
     now = healthy()
     now["config"] = {**now["config"], "num": 6}
     events = samples.add(now)
-    assert events[0] == ("watch", None, "nobody watched for 10 min: the next changes are from then")
+    assert events[0] == (
+        "watch",
+        None,
+        "nobody watched for 10 min: the next changes may have happened at any time in between",
+    )
     assert [kind for kind, *_ in events] == ["watch", "configuration"]
 
 

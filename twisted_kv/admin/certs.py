@@ -112,7 +112,10 @@ class Authority:
         except OSError as error:
             raise CommandRefused(f"{error.filename}: {error.strerror}") from None
         except (ValueError, TypeError):
-            raise CommandRefused(f"{directory / AUTHORITY}.pem or .key is not a valid authority") from None
+            raise CommandRefused(
+                f"{directory / AUTHORITY}.pem or .key is not a valid authority: restore both files, or use "
+                "another --out"
+            ) from None
         if key.public_key() != issuer.public_key():
             raise CommandRefused(f"{key_file} is not the key of the authority in {file}: {advice}")
         if issuer.not_valid_after_utc <= now():

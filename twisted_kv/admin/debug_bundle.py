@@ -24,6 +24,7 @@ from typing import Any, Final
 import msgspec
 
 from twisted_kv._version import __version__
+from twisted_kv.cluster_status.report import ClusterReport
 from twisted_kv.codec import FORMAT_VERSION
 from twisted_kv.constants import CONTROLLERS_VARIABLE
 from twisted_kv.state_machine.configuration import Configuration
@@ -33,23 +34,21 @@ FOLDER: Final = "twisted-kv-debug"
 PREFIX: Final = "TWISTED_KV_"
 PACKAGES: Final = ("twisted", "zope.interface", "msgspec", "sqlite-utils", "click", "rich", "pyopenssl", "cryptography")
 
-SAFE_TEXT_FIELDS: Final = frozenset(("role", "kind", "endpoint", "cluster", "phase", "version", "left", "group"))
+FINDINGS: Final = frozenset(ClusterReport.__struct_fields__) - {"controller", "groups", "config", "joining", "spares"}
+"""The fields of a report that this program computes, so that they contain no unknown field of a server."""
+SAFE_TEXT_FIELDS: Final = frozenset(("role", "kind", "endpoint", "cluster", "phase", "version", "group"))
 SAFE_CONTAINER_FIELDS: Final = frozenset(
     (
         "controller",
         "groups",
         "config",
+        "joining",
+        "spares",
         "shards",
-        "unreachable",
         "arriving",
         "pending",
         "members",
-        "left",
-        "not_joined",
-        "strangers",
-        "unserved",
-        "without_room",
-        "ownerless",
+        "learners",
         "gone",
     )
 )
@@ -214,8 +213,10 @@ def _safe_fields(value: Any, unknown: set[str], name: str = "") -> Any:
         kept = {}
         for field, each in value.items():
             # A gid is not the name of a field: its value is judged by the field that contains the gid.
-            inner = name if name in ("groups", "left", "not_joined") and str(field).isdigit() else str(field)
-            if _is_safe_field(inner, each):
+            inner = name if name == "groups" and str(field).isdigit() else str(field)
+            if not name and field in FINDINGS:
+                kept[field] = each
+            elif _is_safe_field(inner, each):
                 kept[field] = _safe_fields(each, unknown, inner)
             else:
                 unknown.add(inner)

@@ -41,7 +41,9 @@ def _load(path: str) -> GroupMachine:
     with closing(open_directory(path, create=False)) as directory:
         stored = read_survivor(path, directory.log, directory.data)
         if stored.facts["kind"] != "group":
-            raise StartRefused(f"{path} belongs to a controller, which has no keys")
+            raise StartRefused(
+                f"{path} belongs to a controller, which has no keys: name the directory of a server of a group"
+            )
         machine = GroupMachine(int(stored.facts["gid"]))
         machine.load(directory.data.batches())
     for _ in machine.finish_loading():

@@ -207,7 +207,7 @@ async def verify_readdress(
             or the gid belongs to one that was recovered from another directory.
     Raises:
         CommandRefused: as ``verify_endpoints``, or the group was recovered although most of its servers still run, or
-            some of its endpoints do not answer.
+            some of its endpoints do not answer; or no server that answers knows its group.
     """
     owner = await admin.owner(gid, timeout=timeout)
     if await is_foreign_group(admin, owner):
@@ -215,8 +215,17 @@ async def verify_readdress(
         own = owner._replace(identity="")
         return CheckedServers([{"disclaimed": owner.identity}], await verify_endpoints(admin, gid, endpoints, own), [])
     missing = await wait_for_servers(admin, clock, gid, endpoints, owner.endpoints, timeout)
-    recovered = await find_recovered(admin, endpoints)
+    known = await admin.probe(endpoints, timeout=QUERY_SECONDS)
+    recovered = _last_recovered(known)
     if recovered is None:
+        answering = {at: server for at, server in known.items() if server is not None}
+        if owner.identity and answering and not any(server.identity for server in answering.values()):
+            # If they were recovered, new addresses without the claim would leave the group unable to serve.
+            raise CommandRefused(
+                f"the servers at {', '.join(answering)} do not know their group yet: they are still loading their "
+                "data, or have empty directories; nothing was changed. Repeat the command when they have started, or "
+                "with a longer --timeout; --unchecked changes only the addresses"
+            )
         silent = await verify_endpoints(admin, gid, endpoints, owner, newer_servers_lost)
         return CheckedServers([{}], silent, missing)
     if not newer_servers_lost and recovered.configuration:
@@ -297,7 +306,7 @@ async def wait_for_servers(
 ) -> list[str]:
     """Wait until the servers at the new endpoints of a group answer, because they may still be starting.
 
-    A server that has loaded no data yet does not know its group. It is accepted after the timeout.
+    A server that has loaded no data yet does not know its group. It is waited for until the timeout.
 
     Args:
         present: endpoints of the group in the configuration. These servers may be down, but not all of them.
@@ -337,7 +346,7 @@ async def verify_endpoints(
     for endpoint, server in known.items():
         if server is not None and owner.identity and server.identity not in ("", owner.identity):
             advice = (
-                "It was not recovered from a directory of that (twisted-kv recover)"
+                "Run twisted-kv recover on a directory of the group that joined, and start that server"
                 if newer_servers_lost
                 else "Start it with its own directory; if it was recovered, and the servers that joined are lost for "
                 "good, add --newer-servers-lost"
@@ -389,7 +398,10 @@ async def is_foreign_group(admin: ControllerClerk, owner: Owner) -> bool:
 async def find_recovered(admin: ControllerClerk, endpoints: Sequence[str]) -> Iam | None:
     """Return what a server says at these endpoints whose group was recovered (admin/recover), now or earlier; None if
     there is none."""
-    known = await admin.probe(endpoints, timeout=QUERY_SECONDS)
+    return _last_recovered(await admin.probe(endpoints, timeout=QUERY_SECONDS))
+
+
+def _last_recovered(known: Mapping[str, Iam | None]) -> Iam | None:
     recovered = [server for server in known.values() if server is not None and server.former_identities]
     return max(recovered, key=lambda server: len(server.former_identities), default=None)
 

@@ -195,7 +195,7 @@ async def open_group(
     """
     owner = await clerk.owner(gid, timeout=seconds)
     if gid and not owner.endpoints:
-        raise NoSuchGroup(f"there is no group {gid}")
+        raise NoSuchGroup(f"there is no group {gid}; twisted-kv query lists the groups")
     return GroupServers(clerk, gid, owner, controllers, call_leader, clock, seconds, report)
 
 

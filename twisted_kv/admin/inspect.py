@@ -78,7 +78,10 @@ def find_replicas(directory: Path) -> list[Path]:
     candidates = (directory, directory / "controller", directory / "group")
     found = [each for each in candidates if any((each / kind.file).exists() for kind in (LOG, DATA))]
     if not found:
-        raise CommandRefused(f"{directory} is not a replica directory: it contains neither {LOG.file} nor {DATA.file}")
+        raise CommandRefused(
+            f"{directory} is not a replica directory: it contains neither {LOG.file} nor {DATA.file}; name the "
+            "directory that a server has as --data"
+        )
     return found
 
 

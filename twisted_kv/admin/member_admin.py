@@ -204,7 +204,7 @@ class MemberAdmin:
 
     async def _change(self, action: Any, node: int = 0, endpoint: str = "", **fields: Any) -> MembersReport:
         if not 0 <= node < 2**63:
-            raise BadRequest(f"{node} is not the number of a server")
+            raise BadRequest(f"{node} is not the number of a server: twisted-kv member list shows the numbers")
         group = self._cluster, self._identity
         body = CHANGE_MEMBERS.encode(ChangeMember(self._gid, action, node, endpoint, *group, **fields))
         answer = await self._call_leader(self._endpoints, ADM_MEMBERS, body, self._seconds)

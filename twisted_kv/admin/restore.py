@@ -128,7 +128,8 @@ def _count_keys(archive: Archive, there: dict[str, int], value_bytes_max: int) -
             if len(value) > value_bytes_max or (isinstance(value, str) and len(value.encode()) > value_bytes_max):
                 raise CommandRefused(
                     f"{facts.file}, line {line}: a value is larger than the {value_bytes_max} bytes "
-                    "that this cluster accepts; nothing was written"
+                    "that this cluster accepts; nothing was written. Restore into a cluster with a higher "
+                    "--value-bytes-max"
                 )
             if key in there:
                 if there[key] == hash_item(key, value):

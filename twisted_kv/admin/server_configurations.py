@@ -125,12 +125,18 @@ def parse_description(description: Mapping[str, Any]) -> ClusterLayout:
     for gid, table in sorted(_parse_groups(_get_table(description, "groups")).items()):
         seats = places.assign_hosts(f"group-{gid}", {**of_groups, **table}, f"groups.{gid}")
         if replicas not in (0, len(seats)):
-            raise InvalidDescription(f"groups.{gid}: replicas is {replicas}, but hosts has {len(seats)} entries")
+            raise InvalidDescription(
+                f"groups.{gid}: replicas is {replicas}, but hosts has {len(seats)} entries: list one host for "
+                "each replica"
+            )
         groups[gid] = places.make_servers("group", gid, seats, endpoints)
     layout = ClusterLayout(tuple(hosts.values()), controllers, groups)
     for host in layout.hosts:
         if not layout.servers_on(host):
-            raise InvalidDescription(f"no server is on the host {host.name!r}")
+            raise InvalidDescription(
+                f"no server is on the host {host.name!r}: list it in a group or in [controllers], or delete it "
+                "from [hosts]"
+            )
     if replicas == PAIR and (problems := _find_critical_hosts_of_pairs(layout)):
         raise InvalidDescription(problems[0])
     return layout
@@ -148,7 +154,9 @@ def find_critical_hosts(layout: ClusterLayout) -> list[str]:
     for title, servers in [("the controllers", layout.controllers), *groups]:
         for host, count in Counter(server.host.name for server in servers).items():
             if 1 < len(servers) <= 2 * count:
-                lines.append(f"{title}: {count} of {len(servers)} are on {host}, and without it nobody has a majority")
+                lines.append(
+                    f"{title}: {count} of {len(servers)} are on {host}, so the failure of that host leaves no majority"
+                )
     return lines + _find_critical_hosts_of_pairs(layout)
 
 
@@ -210,7 +218,7 @@ class _ServerBuilder:
         used: Counter[str] = Counter()
         for node, name in enumerate(names, 1):
             if name not in self._hosts:
-                raise InvalidDescription(f"{where}: {name!r} is not in [hosts]")
+                raise InvalidDescription(f"{where}: {name!r} is not in [hosts]: add it there, or correct the name")
             host = self._hosts[name]
             server = f"{title}-{node}"
             seats.append((server, host, self._reserve_port(server, host, port + used[name])))
@@ -250,7 +258,9 @@ class _ServerBuilder:
             raise InvalidDescription(f"{name}: port {port} is out of range: 1 to {PORT_MAX}")
         other = self._used_ports.setdefault((host.address, port), name)
         if other != name:
-            raise InvalidDescription(f"{other} and {name} would both listen on port {port} of {host.name}")
+            raise InvalidDescription(
+                f"{other} and {name} would both listen on port {port} of {host.name}: change one of the ports"
+            )
         return port
 
 
@@ -268,9 +278,13 @@ def _parse_hosts(table: Mapping[str, Any]) -> dict[str, LayoutHost]:
         _check_keys(value, {"address", "interface"}, f"hosts.{name}")
         address, interface = value.get("address"), value.get("interface", "")
         if not isinstance(address, str) or not _ADDRESS.fullmatch(address):
-            raise InvalidDescription(f"hosts.{name}: {address!r} is not an address")
+            raise InvalidDescription(
+                f"hosts.{name}: {address!r} is not an address: use an IP address or a DNS name, without a port"
+            )
         if not isinstance(interface, str):
-            raise InvalidDescription(f"hosts.{name}: {interface!r} is not an interface")
+            raise InvalidDescription(
+                f"hosts.{name}: {interface!r} is not an interface: write the IP address to listen on, in quotes"
+            )
         hosts[name] = LayoutHost(name, address, interface)
     return hosts
 
@@ -284,7 +298,9 @@ def _parse_replicas(description: Mapping[str, Any], hosts: Mapping[str, LayoutHo
     except ValueError as error:
         raise InvalidDescription(f"replicas: {error}") from None
     if replicas > len(hosts):
-        raise InvalidDescription(f"replicas is {replicas}, but [hosts] has only {len(hosts)}")
+        raise InvalidDescription(
+            f"replicas is {replicas}, but [hosts] has only {len(hosts)}: add hosts, or lower replicas"
+        )
     return replicas
 
 
@@ -309,14 +325,16 @@ def _parse_options(table: Any) -> Mapping[str, Any]:
                 f"options: {key!r} cannot be set here: it is derived from the rest of the description"
             )
         if key not in known:
-            raise InvalidDescription(f"options: no server of a cluster has the option {key!r}")
+            raise InvalidDescription(
+                f"options: no server of a cluster has the option {key!r}: twistd kv-group --help lists the options"
+            )
     return table
 
 
 def _get_table(description: Mapping[str, Any], key: str) -> Mapping[str, Any]:
     table = description.get(key)
     if not isinstance(table, Mapping) or not table:
-        raise InvalidDescription(f"[{key}] is missing")
+        raise InvalidDescription(f"[{key}] is missing: twisted-kv init --example shows a complete description")
     return table
 
 
@@ -410,13 +428,58 @@ def config_files(layout: ClusterLayout) -> dict[str, str]:
     return {f"{server.host.name}/{server.name}.toml": format_toml(server.values) for server in layout.servers}
 
 
-def format_steps(layout: ClusterLayout) -> str:
-    """Return the commands that start the servers and join the groups."""
+def find_new_groups(layout: ClusterLayout, directory: Path) -> list[int]:
+    """Return the groups that have no files in a directory yet.
+
+    Node numbers are positions in a list of hosts, so a changed list would give running servers other numbers.
+
+    Raises:
+        CommandRefused: the controllers or a group have files, and the description has other servers for them.
+    """
+    new = []
+    for gid, servers in {0: layout.controllers, **layout.groups}.items():
+        title, prefix = (f"group {gid}", f"group-{gid}") if gid else ("the controllers", "controller")
+        existing = {str(path.relative_to(directory)) for path in directory.glob(f"*/{prefix}-[0-9]*.toml")}
+        described = {f"{server.host.name}/{server.name}.toml": server for server in servers}
+        if not existing:
+            if not gid:
+                raise CommandRefused(
+                    f"{directory} has no files of controllers: give --out the directory of the first run of init, or "
+                    "leave out --only-new for a new cluster"
+                )
+            new.append(gid)
+        for name in sorted(existing):
+            if name not in described or not _agrees(directory / name, described[name]):
+                advice = " To add other groups all the same, delete this group from the description." if gid else ""
+                raise CommandRefused(
+                    f"the servers of {title} in the description differ from those in {directory / name}, and "
+                    "--only-new can add only whole groups; no file was written. Change the servers of a running "
+                    f"cluster with twisted-kv member add, remove or replace.{advice}"
+                )
+    return new
+
+
+def _agrees(file: Path, server: LayoutServer) -> bool:
+    """Return whether a file has the peers of a server, or names none: the operator may have edited it."""
+    try:
+        return bool(read_toml(str(file)).get("peer") in (None, server.values["peer"]))
+    except ValueError:
+        return True
+
+
+def format_steps(layout: ClusterLayout, new_groups: Sequence[int] | None = None) -> str:
+    """Return the commands that start the servers and join the groups: all, or only those of ``new_groups``."""
+    groups = {gid: layout.groups[gid] for gid in (layout.groups if new_groups is None else new_groups)}
+    if not groups:
+        return "# The description has no new group.\n"
     lines = []
     for host in layout.hosts:
-        servers = layout.servers_on(host)
+        servers = [each for each in layout.servers_on(host) if new_groups is None or each.values.get("gid") in groups]
+        if not servers:
+            continue
+        files = "*.toml" if new_groups is None else f" {host.name}/".join(f"{each.name}.toml" for each in servers)
         lines += [
-            f"# On {host.name} ({host.address}): copy {host.name}/*.toml to {CONFIG_DIRECTORY}/, then",
+            f"# On {host.name} ({host.address}): copy {host.name}/{files} to {CONFIG_DIRECTORY}/, then",
             f"systemctl enable --now {' '.join(map(systemd_unit, servers))}",
             "# or, without systemd, each of",
             *[f"twistd --nodaemon --pidfile= {twistd_arguments(server)}" for server in servers],
@@ -425,7 +488,7 @@ def format_steps(layout: ClusterLayout) -> str:
     lines += [
         "# Once, when all servers are running, on a machine that can reach them:",
         f"export {CONTROLLERS_VARIABLE}='{','.join(server.endpoint for server in layout.controllers)}'",
-        f"twisted-kv --timeout 60 join {' '.join(map(_join_argument, layout.groups.items()))}",
+        f"twisted-kv --timeout 60 join {' '.join(map(_join_argument, groups.items()))}",
         "twisted-kv status",
     ]
     return "\n".join(lines) + "\n"

@@ -144,7 +144,7 @@ class Demo:
             await self._run_step("reading all of them back", self._read_back(clerk))
             await self._run_step("killing the leader of group 100 (SIGKILL)", self._kill_leader(clerk))
             if self._replicas == PAIR:
-                await self._run_step("group 100 lives on one server; waiting for the other one", self._wait_for_pair())
+                await self._run_step("group 100 is degraded; waiting for its second server", self._wait_for_pair())
             await self._run_step("starting and joining group 102 while writing", self._add_group(clerk, admin))
             await self._run_step("removing group 101 while writing", self._remove_group(clerk, admin))
             await self._run_step("reading everything back again", self._read_back(clerk))

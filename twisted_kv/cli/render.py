@@ -9,11 +9,13 @@ from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import contextmanager
 from typing import Any
 
+from twisted_kv.cluster_status.hosts import host_cells
 from twisted_kv.cluster_status.migration_progress import arriving_shards, format_progress
-from twisted_kv.cluster_status.number_ranges import format_ranges
+from twisted_kv.cluster_status.number_ranges import counted, format_ranges
 from twisted_kv.cluster_status.problems import warning_lines
 from twisted_kv.cluster_status.redundancy import survived_lines
 from twisted_kv.cluster_status.report import ClusterReport, MemberStatus, to_plain
+from twisted_kv.consensus.types import Role
 from twisted_kv.entry import Entry
 from twisted_kv.state_machine.configuration import NO_GROUP, Configuration
 
@@ -88,13 +90,13 @@ def write_configuration(configuration: Configuration, as_json: bool) -> None:
     owned: dict[int, list[int]] = {gid: [] for gid in configuration.groups}
     for shard, gid in enumerate(configuration.shards):
         owned.setdefault(gid, []).append(shard)
-    write_line(f"configuration {configuration.num}: {len(configuration.shards)} shards")
+    write_line(f"configuration {configuration.num}: {counted(len(configuration.shards), 'shard')}")
     for gid, shards in sorted(owned.items()):
         if gid == NO_GROUP:
-            write_line(f"no group: {len(shards)} shards {format_ranges(shards)}")
+            write_line(f"no group: {counted(len(shards), 'shard')} {format_ranges(shards)}")
         else:
             endpoints = ",".join(configuration.groups[gid])
-            write_line(f"group {gid}: {len(shards)} shards {format_ranges(shards)} at {endpoints}")
+            write_line(f"group {gid}: {counted(len(shards), 'shard')} {format_ranges(shards)} at {endpoints}")
 
 
 def write_status(report: ClusterReport, as_json: bool) -> None:
@@ -105,9 +107,12 @@ def write_status(report: ClusterReport, as_json: bool) -> None:
     titles = {"controller": report.controller} | {f"group {gid}": members for gid, members in report.groups.items()}
     rows = [[title, *_member_cells(member)] for title, members in titles.items() for member in members]
     write_table(["", *MEMBER_COLUMNS], rows)
+    if len(report.hosts) > 1:
+        write_table(["host", "up", "servers"], [[host.address, *host_cells(host)] for host in report.hosts])
     config = report.config
     if config.num is not None and (config.num or not report.unconfirmed):
-        write_line(f"configuration {config.num}, {len(config.groups)} groups, {len(config.shards)} shards")
+        groups, shards = counted(len(config.groups), "group"), counted(len(config.shards), "shard")
+        write_line(f"configuration {config.num}, {groups}, {shards}")
     for line in lines_below_table(report):
         write_line(line)
 
@@ -123,7 +128,8 @@ def lines_below_table(report: ClusterReport) -> list[str]:
 
 
 def _member_cells(member: MemberStatus) -> list[str]:
-    shown = member.updated(role="spare") if member.spare else member
+    is_learner = member.role == Role.LEARNER.value
+    shown = member.updated(role="spare" if member.spare else "learner") if member.spare or is_learner else member
     return [format_cell(shown.raw.get(name)) for name in MEMBER_COLUMNS]
 
 

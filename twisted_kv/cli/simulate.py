@@ -260,7 +260,7 @@ def write_campaign(file: Path, plan: str | None) -> int:
         raise click.ClickException(str(error)) from None
     shown = {name: runs for name, runs in found.items() if plan in (None, name[1])}
     *_, latest = [program for program, _ in shown] or [""]
-    reasons = [] if shown else ["there are no recorded runs"]
+    reasons = [] if shown else ["there are no recorded runs: run a campaign with --campaign FILE --seeds N first"]
     for (program, its_plan), (seeds, seconds, tally) in shown.items():
         rows = ", ".join(f"{first}-{last}" for first, last in seeds)
         render.write_line(f"program {program}, plan {its_plan}, seeds {rows}")

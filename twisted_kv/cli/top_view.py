@@ -8,6 +8,7 @@ from contextlib import contextmanager
 from typing import Any, Final
 
 from twisted_kv.cli.render import columns, write_line
+from twisted_kv.cluster_status.number_ranges import counted
 
 HEADER: Final = (
     "", "node", "role", "term", "lag", "keys", "bytes", "shards", "ops/s", "stall ms", "pending", "endpoint"
@@ -66,7 +67,7 @@ def frame_title(frame: Mapping[str, Any], at: str) -> str:
     """Return the first line."""
     groups = sum(group["listed"] and group["group"] != "controller" for group in frame["groups"])
     num = frame["configuration"]
-    known = "no controller has answered yet" if num is None else f"configuration {num}, {groups} groups"
+    known = "no controller has answered yet" if num is None else f"configuration {num}, {counted(groups, 'group')}"
     return f"{at}  {known}" + (f", {len(frame['unreachable'])} unreachable" if frame["unreachable"] else "")
 
 
@@ -80,7 +81,7 @@ def table_rows(frame: Mapping[str, Any]) -> list[list[str]]:
         role = "" if group["leader"] is not None else "no leader"
         found.append([name, up, role, *format_numbers(group), ""])
         for member in group["members"]:
-            role = member["role"] if member["voter"] is not False or member["role"] == "forming" else "copy"
+            role = member["role"] if member["voter"] is not False or member["role"] == "forming" else "learner"
             role = "spare" if member.get("spare") else role
             found.append(["", str(member["node"]), role, *format_numbers(member), member["endpoint"]])
     return found

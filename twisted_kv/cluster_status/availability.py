@@ -1,6 +1,6 @@
 """Finds the groups that cannot serve, full disks, missing addresses, and shards that no group has any more.
 
-A group, or the controller, can serve if a majority of its voters answer and one of them knows a leader.
+A group, or the group of the controllers, can serve if a majority of its voters answer and one of them knows a leader.
 During an election it therefore has no leader for a moment. Groups that left are checked while they are needed.
 """
 
@@ -28,7 +28,7 @@ from twisted_kv.state_machine.members import PAIR
 
 
 def find_outages(controllers: int, members: Members, listed: Mapping[int, int], groups: Groups) -> list[Outage]:
-    """Return the groups that cannot serve, the controller included.
+    """Return the groups that cannot serve, the controllers included.
 
     Args:
         controllers: number of controllers.
@@ -151,13 +151,16 @@ def outage_text(outage: Outage) -> str:
     >>> outage_text(Outage(7, servers=3, voters=1, leader=False))
     'group 7 cannot serve: of its 3 servers one answers as a voter'
     >>> outage_text(Outage("controller", servers=3, voters=2, leader=False))
-    'the controller cannot serve: it has no leader'
+    'the controllers cannot serve: they have no leader'
+    >>> outage_text(Outage(7, servers=3, voters=2, leader=False))
+    'group 7 cannot serve: it has no leader'
     >>> outage_text(Outage(7, servers=3, voters=3, leader=False, missing=12)).partition(":")[0]
     'group 7 cannot serve'
     >>> outage_text(Outage(7, servers=2, voters=2, leader=True, unlisted=3))
     'group 7 cannot serve: the address of its leader, node 3, is missing: readdress it'
     """
     title = group_title(outage.group)
+    its, it_has = ("their", "they have") if outage.group == "controller" else ("its", "it has")
     if outage.other_group_joined:
         return (
             f"{title} cannot serve: its servers have joined with other directories. If they were started with empty "
@@ -167,7 +170,8 @@ def outage_text(outage: Outage) -> str:
     if outage.rivals:
         return (
             f"{title} cannot serve: {' and '.join(outage.rivals)} lead side by side, since one has an older copy "
-            "or an earlier recovery of the directory: change nothing, stop that one, and delete its directory"
+            "or an earlier recovery of the directory: change nothing, compare the output of twisted-kv -c ENDPOINT "
+            "audit for each, and stop the controllers that lack the last changes"
         )
     if outage.unchecked:
         return f"{title} cannot serve: it has started, but reaches no controller: see its option --controller"
@@ -186,9 +190,9 @@ def outage_text(outage: Outage) -> str:
         if outage.unlisted:
             leader = outage.unlisted
             return f"{title} cannot serve: the address of its leader, node {leader}, is missing: readdress it"
-        return f"{title} cannot serve: it has no leader"
+        return f"{title} cannot serve: {it_has} no leader"
     count = {0: "none", 1: "one"}.get(voters, str(voters))
-    text = f"{title} cannot serve: of its {servers} servers {count} answer{'' if voters > 1 else 's'} as a voter"
+    text = f"{title} cannot serve: of {its} {servers} servers {count} answer{'' if voters > 1 else 's'} as a voter"
     if not outage.pair:
         return text
     if voters:

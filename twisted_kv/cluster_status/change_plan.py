@@ -10,13 +10,15 @@ from collections import Counter
 from collections.abc import Mapping, Sequence
 from typing import Any
 
-from twisted_kv.cluster_status.number_ranges import format_ranges
-from twisted_kv.cluster_status.report import NO_MEMBER, Groups, representative_member
+from twisted_kv.cluster_status.hosts import GroupHosts, host_warnings
+from twisted_kv.cluster_status.number_ranges import counted, format_ranges
+from twisted_kv.cluster_status.report import NO_MEMBER, ClusterReport, Groups, representative_member
 from twisted_kv.errors import by_name
 from twisted_kv.state_machine.commands import Refused
 from twisted_kv.state_machine.configuration import NO_GROUP, Configuration
 from twisted_kv.state_machine.controller.config_changes import apply_change
-from twisted_kv.state_machine.controller_commands import ConfigurationChange
+from twisted_kv.state_machine.controller_commands import ConfigurationChange, Join, Leave
+from twisted_kv.state_machine.members import PAIR
 
 
 def plan_change(newest: Configuration, change: ConfigurationChange, groups: Groups) -> dict[str, Any]:
@@ -44,6 +46,24 @@ def plan_change(newest: Configuration, change: ConfigurationChange, groups: Grou
         ],
         "balance": _balance(next_configuration),
     }
+
+
+def change_warnings(report: ClusterReport, change: ConfigurationChange) -> list[str]:
+    """Return warnings for new groups that depend on one host, and for leaving groups that cannot serve."""
+    if isinstance(change, Join):
+        # Two servers are taken for a group of two, as ``init`` takes them.
+        return host_warnings(report, {gid: GroupHosts.at(at, len(at) == PAIR) for gid, at in change.groups})
+    leaving = change.gids if isinstance(change, Leave) else ()
+    return [
+        f"warning: group {outage.group} cannot serve; until it can, its shards stay unavailable and cannot move"
+        for outage in report.unserved
+        if outage.group in leaving
+    ]
+
+
+def with_warnings(plan: dict[str, Any], warnings: list[str]) -> dict[str, Any]:
+    """Return a plan with the field ``warnings``, if there are any."""
+    return plan | {"warnings": warnings} if warnings else plan
 
 
 def _moves(newest: Configuration, next_configuration: Configuration) -> dict[tuple[int, int, int | None], list[int]]:
@@ -82,10 +102,11 @@ def plan_lines(plan: Mapping[str, Any]) -> list[str]:
     moving = sum(len(move["shards"]) for move in plan["moves"])
     balance = plan["balance"]
     return [
-        f"configuration {num + 1} would follow {num}; {moving} shards would get another owner",
+        f"configuration {num + 1} would follow {num}; {counted(moving, 'shard')} would get another owner",
         *map(_move_text, plan["moves"]),
         "then: " + (", ".join(f"group {gid} has {count}" for gid, count in balance.items()) or "no group has any"),
         *([f"most and fewest differ by {max(balance.values()) - min(balance.values())}"] if balance else []),
+        *plan.get("warnings", ()),
         "nothing was changed",
     ]
 
@@ -93,7 +114,7 @@ def plan_lines(plan: Mapping[str, Any]) -> list[str]:
 def _move_text(move: Mapping[str, Any]) -> str:
     source = f"group {move['from']}" if move["from"] else "nobody"
     destination = f"group {move['to']}" if move["to"] else "nobody"
-    text = f"from {source} to {destination}: {len(move['shards'])} shards {format_ranges(move['shards'])}"
+    text = f"from {source} to {destination}: {counted(len(move['shards']), 'shard')} {format_ranges(move['shards'])}"
     if not move["to"]:
         return f"{text}; their data stays with {source}"
     if move["parked_at"] is not None:

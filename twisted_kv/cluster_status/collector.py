@@ -15,6 +15,7 @@ from twisted_kv.cluster_status.availability import (
     find_outages,
     find_unreached,
 )
+from twisted_kv.cluster_status.hosts import find_hosts
 from twisted_kv.cluster_status.migration_progress import with_rates
 from twisted_kv.cluster_status.query import (
     RETRY_SECONDS,
@@ -40,7 +41,7 @@ from twisted_kv.cluster_status.report import (
     LearnerStatus,
     Members,
     MemberStatus,
-    Stranger,
+    MisplacedServer,
     from_plain,
     knows_leader,
     leader_of,
@@ -131,14 +132,14 @@ class StatusCollector:
         unreachable = [at for at in answers if at not in controllers]
         unreachable += [at for at in statuses if at in expected and not isinstance(statuses[at], MemberStatus)]
         errors = {at: str(error) for at, error in (answers | statuses).items() if isinstance(error, Exception)}
-        return ClusterReport(
+        report = ClusterReport(
             controller=_with_own_fields(sorted(members, key=lambda member: member.node)),
             groups={gid: _with_own_fields(shown[gid]) for gid in shown},
             config=config,
             unconfirmed=not is_confirmed,
             foreign=foreign,
             left=left,
-            strangers=_find_strangers({gid: answering.get(gid, ()) for gid in shown}, unserved, cluster),
+            strangers=_find_misplaced({gid: answering.get(gid, ()) for gid in shown}, unserved, cluster),
             unserved=outages,
             missing_addresses=find_missing_addresses(addresses, by_group),
             without_room=find_full_disks(members, by_group),
@@ -157,6 +158,8 @@ class StatusCollector:
             survives=find_survived(needed, unserved),
             unreachable=unreachable,
         )
+        report.hosts, report.survives_hosts = find_hosts(report, groups)
+        return report
 
     async def _find_moved(self, groups: Groups, asked: Container[str], cluster: str) -> dict[int, list[MemberStatus]]:
         """Return gid → status of the voters that answer where these members reach them, and were not asked."""
@@ -210,16 +213,16 @@ def _count_controllers(members: Members) -> int:
     return len({node for member in members for node in member.peers} - learners)
 
 
-def _find_strangers(listed: Groups, unserved: Container[GroupName], cluster: str) -> list[Stranger]:
+def _find_misplaced(listed: Groups, unserved: Container[GroupName], cluster: str) -> list[MisplacedServer]:
     """Return the servers that do not belong to the group that lists them: of another gid or cluster, or of another
     group with its gid, unless that is reported with the groups that cannot serve.
 
     >>> wrong = MemberStatus(endpoint="b", gid=7, other_group_joined=True)
-    >>> _find_strangers({7: [MemberStatus(endpoint="a", gid=7), wrong]}, unserved=[8], cluster="")
-    [Stranger(endpoint='b', listed=7, gid=7)]
+    >>> _find_misplaced({7: [MemberStatus(endpoint="a", gid=7), wrong]}, unserved=[8], cluster="")
+    [MisplacedServer(endpoint='b', listed=7, gid=7)]
     """
     return [
-        Stranger(member.endpoint, gid, gid if member.gid is None else member.gid)
+        MisplacedServer(member.endpoint, gid, gid if member.gid is None else member.gid)
         for gid, members in listed.items()
         for member in members
         if not _is_of(member, gid, cluster) or (member.other_group_joined and gid not in unserved)

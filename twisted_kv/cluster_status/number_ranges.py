@@ -1,6 +1,15 @@
-"""Formats the numbers of shards, groups and servers as ranges."""
+"""Formats the numbers of shards, groups and servers: as counts, and as ranges."""
 
 from __future__ import annotations
+
+
+def counted(number: int, noun: str) -> str:
+    """Return a number with a noun whose plural ends in s.
+
+    >>> counted(1, "group"), counted(0, "group")
+    ('1 group', '0 groups')
+    """
+    return f"{number} {noun}{'' if number == 1 else 's'}"
 
 
 def format_ranges(numbers: list[int]) -> str:

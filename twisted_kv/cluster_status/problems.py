@@ -13,6 +13,7 @@ from msgspec import Struct
 
 from twisted_kv.cluster_status import removed_groups
 from twisted_kv.cluster_status.availability import outage_text
+from twisted_kv.cluster_status.hosts import critical_text, dead_hosts, host_of, server_title
 from twisted_kv.cluster_status.number_ranges import format_ranges
 from twisted_kv.cluster_status.report import (
     NO_MEMBER,
@@ -22,7 +23,7 @@ from twisted_kv.cluster_status.report import (
     LearnerStatus,
     Members,
     MemberStatus,
-    Stranger,
+    MisplacedServer,
     group_title,
     lag_of,
     leader_of,
@@ -40,20 +41,21 @@ class Severity(IntEnum):
 
     NOTICE = auto()  # a change is in progress
     DEGRADED = auto()  # something is broken, but clients may still be served
-    DANGER = auto()  # writes may be lost; the command line prints "WARNING"
+    DANGER = auto()  # one more fault can lose writes or stop a group; the command line prints "WARNING"
     OUTAGE = auto()  # keys cannot be read or written; ``status --check`` fails
 
 
 class ProblemKind(Enum):
-    """What is wrong. The kinds before NO_LEADER are explained at their fields in ``ClusterReport``."""
+    """What is wrong. The kinds without a comment are explained at their fields in ``ClusterReport``."""
 
     UNCONFIRMED = auto()
     OTHER_CONTROLLERS = auto()
     FOREIGN = auto()
     LEFT = auto()
-    STRANGER = auto()
+    MISPLACED = auto()  # the field ``strangers``
     NOT_JOINED = auto()
     AHEAD = auto()
+    DEAD_HOST = auto()  # none of the servers of a host answers
     UNREACHABLE = auto()
     CERTIFICATE = auto()
     UNSERVED = auto()
@@ -64,6 +66,7 @@ class ProblemKind(Enum):
     GONE = auto()
     LEARNER = auto()
     ALONE = auto()
+    CRITICAL_HOST = auto()  # a group that survives the failure of a server depends on one host
     CUT_OFF = auto()
     UNREACHED = auto()
     NO_LEADER = auto()  # no server that answers is the leader
@@ -76,7 +79,7 @@ SHOWN_IN_TABLES: Final = (ProblemKind.NO_LEADER, ProblemKind.SILENT_SERVERS, Pro
 
 
 class Problem(Struct, frozen=True):
-    """A problem, with the group and the server that it concerns, if any. ``details`` is the message for people."""
+    """A problem, with the group, server or host that it concerns, if any. ``details`` is the message for people."""
 
     kind: ProblemKind
     severity: Severity
@@ -84,6 +87,7 @@ class Problem(Struct, frozen=True):
     group: GroupName | None = None
     node: int | None = None
     endpoint: str | None = None
+    host: str | None = None
 
 
 def problems(report: ClusterReport) -> list[Problem]:
@@ -115,7 +119,7 @@ def _of_configuration(report: ClusterReport) -> Iterator[Problem]:
         yield Problem(ProblemKind.LEFT, Severity.NOTICE, text, gid)
     for server in report.strangers:
         text = _wrong_group_text(server, report.left)
-        yield Problem(ProblemKind.STRANGER, Severity.DEGRADED, text, server.listed, endpoint=server.endpoint)
+        yield Problem(ProblemKind.MISPLACED, Severity.DEGRADED, text, server.listed, endpoint=server.endpoint)
     for gid, endpoints in report.not_joined.items():
         yield Problem(ProblemKind.NOT_JOINED, Severity.NOTICE, f"not joined: group {gid} at {','.join(endpoints)}", gid)
     for gid, num in report.ahead.items():
@@ -124,8 +128,15 @@ def _of_configuration(report: ClusterReport) -> Iterator[Problem]:
 
 def _of_service(report: ClusterReport) -> Iterator[Problem]:
     """Yield what keeps clients from servers, groups or shards."""
+    dead = {host.address: host for host in dead_hosts(report)}
+    for address, host in dead.items():
+        text = f"unreachable: host {address}, with {', '.join(map(server_title, host.servers))}"
+        yield Problem(ProblemKind.DEAD_HOST, Severity.DEGRADED, text, host=address)
+    titles = {each.endpoint: f" ({server_title(each)})" for host in report.hosts for each in host.servers if each.node}
     for at in report.unreachable:
-        yield Problem(ProblemKind.UNREACHABLE, Severity.DEGRADED, f"unreachable: {at}", endpoint=at)
+        if host_of(at) not in dead:
+            text = f"unreachable: {at}{titles.get(at, '')}"
+            yield Problem(ProblemKind.UNREACHABLE, Severity.DEGRADED, text, endpoint=at)
     for at, reason in report.certificates.items():
         yield Problem(ProblemKind.CERTIFICATE, Severity.DEGRADED, reason, endpoint=at)
     for outage in report.unserved:
@@ -138,9 +149,9 @@ def _of_service(report: ClusterReport) -> Iterator[Problem]:
         yield Problem(ProblemKind.MISSING_ADDRESSES, Severity.DEGRADED, text, gid)
     for server in report.moved:
         text = f"runs at {server.endpoint}, where clients do not look for it: name all addresses with readdress"
-        yield _of_server(ProblemKind.MOVED, server, f"{_server_title(server)} {text}")
+        yield _of_server(ProblemKind.MOVED, server, f"{server_title(server)} {text}")
     for server in report.without_room:
-        text = f"the disk of {_server_title(server)} is full: until there is room it neither leads nor votes"
+        text = f"the disk of {server_title(server)} is full: until there is room it neither leads nor votes"
         yield _of_server(ProblemKind.WITHOUT_ROOM, server, text)
     if report.ownerless:
         count = report.ownerless
@@ -156,14 +167,20 @@ def _of_redundancy(report: ClusterReport) -> Iterator[Problem]:
         text = _learner_text(learner)
         yield Problem(ProblemKind.LEARNER, Severity.NOTICE, text, learner.group, learner.node, learner.endpoint)
     for group in report.alone:
-        text = f"group {group} lives on one server: until a second one votes, new writes are on one disk only"
+        text = f"group {group} is degraded: until its second server votes again, new writes are on one disk only"
         yield Problem(ProblemKind.ALONE, Severity.DANGER, text, group)
+    for host in report.hosts:
+        if host.critical_for:
+            text = (
+                f"{critical_text(host.address, host.critical_for)}: spread the voters and controllers over more hosts"
+            )
+            yield Problem(ProblemKind.CRITICAL_HOST, Severity.DANGER, text, host=host.address)
     for gid in report.cut_off:
         text = "reaches no controller, so it follows no changes and notices no older copies: see its --controller"
         yield Problem(ProblemKind.CUT_OFF, Severity.DANGER, f"group {gid} {text}", gid)
     for server in report.unreached:
         text = (
-            f"{_server_title(server)} hears nothing of its leader: if it has moved, stop its old machine, and list "
+            f"{server_title(server)} hears nothing of its leader: if it has moved, stop its old machine, and list "
             "the present addresses of its group as peer in its file"
         )
         yield _of_server(ProblemKind.UNREACHED, server, text)
@@ -173,9 +190,9 @@ def _of_members(report: ClusterReport) -> Iterator[Problem]:
     """Yield the problems of the kinds SHOWN_IN_TABLES."""
     being_added = {(learner.group, learner.node) for learner in report.joining if not learner.returns}
     for group, members in report.all_groups.items():
-        title = group_title(group)
+        title, verb = group_title(group), "have" if group == "controller" else "has"
         if leader_of(members) is NO_MEMBER:
-            yield Problem(ProblemKind.NO_LEADER, Severity.DEGRADED, f"{title} has no leader", group)
+            yield Problem(ProblemKind.NO_LEADER, Severity.DEGRADED, f"{title} {verb} no leader", group)
         if silent := len(report.silent_servers(group)):
             text = f"{silent} of the servers of {title} {'does' if silent == 1 else 'do'} not answer"
             yield Problem(ProblemKind.SILENT_SERVERS, Severity.DEGRADED, text, group)
@@ -192,10 +209,6 @@ def _of_server(kind: ProblemKind, server: AffectedServer, text: str) -> Problem:
 # ── messages ───────────────────────────────────────────────────────────────────────────────────────
 
 
-def _server_title(server: AffectedServer) -> str:
-    return f"node {server.node} of {group_title(server.group)}"
-
-
 def _member_state(member: MemberStatus, group: Members) -> str | None:
     """Return what is wrong with a member that answers, or None."""
     if member.role == "forming":
@@ -203,7 +216,7 @@ def _member_state(member: MemberStatus, group: Members) -> str | None:
     if member.role == "stopped":
         return "has stopped"
     if not member.voter and not member.spare:
-        return "is a copy and does not vote"
+        return "is a learner and does not vote"
     if (lag := lag_of(member, group) or 0) > LAG_MAX:
         return f"is {lag} entries behind"
     return f"was blocked for {member.stall_ms:.0f} ms" if member.stall_ms >= STALL_MS_MAX else None
@@ -211,7 +224,7 @@ def _member_state(member: MemberStatus, group: Members) -> str | None:
 
 def _learner_text(server: LearnerStatus) -> str:
     """Return the message for a server that does not vote yet, or for a spare that could not take over."""
-    to = "the controllers" if server.group == "controller" else f"group {server.group}"
+    to = group_title(server.group)
     progress = "it copies the data" if server.behind is None else f"{server.behind} entries behind"
     state = f" is being added to {to}"
     if server.spare:
@@ -243,14 +256,14 @@ def _gone_shards_text(gid: int, shards: Sequence[int]) -> str:
     return f"group {gid} waits for {named}, which {whose}: {advice}"
 
 
-def _wrong_group_text(server: Stranger, left: Container[int] = ()) -> str:
+def _wrong_group_text(server: MisplacedServer, left: Container[int] = ()) -> str:
     """Return the message for a server of another group than the one that lists it.
 
-    >>> _wrong_group_text(Stranger("tcp:a:1", listed=7, gid=8))
+    >>> _wrong_group_text(MisplacedServer("tcp:a:1", listed=7, gid=8))
     'not of group 7, though listed there: tcp:a:1 is a server of group 8'
-    >>> _wrong_group_text(Stranger("tcp:a:1", listed=7, gid=7))
+    >>> _wrong_group_text(MisplacedServer("tcp:a:1", listed=7, gid=7))
     'not of group 7, though listed there: tcp:a:1 is a server of another group with this gid'
-    >>> _wrong_group_text(Stranger("tcp:a:1", listed=7, gid=7), left=[7]).partition("; ")[2]
+    >>> _wrong_group_text(MisplacedServer("tcp:a:1", listed=7, gid=7), left=[7]).partition("; ")[2]
     'if it was recovered, readdress it'
     """
     actual = "a controller" if server.gid == NO_GROUP else f"a server of group {server.gid}"
@@ -269,6 +282,6 @@ def _removed_group_text(gid: int, state: str, answers: bool) -> str:
     messages = {
         removed_groups.FREE: "holds nothing more: it may be shut down",
         removed_groups.NEEDED: "is still needed for data that it holds",
-        removed_groups.UNKNOWN: "may still be needed: not all tell what they wait for",
+        removed_groups.UNKNOWN: "may still be needed: some groups have not reported which shards they wait for",
     }
     return f"group {gid} has left and {messages[state]}" + ("" if answers else "; none of its servers answers")

@@ -41,6 +41,14 @@ def count_ready_spares(leader: MemberStatus) -> int:
     return sum(learner.is_ready_spare for learner in leader.learners)
 
 
+def working_voters(members: Members) -> set[int]:
+    """Return the numbers of the voters that follow the leader, or lead, and can store entries."""
+    leader = leader_of(members)
+    following = [member for member in members if member.voter and member.leader == leader.node]
+    # A server that has lost its vote may not know that yet.
+    return {member.node for member in following if not member.disk_full} - {each.node for each in leader.learners}
+
+
 def find_survived(groups: Mapping[GroupName, Members], unserved: Container[GroupName]) -> list[Redundancy]:
     """Return for each group that serves how many more servers may fail."""
     found = []
@@ -48,32 +56,29 @@ def find_survived(groups: Mapping[GroupName, Members], unserved: Container[Group
         leader = leader_of(members)
         if name in unserved or "voters" not in leader.raw:
             continue
-        # A server that has lost its vote may not know that yet.
-        learners = {learner.node for learner in leader.learners}
-        following = [member for member in members if member.voter and member.leader == leader.node]
-        working = {member.node for member in following if not member.disk_full} - learners
         is_pair = leader.replicas == PAIR and "controller" not in unserved
-        now = 0 if leader.alone else max(0, survived_at_once(leader.voters, len(working), is_pair))
+        now = 0 if leader.alone else max(0, survived_at_once(leader.voters, len(working_voters(members)), is_pair))
         later = survived_with_spares(now, count_places(leader), count_ready_spares(leader), is_pair)
         found.append(Redundancy(name, now, later))
     return found
 
 
-def survived_text(survived: Redundancy) -> str:
-    """Return one result of ``find_survived`` for people.
-
-    >>> survived_text(Redundancy(7, 0, 0)), survived_text(Redundancy(7, 1, 2))
-    ('survives no further failure', 'survives 1 further failure, 2 with spares')
-    """
-    now, later = survived.now, survived.with_spares
-    text = f"survives {now or 'no'} further failure{'s' if now > 1 else ''}"
-    return f"{text}, {later} with spares" if later > now else text
+def survived_texts(report: ClusterReport) -> dict[GroupName, str]:
+    """Return for people what each group survives: failures of hosts, or of servers if all are on one host."""
+    failure = "host failure" if report.survives_hosts else "failure"
+    texts = {}
+    for each in report.survives_hosts or report.survives:
+        text = f"survives {each.now or 'no'} further {failure}{'s' if each.now > 1 else ''}"
+        texts[each.group] = f"{text}, {each.with_spares} with spares" if each.with_spares > each.now else text
+    return texts
 
 
 def survived_lines(report: ClusterReport) -> list[str]:
     """Return a line for each number of failures, with the groups that survive so many."""
     groups: dict[str, list[str]] = {}
-    for each in report.survives:
-        name = "controller" if each.group == "controller" else f"group {each.group}"
-        groups.setdefault(survived_text(each), []).append(name)
-    return [f"{', '.join(names)}: {text}" for text, names in groups.items()]
+    for group, text in survived_texts(report).items():
+        groups.setdefault(text, []).append("controllers" if group == "controller" else f"group {group}")
+    lines = [f"{', '.join(names)}: {text}" for text, names in groups.items()]
+    if len(report.hosts) == 1 and any(each.with_spares for each in report.survives):
+        lines.append(f"all servers are on host {report.hosts[0].address}, so the cluster stops if that host fails")
+    return lines

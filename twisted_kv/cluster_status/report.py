@@ -233,7 +233,7 @@ class AffectedServer(Struct):
     endpoint: str = ""
 
 
-class Stranger(Struct):
+class MisplacedServer(Struct):
     """A server of another group than the one that lists it; a controller has the gid NO_GROUP."""
 
     endpoint: str
@@ -242,11 +242,34 @@ class Stranger(Struct):
 
 
 class Redundancy(Struct):
-    """How many more servers of a group may fail: at once, and one after another if spares take over."""
+    """How many more servers, or hosts, of a group may fail: at once, and one after another if spares take over."""
 
     group: GroupName
     now: int
     with_spares: int
+
+
+class HostedServer(Struct):
+    """A server on a host. ``node`` is 0 if the server does not answer and no other member knows its endpoint."""
+
+    group: GroupName
+    node: int
+    endpoint: str
+    answers: bool
+    leads: bool = False
+
+
+class HostReport(Struct):
+    """The servers whose endpoints have one address."""
+
+    address: str
+    servers: list[HostedServer]
+    critical_for: list[GroupName] = []  # groups that survive the failure of a server, but not that of this host
+
+    @property
+    def answers(self) -> bool:
+        """Whether any of its servers answers."""
+        return any(server.answers for server in self.servers)
 
 
 class ClusterReport(Struct, kw_only=True):
@@ -258,7 +281,7 @@ class ClusterReport(Struct, kw_only=True):
     unconfirmed: bool = False  # the controllers have no leader, so there may be a later configuration
     foreign: dict[str, str] = {}  # endpoint → cluster of the controllers that belong to another cluster
     left: dict[int, str] = {}  # gid → state of the groups that left (removed_groups)
-    strangers: list[Stranger] = []
+    strangers: list[MisplacedServer] = []
     unserved: list[Outage] = []
     missing_addresses: dict[int, int] = {}  # gid → number of servers, if the configuration has fewer addresses
     without_room: list[AffectedServer] = []  # their disks are full
@@ -270,11 +293,13 @@ class ClusterReport(Struct, kw_only=True):
     spares: list[LearnerStatus] = []
     other_controllers: list[str] = []  # given endpoints that are silent and not of this cluster, if at least half are
     moved: list[AffectedServer] = []  # voters that answer at an address which the configuration lacks
-    alone: list[GroupName] = []  # groups of two that live on one server
+    alone: list[GroupName] = []  # groups of two in which one server serves alone
     cut_off: list[int] = []  # groups whose leaders reach no controller, although the controllers have a leader
     certificates: dict[str, str] = {}  # endpoint → reason, for servers with which TLS fails for a certificate
     unreached: list[AffectedServer] = []  # they hear nothing of the leader of their group
     survives: list[Redundancy] = []
+    survives_hosts: list[Redundancy] = []  # the same counted by host, if there are several hosts
+    hosts: list[HostReport] = []
     unreachable: list[str]
 
     @property
@@ -297,6 +322,10 @@ class ClusterReport(Struct, kw_only=True):
         return [at for at in listed if at in self.unreachable and at not in answering]
 
 
+NO_REPORT: Final = ClusterReport(controller=[], groups={}, config=ConfigurationStatus(), unreachable=[])
+"""Takes the place of a report before the first one is collected."""
+
+
 def with_controllers(controllers: Members, groups: Groups) -> dict[GroupName, list[MemberStatus]]:
     """Return the groups with that of the controllers before them."""
     return {"controller": list(controllers), **{gid: list(members) for gid, members in groups.items()}}
@@ -306,9 +335,9 @@ def group_title(group: GroupName) -> str:
     """Return the name of a group in a sentence.
 
     >>> group_title(7), group_title("controller")
-    ('group 7', 'the controller')
+    ('group 7', 'the controllers')
     """
-    return "the controller" if group == "controller" else f"group {group}"
+    return "the controllers" if group == "controller" else f"group {group}"
 
 
 # ── conversion ─────────────────────────────────────────────────────────────────────────────────────

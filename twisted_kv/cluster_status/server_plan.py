@@ -5,7 +5,9 @@ from __future__ import annotations
 from collections.abc import Collection, Mapping
 from typing import Any
 
+from twisted_kv.cluster_status.hosts import GroupHosts, host_warnings
 from twisted_kv.cluster_status.redundancy import survived_at_once, survived_with_spares
+from twisted_kv.cluster_status.report import ClusterReport, GroupName
 from twisted_kv.errors import BadRequest
 from twisted_kv.state_machine.members import PAIR, GroupMember, Members, MembersReport, ServerChange
 
@@ -34,6 +36,22 @@ def plan_servers(report: MembersReport, change: ServerChange, is_spare: bool = F
         "before": _tolerance(report, failed),
         "after": _tolerance(after, failed - replaced),
     }
+
+
+def server_warnings(
+    cluster: ClusterReport, members: Members, change: ServerChange, is_spare: bool = False
+) -> list[str]:
+    """Return a warning for each host that a change makes critical; none if the group would refuse the change."""
+    try:
+        after = _members_after(members, change, is_spare)
+    except BadRequest:
+        return []
+    name: GroupName = change.gid or "controller"
+    # The status has the endpoints at which the servers are now, and the record those at which they were added.
+    known = {each.node: each.endpoint for host in cluster.hosts for each in host.servers if each.group == name}
+    known |= dict([change.added]) if change.added else {}
+    endpoints = [known.get(place.node, place.endpoint) for place in after.places]
+    return host_warnings(cluster, {name: GroupHosts.at(endpoints, after.replicas == PAIR)})
 
 
 def _members_after(members: Members, change: ServerChange, is_spare: bool) -> Members:
@@ -83,6 +101,7 @@ def server_plan_lines(plan: Mapping[str, Any]) -> list[str]:
         lines.append(f"two voters need each other, unless you set: member set {plan['group']} --replicas 2")
     elif count > len(before["voters"]) and count % 2 == 0 and after["survives"] == before["survives"]:
         lines.append("an even number of voters survives no more failures: add another server")
+    lines += plan.get("warnings", ())
     if after["survives_now"] < 0:
         lines.append("the change would be refused")
     return lines

@@ -38,7 +38,7 @@ def frame(seen: StatusSample, sort: str) -> dict[str, Any]:
 
     Returns:
         ``seconds``: between the reports, None at the first; ``configuration``: its number, None if unknown; ``groups``:
-        each with its own figures and its ``members``, the controller first unless they are sorted by a figure;
+        each with its own figures and its ``members``, the controllers first unless they are sorted by a figure;
         ``arriving``: moving shards; ``unreachable``: endpoints; and the other findings of the report.
     """
     report = seen.report

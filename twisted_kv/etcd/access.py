@@ -159,5 +159,5 @@ class EtcdAccess:
         users, text = self._users(), f"{self._wall_time():.0f}.{name}"
         proof = await self._secret_checker.make_proof(name, secret, text.encode(errors="replace"))
         if proof is None:
-            raise users.refusal("the name or the secret is wrong")
+            raise users.refusal("the name or the password is wrong")
         return f"{text}.{urlsafe_b64encode(proof).decode()}"

@@ -222,7 +222,7 @@ class Gateway:
             raise EtcdError(*TTL_TOO_LARGE)
         ttl = min(max(TTL_SECONDS_MIN, wanted), TTL_MS_MAX // 1000)
         if lease < 0:
-            raise EtcdError(INVALID, "etcdserver: the ID of a lease is not negative")
+            raise EtcdError(INVALID, "etcdserver: the ID of a lease must not be negative")
         try:
             await self._store.change_lease(asked.caller, LeaseChange("grant", lease, 1000 * ttl))
         except (BadRequest, NotAuthorized) as error:

@@ -71,7 +71,10 @@ def run(
             shards = len(configuration.shards)
             functions = Functions(map, reduce, into, min(configuration.value_bytes_max, RESULT_BYTES_MAX))
             if not any(clerk.keys(source, limit=1)):
-                raise BadRequest(f"no key that this client may read begins with {source!r}")
+                raise BadRequest(
+                    f"no key that this client may read begins with {source!r}: correct the source, or the "
+                    "rights of the user"
+                )
             with open_output(clerk, into, shards, store.outage_seconds) as output:
                 with _dask_errors(), dask_client(scheduler, workers) as client:
                     output.add(_compute(client, store, source, shards, functions, bars))

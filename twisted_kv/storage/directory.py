@@ -175,7 +175,11 @@ def open_directory(
             # SQLite syncs the directory after it has created a -wal file, but ignores errors.
             _sync(path, durable)
             if not ballast.reserve():
-                _events.warn("{path}: the disk has no room for the ballast", event="ballast_missing", path=path)
+                _events.warn(
+                    "{path}: the disk has no room for the ballast, a file that reserves space",
+                    event="ballast_missing",
+                    path=path,
+                )
             return ReplicaDirectory(path, log, data, durable, ballast, held.pop_all())
     except SaveRefused as error:
         raise StartRefused(f"{error}: make room on the disk, then start again") from error
@@ -198,7 +202,7 @@ def _check_path(path: str, create: bool, durable: bool) -> None:
     if create:
         _make_directories(path, durable)
     elif not os.path.isdir(path):
-        raise StartRefused(f"{path} is no directory: name the one that this server was started with before")
+        raise StartRefused(f"{path} is not a directory: name the one that this server was started with before")
     elif not holds_replica(path):
         raise StartRefused(_missing_replica_text(path))
     refuse_world_writable(path)
@@ -263,7 +267,7 @@ def _create_files(path: str, durable: bool) -> None:
     if not os.path.lexists(log) and not os.path.lexists(data):
         for file, kind in ((log, LOG), (data, DATA)):
             if os.path.lexists(f"{file}-wal"):
-                raise StartRefused(f"{file} is missing, its -wal is there: move the whole directory away")
+                raise StartRefused(f"{file} is missing, although its -wal file exists: move the whole directory away")
             _write(file + UNFINISHED, empty_file(kind), durable)
         _sync(path, durable)
     unfinished = [file for file in (data, log) if not os.path.lexists(file) and os.path.lexists(file + UNFINISHED)]
@@ -314,7 +318,9 @@ def _check_consistency(path: str, log: LogStore, data: DataStore) -> None:
             f"{REPLACE_DIRECTORY_ADVICE}"
         )
     if not log.holds(Position(index, term)):
-        _events.info("{path}: the log is begun anew behind {index}", event="log_begun_anew", path=path, index=index)
+        _events.info(
+            "{path}: the log was reset to begin after entry {index}", event="log_begun_anew", path=path, index=index
+        )
         log.reset(index, term)
 
 
@@ -331,7 +337,7 @@ def disagreement(index: int, term: int, boundary: Position, promised: int) -> st
     """
     complaint = None
     if boundary.index > index:
-        complaint = f"the log begins behind {boundary.index}, the data end at {index}"
+        complaint = f"the log begins after entry {boundary.index}, but the data end at entry {index}"
     elif boundary.index == index and boundary.term != term:
         complaint = f"at {index} the log has term {boundary.term}, the data have {term}"
     elif promised < term:

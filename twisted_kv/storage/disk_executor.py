@@ -162,7 +162,7 @@ def choose_disks(path: str, reactor: Any, count: int) -> tuple[AdaptiveDisk | Th
     except OSError as error:
         # For example on a full disk: the server must start there too, to compact its log.
         _events.warn(
-            "{path}: taken for a slow disk, which could not be measured: {error}",
+            "{path}: the speed of the disk could not be measured, so it is treated as slow: {error}",
             event="disk_unmeasured",
             path=path,
             error=str(error),

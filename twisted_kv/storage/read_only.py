@@ -165,7 +165,7 @@ def read_format(connection: sqlite3.Connection, kind: Kind, path: str) -> int:
         (application_id,) = connection.execute("PRAGMA application_id").fetchone()
         (version,) = connection.execute("PRAGMA user_version").fetchone()
     if application_id != kind.application_id:
-        raise damaged(path, f"it is no {kind.file} of twisted-kv")
+        raise damaged(path, f"it is not a {kind.file} of twisted-kv")
     return int(version)
 
 

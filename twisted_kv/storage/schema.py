@@ -139,7 +139,7 @@ def migrate(connection: sqlite3.Connection, kind: Kind, path: str) -> None:
     (application_id,) = connection.execute("PRAGMA application_id").fetchone()
     (version,) = connection.execute("PRAGMA user_version").fetchone()
     if application_id != kind.application_id or version < kind.first:
-        raise StartRefused(f"{path} is no {kind.file} of twisted-kv; move it away, or name another directory")
+        raise StartRefused(f"{path} is not a {kind.file} of twisted-kv; move it away, or name another directory")
     if version > kind.format:
         raise StartRefused(
             f"{path} has format {version}, this program knows up to {kind.format}: start it with a newer twisted-kv"

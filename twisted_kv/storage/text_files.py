@@ -57,7 +57,7 @@ def decode_text(raw: bytes) -> str:
         line = content.count(b"\n", 0, error.start) + 1
         raise NotText(f"line {line}: {not_utf8_message(content[error.start])}") from None
     if "\0" in text:
-        raise NotText("it holds NUL characters, so it is no text")
+        raise NotText("it holds NUL characters, so it is not text")
     return text
 
 
@@ -173,7 +173,7 @@ def _encoding_of(head: bytes) -> str:
     if len(head) > 1 and (head[0] == 0) != (head[1] == 0):
         return "utf-16-be" if head[0] == 0 else "utf-16-le"
     if b"\0" in head:
-        raise NotText("it begins with NUL characters, so it is no text")
+        raise NotText("it begins with NUL characters, so it is not text")
     return "utf-8"
 
 

@@ -70,7 +70,7 @@ def find_damage(wal: bytes | mmap, right: int = 0) -> str | None:
         computed = frames.computed(number, reached)
         if computed != frames.stored(number):
             lost = frames.has_commit_after(number, computed)
-            return f"frame {number + 1} is damaged, and a commit stands behind it" if lost else None
+            return f"frame {number + 1} is damaged, and a commit follows it" if lost else None
         reached = computed
     return None
 

@@ -16,7 +16,7 @@ from twisted.logger import Logger
 from twisted_kv.cluster_status.collector import StatusCollector
 from twisted_kv.cluster_status.poll import StatusSample, poll_status
 from twisted_kv.cluster_status.query import IPlainNetwork, query_all
-from twisted_kv.cluster_status.report import ClusterReport, Groups, representative_member
+from twisted_kv.cluster_status.report import NO_REPORT, ClusterReport, representative_member
 from twisted_kv.errors import CommandRefused, KVError
 from twisted_kv.web.console_state import Parts, state_parts
 from twisted_kv.web.timeline import Timeline
@@ -72,7 +72,7 @@ class ClusterWatch:
         self._loads_before: dict[int, dict[int, Sequence[int]]] = {}
         self._loads_from: dict[int, str] = {}
         self._slow: list[dict[str, Any]] = []
-        self.groups: Groups = {}
+        self.report = NO_REPORT
 
     @property
     def browser_count(self) -> int:
@@ -148,7 +148,7 @@ class ClusterWatch:
         self._slow = sorted(slow, key=lambda each: -each["at"])[:SLOW_REQUESTS_MAX]
 
     def _on_sample(self, seen: StatusSample) -> None:
-        self.groups = seen.report.groups
+        self.report = seen.report
         parts = state_parts(seen, _loads_of_owners(self._loads, seen), _loads_of_owners(self._loads_before, seen))
         self._timeline.add_sample(parts, self._wall_clock())
         self._send_changes(

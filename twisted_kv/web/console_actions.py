@@ -13,9 +13,9 @@ from typing import Any
 from twisted.internet.defer import Deferred
 
 from twisted_kv.client.admin_arguments import leave_command, move_command
-from twisted_kv.cluster_status.change_plan import plan_change, plan_lines
-from twisted_kv.cluster_status.report import Groups
-from twisted_kv.cluster_status.server_plan import plan_servers, server_plan_lines
+from twisted_kv.cluster_status.change_plan import change_warnings, plan_change, plan_lines, with_warnings
+from twisted_kv.cluster_status.report import ClusterReport
+from twisted_kv.cluster_status.server_plan import plan_servers, server_plan_lines, server_warnings
 from twisted_kv.errors import BadRequest, WrongType
 from twisted_kv.state_machine.configuration import Configuration
 from twisted_kv.state_machine.controller_commands import Leave, Move
@@ -29,7 +29,7 @@ ControllerFunctions = Mapping[str, Callable[..., Deferred[Any]]]
 server/server_changes."""
 
 
-async def plan(names: ControllerFunctions, wanted: Mapping[str, Any], groups: Groups) -> dict[str, Any]:
+async def plan(names: ControllerFunctions, wanted: Mapping[str, Any], report: ClusterReport) -> dict[str, Any]:
     """Return the effect of a change: ``configuration`` of the plan, ``changes``, and ``lines`` to be shown.
 
     For a change of servers, ``configuration`` is the number of their changes so far.
@@ -40,10 +40,10 @@ async def plan(names: ControllerFunctions, wanted: Mapping[str, Any], groups: Gr
     change = parse_change(wanted)
     if isinstance(change, ServerChange):
         servers: MembersReport = await names["servers"](change.gid)
-        effect = plan_servers(servers, change)
+        effect = with_warnings(plan_servers(servers, change), server_warnings(report, servers, change))
         return {"configuration": servers.num, "changes": effect["changes"], "lines": server_plan_lines(effect)}
     newest: Configuration = await names["query"](-1, timeout=CHANGE_TIMEOUT_SECONDS)
-    found = plan_change(newest, change, groups)
+    found = with_warnings(plan_change(newest, change, report.groups), change_warnings(report, change))
     lines = plan_lines(found)
     return {"configuration": newest.num, "changes": found["changes"], "lines": lines[:-1] or lines}
 
@@ -105,7 +105,7 @@ def parse_change(wanted: Mapping[str, Any]) -> Move | Leave | ServerChange:
         return leave_command([wanted.get("gid")])  # type: ignore[list-item]
     if wanted.get("kind") == "servers":
         return _parse_server_change(wanted)
-    raise BadRequest("the kind of a change is move, leave or servers")
+    raise BadRequest("the kind of a change must be move, leave or servers")
 
 
 def _parse_server_change(wanted: Mapping[str, Any]) -> ServerChange:
@@ -120,7 +120,7 @@ def _parse_server_change(wanted: Mapping[str, Any]) -> ServerChange:
     if not node:
         return ServerChange(gid, None, removed)
     if not isinstance(endpoint, str):
-        raise WrongType("an endpoint is a text")
+        raise WrongType("an endpoint must be text, such as tcp:10.0.0.4:7101")
     try:
         check_endpoint(endpoint)
     except ValueError as error:

@@ -17,7 +17,7 @@ from twisted.internet.interfaces import IReactorTime
 from twisted.logger import Logger
 from twisted.web.server import Request
 
-from twisted_kv.cluster_status.report import Groups
+from twisted_kv.cluster_status.report import ClusterReport
 from twisted_kv.errors import BadRequest, KVError, NotAuthorized, Overloaded
 from twisted_kv.transport.rate_limit import client_network
 from twisted_kv.transport.rate_limited_log import RateLimitedLogger, short_name
@@ -37,7 +37,7 @@ class ConsoleApi:
     Args:
         get_auth: returns the sessions; None until the directories are open: nobody can log in.
         names: returns functions of a ControllerClerk, for a caller.
-        groups: returns the last known status of the groups.
+        report: returns the last known status of the cluster.
         clock: for the limited rate of refusals in the log.
         count_refusal: called with the reason (server/auth_stats) of each refused login.
         key_functions: returns functions that read keys, for a caller.
@@ -49,14 +49,14 @@ class ConsoleApi:
         self,
         get_auth: Callable[[], ConsoleAuth | None],
         names: Callable[[str], ControllerFunctions],
-        groups: Callable[[], Groups],
+        report: Callable[[], ClusterReport],
         clock: IReactorTime,
         count_refusal: Callable[[str], None],
         key_functions: Callable[[str], KeyFunctions] = lambda caller: {},
     ) -> None:
         self._get_auth = get_auth
         self._names = names
-        self._groups = groups
+        self._report = report
         self._logger = RateLimitedLogger(clock)
         self._count_refusal = count_refusal
         self._key_functions = key_functions
@@ -98,7 +98,7 @@ class ConsoleApi:
     ) -> HttpAnswer:
         gate = self._get_auth()
         if gate is None:
-            return _error_answer("the directories are not open yet", 503)
+            return _error_answer("the server has not opened its directories yet", 503)
         if header_text(request, "origin") != origin_of(request):
             return _error_answer("only the console's own page may send this request", 403)
         asked: dict[str, Any] = {}
@@ -120,7 +120,7 @@ class ConsoleApi:
         else:
             name, secret = asked.get("name"), asked.get("secret")
             if not isinstance(name, str) or not isinstance(secret, str):
-                raise BadRequest("a login needs a name and a secret")
+                raise BadRequest("a login needs a name and a password")
             person, token = await self._check_login(gate, request, name, secret)
         _set_cookie(request, token)
         self.log.info("{name} logged in to the console", event="console_login", name=person.name or "a local user")
@@ -154,7 +154,7 @@ class ConsoleApi:
         return {}
 
     async def _plan(self, gate: ConsoleAuth, request: Request, asked: dict[str, Any]) -> dict[str, Any]:
-        return await plan(self._names(self._require_administrator(gate, request).caller), asked, self._groups())
+        return await plan(self._names(self._require_administrator(gate, request).caller), asked, self._report())
 
     async def _list_servers(self, gate: ConsoleAuth, request: Request, asked: dict[str, Any]) -> dict[str, Any]:
         return await list_servers(self._names(self._require_administrator(gate, request).caller), asked)

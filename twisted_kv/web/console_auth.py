@@ -29,7 +29,7 @@ if TYPE_CHECKING:  # it needs the extra tls
 SESSIONS_MAX: Final = 100
 SESSION_SECONDS: Final = 1800.0
 """Since the last use."""
-LOGIN_FAILED: Final = "the name or the secret is wrong"
+LOGIN_FAILED: Final = "the name or the password is wrong"
 NOT_ADMINISTRATOR: Final = ", or the user is not an administrator"
 
 
@@ -122,7 +122,7 @@ class ConsoleAuth:
             NotAuthorized: the server has TLS, or can be reached from other machines.
         """
         if not self.keys.open:
-            raise NotAuthorized("only a server without TLS, on a loopback address, allows changes without a secret")
+            raise NotAuthorized("only a server without TLS, on a loopback address, allows changes without a password")
         return self._start_session(ConsoleUser(ANONYMOUS, ""), None)
 
     async def log_in(self, place: str, name: str, secret: str) -> tuple[ConsoleUser, str]:

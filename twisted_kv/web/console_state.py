@@ -9,12 +9,14 @@ from __future__ import annotations
 from collections.abc import Mapping, Sequence
 from typing import Any, Final
 
+from twisted_kv.cluster_status.hosts import dead_hosts, host_cells, host_of
 from twisted_kv.cluster_status.poll import StatusSample
 from twisted_kv.cluster_status.problems import Problem, ProblemKind, problems
-from twisted_kv.cluster_status.redundancy import survived_text
+from twisted_kv.cluster_status.redundancy import survived_texts
 from twisted_kv.cluster_status.report import (
     ClusterReport,
     GroupName,
+    HostReport,
     LearnerStatus,
     MemberStatus,
     group_title,
@@ -43,13 +45,13 @@ Loads = Mapping[int, Sequence[int]]
 
 
 def state_parts(seen: StatusSample, loads: Loads, loads_before: Loads) -> Parts:
-    """Return the parts ``cluster``, ``groups``, ``moves``, ``loads``.
+    """Return the parts ``cluster``, ``hosts``, ``groups``, ``moves``, ``loads``.
 
     Args:
         loads: as reported by the leaders now.
         loads_before: as reported one sample earlier, if by the same server.
     """
-    report, found = seen.report, problems(seen.report)
+    report, found, survived = seen.report, problems(seen.report), survived_texts(seen.report)
     return {
         "cluster": {
             "configuration": report.config.num,
@@ -58,7 +60,11 @@ def state_parts(seen: StatusSample, loads: Loads, loads_before: Loads) -> Parts:
             "strangers": to_plain(report.strangers),
             "trouble": next((each.details for each in found if each.kind is ProblemKind.OWNERLESS), None),
         },
-        "groups": [_group(name, seen, [each for each in found if each.group == name]) for name in report.all_groups],
+        "hosts": [_host(host, found) for host in report.hosts],
+        "groups": [
+            _group(name, seen, [each for each in found if each.group == name]) | {"survives": survived.get(name)}
+            for name in report.all_groups
+        ],
         "moves": moving_shards(report),
         "loads": _loads(len(report.config.shards), loads, loads_before, seen.seconds),
     }
@@ -91,6 +97,12 @@ def _move(shard: int, source: int, destination: int, phase: str) -> dict[str, An
     return {"shard": shard, "from": source, "to": destination, "phase": phase, **unknown}
 
 
+def _host(host: HostReport, found: Sequence[Problem]) -> dict[str, Any]:
+    up, servers = host_cells(host)
+    trouble = next((each.details for each in found if each.host == host.address), None)
+    return {"address": host.address, "up": up, "servers": servers, "trouble": trouble}
+
+
 def _group(name: GroupName, seen: StatusSample, found: Sequence[Problem]) -> dict[str, Any]:
     """Return the figures of ``top`` for a group, with its problems and with all its servers."""
     report = seen.report
@@ -108,13 +120,16 @@ def _group(name: GroupName, seen: StatusSample, found: Sequence[Problem]) -> dic
     lines += [
         _joining_member(each) for each in joining.values() if each.endpoint not in listed and each.node not in answering
     ]
-    lines += map(_silent_member, silent)
+    nodes = {each.endpoint: each.node for host in report.hosts for each in host.servers if each.group == name}
+    lines += [_silent_member(endpoint, nodes.get(endpoint) or None) for endpoint in silent]
+    if {*map(host_of, silent)} <= {host.address for host in dead_hosts(report)}:
+        # The message about the host names these servers.
+        found = [each for each in found if each.kind is not ProblemKind.SILENT_SERVERS]
     return {
         **group,
         "servers": len(lines) if name == "controller" else group["servers"],
         "left": None if name == "controller" else report.left.get(name),
         "is_pair": name != "controller" and leader_of(members).replicas == PAIR,
-        "survives": next((survived_text(each) for each in report.survives if each.group == name), None),
         "under_way": [each.details for each in found if each.kind is ProblemKind.LEARNER],
         "trouble": _trouble(name, report.is_listed(name), found),
         "members": sorted(lines, key=lambda line: (line["node"] is None, line["node"] or 0, line["endpoint"])),
@@ -122,8 +137,11 @@ def _group(name: GroupName, seen: StatusSample, found: Sequence[Problem]) -> dic
 
 
 def _trouble(name: GroupName, is_listed: bool, found: Sequence[Problem]) -> str | None:
-    """Return the message for the first problem of a group, or None. A group that left may be shut down."""
-    for kind in _GROUP_TROUBLES if is_listed else (ProblemKind.ALONE,):
+    """Return the message for the first problem of a group, or None.
+
+    A group that has left may be shut down; the report has its outage only while its data is needed.
+    """
+    for kind in _GROUP_TROUBLES if is_listed else (ProblemKind.UNSERVED, ProblemKind.ALONE):
         for problem in found:
             if problem.kind is kind:
                 return f"{group_title(name)}: {problem.details}" if kind is ProblemKind.MEMBER else problem.details
@@ -135,11 +153,11 @@ def _role(member: MemberStatus, learner: LearnerStatus | None) -> str:
         return "joining"
     if member.voter or member.role in ("forming", "stopped"):
         return member.role
-    return "spare" if member.spare else "copy"
+    return "spare" if member.spare else "learner"
 
 
-def _silent_member(endpoint: str) -> dict[str, Any]:
-    return {**_NO_FIGURES, "endpoint": endpoint, "role": "silent", "wrong": "does not answer"}
+def _silent_member(endpoint: str, node: int | None) -> dict[str, Any]:
+    return {**_NO_FIGURES, "node": node, "endpoint": endpoint, "role": "silent", "wrong": "does not answer"}
 
 
 def _joining_member(learner: LearnerStatus) -> dict[str, Any]:

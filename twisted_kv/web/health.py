@@ -36,7 +36,7 @@ class Check(NamedTuple):
 def run_checks(server: ServerView | None, probes: Probes | None) -> list[Check]:
     """Run all checks of a server; there is only one until its directories are open."""
     if server is None or probes is None:
-        return [Check("server", "directory", "the directories are not open yet")]
+        return [Check("server", "directory", "the server has not opened its directories yet")]
     return [check for view in server.members for check in _checks(view, probes)]
 
 

@@ -46,7 +46,7 @@ _OF_SERVERS: Final = (
 )
 _OF_MEMBERS: Final = (
     Metric("twisted_kv_formed", "gauge", "1: the group has formed."),
-    Metric("twisted_kv_voter", "gauge", "1: the member votes; 0: it is a copy or a spare."),
+    Metric("twisted_kv_voter", "gauge", "1: the member votes; 0: it is a learner or a spare."),
     Metric("twisted_kv_spare", "gauge", "1: the member is a spare."),
     Metric("twisted_kv_spares_ready", "gauge", "Spares that have caught up with this leader."),
     Metric("twisted_kv_has_leader", "gauge", "1: the member knows a leader."),

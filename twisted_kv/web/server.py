@@ -17,7 +17,7 @@ from twisted.logger import Logger
 from twisted.web.server import Request
 
 from twisted_kv._version import __version__
-from twisted_kv.cluster_status.report import Groups
+from twisted_kv.cluster_status.report import NO_REPORT, ClusterReport
 from twisted_kv.errors import StartRefused
 from twisted_kv.transport.endpoints import server_endpoint
 from twisted_kv.transport.listener import ListeningPort
@@ -84,7 +84,7 @@ class WebServer:
         desk = ConsoleApi(
             lambda: self._auth,
             lambda caller: self._names(caller),
-            self._groups,
+            self._report,
             reactor,
             self._count_refusal,
             lambda caller: self._key_functions(caller),
@@ -174,8 +174,8 @@ class WebServer:
         if self._server is not None and self._server.refusal_counters is not None:
             self._server.refusal_counters.count(UNAUTHENTICATED, reason)
 
-    def _groups(self) -> Groups:
-        return {} if self._watch is None else self._watch.groups
+    def _report(self) -> ClusterReport:
+        return NO_REPORT if self._watch is None else self._watch.report
 
     def _own_state(self) -> dict[str, Any]:
         """Return the state of this server that the console shows beside that of the cluster."""

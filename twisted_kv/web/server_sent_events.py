@@ -108,5 +108,5 @@ class BrowserStream:
         self._timeout = None
 
 
-NOT_READY: Final = PageResource(lambda _: HttpAnswer(b"the directories are not open yet\n", 503))
+NOT_READY: Final = PageResource(lambda _: HttpAnswer(b"the server has not opened its directories yet\n", 503))
 FULL: Final = PageResource(lambda _: HttpAnswer(b"too many browsers are watching; try again later\n", 503))

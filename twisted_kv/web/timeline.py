@@ -9,7 +9,8 @@ from collections import deque
 from collections.abc import Collection, Iterable, Iterator, Mapping, Sequence
 from typing import Any, Final
 
-from twisted_kv.cluster_status.number_ranges import format_ranges
+from twisted_kv.cluster_status.number_ranges import counted, format_ranges
+from twisted_kv.cluster_status.report import group_title
 from twisted_kv.state_machine.configuration import NO_GROUP
 from twisted_kv.web.console_state import Parts
 
@@ -45,7 +46,10 @@ class Timeline:
             if at - self._last_at > GAP_SECONDS:
                 seconds = round(at - self._last_at)
                 self._add_event(
-                    at, "watch", None, f"nobody watched for {_time(seconds)}: the next changes are from then"
+                    at,
+                    "watch",
+                    None,
+                    f"nobody watched for {_time(seconds)}: the next changes may have happened at any time in between",
                 )
             for kind, group, text in self._changes(self._last, parts, at):
                 self._add_event(at, kind, group, text)
@@ -70,9 +74,9 @@ class Timeline:
             self._leaders[gid] = led
             if known == led:
                 continue
-            name, (leader, term), (old, old_term) = _title(gid), led, known
+            name, (leader, term), (old, old_term) = group_title(gid), led, known
             if leader is None and old is not None:
-                yield "leader", gid, f"{name} has no leader; node {old} led in term {old_term}"
+                yield "leader", gid, f"{name}: no leader; node {old} led in term {old_term}"
             elif leader is not None and leader == old:
                 yield "leader", gid, f"{name}: node {leader} leads again, in term {term}"
             elif leader is not None:
@@ -122,7 +126,7 @@ def _members(before: Sequence[Mapping[str, Any]], now: Sequence[Mapping[str, Any
             if old is None or old == role or "silent" not in (old, role):
                 continue
             says = "does not answer" if role == "silent" else "answers again"
-            yield "member", gid, f"{_title(gid)}: {endpoint} {says}"
+            yield "member", gid, f"{group_title(gid)}: {endpoint} {says}"
 
 
 def _by_group(names: Iterable[tuple[int, int]]) -> list[tuple[int, list[int]]]:
@@ -137,7 +141,7 @@ def _summary(parts: Parts) -> str:
     if num is None:
         return "no controller answers"
     count = sum(group["group"] != "controller" for group in groups)
-    return f"configuration {num}, {count} group{'' if count == 1 else 's'}"
+    return f"configuration {num}, {counted(count, 'group')}"
 
 
 def _leader_and_term(group: Mapping[str, Any]) -> tuple[int | None, int | None]:
@@ -148,10 +152,6 @@ def _leader_and_term(group: Mapping[str, Any]) -> tuple[int | None, int | None]:
 
 def _move_id(move: Mapping[str, Any]) -> tuple[int, int]:
     return move["shard"], move["to"]
-
-
-def _title(gid: Any) -> str:
-    return "controller" if gid == "controller" else f"group {gid}"
 
 
 def _owner(gid: int) -> str:

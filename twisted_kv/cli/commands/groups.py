@@ -52,7 +52,11 @@ def join(options: ConnectionOptions, groups: tuple[str, ...], unchecked: bool) -
         if unchecked:
             after = await admin.join(wanted, identities={}, timeout=timeout)
         else:
+            before = await collector.StatusCollector(network, controllers).collect()
             after = await group_changes.join(admin, network, reactor, controllers, wanted, timeout, write_error)
+            joined = join_command({gid: after.groups[gid] for gid in wanted if gid in after.groups}, {})
+            for line in change_plan.change_warnings(before, joined):
+                write_error(line)
         render.write_configuration(after, options.as_json)
         return ExitStatus.DONE
 
@@ -187,7 +191,8 @@ def readdress(options: ConnectionOptions, group: str, unchecked: bool, newer_ser
 def plan() -> None:
     """Show what a change of groups or servers would do.
 
-    Shows which shards would move, or how many failures a group would survive.
+    Shows which shards would move, or how many failures a group would survive. Warns if the failure of a single host
+    would stop a group afterwards.
 
     Changes nothing. Exits with 1 if the controllers would refuse the change. Unlike join, does not check the servers of
     the groups.
@@ -243,6 +248,7 @@ def show_plan(options: ConnectionOptions, change: Callable[[], ConfigurationChan
         newest = await admin.query(-1, timeout=options.timeout_seconds)
         report = await collector.StatusCollector(network, controllers).collect()
         found = change_plan.plan_change(newest, change(), report.groups)
+        found = change_plan.with_warnings(found, change_plan.change_warnings(report, change()))
         if options.as_json:
             render.write_json(found)
         else:

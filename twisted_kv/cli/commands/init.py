@@ -13,6 +13,7 @@ from twisted_kv.admin.server_configurations import (
     InvalidDescription,
     config_files,
     find_critical_hosts,
+    find_new_groups,
     find_shared_endpoints,
     format_steps,
     parse_description,
@@ -37,7 +38,7 @@ SETUP = cli.add_section("Setup")
     help="Directory for the files (default: the current one).",
 )
 @click.option("--force", is_flag=True, help="Overwrite existing files.")
-@click.option("--only-new", is_flag=True, help="Keep existing files, and write those of new servers.")
+@click.option("--only-new", is_flag=True, help="Keep existing files, and write those of new groups.")
 @click.option("--example", is_flag=True, help="Print an example of CLUSTER.TOML, and do nothing else.")
 def init_command(file: Path | None, out: Path, force: bool, only_new: bool, example: bool) -> int:
     """Write the configuration files of all servers of a cluster.
@@ -56,7 +57,7 @@ def init_command(file: Path | None, out: Path, force: bool, only_new: bool, exam
         raise click.UsageError("Missing argument 'CLUSTER.TOML': --example prints one.")
     try:
         layout = parse_description(read_description(file))
-        steps = format_steps(layout)
+        steps = format_steps(layout, find_new_groups(layout, out) if only_new else None)
         files = config_files(layout)
         if only_new:
             files = {name: text for name, text in files.items() if not os.path.lexists(out / name)}

@@ -17,7 +17,9 @@ from twisted_kv.cli.command_runner import ExitStatus, write_error
 from twisted_kv.cli.commands.groups import plan
 from twisted_kv.cli.options import ConnectionOptions, IntegerRange, pass_connection_options, with_controllers
 from twisted_kv.client.routing.leader_pool import LeaderPool
-from twisted_kv.cluster_status.server_plan import plan_servers, server_plan_lines
+from twisted_kv.cluster_status.change_plan import with_warnings
+from twisted_kv.cluster_status.collector import StatusCollector
+from twisted_kv.cluster_status.server_plan import plan_servers, server_plan_lines, server_warnings
 from twisted_kv.server_settings import split_numbered
 from twisted_kv.state_machine.members import CONTROLLERS, PAIR, MembersReport, ServerChange
 from twisted_kv.transport.endpoints import check_endpoint
@@ -70,7 +72,9 @@ def member() -> None:
     """
 
 
-def with_servers(options: ConnectionOptions, gid: int, work: Callable[[GroupServers], Awaitable[int]]) -> int:
+def with_servers(
+    options: ConnectionOptions, gid: int, work: Callable[[GroupServers, StatusCollector], Awaitable[int]]
+) -> int:
     """Run a command with the servers of a group."""
 
     async def command(reactor: Any, admin: Any) -> int:
@@ -78,7 +82,7 @@ def with_servers(options: ConnectionOptions, gid: int, work: Callable[[GroupServ
         try:
             call_leader = LeaderPool(reactor, Random(), network)
             reached = (options.endpoints, call_leader, reactor, options.timeout_seconds, write_error)
-            return await work(await open_group(admin, gid, *reached))
+            return await work(await open_group(admin, gid, *reached), StatusCollector(network, options.endpoints))
         finally:
             await network.close()
 
@@ -90,7 +94,7 @@ def run_member_command(
 ) -> int:
     """Do something with the servers of a group, and print them."""
 
-    async def command(servers: GroupServers) -> int:
+    async def command(servers: GroupServers, _: StatusCollector) -> int:
         write_members(await work(servers), options.as_json)
         return ExitStatus.DONE
 
@@ -100,14 +104,20 @@ def run_member_command(
 def change_servers(options: ConnectionOptions, change: ServerChange) -> int:
     """Add, remove or replace a server, and print the servers."""
 
-    async def complete(servers: GroupServers) -> MembersReport:
+    async def command(servers: GroupServers, collector: StatusCollector) -> int:
+        before = await collector.collect()
         try:
-            return await servers.complete(change)
+            members = await servers.complete(change)
         except CancelledError:
             write_error("interrupted: the change may be made in part; give the same command again to complete it")
             raise
+        # Only now is it known whether a new server is a spare.
+        for line in server_warnings(before, members, change):
+            write_error(line)
+        write_members(members, options.as_json)
+        return ExitStatus.DONE
 
-    return run_member_command(options, change.gid, complete)
+    return with_servers(options, change.gid, command)
 
 
 def write_members(report: MembersReport, as_json: bool) -> None:
@@ -116,7 +126,7 @@ def write_members(report: MembersReport, as_json: bool) -> None:
     rows = []
     for server in (*report.voters, *report.learners):
         found = progress.get(server.node)
-        kind = "copy" if found is not None and found.is_copy else "learner" if server in report.learners else "voter"
+        kind = "learner" if server in report.learners or (found is not None and found.is_copy) else "voter"
         row = {"node": server.node, "endpoint": server.endpoint, "voter": kind == "voter"}
         if server.is_spare:
             kind, row["spare"] = "spare", True
@@ -140,7 +150,7 @@ def write_members(report: MembersReport, as_json: bool) -> None:
 def _replicas_text(members: MembersReport) -> str:
     if members.replicas != PAIR or len(members.voters) > PAIR:
         return "the group needs a majority of its voters"
-    return "either voter can go on alone" if len(members.voters) == PAIR else "the group lives on one server"
+    return "either voter can go on alone" if len(members.voters) == PAIR else "the group is degraded"
 
 
 @member.command("list")
@@ -255,8 +265,10 @@ def plan_member() -> None:
 def show_server_plan(options: ConnectionOptions, change: ServerChange, is_spare: bool = False) -> int:
     """Print the effect of a change."""
 
-    async def command(servers: GroupServers) -> int:
-        found = plan_servers(await servers.admin.members(), change, is_spare)
+    async def command(servers: GroupServers, collector: StatusCollector) -> int:
+        members = await servers.admin.members()
+        found = plan_servers(members, change, is_spare)
+        found = with_warnings(found, server_warnings(await collector.collect(), members, change, is_spare))
         if options.as_json:
             render.write_json(found)
         else:

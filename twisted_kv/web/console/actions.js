@@ -105,7 +105,7 @@ async function toggleLogin() {
     byId("login-text"),
     open
       ? "This server has no login: everybody who can connect to it may see all keys and change the cluster. You see the plan of a change before it is made."
-      : `${login.shows_keys ? "You see the keys that this user may read. Changes need an administrator." : "Use the name and secret of an administrator."} With a certificate in the browser, no login is needed.`,
+      : `${login.shows_keys ? "You see the keys that this user may read. Changes need an administrator." : "Use the name and password of an administrator."} With a certificate in the browser, no login is needed.`,
   );
   setText(byId("login-error"), "");
   return byId("login-dialog").showModal();

@@ -1,4 +1,4 @@
-// Draws a card for the controller and each group, with a row per member.
+// Draws a card for the controllers and for each group, with a row per member.
 
 import { colour, sign } from "./group_colours.js";
 import { byId, formatBytes, formatInteger, formatRate, h, setAttribute, setText } from "./formats_and_elements.js";
@@ -37,7 +37,7 @@ export function show(groups) {
 
 function makeCard(gid) {
   const isController = gid === "controller";
-  const title = h("h3", { id: `g${gid}-title` }, isController ? "Controller" : `Group ${gid}`);
+  const title = h("h3", { id: `g${gid}-title` }, isController ? "Controllers" : `Group ${gid}`);
   const chip = h("span", { class: "chip", "aria-hidden": "true" });
   const facts = h("span", { class: "soft" });
   const leave = h("button", { type: "button", hidden: "" }, "Remove…");

@@ -3,6 +3,7 @@
 import * as actions from "./actions.js";
 import { assignColours } from "./group_colours.js";
 import * as groups from "./groups.js";
+import * as hosts from "./hosts.js";
 import * as map from "./shard_map.js";
 import * as moves from "./moving_shards.js";
 import * as slow from "./slow_requests.js";
@@ -44,6 +45,7 @@ function draw(parts) {
   assignColours([...cluster.shards, ...groupList.map((group) => group.group).filter((gid) => gid !== "controller")]);
   if (parts.cluster || parts.loads || parts.moves || parts.groups) map.show(cluster.shards, loads, data.moves.filter((move) => move.phase !== "leaving"), left);
   if (parts.groups || parts.cluster) groups.show(groupList);
+  if (parts.hosts) hosts.show(data.hosts);
   moves.show(data.moves, data.seen);
   if (parts.timeline) timeline.show(data.timeline, data.seen);
   else timeline.strip(data.seen);
@@ -68,7 +70,7 @@ function placeKeys(areFirst) {
 }
 
 function hasProblem(groupList) {
-  return groupList.some((group) => group.trouble);
+  return [...groupList, ...data.hosts].some((each) => each.trouble);
 }
 
 function drawFigures(cluster, groupList) {
@@ -97,9 +99,10 @@ function drawFigures(cluster, groupList) {
 
 function drawProblems(cluster, groupList, here) {
   const lines = groupList.filter((group) => group.trouble).map((group) => [`#g${group.group}`, group.trouble]);
+  lines.unshift(...data.hosts.filter((host) => host.trouble).map((host) => ["#hosts-title", host.trouble]));
   if (cluster.trouble) lines.unshift(["", cluster.trouble]);
   for (const text of here.wrong) lines.push(["", `here: ${text}`]);
-  for (const each of cluster.strangers) lines.push(["", `${each.endpoint} is listed in group ${each.listed}, but belongs to ${each.gid === each.listed ? "another group with this gid" : each.gid ? `group ${each.gid}` : "the controller"}`]);
+  for (const each of cluster.strangers) lines.push(["", `${each.endpoint} is listed in group ${each.listed}, but belongs to ${each.gid === each.listed ? "another group with this gid" : each.gid ? `group ${each.gid}` : "the controllers"}`]);
   const key = JSON.stringify(lines);
   const container = byId("troubles");
   byId("attention").hidden = !lines.length;

@@ -3,8 +3,38 @@
 groups:
   - name: twisted-kv
     rules:
+      # A host is the label "instance" without its port.
+      - alert: TwistedKvHostDown
+        expr: >-
+          count by (job, host) (label_replace(up == 0, "host", "$1", "instance", "(.*):[0-9]+")) > 1
+          unless on (job, host) label_replace(up == 1, "host", "$1", "instance", "(.*):[0-9]+")
+          and on (job) twisted_kv_build_info
+        for: 1m
+        labels: {severity: warning}
+        annotations:
+          summary: "None of the {{ $value }} servers on host {{ $labels.host }} can be scraped"
+          description: twisted-kv status names the servers, and shows what the groups still survive.
+
+      - alert: TwistedKvHostCritical
+        expr: >-
+          count by (job, kind, gid, host)
+          (label_replace(twisted_kv_voter == 1, "host", "$1", "instance", "(.*):[0-9]+")) > 1
+          >= on (job, kind, gid) group_left () count by (job, kind, gid) (twisted_kv_voter == 1) / 2
+          and on (job) count by (job)
+          (count by (job, host) (label_replace(up, "host", "$1", "instance", "(.*):[0-9]+"))) > 1
+        for: 15m
+        labels: {severity: warning}
+        annotations:
+          summary: "The failure of host {{ $labels.host }} alone would stop {{ $labels.kind }} {{ $labels.gid }}"
+          description: The host has {{ $value }} of the voters, which is half of them or more. Move one to another host.
+
       - alert: TwistedKvServerDown
-        expr: up == 0 and on (job) count by (job) (twisted_kv_build_info) > 0
+        expr: >-
+          label_replace(up == 0, "host", "$1", "instance", "(.*):[0-9]+")
+          unless on (job, host) (
+          count by (job, host) (label_replace(up == 0, "host", "$1", "instance", "(.*):[0-9]+")) > 1
+          unless on (job, host) label_replace(up == 1, "host", "$1", "instance", "(.*):[0-9]+"))
+          and on (job) twisted_kv_build_info
         for: 1m
         labels: {severity: warning}
         annotations:
@@ -36,7 +66,7 @@ groups:
         for: 1m
         labels: {severity: critical}
         annotations:
-          summary: "Group {{ $labels.gid }} lives on one server"
+          summary: "Group {{ $labels.gid }} is degraded: one server serves alone"
           description: >-
             New writes are on one disk only, and the group stops if this server fails. Start the other one, or replace
             it. See "A group of two" in docs/procedures.md.
