@@ -176,11 +176,11 @@ def test_no_leader_and_missing_systems(world: FakeRun, tmp_path: Path) -> None:
 def test_the_command_writes_its_results(world: FakeRun, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setitem(failovers.PEERS, "a", lambda: FakePair("a"))  # type: ignore[arg-type]
     monkeypatch.setitem(failovers.PEERS, "b", lambda: FakePair("b", missing="install it"))  # type: ignore[arg-type]
-    monkeypatch.setattr(failovers, "Children", lambda logs: world)
+    monkeypatch.setattr("benchmarks.measurement.Children", lambda logs: world)
     options = ["--peers", "a,b", "--rounds", "1", "--times", "2", "--signal", "TERM", "--out", str(tmp_path)]
     found = CliRunner().invoke(failovers.command, options, standalone_mode=False)
     assert found.return_value == 1, found.output
-    assert "SIGTERM to the leader every 5 s, 1 × 2 times" in found.output
-    assert json.loads((tmp_path / "failover.json").read_text())["reasons"] == {"b": "install it"}
+    assert "the leader gets SIGTERM every 5 s" in found.output
+    assert json.loads((tmp_path / "failover.json").read_text())["samples"]["reasons"] == {"b": "install it"}
     assert "| a pair |" in (tmp_path / "failover.md").read_text()
     assert CliRunner().invoke(failovers.command, ["--peers", "x"]).exit_code == 2

@@ -1,6 +1,6 @@
 """Serves the console of a simulated cluster with many shards, for tests and development.
 
-python paper_console.py GROUPS SHARDS
+python fake_console.py GROUPS SHARDS
 """
 
 from __future__ import annotations
@@ -41,7 +41,7 @@ class FakeNetwork:
             return succeed(controller(config=config, former={}, keepers=[], peers={1: "tcp:c:1"}))
         _, group, node = endpoint.split(":")
         gid = int(group[1:])
-        if gid == self.gids[-1] and node == "3":
+        if (gid == self.gids[-1] and node == "3") or gid in self.gids[1:2]:
             return fail(NotSent("down"))
         elapsed = int(1000 * (time.monotonic() - self.started))
         mine = [shard for shard, owner in enumerate(self.shards) if owner == gid]

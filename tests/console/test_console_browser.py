@@ -399,6 +399,13 @@ def large(browser: Any) -> Iterator[str]:
     process.stdout.close()
 
 
+def test_a_dead_host_is_named_with_its_servers(large: str, console: Any) -> None:
+    page = ready(console(large))
+    page.wait_for_selector('#troubles:has-text("unreachable: host g101, with a server of group 101")')
+    assert page.locator("#hosts tbody tr").count() == 101
+    assert page.locator("#hosts .wrong").all_inner_texts() == ["0 of 3"]
+
+
 def test_a_large_cluster_stays_usable(large: str, console: Any) -> None:
     page = ready(console(large, viewport={"width": 360, "height": 740}))
     assert page.locator(".cell").count() == 1024

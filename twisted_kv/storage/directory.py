@@ -333,7 +333,7 @@ def disagreement(index: int, term: int, boundary: Position, promised: int) -> st
         promised: term of the hard state.
 
     >>> disagreement(7, 2, Position(8, 2), 2)
-    'the log begins behind 8, the data end at 7'
+    'the log begins after entry 8, but the data end at entry 7'
     """
     complaint = None
     if boundary.index > index:
