@@ -19,6 +19,7 @@ if TYPE_CHECKING:
     from twisted_kv.adapters.deferred import Clerk, ControllerClerk
     from twisted_kv.adapters.shared_names import *  # noqa: F403
     from twisted_kv.client.calls.leases import Lease
+    from twisted_kv.client.calls.optimistic import Tx
     from twisted_kv.client.coordination.job_queue import Job, JobQueue
     from twisted_kv.client.coordination.live_dict import LiveDict
     from twisted_kv.client.coordination.locks import Lock
@@ -26,7 +27,7 @@ if TYPE_CHECKING:
     from twisted_kv.client.coordination.watches import KeyWatch
 
     __all__ = ["Clerk", "ControllerClerk", "Job", "JobQueue", "KeyWatch", "Lease", "LiveDict", "Lock", "Once"]
-    __all__ += ["__version__"]
+    __all__ += ["Tx", "__version__"]
     __all__ += shared_names.__all__
 
 if sys.version_info >= (3, 12) and is_compiled():
@@ -43,6 +44,7 @@ _MODULES: Final = {
     "LiveDict": "client.coordination.live_dict",
     "Lock": "client.coordination.locks",
     "Once": "client.coordination.once",
+    "Tx": "client.calls.optimistic",
 }
 """Public name → its module. The others are in ``adapters.shared_names``."""
 

@@ -4,7 +4,7 @@
         await clerk.put("k", "v")
 
 All other names are here too, for example ``from twisted_kv.asyncio import Clerk, Lock, Put, Unavailable``. The Lease,
-Lock, Once, Watch, LiveDict, JobQueue and Job here are those that this Clerk returns.
+Lock, Once, Watch, LiveDict, JobQueue, Job and Tx here are those that this Clerk returns.
 """
 
 if __name__ == "asyncio":
@@ -20,10 +20,10 @@ if __name__ == "asyncio":
     import_module("asyncio")
 else:
     from twisted_kv.adapters import shared_names
-    from twisted_kv.adapters.asyncio_client import Clerk, ControllerClerk
+    from twisted_kv.adapters.asyncio_client import Clerk, ControllerClerk, Tx
     from twisted_kv.adapters.asyncio_collections import Job, JobQueue, LiveDict
     from twisted_kv.adapters.asyncio_coordination import Lease, Lock, Once, Watch
     from twisted_kv.adapters.shared_names import *  # noqa: F403
 
-    __all__ = ["Clerk", "ControllerClerk", "Job", "JobQueue", "Lease", "LiveDict", "Lock", "Once", "Watch"]
+    __all__ = ["Clerk", "ControllerClerk", "Job", "JobQueue", "Lease", "LiveDict", "Lock", "Once", "Tx", "Watch"]
     __all__ += shared_names.__all__

@@ -59,6 +59,9 @@ REPLACE_SECONDS_DEFAULT: Final = 300
 # Long poll: if there is no configuration after the group's own, the controller delays its answer for so long.
 CONFIGURATION_HELD_SECONDS: Final = 2.0
 
+# The leader holds a request that waits for a lock, or for the decision of a transaction, at most so long.
+LOCK_HELD_SECONDS: Final = 1.0
+
 # Long poll of those who watch keys.
 WATCH_HELD_SECONDS: Final = 60.0
 # Changes of watched shards that a server keeps. Kubernetes expects five minutes.

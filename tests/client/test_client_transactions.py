@@ -35,7 +35,7 @@ VERY_LONG = 10**5000
 def test_each_part_becomes_what_servers_execute() -> None:
     when = [Is("a", revision=3, value="x"), Is("b", exists=True), Is("c", exists=False, version=0, created=0)]
     then = [Put("a", b"1"), Append("a", "2"), Delete("b")]
-    key, encoded = encode_transaction(when, then, [Increment("n", -2), Get("a")], 100)
+    key, _, encoded = encode_transaction(when, then, [Increment("n", -2), Get("a")], 100)
     conditions = (
         Condition("a", "revision", "=", 3),
         Condition("a", "value", "=", 0, "x"),

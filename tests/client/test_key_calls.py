@@ -88,7 +88,7 @@ def test_steps_may_come_from_a_generator(cluster: SimulatedCluster, clerk: Simul
         ({"then": 5}, WrongType),
         ({"when": None, "then": [Get("a")]}, WrongType),
         ({"when": [Is("a", exists="no")]}, WrongType),
-        ({"then": [Get("a")] * 129}, BadRequest),
+        ({"then": [Get("a")] * 1001}, BadRequest),
     ],
 )
 def test_invalid_transactions_fail_before_they_are_sent(
@@ -215,7 +215,8 @@ def test_a_transaction_takes_one_branch(cluster: SimulatedCluster, clerk: Simula
     ("arguments", "error", "text"),
     [
         (([], []), BadRequest, "at least one condition or step"),
-        (([], [Put("a", "1"), Put("b", "1")]), BadRequest, "in different shards: a transaction needs keys with the s"),
+        (([], [Put("a", "1"), Put("b", "1"), Get("a")]), BadRequest, "several shards cannot read 'a' after writing it"),
+        (([], [Put(key, b"x" * 2**21) for key in "ab"]), ValueTooLarge, "several shards has at most 4194304 bytes"),
         (([Is("a")], []), BadRequest, "says nothing"),
         (([], [Put("", "1")]), KeyTooLong, ""),
         (([], [Put("a", 1)]), WrongType, "not int"),
@@ -223,7 +224,7 @@ def test_a_transaction_takes_one_branch(cluster: SimulatedCluster, clerk: Simula
         (([], [Put("a", b"x" * 2**21)] * 8), ValueTooLarge, "the transaction has 16777"),
         (([], ["a"]), WrongType, "a step must be a Put"),
         ((["a"], []), WrongType, "a condition must be an instance of Is"),
-        (([], [Get("a")] * 129), BadRequest, ""),
+        (([], [Get("a")] * 1001), BadRequest, "at most 1000 conditions and as many steps"),
     ],
 )
 def test_invalid_transactions(

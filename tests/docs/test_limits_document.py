@@ -29,7 +29,13 @@ SOURCES = {
     "Size of a value with the highest `--value-bytes-max`": ("constants.VALUE_BYTES_CEILING",),
     "Size of a value in a [plain script](perspective-broker.md#large-values)": ("transport.jelly.STRING_BYTES_MAX",),
     "Steps of a transaction; the same limit applies to its conditions": ("state_machine.transactions.STEPS_MAX",),
-    "Size of a whole transaction; the same limit applies to its results": ("constants.VALUE_BYTES_CEILING",),
+    "Size of a transaction within one shard; the same limit applies to its results": ("constants.VALUE_BYTES_CEILING",),
+    "Size of a transaction over several shards; the same limit applies to its results": (
+        "state_machine.transactions.SPANNING_BYTES_MAX",
+    ),
+    "Undecided transactions over several groups whose first keys are in one shard": (
+        "state_machine.group.spanning_transactions.OPEN_MAX",
+    ),
     "Keys of one lease in one shard": ("state_machine.keys.leases.KEYS_PER_LEASE_MAX",),
     "Timeout of a call by default": ("constants.CALL_TIMEOUT_SECONDS",),
     "Number that a timeout must stay below": ("client.batching.pending_calls.SECONDS_MAX",),

@@ -69,6 +69,8 @@ class FakeMachine:
         self.controllers = Controllers()
         self.applied = AppliedConfiguration()
         self.queries = []
+        self.level = 0
+        self.spanning = None
 
     def may_be_lost(self, num):
         return self.recoveries.count > 0
@@ -107,7 +109,7 @@ class Env:
         """Run the tasks at this replica."""
         self.replica = replica
         parts = some_parts(clock=self.clock, stats=self.counts, ask_controllers=partial(self.client, ["c"]))
-        others = (self.client, self.asked_at, None, self.refusals.append)
+        others = (self.client, self.asked_at, None, self.refusals.append, None)
         self.group = group = GroupTasks(parts, replica, self.machine, *others)
         group._claim._is_confirmed = True
         group._reporter._next_report = float("inf")  # a FakeLeader has no committed entry to report

@@ -88,14 +88,14 @@ def test_every_verb_has_allowed_roles() -> None:
 
 WRITING = " ".join(OPERATION_NAMES.values())
 EXPECTED = {
-    CallerRole.USER: "kv_write kv_read kv_open kv_close kv_scan kv_watch kv_controllers"
+    CallerRole.USER: "kv_write kv_read kv_wait kv_open kv_close kv_scan kv_watch kv_controllers"
     f" ctl_query get entry transact items watch query {WRITING}",
-    CallerRole.ADMIN: "kv_write kv_read kv_open kv_close kv_scan kv_watch kv_controllers"
+    CallerRole.ADMIN: "kv_write kv_read kv_wait kv_open kv_close kv_scan kv_watch kv_controllers"
     " ctl_query ctl_enroll ctl_change ctl_users ctl_audit"
-    " adm_cut adm_rows adm_revisions adm_digests adm_events adm_members who get entry transact"
+    " adm_pause adm_cut adm_rows adm_revisions adm_digests adm_events adm_members who get entry transact"
     f" query items watch join leave move readdress status loads {WRITING}",
-    CallerRole.GROUP: "kv_write kv_read kv_open kv_close kv_scan kv_watch kv_controllers"
-    " ctl_query ctl_next ctl_claim ctl_end_epoch shard_pull shard_drop"
+    CallerRole.GROUP: "kv_write kv_read kv_wait kv_open kv_close kv_scan kv_watch kv_controllers"
+    " ctl_query ctl_next ctl_claim ctl_end_epoch shard_pull shard_drop shard_lock shard_finish shard_ask"
     " who who_waits status loads",
     CallerRole.CONTROLLER: "ctl_query ctl_enroll ctl_change adm_members who status loads",
 }

@@ -17,7 +17,7 @@ class SettledCluster(ClusterState):
         super().__init__(World(1), InvariantChecker())
         self.has_leader = True
         self.listed = ("e",)
-        self.facts = {"configuration": 3, "migrations": 0, "users": 0}
+        self.facts = {"configuration": 3, "migrations": 0, "locks": 0, "open_transactions": 0, "users": 0}
 
     def leader(self, gid, members=None):
         return self.groups[gid][0] if self.has_leader else None

@@ -64,13 +64,18 @@ def test_each_codec_accepts_only_its_own_command(codec):
 
 def test_pulls_and_drops_are_understood_by_older_and_newer_versions():
     for codec, old, new, more in (
-        (PULLS, ["pl", 1, 2, [None, False, -1], 9, True], PullRows(1, 2, BEGINNING, 9, True), {"format": 3}),
+        (
+            PULLS,
+            ["pl", 1, 2, [None, False, -1], 9, True],
+            PullRows(1, 2, BEGINNING, 9, True),
+            {"format": 3, "level": 4},
+        ),
         (DROPS, ["d", 1, 2], Drop(1, 2), {}),
         (GROUP_COMMANDS, ["d", 1, 2], Drop(1, 2), {}),
     ):
         assert codec.decode(SEALED.encode(old)) == new
         assert codec.decode(SEALED.encode([*old, 101])) == msgspec.structs.replace(new, gid=101)
-        later = [*old, 101, 102, "C", 3, "what a later version says beside"]
+        later = [*old, 101, 102, "C", 3, 4, "what a later version says beside"]
         assert codec.decode(SEALED.encode(later)) == msgspec.structs.replace(
             new, gid=101, taker=102, cluster="C", **more
         )

@@ -121,6 +121,8 @@ def test_groups_outside_the_configuration_follow_it_scenario_24():
         "sessions": 0,
         "expiring": 0,
         "leases": 0,
+        "locks": 0,
+        "open_transactions": 0,
         "history_bytes": 0,
         "users": 0,
         "level": 0,

@@ -77,6 +77,8 @@ def test_values_of_a_member_of_a_group(tmp_path: Path) -> None:
         ("watches", *GROUP): 26,
         ("expiring_keys", *GROUP): 31,
         ("leases", *GROUP): 32,
+        ("locks", *GROUP): 36,
+        ("oldest_lock_seconds", *GROUP, "9", "home"): 37,
         ("watch_history_bytes", *GROUP): 33,
         ("transactions_total", *GROUP): 34,
         ("lease_changes_total", *GROUP): 35,

@@ -7,7 +7,8 @@ are handled by the wrapped Deferred client.
 from __future__ import annotations
 
 import asyncio
-from collections.abc import AsyncIterator, Callable, Coroutine
+from collections.abc import AsyncIterator, Awaitable, Callable, Coroutine, Iterable
+from functools import partial
 from types import TracebackType
 from typing import Any, Concatenate, ParamSpec, Self, TypeVar, Unpack
 
@@ -20,6 +21,7 @@ from twisted_kv.adapters.asyncio_coordination import Lock, NewLease, Once, Watch
 from twisted_kv.adapters.asyncio_reactor import C_co, LoopClient
 from twisted_kv.adapters.client_base import ClientBase
 from twisted_kv.adapters.signatures import ClerkOptions, ClientOptions, copied_from, copy_signature
+from twisted_kv.client.calls import optimistic
 from twisted_kv.client.calls.key_scans import KeyIterator
 from twisted_kv.client.coordination import locks
 from twisted_kv.client.routing.failed_attempts import closed_error
@@ -114,6 +116,34 @@ def as_lock(method: Callable[Concatenate[C_co, P], locks.Lock], kind: type[L]) -
     return copy_signature(call, method)
 
 
+def _start(_: Any, call: Callable[[], Deferred[Any]]) -> Deferred[Any]:
+    return call()
+
+
+_await: Callable[[Clerk, Callable[[], Deferred[Any]]], Awaitable[Any]] = as_coroutine(_start)
+
+
+class Tx(optimistic.TransactionWrites):
+    """What the function of ``Clerk.transaction`` reads and writes with. Reads see its earlier writes."""
+
+    def __init__(self, clerk: Clerk, attempts: optimistic.Attempts) -> None:
+        super().__init__()
+        self._clerk = clerk
+        self._attempts = attempts
+
+    @copied_from(optimistic.Tx.get)
+    async def get(self, key: str, default: Any = "") -> Any:
+        return (await self.get_many([key])).get(key, default)
+
+    @copied_from(optimistic.Tx.get_many)
+    async def get_many(self, keys: Iterable[str]) -> dict[str, Any]:
+        values: dict[str, Any] = await _await(self._clerk, partial(self._attempts.read, self, keys))
+        return values
+
+    async def _end(self, commits: bool) -> bool:
+        return bool(await _await(self._clerk, partial(self._attempts.end, self, commits)))
+
+
 class Clerk(AsyncioClient[twisted_kv.Clerk]):
     """Client of one cluster for asyncio; any number of calls can be in flight.
 
@@ -152,6 +182,12 @@ class Clerk(AsyncioClient[twisted_kv.Clerk]):
     leader = as_coroutine(twisted_kv.Clerk.leader)
     scan = as_coroutine(twisted_kv.Clerk.scan)
     configuration = as_coroutine(twisted_kv.Clerk.configuration)
+
+    @copied_from(twisted_kv.Clerk.transaction)
+    async def transaction(self, function: Callable[[Tx], Awaitable[T] | T], *, timeout: float | None = None) -> T:
+        attempts = self._open_client().wrapped._begin_attempts(function, timeout)
+        result: T = await optimistic.run_attempts(partial(Tx, self, attempts), function, Tx._end)
+        return result
 
     @copied_from(twisted_kv.Clerk.watch, "Watch")
     def watch(

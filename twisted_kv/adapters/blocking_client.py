@@ -8,10 +8,11 @@ from __future__ import annotations
 
 import sys
 import time
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Iterable, Iterator
 from concurrent.futures import Future
 from contextlib import suppress
 from functools import partial, wraps
+from inspect import iscoroutine
 from operator import methodcaller
 from queue import SimpleQueue
 from types import TracebackType
@@ -28,11 +29,12 @@ from twisted_kv.adapters.blocking_coordination import Lease, Lock, Once, Watch
 from twisted_kv.adapters.client_base import ClientBase
 from twisted_kv.adapters.signatures import ClerkOptions, ClientOptions, copied_from, copy_signature
 from twisted_kv.client.batching.pending_calls import check_timeout
+from twisted_kv.client.calls import optimistic
 from twisted_kv.client.calls.key_scans import KeyIterator
 from twisted_kv.client.calls.leases import SECONDS_LEFT_MIN
 from twisted_kv.client.coordination import locks
 from twisted_kv.client.routing.failed_attempts import closed_error
-from twisted_kv.errors import Closed, Conflict, Unavailable
+from twisted_kv.errors import Closed, Conflict, Unavailable, WrongType
 from twisted_kv.state_machine.rows import Value
 from twisted_kv.transport.endpoints import Endpoints
 
@@ -270,6 +272,27 @@ def as_lock(method: Callable[Concatenate[C_co, P], locks.Lock], kind: type[L]) -
     return copy_signature(call, method)
 
 
+class Tx(optimistic.TransactionWrites):
+    """What the function of ``Clerk.transaction`` reads and writes with. Reads see its earlier writes."""
+
+    def __init__(self, clerk: Clerk, attempts: optimistic.Attempts) -> None:
+        super().__init__()
+        self._clerk = clerk
+        self._attempts = attempts
+
+    @copied_from(optimistic.Tx.get)
+    def get(self, key: str, default: Any = "") -> Any:
+        return self.get_many([key]).get(key, default)
+
+    @copied_from(optimistic.Tx.get_many)
+    def get_many(self, keys: Iterable[str]) -> dict[str, Any]:
+        listed = optimistic.listed_keys(keys)
+        return self._clerk._call(lambda _: self._attempts.read(self, listed))
+
+    def _end(self, commits: bool) -> bool:
+        return self._clerk._call(lambda _: self._attempts.end(self, commits))
+
+
 class Futures:
     """The calls of a Clerk without waiting for results: each returns a concurrent.futures.Future at once.
 
@@ -278,7 +301,7 @@ class Futures:
 
     Calls in flight are independent of each other. Cancelling a Future cancels its call, but an attempt that was already
     sent may still take effect, once. The function of an ``update`` runs in the background thread: it must be short, and
-    cannot wait for other calls.
+    cannot wait for other calls. So does that of a ``transaction``, which is a coroutine function for a twisted_kv.Tx.
     """
 
     def __init__(self, client: BlockingClient[Any]) -> None:
@@ -293,6 +316,7 @@ class Futures:
     increment = as_future(twisted_kv.Clerk.increment)
     update = as_future(twisted_kv.Clerk.update)
     transact = as_future(twisted_kv.Clerk.transact)
+    transaction = as_future(twisted_kv.Clerk.transaction)
     get_many = with_listed_keys(as_future(twisted_kv.Clerk.get_many))
     put_many = as_future(twisted_kv.Clerk.put_many)
     delete_many = with_listed_keys(as_future(twisted_kv.Clerk.delete_many))
@@ -373,6 +397,23 @@ class Clerk(BlockingClient[twisted_kv.Clerk]):
                 return changed
             left = ends_at - time.monotonic()
         raise Unavailable(f"others changed {key!r} all the time")
+
+    @copied_from(twisted_kv.Clerk.transaction)
+    def transaction(self, function: Callable[[Tx], T], *, timeout: float | None = None) -> T:
+        attempts = self._call(lambda wrapped: succeed(wrapped._begin_attempts(function, timeout)))
+        while True:
+            attempt = Tx(self, attempts)
+            try:
+                result = function(attempt)
+            except Exception:
+                if attempt._end(commits=False):
+                    raise
+                continue
+            if iscoroutine(result):
+                result.close()
+                raise WrongType("the function of a blocking Clerk must not be async; twisted_kv.asyncio takes those")
+            if attempt._end(commits=True):
+                return result
 
     @copied_from(twisted_kv.Clerk.watch, "Watch")
     def watch(

@@ -46,7 +46,7 @@ from twisted_kv.state_machine.configuration import Configuration, is_other_clust
 from twisted_kv.state_machine.controller_commands import ConfigurationAnswer
 from twisted_kv.state_machine.keys.leases import CHANGE_LEASE
 from twisted_kv.state_machine.operations import check_key, check_write
-from twisted_kv.state_machine.transactions import TRANSACT
+from twisted_kv.state_machine.transactions import TRANSACTION_VERBS
 from twisted_kv.subclassable import mypyc_attr
 from twisted_kv.transport.protocol import Rejected
 
@@ -222,6 +222,10 @@ class Clerk(CoordinationCalls):
                 leaders.setdefault(leader, []).append(shard)
         return {leader: tuple(some) for leader, some in leaders.items()}
 
+    @property
+    def known_shards(self) -> int:
+        return len(self._group_of_shard)
+
     async def count_shards(self, deadline: float) -> int:
         configuration = self._configuration
         if configuration is None:
@@ -244,8 +248,11 @@ class Clerk(CoordinationCalls):
         for shard in shards:
             self._group_of_shard[shard] = self._client_of(newest.shards[shard])
 
+    def _pause_up_to(self, seconds: float) -> Deferred[None]:
+        return ensureDeferred(self._controllers.sleep(seconds * self._random.random()))
+
     def _check(self, verb: str, key: Any, value: Any) -> Refused | None:
-        if verb in (TRANSACT, CHANGE_LEASE):  # checked when it was encoded
+        if verb in TRANSACTION_VERBS or verb == CHANGE_LEASE:  # checked when it was encoded
             return None
         return check_key(key) if verb in READ_VERBS else check_write(verb, key, value, self._value_bytes_max)
 

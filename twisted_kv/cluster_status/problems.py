@@ -24,6 +24,7 @@ from twisted_kv.cluster_status.report import (
     Members,
     MemberStatus,
     MisplacedServer,
+    OldestLock,
     group_title,
     lag_of,
     leader_of,
@@ -34,6 +35,8 @@ from twisted_kv.state_machine.controller.config_changes import lost_configuratio
 LAG_MAX: Final = 1000
 STALL_MS_MAX: Final = 400.0
 """A longer block of the reactor causes an election."""
+LOCK_SECONDS_MAX: Final = 3.0
+"""If its home group works, a transaction has ended or was aborted before its lock is so old."""
 
 
 class Severity(IntEnum):
@@ -64,6 +67,7 @@ class ProblemKind(Enum):
     WITHOUT_ROOM = auto()
     OWNERLESS = auto()
     GONE = auto()
+    OLD_LOCK = auto()  # a transaction over several groups keeps keys locked
     LEARNER = auto()
     ALONE = auto()
     CRITICAL_HOST = auto()  # a group that survives the failure of a server depends on one host
@@ -159,6 +163,10 @@ def _of_service(report: ClusterReport) -> Iterator[Problem]:
         yield Problem(ProblemKind.OWNERLESS, Severity.OUTAGE, text)
     for gid, shards in report.gone.items():
         yield Problem(ProblemKind.GONE, Severity.DEGRADED, _gone_shards_text(gid, shards), gid)
+    for gid, members in report.groups.items():
+        lock = leader_of(members).oldest_lock
+        if lock is not None and lock.seconds >= LOCK_SECONDS_MAX:
+            yield Problem(ProblemKind.OLD_LOCK, Severity.DEGRADED, _old_lock_text(gid, lock), gid)
 
 
 def _of_redundancy(report: ClusterReport) -> Iterator[Problem]:
@@ -254,6 +262,12 @@ def _gone_shards_text(gid: int, shards: Sequence[int]) -> str:
         f"backup. If lost servers of group {gid} had taken the data over, the recovered group goes on after a minute"
     )
     return f"group {gid} waits for {named}, which {whose}: {advice}"
+
+
+def _old_lock_text(gid: int, lock: OldestLock) -> str:
+    home = f"group {lock.home_gid} (shard {lock.home})" if lock.home_gid else f"shard {lock.home}, which has no group"
+    reason = f"waits for an answer of {home}" if lock.waits_for == "home" else f"waits for the decision of {home}"
+    return f"a transaction has locked keys of group {gid} (shard {lock.shard}) for {lock.seconds:.0f} s, and {reason}"
 
 
 def _wrong_group_text(server: MisplacedServer, left: Container[int] = ()) -> str:

@@ -75,6 +75,16 @@ class PendingShard(ServerFields):
     total_bytes: int | None = None
 
 
+class OldestLock(ServerFields):
+    """The lock of a transaction that a leader has known longest (replica/tasks/coordinator)."""
+
+    shard: int = 0
+    seconds: float = 0.0
+    home: int = 0  # the shard that decides the transaction
+    home_gid: int = 0
+    waits_for: str = ""  # "decision", or "home" if that group does not answer
+
+
 class LearnerStatus(ServerFields):
     """A server that does not vote, as its leader sees it."""
 
@@ -157,10 +167,15 @@ class MemberStatus(ServerFields):
     pending_untold: int = 0
     expiring: int = 0
     leases: int = 0
+    locks: int = 0
+    open_transactions: int = 0
+    oldest_lock: OldestLock | None = None  # only from a leader
     history_bytes: int = 0
     writes: int | None = None
     reads: int = 0
     transactions: int = 0
+    two_phase_commits: int = 0
+    aborts: int = 0
     lease_changes: int = 0
     other_group_joined: bool = False  # other servers have joined with its gid
     recovering: bool = False  # its group was recovered, and does not know the newest configuration yet

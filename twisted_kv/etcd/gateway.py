@@ -43,7 +43,14 @@ from twisted_kv.etcd.user_calls import UserCalls
 from twisted_kv.etcd.watch import WatchStream, serve_watch
 from twisted_kv.state_machine.commands import ReadAt
 from twisted_kv.state_machine.keys.leases import ANOTHER_OWNER, NUMBER_IN_USE, TTL_MS_MAX, LeaseChange
-from twisted_kv.state_machine.transactions import READ_LEASE, READ_STEP, STEPS_MAX, LeaseFacts, Step, TransactionResult
+from twisted_kv.state_machine.transactions import (
+    LEVEL_0_STEPS_MAX,
+    READ_LEASE,
+    READ_STEP,
+    LeaseFacts,
+    Step,
+    TransactionResult,
+)
 
 VERSION: Final = "3.5.13"
 """The version of etcd whose calls these are. Clients choose paths and features by it: Kubernetes uses requests for
@@ -178,7 +185,7 @@ class Gateway:
         kept = operations.kept_keys(self._store.space, asked.fields)
         if not kept:
             return await self._execute(lambda space, fields: translate(space, fields, NOTHING_KEPT), asked)
-        if len(kept) > STEPS_MAX:
+        if len(kept) > LEVEL_0_STEPS_MAX:
             raise EtcdError(*TOO_MANY_OPERATIONS)
         while True:
             read = await self._store.read(asked.caller, *[Step(READ_STEP, key) for key in sorted(kept)])

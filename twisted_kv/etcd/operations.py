@@ -20,8 +20,8 @@ from twisted_kv.etcd.messages import Fields, key_value, message, to_octets
 from twisted_kv.etcd.space import Space
 from twisted_kv.state_machine.commands import KeyRange
 from twisted_kv.state_machine.transactions import (
+    LEVEL_0_STEPS_MAX,
     READ_STEP,
-    STEPS_MAX,
     TRANSACT,
     Condition,
     Step,
@@ -231,7 +231,7 @@ def read_range(space: Space, asked: Fields) -> EtcdOperation:
 
 def transact(space: Space, asked: Fields, present: Present = NOTHING_KEPT) -> EtcdOperation:
     """Translate a TxnRequest. ``present``: of the ``kept_keys``."""
-    operation = _transact(space, asked, present, STEPS_MAX)
+    operation = _transact(space, asked, present, LEVEL_0_STEPS_MAX)
     for steps in (operation.transaction.then, operation.transaction.otherwise):
         _check_changes(space, steps)
     return operation

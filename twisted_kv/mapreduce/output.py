@@ -23,7 +23,7 @@ from twisted_kv.constants import KIB
 from twisted_kv.errors import BadRequest, KVError, LeaseLost, NotAuthorized, OutcomeUnknown, Unavailable
 from twisted_kv.state_machine.configuration import shard_of
 from twisted_kv.state_machine.rows import Value
-from twisted_kv.state_machine.transactions import STEPS_MAX
+from twisted_kv.state_machine.transactions import LEVEL_0_STEPS_MAX
 
 JOBS_PREFIX: Final = "mapreduce/"
 BATCH_BYTES_MAX: Final = 256 * KIB
@@ -179,7 +179,7 @@ class Output:
         rows = self._results.execute("SELECT * FROM results ORDER BY shard, key LIMIT -1 OFFSET ?", (skipped,))
         for shard, key, value in rows:
             more = len(key) + len(value or "")
-            if steps and (shard != current or len(steps) == STEPS_MAX or size + more > BATCH_BYTES_MAX):
+            if steps and (shard != current or len(steps) == LEVEL_0_STEPS_MAX or size + more > BATCH_BYTES_MAX):
                 yield ShardWrites(current, steps)
                 steps, size = [], 0
             steps.append(Delete(key) if value is None else Put(key, value))

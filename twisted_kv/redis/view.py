@@ -15,13 +15,13 @@ from twisted_kv.redis.stored_keys import Item, to_stored
 from twisted_kv.state_machine.keys.leases import TTL_MS_MAX
 from twisted_kv.state_machine.transactions import (
     DEPTH_MAX,
-    STEPS_MAX,
     TRANSACT,
     TRANSACTION_RESULTS,
     Condition,
     Step,
     Transaction,
 )
+from twisted_kv.state_machine.transactions import LEVEL_0_STEPS_MAX as STEPS_MAX
 
 KEYS_MAX: Final = (DEPTH_MAX - 1) * STEPS_MAX
 """Keys that are used: each is a condition, and each level of a transaction but the last has some of them."""

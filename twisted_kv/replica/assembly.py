@@ -16,7 +16,9 @@ from twisted_kv.replica.handlers.follower_reads import FollowerReads
 from twisted_kv.replica.handlers.group_handlers import GroupHandlers
 from twisted_kv.replica.handlers.hash_handlers import HashHandlers
 from twisted_kv.replica.handlers.history_limits import DEFAULT_LIMITS, HistoryLimits
+from twisted_kv.replica.handlers.lock_queue import LockQueue
 from twisted_kv.replica.handlers.long_poll import LongPolls
+from twisted_kv.replica.handlers.transaction_handlers import TransactionHandlers
 from twisted_kv.replica.handlers.watch_handlers import WatchHandlers
 from twisted_kv.replica.log.ready_loop import Replica
 from twisted_kv.replica.member import Member
@@ -90,17 +92,24 @@ def assemble_group(
     parts = replace(parts, ask_controllers=partial(call_controllers, KnownControllers(machine, controllers)))
     check = ConsistencyCheck(parts, machine, compare_seconds, lambda failure: member.on_failed(failure))
     asked_at: dict[int, float] = {}
+    transactions: TransactionHandlers
 
     def make_handlers(replica: Callable[[], Replica | None], long_polls: LongPolls) -> Mapping[str, Handler]:
+        nonlocal transactions
         node, gid, clock, stats = parts.node, parts.gid, parts.clock, parts.stats
         reads = FollowerReads(node, gid, replica, parts.peers, parts.network, clock, stats)
-        keys = GroupHandlers(node, gid, replica, machine, clock, asked_at, stats, reads)
+        queue = LockQueue(machine.spanning, long_polls, lambda: member.replica is not None and member.replica.is_leader)
+        keys = GroupHandlers(node, gid, replica, machine, clock, asked_at, stats, reads, queue)
+        transactions = TransactionHandlers(node, gid, replica, machine, keys, queue, long_polls, stats)
         hashes = HashHandlers(node, gid, replica, machine, clock, long_polls, stats)
         watches = WatchHandlers(node, replica, machine, clock, long_polls, stats, history_limits)
-        return {**keys.handlers, **reads.handlers, **hashes.handlers, **check.handlers(hashes), **watches.handlers}
+        handlers = {**keys.handlers, **reads.handlers, **transactions.handlers, **watches.handlers}
+        return {**handlers, **hashes.handlers, **check.handlers(hashes)}
 
     def make_tasks(replica: Replica) -> GroupTasks:
-        return GroupTasks(parts, replica, machine, make_leader_call(), asked_at, check, stop)
+        tasks = GroupTasks(parts, replica, machine, make_leader_call(), asked_at, check, stop, transactions.take_steps)
+        member.long_polls.observe(tasks.coordinator.poke)
+        return tasks
 
     member: Member = Member(parts, make_handlers, make_tasks, failed)
     return member

@@ -20,6 +20,7 @@ from twisted_kv.errors import BadRequest, NotAuthorized
 from twisted_kv.interfaces import Handler
 from twisted_kv.replica.handlers.controller_handlers import FORWARDED
 from twisted_kv.state_machine.commands import CLOSE_SESSIONS, OPENS, READS, SCANS, WATCHES, WRITES
+from twisted_kv.state_machine.commit_commands import HELD_REQUESTS
 from twisted_kv.state_machine.controller_commands import (
     ADMIN_COMMANDS,
     CLAIMS,
@@ -63,7 +64,11 @@ ALLOWED_ROLES: Final[Mapping[str, frozenset[CallerRole]]] = {
     protocol.PEER_INDEX: _PEERS,
     protocol.SHARD_PULL: _GROUPS,
     protocol.SHARD_DROP: _GROUPS,
+    protocol.SHARD_LOCK: _GROUPS,
+    protocol.SHARD_FINISH: _GROUPS,
+    protocol.SHARD_ASK: _GROUPS,
     protocol.KV_WRITE: _DATA,
+    protocol.KV_WAIT: _DATA,
     protocol.KV_READ: _DATA,
     protocol.KV_OPEN: _DATA,
     protocol.KV_CLOSE: _DATA,
@@ -78,6 +83,7 @@ ALLOWED_ROLES: Final[Mapping[str, frozenset[CallerRole]]] = {
     protocol.CTL_END_EPOCH: _GROUPS,
     protocol.CTL_USERS: _ADMINS,
     protocol.CTL_AUDIT: _ADMINS,
+    protocol.ADM_PAUSE: _ADMINS,
     protocol.ADM_CUT: _ADMINS,
     protocol.ADM_ROWS: _ADMINS,
     protocol.ADM_REVISIONS: _ADMINS,
@@ -110,6 +116,7 @@ ALLOWED_ROLES: Final[Mapping[str, frozenset[CallerRole]]] = {
 _COMMANDS_WITH_CALLER: Final[Mapping[str, Codec[Any]]] = {
     protocol.KV_WRITE: WRITES,
     protocol.KV_READ: READS,
+    protocol.KV_WAIT: HELD_REQUESTS,
     protocol.KV_OPEN: OPENS,
     protocol.KV_CLOSE: CLOSE_SESSIONS,
     protocol.KV_SCAN: SCANS,

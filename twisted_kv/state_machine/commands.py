@@ -21,14 +21,18 @@ import msgspec
 from twisted_kv.codec import Codec, Malformed
 from twisted_kv.constants import COMMAND_BYTES_MAX, SHARDS_MAX
 from twisted_kv.entry import Entry as Entry
+from twisted_kv.state_machine.commit_commands import CommitSteps
 from twisted_kv.state_machine.configuration import Configuration
 from twisted_kv.state_machine.members import Members
 from twisted_kv.state_machine.move_commands import Drop, Dropped, Freeze, Install
 from twisted_kv.state_machine.operations import LEVELS
+from twisted_kv.state_machine.outcomes import LOCKED as LOCKED
+from twisted_kv.state_machine.outcomes import UNDECIDED as UNDECIDED
 from twisted_kv.state_machine.outcomes import Done as Done
 from twisted_kv.state_machine.outcomes import Expired as Expired
 from twisted_kv.state_machine.outcomes import Outcome as Outcome
 from twisted_kv.state_machine.outcomes import Refused as Refused
+from twisted_kv.state_machine.outcomes import Undecided as Undecided
 from twisted_kv.state_machine.outcomes import WrongGroup as WrongGroup
 from twisted_kv.state_machine.revisions import RaiseRevisions
 from twisted_kv.state_machine.rows import Value
@@ -36,6 +40,7 @@ from twisted_kv.state_machine.users import Users
 
 OPERATIONS_PER_REQUEST_MAX: Final = 10_000
 RANGES_PER_REQUEST_MAX: Final = 1000
+SCAN_BYTES_MAX: Final = 1 << 16
 
 # ── operations on keys ─────────────────────────────────────────────────────────────────────────────
 
@@ -195,6 +200,7 @@ GroupCommand = (
     | RaiseRevisions
     | SetMembers
     | RaiseLevel
+    | CommitSteps
 )
 
 GROUP_COMMANDS: Codec[GroupCommand] = Codec(GroupCommand, COMMAND_BYTES_MAX)
@@ -308,6 +314,7 @@ class RangePage(msgspec.Struct, frozen=True, array_like=True, tag="rp"):
         missing: requested shards that this group does not serve.
         others: the pages of the other ranges, in the same order. The last ones are left out if the answer is long
             enough; request these ranges again. None: there were no other ranges, or the server does not know the field.
+        is_locked: a transaction has locked a key of the page, so all shards are ``missing``.
     """
 
     keys: tuple[str, ...]
@@ -316,6 +323,7 @@ class RangePage(msgspec.Struct, frozen=True, array_like=True, tag="rp"):
     rest: KeyRange | None
     missing: tuple[int, ...] = ()
     others: tuple[RangePage, ...] | None = None
+    is_locked: bool = False
 
 
 class ReadSteps(msgspec.Struct, frozen=True, array_like=True, tag="rt"):
@@ -324,12 +332,14 @@ class ReadSteps(msgspec.Struct, frozen=True, array_like=True, tag="rt"):
     Attributes:
         key: any key of the shard.
         transaction: encoded, as in an Operation.
+        is_spanning: whether it has keys of several shards. The result is WrongGroup unless the group serves all.
     """
 
     key: str
     transaction: bytes
     caller: str = ""
     cluster: str = ""
+    is_spanning: bool = False
 
 
 class ReadAt(msgspec.Struct, frozen=True, array_like=True, tag="ra"):
@@ -465,7 +475,7 @@ WRITES: Codec[Write] = Codec(Write, COMMAND_BYTES_MAX, _refuse_containers)
 OPENS: Codec[Open] = Codec(Open, 1 << 16)
 CLOSE_SESSIONS: Codec[CloseSessions] = Codec(CloseSessions, 1 << 17)
 READS: Codec[Read] = Codec(Read, COMMAND_BYTES_MAX)
-SCANS: Codec[Scan | ReadRange | ReadSteps | ReadAt] = Codec(Scan | ReadRange | ReadSteps | ReadAt, 1 << 16)
+SCANS: Codec[Scan | ReadRange | ReadSteps | ReadAt] = Codec(Scan | ReadRange | ReadSteps | ReadAt, SCAN_BYTES_MAX)
 WATCHES: Codec[ReadChanges] = Codec(ReadChanges, 1 << 20)
 
 

@@ -23,6 +23,8 @@ FEATURE_LEVEL: Final = 1
 """The highest level that this version understands."""
 RESTORES_LEVEL: Final = 1
 """The controllers store from which clusters backups were restored."""
+SPANNING_LEVEL: Final = 1
+"""Transactions can have keys of several shards, and more than LEVEL_0_STEPS_MAX steps."""
 
 LEVEL_SPACE: Final = "level"
 LEVEL_ROW: Final = "current"

@@ -78,6 +78,7 @@ class PullRows(msgspec.Struct, frozen=True, array_like=True, tag="pl"):
         gid: the source group. If the address belonged to another group by mistake, that group would answer "gone" for
             a copy that it never had. 0: not checked.
         taker: the destination group; 0: not given, which servers with authentication refuse.
+        level: the feature level of the destination. Its members would stop at rows of a higher one.
     """
 
     shard: int
@@ -89,6 +90,7 @@ class PullRows(msgspec.Struct, frozen=True, array_like=True, tag="pl"):
     taker: int = NO_GROUP
     cluster: str = ""
     format: int = PULL_FORMAT
+    level: int = 0
 
 
 class PullAnswer(msgspec.Struct, frozen=True, array_like=True, tag="pb"):

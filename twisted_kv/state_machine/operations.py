@@ -11,6 +11,7 @@ from collections.abc import Callable, Collection, Mapping
 from typing import Any, Final, Literal, NamedTuple
 
 from twisted_kv.constants import KEY_BYTES_MAX
+from twisted_kv.state_machine.feature_level import SPANNING_LEVEL
 from twisted_kv.state_machine.outcomes import Done, Outcome, Refused
 from twisted_kv.state_machine.rows import Value
 
@@ -111,12 +112,15 @@ OPERATION_NAMES: Final = {verb: rules.execute.__name__ for verb, rules in OPERAT
 
 TRANSACT: Final = "t"
 """The verb of a transaction (state_machine/transactions), also as a step of another one."""
+TRANSACT_SPANNING: Final = "x"
+"""The verb of a transaction with keys of several shards."""
 CHANGE_LEASE: Final = "l"
 """The verb of a LeaseChange (state_machine/keys/leases)."""
 
 LEVELS: Final[Mapping[str, int]] = {
     **{verb: rules.level for verb, rules in OPERATIONS.items()},
     TRANSACT: 0,
+    TRANSACT_SPANNING: SPANNING_LEVEL,
     CHANGE_LEASE: 0,
 }
 """All verbs of a log, each with the feature level that it needs."""

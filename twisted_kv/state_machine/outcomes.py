@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from typing import Any
+from typing import Any, Final
 
 import msgspec
 
@@ -26,15 +26,19 @@ class Refused(msgspec.Struct, frozen=True, array_like=True, tag="no"):
 
 
 class WrongGroup(msgspec.Struct, frozen=True, array_like=True, tag="wg"):
-    """The request was not executed: this group does not serve the shard.
+    """The request was not executed: this group does not serve the shard, or a key is locked.
 
     Attributes:
         num: number of the configuration that this group has applied; 0: none, or another group has its gid there.
         gid: the group that serves the shard as far as this one knows; 0: unknown, ask the controllers.
+        is_locked: a transaction has locked a key. Older clients ignore this field, and so send the request again.
+        shard: in the outcome of a step of two-phase commit, the shard that is not served.
     """
 
     num: int
     gid: int
+    is_locked: bool = False
+    shard: int = -1
 
 
 class Expired(msgspec.Struct, frozen=True, array_like=True, tag="ex"):
@@ -44,4 +48,12 @@ class Expired(msgspec.Struct, frozen=True, array_like=True, tag="ex"):
     """
 
 
-Outcome = Done | Refused | WrongGroup | Expired
+class Undecided(msgspec.Struct, frozen=True, array_like=True, tag="ud"):
+    """A transaction over several groups has begun, and may take effect. Its result will be stored in its session."""
+
+
+Outcome = Done | Refused | WrongGroup | Expired | Undecided
+
+LOCKED: Final = WrongGroup(1, 0, is_locked=True)
+"""It names the first configuration, since 0 would mean that the group has none."""
+UNDECIDED: Final = Undecided()

@@ -191,6 +191,19 @@ class Sessions:
         self._mark(number)
         self._store_result(number, session, sequence, (digest, outcome), _size(outcome))
 
+    def record_if_awaited(self, number: int, sequence: int, digest: int, outcome: Done | Refused) -> None:
+        """Store the outcome of a write that was begun earlier, unless its session is gone or its floor has passed."""
+        session = self._sessions.get(number)
+        if session is not None and sequence >= session.floor and sequence not in session.results:
+            self.record(number, sequence, digest, outcome)
+
+    def stored_outcome(self, number: int, sequence: int, caller: str) -> Done | Refused | None:
+        """Return the stored outcome of a write of this caller, or None. This does not count as a use."""
+        session = self._sessions.get(number)
+        if session is None or session.owner != caller.encode() or sequence not in session.results:
+            return None
+        return _decoded(session.results[sequence])[1]
+
     def _store_result(
         self, number: int, session: _Session, sequence: int, result: Result | Operation, size: int
     ) -> None:

@@ -1,21 +1,22 @@
-"""Transactions over the keys of one shard: if all conditions hold, one list of steps is executed, else another one.
+"""Transactions over keys: if all conditions hold, one list of steps is executed, else another one.
 
 A transaction is an operation whose value is the encoded ``Transaction``. So sessions, retries and moving shards treat
-it like any other write. All of its changes have one revision, and none is made if a step is refused
+it like any other write. Its changes of a shard have one revision, and none is made if a step is refused
 (state_machine/keys/transaction_execution).
 
-A condition or a step can be about a range of keys, and a step can be a transaction itself.
+A condition or a step can be about a range of keys, and a step can be a transaction itself. A *spanning* transaction
+has keys of several shards (state_machine/group/spanning_transactions).
 """
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Iterator
+from collections.abc import Container, Iterable, Iterator
 from typing import Annotated, Any, Final, Literal
 
 import msgspec
 
 from twisted_kv.codec import Codec
-from twisted_kv.constants import COMMAND_BYTES_MAX, VALUE_BYTES_CEILING
+from twisted_kv.constants import COMMAND_BYTES_MAX, MIB, VALUE_BYTES_CEILING
 from twisted_kv.state_machine.commands import Operation
 from twisted_kv.state_machine.key_ranges import common_prefix
 from twisted_kv.state_machine.operations import (
@@ -23,11 +24,17 @@ from twisted_kv.state_machine.operations import (
     OPERATIONS,
 )
 from twisted_kv.state_machine.operations import TRANSACT as TRANSACT
+from twisted_kv.state_machine.operations import TRANSACT_SPANNING as TRANSACT_SPANNING
 from twisted_kv.state_machine.rows import Value
 
 READ_STEP: Final = "g"
 READ_LEASE: Final = "q"
-STEPS_MAX: Final = 128
+TRANSACTION_VERBS: Final = frozenset({TRANSACT, TRANSACT_SPANNING})
+STEPS_MAX: Final = 1000
+"""Of each branch, and of the conditions."""
+LEVEL_0_STEPS_MAX: Final = 128
+SPANNING_BYTES_MAX: Final = 4 * MIB
+"""Of an encoded spanning transaction, and of its encoded results."""
 DEPTH_MAX: Final = 8
 OLD_SERVERS: Final = "not every server of the group has a version that knows this call; it works when all are upgraded"
 
@@ -132,6 +139,14 @@ class Transaction(msgspec.Struct, frozen=True, array_like=True):
             else:
                 yield step
 
+    def select(self, keys: Container[str]) -> Transaction:
+        """Return the conditions and steps on these keys. No step uses another key, so they can be executed alone."""
+        return Transaction(
+            tuple([condition for condition in self.when if condition.key in keys]),
+            tuple([step for step in self.then if step.key in keys]),
+            tuple([step for step in self.otherwise if step.key in keys]),
+        )
+
 
 class TransactionResult(msgspec.Struct, frozen=True, array_like=True):
     """The result of a transaction.
@@ -142,7 +157,7 @@ class TransactionResult(msgspec.Struct, frozen=True, array_like=True):
             keys and a list; for a lease of the caller LeaseFacts, for another one None, for all a list of numbers; for
             a transaction a TransactionResult; for the deletion of a range the number of keys; else the value of its
             Done.
-        revision: of the shard after the transaction.
+        revision: of the shard after the transaction; 0 if it is spanning.
     """
 
     succeeded: bool
@@ -164,7 +179,7 @@ TRANSACTION_RESULTS: Codec[TransactionResult] = Codec(TransactionResult, 2 * VAL
 
 def keys_read(operation: Operation) -> Iterable[str]:
     """Return the keys whose values or numbers the result of a write can tell; of a range their common prefix."""
-    if operation.verb != TRANSACT:
+    if operation.verb not in TRANSACTION_VERBS:
         return [operation.key] if operation.verb in _TELLING_VERBS else []
     return keys_told(TRANSACTIONS.decode(operation.value))
 
@@ -180,7 +195,7 @@ def keys_told(transaction: Transaction) -> Iterable[str]:
 
 def keys_written(operation: Operation) -> Iterable[str]:
     """Return the keys that a write can change; of a range their common prefix."""
-    if operation.verb != TRANSACT:
+    if operation.verb not in TRANSACTION_VERBS:
         return [operation.key]
     parts = TRANSACTIONS.decode(operation.value).parts()
     return [_covered(part) for part in parts if isinstance(part, Step) and part.verb not in READ_VERBS]

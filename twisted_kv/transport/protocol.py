@@ -15,7 +15,7 @@ from typing import Any, Final, Literal
 import msgspec
 
 from twisted_kv.codec import Codec
-from twisted_kv.constants import CONFIGURATION_HELD_SECONDS, WATCH_HELD_SECONDS, WIRE_BODY_BYTES_MAX
+from twisted_kv.constants import CONFIGURATION_HELD_SECONDS, LOCK_HELD_SECONDS, WATCH_HELD_SECONDS, WIRE_BODY_BYTES_MAX
 from twisted_kv.state_machine.commands import (
     ChangesPage,
     Done,
@@ -49,8 +49,12 @@ PEER_VERDICT = "peer_verdict"  # Verdict → Done | Turned
 PEER_INDEX = "peer_index"  # IndexRequest → Done(index) | Turned
 SHARD_PULL = "shard_pull"  # PullRows → PullAnswer | Refused | Turned
 SHARD_DROP = "shard_drop"  # Drop → Done | Refused | Turned
+SHARD_LOCK = "shard_lock"  # CommitSteps → Outcomes | Turned
+SHARD_FINISH = "shard_finish"  # CommitSteps → Outcomes | Turned
+SHARD_ASK = "shard_ask"  # CommitSteps → Outcomes | Turned
 KV_WRITE = "kv_write"  # Write → Outcomes | Turned
 KV_READ = "kv_read"  # Read → Outcomes | Turned
+KV_WAIT = "kv_wait"  # HeldRequest → Outcomes | Turned
 KV_OPEN = "kv_open"  # Open → Outcomes | Turned
 KV_CLOSE = "kv_close"  # CloseSessions, one way
 KV_SCAN = "kv_scan"  # Scan | ReadRange | ReadSteps | ReadAt → Scanned | RangePage | PageAt | Outcome | Turned
@@ -64,6 +68,7 @@ CTL_CLAIM = "ctl_claim"  # Claim → Done | Refused | Turned
 CTL_END_EPOCH = "ctl_end_epoch"  # EndEpoch → Done | Refused | Turned
 CTL_USERS = "ctl_users"  # QueryUsers → Users | Turned
 CTL_AUDIT = "ctl_audit"  # QueryAudit → Audited | Turned
+ADM_PAUSE = "adm_pause"  # PauseRequest → Done | Turned
 ADM_CUT = "adm_cut"  # CutRequest → Cut | Turned
 ADM_ROWS = "adm_rows"  # RowsRequest → CutRows | Turned
 ADM_REVISIONS = "adm_revisions"  # RaiseRevisions → Done | Turned
@@ -76,6 +81,8 @@ WHO_WAITS = "who_waits"  # Waits, one way: a group that is in no configuration, 
 HELD_SECONDS: Final[Mapping[str, float]] = {
     CTL_NEXT: CONFIGURATION_HELD_SECONDS,
     KV_WATCH: WATCH_HELD_SECONDS,
+    KV_WAIT: LOCK_HELD_SECONDS,
+    SHARD_LOCK: LOCK_HELD_SECONDS,
 }
 """Verb → how long its answer may be delayed normally."""
 
@@ -347,6 +354,19 @@ class IndexRequest(msgspec.Struct, frozen=True, array_like=True):
 # ── for administrators ─────────────────────────────────────────────────────────────────────────────
 
 
+class PauseRequest(msgspec.Struct, frozen=True, array_like=True):
+    """Request of a backup to the leader: take no new locks of transactions, or end that pause (``ends``).
+
+    The answer is Done(whether no lock is left). At the end it is Done(whether that has been so all the time since, and
+    no shard has arrived). ``number``: random, and the same in both requests.
+    """
+
+    gid: int
+    number: int
+    ends: bool = False
+    cluster: str = ""
+
+
 class CutRequest(msgspec.Struct, frozen=True, array_like=True):
     """Request for a snapshot of a group that contains all writes acknowledged before; only the leader opens it."""
 
@@ -425,6 +445,7 @@ CHANGE_MEMBERS: Codec[ChangeMember] = Codec(ChangeMember, 1 << 13)
 STEP: Codec[PeerStep] = Codec(PeerStep, WIRE_BODY_BYTES_MAX)
 ROWS_REQUEST: Codec[RowsRequest] = Codec(RowsRequest, 1 << 20)
 ROWS_ANSWER: Codec[RowsAnswer] = Codec(RowsAnswer, WIRE_BODY_BYTES_MAX)
+PAUSE_REQUESTS: Codec[PauseRequest] = Codec(PauseRequest, 1 << 10)
 CUT_REQUEST: Codec[CutRequest] = Codec(CutRequest, 1 << 10)
 DIGESTS_REQUEST: Codec[DigestsRequest] = Codec(DigestsRequest, 1 << 10)
 INDEX_REQUESTS: Codec[IndexRequest] = Codec(IndexRequest, 1 << 10)

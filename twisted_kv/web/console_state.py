@@ -31,6 +31,7 @@ _GROUP_TROUBLES: Final = (
     ProblemKind.UNSERVED,
     ProblemKind.ALONE,
     ProblemKind.NO_LEADER,
+    ProblemKind.OLD_LOCK,
     ProblemKind.SILENT_SERVERS,
     ProblemKind.MEMBER,
 )

@@ -198,10 +198,14 @@ def _of_group(view: MemberView, status: MemberStatus, probes: Probes) -> Values:
     yield "migrations", (), status.migrations
     yield "expiring_keys", (), status.expiring
     yield "leases", (), status.leases
+    yield "locks", (), status.locks
+    yield "open_transactions", (), status.open_transactions
+    if (lock := status.oldest_lock) is not None:
+        yield "oldest_lock_seconds", (str(lock.home_gid), lock.waits_for), lock.seconds
     yield "watches", (), counts.watches
     yield "watch_history_bytes", (), status.history_bytes
     operations = view.operations()
-    for name in ("transactions", "lease_changes"):
+    for name in ("transactions", "two_phase_commits", "aborts", "lease_changes"):
         if name in operations:
             yield f"{name}_total", (), operations[name]
     for result, count in counts.comparisons.items():

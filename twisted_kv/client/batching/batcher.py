@@ -3,7 +3,8 @@
 All calls queued in a reactor turn are sent together, in their order; those that follow the answer of the only batch in
 flight are sent at once. While several batches are in flight, further calls wait until they form one of the same size.
 Each attempt forms its batches anew, so a cancelled or timed-out call is not sent again. According to its answer a call
-is settled, sent again with the same ids, or returned to the Clerk, which finds the right group.
+is settled, sent again with the same ids, or returned to the Clerk, which finds the right group. Calls that
+wait for a transaction are repeated in a request of their own, which the leader holds, so they delay no other calls.
 """
 
 from __future__ import annotations
@@ -12,7 +13,7 @@ from abc import ABC, abstractmethod
 from collections import deque
 from collections.abc import Callable, Sequence
 from operator import attrgetter
-from typing import Any, ClassVar, Final, Protocol
+from typing import Any, ClassVar, Final, Literal, Protocol
 
 import msgspec
 from twisted.internet.interfaces import IDelayedCall, IReactorTime
@@ -22,12 +23,13 @@ from twisted.python.failure import Failure
 from twisted_kv.client.batching.pending_calls import Call, Session
 from twisted_kv.client.routing.failed_attempts import MAYBE_EXECUTED, busy_retry_after, failure_text, outcome_unknown
 from twisted_kv.client.routing.leader_client import LeaderClient
-from twisted_kv.constants import KIB
+from twisted_kv.constants import KIB, LOCK_HELD_SECONDS
 from twisted_kv.errors import by_name
 from twisted_kv.state_machine.commands import Outcome, WrongGroup
+from twisted_kv.state_machine.commit_commands import HELD_REQUESTS, HeldRequest
 from twisted_kv.state_machine.keys.leases import CHANGE_LEASE
 from twisted_kv.state_machine.transactions import NEW_VERBS, OLD_SERVERS
-from twisted_kv.transport.protocol import Busy, Outcomes, Rejected
+from twisted_kv.transport.protocol import KV_WAIT, Busy, Outcomes, Rejected
 
 BATCH_CALLS_MAX: Final = 128
 """Several smaller batches keep client, leader and followers busy at the same time."""
@@ -39,6 +41,7 @@ DEADLINE_MARGIN_SECONDS: Final = 0.01
 """An attempt ends so long before the deadline of its call, since its answer decides which error the call gets."""
 RETRY_MARGIN_SECONDS: Final = 0.05
 """While the leader is unknown, a call with less time left than this is not retried."""
+KEY_LOCKED: Final = "a transaction has locked a key"
 _BY_NUMBER: Final = attrgetter("number")
 
 
@@ -278,6 +281,30 @@ class Batcher(ABC):
             self._retry(calls, failure_text(answer), isinstance(answer, MAYBE_EXECUTED), busy_retry_after(answer))
 
         return Request(verb, body, self._timeout_seconds(calls), on_results, on_rejected, on_retry, len(calls))
+
+    def _hold(
+        self,
+        calls: list[Call],
+        reason: str,
+        kind: Literal["write", "read", "decisions"],
+        encode: Callable[[list[Call]], bytes],
+    ) -> None:
+        """Repeat calls in a request that the leader holds until one of them can be answered."""
+        now = self._clock.seconds()
+        for call in calls:
+            call.last_failure, call.retry_after = reason, None
+        # The answer must come before the deadline, or a write that was never executed would have an unknown outcome.
+        calls = [call for call in calls if not call.settled and call.deadline > now + RETRY_MARGIN_SECONDS]
+        if self._stopped or any(call.is_withdrawn and not call.maybe_executed for call in calls):
+            self._retry(calls, reason)
+        elif calls:
+            for call in calls:
+                call.in_flight = True
+            seconds = min(LOCK_HELD_SECONDS, (min([call.deadline for call in calls]) - now) / 2)
+            body = HELD_REQUESTS.encode(HeldRequest(kind, encode(calls), seconds, self._router.caller))
+            request = self._make_request(KV_WAIT, body, calls)
+            attempt = self._leader.attempt(KV_WAIT, body, request.seconds_max)
+            attempt.addCallback(self._handle_answer, request).addErrback(self._log_bug)
 
     def _timeout_seconds(self, calls: Sequence[Call]) -> float:
         """Return the timeout of an attempt.

@@ -28,7 +28,7 @@ from twisted_kv.interfaces import Random
 from twisted_kv.state_machine.outcomes import Refused
 from twisted_kv.state_machine.quoting import quote
 from twisted_kv.state_machine.rows import Value
-from twisted_kv.state_machine.transactions import TRANSACT, TRANSACTIONS
+from twisted_kv.state_machine.transactions import TRANSACTION_VERBS, TRANSACTIONS
 
 if TYPE_CHECKING:
     from twisted_kv.client.batching.load_shedding import QueueEstimator
@@ -205,7 +205,7 @@ class Call:
 
     def refuse(self, outcome: Refused) -> None:
         """Settle the call with the refusal of a server."""
-        self.fail(refusal_error(outcome, self.key, self.value if self.verb == TRANSACT else None))
+        self.fail(refusal_error(outcome, self.key, self.value if self.verb in TRANSACTION_VERBS else None))
 
     def give_up(self, why: str) -> None:
         """Settle the call with the error that fits its attempts; the text is ``why`` and the last failure."""

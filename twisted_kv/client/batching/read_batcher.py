@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Sequence
 from typing import Any, ClassVar
 
-from twisted_kv.client.batching.batcher import Batcher, Request, count_answers
+from twisted_kv.client.batching.batcher import KEY_LOCKED, Batcher, Request, count_answers
 from twisted_kv.client.batching.pending_calls import ENTRY, READ, Call
 from twisted_kv.errors import Unavailable
 from twisted_kv.state_machine.commands import READS, Done, Outcome, Read, Refused, WrongGroup
@@ -20,17 +20,19 @@ class ReadBatcher(Batcher):
 
     def _next_request(self) -> Request | None:
         calls = self._take_batch()
-        if not calls:
-            return None
+        return self._make_request(KV_READ, self._encode(calls), calls) if calls else None
+
+    def _encode(self, calls: list[Call]) -> bytes:
         entries = any(call.verb == ENTRY for call in calls)
         query = Read(tuple([call.key for call in calls]), self._router.caller, self._router.cluster, entries)
-        return self._make_request(KV_READ, READS.encode(query), calls)
+        return READS.encode(query)
 
     def _can_send(self, call: Call) -> bool:
         return True
 
     def _on_results(self, calls: Sequence[Call], outcomes: Sequence[Outcome]) -> None:
         executed = 0
+        locked: list[Call] = []
         for call, outcome in zip(calls, outcomes, strict=False):
             if call.settled:
                 continue
@@ -38,11 +40,15 @@ class ReadBatcher(Batcher):
             if isinstance(outcome, Done):
                 executed += 1
                 self._on_value(call, outcome.value)
+            elif isinstance(outcome, WrongGroup) and outcome.is_locked:
+                locked.append(call)
             elif isinstance(outcome, WrongGroup):
                 self._router.on_wrong_group(call, self._gid, outcome)
             elif isinstance(outcome, Refused):
                 call.refuse(outcome)
         count_answers(calls, executed)
+        if locked:
+            self._hold(locked, KEY_LOCKED, "read", self._encode)
 
     def _on_value(self, call: Call, found: Any) -> None:
         """Settle a call with what was read: a value, or the fields of an Entry if one call of the batch needs them."""

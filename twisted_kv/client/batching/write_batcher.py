@@ -7,7 +7,7 @@ from typing import Any, ClassVar, Final
 
 from twisted.internet.interfaces import IReactorTime
 
-from twisted_kv.client.batching.batcher import Batcher, Request, Router, count_answers
+from twisted_kv.client.batching.batcher import KEY_LOCKED, Batcher, Request, Router, count_answers
 from twisted_kv.client.batching.pending_calls import Call, Session, unsettled
 from twisted_kv.client.routing.failed_attempts import busy_retry_after, failure_text, outcome_unknown
 from twisted_kv.client.routing.leader_client import LeaderClient
@@ -20,9 +20,11 @@ from twisted_kv.state_machine.commands import (
     Operation,
     Outcome,
     Refused,
+    Undecided,
     Write,
     WrongGroup,
 )
+from twisted_kv.state_machine.commit_commands import ABORTED, DECISION_READS, ReadDecisions
 from twisted_kv.state_machine.keys.leases import CHANGE_LEASE
 from twisted_kv.transport.protocol import KV_OPEN, KV_WRITE, Rejected
 
@@ -54,14 +56,20 @@ class WriteBatcher(Batcher):
     def _next_request(self) -> Request | None:
         calls = [] if self._sessions_to_open else self._take_batch()
         if calls:
-            operations = [
-                Operation(call.verb, call.key, call.value, session.number, call.sequence, session.floor)
-                for call in calls
-                if (session := call.session) is not None
-            ]
-            command = Write(tuple(operations), self._router.caller, self._router.cluster)
-            return self._make_request(KV_WRITE, GROUP_COMMANDS.encode(command), calls)
+            return self._make_request(KV_WRITE, self._encode(calls), calls)
         return self._open_request() if self._sessions_to_open else None
+
+    def _encode(self, calls: list[Call]) -> bytes:
+        operations = [
+            Operation(call.verb, call.key, call.value, session.number, call.sequence, session.floor)
+            for call in calls
+            if (session := call.session) is not None
+        ]
+        return GROUP_COMMANDS.encode(Write(tuple(operations), self._router.caller, self._router.cluster))
+
+    def _encode_ids(self, calls: list[Call]) -> bytes:
+        ids = [(call.shard, session.number, call.sequence) for call in calls if (session := call.session) is not None]
+        return DECISION_READS.encode(ReadDecisions(tuple(ids), self._router.caller, self._router.cluster))
 
     def _can_send(self, call: Call) -> bool:
         if call.sequence:
@@ -77,6 +85,8 @@ class WriteBatcher(Batcher):
 
     def _on_results(self, calls: Sequence[Call], outcomes: Sequence[Outcome]) -> None:
         executed = 0
+        locked: list[Call] = []
+        undecided: list[Call] = []
         for call, outcome in zip(calls, outcomes, strict=False):
             if call.settled:
                 continue
@@ -84,6 +94,11 @@ class WriteBatcher(Batcher):
             if isinstance(outcome, Done):
                 executed += 1
                 call.succeed(outcome.value)
+            elif isinstance(outcome, Undecided):
+                call.maybe_executed = True
+                undecided.append(call)
+            elif isinstance(outcome, WrongGroup) and outcome.is_locked:
+                locked.append(call)
             elif isinstance(outcome, WrongGroup):
                 self._router.on_wrong_group(call, self._gid, outcome)
             elif isinstance(outcome, Expired):
@@ -92,9 +107,18 @@ class WriteBatcher(Batcher):
                 # Servers do not store this refusal as a result, so the same ids can be used again.
                 call.last_failure, call.retry_after = outcome.text, SESSION_FULL_RETRY_SECONDS
                 self._router.retry_later(call)
+            elif outcome.error == ABORTED:
+                # The abort is stored in the session, so no attempt with these ids can have an effect any more.
+                call.last_failure, call.retry_after, call.maybe_executed = outcome.text, None, False
+                call.clear_ids()
+                self._router.route(call)
             else:
                 call.refuse(outcome)
         count_answers(calls, executed)
+        if locked:
+            self._hold(locked, KEY_LOCKED, "write", self._encode)
+        if undecided:
+            self._hold(undecided, "the transaction waits for other groups", "decisions", self._encode_ids)
 
     def _on_expired(self, call: Call) -> None:
         """Handle a lost session: the call continues in a new one, unless an earlier attempt may have been executed."""

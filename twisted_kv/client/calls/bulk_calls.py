@@ -1,19 +1,22 @@
 """Calls on many keys, and others that are made of the calls on one key.
 
-The calls on many keys begin together, so each group gets them in one request.
+The calls on many keys begin together, so each group gets them in one request. With ``atomic`` they are one transaction.
 """
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterable, Mapping
+from abc import abstractmethod
+from collections.abc import Awaitable, Callable, Iterable, Mapping, Sequence
 from itertools import islice
 from typing import Any, Final, TypeVar
 
 from twisted.internet.defer import Deferred, DeferredList, ensureDeferred, fail, succeed
 
+from twisted_kv.client.batching.pending_calls import deadline_after
 from twisted_kv.client.calls.key_calls import KeyCalls
 from twisted_kv.client.calls.leases import AnyLease
-from twisted_kv.client.calls.transactions import Put
+from twisted_kv.client.calls.optimistic import Attempts, Tx, check_function, listed_keys, run_attempts
+from twisted_kv.client.calls.transactions import AnyStep, Delete, Get, Is, Put, encode_transaction
 from twisted_kv.entry import Entry
 from twisted_kv.errors import KVError, WrongType, by_name
 from twisted_kv.state_machine.operations import check_key
@@ -30,11 +33,48 @@ _ABSENT: Final[Any] = object()
 class BulkCalls(KeyCalls):
     """These calls."""
 
-    def get_many(self, keys: Iterable[str], *, timeout: float | None = None) -> Deferred[dict[str, Any]]:
+    @abstractmethod
+    def _pause_up_to(self, seconds: float) -> Deferred[None]:
+        """Wait for a random time, or until ``close``."""
+
+    def transaction(self, function: Callable[[Tx], Awaitable[T] | T], *, timeout: float | None = None) -> Deferred[T]:
+        """Run a function that reads and writes any keys, as if no other client ran meanwhile.
+
+        Args:
+            function: gets a Tx, and reads and writes with it. If a key that it has read was changed meanwhile, it is
+                called again, so it should have no other effects.
+            timeout: for all attempts together.
+
+        Fires with the result of the function when its writes are committed. If the function raises an exception,
+        nothing is written. Fails with Conflict if no attempt succeeded in time. The limits are those of ``transact``.
+        """
+        return ensureDeferred(self._transaction(function, timeout))
+
+    async def _transaction(self, function: Callable[[Tx], Any], timeout: float | None) -> Any:
+        attempts = self._begin_attempts(function, timeout)
+        return await run_attempts(lambda: Tx(attempts), function, attempts.end)
+
+    def _begin_attempts(self, function: object, timeout: float | None) -> Attempts:
+        check_function(function)
+        return Attempts(self, deadline_after(self._clock, timeout, self.timeout))
+
+    def _read_entries(self, keys: Sequence[str], timeout: float) -> Deferred[dict[str, Entry | None]]:
+        return self._for_each(keys, lambda key: self.entry(key, timeout=timeout))
+
+    def _still_hold(self, when: Sequence[Is], timeout: float) -> Deferred[bool]:
+        key, transaction, _ = encode_transaction(when, (), (), self._value_bytes_max)
+        return self._read_steps(key, transaction, timeout).addCallback(lambda result: result.succeeded)
+
+    def get_many(
+        self, keys: Iterable[str], *, atomic: bool = False, timeout: float | None = None
+    ) -> Deferred[dict[str, Any]]:
         """Read many keys. Fires with a dict of those that exist.
 
-        Each value is linearizable, but they are not of one moment. ``timeout``: for each thousand keys.
+        Each value is linearizable. With ``atomic`` all are of one moment, within the limits of ``transact``.
+        ``timeout``: for each thousand keys.
         """
+        if atomic:
+            return ensureDeferred(self._get_together(keys, timeout))
         found = self._for_each(keys, lambda key: self.get(key, _ABSENT, timeout=timeout))
         return found.addCallback(lambda values: {key: values[key] for key in values if values[key] is not _ABSENT})
 
@@ -44,21 +84,27 @@ class BulkCalls(KeyCalls):
         *,
         ttl: float | None = None,
         lease: AnyLease | None = None,
+        atomic: bool = False,
         timeout: float | None = None,
     ) -> Deferred[None]:
         """Store many values: ``put_many({"a": "1", "b": "2"})``. ``ttl`` and ``lease``: as for put.
 
-        Each value is stored exactly once. If the call fails, some may be stored and others not. ``timeout``: for each
-        thousand keys.
+        Each value is stored exactly once. If the call fails, some may be stored and others not. With ``atomic`` all or
+        none are stored, within the limits of ``transact``. ``timeout``: for each thousand keys.
         """
         given: Any = values
         if not isinstance(given, Mapping):
             return fail(WrongType(f"put_many takes a mapping of keys to values, not {type(given).__name__}"))
+        if atomic:
+            stored = self._change_together(values, lambda key: Put(key, values[key], ttl, lease), timeout)
+            return ensureDeferred(stored).addCallback(lambda _: None)
         options: dict[str, Any] = {"ttl": ttl, "lease": lease, "timeout": timeout}
         return self._for_each(values, lambda key: self.put(key, values[key], **options)).addCallback(lambda _: None)
 
-    def delete_many(self, keys: Iterable[str], *, timeout: float | None = None) -> Deferred[int]:
-        """Delete many keys. Fires with the number of those that existed; fails as ``put_many``."""
+    def delete_many(self, keys: Iterable[str], *, atomic: bool = False, timeout: float | None = None) -> Deferred[int]:
+        """Delete many keys. Fires with the number of those that existed. ``atomic`` and errors: as for put_many."""
+        if atomic:
+            return ensureDeferred(self._change_together(keys, Delete, timeout)).addCallback(sum)
         existed = self._for_each(keys, lambda key: self.delete(key, timeout=timeout))
         return existed.addCallback(lambda answers: sum(answers.values()))
 
@@ -85,11 +131,24 @@ class BulkCalls(KeyCalls):
 
     def _for_each(self, keys: Iterable[str], call: Callable[[str], Deferred[T]]) -> Deferred[dict[str, T]]:
         """Make a call for each key. Fires with the results by key when all have ended."""
-        if isinstance(keys, str | bytes) or not isinstance(keys, Iterable):
-            return fail(WrongType(f"keys are given as a list or another iterable, not {type(keys).__name__}"))
-        return ensureDeferred(self._call_for_each(iter(dict.fromkeys(keys)), call))
+        return ensureDeferred(self._call_for_each(keys, call))
 
-    async def _call_for_each(self, keys: Iterable[str], call: Callable[[str], Deferred[T]]) -> dict[str, T]:
+    async def _get_together(self, given: Iterable[str], timeout: float | None) -> dict[str, Any]:
+        keys = listed_keys(given)
+        if not keys:
+            return {}
+        first, transaction, _ = encode_transaction((), [Get(key) for key in keys], (), self._value_bytes_max)
+        found = (await self._read_steps(first, transaction, timeout)).results
+        return {key: Entry(*entry).value for key, entry in zip(keys, found, strict=True) if entry is not None}
+
+    async def _change_together(
+        self, keys: Iterable[str], step_of: Callable[[str], AnyStep], timeout: float | None
+    ) -> Sequence[Any]:
+        steps = [step_of(key) for key in listed_keys(keys)]
+        return (await self.transact((), steps, timeout=timeout)).results if steps else ()
+
+    async def _call_for_each(self, given: Iterable[str], call: Callable[[str], Deferred[T]]) -> dict[str, T]:
+        keys = iter(listed_keys(given))
         results: dict[str, T] = {}
         while some := list(islice(keys, TOGETHER_MAX)):
             ended: Any = await DeferredList([call(key) for key in some], consumeErrors=True)

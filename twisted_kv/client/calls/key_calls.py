@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from abc import ABC, abstractmethod
 from collections.abc import Callable, Sequence
+from functools import partial
 from inspect import iscoroutine
 from typing import Any, Final, TypeVar
 
@@ -13,7 +14,7 @@ from twisted.internet.interfaces import IReactorTime
 from twisted_kv.client.batching.pending_calls import ENTRY, READ, check_scan, deadline_after, plain_text
 from twisted_kv.client.calls.key_scans import KeyIterator, KeyScan, PageRequest
 from twisted_kv.client.calls.leases import AnyLease, Lease
-from twisted_kv.client.calls.range_reader import RangeReader
+from twisted_kv.client.calls.range_reader import RETRY_SECONDS, RangeReader
 from twisted_kv.client.calls.transactions import (
     AnyStep,
     Append,
@@ -29,14 +30,17 @@ from twisted_kv.client.calls.transactions import (
 )
 from twisted_kv.constants import CALL_TIMEOUT_SECONDS
 from twisted_kv.entry import Entry
-from twisted_kv.errors import Conflict, KVError, Unavailable, WrongType
+from twisted_kv.errors import Conflict, KVError, OutcomeUnknown, Unavailable, WrongType, by_name
 from twisted_kv.interfaces import Random
 from twisted_kv.state_machine.commands import RangePage, Scan, Scanned
 from twisted_kv.state_machine.configuration import Configuration
+from twisted_kv.state_machine.key_shards import shards_of
 from twisted_kv.state_machine.keys.leases import CHANGE_LEASE, LEASE_CHANGES, LeaseChange
+from twisted_kv.state_machine.keys.transaction_checks import check_spanning_limits
 from twisted_kv.state_machine.rows import Value
 from twisted_kv.state_machine.transactions import (
     TRANSACT,
+    TRANSACT_SPANNING,
     TRANSACTION_RESULTS,
     TRANSACTIONS,
     Transaction,
@@ -49,7 +53,7 @@ _SECONDS_LEFT_MIN: Final = 1e-3
 
 
 class ShardCalls(ABC):
-    """The calls. ``key`` is any key of the shard.
+    """The calls. ``key`` is any key of the shard; of a spanning transaction, that of the shard that has its session.
 
     Attributes:
         timeout: of calls for which none is given, in seconds.
@@ -65,23 +69,62 @@ class ShardCalls(ABC):
     def _begin(self, verb: str, key: str, value: Value | None, default: Any, timeout: float | None) -> Deferred[Any]:
         """Start a call on one key."""
 
+    @property
+    @abstractmethod
+    def known_shards(self) -> int:
+        """The number of shards of the cluster; 0 before the first configuration."""
+
+    @abstractmethod
+    async def count_shards(self, deadline: float) -> int:
+        """Return the number of shards of the cluster."""
+
     def _execute(self, key: str, transaction: Transaction, timeout: float | None = None) -> Deferred[TransactionResult]:
         """Execute a transaction."""
-        done = self._begin(TRANSACT, key, TRANSACTIONS.encode(transaction), None, timeout)
+        done = self._send_transaction(key, transaction, TRANSACTIONS.encode(transaction), timeout)
         return done.addCallback(TRANSACTION_RESULTS.decode)
+
+    def _send_transaction(
+        self, key: str, transaction: Transaction, encoded: bytes, timeout: float | None
+    ) -> Deferred[bytes]:
+        """Send a transaction with the verb that its keys need. Within one shard, older servers can execute it."""
+        keys = {key, *[part.key for part in transaction.parts()]}
+        if len(keys) > 1 and not self.known_shards:
+            return ensureDeferred(self._send_when_configured(key, transaction, encoded, timeout))
+        if len(keys) == 1 or len({*shards_of([*keys], self.known_shards)}) == 1:
+            return self._begin(TRANSACT, key, encoded, None, timeout)
+        if refused := check_spanning_limits(transaction, len(encoded), self.known_shards):
+            return fail(by_name(refused.error, refused.text))
+        return self._begin(TRANSACT_SPANNING, key, encoded, None, timeout)
+
+    async def _send_when_configured(
+        self, key: str, transaction: Transaction, encoded: bytes, timeout: float | None
+    ) -> bytes:
+        deadline = deadline_after(self._clock, timeout, self.timeout)
+        await self.count_shards(deadline)
+        return await self._send_transaction(key, transaction, encoded, self._seconds_until(deadline))
+
+    def _seconds_until(self, deadline: float) -> float:
+        return max(_SECONDS_LEFT_MIN, deadline - self._clock.seconds())
 
     def _read_steps(
         self, key: str, transaction: Transaction, timeout: float | None = None
     ) -> Deferred[TransactionResult]:
-        """Execute a transaction that only reads; linearizable, without an entry in the log."""
-        return ensureDeferred(self._read(key, TRANSACTIONS.encode(transaction), timeout))
+        """Execute a transaction that only reads; linearizable. It needs no log entry if one group has all its keys."""
+        return ensureDeferred(self._read(key, transaction, timeout))
 
     def _change_lease(self, key: str, change: LeaseChange, timeout: float | None = None) -> Deferred[int | bool | None]:
         """Grant, renew or revoke a lease in one shard."""
         return self._begin(CHANGE_LEASE, key, LEASE_CHANGES.encode(change), None, timeout)
 
-    async def _read(self, key: str, transaction: bytes, timeout: float | None) -> TransactionResult:
-        result = await self._reader.read_steps(key, transaction, deadline_after(self._clock, timeout, self.timeout))
+    async def _read(self, key: str, transaction: Transaction, timeout: float | None) -> TransactionResult:
+        deadline, encoded = deadline_after(self._clock, timeout, self.timeout), TRANSACTIONS.encode(transaction)
+        result = await self._reader.read_steps([key, *[part.key for part in transaction.parts()]], encoded, deadline)
+        while result is None:
+            try:
+                result = await self._send_transaction(key, transaction, encoded, self._seconds_until(deadline))
+            except OutcomeUnknown:  # it has no effect in any case
+                if self._seconds_until(deadline) <= RETRY_SECONDS:
+                    raise Unavailable("the read timed out: a group does not answer, or a key is locked") from None
         return TRANSACTION_RESULTS.decode(result)
 
 
@@ -208,15 +251,16 @@ class KeyCalls(ShardCalls):
         *,
         timeout: float | None = None,
     ) -> Deferred[Transacted]:
-        """Execute steps on several keys of one shard, all or none; nobody sees a state in between.
+        """Execute steps on any keys, all or none; nobody sees a state in between.
 
         Args:
             when: conditions; without any, ``then`` is executed.
-            then: steps to execute if all conditions hold: Put, Append, Delete, Increment, Get, Enqueue; at most 128.
+            then: steps to execute if all conditions hold: Put, Append, Delete, Increment, Get, Enqueue; at most 1,000.
             otherwise: steps to execute if not.
 
-        All keys must be in one shard, else BadRequest: keys with the same tag, such as ``{42}/stock`` and
-        ``{42}/cart``, always are. If a step is refused, the call fails and changes nothing.
+        If a step is refused, the call fails and changes nothing. With keys of several shards, the request and the
+        results have at most 4 MiB, and a Get cannot follow a write of its key. Keys with the same tag, such as
+        ``{42}/stock`` and ``{42}/cart``, are in one shard.
         """
         try:
             when, then, otherwise = tuple(when), tuple(then), tuple(otherwise)
@@ -325,26 +369,26 @@ class KeyCalls(ShardCalls):
         self, when: Sequence[Is], then: Sequence[AnyStep], otherwise: Sequence[AnyStep], timeout: float | None
     ) -> Deferred[Transacted]:
         try:
-            key, encoded = encode_transaction(when, then, otherwise, self._value_bytes_max)
+            key, transaction, encoded = encode_transaction(when, then, otherwise, self._value_bytes_max)
         except KVError as error:
             return fail(error)
         puts = [step for step in (*then, *otherwise) if isinstance(step, Put)]
         leased = [(step.lease.wrapped, step.key) for step in puts if step.lease is not None]
         if leased:
-            done = ensureDeferred(self._transact_leased(leased, key, encoded, timeout))
+            done = ensureDeferred(
+                self._transact_leased(leased, partial(self._send_transaction, key, transaction, encoded), timeout)
+            )
         else:
-            done = self._begin(TRANSACT, key, encoded, None, timeout)
+            done = self._send_transaction(key, transaction, encoded, timeout)
         return done.addCallback(decode_result, then, otherwise)
 
     async def _transact_leased(
-        self, leased: Sequence[tuple[Lease, str]], key: str, encoded: bytes, timeout: float | None
+        self, leased: Sequence[tuple[Lease, str]], send: Callable[[float], Deferred[bytes]], timeout: float | None
     ) -> bytes:
         deadline = deadline_after(self._clock, timeout, self.timeout)
         for lease, leased_key in leased:
             await lease.include(leased_key, deadline)
-        left = max(_SECONDS_LEFT_MIN, deadline - self._clock.seconds())
-        result: bytes = await self._begin(TRANSACT, key, encoded, None, left)
-        return result
+        return await send(self._seconds_until(deadline))
 
     async def _update(self, key: str, function: Callable[[Any], Value | None], timeout: float | None) -> Any:
         def replace(entry: Entry | None, left: float) -> Deferred[Any]:
@@ -358,10 +402,7 @@ class KeyCalls(ShardCalls):
     ) -> T:
         """Read a key and change it, again if others have changed it meanwhile. ``change`` gets the seconds left."""
         deadline = deadline_after(self._clock, timeout, self.timeout)
-
-        def left() -> float:
-            return max(_SECONDS_LEFT_MIN, deadline - self._clock.seconds())
-
+        left = partial(self._seconds_until, deadline)
         while True:
             changing = change(await self.entry(key, timeout=left()), left())
             try:

@@ -9,23 +9,24 @@ import base64
 from collections.abc import Mapping, Sequence
 from typing import Any, Final
 
-from twisted_kv.client.calls.transactions import AnyStep, Append, Delete, Get, Increment, Is, Put, Transacted
+from twisted_kv.client.calls.transactions import AnyStep, Append, Delete, Enqueue, Get, Increment, Is, Put, Transacted
 from twisted_kv.entry import Entry
 from twisted_kv.errors import BadRequest
 
 _PARTS: Final = ("when", "then", "otherwise")
 _ENTRY_FIELDS: Final = ("key", "value", "revision", "created", "version", "ttl")
 _FACTS: Final = ("revision", "created", "version", "value", "exists")
-_STEPS: Final[Mapping[str, type[AnyStep]]] = {
+_STEPS: Final[Mapping[str, type[AnyStep | Enqueue]]] = {
     "put": Put,
     "append": Append,
     "delete": Delete,
     "increment": Increment,
     "get": Get,
+    "enqueue": Enqueue,
 }
 
 
-def parse_transaction(plain: Any) -> tuple[list[Is], list[AnyStep], list[AnyStep]]:
+def parse_transaction(plain: Any) -> tuple[list[Is], list[AnyStep | Enqueue], list[AnyStep | Enqueue]]:
     """Return the arguments of ``Clerk.transact``.
 
     Raises:
@@ -67,7 +68,7 @@ def _condition(part: Mapping[str, Any], place: str) -> Is:
     return Is(**facts)
 
 
-def _step(part: Mapping[str, Any], place: str) -> AnyStep:
+def _step(part: Mapping[str, Any], place: str) -> AnyStep | Enqueue:
     names = [name for name in _STEPS if name in part]
     if len(names) != 1:
         raise BadRequest(f"{place} needs one of {', '.join(_STEPS)}, with a key")
@@ -75,9 +76,9 @@ def _step(part: Mapping[str, Any], place: str) -> AnyStep:
         raise BadRequest(f"{place} cannot have 'key': {names[0]} has it")
     kind = _STEPS[names[0]]
     fields = _with_value({"key": part[names[0]]} | {name: part[name] for name in part if name != names[0]}, place)
-    needed = {"key", "value"} if kind in (Put, Append) else {"key"}
+    needed = {"key", "value"} if kind in (Put, Append, Enqueue) else {"key"}
     _check_fields(fields, needed, {Increment: {"by"}, Put: {"ttl"}}.get(kind, set()), place)
-    return kind(**fields)
+    return kind(fields.pop("key"), **fields)
 
 
 def _with_value(part: Mapping[str, Any], place: str) -> dict[str, Any]:

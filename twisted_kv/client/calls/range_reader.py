@@ -8,19 +8,21 @@ requests answers the first one; then the others are sent one by one.
 from __future__ import annotations
 
 from collections.abc import Awaitable, Callable, Collection, Coroutine, Iterable, Mapping, Sequence
-from typing import Any, Final, NamedTuple, Protocol, TypeVar
+from typing import Any, Final, NamedTuple, Protocol, TypeVar, cast
 
 import msgspec
 from msgspec.structs import replace
 from twisted.internet.defer import Deferred, DeferredList, ensureDeferred, succeed
 from twisted.internet.interfaces import IDelayedCall, IReactorTime
 
+from twisted_kv.client.batching.batcher import KEY_LOCKED
 from twisted_kv.client.batching.pending_calls import refusal_error
 from twisted_kv.client.calls.follower_pages import FollowerPages
 from twisted_kv.client.calls.key_scans import LONG_PAGES, PAGE_BYTES, PageRequest, merge_pages
 from twisted_kv.client.routing.leader_client import LeaderClient
 from twisted_kv.errors import Closed, KVError, NoSuchShard, Unavailable, by_name
 from twisted_kv.state_machine.commands import (
+    SCAN_BYTES_MAX,
     SCANS,
     Done,
     OtherRange,
@@ -32,8 +34,9 @@ from twisted_kv.state_machine.commands import (
     Refused,
     Scan,
     Scanned,
+    WrongGroup,
 )
-from twisted_kv.state_machine.configuration import shard_of
+from twisted_kv.state_machine.key_shards import shard_of, shards_of
 from twisted_kv.transport.protocol import KV_SCAN
 
 RETRY_SECONDS: Final = 0.1
@@ -95,12 +98,26 @@ class RangeReader:
 
         return await self._read_shard(scan.shard, scan, Scanned, deadline)
 
-    async def read_steps(self, key: str, transaction: bytes, deadline: float) -> bytes:
-        """Execute a transaction that only reads, in the shard of a key; return its encoded result."""
-        shard = shard_of(key, await self._routes.count_shards(deadline))
-        query = ReadSteps(key, transaction, self._routes.caller, self._routes.cluster)
-        encoded: bytes = (await self._read_shard(shard, query, Done, deadline)).value
-        return encoded
+    async def read_steps(self, keys: Sequence[str], transaction: bytes, deadline: float) -> bytes | None:
+        """Execute a transaction that only reads these keys; return its encoded result.
+
+        None: it must be logged, because it is too large for a read, or no group serves all the keys.
+        """
+        shards = {*shards_of(keys, await self._routes.count_shards(deadline))}
+        query = ReadSteps(keys[0], transaction, self._routes.caller, self._routes.cluster, len(shards) > 1)
+        body = SCANS.encode(query)
+        if len(body) > SCAN_BYTES_MAX:
+            return None
+        if len(shards) == 1:
+            return cast(bytes, (await self._read_shard(shards.pop(), query, Done, deadline)).value)
+        leader, *others = {self._routes.leader_of(shard) for shard in shards}
+        if leader is None or others:
+            return None
+        try:
+            answer, _ = await leader.call(KV_SCAN, body, self._end_of_attempt(deadline), is_write=False)
+        except KVError:  # if it is not temporary, the logged transaction fails in the same way
+            return None
+        return answer.value if isinstance(answer, Done) else None
 
     async def read_at(self, query: ReadAt, deadline: float) -> PageAt:
         """Read keys of one shard at a revision. An older server refuses this with BadRequest."""
@@ -119,6 +136,7 @@ class RangeReader:
                 page = await self._read(leader, query, until)
             else:
                 page = await self._batcher.read(leader, query, until)
+            _check_unlocked(page)
             return None if page is None else (page, set(asked).difference(page.missing) if page.missing else asked)
 
         return merge_pages(await self._ask_all(wanted, ask, deadline), request)
@@ -130,6 +148,7 @@ class RangeReader:
         async def ask(leader: LeaderClient, asked: Sequence[int], until: float) -> Covered[int] | None:
             query, count = self._query(request, asked, request.keys_max, counted=True), 0
             while (page := await self._batcher.read(leader, query, until)) is not None:
+                _check_unlocked(page)
                 until = self._end_of_attempt(deadline)
                 count += page.count
                 if page.missing:
@@ -147,6 +166,7 @@ class RangeReader:
     async def _read_shard(self, shard: int, query: Scan | ReadSteps | ReadAt, kind: type[T], deadline: float) -> T:
         async def ask(leader: LeaderClient, asked: Sequence[int], until: float) -> Covered[T] | None:
             answer, _ = await leader.call(KV_SCAN, SCANS.encode(query), until, is_write=False)
+            _check_unlocked(answer)
             if isinstance(answer, Refused):
                 if isinstance(query, ReadSteps):
                     raise refusal_error(answer, query.key, query.transaction)
@@ -208,6 +228,12 @@ class RangeReader:
             await self._routes.find_again(missing, deadline)
             if cluster not in ("", self._routes.cluster):
                 raise Unavailable("another cluster has replaced this one")
+
+
+def _check_unlocked(answer: object) -> None:
+    """Raise Unavailable if a read has waited for a lock in vain; it is repeated then."""
+    if isinstance(answer, RangePage | WrongGroup) and answer.is_locked:
+        raise Unavailable(KEY_LOCKED)
 
 
 async def _try(answer: Awaitable[T]) -> T | Unavailable:

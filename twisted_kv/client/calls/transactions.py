@@ -105,7 +105,7 @@ class Transacted(msgspec.Struct, frozen=True):
     Attributes:
         succeeded: whether the conditions held.
         results: of the steps that were executed, ``then`` or ``otherwise``.
-        revision: of the shard of these keys afterwards.
+        revision: of the shard of these keys afterwards; 0 if they are in several shards.
     """
 
     succeeded: bool
@@ -124,8 +124,8 @@ _VERBS: Final[dict[type, str]] = {Put: "p", Append: "a", Delete: "d", Increment:
 
 def encode_transaction(
     when: Sequence[Is], then: Sequence[AnyStep], otherwise: Sequence[AnyStep], value_bytes_max: int
-) -> tuple[str, bytes]:
-    """Return one of the keys of a transaction, and its form in a request.
+) -> tuple[str, Transaction, bytes]:
+    """Return one of the keys of a transaction, its form in a request, and that encoded.
 
     Raises:
         BadRequest, or a subclass: some part of it is invalid. If there are several, the text names it.
@@ -158,7 +158,7 @@ def encode_transaction(
         except Malformed:  # all other text was checked
             raise WrongType("a condition has a value with a lone surrogate, which UTF-8 cannot encode") from None
         check_size(len(encoded))
-        return part.key, encoded
+        return part.key, transaction, encoded
     raise BadRequest("a transaction needs at least one condition or step")
 
 

@@ -204,6 +204,10 @@ class Handlers:
             return self._answer(Busy(self._node, NOT_READY_SECONDS))
         return None if replica.is_leader else self._answer(NotLeading(self._node, replica.standing.leader))
 
+    def _is_leader(self) -> bool:
+        replica = self._replica()
+        return replica is not None and replica.is_leader
+
     def _reject_level(self) -> Deferred[Any]:
         """Answer a request that needs a higher feature level."""
         return self._refer_to_leader() or self._reject(OLD_SERVERS, "Unavailable")

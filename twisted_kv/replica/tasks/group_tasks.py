@@ -1,4 +1,4 @@
-"""Background tasks of a group's leader: apply configurations, update the table of users, and move shards."""
+"""Background tasks of a group's leader: apply configurations, update the users, move shards, commit transactions."""
 
 from __future__ import annotations
 
@@ -19,10 +19,12 @@ from twisted_kv.replica.log.ready_loop import Replica
 from twisted_kv.replica.member_parts import MemberParts
 from twisted_kv.replica.tasks.claim_check import ClaimCheck
 from twisted_kv.replica.tasks.consistency_check import ConsistencyCheck
+from twisted_kv.replica.tasks.coordinator import Coordinator
 from twisted_kv.replica.tasks.old_owners import ASK_SECONDS, OldOwners
 from twisted_kv.replica.tasks.reconciler import ClaimState, NotReady, Tasks, task_key
 from twisted_kv.replica.tasks.recovered_shards import NO_ROWS, RecoveredShards
 from twisted_kv.replica.tasks.reporter import Reporter
+from twisted_kv.replica.tasks.step_sender import StepSender
 from twisted_kv.state_machine.commands import (
     GROUP_COMMANDS,
     AdoptControllers,
@@ -32,6 +34,7 @@ from twisted_kv.state_machine.commands import (
     Read,
     Refused,
 )
+from twisted_kv.state_machine.commit_commands import CommitSteps
 from twisted_kv.state_machine.configuration import Configuration, GroupEntry
 from twisted_kv.state_machine.controller_commands import (
     CONFIGURATION_QUERIES,
@@ -63,6 +66,10 @@ class GroupTasks(Tasks):
         asked_at: gid of a group that gets shards of this one → when it last asked for one. The request handlers update
             it.
         on_failed: called if the server must stop, because the group was recovered without it.
+        take_steps: executes steps of two-phase commit in this group.
+
+    Attributes:
+        coordinator: runs beside the other tasks, of which only a few run at once.
     """
 
     def __init__(
@@ -74,6 +81,7 @@ class GroupTasks(Tasks):
         asked_at: dict[int, float],
         consistency_check: ConsistencyCheck,
         on_failed: Callable[[StartRefused], None],
+        take_steps: Callable[[CommitSteps], Deferred[Any]],
     ) -> None:
         gid, clock, ask_controllers = parts.gid, parts.clock, parts.ask_controllers
         assert ask_controllers is not None
@@ -95,6 +103,8 @@ class GroupTasks(Tasks):
             gid, replica.members, machine, partial(self._configuration, gid=gid), self._get_claim, on_failed
         )
         self._reporter = Reporter(gid, replica, ask_controllers, partial(self._configuration, -1, gid), clock)
+        sender = StepSender(gid, machine, take_steps, ask, self._newest_configuration, clock)
+        self.coordinator = Coordinator(gid, machine, sender, lambda: replica.is_leader, clock)
         # (gid, joined) of the old owner of each shard that is being copied, and of those that waited at the last check.
         self._copying: list[tuple[int, int]] = []
         self._waiting: set[tuple[int, int]] = set()
@@ -117,10 +127,12 @@ class GroupTasks(Tasks):
 
     def start(self) -> None:
         self._reporter.start()
+        self.coordinator.start()
         self._consistency_check.start(self._replica, frozenset(self._replica.members.incarnations))
 
     def stop(self) -> None:
         self._reporter.stop()
+        self.coordinator.stop()
         self._consistency_check.stop()
 
     def on_role_change(self) -> None:
@@ -139,6 +151,7 @@ class GroupTasks(Tasks):
             silent_seconds = self._clock.seconds() - max(role_since, self._controllers_answered_at)
             found["cut_off"] = silent_seconds > CUT_OFF_SECONDS
             found |= {"gone": self._recovered_shards.gone, "contradicted": self._is_contradicted}
+            found["oldest_lock"] = self.coordinator.oldest_lock()
         return {name: value for name, value in found.items() if value}
 
     async def _with_claim(self, function: Callable[[Any], Awaitable[None]], task: Any) -> None:
@@ -214,7 +227,10 @@ class GroupTasks(Tasks):
 
     async def _is_newest(self, num: int) -> bool:
         """Return whether there is no later configuration."""
-        return num >= (await self._configuration(-1, self._gid)).configuration.num
+        return num >= (await self._newest_configuration()).num
+
+    async def _newest_configuration(self) -> Configuration:
+        return (await self._configuration(-1, self._gid)).configuration
 
     async def _get_claim(self, member: GroupEntry, cluster: str) -> str:
         """Claim the gid; return the identity of the group that has the claim."""
@@ -286,7 +302,8 @@ class GroupTasks(Tasks):
 
     async def _request_chunk(self, task: Pull) -> Any:
         whose = task.source.gid, self._gid, self._machine.cluster
-        request = PullRows(task.shard, task.source.num, task.cursor, COPY_CHUNK_BYTES, task.freeze, *whose)
+        level = self._machine.level
+        request = PullRows(task.shard, task.source.num, task.cursor, COPY_CHUNK_BYTES, task.freeze, *whose, level=level)
         return await self._old_owners.ask(task, SHARD_PULL, PULLS.encode(request))
 
     async def _check_chunk(self, task: Pull, answer: Any) -> PullAnswer:

@@ -22,6 +22,7 @@ from twisted_kv.replica.tasks.old_owners import ASK_SECONDS, FetchConfiguration,
 from twisted_kv.replica.tasks.reconciler import NotReady
 from twisted_kv.state_machine.commands import GROUP_COMMANDS, Refused
 from twisted_kv.state_machine.configuration import Configuration, ShardOwner
+from twisted_kv.state_machine.feature_level import FEATURE_LEVEL
 from twisted_kv.state_machine.group.shard_group import GroupMachine
 from twisted_kv.state_machine.keys.key_table import REVISION_ROW, REVISION_SPACE
 from twisted_kv.state_machine.leader_tasks import DropTaken, Pull, TakenCopy
@@ -110,7 +111,7 @@ class RecoveredShards:
         older = self._machine.older_copy(task.shard, task.num)
         if not older:
             return self._with_new_numbers(task, PullAnswer("rows", (), task.cursor, True, True))
-        rows = PullRows(task.shard, older, task.cursor, COPY_CHUNK_BYTES, True)
+        rows = PullRows(task.shard, older, task.cursor, COPY_CHUNK_BYTES, True, level=FEATURE_LEVEL)
         answer = self._machine.query(rows)
         if not isinstance(answer, PullAnswer) or answer.state != "rows":
             raise NotReady

@@ -82,7 +82,7 @@ def _covers(prefixes: Iterable[str], start: str, end: str | None) -> bool:
 
 def parts_of(operation: Operation) -> Iterator[Part]:
     """Yield everything that an operation does; reads and conditions have the verb "r", and "h" reads and writes."""
-    if operation.verb == "t":
+    if operation.verb in ("t", "x"):
         yield from _parts_of_transaction(TRANSACTIONS.decode(operation.value))
     else:
         yield operation.verb, operation.key, None

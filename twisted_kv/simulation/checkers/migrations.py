@@ -37,6 +37,7 @@ from twisted_kv.state_machine.commands import (
     SetMembers,
     Write,
 )
+from twisted_kv.state_machine.commit_commands import CommitSteps
 from twisted_kv.state_machine.configuration import Configuration
 from twisted_kv.state_machine.keys.key_table import KEY_SPACE
 from twisted_kv.state_machine.move_commands import Drop, Freeze, Install
@@ -157,6 +158,8 @@ class MigrationChecker:
             case Write():
                 self.model.check_write(value, reply, machine, name)
                 group.writes += [(group.latest[0], each.key, each.value) for each in value.operations]
+            case CommitSteps():
+                self.model.check_steps(value, reply, machine, name)
             case Open():
                 self.model.check_open(value, reply, machine, name)
             case CloseSessions():

@@ -7,7 +7,7 @@ by comparing both.
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Iterator, Sequence
+from collections.abc import Callable, Iterable, Iterator, Sequence
 from typing import Any, Final, NamedTuple
 
 import msgspec
@@ -15,7 +15,7 @@ import msgspec
 from twisted_kv.entry import Entry
 from twisted_kv.simulation.checkers.independent_rules import ENDS_TTL, execute
 from twisted_kv.simulation.checkers.model_history import ModelHistory
-from twisted_kv.state_machine.commands import Done, Refused
+from twisted_kv.state_machine.commands import LOCKED, Done, Refused, WrongGroup
 from twisted_kv.state_machine.keys.leases import LEASE_CHANGES, LeaseChange
 from twisted_kv.state_machine.transactions import (
     TRANSACTION_RESULTS,
@@ -56,6 +56,15 @@ class ModelLease(NamedTuple):
     left_ms: int | None = None
 
 
+class ModelLock(NamedTuple):
+    """The lock of a transaction over several groups: its part in this shard, and the leases that it uses."""
+
+    token: int
+    part: Transaction
+    caller: str
+    leases: frozenset[int]
+
+
 _ABSENT: Final = ModelKey(None, 0, 0, 0)
 
 
@@ -74,12 +83,14 @@ class ModelKeys:
         revision: of the last change.
         changed: keys that the last command has changed.
         history: all changes.
+        locks: by the id of their transaction.
         lease_owners: users who ever had a lease → a key of this shard.
     """
 
     def __init__(self) -> None:
         self.present: dict[str, ModelKey] = {}
         self.leases: dict[int, ModelLease] = {}
+        self.locks: dict[Any, ModelLock] = {}
         self.revision = 1
         self.changed: set[str] = set()
         self.history = ModelHistory()
@@ -126,17 +137,56 @@ class ModelKeys:
         self.leases = {
             number: lease._replace(left_ms=_left_after(lease, passed)) for number, lease in self.leases.items()
         }
-        before = self._begin()
-        ended = [number for number, lease in self.leases.items() if (lease.left_ms or 0) <= 0]
-        self._delete(key for key, found in before.items() if found.ttl_ms and (found.left_ms or 0) <= 0)
-        self._end_leases(ended)
-        self._conclude(before)
+        self._expire()
+
+    def _expire(self) -> None:
+        """Delete what has no time left and is not locked."""
+        before = self.begin()
+        ended = [number for number, lease in self.leases.items() if lease.left_ms is not None and lease.left_ms <= 0]
+        due = [
+            key for key, found in before.items() if found.ttl_ms and found.left_ms is not None and found.left_ms <= 0
+        ]
+        self._delete([key for key in due if not self.must_wait([Step("d", key)])])
+        self._end_leases([number for number in ended if not self.must_wait((), [number])])
+        self.conclude(before)
+
+    # ── locks ──────────────────────────────────────────────────────────────────────────────────────
+
+    def must_wait(self, parts: Iterable[Condition | Step], leases: Iterable[int] = (), is_read: bool = False) -> bool:
+        """Return whether a lock has one of these keys or leases. A read waits only for keys that may be written."""
+        if not self.locks:
+            return False
+        wanted = [*parts]
+        numbers = {*leases, *[part.lease for part in wanted if isinstance(part, Step)]} - {0}
+        wanted = [part for part in wanted if not isinstance(part, Step) or part.verb != "q"]
+        for lock in self.locks.values():
+            held = [part for part in lock.part.parts() if not is_read or (isinstance(part, Step) and part.verb != "g")]
+            if numbers & lock.leases or any(_have_common_key(one, other) for one in held for other in wanted):
+                return True
+        return False
+
+    def leases_used(self, part: Transaction) -> frozenset[int]:
+        """Return the leases of the keys and the puts of a part."""
+        of_keys = [
+            found.lease
+            for key, found in self.present.items()
+            if found.lease and any(_have_common_key(Step("g", key), each) for each in part.parts())
+        ]
+        return frozenset([*of_keys, *[step.lease for step in (*part.then, *part.otherwise) if step.lease]])
+
+    def finish(self, id_: Any, token: int, branch: str, value_bytes_max: int) -> None:
+        """Execute a branch of a lock if it has this token, and release it. Then what is overdue expires."""
+        if id_ in self.locks and self.locks[id_].token == token:
+            lock = self.locks.pop(id_)
+            steps = {"then": lock.part.then, "otherwise": lock.part.otherwise, "abort": ()}[branch]
+            self.execute("t", "", TRANSACTIONS.encode(Transaction((), steps)), value_bytes_max, lock.caller)
+            self._expire()
 
     # ── operations ─────────────────────────────────────────────────────────────────────────────────
 
     def execute(self, verb: str, key: str, value: Any, value_bytes_max: int, caller: str = "") -> Done | Refused:
         """Execute an operation, and return its outcome."""
-        before = self._begin()
+        before = self.begin()
         try:
             if verb == "t":
                 result = self._transact(TRANSACTIONS.decode(value), value_bytes_max, caller)
@@ -149,20 +199,42 @@ class ModelKeys:
             self.present = before
             self.changed = set()
             return refused.outcome
-        self._conclude(before)
+        self.conclude(before)
         return outcome
 
-    def read(self, transaction: Transaction, caller: str) -> Done:
+    def is_locked(self, verb: str, key: str, value: Any) -> bool:
+        """Return whether an operation must wait for a lock."""
+        if verb == "l":
+            change = LEASE_CHANGES.decode(value)
+            return change.action != "renew" and self.must_wait((), [change.lease])
+        return self.must_wait(TRANSACTIONS.decode(value).parts() if verb == "t" else [Step(verb, key)])
+
+    @staticmethod
+    def execute_steps(
+        transaction: Transaction, keys_of: Callable[[str], ModelKeys], value_bytes_max: int, caller: str
+    ) -> Done | Refused:
+        """Execute a transaction over several shards, in each of which a command has begun."""
+        succeeded = all(keys_of(condition.key)._holds(condition) for condition in transaction.when)
+        steps = transaction.then if succeeded else transaction.otherwise
+        try:
+            results = [keys_of(step.key)._execute_step(step, value_bytes_max, caller) for step in steps]
+        except _OperationRefused as refused:
+            return refused.outcome
+        return Done(TRANSACTION_RESULTS.encode(TransactionResult(succeeded, tuple(results), 0)))
+
+    def read(self, transaction: Transaction, caller: str) -> Done | WrongGroup:
         """Return the outcome of a transaction that only reads."""
         self.changed = set()
+        if self.must_wait(transaction.parts(), is_read=True):
+            return LOCKED
         return Done(TRANSACTION_RESULTS.encode(self._transact(transaction, 0, caller)))
 
-    def _begin(self) -> dict[str, ModelKey]:
+    def begin(self) -> dict[str, ModelKey]:
         """Return the keys before a command, which then changes a copy."""
         before, self.present, self.changed = self.present, dict(self.present), set()
         return before
 
-    def _conclude(self, before: dict[str, ModelKey]) -> None:
+    def conclude(self, before: dict[str, ModelKey]) -> None:
         """Count a command that has changed something."""
         if self.changed:
             self.revision += 1
@@ -280,6 +352,11 @@ class ModelKeys:
             return _compare(condition, self.present.get(condition.key, _ABSENT))
         found = [self.present[key] for key in self._between(condition.key, condition.end)]
         return all(_compare(condition, each) for each in found or [_ABSENT])
+
+
+def _have_common_key(one: Condition | Step, other: Condition | Step) -> bool:
+    first, second = ((part.key, part.key + "\0" if part.end is None else part.end) for part in (one, other))
+    return first[0] <= second[0] < first[1] or second[0] <= first[0] < second[1]
 
 
 def _left_after(ends: ModelKey | ModelLease, passed: int) -> int:

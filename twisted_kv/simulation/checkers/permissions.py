@@ -25,7 +25,7 @@ from twisted_kv.simulation.checkers.independent_rules import (
     may_execute,
     shard_of_key,
 )
-from twisted_kv.state_machine.commands import AdoptUsers, Configure, Done, Operation, Refused, Write
+from twisted_kv.state_machine.commands import AdoptUsers, Configure, Done, Operation, Refused, Undecided, Write
 from twisted_kv.state_machine.controller_commands import (
     AdminCommand,
     Change,
@@ -152,7 +152,7 @@ class PermissionChecker:
 
     def _check_write(self, write: Write, outcomes: Iterable[Any], shards: int, users: Users, name: str) -> None:
         for operation, outcome in zip(write.operations, outcomes, strict=True):
-            ids, done = _ids(operation, shards), isinstance(outcome, Done)
+            ids, done = _ids(operation, shards), isinstance(outcome, Done | Undecided)
             caller = self._senders.get(ids)
             # Other outcomes are not stored for retries, so a later one may differ.
             if caller is None or not (done or is_forbidden(outcome)):

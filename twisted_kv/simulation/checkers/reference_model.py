@@ -12,7 +12,8 @@ one.
 from __future__ import annotations
 
 from collections import Counter, defaultdict
-from collections.abc import Iterable, Sequence
+from collections.abc import Callable, Iterable, Sequence
+from functools import partial
 from typing import Any, Final
 
 from twisted_kv.constants import SESSION_RESULTS_MAX, SESSIONS_PER_SHARD_MAX
@@ -20,13 +21,17 @@ from twisted_kv.simulation.checkers.checkers import MATCHES_MODEL, ReportViolati
 from twisted_kv.simulation.checkers.independent_rules import is_permitted, may_execute, shard_of_key
 from twisted_kv.simulation.checkers.model_history import ModelHistory, wrong_changes
 from twisted_kv.simulation.checkers.model_keys import ModelKeys
+from twisted_kv.simulation.checkers.model_transactions import execute_together, new_locks, shards_used, wrong_decision
 from twisted_kv.state_machine.commands import (
+    LOCKED,
+    UNDECIDED,
     CloseSessions,
     Done,
     Expired,
     KeepHistory,
     Open,
     Operation,
+    Outcome,
     Read,
     ReadChanges,
     ReadRange,
@@ -37,10 +42,10 @@ from twisted_kv.state_machine.commands import (
     Write,
     WrongGroup,
 )
+from twisted_kv.state_machine.commit_commands import CommitSteps, Decide, FinishPart, LockPart
 from twisted_kv.state_machine.transactions import READ_LEASE, STEPS_MAX, TRANSACTIONS, Step, Transaction
 from twisted_kv.state_machine.users import Users
 
-Outcome = Done | Refused | Expired | WrongGroup
 Request = tuple[str, str, Any]
 """Verb, key and value: the request that belongs to a sequence number."""
 
@@ -115,15 +120,81 @@ class ReferenceModel:
                     name,
                 )
                 continue
-            if shard in self._forgotten:
+            run, keys = None, [operation.key]
+            if operation.verb == "x":
+                transaction = TRANSACTIONS.decode(operation.value)
+                keys += [part.key for part in transaction.parts()]
+                run = partial(self._execute_spanning, transaction, write.caller, machine)
+            shards = {shard_of_key(key, len(configuration.shards)) for key in keys}
+            if shards & self._forgotten:
+                self.forget(shards)  # it is unknown what the transaction writes to the others
                 continue
-            model = self._shard(shard)
             allowed = may_execute(machine.users, write.caller, operation)
-            expected = model.execute(operation, configuration.value_bytes_max, write.caller, allowed)
+            expected = self._shard(shard).execute(operation, configuration.value_bytes_max, write.caller, allowed, run)
             self._compare(_is_equal(expected, outcome), operation, outcome, expected, name)
-            changed[shard] |= model.keys.changed | {operation.key}
+            changed[shard].add(operation.key)
+            for each in shards & serving:
+                changed[each] |= self._shard(each).keys.changed
         for shard, names in changed.items():
-            self._compare_keys(shard, sorted(names), machine, name)
+            if shard not in self._forgotten:
+                self._compare_keys(shard, sorted(names), machine, name)
+
+    def _execute_spanning(self, transaction: Transaction, caller: str, machine: Any) -> Outcome:
+        keys_of = partial(self._keys_of, machine)
+        shards = {shard_of_key(part.key, len(machine.configuration.shards)) for part in transaction.parts()}
+        if not shards <= machine.serving:
+            return UNDECIDED
+        if any(keys.must_wait(part.parts()) for keys, part in shards_used(transaction, keys_of).items()):
+            return LOCKED
+        return execute_together(transaction, keys_of, machine.configuration.value_bytes_max, caller)
+
+    def check_steps(self, command: CommitSteps, outcomes: Sequence[Outcome], machine: Any, name: str) -> None:
+        """Check steps of two-phase commit at the first replica that applies them."""
+        finished: set[int] = set()
+        for step, outcome in zip(command.steps, outcomes, strict=True):
+            if isinstance(step, LockPart):
+                self._check_lock(step, outcome, machine, name)
+            elif isinstance(step, Decide) and step.id[0] in machine.serving:
+                self._check_decision(step, outcome, machine, name)
+            if isinstance(step, FinishPart) or (isinstance(step, Decide) and outcome == Done(True)):
+                for shard, token in step.tokens:
+                    if shard in machine.serving and shard not in self._forgotten:
+                        self._shard(shard).keys.finish(
+                            step.id, token, step.branch, machine.configuration.value_bytes_max
+                        )
+                        finished.add(shard)
+        for shard in sorted(finished - self._forgotten):
+            self._compare_keys(shard, sorted(self._shard(shard).keys.present), machine, name)
+
+    def _check_lock(self, step: LockPart, outcome: Outcome, machine: Any, name: str) -> None:
+        part = TRANSACTIONS.decode(step.part)
+        shards = {shard_of_key(each.key, len(machine.configuration.shards)) for each in part.parts()}
+        locks = new_locks(step.id, part, partial(self._keys_of, machine), step.caller)
+        if not shards & self._forgotten:
+            is_free = not any(keys.must_wait(lock.part.parts(), lock.leases) for keys, lock in locks.items())
+            is_taken = is_free and shards <= machine.serving
+            self._compare(is_taken == isinstance(outcome, Done), step, outcome, f"locked: {is_taken}", name)
+        if isinstance(outcome, Done):
+            for keys, lock in locks.items():
+                keys.locks[step.id] = lock
+
+    def _check_decision(self, step: Decide, outcome: Outcome, machine: Any, name: str) -> None:
+        if step.id[0] in self._forgotten:
+            return
+        home = self._shard(step.id[0])
+        begun = home.begun.pop(step.id[1:], None)
+        self._compare(outcome == Done(begun is not None), step, outcome, f"open: {begun is not None}", name)
+        if begun is None:
+            return
+        request, caller = begun
+        home.store_answer(*step.id[1:], request, step.refusal or Done(step.result))
+        if not any(shard in self._forgotten for shard, _ in step.tokens):
+            transaction, limit = TRANSACTIONS.decode(request[2]), machine.configuration.value_bytes_max
+            if wrong := wrong_decision(step, transaction, partial(self._keys_of, machine), limit, caller):
+                self._report(MATCHES_MODEL, f"{name} applies {step} to {transaction}; {wrong}")
+
+    def _keys_of(self, machine: Any, key: str) -> ModelKeys:
+        return self._shard(shard_of_key(key, len(machine.configuration.shards))).keys
 
     def check_open(self, opening: Open, outcomes: Sequence[Outcome], machine: Any, name: str) -> None:
         """Check the outcomes of opening sessions."""
@@ -178,8 +249,9 @@ class ReferenceModel:
         """Compare some keys with those that a group has stored, and the revision of their shard."""
         keys = self._shard(shard).keys
         for key, stored in zip(names, machine.query(Read(tuple(names), entries=True)), strict=True):
-            if stored != Done(keys.entry(key)):
-                self._report(MATCHES_MODEL, f"{name} has {stored} for {key}, not {keys.entry(key)}")
+            expected = LOCKED if keys.must_wait([Step("g", key)], is_read=True) else keys.entry(key)
+            if stored != (expected if expected is LOCKED else Done(expected)):
+                self._report(MATCHES_MODEL, f"{name} has {stored} for {key}, not {expected}")
         (revision,) = machine.revisions([shard])
         if revision != keys.revision:
             self._report(MATCHES_MODEL, f"{name} has revision {revision} of shard {shard}, not {keys.revision}")
@@ -218,11 +290,13 @@ class ReferenceModel:
             return
         if isinstance(query, ReadRange):
             missing = tuple(sorted({*query.shards}.difference(machine.serving)))
-            self._compare(answer.missing == missing, query, answer, f"shards {missing} are missing", name)
+            self._compare(
+                answer.is_locked or answer.missing == missing, query, answer, f"shards {missing} are missing", name
+            )
             return
         if isinstance(query, Scan):
             shards, answers = [query.shard], [answer]
-        elif isinstance(query, ReadSteps):
+        elif isinstance(query, ReadSteps) and not query.is_spanning:
             shards, answers = [shard_of_key(query.key, len(machine.configuration.shards))], [answer]
         elif isinstance(query, Read):
             shards, answers = [shard_of_key(key, len(machine.configuration.shards)) for key in query.keys], answer
@@ -230,7 +304,7 @@ class ReferenceModel:
             return
         serving = machine.serving
         for shard, result in zip(shards, answers, strict=True):
-            if (shard in serving) == isinstance(result, WrongGroup):
+            if (shard in serving) == (isinstance(result, WrongGroup) and not result.is_locked):
                 self._report(MATCHES_MODEL, f"{name} serves {sorted(serving)} and answers {result} for shard {shard}")
         if isinstance(query, ReadSteps):
             if is_newest and isinstance(answer, Done) and shards[0] not in self._forgotten:
@@ -271,10 +345,15 @@ class ReferenceModel:
 
 
 class _ShardModel:
-    """The model of one shard."""
+    """The model of one shard.
+
+    Attributes:
+        begun: session and sequence of each open transaction over several groups → its request and its caller.
+    """
 
     def __init__(self, sessions_max: int, results_max: int) -> None:
         self.keys = ModelKeys()
+        self.begun: dict[tuple[int, ...], tuple[Request, str]] = {}
         self._sessions_max = sessions_max
         self._results_max = results_max
         self._opened = 0
@@ -321,9 +400,16 @@ class _ShardModel:
         candidates = [number for number, session in self._sessions.items() if counts[session.caller] == most]
         return min(candidates, key=lambda number: self._sessions[number].used)
 
-    def execute(self, operation: Operation, value_bytes_max: int, caller: str = "", allowed: bool = True) -> Outcome:
+    def execute(
+        self,
+        operation: Operation,
+        value_bytes_max: int,
+        caller: str = "",
+        allowed: bool = True,
+        run: Callable[[], Outcome] | None = None,
+    ) -> Outcome:
         """Return the expected outcome of an operation. It is executed if it is permitted, and neither a retry nor too
-        late."""
+        late. ``run`` executes a transaction over several shards."""
         session = self._sessions.get(operation.session)
         if session is None or session.caller != caller:
             return Expired()
@@ -338,14 +424,28 @@ class _ShardModel:
         if operation.sequence in answers:
             first, outcome = answers[operation.sequence]
             return outcome if first == request else _REUSED_NUMBER
+        if (operation.session, operation.sequence) in self.begun:
+            return UNDECIDED
         if len(answers) >= self._results_max and operation.sequence > session.floor:
             return _OVERLOADED
         if not allowed:
             answers[operation.sequence] = (request, _FORBIDDEN)
             return _FORBIDDEN
-        outcome = self.keys.execute(*request, value_bytes_max, caller)
-        answers[operation.sequence] = (request, outcome)
+        if run is not None:
+            outcome = run()
+        else:
+            outcome = LOCKED if self.keys.is_locked(*request) else self.keys.execute(*request, value_bytes_max, caller)
+        if outcome is UNDECIDED:
+            self.begun[operation.session, operation.sequence] = (request, caller)
+        elif outcome is not LOCKED:
+            answers[operation.sequence] = (request, outcome)
         return outcome
+
+    def store_answer(self, number: int, sequence: int, request: Request, outcome: Outcome) -> None:
+        """Store the outcome of a decided transaction, if its client may still ask for it."""
+        session = self._sessions.get(number)
+        if session is not None and sequence >= session.floor:
+            session.answers[sequence] = (request, outcome)
 
     def _use(self, number: int) -> None:
         self._uses += 1

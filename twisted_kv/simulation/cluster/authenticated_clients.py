@@ -17,13 +17,15 @@ from twisted_kv.codec import Codec
 from twisted_kv.interfaces import INetwork
 from twisted_kv.simulation.checkers.permissions import PermissionChecker
 from twisted_kv.state_machine.commands import CLOSE_SESSIONS, OPENS, READS, SCANS, WATCHES, WRITES
+from twisted_kv.state_machine.commit_commands import HELD_REQUESTS
 from twisted_kv.state_machine.controller_commands import ADMIN_COMMANDS, SetUser
 from twisted_kv.state_machine.users import PEPPER_BYTES
-from twisted_kv.transport.protocol import CTL_CHANGE, KV_CLOSE, KV_OPEN, KV_READ, KV_SCAN, KV_WATCH, KV_WRITE
+from twisted_kv.transport.protocol import CTL_CHANGE, KV_CLOSE, KV_OPEN, KV_READ, KV_SCAN, KV_WAIT, KV_WATCH, KV_WRITE
 
 _CODECS: Final[Mapping[str, Codec[Any]]] = {
     KV_WRITE: WRITES,
     KV_READ: READS,
+    KV_WAIT: HELD_REQUESTS,
     KV_OPEN: OPENS,
     KV_SCAN: SCANS,
     KV_WATCH: WATCHES,

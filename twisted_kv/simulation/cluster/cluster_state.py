@@ -176,7 +176,7 @@ class ClusterState:
         """Return one thing that is still to be done until the cluster has recovered, as text; "" if it has.
 
         Each group has a leader, its members have applied the same index, it uses the newest configuration and users,
-        and none of its shards is moving.
+        none of its shards is moving, and no transaction is unfinished.
 
         Args:
             members: gid → members that have to recover; None: all.
@@ -202,6 +202,8 @@ class ClusterState:
                 return f"group {gid} is at configuration {status['configuration']} of {configuration.num}"
             if status["migrations"]:
                 return f"group {gid} has {status['migrations']} unfinished migrations"
+            if status["locks"] or status["open_transactions"]:
+                return f"group {gid} has {status['locks']} locks and {status['open_transactions']} open transactions"
             if self.checker.permissions.is_outdated(status["users"]):
                 return f"group {gid} still uses version {status['users']} of the users"
         return ""

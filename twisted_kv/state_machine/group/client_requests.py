@@ -13,6 +13,7 @@ from typing import Final
 from twisted_kv.constants import ROWS_CHUNK_BYTES
 from twisted_kv.state_machine.commands import (
     FROM_NOW_ON,
+    LOCKED,
     ChangesPage,
     CloseSessions,
     Done,
@@ -36,8 +37,10 @@ from twisted_kv.state_machine.commands import (
 )
 from twisted_kv.state_machine.group.group_state import GroupState
 from twisted_kv.state_machine.group.range_reads import read_at, read_range
+from twisted_kv.state_machine.group.spanning_transactions import SpanningTransactions
 from twisted_kv.state_machine.key_ranges import common_prefix, end_of_prefix, range_of
 from twisted_kv.state_machine.key_shards import shard_of, shards_of
+from twisted_kv.state_machine.keys.footprints import Footprint, footprint_of
 from twisted_kv.state_machine.keys.key_table import KeyTable
 from twisted_kv.state_machine.keys.leases import CHANGE_LEASE
 from twisted_kv.state_machine.keys.records import entry_of
@@ -46,7 +49,14 @@ from twisted_kv.state_machine.operations import OPERATION_NAMES, OPERATIONS
 from twisted_kv.state_machine.shards.migration import Pulling
 from twisted_kv.state_machine.shards.shard_table import ShardTable
 from twisted_kv.state_machine.shards.status import AccessDenied
-from twisted_kv.state_machine.transactions import TRANSACT, TRANSACTIONS, keys_read, keys_told, keys_written
+from twisted_kv.state_machine.transactions import (
+    TRANSACT_SPANNING,
+    TRANSACTION_VERBS,
+    TRANSACTIONS,
+    keys_read,
+    keys_told,
+    keys_written,
+)
 from twisted_kv.state_machine.users import missing_right_text
 
 _DONE: Final = Done()
@@ -71,6 +81,7 @@ class ClientRequests:
     Attributes:
         writes, reads: operations applied and answered since this object was created; not part of the state.
         transactions, lease_changes: so many of the writes.
+        spanning: executes the transactions with keys of several shards.
     """
 
     def __init__(
@@ -85,11 +96,13 @@ class ClientRequests:
         self._group_state = group_state
         self._on_event = on_event
         self.writes = self.reads = self.transactions = self.lease_changes = 0
+        self.spanning = SpanningTransactions(shard_table, group_state, self._wrong_group)
 
     @property
     def operations(self) -> dict[str, int]:
         """The counts, by name."""
-        return {name: getattr(self, name) for name in ("writes", "reads", "transactions", "lease_changes")}
+        counts = {name: getattr(self, name) for name in ("writes", "reads", "transactions", "lease_changes")}
+        return counts | {"two_phase_commits": self.spanning.begun, "aborts": self.spanning.aborted}
 
     def write(self, command: Write) -> tuple[Outcome, ...]:
         """Execute the operations in order; those on shards of other groups are neither executed nor recorded."""
@@ -109,12 +122,15 @@ class ClientRequests:
             if operation.verb == "p" and not caller and copy.contents.put_new(operation):
                 outcomes.append(_DONE)
                 continue
-            if operation.verb == TRANSACT:
+            if operation.verb in TRANSACTION_VERBS:
                 self.transactions += 1
             elif operation.verb == CHANGE_LEASE:
                 self.lease_changes += 1
             refused = self._check_rights(operation, caller) if caller else None
-            outcome = copy.contents.execute(operation, value_bytes_max, refused, caller)
+            if operation.verb == TRANSACT_SPANNING:
+                outcome = self.spanning.execute(operation, shard, refused, caller)
+            else:
+                outcome = copy.contents.execute(operation, value_bytes_max, refused, caller)
             denied += outcome is refused
             outcomes.append(outcome)
         if denied:
@@ -162,6 +178,8 @@ class ClientRequests:
             elif caller and not users.may_read(caller, key):
                 denied += 1
                 outcomes.append(Refused("NotAuthorized", missing_right_text(caller, "read this key")))
+            elif copy.contents.keys.locks.rows and key in copy.contents.keys.locks.written:
+                outcomes.append(LOCKED)
             else:
                 copy.contents.reads += 1
                 keys = copy.contents.keys
@@ -176,7 +194,10 @@ class ClientRequests:
         if copy is None:
             return self._wrong_group(query.shard)
         readable = [(prefix, end_of_prefix(prefix)) for prefix in self._group_state.users.readable(query.caller)]
-        return copy.contents.scan(query.after, min(query.bytes_max, ROWS_CHUNK_BYTES), readable)
+        page = copy.contents.scan(query.after, min(query.bytes_max, ROWS_CHUNK_BYTES), readable)
+        covered = Footprint((), [(query.after or "", None if page.last else page.keys[-1])])
+        is_locked = copy.contents.keys.locks.blocks(covered._replace(names=page.keys[-1:]), is_read=True)
+        return LOCKED if is_locked else page
 
     def read_range(self, query: ReadRange) -> RangePage:
         """Return keys of several shards in order, without those that the caller may not read."""
@@ -195,6 +216,11 @@ class ClientRequests:
         if not all(users.may_read(caller, key) for key in keys_told(transaction)):
             self._on_event(AccessDenied(caller, "read", 1))
             return Refused("NotAuthorized", missing_right_text(caller, "read this key"))
+        if query.is_spanning:
+            return self.spanning.read(transaction, caller)
+        locks = copy.contents.keys.locks
+        if locks.rows and locks.blocks(footprint_of(transaction.parts()), is_read=True):
+            return LOCKED
         return execute_transaction(transaction, copy.contents.keys, configuration.value_bytes_max, caller).outcome
 
     def read_at(self, query: ReadAt) -> PageAt | WrongGroup | Refused:
@@ -206,6 +232,8 @@ class ClientRequests:
         if caller and not self._group_state.users.may_read(caller, common_prefix(query.start, query.end)):
             self._on_event(AccessDenied(caller, "read", 1))
             return Refused("NotAuthorized", missing_right_text(caller, "read this key"))
+        if not query.revision and copy.contents.keys.locks.blocks(Footprint((), [(query.start, query.end)]), True):
+            return LOCKED
         return read_at(query, copy.contents.keys)
 
     def watch(self, query: ReadChanges) -> ChangesPage:

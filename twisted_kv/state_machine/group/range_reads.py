@@ -13,6 +13,7 @@ from twisted_kv.entry import Entry
 from twisted_kv.state_machine.commands import OtherRange, PageAt, RangePage, ReadAt, ReadRange
 from twisted_kv.state_machine.key_ranges import rest_after
 from twisted_kv.state_machine.key_shards import shard_of, shards_of
+from twisted_kv.state_machine.keys.footprints import Footprint
 from twisted_kv.state_machine.keys.key_table import KeyTable
 from twisted_kv.state_machine.keys.records import entry_of, line_length, value_in
 from twisted_kv.state_machine.shards.shard_table import ShardTable
@@ -96,13 +97,25 @@ class _ShardReader:
         self._order = copies.order_of(served, shards) if served else None
         # Too much may have changed since the request was accepted. The next one waits until it is sorted.
         self._is_sorted = self._order is not None and self._order.advance()
+        self._locks = [locks for shard in served if (locks := serving[shard].contents.keys.locks).rows]
         self._visible = visible
         if 1 < len(served) < len(serving):
             self._visible = lambda name: shard_of(name, shards) in served and (visible is None or visible(name))
         self.keys = self.characters = 0
 
     def page(self, query: ReadRange | OtherRange, bytes_max: int, length_max: int = 0) -> RangePage:
-        """Return the next page of a range."""
+        """Return the next page of a range, unless a transaction may change a key in the part that it covers."""
+        page = self._read_page(query, bytes_max, length_max)
+        if not self._locks:
+            return page
+        covered = (query.start, query.end)
+        if page.rest is not None:
+            covered = (page.rest[1] or "", query.end) if query.reverse else (query.start, page.rest[0])
+        if any(locks.blocks(Footprint((), [covered]), is_read=True) for locks in self._locks):
+            return RangePage((), (), 0, None, tuple(sorted([*self._served, *self._missing])), is_locked=True)
+        return page
+
+    def _read_page(self, query: ReadRange | OtherRange, bytes_max: int, length_max: int) -> RangePage:
         bounds, what = (query.start, query.end), query.what
         self.keys = self.characters = 0
         if self._order is None or not self._is_sorted:

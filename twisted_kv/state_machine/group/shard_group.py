@@ -36,6 +36,7 @@ from twisted_kv.state_machine.commands import (
     Write,
     WrongGroup,
 )
+from twisted_kv.state_machine.commit_commands import CommitSteps
 from twisted_kv.state_machine.configuration import Configuration, GroupEntry, ShardOwner
 from twisted_kv.state_machine.group.client_requests import ClientRequests
 from twisted_kv.state_machine.group.group_state import AppliedConfiguration, Controllers, GroupState
@@ -74,6 +75,7 @@ class GroupMachine:
 
     Attributes:
         content_hashes: hashes of all keys, to compare replicas.
+        spanning: the transactions with keys of several shards, and their locks.
     """
 
     _loaded: LoadedRows
@@ -87,6 +89,7 @@ class GroupMachine:
         self._client_requests = ClientRequests(gid, self._shard_table, self._group_state, on_event)
         self._moves = ShardMoves(gid, self._shard_table, self._group_state, on_event)
         self.content_hashes = ContentHashes(self._shard_table)
+        self.spanning = self._client_requests.spanning
         self._commands: Mapping[type, Callable[[Any], Any]] = {
             Write: self._client_requests.write,
             Open: self._client_requests.open,
@@ -103,6 +106,7 @@ class GroupMachine:
             RaiseRevisions: self._raise_revisions,
             SetMembers: self._set_members,
             RaiseLevel: self._raise_level,
+            CommitSteps: self.spanning.take_steps,
         }
         self._old_commands = OldGroupCommands(self._shard_table, self._group_state, self._moves, self._commands)
         self._queries: Mapping[type, Callable[[Any], Any]] = {
@@ -113,6 +117,7 @@ class GroupMachine:
             Scan: self._client_requests.scan,
             ReadChanges: self._client_requests.watch,
             PullRows: self._moves.export_rows,
+            CommitSteps: self.spanning.take_steps,
         }
         self.clear()
 
@@ -122,9 +127,9 @@ class GroupMachine:
         """Apply a command of the log.
 
         Returns:
-            For Write and Open a tuple of Outcomes. For CloseSessions Done(number of deleted sessions). For SetMembers
-            the command itself, for the replica. For others Done(True) if the state is now as the command requests,
-            Done(False) if the command was ignored, or Refused if it contradicts the state.
+            For Write, Open and CommitSteps a tuple of Outcomes. For CloseSessions Done(number of deleted sessions). For
+            SetMembers the command itself, for the replica. For others Done(True) if the state is now as the command
+            requests, Done(False) if the command was ignored, or Refused if it contradicts the state.
 
         Raises:
             Malformed: this is not a group command. Request handlers check this before, so it means a bug or damage.
@@ -140,7 +145,7 @@ class GroupMachine:
         return self._commands[type(value)](value)
 
     def query(
-        self, query: Read | Scan | ReadRange | ReadSteps | ReadAt | ReadChanges | PullRows
+        self, query: Read | Scan | ReadRange | ReadSteps | ReadAt | ReadChanges | PullRows | CommitSteps
     ) -> tuple[Outcome, ...] | Outcome | Scanned | RangePage | PageAt | ChangesPage | PullAnswer:
         """Answer a query from the applied state. The classes of the queries describe their results."""
         answer: tuple[Outcome, ...] | Outcome | Scanned | RangePage | PageAt | ChangesPage | PullAnswer
@@ -293,6 +298,10 @@ class GroupMachine:
     def serving(self) -> frozenset[int]:
         """The shards that the group serves, as of the last applied command."""
         return frozenset(self._shard_table.serving)
+
+    def serves(self, shard: int) -> bool:
+        """Return whether the group serves a shard."""
+        return shard in self._shard_table.serving
 
     @property
     def clock(self) -> int:

@@ -15,7 +15,9 @@ import msgspec
 from twisted_kv.constants import ROWS_CHUNK_BYTES
 from twisted_kv.state_machine.commands import Configure, Done, Outcome, Refused
 from twisted_kv.state_machine.configuration import NO_GROUP
+from twisted_kv.state_machine.feature_level import SPANNING_LEVEL
 from twisted_kv.state_machine.group.group_state import AppliedConfiguration, GroupState, PendingDrop
+from twisted_kv.state_machine.keys.lock_table import HOME_SPACE, LOCK_SPACE
 from twisted_kv.state_machine.leader_tasks import (
     AskDrop,
     DropTaken,
@@ -53,6 +55,7 @@ from twisted_kv.state_machine.shards.status import AccessDenied, ConfigurationAp
 
 APPLIED: Final = Done(True)
 IGNORED: Final = Done(False)
+_SPANNING_SPACES: Final = (LOCK_SPACE, HOME_SPACE)
 
 
 class ShardMoves:
@@ -251,6 +254,11 @@ class ShardMoves:
         if not copy.export.sort_some():
             return PullAnswer("sorting")
         batches, cursor, level = copy.export.chunk(query.cursor, bytes_max)
+        if query.level < SPANNING_LEVEL:
+            # The destination waits while there are such rows. So it has none that it would have to delete.
+            if any(any(batch.values.values()) for batch in batches if batch.space in _SPANNING_SPACES):
+                return PullAnswer("wait", last=True)
+            batches = tuple([batch for batch in batches if batch.space not in _SPANNING_SPACES])
         runs = tuple(chain.from_iterable([encode_batch(batch, 0) for batch in batches]))
         return PullAnswer("rows" if frozen else "ahead", runs, cursor, level, frozen and level, copy.contents.bytes)
 

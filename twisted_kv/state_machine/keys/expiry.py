@@ -129,11 +129,23 @@ class ExpiryTable:
         first = self._first_deadline()
         return None if first is None else (self._clock.group or 0) + first - self._clock.now
 
-    def advance(self, group: int, count_keys: Callable[[str], int] = lambda _: 1) -> list[str]:
+    def is_overdue(self, name: str) -> bool:
+        """Return whether the deadline of something has passed."""
+        expiry = self.entries.get(name)
+        return expiry is not None and expiry.deadline is not None and expiry.deadline <= self._clock.now
+
+    def advance(
+        self,
+        group: int,
+        count_keys: Callable[[str], int] = lambda _: 1,
+        is_locked: Callable[[str], bool] = lambda _: False,
+    ) -> list[str]:
         """Advance to a time of the group's clock; return what is due, which the caller deletes.
 
         Args:
             count_keys: returns how many keys are deleted with a name. From EXPIRED_AT_ONCE on, the others follow later.
+            is_locked: such names are left out, also by ``next_deadline``. The caller deletes them when it releases the
+                lock (``is_overdue``).
         """
         if not self.entries:
             return []
@@ -148,8 +160,9 @@ class ExpiryTable:
         while keys < EXPIRED_AT_ONCE and (first := self._first_deadline()) is not None and first <= clock.now:
             _, name = heappop(self._deadlines)
             del self._queued[name]
-            due[name] = None
-            keys += count_keys(name)
+            if not is_locked(name):
+                due[name] = None
+                keys += count_keys(name)
         # In an order that does not depend on restarts, since changes are numbered while the shard moves.
         for key in sorted(self._waiting):
             self._set_deadline(key, clock.now + self.entries[key].ttl_ms)

@@ -13,9 +13,11 @@ from typing import Any, Final, Protocol
 from twisted_kv.entry import Entry
 from twisted_kv.state_machine.keys.creation_order import CreationOrders
 from twisted_kv.state_machine.keys.expiry import EXPIRY_SPACE, ExpiryTable
+from twisted_kv.state_machine.keys.footprints import Footprint
 from twisted_kv.state_machine.keys.history import HISTORY_SPACE, ChangedKey, History, row_name
 from twisted_kv.state_machine.keys.key_order import KeyOrder
 from twisted_kv.state_machine.keys.leases import LEASE_SPACE, End
+from twisted_kv.state_machine.keys.lock_table import HOME_ROWS, HOME_SPACE, LOCK_SPACE, LockTable, TransactionRows
 from twisted_kv.state_machine.keys.records import (
     FIRST_REVISION,
     entry_of,
@@ -80,7 +82,9 @@ class KeyTable:
         expiries: when which keys expire.
         leases: when which leases expire; by number, as text.
         history: the last changes, if somebody watches the shard.
-        tables: space → the three tables above.
+        locks: of transactions over several groups.
+        homed: the state of such transactions of which this shard is the home.
+        tables: space → the five tables above.
         group_order: the order of all keys that the group serves, if this table is among them and the order was needed.
         bytes: size of all keys and values; text is measured in UTF-8.
     """
@@ -94,7 +98,9 @@ class KeyTable:
         "expiries",
         "group_order",
         "history",
+        "homed",
         "leases",
+        "locks",
         "records",
         "revision",
         "tables",
@@ -107,10 +113,14 @@ class KeyTable:
         self.expiries = ExpiryTable()
         self.leases = ExpiryTable()
         self.history = History()
+        self.locks = LockTable()
+        self.homed = TransactionRows(HOME_ROWS)
         self.tables: Mapping[str, StoredTable] = {
             EXPIRY_SPACE: self.expiries,
             LEASE_SPACE: self.leases,
             HISTORY_SPACE: self.history,
+            LOCK_SPACE: self.locks,
+            HOME_SPACE: self.homed,
         }
         self._changed_records: dict[str, Value | None] = {}
         self._order: KeyOrder | None = None
@@ -306,6 +316,14 @@ class KeyTable:
         seconds. So until all are sorted, after several calls, each call compares all keys.
         """
         return self.order.range(start, end) if self._sort_some() else sorted(self._unsorted_between(start, end))
+
+    def keys_in(self, footprint: Footprint) -> list[str]:
+        """Return the keys that a footprint of a transaction names, and those that exist in its ranges."""
+        keys = [name for name in footprint.names if isinstance(name, str)]
+        for start, end in footprint.ranges:
+            assert end is not None
+            keys += self.keys_between(start, end)
+        return keys
 
     def count_between(self, start: str, end: str) -> int:
         """Return the number of keys from ``start`` on and before ``end``."""

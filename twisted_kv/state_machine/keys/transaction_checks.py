@@ -6,9 +6,10 @@ from typing import Any, Final
 
 from twisted_kv.codec import Malformed
 from twisted_kv.state_machine.commands import Operation, Refused
-from twisted_kv.state_machine.feature_level import FEATURE_LEVEL
+from twisted_kv.state_machine.feature_level import FEATURE_LEVEL, SPANNING_LEVEL
 from twisted_kv.state_machine.key_ranges import common_prefix
 from twisted_kv.state_machine.key_shards import has_whole_tag, shards_of
+from twisted_kv.state_machine.keys.footprints import FootprintSet, footprint_of
 from twisted_kv.state_machine.keys.leases import CHANGE_LEASE, LEASE_MAX, TTL_MS_MAX, check_lease_change
 from twisted_kv.state_machine.operations import (
     LEVELS,
@@ -17,14 +18,18 @@ from twisted_kv.state_machine.operations import (
     check_operation,
     check_write,
 )
+from twisted_kv.state_machine.quoting import quote
 from twisted_kv.state_machine.transactions import (
     DEPTH_MAX,
+    LEVEL_0_STEPS_MAX,
     NEW_VERBS,
     OLD_SERVERS,
     READ_LEASE,
     READ_STEP,
     READ_VERBS,
+    SPANNING_BYTES_MAX,
     TRANSACT,
+    TRANSACT_SPANNING,
     TRANSACTIONS,
     Condition,
     Step,
@@ -32,6 +37,8 @@ from twisted_kv.state_machine.transactions import (
 )
 
 TAGS_ADVICE: Final = "a transaction needs keys with the same tag, such as {42}/stock and {42}/cart"
+_ONLY_READS: Final = Refused("BadRequest", "this call can only read")
+_SPANNING: Final = "a transaction with keys of several shards"
 
 
 def check_request(operation: Operation, value_bytes_max: int, shards: int, level: int) -> Refused | None:
@@ -41,6 +48,9 @@ def check_request(operation: Operation, value_bytes_max: int, shards: int, level
             return Refused("Unavailable", OLD_SERVERS)
         if operation.verb == TRANSACT:
             refused = check_transaction(operation.key, operation.value, value_bytes_max, shards, level=level)
+            return refused or check_numbers(operation)
+        if operation.verb == TRANSACT_SPANNING:
+            refused = check_key(operation.key) or check_spanning(operation.value, value_bytes_max, shards)
             return refused or check_numbers(operation)
         if operation.verb == CHANGE_LEASE:
             return check_lease_change(operation)
@@ -63,11 +73,67 @@ def check_transaction(
         return Refused("BadRequest", f"not a transaction: {error}")
     parts: list[Condition | Step] = []
     too_deep = _flatten(transaction, parts, 1)
-    if only_reads and any(isinstance(part, Step) and part.verb not in READ_VERBS for part in parts):
-        return Refused("BadRequest", "this call can only read")
+    if only_reads and _writes(parts):
+        return _ONLY_READS
+    if level < SPANNING_LEVEL and not too_deep and _longest_list(transaction) > LEVEL_0_STEPS_MAX:
+        return Refused("Unavailable", OLD_SERVERS)
     if level < FEATURE_LEVEL and any(isinstance(part, Step) and LEVELS.get(part.verb, 0) > level for part in parts):
         return Refused("Unavailable", OLD_SERVERS)
     return too_deep or _check_all(parts, value_bytes_max) or _check_shard(key, parts, shards)
+
+
+def check_spanning(encoded: Any, value_bytes_max: int, shards: int, only_reads: bool = False) -> Refused | None:
+    """Return why a transaction with keys of several shards must not be executed, or None if it may."""
+    try:
+        transaction = TRANSACTIONS.decode(encoded)
+    except Malformed as error:
+        return Refused("BadRequest", f"not a transaction: {error}")
+    parts: list[Condition | Step] = [*transaction.when, *transaction.then, *transaction.otherwise]
+    if not parts:
+        return Refused("BadRequest", "a transaction needs at least one condition or step")
+    if only_reads and _writes(parts):
+        return _ONLY_READS
+    return check_spanning_limits(transaction, len(encoded), shards) or _check_all(parts, value_bytes_max)
+
+
+def check_spanning_limits(transaction: Transaction, size: int, shards: int) -> Refused | None:
+    """Return which limit for keys of several shards a transaction of this encoded size exceeds, or None.
+
+    The limits also hold while one group has all the shards, so that a program still works when another group joins.
+    """
+    if size > SPANNING_BYTES_MAX:
+        return Refused("ValueTooLarge", f"{_SPANNING} has at most {SPANNING_BYTES_MAX} bytes; this one has {size}")
+    for part in transaction.when + transaction.then + transaction.otherwise:
+        if isinstance(part, Step) and (part.steps is not None or part.verb == READ_LEASE):
+            return Refused("BadRequest", f"{_SPANNING} cannot contain another transaction, or read a lease")
+        if part.end is not None and (refused := _check_range(part, shards)):
+            return refused
+    return _check_order(transaction.then) or _check_order(transaction.otherwise)
+
+
+def _check_order(steps: tuple[Step, ...]) -> Refused | None:
+    """Refuse to return an entry that an earlier step has written: its revision is not known before the commit."""
+    written: FootprintSet | None = None
+    for number, step in enumerate(steps):
+        if step.verb == READ_STEP or step.tells_old:
+            if written is None:
+                written = FootprintSet()
+                written.add(footprint_of([each for each in steps[:number] if each.verb != READ_STEP]))
+            if written.overlaps(footprint_of((step,))._replace(names=(step.key,))):
+                advice = "read it before the write, or give all keys the same tag"
+                return Refused("BadRequest", f"{_SPANNING} cannot read {quote(step.key)} after writing it: {advice}")
+        if written is not None and step.verb != READ_STEP:
+            written.add(footprint_of((step,)))
+    return None
+
+
+def _writes(parts: list[Condition | Step]) -> bool:
+    return any(isinstance(part, Step) and part.verb not in READ_VERBS for part in parts)
+
+
+def _longest_list(transaction: Transaction) -> int:
+    inner = [_longest_list(step.steps) for step in transaction.then + transaction.otherwise if step.steps is not None]
+    return max(len(transaction.when), len(transaction.then), len(transaction.otherwise), *inner)
 
 
 def check_parts(transaction: Transaction, value_bytes_max: int) -> Refused | None:
@@ -144,6 +210,12 @@ def _check_shard(key: str, parts: list[Condition | Step], shards: int) -> Refuse
     for part, other in zip(parts, others, strict=True):
         if other != shard:
             return Refused("BadRequest", f"{key!r} and {part.key!r} are in different shards: {TAGS_ADVICE}")
-        if part.end is not None and shards > 1 and not has_whole_tag(common_prefix(part.key, part.end)):
-            return Refused("BadRequest", f"{part.key!r} to {part.end!r} are in different shards: {TAGS_ADVICE}")
+        if part.end is not None and (refused := _check_range(part, shards)):
+            return refused
     return None
+
+
+def _check_range(part: Condition | Step, shards: int) -> Refused | None:
+    if shards <= 1 or has_whole_tag(common_prefix(part.key, part.end)):
+        return None
+    return Refused("BadRequest", f"{part.key!r} to {part.end!r} are in different shards: {TAGS_ADVICE}")

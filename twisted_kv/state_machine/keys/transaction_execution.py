@@ -9,9 +9,12 @@ from operator import eq, gt, lt, ne
 from sys import maxsize
 from typing import Any, Final, NamedTuple
 
+import msgspec
+
 from twisted_kv.constants import KIB, VALUE_BYTES_CEILING
 from twisted_kv.entry import Entry
 from twisted_kv.state_machine.commands import Done, Refused
+from twisted_kv.state_machine.commit_commands import BranchResults
 from twisted_kv.state_machine.keys.expiry import Expiry
 from twisted_kv.state_machine.keys.key_table import NO_END, KeyTable
 from twisted_kv.state_machine.keys.leases import KEYS_PER_LEASE_MAX, End
@@ -22,6 +25,7 @@ from twisted_kv.state_machine.rows import Value
 from twisted_kv.state_machine.transactions import (
     READ_LEASE,
     READ_STEP,
+    SPANNING_BYTES_MAX,
     TRANSACTION_RESULTS,
     ByAge,
     Condition,
@@ -36,6 +40,9 @@ _NO_NUMBERS: Final = (0, 0, 0)
 RESULT_BYTES_MAX: Final = VALUE_BYTES_CEILING + 32 * KIB
 """Of an encoded result. It is stored in the session, and must fit into a command when the shard moves."""
 RESULTS_TOO_LARGE: Final = f"the results have more than {VALUE_BYTES_CEILING} bytes"
+_SPANNING_TOO_LARGE: Final = Refused(
+    "ValueTooLarge", f"the results have more than {SPANNING_BYTES_MAX} bytes, the limit for keys of several shards"
+)
 
 
 class Effect(NamedTuple):
@@ -88,6 +95,41 @@ def execute_transaction(transaction: Transaction, keys: KeyTable, value_bytes_ma
     return Effect(execution.changed, execution.ends, Done(encoded))
 
 
+def execute_spanning(
+    transaction: Transaction, tables: Mapping[str, KeyTable], value_bytes_max: int, caller: str
+) -> Effect:
+    """Return the effect of a transaction in several shards. ``tables``: the table of each of its keys."""
+    execution = _Execution(next(iter(tables.values())), value_bytes_max, caller)
+    holds = execution.hold_in(tables, transaction.when)
+    results, refusal = execution.execute_in(tables, transaction.then if holds else transaction.otherwise)
+    outcome = refusal or spanning_outcome(holds, results)
+    return Effect(execution.changed, execution.ends, outcome) if type(outcome) is Done else Effect({}, {}, outcome)
+
+
+def try_part(
+    part: Transaction, tables: Mapping[str, KeyTable], value_bytes_max: int, caller: str
+) -> tuple[bool, BranchResults, BranchResults]:
+    """Return whether the conditions of a part hold, and what each branch would return if all parts chose it."""
+
+    def try_branch(steps: Sequence[Step]) -> BranchResults:
+        if not steps:
+            return BranchResults()
+        results, refusal = _Execution(keys, value_bytes_max, caller).execute_in(tables, steps)
+        if len(msgspec.msgpack.encode(results)) > SPANNING_BYTES_MAX:
+            return BranchResults((), _SPANNING_TOO_LARGE)
+        return BranchResults(tuple(results), refusal)
+
+    keys = next(iter(tables.values()))
+    holds = not part.when or _Execution(keys, value_bytes_max, caller).hold_in(tables, part.when)
+    return holds, try_branch(part.then if holds else ()), try_branch(part.otherwise)
+
+
+def spanning_outcome(succeeded: bool, results: Sequence[Any]) -> Done | Refused:
+    """Return the outcome of a spanning transaction whose steps have these results."""
+    encoded = TRANSACTION_RESULTS.encode(TransactionResult(succeeded, tuple(results), 0))
+    return Done(encoded) if len(encoded) <= SPANNING_BYTES_MAX else _SPANNING_TOO_LARGE
+
+
 class _Execution:
     """The keys of a shard, with the changes of a transaction that is being executed.
 
@@ -115,6 +157,26 @@ class _Execution:
             [self._execute_step(step) if step.steps is None else self.execute(next(inner)) for step in branch.steps]
         )
         return TransactionResult(branch.succeeded, results, self._keys.revision + bool(self.changed))
+
+    def hold_in(self, tables: Mapping[str, KeyTable], conditions: Sequence[Condition]) -> bool:
+        """Return whether all conditions hold, each in the table of its key."""
+        for condition in conditions:
+            self._keys = tables[condition.key]
+            if not self._holds(condition):
+                return False
+        return True
+
+    def execute_in(self, tables: Mapping[str, KeyTable], steps: Sequence[Step]) -> tuple[list[Any], Refused | None]:
+        """Execute each step in the table of its key; return the results up to the first refusal, and that."""
+        results: list[Any] = []
+        try:
+            for step in steps:
+                self._keys = tables[step.key]
+                self._revision = self._keys.revision + 1
+                results.append(self._execute_step(step))
+        except _StepRefused as refused:
+            return results, _SPANNING_TOO_LARGE if refused.refusal.text == RESULTS_TOO_LARGE else refused.refusal
+        return results, None
 
     def _execute_step(self, step: Step) -> Any:
         if step.verb == READ_STEP:

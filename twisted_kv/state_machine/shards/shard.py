@@ -12,7 +12,9 @@ from itertools import chain
 from typing import Final
 
 from twisted_kv.constants import SESSION_RESULTS_MAX, SESSIONS_PER_SHARD_MAX
-from twisted_kv.state_machine.commands import Done, Expired, KeyRange, Operation, Outcome, Refused, Scanned
+from twisted_kv.state_machine.commands import LOCKED, Done, Expired, KeyRange, Operation, Outcome, Refused, Scanned
+from twisted_kv.state_machine.commit_commands import Branch, TransactionId
+from twisted_kv.state_machine.keys.footprints import footprint_of_write
 from twisted_kv.state_machine.keys.history import HISTORY_SPACE, row_name
 from twisted_kv.state_machine.keys.key_table import KEY_SPACE as KEY_SPACE
 from twisted_kv.state_machine.keys.key_table import NO_END, REVISION_ROW, REVISION_SPACE, KeyTable
@@ -24,7 +26,7 @@ from twisted_kv.state_machine.rows import Batch, Value
 from twisted_kv.state_machine.sessions import NUMBERS_SKIPPED, Sessions, request_digest
 from twisted_kv.state_machine.shards.change_log import ChangeLog
 from twisted_kv.state_machine.shards.content_hash import HashJob
-from twisted_kv.state_machine.transactions import TRANSACT, TRANSACTIONS
+from twisted_kv.state_machine.transactions import TRANSACT, TRANSACTIONS, Transaction
 
 SESSION_SPACE: Final = "session"
 CHANGE_LOG_SPACE: Final = "ledger"
@@ -33,7 +35,7 @@ PUT_VALUE_MAX: Final = 1024
 SESSIONS_MAX, RESULTS_MAX = SESSIONS_PER_SHARD_MAX, SESSION_RESULTS_MAX
 """These are no constants: some simulated runs use small tables."""
 
-_TOO_MANY_RESULTS: Final = Refused(
+TOO_MANY_RESULTS: Final = Refused(
     "Overloaded", "this session has too many stored results; retry when earlier calls are done"
 )
 
@@ -136,7 +138,9 @@ class Shard:
         value = operation.value
         if self._change_log is not None or self._hash_job is not None or len(value) > PUT_VALUE_MAX:  # type: ignore[arg-type]
             return False
-        if not self.sessions.record_put(operation):
+        if (self.keys.locks.rows and operation.key in self.keys.locks.locked) or not self.sessions.record_put(
+            operation
+        ):
             return False
         self.writes += 1
         self.keys.change(operation.key, value)
@@ -148,33 +152,53 @@ class Shard:
         """Execute an operation once; a retry gets the outcome of the first attempt.
 
         If the operation itself is refused, this is stored too: a retry must stay refused, even if the value has changed
-        so that it would succeed.
+        so that it would succeed. LOCKED is not stored.
 
         Args:
             refused: the refusal to return unless the operation was executed before, because the caller lacks the right.
             caller: the user who requests the operation. Sessions of other users count as unknown, since their numbers
                 can be guessed.
         """
-        self.writes += 1
         sessions, session, sequence = self.sessions, operation.session, operation.sequence
-        if not sessions.belongs_to(session, caller):
-            return Expired()
         digest = request_digest(operation)
-        settled: Outcome | None = sessions.recall(session, sequence, operation.floor, digest)
+        settled = self.recall(operation, digest, caller)
         if settled is not None:
             return settled
         if refused is not None:
             sessions.record(session, sequence, digest, refused)
             return refused
+        if self.keys.locks.rows and self.keys.locks.blocks(footprint_of_write(operation)):
+            return LOCKED
         if operation.verb == TRANSACT:
             outcome = self._transact(operation, value_bytes_max, caller)
         elif operation.verb == CHANGE_LEASE:
             outcome = self._change_lease(operation, caller)
         else:
             outcome = self._change_key(operation, value_bytes_max)
-        if outcome is not _TOO_MANY_RESULTS:
+        if outcome is not TOO_MANY_RESULTS:
             sessions.record(session, sequence, digest, outcome)
         return outcome
+
+    def recall(self, operation: Operation, digest: int, caller: str) -> Outcome | None:
+        """Return the outcome of an operation that must not be executed now, because of its session; else None."""
+        self.writes += 1
+        if not self.sessions.belongs_to(operation.session, caller):
+            return Expired()
+        return self.sessions.recall(operation.session, operation.sequence, operation.floor, digest)
+
+    def finish(self, id_: TransactionId, branch: Branch, value_bytes_max: int) -> None:
+        """Execute a branch of a locked part, and release the lock. Then delete what has expired meanwhile."""
+        keys = self.keys
+        part, footprint = keys.locks.part_of(id_)
+        if branch != "abort":
+            steps = Transaction((), part.then if branch == "then" else part.otherwise)
+            changed, ends, _ = execute_transaction(steps, keys, value_bytes_max, keys.locks.rows[id_].caller)
+            self.change_keys(changed, ends)
+        keys.locks.set(id_, None)
+        if keys.expiries.entries or keys.leases.entries:
+            leases = {str(name) for name in footprint.names if isinstance(name, int)}
+            due = [key for key in keys.keys_in(footprint) if keys.expiries.is_overdue(key)]
+            self._expire(due, sorted([lease for lease in leases if keys.leases.is_overdue(lease)]))
 
     def _change_key(self, operation: Operation, value_bytes_max: int) -> Outcome:
         key, rules = operation.key, OPERATIONS[operation.verb]
@@ -184,7 +208,7 @@ class Shard:
             and old is not None
             and not self.sessions.has_room_for(operation.session, size_of(old))
         ):
-            return _TOO_MANY_RESULTS
+            return TOO_MANY_RESULTS
         new, outcome = rules.execute(old, operation.value, value_bytes_max)
         # Also an equal value is a change; whether it is the same object depends on the process.
         if new is not old or (new is not None and type(outcome) is Done):
@@ -197,8 +221,8 @@ class Shard:
         transaction = TRANSACTIONS.decode(operation.value)
         changed, ends, outcome = execute_transaction(transaction, self.keys, value_bytes_max, caller)
         if type(outcome) is Done and not self.sessions.has_room_for(operation.session, len(outcome.value)):
-            return _TOO_MANY_RESULTS
-        self._change_keys(changed, ends)
+            return TOO_MANY_RESULTS
+        self.change_keys(changed, ends)
         return outcome
 
     def _change_lease(self, operation: Operation, caller: str) -> Outcome:
@@ -210,16 +234,23 @@ class Shard:
 
     def advance_clock(self, group: int) -> None:
         """Advance the clock to a time of the group's clock, and delete the keys that are due, all in one revision."""
-        keys_of = self.keys.expiries.keys_of
-        due = self.keys.expiries.advance(group)
-        for lease in self.keys.leases.advance(group, lambda lease: 1 + len(keys_of(int(lease)))):
+        keys_of, locked = self.keys.expiries.keys_of, self.keys.locks.locked
+        due = self.keys.expiries.advance(group, is_locked=lambda key: key in locked)
+        leases = self.keys.leases.advance(
+            group, lambda name: 1 + len(keys_of(int(name))), lambda name: int(name) in locked
+        )
+        self._expire(due, leases)
+
+    def _expire(self, due: list[str], leases: Iterable[str]) -> None:
+        """Delete these keys, and these leases with their keys."""
+        for lease in leases:
             self.keys.leases.set(lease, 0)
-            due += sorted(keys_of(int(lease)))
+            due += sorted(self.keys.expiries.keys_of(int(lease)))
         self._delete_keys(due)
 
     def _delete_keys(self, keys: Iterable[str]) -> None:
         deleted = dict.fromkeys(keys)
-        self._change_keys(deleted, dict.fromkeys(deleted, NO_END))
+        self.change_keys(deleted, dict.fromkeys(deleted, NO_END))
 
     def keep_history(self, is_kept: bool) -> None:
         """Record the changes from now on, for those who watch the shard, or stop it."""
@@ -232,7 +263,8 @@ class Shard:
         elif not is_kept:
             history.stop()
 
-    def _change_keys(self, changed: Mapping[str, Value | None], ends: Mapping[str, End]) -> None:
+    def change_keys(self, changed: Mapping[str, Value | None], ends: Mapping[str, End]) -> None:
+        """Store records with the next revision; None deletes a key."""
         if self._change_log is not None or self._hash_job is not None:
             for key, record in changed.items():
                 self._record_change(key, self.keys.get(key), None if record is None else value_in(record))

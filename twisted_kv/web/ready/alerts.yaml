@@ -190,6 +190,13 @@ groups:
             The log of the leader names them. Members that differ from a majority have stopped. If no majority agrees,
             none has stopped, and an operator must find out which data is right.
 
+      - alert: TwistedKvOldLock
+        expr: twisted_kv_oldest_lock_seconds > 10
+        labels: {severity: critical}
+        annotations:
+          summary: "Keys of group {{ $labels.gid }} are locked by a transaction that waits for group {{ $labels.home }}"
+          description: Nobody can write these keys until that group has a leader again.
+
       - alert: TwistedKvControllersUnreachable
         expr: twisted_kv_controllers_reachable == 0
         for: 2m

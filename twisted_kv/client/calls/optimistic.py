@@ -1,0 +1,218 @@
+"""``Clerk.transaction``: runs a function, and commits its writes if the keys that it has read are still unchanged.
+
+This is optimistic concurrency control (Kung and Robinson, 1981). The function takes no locks, and runs again after a
+conflict. The clients for asyncio and threads run the function themselves, and use ``Attempts`` for everything else.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Awaitable, Callable, Iterable, Sequence
+from inspect import isawaitable
+from typing import Any, Final, Protocol, TypeVar
+
+from twisted.internet.defer import CancelledError, Deferred, ensureDeferred
+
+from twisted_kv.client.calls.leases import AnyLease
+from twisted_kv.client.calls.transactions import (
+    AnyStep,
+    Append,
+    Delete,
+    Enqueue,
+    Increment,
+    Is,
+    Put,
+    Transacted,
+    encode_transaction,
+)
+from twisted_kv.constants import VALUE_BYTES_CEILING
+from twisted_kv.entry import Entry
+from twisted_kv.errors import BadRequest, Conflict, WrongType, by_name
+from twisted_kv.state_machine.commands import Refused
+from twisted_kv.state_machine.operations import OPERATIONS
+from twisted_kv.state_machine.quoting import quote
+from twisted_kv.state_machine.rows import Value
+
+T = TypeVar("T")
+
+PAUSE_SECONDS: Final = 0.004
+PAUSE_SECONDS_MAX: Final = 0.25
+"""The pause after a conflict is random, up to a limit that doubles from the first of these to the second."""
+
+
+class AttemptCalls(Protocol):
+    """What the attempts need of the Clerk."""
+
+    def _seconds_until(self, deadline: float) -> float: ...
+
+    def _read_entries(self, keys: Sequence[str], timeout: float) -> Deferred[dict[str, Entry | None]]: ...
+
+    def _still_hold(self, when: Sequence[Is], timeout: float) -> Deferred[bool]: ...
+
+    def _pause_up_to(self, seconds: float) -> Deferred[None]: ...
+
+    def transact(
+        self, when: Sequence[Is], then: Sequence[AnyStep | Enqueue], *, timeout: float
+    ) -> Deferred[Transacted]: ...
+
+
+class TransactionWrites:
+    """The writes of a transaction. They are collected, and executed together when its function has returned."""
+
+    def __init__(self) -> None:
+        self._steps: list[AnyStep | Enqueue] = []
+        self._entries: dict[str, Entry | None] = {}
+        self._has_ended = False
+
+    def put(
+        self, key: str, value: Value, *, ttl: float | None = None, lease: AnyLease | None = None, keep_ttl: bool = False
+    ) -> None:
+        """Store a value. ``ttl``, ``lease``, ``keep_ttl``: as for ``Clerk.put``."""
+        self._add(Put(key, value, ttl, lease, keep_ttl))
+
+    def append(self, key: str, value: Value) -> None:
+        """Append to a value; an absent key is created."""
+        self._add(Append(key, value))
+
+    def delete(self, key: str) -> None:
+        """Delete a key."""
+        self._add(Delete(key))
+
+    def increment(self, key: str, by: int = 1) -> None:
+        """Add to a number. Unless the function also reads the key, this causes no conflict."""
+        self._add(Increment(key, by))
+
+    def enqueue(self, queue: str, value: Value) -> None:
+        """Add a job to the queue of this name."""
+        self._add(Enqueue(queue, value))
+
+    def _add(self, step: AnyStep | Enqueue) -> None:
+        self._check_running()
+        self._steps.append(step)
+
+    def _check_running(self) -> None:
+        if self._has_ended:
+            raise BadRequest("this transaction has ended: use it only until its function returns")
+
+    def _value_of(self, key: str) -> Value | None:
+        """Return the value of a key that was read, after the writes so far."""
+        entry = self._entries[key]
+        value = None if entry is None else entry.value
+        if steps := [step for step in self._steps if not isinstance(step, Enqueue) and step.key == key]:
+            for step in encode_transaction((), steps, (), VALUE_BYTES_CEILING)[1].then:
+                value, outcome = OPERATIONS[step.verb].execute(value, step.argument, VALUE_BYTES_CEILING)
+                if isinstance(outcome, Refused):
+                    raise by_name(outcome.error, f"{quote(key)}: {outcome.text}")
+        return value
+
+
+class Attempts:
+    """The attempts of one call of ``transaction``, until its deadline."""
+
+    def __init__(self, clerk: AttemptCalls, deadline: float) -> None:
+        self._clerk = clerk
+        self._deadline = deadline
+        self._count = 0
+        self._left_at_start = self._left
+
+    @property
+    def _left(self) -> float:
+        return self._clerk._seconds_until(self._deadline)
+
+    def read(self, attempt: TransactionWrites, keys: Iterable[str]) -> Deferred[dict[str, Any]]:
+        """Fire with the values of the keys that exist. Each key is fetched once in an attempt."""
+        return ensureDeferred(self._read(attempt, keys))
+
+    def end(self, attempt: TransactionWrites, commits: bool) -> Deferred[bool]:
+        """End an attempt, with its writes or without. Fires with False, after a pause, if it must be repeated.
+
+        An attempt without writes is validated too: its result or its exception may come from values that never
+        existed together.
+        """
+        attempt._has_ended = True
+        return ensureDeferred(self._end(attempt, attempt._steps if commits else ()))
+
+    async def _read(self, attempt: TransactionWrites, given: Iterable[str]) -> dict[str, Any]:
+        attempt._check_running()
+        keys = listed_keys(given)
+        if new := [key for key in keys if key not in attempt._entries]:
+            # Another read of the same key may have returned meanwhile.
+            attempt._entries = await self._clerk._read_entries(new, self._left) | attempt._entries
+        return {key: value for key in keys if (value := attempt._value_of(key)) is not None}
+
+    async def _end(self, attempt: TransactionWrites, steps: Sequence[AnyStep | Enqueue]) -> bool:
+        when = [Is(key, revision=0 if entry is None else entry.revision) for key, entry in attempt._entries.items()]
+        if steps:
+            is_valid = bool(await self._clerk.transact(when, steps, timeout=self._left))
+        else:
+            is_valid = len(when) < 2 or await self._clerk._still_hold(when, self._left)
+        if is_valid:
+            return True
+        self._count += 1
+        pause = min(PAUSE_SECONDS * 2 ** min(self._count, 16), PAUSE_SECONDS_MAX)
+        # An attempt that the deadline cuts short would have an unknown outcome.
+        if self._left < pause + 3 * (self._left_at_start - self._left):
+            raise Conflict(
+                f"other clients changed the keys that the transaction read during each of its {self._count} attempts; "
+                "nothing was written. Try again, or give it a longer timeout"
+            )
+        await self._clerk._pause_up_to(pause)
+        self._left_at_start = self._left
+        return False
+
+
+class Tx(TransactionWrites):
+    """What the function of ``Clerk.transaction`` reads and writes with. Reads see its earlier writes."""
+
+    def __init__(self, attempts: Attempts) -> None:
+        super().__init__()
+        self._attempts = attempts
+
+    def get(self, key: str, default: Any = "") -> Deferred[Any]:
+        """Read a value; ``default`` if the key is absent."""
+        return self.get_many([key]).addCallback(lambda values: values.get(key, default))
+
+    def get_many(self, keys: Iterable[str]) -> Deferred[dict[str, Any]]:
+        """Read many keys at once. Fires with a dict of those that exist."""
+        return self._attempts.read(self, keys)
+
+
+async def run_attempts(
+    make: Callable[[], Any], function: Callable[[Any], Any], end: Callable[[Any, bool], Awaitable[bool]]
+) -> Any:
+    """Run a function with one new attempt after the other, until one is valid. ``end``: as ``Attempts.end``."""
+    while True:
+        attempt = make()
+        try:
+            result = function(attempt)
+            if isawaitable(result):
+                result = await result
+        except CancelledError:
+            raise
+        except Exception:
+            if await end(attempt, False):
+                raise
+        else:
+            if await end(attempt, True):
+                return result
+
+
+def check_function(function: object) -> None:
+    """Raise WrongType unless this can be the function of a transaction."""
+    if not callable(function):
+        raise WrongType(f"transaction takes a function, not {type(function).__name__}: it may have to call it again")
+
+
+def listed_keys(keys: Iterable[str]) -> list[str]:
+    """Return the different keys of an iterable.
+
+    Raises:
+        WrongType: it is none, or a single key.
+    """
+    if isinstance(keys, str | bytes) or not isinstance(keys, Iterable):
+        raise WrongType(f"keys are given as a list or another iterable, not {type(keys).__name__}")
+    try:
+        return [*dict.fromkeys(keys)]
+    except TypeError as error:
+        if "unhashable" not in str(error):
+            raise
+        raise WrongType(f"a key is text: {error}") from None

@@ -1,0 +1,167 @@
+"""Sends the steps of two-phase commit to the groups that serve their shards, this group included.
+
+The steps of one kind for one group that are sent in one reactor turn share a request.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Awaitable, Callable
+from contextlib import suppress
+from typing import Any, Final
+
+from twisted.internet.defer import CancelledError, Deferred, ensureDeferred
+from twisted.internet.interfaces import IDelayedCall, IReactorTime
+
+from twisted_kv.constants import ENTRY_BYTES_MAX, LOCK_HELD_SECONDS
+from twisted_kv.errors import KVError
+from twisted_kv.fast_deferred import FastDeferred
+from twisted_kv.interfaces import LeaderCall
+from twisted_kv.replica.handlers.transaction_handlers import STEP_VERBS
+from twisted_kv.replica.tasks.old_owners import newest_member
+from twisted_kv.replica.tasks.reconciler import REPEATED_ERRORS
+from twisted_kv.state_machine.commands import Outcome, Refused, WrongGroup
+from twisted_kv.state_machine.commit_commands import COMMIT_STEPS, CommitStep, CommitSteps, Decide, Forget, LockPart
+from twisted_kv.state_machine.configuration import Configuration
+from twisted_kv.state_machine.group.shard_group import GroupMachine
+from twisted_kv.transport.protocol import Outcomes, Rejected
+
+REQUEST_SECONDS: Final = LOCK_HELD_SECONDS + 1.5
+REQUEST_STEPS_MAX: Final = 256
+FORGET_SECONDS: Final = 0.1
+"""Nobody waits for a Forget, so many of them share a log entry."""
+REFRESH_SECONDS: Final = 0.2
+"""The controllers are asked for the newest configuration at most so often."""
+
+_Batch = list[tuple[CommitStep, "Deferred[Outcome]"]]
+
+
+class StepSender:
+    """Knows where the shards are, and sends steps there.
+
+    Args:
+        take_steps: executes steps in this group (replica/handlers/transaction_handlers).
+        ask: sends a request to the leader among some endpoints.
+        newest: fetches the newest configuration. The applied one can be old, while a move blocks the next one.
+    """
+
+    def __init__(
+        self,
+        gid: int,
+        machine: GroupMachine,
+        take_steps: Callable[[CommitSteps], Deferred[Any]],
+        ask: LeaderCall,
+        newest: Callable[[], Awaitable[Configuration]],
+        clock: IReactorTime,
+    ) -> None:
+        self._gid = gid
+        self._machine = machine
+        self._take_steps = take_steps
+        self._ask = ask
+        self._newest = newest
+        self._clock = clock
+        self._fetched = Configuration()
+        self._fetched_at = -REFRESH_SECONDS
+        # Shard → the group that another one has named, and the configuration that was known then.
+        self._hints: dict[int, tuple[int, int]] = {}
+        self._batches: dict[tuple[int, type], tuple[_Batch, IDelayedCall]] = {}
+        self._requests: dict[Deferred[None], None] = {}
+
+    def gid_of(self, shard: int) -> int:
+        """Return the group that probably serves a shard; 0: none."""
+        if self._machine.serves(shard):
+            return self._gid
+        configuration = self._configuration
+        gid, num = self._hints.get(shard, (0, -1))
+        return gid if num == configuration.num else configuration.shards[shard]
+
+    def send(self, gid: int, step: CommitStep, is_alone: bool = False) -> Deferred[Outcome]:
+        """Send a step once. Fires with its outcome, or with a Refused that says why there is none.
+
+        Args:
+            is_alone: in a request of its own, so that it keeps its place in the queue of the leader.
+        """
+        outcome: Deferred[Outcome] = FastDeferred()
+        kind = type(step)
+        if is_alone:
+            self._start(self._request(gid, [(step, outcome)]))
+        elif (gid, kind) in self._batches:
+            self._batches[gid, kind][0].append((step, outcome))
+        else:
+            timer = self._clock.callLater(FORGET_SECONDS if kind is Forget else 0, self._flush, gid, kind)
+            self._batches[gid, kind] = ([(step, outcome)], timer)
+        return outcome
+
+    def cancel(self) -> None:
+        """End all requests. Their steps get no outcome."""
+        for _, timer in self._batches.values():
+            timer.cancel()
+        self._batches.clear()
+        for request in [*self._requests]:
+            request.cancel()
+
+    @property
+    def _configuration(self) -> Configuration:
+        applied = self._machine.configuration
+        return self._fetched if self._fetched.num > applied.num else applied
+
+    def _flush(self, gid: int, kind: type) -> None:
+        batch: _Batch = []
+        size = 0
+        for step, outcome in self._batches.pop((gid, kind))[0]:
+            more = len(step.part) if type(step) is LockPart else len(step.result) if type(step) is Decide else 0
+            if batch and (size + more > ENTRY_BYTES_MAX or len(batch) == REQUEST_STEPS_MAX):
+                self._start(self._request(gid, batch))
+                batch, size = [], 0
+            batch.append((step, outcome))
+            size += more
+        self._start(self._request(gid, batch))
+
+    def _start(self, work: Any) -> None:
+        request: Deferred[None] = ensureDeferred(work)
+        self._requests[request] = None
+        request.addErrback(lambda failure: failure.trap(CancelledError) and None)
+        request.addBoth(lambda result: self._requests.pop(request) or result)
+
+    async def _request(self, gid: int, batch: _Batch) -> None:
+        answer = await self._call(gid, CommitSteps(tuple([step for step, _ in batch]), self._machine.cluster))
+        outcomes = answer.outcomes if isinstance(answer, Outcomes) else ()
+        if not outcomes:
+            self._hints = {shard: hint for shard, hint in self._hints.items() if hint[0] != gid}
+            self._refresh()
+        text = answer.text if isinstance(answer, Rejected | KVError) else "it has not answered"
+        for place, (_, waiting) in enumerate(batch):
+            outcome = outcomes[place] if place < len(outcomes) else Refused("Unavailable", text)
+            if type(outcome) is WrongGroup and not outcome.is_locked:
+                self._follow(outcome)
+            if not waiting.called:
+                waiting.callback(outcome)
+
+    async def _call(self, gid: int, command: CommitSteps) -> Any:
+        if gid == self._gid:
+            return await self._take_steps(command)
+        member, verb = newest_member(self._configuration, gid), STEP_VERBS[type(command.steps[0])]
+        try:
+            return await self._ask(
+                member.endpoints if member else (), verb, COMMIT_STEPS.encode(command), REQUEST_SECONDS
+            )
+        except KVError as error:
+            return error
+
+    def _follow(self, answer: WrongGroup) -> None:
+        self._hints.pop(answer.shard, None)
+        if answer.gid:
+            self._hints[answer.shard] = (answer.gid, self._configuration.num)
+        if answer.num != self._configuration.num or not answer.gid:
+            self._refresh()
+
+    def _refresh(self) -> None:
+        if self._clock.seconds() >= self._fetched_at + REFRESH_SECONDS:
+            self._fetched_at = float("inf")
+            self._start(self._fetch())
+
+    async def _fetch(self) -> None:
+        try:
+            with suppress(*REPEATED_ERRORS):
+                self._fetched = await self._newest()
+        finally:
+            self._fetched_at = self._clock.seconds()

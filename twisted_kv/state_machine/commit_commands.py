@@ -1,0 +1,185 @@
+"""The commands, queries and rows of two-phase commit, for transactions whose shards are in several groups.
+
+The *home* of a transaction is the shard that has its session. The leader of the home's group locks a *part* of the
+transaction in each group, logs the decision, and has the parts finished (docs/two-phase-commit.md).
+"""
+
+from __future__ import annotations
+
+from typing import Annotated, Any, Final, Literal
+
+import msgspec
+
+from twisted_kv.codec import Codec
+from twisted_kv.constants import COMMAND_BYTES_MAX, SHARDS_MAX
+from twisted_kv.state_machine.outcomes import Refused
+
+BATCH_STEPS_MAX: Final = 10_000
+ABORTED: Final = "Aborted"
+"""The error of the refusal that is stored for an aborted transaction. The Clerk repeats it with a new number."""
+
+TransactionId = tuple[int, int, int]
+"""The home, and the session and sequence number of the operation."""
+Branch = Literal["then", "otherwise", "abort"]
+Tokens = Annotated[tuple[tuple[int, int], ...], msgspec.Meta(max_length=SHARDS_MAX)]
+"""Pairs of a shard and its revision when the lock was taken.
+
+A delayed LockPart can take a lock again after the transaction was finished. If the transaction wrote to the shard, this
+lock has another token, so a delayed FinishPart does not write a second time.
+"""
+
+# ── steps ──────────────────────────────────────────────────────────────────────────────────────────
+
+
+class LockPart(msgspec.Struct, frozen=True, array_like=True, tag="l", gc=False):
+    """Lock all keys of a part, or none.
+
+    Outcome: Done, or WrongGroup if a shard is not served here or a key is locked. The leader answers with the encoded
+    Vote in the Done.
+
+    Attributes:
+        part: an encoded Transaction with the conditions and steps of some shards.
+        caller: the user whose leases the part may use. The home has checked the rights.
+    """
+
+    id: TransactionId
+    part: bytes
+    caller: str
+
+
+class FinishPart(msgspec.Struct, frozen=True, array_like=True, tag="f", gc=False):
+    """Execute a branch in the shards whose locks have these tokens, and release the locks.
+
+    Outcome: Done, also if there are no such locks; WrongGroup if a shard is not served here.
+    """
+
+    id: TransactionId
+    tokens: Tokens
+    branch: Branch
+
+
+class Decide(msgspec.Struct, frozen=True, array_like=True, tag="d", gc=False):
+    """Decide an open transaction, store its result in its session, and finish the locks in the home's group.
+
+    Outcome: Done(whether it was open), or WrongGroup.
+
+    Attributes:
+        tokens: of the votes.
+        result: the encoded TransactionResult, unless there is a ``refusal``.
+    """
+
+    id: TransactionId
+    tokens: Tokens
+    branch: Branch
+    result: bytes = b""
+    refusal: Refused | None = None
+
+
+class Forget(msgspec.Struct, frozen=True, array_like=True, tag="x", gc=False):
+    """Delete the row of a decided transaction whose locks are finished. Outcome: Done or WrongGroup."""
+
+    id: TransactionId
+
+
+class AskHome(msgspec.Struct, frozen=True, array_like=True, tag="a", gc=False):
+    """Ask what to do with the lock of a shard. It is not logged.
+
+    Outcome: Done(Branch), Done(None) while the transaction is open, or WrongGroup.
+    """
+
+    id: TransactionId
+    shard: int
+    token: int
+
+
+CommitStep = LockPart | FinishPart | Decide | Forget | AskHome
+
+
+class CommitSteps(msgspec.Struct, frozen=True, array_like=True, tag="t"):
+    """Steps of one kind: a command of the log, or a query if they are AskHome. Result: an Outcome for each."""
+
+    steps: Annotated[tuple[CommitStep, ...], msgspec.Meta(min_length=1, max_length=BATCH_STEPS_MAX)]
+    cluster: str = ""
+
+
+class BranchResults(msgspec.Struct, frozen=True, array_like=True):
+    """The results of the steps of a branch, up to the first one that was refused."""
+
+    results: tuple[Any, ...] = ()
+    refusal: Refused | None = None
+
+
+class Vote(msgspec.Struct, frozen=True, array_like=True):
+    """What a locked part would do. ``holds``: whether its conditions hold."""
+
+    tokens: Tokens
+    holds: bool
+    then: BranchResults
+    otherwise: BranchResults
+
+
+# ── rows ───────────────────────────────────────────────────────────────────────────────────────────
+
+
+class Begun(msgspec.Struct, frozen=True, array_like=True, tag="open", gc=False):
+    """The row of an open transaction in its home. ``digest``: of its operation, for the session."""
+
+    transaction: bytes
+    caller: str
+    digest: int
+
+
+class Decided(msgspec.Struct, frozen=True, array_like=True, tag="decided", gc=False):
+    """The row of a decided transaction in its home, with the tokens of the locks that may be left."""
+
+    tokens: Tokens
+    branch: Branch
+
+
+class LockedPart(msgspec.Struct, frozen=True, array_like=True, gc=False):
+    """The row of a lock.
+
+    Attributes:
+        part: an encoded Transaction with the conditions and steps of this shard.
+        leases: those that the keys had when they were locked.
+    """
+
+    token: int
+    part: bytes
+    caller: str
+    leases: tuple[int, ...]
+
+
+# ── requests of clients ────────────────────────────────────────────────────────────────────────────
+
+
+class ReadDecisions(msgspec.Struct, frozen=True, array_like=True, tag="rd"):
+    """Read the results of transactions that were Undecided. Result: an Outcome for each.
+
+    That is the stored result, Undecided, or a WrongGroup, after which the operation must be sent again.
+    """
+
+    ids: Annotated[tuple[TransactionId, ...], msgspec.Meta(min_length=1, max_length=BATCH_STEPS_MAX)]
+    caller: str = ""
+    cluster: str = ""
+
+
+class HeldRequest(msgspec.Struct, frozen=True, array_like=True):
+    """Repeats calls that met a lock or were Undecided. The leader holds it until one of them can be answered.
+
+    Attributes:
+        body: an encoded Write, Read or ReadDecisions, as ``kind`` says.
+        seconds: it is held so long at most, and at most for LOCK_HELD_SECONDS.
+        caller: replaces the caller in the body.
+    """
+
+    kind: Literal["write", "read", "decisions"]
+    body: bytes
+    seconds: float
+    caller: str = ""
+
+
+COMMIT_STEPS: Codec[CommitSteps] = Codec(CommitSteps, COMMAND_BYTES_MAX)
+VOTES: Codec[Vote] = Codec(Vote)
+DECISION_READS: Codec[ReadDecisions] = Codec(ReadDecisions, 1 << 20)
+HELD_REQUESTS: Codec[HeldRequest] = Codec(HeldRequest, COMMAND_BYTES_MAX + (1 << 12))

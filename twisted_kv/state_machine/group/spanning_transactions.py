@@ -1,0 +1,331 @@
+"""Executes transactions over several shards: in one log entry if the group serves all, else by two-phase commit.
+
+Every step of two-phase commit can be repeated or come late (docs/two-phase-commit.md). The leader derives from the rows
+which step comes next (replica/tasks/coordinator).
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Collection, Iterable, Iterator, Mapping
+from typing import Any, Final
+
+from msgspec.structs import replace
+
+from twisted_kv.state_machine.commands import LOCKED, UNDECIDED, Done, Operation, Outcome, Refused, WrongGroup
+from twisted_kv.state_machine.commit_commands import (
+    ABORTED,
+    VOTES,
+    AskHome,
+    Begun,
+    Branch,
+    CommitSteps,
+    Decide,
+    Decided,
+    FinishPart,
+    Forget,
+    LockedPart,
+    LockPart,
+    ReadDecisions,
+    Tokens,
+    TransactionId,
+    Vote,
+)
+from twisted_kv.state_machine.group.group_state import GroupState
+from twisted_kv.state_machine.key_shards import shard_of
+from twisted_kv.state_machine.keys.footprints import Footprint, footprint_of
+from twisted_kv.state_machine.keys.key_table import KeyTable
+from twisted_kv.state_machine.keys.transaction_execution import Effect, execute_spanning, try_part
+from twisted_kv.state_machine.sessions import request_digest
+from twisted_kv.state_machine.shards.migration import Pulling
+from twisted_kv.state_machine.shards.shard import TOO_MANY_RESULTS, Shard
+from twisted_kv.state_machine.shards.shard_table import ShardTable
+from twisted_kv.state_machine.transactions import TRANSACTIONS, Transaction
+
+OPEN_MAX: Final = 256
+"""Open transactions of one home."""
+
+_DONE: Final = Done()
+_TOO_MANY_OPEN: Final = Refused("Overloaded", f"{OPEN_MAX} transactions of this shard wait for other groups")
+
+
+class SpanningTransactions:
+    """Handlers for the commands and queries of transactions over several shards.
+
+    Args:
+        wrong_group: returns the outcome for a shard that is not served here.
+
+    Attributes:
+        begun, decided, aborted: transactions over several groups since this object was created; not part of the state.
+    """
+
+    def __init__(self, shard_table: ShardTable, group_state: GroupState, wrong_group: Callable[[int], WrongGroup]):
+        self._shard_table = shard_table
+        self._group_state = group_state
+        self._not_served = wrong_group
+        self._steps: Mapping[type, Callable[[Any], Outcome]] = {
+            LockPart: self._lock,
+            FinishPart: self._finish,
+            Decide: self._decide,
+            Forget: self._forget,
+            AskHome: self.answer,
+        }
+        self.begun = self.decided = self.aborted = 0
+
+    # ── requests of clients ────────────────────────────────────────────────────────────────────────
+
+    def execute(self, operation: Operation, shard: int, refused: Refused | None, caller: str) -> Outcome:
+        """Execute or begin a transaction whose home is served here. Arguments as for ``Shard.execute``.
+
+        The session and the row are checked before the grouping of the shards, which may have changed since the first
+        attempt.
+        """
+        home, digest = self._shard_table.serving[shard].contents, request_digest(operation)
+        id_, rows = (shard, operation.session, operation.sequence), home.keys.homed.rows
+        settled = home.recall(operation, digest, caller)
+        # Overloaded would promise that the transaction has no effect.
+        if id_ in rows and (settled is None or (type(settled) is Refused and settled.error == "Overloaded")):
+            return UNDECIDED
+        if settled is not None:
+            return settled
+        if refused is not None:
+            home.sessions.record(operation.session, operation.sequence, digest, refused)
+            return refused
+        transaction = TRANSACTIONS.decode(operation.value)
+        tables = self._tables_of(transaction)
+        if isinstance(tables, WrongGroup):
+            if len(rows) >= OPEN_MAX and sum(type(row) is Begun for row in rows.values()) >= OPEN_MAX:
+                return _TOO_MANY_OPEN
+            assert isinstance(operation.value, bytes)
+            home.keys.homed.set(id_, Begun(operation.value, caller, digest))
+            self.begun += 1
+            return UNDECIDED
+        if _is_blocked(transaction, tables):
+            return LOCKED
+        effect = execute_spanning(transaction, tables, self._value_bytes_max, caller)
+        if type(effect.outcome) is Done and not home.sessions.has_room_for(id_[1], len(effect.outcome.value)):
+            return TOO_MANY_RESULTS
+        self._store(effect)
+        home.sessions.record(operation.session, operation.sequence, digest, effect.outcome)
+        return effect.outcome
+
+    def read(self, transaction: Transaction, caller: str) -> Outcome:
+        """Execute a transaction that only reads, if the group serves all its shards."""
+        tables = self._tables_of(transaction)
+        if isinstance(tables, WrongGroup):
+            return tables
+        if _is_blocked(transaction, tables, is_read=True):
+            return LOCKED
+        return execute_spanning(transaction, tables, self._value_bytes_max, caller).outcome
+
+    def read_decisions(self, query: ReadDecisions) -> tuple[Outcome, ...]:
+        """Return the results of transactions. A stored result is final, so this needs no quorum."""
+        return tuple([self._decision(id_, query.caller) for id_ in query.ids])
+
+    def _decision(self, id_: TransactionId, caller: str) -> Outcome:
+        home = self._served(id_[0])
+        if home is None:
+            return self._wrong_group(id_[0])
+        if type(home.keys.homed.rows.get(id_)) is Begun:
+            return UNDECIDED
+        return home.sessions.stored_outcome(id_[1], id_[2], caller) or LOCKED
+
+    # ── steps of two-phase commit ──────────────────────────────────────────────────────────────────
+
+    def take_steps(self, command: CommitSteps) -> tuple[Outcome, ...]:
+        """Return the outcome of each step. AskHome changes nothing, so it can be a query."""
+        return tuple([self._steps[type(step)](step) for step in command.steps])
+
+    def _lock(self, step: LockPart) -> Outcome:
+        whole = TRANSACTIONS.decode(step.part)
+        by_shard = self._by_shard([each.key for each in whole.when + whole.then + whole.otherwise])
+        locks: list[tuple[KeyTable, LockedPart]] = []
+        for shard, names in by_shard.items():
+            contents = self._served(shard)
+            if contents is None:
+                return self._wrong_group(shard)
+            keys = contents.keys
+            if step.id in keys.locks.rows:
+                continue
+            part = whole if len(by_shard) == 1 else whole.select({*names})
+            footprint = footprint_of(part.when + part.then + part.otherwise)
+            if not _can_lock(keys, footprint):
+                return LOCKED
+            encoded = step.part if part is whole else TRANSACTIONS.encode(part)
+            locks.append((keys, LockedPart(keys.revision, encoded, step.caller, _leases_of(keys, footprint))))
+        for keys, lock in locks:
+            keys.locks.set(step.id, lock)
+        return _DONE
+
+    def vote(self, step: LockPart, part: Transaction, shards: Iterable[int]) -> Outcome | None:
+        """Return Done(encoded Vote) for a part in these shards, or WrongGroup; None if a lock is missing.
+
+        Locked keys do not change, so only the leader computes the vote, at any time after the lock was taken.
+        """
+        tables = self._tables_of(part)
+        if isinstance(tables, WrongGroup):
+            return tables
+        tokens = []
+        for shard in shards:
+            lock = self._shard_table.serving[shard].contents.keys.locks.rows.get(step.id)
+            if lock is None:
+                return None
+            tokens.append((shard, lock.token))
+        return Done(VOTES.encode(Vote(tuple(tokens), *try_part(part, tables, self._value_bytes_max, step.caller))))
+
+    def _decide(self, step: Decide) -> Outcome:
+        home = self._served(step.id[0])
+        if home is None:
+            return self._wrong_group(step.id[0])
+        row = home.keys.homed.rows.get(step.id)
+        if type(row) is not Begun:
+            return Done(False)
+        home.sessions.record_if_awaited(step.id[1], step.id[2], row.digest, step.refusal or Done(step.result))
+        left = self._finish_served(step.id, step.tokens, step.branch)
+        home.keys.homed.set(step.id, Decided(left, step.branch) if left else None)
+        self.decided += 1
+        self.aborted += step.refusal is not None and step.refusal.error == ABORTED
+        return Done(True)
+
+    def _finish(self, step: FinishPart) -> Outcome:
+        left = self._finish_served(step.id, step.tokens, step.branch)
+        return self._wrong_group(left[0][0]) if left else _DONE
+
+    def _finish_served(self, id_: TransactionId, tokens: Tokens, branch: Branch) -> Tokens:
+        """Finish the locks with these tokens; return the tokens of the shards that are not served here."""
+        left = []
+        for shard, token in tokens:
+            contents = self._served(shard)
+            if contents is None:
+                left.append((shard, token))
+            elif (lock := contents.keys.locks.rows.get(id_)) is not None and lock.token == token:
+                contents.finish(id_, branch, self._value_bytes_max)
+        return tuple(left)
+
+    def _forget(self, step: Forget) -> Outcome:
+        home = self._served(step.id[0])
+        if home is None:
+            return self._wrong_group(step.id[0])
+        if type(home.keys.homed.rows.get(step.id)) is Decided:
+            home.keys.homed.set(step.id, None)
+        return _DONE
+
+    def answer(self, step: AskHome) -> Outcome:
+        """Answer the question about a lock.
+
+        The row of a transaction exists from before its first lock until all locks of its decision are finished. So a
+        lock that no row names was taken by a delayed request.
+        """
+        home = self._served(step.id[0])
+        if home is None:
+            return self._wrong_group(step.id[0])
+        row = home.keys.homed.rows.get(step.id)
+        if type(row) is Begun:
+            return Done(None)
+        return Done(row.branch if type(row) is Decided and (step.shard, step.token) in row.tokens else "abort")
+
+    # ── for the leader ─────────────────────────────────────────────────────────────────────────────
+
+    def is_locked(self, footprint: Footprint, shards: Collection[int], is_read: bool) -> bool:
+        """Return whether a call in these shards must wait for a lock."""
+        serving = self._shard_table.serving
+        for shard in shards:
+            if shard in serving and serving[shard].contents.keys.locks.blocks(footprint, is_read):
+                return True
+        return False
+
+    def needs_lock(self, id_: TransactionId, shards: Collection[int]) -> bool:
+        """Return whether a LockPart could have an effect: all its shards are served here, and one lacks its lock."""
+        serving, is_missing = self._shard_table.serving, False
+        for shard in shards:
+            if shard not in serving:
+                return False
+            is_missing = is_missing or id_ not in serving[shard].contents.keys.locks.rows
+        return is_missing
+
+    def can_lock(self, id_: TransactionId, footprint: Footprint, shards: Collection[int]) -> bool:
+        """Return whether no other transaction has locked anything of a part, whose shards are served here."""
+        tables = [self._shard_table.serving[shard].contents.keys for shard in shards]
+        return all(id_ in keys.locks.rows or _can_lock(keys, footprint) for keys in tables)
+
+    def are_open(self, ids: Iterable[TransactionId]) -> bool:
+        """Return whether all these transactions are open, in a home that is served here."""
+        return all(type(self.row_of(id_)) is Begun for id_ in ids)
+
+    def row_of(self, id_: TransactionId) -> Begun | Decided | None:
+        """Return the row of a transaction; None if there is none, or its home is not served here."""
+        home = self._served(id_[0])
+        return None if home is None else home.keys.homed.rows.get(id_)
+
+    def homed(self) -> list[tuple[TransactionId, Begun | Decided]]:
+        """Return the transactions whose home is served here, with their rows."""
+        tables = [copy.contents.keys.homed.rows for copy in self._shard_table.serving.values()]
+        return [item for rows in tables if rows for item in rows.items()]
+
+    def locks(self) -> Iterator[AskHome]:
+        """Yield the locks in the served shards."""
+        for shard, copy in self._shard_table.serving.items():
+            for id_, lock in copy.contents.keys.locks.rows.items():
+                yield AskHome(id_, shard, lock.token)
+
+    @property
+    def has_locks(self) -> bool:
+        """Whether any complete copy has a lock, also one that is not served any more."""
+        return any(copy.contents.keys.locks.rows for copy in self._shard_table if not isinstance(copy.state, Pulling))
+
+    # ── shards ─────────────────────────────────────────────────────────────────────────────────────
+
+    @property
+    def _value_bytes_max(self) -> int:
+        return self._group_state.applied.configuration.value_bytes_max
+
+    def _by_shard(self, keys: Iterable[str]) -> dict[int, list[str]]:
+        shards = len(self._group_state.applied.configuration.shards)
+        by_shard: dict[int, list[str]] = {}
+        for key in keys:
+            by_shard.setdefault(shard_of(key, shards), []).append(key)
+        return by_shard
+
+    def _wrong_group(self, shard: int) -> WrongGroup:
+        return replace(self._not_served(shard), shard=shard)
+
+    def _served(self, shard: int) -> Shard | None:
+        copy = self._shard_table.serving.get(shard)
+        return None if copy is None else copy.contents
+
+    def _tables_of(self, transaction: Transaction) -> dict[str, KeyTable] | WrongGroup:
+        """Return the table of each key of a transaction, or the outcome for a shard that is not served here."""
+        serving, shards = self._shard_table.serving, len(self._group_state.applied.configuration.shards)
+        tables: dict[str, KeyTable] = {}
+        for part in transaction.when + transaction.then + transaction.otherwise:
+            shard = shard_of(part.key, shards)
+            if shard not in serving:
+                return self._wrong_group(shard)
+            tables[part.key] = serving[shard].contents.keys
+        return tables
+
+    def _store(self, effect: Effect) -> None:
+        """Store the changes of several shards, each with one revision."""
+        changed, ends = effect.changed, effect.ends
+        for shard, names in self._by_shard(changed).items():
+            contents = self._shard_table.serving[shard].contents
+            contents.change_keys({key: changed[key] for key in names}, {key: ends[key] for key in names if key in ends})
+
+
+def _is_blocked(transaction: Transaction, tables: Mapping[str, KeyTable], is_read: bool = False) -> bool:
+    for part in transaction.when + transaction.then + transaction.otherwise:
+        locks = tables[part.key].locks
+        if locks.rows and locks.blocks(footprint_of((part,)), is_read):
+            return True
+    return False
+
+
+def _can_lock(keys: KeyTable, footprint: Footprint) -> bool:
+    locks = keys.locks
+    return not locks.rows or not (locks.blocks(footprint) or locks.blocks(Footprint(_leases_of(keys, footprint))))
+
+
+def _leases_of(keys: KeyTable, footprint: Footprint) -> tuple[int, ...]:
+    """Return the leases of the keys of a part: to end one of them would delete a locked key."""
+    if not keys.leases.entries:
+        return ()
+    return tuple(sorted({keys.expiries.lease_of(key) for key in keys.keys_in(footprint)} - {0}))

@@ -1,0 +1,135 @@
+"""The rows of two-phase commit in one shard copy: its locks, and the transactions of which it is the home.
+
+Both tables are stored and move with the shard (state_machine/commit_commands).
+"""
+
+from __future__ import annotations
+
+import zlib
+from collections.abc import Callable, Mapping
+from typing import Final, Generic, TypeVar
+
+from twisted_kv.codec import Codec
+from twisted_kv.state_machine.commit_commands import Begun, Decided, LockedPart, TransactionId
+from twisted_kv.state_machine.keys.footprints import Footprint, FootprintSet, footprint_of
+from twisted_kv.state_machine.rows import Value
+from twisted_kv.state_machine.transactions import READ_VERBS, TRANSACTIONS, Transaction
+
+LOCK_SPACE: Final = "lock"
+HOME_SPACE: Final = "transaction"
+HOME_ROWS: Final[Codec[Begun | Decided]] = Codec(Begun | Decided)
+_LOCK_ROWS: Final[Codec[LockedPart]] = Codec(LockedPart)
+
+R = TypeVar("R")
+
+
+class TransactionRows(Generic[R]):
+    """A StoredTable with one row for each transaction.
+
+    Attributes:
+        rows: to be changed only here.
+    """
+
+    def __init__(self, codec: Codec[R]) -> None:
+        self.rows: dict[TransactionId, R] = {}
+        self._codec = codec
+        # Id → whether a checkpoint may have the row. Most rows are deleted again before the next one.
+        self._changed: dict[TransactionId, bool] = {}
+        self._listener: Callable[[str], None] | None = None
+
+    def __len__(self) -> int:
+        return len(self.rows)
+
+    def set(self, id_: TransactionId, row: R | None) -> None:
+        """Store a row; None deletes it."""
+        if not self._changed.setdefault(id_, id_ in self.rows) and row is None:
+            del self._changed[id_]
+        self._replace(id_, row)
+        if self._listener is not None:
+            self._listener(_name_of(id_))
+
+    def _replace(self, id_: TransactionId, row: R | None) -> None:
+        if row is None:
+            self.rows.pop(id_, None)
+        else:
+            self.rows[id_] = row
+
+    def set_listener(self, listener: Callable[[str], None]) -> None:
+        """Call ``listener`` with the name of each row that changes from now on."""
+        self._listener = listener
+
+    def names(self) -> list[str]:
+        """Return the names of all rows."""
+        return [_name_of(id_) for id_ in self.rows]
+
+    def row_value(self, name: str) -> bytes | None:
+        """Return the present value of a row, or None if there is no such row."""
+        row = self.rows.get(_id_of(name))
+        return None if row is None else self._codec.encode(row)
+
+    def take_changes(self) -> dict[str, Value | None]:
+        """Return the rows that changed since the last call; None: deleted."""
+        changed, self._changed = self._changed, {}
+        return {name: self.row_value(name) for name in map(_name_of, changed)}
+
+    def install(self, rows: Mapping[str, Value | None]) -> None:
+        """Store rows of another group; a value of None deletes the row. The next checkpoint writes them."""
+        self._changed.update(dict.fromkeys(map(_id_of, rows), True))
+        self.load(rows)
+
+    def load(self, rows: Mapping[str, Value | None]) -> None:
+        """Restore stored rows. A value replaces one that was loaded before; None deletes the row."""
+        for name, value in rows.items():
+            self._replace(_id_of(name), None if value is None else self._codec.decode(value))
+
+    def digest(self) -> int:
+        """Return a hash of all rows, independent of their order."""
+        return sum(zlib.crc32(self._codec.encode(row), zlib.crc32(b"%a" % (id_,))) for id_, row in self.rows.items())
+
+
+class LockTable(TransactionRows[LockedPart]):
+    """The locks of a shard copy.
+
+    Attributes:
+        locked: what the locks cover. Writes and other locks wait for it.
+        written: the part of it that a transaction may change. Reads wait for it, since the client of the transaction
+            may have its result already.
+    """
+
+    def __init__(self) -> None:
+        super().__init__(_LOCK_ROWS)
+        self.locked = FootprintSet()
+        self.written = FootprintSet()
+        self._decoded: dict[TransactionId, tuple[Transaction, Footprint, Footprint]] = {}
+
+    def blocks(self, footprint: Footprint, is_read: bool = False) -> bool:
+        """Return whether a call with this footprint must wait."""
+        return bool(self.rows) and (self.written if is_read else self.locked).overlaps(footprint)
+
+    def part_of(self, id_: TransactionId) -> tuple[Transaction, Footprint]:
+        """Return the conditions and steps of a lock, and what it covers."""
+        return self._decoded[id_][:2]
+
+    def _replace(self, id_: TransactionId, row: LockedPart | None) -> None:
+        super()._replace(id_, row)
+        if id_ in self._decoded:
+            _, locked, written = self._decoded.pop(id_)
+            self.locked.remove(locked)
+            self.written.remove(written)
+        if row is not None:
+            part = TRANSACTIONS.decode(row.part)
+            steps = part.then + part.otherwise
+            writes = [step for step in steps if step.verb not in READ_VERBS]
+            locked, written = footprint_of(part.when + steps, row.leases), footprint_of(writes, row.leases)
+            self._decoded[id_] = (part, locked, written)
+            self.locked.add(locked)
+            self.written.add(written)
+
+
+def _name_of(id_: TransactionId) -> str:
+    return ".".join(map(str, id_))
+
+
+def _id_of(name: str) -> TransactionId:
+    home, session, sequence = map(int, name.split("."))
+    return home, session, sequence
