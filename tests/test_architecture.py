@@ -50,6 +50,8 @@ ENTRY_POINTS = (
     "twisted_kv.asyncio",
     "twisted_kv.blocking",
     "twisted_kv.dask",
+    "twisted_kv.server.host",
+    "twisted_kv.server.hosted",
     "twisted_kv.mapreduce.examples.word_count",
     "twisted_kv.mapreduce.examples.inverted_index",
     "twisted_kv.server.controller",

@@ -141,13 +141,12 @@ def test_the_json_output_of_every_command_is_documented() -> None:
     assert sorted(documented) == sorted(with_json)
 
 
-@pytest.mark.parametrize("kind", ["controller", "group", "node"])
+@pytest.mark.parametrize("kind", ["controller", "group", "node", "host"])
 def test_every_option_is_in_the_document(kind: str) -> None:
-    rows = {row.split("`")[1].split()[0]: row.split("|")[2] for row in OPTIONS.splitlines() if row.startswith("| `--")}
-    for option in options_of(kind):  # type: ignore[arg-type]
-        services = rows[f"--{option.name}"]
-        assert "all" in services or f"kv-{kind}" in services
-    documented = {name for name, services in rows.items() if "all" in services or f"kv-{kind}" in services}
+    rows = [
+        (row.split("`")[1].split()[0], row.split("|")[2]) for row in OPTIONS.splitlines() if row.startswith("| `--")
+    ]
+    documented = {name for name, services in rows if "all" in services or f"kv-{kind}" in services}
     assert documented == {f"--{option.name}" for option in options_of(kind)} | {"--config"}  # type: ignore[arg-type]
 
 

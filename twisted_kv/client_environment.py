@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import json
 import os
 import re
 import sys
@@ -11,21 +12,60 @@ from contextlib import nullcontext
 from typing import Final, Protocol
 from weakref import WeakKeyDictionary
 
+import msgspec
+
 from twisted_kv.constants import CONTROLLERS_VARIABLE, KIB, NODE_ENDPOINT, TLS_NODE_ENDPOINT
 from twisted_kv.credentials import Credentials
 from twisted_kv.errors import BadRequest, WrongType
 from twisted_kv.storage.home_paths import expand_home
-from twisted_kv.storage.text_files import decode_text
+from twisted_kv.storage.text_files import decode_text, read_toml
 from twisted_kv.transport.endpoints import Endpoints, split_list
 
 AUTHORITY_VARIABLE: Final = "TWISTED_KV_TLS_CA"
+CREDENTIALS_VARIABLE: Final = "TWISTED_KV_CREDENTIALS"
 SECRET_FILE_BYTES_MAX: Final = 4 * KIB
 _TRAILING_LINES: Final = re.compile(r"[\r\n]\s*\Z")
 
 
+class CredentialsFile(msgspec.Struct, frozen=True):
+    """The file that ``twisted-kv user set --out`` writes, in TOML: all that an application needs to connect.
+
+    Attributes:
+        authority: the certificate of the authority as PEM; "" if the cluster has no TLS.
+    """
+
+    controllers: tuple[str, ...]
+    user: str = ""
+    secret: str = ""
+    label: str = ""
+    authority: str = ""
+
+    @property
+    def text(self) -> str:
+        """The content of the file. The certificate keeps its lines, so TLS can read the file itself as PEM."""
+        fields = {name: getattr(self, name) for name in self.__struct_fields__ if name != "authority"}
+        lines = [f"{name} = {json.dumps(value, ensure_ascii=False)}" for name, value in fields.items() if value]
+        return "\n".join([*lines, *([f'authority = """\n{self.authority}"""'] if self.authority else []), ""])
+
+
+def read_credentials_file(path: str) -> tuple[Sequence[str], Credentials | None]:
+    """Return the controllers and the credentials in such a file. Raises BadRequest if it cannot be used."""
+    try:
+        path = expand_home(path)
+        file = msgspec.convert(read_toml(path), CredentialsFile)
+    except OSError as error:
+        raise BadRequest(f"the file of credentials {path} cannot be read: {error.strerror}") from None
+    except (ValueError, msgspec.ValidationError) as error:
+        raise BadRequest(f"{path} is not a file that twisted-kv user set --out has written: {error}") from None
+    login = file.user or None, file.secret or None, file.label or None
+    return file.controllers, Credentials(path, None, None, *login) if file.authority else None
+
+
 def find_controllers(controllers: Endpoints | None) -> Sequence[str]:
     """Return the endpoints of the controllers: as given, or from the environment, or a kv-node of this machine."""
-    if controllers is None:
+    if controllers is None and os.environ.get(CREDENTIALS_VARIABLE) and not os.environ.get(CONTROLLERS_VARIABLE):
+        controllers, _ = read_credentials_file(os.environ[CREDENTIALS_VARIABLE])
+    elif controllers is None:
         node = TLS_NODE_ENDPOINT if os.environ.get(AUTHORITY_VARIABLE) else NODE_ENDPOINT
         controllers = os.environ.get(CONTROLLERS_VARIABLE) or node
     if isinstance(controllers, str):
@@ -47,8 +87,11 @@ def find_credentials(controllers: Sequence[str]) -> Credentials | None:
     names = ("TLS_CA", "TLS_CERT", "TLS_KEY", "TLS_LABEL", "USER", "SECRET_FILE")
     values = [os.environ.get(f"TWISTED_KV_{name}") or None for name in names]
     authority, certificate, key, label, user, secret_file = values
-    if not any(values) or not all(endpoint.startswith("tls:") for endpoint in controllers):
+    if not all(endpoint.startswith("tls:") for endpoint in controllers):
         return None
+    if not any(values):
+        file = os.environ.get(CREDENTIALS_VARIABLE)
+        return read_credentials_file(file)[1] if file else None
     if authority is None:
         raise BadRequest(f"credentials need {AUTHORITY_VARIABLE}, the certificate authority of the servers")
     if (user is None) != (secret_file is None):

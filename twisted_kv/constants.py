@@ -56,6 +56,12 @@ ELECTION_TICKS: Final = 8
 # A spare gets the place of a voter that is silent for so long: longer than a machine needs to restart.
 REPLACE_SECONDS_DEFAULT: Final = 300
 
+HOST_PORT_DEFAULT: Final = 7000
+# The report of a host, with all its servers, must fit into a request without a login.
+PLACES_MAX: Final = 100
+# Shards are exchanged when the load has been uneven for so long.
+BALANCE_SECONDS_DEFAULT: Final = 120
+
 # Long poll: if there is no configuration after the group's own, the controller delays its answer for so long.
 CONFIGURATION_HELD_SECONDS: Final = 2.0
 

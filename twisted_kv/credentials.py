@@ -10,6 +10,7 @@ import os
 import stat
 import time
 from collections.abc import Callable
+from contextlib import suppress
 from dataclasses import dataclass
 from typing import TYPE_CHECKING, Any, Final
 
@@ -17,6 +18,7 @@ from twisted.internet.defer import Deferred, ensureDeferred
 from twisted.logger import Logger
 
 from twisted_kv.errors import BadRequest, NotAuthorized
+from twisted_kv.storage.text_files import decode_text
 from twisted_kv.transport import scram
 from twisted_kv.transport.endpoints import TLS_MISSING
 
@@ -207,7 +209,10 @@ class _FileReader:
         own = b"" if certificate is None else _contents(certificate)
         if certificate is not None and not own.strip():
             raise ValueError(f"{os.fspath(certificate)} is empty: name a certificate in PEM format")
-        files = Files(_contents(authority), own, private)
+        trusted = _contents(authority)
+        with suppress(ValueError):  # a file of credentials may have been saved as UTF-16
+            trusted = decode_text(trusted).encode()
+        files = Files(trusted, own, private)
         TlsContext(lambda: files).check()
         self._files, self._stamps = files, stamps
 

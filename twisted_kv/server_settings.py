@@ -22,7 +22,9 @@ from twisted_kv.consensus.paxos.ballots import NODES_MAX
 from twisted_kv.constants import (
     HISTORY_BYTES_DEFAULT,
     HISTORY_SECONDS_DEFAULT,
+    HOST_PORT_DEFAULT,
     LOG_BYTES_MAX_DEFAULT,
+    PLACES_MAX,
     REPLACE_SECONDS_DEFAULT,
     SHARDS_DEFAULT,
     SHARDS_MAX,
@@ -42,7 +44,7 @@ from twisted_kv.transport.endpoints import (
     split_list,
 )
 
-Kind = Literal["controller", "group", "node"]
+Kind = Literal["controller", "group", "node", "host"]
 
 COMPARE_SECONDS_DEFAULT: Final = 3600
 ROUND_TRIP_MS_DEFAULT: Final = 100
@@ -214,7 +216,7 @@ def read_controllers(raw: Any) -> tuple[str, ...]:
 
 
 def read_space(raw: Any) -> str:
-    """Return the name of a space of keys, which becomes a tag in braces."""
+    """Return the name of a zone, or of a space of keys, which becomes a tag in braces."""
     text = read_text(raw)
     if _SPACE_NAME.fullmatch(text) is None:
         raise ValueError(f"{text!r} is not a valid name: use 1 to 64 letters, digits and . _ -")
@@ -222,6 +224,39 @@ def read_space(raw: Any) -> str:
 
 
 _SPACE_NAME: Final = re.compile(r"[A-Za-z0-9._-]{1,64}")
+
+
+def read_address(raw: Any) -> str:
+    """Return the IP address or the DNS name of a host, in its usual spelling.
+
+    >>> read_address("[0::1]"), read_address("KV1.example.org")
+    ('::1', 'kv1.example.org')
+    """
+    text = read_text(raw).strip().lower()
+    try:
+        address = ipaddress.ip_address(text[1:-1] if text.startswith("[") and text.endswith("]") else text)
+    except ValueError:
+        # A name that ends in a number is a mistyped address.
+        if _DNS_NAME.fullmatch(text) is None or text.rpartition(".")[2].isdecimal():
+            advice = "; the port is set by --port" if _ADDRESS.fullmatch(text) and ":" in text else ""
+            raise ValueError(f"{text!r} is neither an IP address nor a DNS name{advice}") from None
+        return text
+    if address.is_unspecified:
+        raise ValueError(f"others cannot connect to {text}: give the address at which they reach this machine")
+    return str(address)
+
+
+_DNS_NAME: Final = re.compile(r"(?=.{1,253}$)([a-z0-9_]([a-z0-9_-]{0,61}[a-z0-9_])?(\.(?!$)|$))+")
+
+
+def read_contact(raw: Any) -> tuple[str, int | None]:
+    """Return the address and the port of ``ADDRESS[:PORT]``.
+
+    >>> read_contact("kv1:7100"), read_contact("::1")
+    (('kv1', 7100), ('::1', None))
+    """
+    found = re.fullmatch(r"(?:tcp:|tls:)?([^:]+|\[.+\]):([0-9]+)", read_text(raw))
+    return (read_address(found[1]), number(1, 65535)(found[2])) if found else (read_address(raw), None)
 
 
 def one_of(*words: str) -> Callable[[Any], str]:
@@ -256,7 +291,7 @@ class Settings:
     """Settings of one process. A kv-node derives those of its controller and its group from them.
 
     Attributes:
-        kind: "controller", "group" or "node".
+        kind: "controller", "group", "node" or "host".
         data: directory of the data.
         listen: Twisted server endpoint to bind.
         node: number of this replica among its peers, from 1.
@@ -281,9 +316,12 @@ class Settings:
         joins: whether this replica waits to be added to an existing group.
         is_spare: whether it is added as a spare.
         replace_seconds: a spare takes the place of a server that is silent for so long; -1: never.
-        history_seconds, history_bytes: limits of the changes that are kept for watches
-        (replica/handlers/history_limits). connections_max: of each port for clients; None: as the limit of open files
-        allows.
+        history_seconds, history_bytes: limits of the changes that are kept for watches.
+        connections_max: of each port for clients; None: as the limit of open files allows.
+        address, port, zone, servers: of a host; None: as at its last start, or the default.
+        join_token, join_file: the token with which a host joins, or the file that has it.
+        contact: address and port of a host that knows the present addresses of the controllers.
+        host_id: of a host, once it has one.
     """
 
     kind: Kind
@@ -316,6 +354,14 @@ class Settings:
     history_seconds: int = HISTORY_SECONDS_DEFAULT
     history_bytes: int = HISTORY_BYTES_DEFAULT
     connections_max: int | None = None
+    address: str | None = None
+    port: int | None = None
+    zone: str | None = None
+    servers: int | None = None
+    join_token: str | None = field(default=None, repr=False)
+    join_file: Path | None = None
+    contact: tuple[str, int | None] | None = None
+    host_id: str = ""
 
     @property
     def credentials(self) -> Credentials | None:
@@ -343,7 +389,7 @@ def settings_from(kind: Kind, given: Mapping[str, Any], config: Mapping[str, Any
             similar = get_close_matches(name.lower().replace("_", "-"), known, 1)
             advice = f"did you mean {similar[0]!r}?" if similar else f"kv-{kind} has {', '.join(sorted(known))}"
             raise BadSettings(f"{place}unknown key {name!r}; {advice}")
-    values: dict[str, Any] = {"kind": kind}
+    values: dict[str, Any] = {"kind": kind, "listen": ""}
     for name, option in known.items():
         raw = given.get(name, config.get(name))
         if raw is None:
@@ -363,9 +409,10 @@ def settings_from(kind: Kind, given: Mapping[str, Any], config: Mapping[str, Any
 
 
 def _check_together(settings: Settings) -> None:
-    if settings.joins and settings.peers:
-        option = "--spare" if settings.is_spare else "--join"
-        raise BadSettings(f"{option} is for an existing group, which knows its members: leave out --peer")
+    if settings.kind == "host":  # the other checks depend on its directory (server/host_start)
+        if settings.join_token and settings.join_file:
+            raise BadSettings("--join and --join-file exclude each other: give the token in one way")
+        return
     if settings.kind != "node" and not settings.joins and not settings.peers:
         raise BadSettings(
             "--peer is missing: give --peer N=tcp:HOST:PORT for each member of a new group, or --join if the group "
@@ -450,7 +497,7 @@ class Option:
     name: str
     read: Callable[[Any], Any]
     help: str
-    kinds: tuple[Kind, ...] = ("controller", "group", "node")
+    kinds: tuple[Kind, ...] = ("controller", "group", "node", "host")
     default: Any = _REQUIRED
     repeats: bool = False
     flag: bool = False
@@ -467,11 +514,65 @@ def options_of(kind: Kind) -> tuple[Option, ...]:
 
 
 _WITH_PEERS: Final[tuple[Kind, ...]] = ("controller", "group")
-_WITH_GROUP: Final[tuple[Kind, ...]] = ("group", "node")
+_WITH_GROUP: Final[tuple[Kind, ...]] = ("group", "node", "host")
+_WITH_REPLICAS: Final[tuple[Kind, ...]] = ("controller", "group", "node")
+_HOST: Final[tuple[Kind, ...]] = ("host",)
 _WITH_CONTROLLER: Final[tuple[Kind, ...]] = ("controller", "node")
 
 _OPTIONS: Final = (
     Option("data", read_directory, "Data directory, which no other server may use. It is created if it is missing."),
+    Option(
+        "address",
+        read_address,
+        "IP address or DNS name at which other hosts and clients reach this machine (default: as at the last start, "
+        "or 127.0.0.1).",
+        _HOST,
+        None,
+    ),
+    Option(
+        "port",
+        number(1, 65000),
+        f"Port of the host; its servers use the following ones (default: as at the last start, "
+        f"or {HOST_PORT_DEFAULT}).",
+        _HOST,
+        None,
+    ),
+    Option(
+        "join",
+        read_text,
+        "Token of the cluster to join, from `twisted-kv host token`. A host that has joined it ignores the token.",
+        _HOST,
+        None,
+        attribute="join_token",
+    ),
+    Option(
+        "join-file",
+        read_directory,
+        "File with that token, which keeps it out of the list of processes. The host waits for the file.",
+        _HOST,
+        None,
+    ),
+    Option(
+        "zone",
+        read_space,
+        "Failure domain, such as a rack or a data centre (default: as at the last start, or none).",
+        _HOST,
+        None,
+    ),
+    Option(
+        "servers",
+        number(0, PLACES_MAX),
+        "How many members of groups this host is to run (default: as at the last start, or its cores less one).",
+        _HOST,
+        None,
+    ),
+    Option(
+        "contact",
+        read_contact,
+        "ADDRESS[:PORT] of a host that runs a controller. Needed only when all hosts have got new addresses.",
+        _HOST,
+        None,
+    ),
     Option("listen", read_server_endpoint, "Endpoint to listen on, such as tcp:PORT:interface=ADDRESS.", _WITH_PEERS),
     Option("listen", read_server_endpoint, f"Endpoint to listen on (default {NODE_LISTEN}).", ("node",), NODE_LISTEN),
     Option("node", number(1), "Number of this replica among its peers, from 1.", _WITH_PEERS),
@@ -487,7 +588,7 @@ _OPTIONS: Final = (
     Option(
         "join",
         read_flag,
-        "Wait to be added to an existing group by `twisted-kv member add`, with an empty directory.",
+        "Never found a group, but wait to be added to one by `twisted-kv member add`. --peer is then optional.",
         _WITH_PEERS,
         False,
         flag=True,
@@ -553,7 +654,7 @@ _OPTIONS: Final = (
         read_seconds,
         "Interval at which members compare their data, and stop one that differs from a majority; -1: never "
         f"(default {COMPARE_SECONDS_DEFAULT}).",
-        ("group",),
+        ("group", "host"),
         COMPARE_SECONDS_DEFAULT,
     ),
     Option(
@@ -583,28 +684,37 @@ _OPTIONS: Final = (
         number(1, 10_000),
         "Longest time of a message between two peers and back; the same on all. A leader that fails is replaced after "
         f"four to eight times as long (default {ROUND_TRIP_MS_DEFAULT}).",
-        _WITH_PEERS,
+        (*_WITH_PEERS, "host"),
         ROUND_TRIP_MS_DEFAULT,
     ),
     Option(
         "consensus",
         one_of("raft", "paxos"),
         "Consensus algorithm, raft (default) or paxos; the same on all peers, fixed when the directory is created.",
-        default="raft",
+        _WITH_REPLICAS,
+        "raft",
     ),
     Option(
         "tls-ca",
         read_file,
         "PEM file: the certificate authority to trust. Turns on TLS and authentication.",
-        default=None,
+        _WITH_REPLICAS,
+        None,
     ),
     Option(
         "tls-cert",
         read_file,
         "PEM file: this server's certificate, and any intermediate ones up to --tls-ca.",
-        default=None,
+        _WITH_REPLICAS,
+        None,
     ),
-    Option("tls-key", read_file, "PEM file: the private key of --tls-cert, readable by this user only.", default=None),
+    Option(
+        "tls-key",
+        read_file,
+        "PEM file: the private key of --tls-cert, readable by this user only.",
+        _WITH_REPLICAS,
+        None,
+    ),
     Option(
         "requests-per-second",
         number(1),

@@ -20,6 +20,7 @@ from click.testing import CliRunner
 from twisted_kv.cli.all_commands import cli
 from twisted_kv.server.controller import Options as ControllerOptions
 from twisted_kv.server.group import Options as GroupOptions
+from twisted_kv.server.host import Options as HostOptions
 from twisted_kv.server.node import Options as NodeOptions
 
 ROOT = Path(__file__).resolve().parents[2]
@@ -31,7 +32,12 @@ OWN_SCRIPTS = ("quickstart.md", "tutorial.md")
 """Pages whose scripts the reader writes. They are not in the repository; ``test_start_documents.py`` runs them."""
 ALL_PAGES = (*ROOT.glob("*.md"), *(ROOT / "docs").rglob("*.md"), *(ROOT / "tests").rglob("README.md"))
 PAGES = [page for page in ALL_PAGES if page.name not in RUN_PAGES]
-SERVICES = {"kv-controller": ControllerOptions, "kv-group": GroupOptions, "kv-node": NodeOptions}
+SERVICES = {
+    "kv-controller": ControllerOptions,
+    "kv-group": GroupOptions,
+    "kv-node": NodeOptions,
+    "kv-host": HostOptions,
+}
 BLOCK = re.compile(r"^```(\S*)\n(.*?)^```$", re.DOTALL | re.MULTILINE)
 
 

@@ -92,12 +92,15 @@ EXPECTED = {
     f" ctl_query get entry transact items watch query {WRITING}",
     CallerRole.ADMIN: "kv_write kv_read kv_wait kv_open kv_close kv_scan kv_watch kv_controllers"
     " ctl_query ctl_enroll ctl_change ctl_users ctl_audit"
-    " adm_pause adm_cut adm_rows adm_revisions adm_digests adm_events adm_members who get entry transact"
+    " adm_pause adm_cut adm_rows adm_revisions adm_digests adm_events adm_members adm_hosts adm_load who"
+    " get entry transact"
     f" query items watch join leave move readdress status loads {WRITING}",
     CallerRole.GROUP: "kv_write kv_read kv_wait kv_open kv_close kv_scan kv_watch kv_controllers"
     " ctl_query ctl_next ctl_claim ctl_end_epoch shard_pull shard_drop shard_lock shard_finish shard_ask"
     " who who_waits status loads",
-    CallerRole.CONTROLLER: "ctl_query ctl_enroll ctl_change adm_members who status loads",
+    CallerRole.CONTROLLER: "ctl_query ctl_enroll ctl_change adm_members adm_load who status loads",
+    CallerRole.HOST: "kv_write kv_read kv_wait kv_open kv_close kv_scan kv_watch kv_controllers host_report host_enroll"
+    " ctl_query ctl_enroll ctl_change ctl_users ctl_audit adm_members adm_hosts adm_load who status loads",
 }
 
 
@@ -116,8 +119,10 @@ def test_which_role_may_call_what(role: CallerRole, name: str) -> None:
 @pytest.mark.parametrize("name", sorted(ALLOWED_ROLES.keys() - PLAIN))
 def test_members_of_a_group_may_make_all_calls_between_servers(name: str) -> None:
     allowed = CallerRole.PEER in ALLOWED_ROLES[name]
-    for_administrators = name in ("ctl_users", "ctl_audit") or (name.startswith("adm_") and name != "adm_members")
-    assert allowed == (not for_administrators)
+    for_administrators = name in ("ctl_users", "ctl_audit") or (
+        name.startswith("adm_") and name not in ("adm_members", "adm_load")
+    )
+    assert allowed == (not for_administrators and not name.startswith("host_"))
 
 
 def test_unknown_calls_are_not_found() -> None:

@@ -102,6 +102,7 @@ def test_handlers_of_each_kind(tmp_path: Path) -> None:
         forwarded = {FORWARDED + verb for verb in client_verbs | {protocol.CTL_NEXT}}
         assert controller.handlers.keys() - peers == client_verbs | forwarded | {protocol.CTL_NEXT}
         assert group.handlers.keys() - peers == {
+            protocol.ADM_LOAD,
             protocol.KV_WRITE,
             protocol.KV_READ,
             protocol.KV_OPEN,

@@ -48,6 +48,7 @@ def test_the_parts_of_a_controller_server(tmp_path: Path, monkeypatch: pytest.Mo
     monkeypatch.setattr(
         controller, "make_controller", lambda *args: made.append(args[:4]) or opened.append(args[4]) or parts
     )
+    monkeypatch.setattr(controller, "make_arranger", lambda *args: parts)
     monkeypatch.setattr(controller, "controller_clerk", lambda *args: made.append(args) or parts)
     settings = Settings("controller", tmp_path / "d", "tcp:0:interface=127.0.0.1", node=2, peers=PEERS)
     clock = Clock()
@@ -69,6 +70,7 @@ def test_a_controller_that_is_added_to_others_gets_their_calls(tmp_path: Path, m
     opened: list[ReplicaDirectory] = []
     monkeypatch.setattr("twisted_kv.server.common_setup.make_network", lambda *args: parts)
     monkeypatch.setattr(controller, "make_controller", lambda *args: opened.append(args[4]) or parts)
+    monkeypatch.setattr(controller, "make_arranger", lambda *args: parts)
     monkeypatch.setattr(controller, "controller_clerk", lambda *args: parts)
     settings = Settings("controller", tmp_path / "d", "tcp:0:interface=127.0.0.1", node=4, joins=True)
     controller.controller_server(settings, Clock(), lambda failure: None).start()

@@ -1,4 +1,4 @@
-"""The twistd commands kv-controller, kv-group and kv-node.
+"""The twistd commands kv-host, kv-node, kv-controller and kv-group.
 
 Every start of twistd imports this file, so it names the services and loads nothing.
 """
@@ -16,6 +16,12 @@ kv_group = ServiceMaker(
     "twisted_kv.server.group",
     "One replica of a group: serves the shards that the controller gives it.",
     "kv-group",
+)
+kv_host = ServiceMaker(
+    "twisted-kv host",
+    "twisted_kv.server.host",
+    "One machine of a cluster: runs the servers that the cluster places on it.",
+    "kv-host",
 )
 kv_node = ServiceMaker(
     "twisted-kv node",

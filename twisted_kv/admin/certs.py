@@ -36,7 +36,8 @@ _HOST_PATTERN: Final = re.compile(
 )
 
 
-def _utc_now() -> datetime.datetime:
+def utc_now() -> datetime.datetime:
+    """Return the present time."""
     return datetime.datetime.now(datetime.UTC)
 
 
@@ -89,7 +90,7 @@ class Authority:
         label: str,
         days: int,
         replace: bool = False,
-        now: Callable[[], datetime.datetime] = _utc_now,
+        now: Callable[[], datetime.datetime] = utc_now,
     ) -> None:
         self._directory = directory
         self._days = days
@@ -146,23 +147,28 @@ class Authority:
         path = _path(self._directory, identity)
         if path.exists() and not renew:
             return False
+        key = ec.generate_private_key(ec.SECP256R1())
+        former = [str(name.value) for name in _hosts_of(_load_certificate(path))]
+        self._write(_file_name(identity), [self.sign(identity, [*hosts, *former], key.public_key())], key)
+        return True
+
+    def sign(self, identity: Identity, hosts: Iterable[str], key: ec.EllipticCurvePublicKey) -> x509.Certificate:
+        """Return a certificate for a public key; the other arguments and errors are those of ``issue``."""
         assert self._issuer is not None
         serves = identity.kind in ("controller", "group", "node")
         uses = [ExtendedKeyUsageOID.CLIENT_AUTH, *([ExtendedKeyUsageOID.SERVER_AUTH] if serves else [])]
         names: list[x509.GeneralName] = [x509.UniformResourceIdentifier(str(identity))]
         if serves:
-            names += dict.fromkeys([*map(_parse_host, hosts), *_hosts_of(_load_certificate(path))])
-        key = ec.generate_private_key(ec.SECP256R1())
+            names += dict.fromkeys(map(_parse_host, hosts))
         builder = (
-            self._builder(f"{identity.kind}/{identity.name}", key.public_key())
+            self._builder(f"{identity.kind}/{identity.name}", key)
             .issuer_name(self._issuer.subject)
             .add_extension(x509.SubjectAlternativeName(names), critical=False)
             .add_extension(x509.ExtendedKeyUsage(uses), critical=False)
             .add_extension(x509.BasicConstraints(ca=False, path_length=None), critical=True)
             .add_extension(x509.AuthorityKeyIdentifier.from_issuer_public_key(self._key.public_key()), critical=False)
         )
-        self._write(_file_name(identity), [builder.sign(self._key, hashes.SHA256())], key)
-        return True
+        return builder.sign(self._key, hashes.SHA256())
 
     def check_certificate(self, identity: Identity, hosts: Iterable[str] = ()) -> tuple[bool, str]:
         """Return whether an existing certificate is unusable, and why it should be renewed; "" if it need not be."""
@@ -256,11 +262,8 @@ class Authority:
         return x509.load_pem_x509_certificates((self._directory / f"{AUTHORITY}.pem").read_bytes())
 
     def _write(self, name: str, certificates: Iterable[x509.Certificate], key: ec.EllipticCurvePrivateKey) -> None:
-        private = key.private_bytes(
-            serialization.Encoding.PEM, serialization.PrivateFormat.PKCS8, serialization.NoEncryption()
-        )
         # The key first: the next run would not replace a certificate whose key is missing.
-        self._write_files([(f"{name}.key", private, 0o600), (f"{name}.pem", _pem(certificates), 0o644)])
+        self._write_files([(f"{name}.key", private_pem(key), 0o600), (f"{name}.pem", _pem(certificates), 0o644)])
 
     def _write_files(self, files: Iterable[tuple[str, bytes, int]]) -> None:
         """Write files, given by name, contents and mode; replaced ones keep their owner, group and mode.
@@ -286,6 +289,18 @@ class Authority:
             for written in unfinished.values():
                 written.unlink(missing_ok=True)
             raise
+
+
+def private_pem(key: ec.EllipticCurvePrivateKey) -> bytes:
+    """Return a private key as PEM, without a password."""
+    return key.private_bytes(
+        serialization.Encoding.PEM, serialization.PrivateFormat.PKCS8, serialization.NoEncryption()
+    )
+
+
+def names_host(certificate: x509.Certificate, host: str) -> bool:
+    """Return whether a certificate lists this name or address."""
+    return _parse_host(host) in _hosts_of(certificate)
 
 
 def _path(directory: Path, identity: Identity) -> Path:

@@ -7,6 +7,7 @@ from twisted_kv.cli.commands import backups as backups
 from twisted_kv.cli.commands import coordination as coordination
 from twisted_kv.cli.commands import data as data
 from twisted_kv.cli.commands import groups as groups
+from twisted_kv.cli.commands import hosts as hosts
 from twisted_kv.cli.commands import init as init
 from twisted_kv.cli.commands import jobs as jobs
 from twisted_kv.cli.commands import members as members

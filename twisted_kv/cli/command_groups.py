@@ -36,6 +36,7 @@ COMMANDS: Final = {
     "backups": ("load", "dump", "backup", "restore"),
     "coordination": ("watch", "lock", "once", "elect"),
     "jobs": ("mapreduce",),
+    "hosts": ("host", "balance"),
     "groups": ("join", "leave", "move", "query", "readdress", "plan"),
     "members": ("member",),
     "recover": ("recover",),

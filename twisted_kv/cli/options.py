@@ -54,6 +54,8 @@ class ConnectionOptions:
         tls_ca, tls_cert, tls_key: file names, as in ``Credentials``.
         tls_label: as ``Credentials.label``.
         user, secret_file: user name, and the file with its secret; - is standard input.
+        credentials_file, data: a file of credentials, or the directory of a host. Either provides the controllers and
+            the credentials that are not given otherwise.
     """
 
     controllers: tuple[str, ...] = ()
@@ -65,6 +67,8 @@ class ConnectionOptions:
     tls_label: str | None = None
     user: str | None = None
     secret_file: str | None = None
+    credentials_file: str | None = None
+    data: str | None = None
 
     def with_options(self, options: Mapping[str, Any]) -> ConnectionOptions:
         """Return these options with the given ones in their place.
@@ -72,10 +76,20 @@ class ConnectionOptions:
         A login replaces a certificate and the reverse, so that a user is never identified by both.
         """
         given = {name: value for name, value in options.items() if value}
-        for method, other in (_LOGIN_METHODS, _LOGIN_METHODS[::-1]):
+        for method, other in (_LOGIN_METHODS, _LOGIN_METHODS[::-1], _BUNDLES, _BUNDLES[::-1]):
             if not given.keys().isdisjoint(method):
                 given = dict.fromkeys(other) | given
         return replace(self, **given)
+
+    @cached_property
+    def _bundle(self) -> tuple[Sequence[str], Credentials | None]:
+        """The controllers and the credentials that ``--data`` or ``--credentials`` provide."""
+        if self.data is not None:
+            from twisted_kv.hosts.host_directory import read_access
+
+            return read_access(self.data)
+        file = self.credentials_file
+        return ((), None) if file is None else client_environment.read_credentials_file(file)
 
     @cached_property
     def credentials(self) -> Credentials | None:
@@ -87,7 +101,8 @@ class ConnectionOptions:
         if self.tls_ca is None:
             if any([self.tls_cert, self.tls_key, self.tls_label, self.user, self.secret_file]):
                 raise CommandRefused("credentials need --tls-ca, the certificate authority of the servers")
-            return None
+            load_security(self._bundle[1])
+            return self._bundle[1]
         if self.user is not None and self.secret_file is None:
             raise CommandRefused(f"--user {self.user} needs --secret-file")
         if self.user is not None and self.tls_cert is not None:
@@ -114,16 +129,18 @@ class ConnectionOptions:
 
         With credentials, endpoints without TLS are refused.
         """
-        needs_tls = self.tls_ca is not None
+        needs_tls = self.tls_ca is not None or self._bundle[1] is not None
         default = TLS_NODE_ENDPOINT if needs_tls else NODE_ENDPOINT
-        named = self.controllers or (os.environ.get(CONTROLLERS_VARIABLE) or default,)
+        # The directory of a host is given on purpose, while a variable may be left from other work.
+        variable = None if self.data else os.environ.get(CONTROLLERS_VARIABLE)
+        named = self.controllers or ((variable,) if variable else self._bundle[0]) or (default,)
         listed = [endpoint for text in named for endpoint in split_list(text)]
         return [parse_endpoint(endpoint.strip(), needs_tls) for endpoint in listed or [""]]
 
     @property
     def names_controllers(self) -> bool:
         """Whether the options or the environment name controllers."""
-        return bool(self.controllers or os.environ.get(CONTROLLERS_VARIABLE))
+        return bool(self.controllers or os.environ.get(CONTROLLERS_VARIABLE) or self.data or self.credentials_file)
 
     @property
     def timeout_seconds(self) -> float:
@@ -170,6 +187,7 @@ def check_utf8(context: click.Context) -> None:
 
 _LOGIN_METHODS: Final = (("tls_cert", "tls_key"), ("user", "secret_file"))
 """Options of the two ways to identify a user."""
+_BUNDLES: Final = (("data",), ("credentials_file",))
 _CREDENTIAL_OPTIONS: Final = (
     ("tls-ca", "FILE", "PEM file: certificate authority of the servers; turns on TLS."),
     ("tls-cert", "FILE", "PEM file: client certificate."),
@@ -258,6 +276,19 @@ def connection_options(function: Callable[..., Any]) -> Callable[..., Any]:
             common(f"--{name}", metavar=what, envvar=f"TWISTED_KV_{name.replace('-', '_').upper()}", help=text)
             for name, what, text in reversed(_CREDENTIAL_OPTIONS)
         ),
+        common(
+            "--credentials",
+            "credentials_file",
+            metavar="FILE",
+            envvar=client_environment.CREDENTIALS_VARIABLE,
+            help="File with the addresses of the cluster and a login, as 'user set --out' writes it.",
+        ),
+        common(
+            "--data",
+            metavar="DIR",
+            envvar="TWISTED_KV_DATA",
+            help="Directory of the kv-host on this machine: connect to its cluster as an administrator.",
+        ),
         common("--json", "as_json", is_flag=True, help="Print the result as JSON."),
         common(
             "--timeout",
@@ -271,8 +302,8 @@ def connection_options(function: Callable[..., Any]) -> Callable[..., Any]:
             "controllers",
             multiple=True,
             metavar="EP",
-            help=f"Endpoint of a controller or kv-node (default {NODE_ENDPOINT}). Repeat it for each controller, or "
-            f"set {CONTROLLERS_VARIABLE} (comma-separated).",
+            help=f"Endpoint of a host, a controller or a kv-node (default {NODE_ENDPOINT}). Repeat it for several, "
+            f"or set {CONTROLLERS_VARIABLE} (comma-separated).",
         ),
     ):
         function = option(function)

@@ -43,6 +43,7 @@ from twisted_kv.state_machine.controller_commands import (
     Change,
     ConfigurationAnswer,
     Configured,
+    Exchange,
     OpenAdminSession,
     QueryAudit,
     QueryConfiguration,
@@ -301,6 +302,10 @@ class ControllerClerk:
     def _record_restore(self, origin: str, timeout: float) -> Deferred[Configuration]:
         """Store that a backup of the cluster with this id was restored, so that its running Clerks follow."""
         return self._change(lambda: RecordRestore(origin), timeout)
+
+    def _exchange(self, first: int, second: int, num: int, timeout: float) -> Deferred[Configuration]:
+        """Give each of two shards to the group of the other one, if configuration ``num`` is still the newest."""
+        return self._change(lambda: Exchange(first, second, num), timeout)
 
     def _redirect(self, controllers: Sequence[str]) -> None:
         """Use other controllers from now on, and their cluster. For tests."""

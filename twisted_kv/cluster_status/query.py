@@ -61,12 +61,17 @@ async def query_statuses(network: IPlainNetwork, endpoints: Sequence[str], kind:
 
 
 async def query_controllers(network: IPlainNetwork, endpoints: Sequence[str]) -> Statuses:
-    """Return the status of the controllers.
+    """Return the status of the controllers. In place of a host, the controllers that it knows are asked.
 
     Raises:
         CommandRefused: one of them is a server of a group.
     """
     answers = await query_statuses(network, endpoints, "controller")
+    hosts = {at: each for at, each in answers.items() if isinstance(each, MemberStatus) and each.kind == "host"}
+    if hosts:
+        known = {at for host in hosts.values() for at in host.peers.values() if at}
+        answers = {at: answer for at, answer in answers.items() if at not in hosts}
+        answers |= await query_statuses(network, sorted(known - answers.keys()), "controller")
     for endpoint, answer in answers.items():
         if isinstance(answer, MemberStatus) and answer.config is None:
             raise CommandRefused(f"{endpoint} is a server of group {answer.gid}, not a controller")

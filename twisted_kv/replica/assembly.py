@@ -16,6 +16,7 @@ from twisted_kv.replica.handlers.follower_reads import FollowerReads
 from twisted_kv.replica.handlers.group_handlers import GroupHandlers
 from twisted_kv.replica.handlers.hash_handlers import HashHandlers
 from twisted_kv.replica.handlers.history_limits import DEFAULT_LIMITS, HistoryLimits
+from twisted_kv.replica.handlers.load_handlers import LoadHandlers
 from twisted_kv.replica.handlers.lock_queue import LockQueue
 from twisted_kv.replica.handlers.long_poll import LongPolls
 from twisted_kv.replica.handlers.transaction_handlers import TransactionHandlers
@@ -104,7 +105,8 @@ def assemble_group(
         hashes = HashHandlers(node, gid, replica, machine, clock, long_polls, stats)
         watches = WatchHandlers(node, replica, machine, clock, long_polls, stats, history_limits)
         handlers = {**keys.handlers, **reads.handlers, **transactions.handlers, **watches.handlers}
-        return {**handlers, **hashes.handlers, **check.handlers(hashes)}
+        load = LoadHandlers(node, gid, replica, machine, stats)
+        return {**handlers, **load.handlers, **hashes.handlers, **check.handlers(hashes)}
 
     def make_tasks(replica: Replica) -> GroupTasks:
         tasks = GroupTasks(parts, replica, machine, make_leader_call(), asked_at, check, stop, transactions.take_steps)

@@ -155,6 +155,10 @@ class Member:
         self._begin_stop(hand_over=True).addBoth(closed.callback)
         return closed
 
+    def use_peers(self, peers: Mapping[NodeID, str]) -> None:
+        """Replace the addresses that this server was started with (membership/member_changes)."""
+        self.record.listed = dict(peers)
+
     def status(self) -> dict[str, Any]:
         """Return the status that ``twisted-kv status`` shows; it needs no quorum."""
         parts = self.parts

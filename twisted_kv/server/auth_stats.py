@@ -9,7 +9,7 @@ from collections.abc import Mapping
 from typing import Any, Final, Protocol
 
 UNAUTHENTICATED: Final = "stranger"
-ROLES: Final = (UNAUTHENTICATED, "peer", "controller", "group", "admin", "user")
+ROLES: Final = (UNAUTHENTICATED, "peer", "controller", "group", "host", "admin", "user")
 UNKNOWN, CERTIFICATE, LOGIN, LOGINS = "unknown", "certificate", "login", "logins"
 VERB, CLAIM, RIGHTS, REQUESTS = "verb", "claim", "rights", "requests"
 REASONS: Final = (UNKNOWN, CERTIFICATE, LOGIN, LOGINS, VERB, CLAIM, RIGHTS, REQUESTS)

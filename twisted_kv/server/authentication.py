@@ -12,6 +12,7 @@ import hmac
 import os
 from collections.abc import Callable, Mapping
 from dataclasses import dataclass
+from types import MappingProxyType
 from typing import Any, Final
 
 from twisted.cred.checkers import ICredentialsChecker
@@ -30,10 +31,11 @@ from twisted_kv.interfaces import Handler
 from twisted_kv.server import auth_stats
 from twisted_kv.server.auth_stats import RefusalCounters
 from twisted_kv.server.authorization import SERVERS, CallerRole, RolePermissions, is_admin_call, role_of
+from twisted_kv.state_machine.commands import Refused
 from twisted_kv.state_machine.users import NAME_PATTERN, PEPPER_BYTES, Users, Verifier
 from twisted_kv.transport import scram
 from twisted_kv.transport.dispatcher import ClientConnection
-from twisted_kv.transport.protocol import ANSWERS, Busy
+from twisted_kv.transport.protocol import ANSWERS, HOST_ENROLL, Busy, Rejected
 from twisted_kv.transport.rate_limit import SLOTS_KEY_BYTES, HashedKeys, TokenBuckets, client_network
 from twisted_kv.transport.rate_limited_log import RateLimitedLogger, short_name
 from twisted_kv.transport.tls import Identity, binding_of, shown_by
@@ -168,6 +170,7 @@ class Authenticator:
         clock: for limits of rates.
         refusal_counters: counts refusals.
         requests_per_second: limit of one client, on all its connections to this server; None: no limit.
+        handlers: verb → handler. That of HOST_ENROLL needs no login: the request itself has a token or a secret.
     """
 
     def __init__(
@@ -178,7 +181,9 @@ class Authenticator:
         clock: Any,
         refusal_counters: RefusalCounters | None = None,
         requests_per_second: int | None = None,
+        handlers: Mapping[str, Handler] = MappingProxyType({}),
     ) -> None:
+        self.handlers = handlers
         self.portal = Portal(realm, [CertificateChecker(own), ProofChecker(users)])
         self.users = users
         self.logger = RateLimitedLogger(clock)
@@ -239,6 +244,8 @@ class ConnectionPermissions:
         if self._permissions is None:
             if name in (LOGIN, PROVE):
                 return None
+            if name == HOST_ENROLL and name in self._authenticator.handlers:
+                return self._enroll
             raise self._not_authenticated(name)
         handler = self._find_permitted(self._permissions, self._permissions.handler, name)
         if handler is None:
@@ -312,6 +319,22 @@ class ConnectionPermissions:
         assert verifier is not None, "its proof was just accepted"
         self._accepted_login = user, verifier
         return scram.server_proof(verifier, seen)
+
+    def _enroll(self, body: bytes) -> Deferred[bytes]:
+        """Pass on the request of a host. Refused ones are limited like failed logins."""
+        limits, key = self._authenticator.login_limits, self._login_key("")
+        if wait := limits.take(key):
+            self._log_refusal("too many refused hosts from this address", auth_stats.LOGINS)
+            return succeed(ANSWERS.encode(Busy(NOBODY, wait)))
+
+        def count(answer: bytes) -> bytes:
+            if isinstance(decoded := ANSWERS.decode(answer), Refused | Rejected):
+                self._log_refusal(decoded.text, auth_stats.LOGIN)
+            else:
+                limits.give_back(key)
+            return answer
+
+        return self._authenticator.handlers[HOST_ENROLL](body).addCallback(count)
 
     def _channel_binding(self, flag: str) -> bytes:
         """Return the channel binding of a login.

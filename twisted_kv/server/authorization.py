@@ -17,6 +17,7 @@ from twisted.internet.defer import Deferred
 
 from twisted_kv.codec import Codec, Malformed
 from twisted_kv.errors import BadRequest, NotAuthorized
+from twisted_kv.hosts.messages import HOSTS_REQUESTS
 from twisted_kv.interfaces import Handler
 from twisted_kv.replica.handlers.controller_handlers import FORWARDED
 from twisted_kv.state_machine.commands import CLOSE_SESSIONS, OPENS, READS, SCANS, WATCHES, WRITES
@@ -42,17 +43,19 @@ class CallerRole(Enum):
     PEER = "a member of the same group"
     CONTROLLER = "a controller"
     GROUP = "a server of another group"
+    HOST = "a host"
     ADMIN = "an administrator"
     USER = "a user"
 
 
-SERVERS: Final = frozenset({CallerRole.PEER, CallerRole.CONTROLLER, CallerRole.GROUP})
+SERVERS: Final = frozenset({CallerRole.PEER, CallerRole.CONTROLLER, CallerRole.GROUP, CallerRole.HOST})
 _PEERS: Final = frozenset({CallerRole.PEER})
 _GROUPS: Final = frozenset({CallerRole.PEER, CallerRole.GROUP})
 _ADMINS: Final = frozenset({CallerRole.ADMIN})
-_CONFIGURATION_CLIENTS: Final = frozenset({CallerRole.ADMIN, CallerRole.PEER, CallerRole.CONTROLLER})
+_HOSTS: Final = frozenset({CallerRole.HOST})
+_CONFIGURATION_CLIENTS: Final = frozenset({CallerRole.ADMIN, CallerRole.PEER, CallerRole.CONTROLLER, CallerRole.HOST})
 _CLIENTS: Final = frozenset({CallerRole.ADMIN, CallerRole.USER})
-_DATA: Final = _GROUPS | _CLIENTS
+_DATA: Final = _GROUPS | _CLIENTS | _HOSTS
 _ALL: Final = frozenset(CallerRole)
 
 ALLOWED_ROLES: Final[Mapping[str, frozenset[CallerRole]]] = {
@@ -81,9 +84,14 @@ ALLOWED_ROLES: Final[Mapping[str, frozenset[CallerRole]]] = {
     protocol.CTL_NEXT: _GROUPS,
     protocol.CTL_CLAIM: _GROUPS,
     protocol.CTL_END_EPOCH: _GROUPS,
-    protocol.CTL_USERS: _ADMINS,
-    protocol.CTL_AUDIT: _ADMINS,
     protocol.ADM_PAUSE: _ADMINS,
+    # A host passes on the requests of administrators.
+    protocol.CTL_USERS: _ADMINS | _HOSTS,
+    protocol.CTL_AUDIT: _ADMINS | _HOSTS,
+    protocol.ADM_HOSTS: _ADMINS | _HOSTS,
+    protocol.HOST_REPORT: _HOSTS,
+    protocol.HOST_ENROLL: _HOSTS,
+    protocol.ADM_LOAD: _CONFIGURATION_CLIENTS,
     protocol.ADM_CUT: _ADMINS,
     protocol.ADM_ROWS: _ADMINS,
     protocol.ADM_REVISIONS: _ADMINS,
@@ -122,6 +130,7 @@ _COMMANDS_WITH_CALLER: Final[Mapping[str, Codec[Any]]] = {
     protocol.KV_SCAN: SCANS,
     protocol.KV_WATCH: WATCHES,
     protocol.CTL_CHANGE: ADMIN_COMMANDS,
+    protocol.ADM_HOSTS: HOSTS_REQUESTS,
 }
 """Verbs whose commands contain the caller."""
 
@@ -147,6 +156,8 @@ def role_of(identity: Identity, own: Identity) -> CallerRole | None:
     """
     if identity.label != own.label:
         return None
+    if identity.is_host:
+        return CallerRole.HOST
     if identity.kind == own.kind and _gid_of(identity) == _gid_of(own):
         return CallerRole.PEER
     roles = {

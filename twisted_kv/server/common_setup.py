@@ -1,4 +1,4 @@
-"""What ``kv-controller``, ``kv-group`` and ``kv-node`` set up alike: the network, the listeners and the directories."""
+"""What all services set up alike: the network, the listeners and the directories."""
 
 from __future__ import annotations
 
@@ -14,16 +14,14 @@ from twisted_kv.server.etcd_setup import EtcdSetup
 from twisted_kv.server.factory import Failed, make_authenticator, make_network
 from twisted_kv.server.options import ServiceOptions
 from twisted_kv.server.redis_setup import RedisSetup
-from twisted_kv.server.server import ListeningServer, ServerParts, close_in_order
+from twisted_kv.server.server import IRunnable, ListeningServer, ServerParts, close_in_order
 from twisted_kv.server.twistd_service import ServerService, freeze_gc
 from twisted_kv.server.web_setup import WebSetup
 from twisted_kv.server_settings import Settings
 from twisted_kv.storage.disk_executor import disk_for_long_work
 
 
-def make_service(
-    options: ServiceOptions, make_server: Callable[[Settings, Any, Failed], ListeningServer]
-) -> ServerService:
+def make_service(options: ServiceOptions, make_server: Callable[[Settings, Any, Failed], IRunnable]) -> ServerService:
     """Return the service for twistd, which makes its server when it starts."""
     from twisted.internet import reactor
 

@@ -11,7 +11,7 @@ from twisted.python.failure import Failure
 from twisted_kv.server.client_cache import ClientCache
 from twisted_kv.server.common_setup import CommonSetup, make_service
 from twisted_kv.server.event_buffer import RecentEvents
-from twisted_kv.server.factory import UserTable, controller_clerk, make_controller
+from twisted_kv.server.factory import UserTable, controller_clerk, make_arranger, make_controller
 from twisted_kv.server.options import PeerOptions, flags_of, parameters_of
 from twisted_kv.server.reactor_lag import ReactorLag
 from twisted_kv.server.script_api import controller_functions
@@ -60,13 +60,14 @@ def controller_server(settings: Settings, reactor: Any, failed: Callable[[Failur
         etcd.connect(network, controllers, UserTable(member))
         redis.connect(network, controllers, UserTable(member))
         own = {"status": unjoined.add_to(lag.add_to(partial(controller_status, member)))}
+        arranger = make_arranger(member, reactor, network, failed)
         return ServerParts(
             (member,),
-            (clerks, lag, events),
+            (arranger, clerks, lag, events),
             # A server that waits to be added knows no controller.
             lambda caller: {**(clerks.names(caller) if controllers() else {}), **own},
             UserTable(member),
-            {**unjoined.handlers, **events.handlers},
+            {**unjoined.handlers, **events.handlers, **arranger.handlers},
         )
 
     return setup.server(make_parts)

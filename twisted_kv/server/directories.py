@@ -37,12 +37,14 @@ class ReplicaLocation:
 
 
 def replica_locations(settings: Settings) -> Sequence[ReplicaLocation]:
-    """Return the replicas of a server: two for a kv-node, otherwise one."""
+    """Return the replicas of a server: two for a kv-node, none for a host, otherwise one."""
 
     def location(path: Path, kind: str, gid: int) -> ReplicaLocation:
         identity = {"kind": kind, "gid": str(gid), "node": str(settings.node), "consensus": settings.consensus}
         return ReplicaLocation(path, identity)
 
+    if settings.kind == "host":
+        return ()
     if settings.kind != "node":
         return (location(settings.data, settings.kind, settings.gid),)
     return tuple(location(settings.data / part, part, int(part == "group")) for part in NODE_PARTS)
@@ -74,6 +76,8 @@ class Directories:
         Raises:
             StartRefused: one cannot be used or belongs to another replica, or a new store would be made inside another.
         """
+        if not self._locations:
+            return
         refuse_world_writable(os.path.abspath(self._store))  # a kv-node has its replicas in subdirectories
         is_node = len(self._locations) > 1
         refuse_nested(str(self._store), NODE_PARTS if is_node else ())

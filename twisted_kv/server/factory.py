@@ -30,6 +30,7 @@ from twisted_kv.consensus.types import NOBODY
 from twisted_kv.constants import SHARDS_DEFAULT, VALUE_BYTES_DEFAULT
 from twisted_kv.credentials import load_security
 from twisted_kv.errors import BadRequest, StartRefused, Unavailable
+from twisted_kv.hosts.arranger import Arranger
 from twisted_kv.interfaces import Handler, INetwork, IStateMachine
 from twisted_kv.replica.assembly import assemble_controller, assemble_group
 from twisted_kv.replica.handlers.history_limits import HistoryLimits
@@ -97,18 +98,24 @@ def make_authenticator(
     if settings.credentials is None:
         return None
     from twisted_kv.server.authentication import Authenticator, Realm
+    from twisted_kv.transport.tls import HOST_PREFIX
 
     security: Any = network.security
     refusal_counters.certificate = security
     own = security.identity()
-    wanted = {"controller": f"controller/{settings.node}", "group": f"group/{settings.gid}/{settings.node}"}
+    wanted = {
+        "controller": f"controller/{settings.node}",
+        "group": f"group/{settings.gid}/{settings.node}",
+        "host": f"node/{HOST_PREFIX}{settings.host_id}",
+    }
     if own is None or f"{own.kind}/{own.name}" != wanted.get(settings.kind, "node/1"):
         raise StartRefused(
             f"--tls-cert {settings.tls_cert} is for {own or 'no server'}; this server needs one for "
             f"twisted-kv://LABEL/{wanted.get(settings.kind, 'node/1')}"
         )
     realm = Realm(handlers, plain_functions, users)
-    return Authenticator(own, realm, users, reactor, refusal_counters, settings.requests_per_second).authenticate
+    limit = settings.requests_per_second
+    return Authenticator(own, realm, users, reactor, refusal_counters, limit, handlers).authenticate
 
 
 def _security(settings: Settings) -> TlsContext | None:
@@ -161,6 +168,12 @@ def make_controller(
         member = assemble_controller(parts, failed, time.time, shards, value_bytes_max)
     warn_about_ineffective_options(settings, machine, member.long_polls)
     return member
+
+
+def make_arranger(controller: Member, reactor: Any, network: INetwork, failed: Failed) -> Arranger:
+    """Return the part of a controller that manages hosts."""
+    assert isinstance(controller.machine, ControllerMachine)
+    return Arranger(controller, controller.machine, LeaderPool(reactor, fresh_random(), network), time.time, failed)
 
 
 def make_group_member(

@@ -36,6 +36,7 @@ from twisted_kv.server.factory import (
     UserTable,
     controller_clerk,
     key_clerk,
+    make_arranger,
     make_controller,
     make_group_member,
 )
@@ -127,10 +128,12 @@ def node_server(settings: Settings, reactor: Any, failed: Callable[[Failure], No
             own: dict[str, ScriptFunction] = {"status": status, "loads": partial(group_loads, group, web.slow_requests)}
             return {**admins.names(caller), **clerks.names(caller), **own}
 
-        helpers = (announcement, admin, admins, clerks, lag, events)
+        # It only answers that there are no hosts.
+        arranger = make_arranger(controller, reactor, network, failed)
+        helpers = (announcement, arranger, admin, admins, clerks, lag, events)
         members = single_members(controller.handlers[ADM_MEMBERS], group.handlers[ADM_MEMBERS])
         greet = stop_if_grown(group.handlers[PEER_HELLO], controller.record, controller.greetings, failed)
-        others = {**unjoined.handlers, **events.handlers, ADM_MEMBERS: members, PEER_HELLO: greet}
+        others = {**unjoined.handlers, **events.handlers, **arranger.handlers, ADM_MEMBERS: members, PEER_HELLO: greet}
         return ServerParts((controller, timed), helpers, plain, UserTable(controller), others)
 
     return setup.server(make_parts)

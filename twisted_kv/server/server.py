@@ -37,6 +37,15 @@ class IMember(Protocol):
     def start(self) -> Deferred[None]: ...
     def status(self) -> Mapping[str, Any]: ...
     def stop(self) -> Deferred[None]: ...
+    def use_peers(self, peers: Mapping[int, str]) -> None: ...
+
+
+class IRunnable(Protocol):
+    """What ``ServerService`` runs: a ``ListeningServer``, or a host."""
+
+    def start(self) -> Deferred[None]: ...
+    def describe(self) -> str: ...
+    def stop(self) -> Deferred[None]: ...
 
 
 class IHelper(Protocol):
@@ -136,6 +145,11 @@ class ListeningServer:
     def describe(self) -> str:
         """Return the state of each member in a few words."""
         return "; ".join(describe_member(member.status()) for member in self._parts.members)
+
+    def use_peers(self, peers: Mapping[int, str]) -> None:
+        """Replace the option ``--peer`` of the members while they run."""
+        for member in self._parts.members:
+            member.use_peers(peers)
 
     def stop(self) -> Deferred[None]:
         """Fires when everything is closed; also works after a failed start."""

@@ -23,7 +23,7 @@ from twisted.python.failure import Failure
 from twisted_kv._version import __version__
 from twisted_kv.errors import StartRefused
 from twisted_kv.server.sd_notify import SupervisorNotifier, notifier_from
-from twisted_kv.server.server import ListeningServer
+from twisted_kv.server.server import IRunnable
 
 STOP_SECONDS = 8.0
 """Limit of a stop; the process must end within 10 s of SIGTERM."""
@@ -77,7 +77,7 @@ class ServerService(Service):
         self,
         title: str,
         reactor: Any,
-        make: Callable[[Callable[[Failure], None]], ListeningServer],
+        make: Callable[[Callable[[Failure], None]], IRunnable],
         set_exit_status: Callable[[int], None] | None = None,
         before_start: Callable[[], None] = lambda: None,
         notifier: SupervisorNotifier | None = None,
@@ -90,7 +90,7 @@ class ServerService(Service):
         self._before_start = before_start
         self._notifier = notifier or notifier_from(os.environ, reactor)
         self._observer = observer
-        self._server: ListeningServer | None = None
+        self._server: IRunnable | None = None
         self._starting = False
         self._start_error: Failure | None = None
         self._ended = False
@@ -143,7 +143,7 @@ class ServerService(Service):
         done.addCallback(self._stopped)
         return done
 
-    def _started(self, server: ListeningServer) -> None:
+    def _started(self, server: IRunnable) -> None:
         if not self._ended:
             self._notifier.report_ready(server.describe)
 

@@ -15,6 +15,7 @@ from twisted.internet.defer import Deferred, succeed
 from twisted_kv.client.clerk import Clerk
 from twisted_kv.client.controller_clerk import ControllerClerk
 from twisted_kv.errors import StartRefused
+from twisted_kv.hosts.supervisor import Supervisor
 from twisted_kv.interfaces import Handler
 from twisted_kv.replica.log.ready_loop import Replica
 from twisted_kv.replica.member import Member
@@ -114,6 +115,11 @@ class WebSetup:
             redis,
         )
 
+    def set_host(self, reactor_lag: ReactorLag, supervisor: Supervisor, redis: IRedisListener | None) -> None:
+        """Connect the web server with a host."""
+        if self._web_server is not None:
+            self._web_server.set_members((), self._network, reactor_lag, self.refusal_counters, redis=redis)
+
     def _console_access(self, members: Sequence[MemberWithSettings]) -> ConsoleAccess:
         """Return who may see keys and change something in the console.
 
@@ -166,6 +172,9 @@ class _TimedMember:
     @property
     def replica(self) -> Replica | None:
         return self._member.replica
+
+    def use_peers(self, peers: Mapping[int, str]) -> None:
+        self._member.use_peers(peers)
 
 
 def _controller_functions(clerk: ControllerClerk) -> Mapping[str, Callable[..., Any]]:

@@ -15,6 +15,7 @@ import msgspec
 
 from twisted_kv.state_machine.controller_commands import (
     Change,
+    Exchange,
     Join,
     Leave,
     Move,
@@ -113,6 +114,8 @@ def _describe_change(change: Change, quoted: Callable[[str], str]) -> str:
             return "leave " + _join(map(str, gids))
         case Move(shard=shard, gid=gid):
             return f"move shard {shard} to group {gid}"
+        case Exchange(first=first, second=second):
+            return f"exchange shards {first} and {second}"
         case Readdress(gid=gid, endpoints=endpoints):
             return f"readdress {gid}={','.join(endpoints)}"
         case RecordRestore(origin=origin):

@@ -11,6 +11,7 @@ from twisted_kv.constants import COMMAND_BYTES_MAX
 from twisted_kv.state_machine.claims import GroupVoters
 from twisted_kv.state_machine.commands import RaiseLevel, SetMembers
 from twisted_kv.state_machine.configuration import Configuration
+from twisted_kv.state_machine.hosts import HostEvent, HostsChange
 from twisted_kv.state_machine.members import Membership
 from twisted_kv.state_machine.users import User, Users
 
@@ -51,6 +52,17 @@ class Move(msgspec.Struct, frozen=True, array_like=True, tag="M"):
     gid: int
 
 
+class Exchange(msgspec.Struct, frozen=True, array_like=True, tag="W"):
+    """Give each of two shards to the group of the other one. Needs the feature level HOSTS_LEVEL.
+
+    Refused unless configuration ``num``, from which the shards were chosen, is still the newest.
+    """
+
+    first: int
+    second: int
+    num: int
+
+
 class Readdress(msgspec.Struct, frozen=True, array_like=True, tag="R"):
     """Change the endpoints of a group; no shard moves."""
 
@@ -80,7 +92,7 @@ class RecordRestore(msgspec.Struct, frozen=True, array_like=True, tag="B"):
     origin: str
 
 
-ConfigurationChange = Join | Leave | Move | Readdress
+ConfigurationChange = Join | Leave | Move | Exchange | Readdress
 Change = ConfigurationChange | SetUser | RemoveUser | RecordRestore
 
 
@@ -163,7 +175,28 @@ class EndEpoch(msgspec.Struct, frozen=True, array_like=True, tag="V"):
     cluster: str = ""
 
 
-ControllerCommand = CreateCluster | OpenAdminSession | AdminCommand | Claim | EndEpoch | RaiseLevel | SetMembers
+class ChangeHosts(msgspec.Struct, frozen=True, array_like=True, tag="H"):
+    """Change the table of hosts, and with it perhaps the configuration. Needs the feature level HOSTS_LEVEL.
+
+    Result: Done(whether the table and the configuration were still those from which the change was computed; if not,
+    nothing is changed), or Refused if the change of the configuration is.
+
+    Attributes:
+        num: of that configuration.
+        event: for the history of the hosts.
+        caller: the administrator who has requested the change, which then goes into the audit log too.
+    """
+
+    hosts: HostsChange
+    num: int
+    change: ConfigurationChange | None = None
+    event: HostEvent | None = None
+    caller: str | None = None
+
+
+ControllerCommand = (
+    CreateCluster | OpenAdminSession | AdminCommand | Claim | EndEpoch | ChangeHosts | RaiseLevel | SetMembers
+)
 
 
 class QueryConfiguration(msgspec.Struct, frozen=True, array_like=True, tag="q"):

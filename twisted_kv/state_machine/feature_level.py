@@ -25,6 +25,8 @@ RESTORES_LEVEL: Final = 1
 """The controllers store from which clusters backups were restored."""
 SPANNING_LEVEL: Final = 1
 """Transactions can have keys of several shards, and more than LEVEL_0_STEPS_MAX steps."""
+HOSTS_LEVEL: Final = 1
+"""The controllers store the table of hosts, and exchange shards."""
 
 LEVEL_SPACE: Final = "level"
 LEVEL_ROW: Final = "current"

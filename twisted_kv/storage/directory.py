@@ -158,7 +158,7 @@ def open_directory(
     try:
         with ExitStack() as held:
             _check_path(path, create, durable)
-            held.callback(os.close, _lock(path))
+            held.callback(os.close, lock_directory(path))
             _create_files(path, durable)
             _refuse_read_only(path)
             ballast = Ballast(os.path.join(path, _BALLAST_FILE), ballast_bytes)
@@ -245,7 +245,8 @@ def _make_directories(path: str, durable: bool) -> None:
                 raise
 
 
-def _lock(path: str) -> int:
+def lock_directory(path: str) -> int:
+    """Keep other processes from using a directory until the returned descriptor is closed. Raises StartRefused."""
     descriptor = os.open(os.path.join(path, _LOCK_FILE), os.O_RDWR | os.O_CREAT | os.O_CLOEXEC | os.O_NOFOLLOW, 0o600)
     try:
         fcntl.flock(descriptor, fcntl.LOCK_EX | fcntl.LOCK_NB)

@@ -69,17 +69,22 @@ CTL_END_EPOCH = "ctl_end_epoch"  # EndEpoch → Done | Refused | Turned
 CTL_USERS = "ctl_users"  # QueryUsers → Users | Turned
 CTL_AUDIT = "ctl_audit"  # QueryAudit → Audited | Turned
 ADM_PAUSE = "adm_pause"  # PauseRequest → Done | Turned
+ADM_HOSTS = "adm_hosts"  # HostsRequest → Done | Refused | Turned
+HOST_REPORT = "host_report"  # SupervisorReport → Done(ReportAnswer as JSON) | Refused | Turned
+HOST_ENROLL = "host_enroll"  # EnrollRequest → Done(ReportAnswer as JSON) | Refused | Turned; needs no login
 ADM_CUT = "adm_cut"  # CutRequest → Cut | Turned
 ADM_ROWS = "adm_rows"  # RowsRequest → CutRows | Turned
 ADM_REVISIONS = "adm_revisions"  # RaiseRevisions → Done | Turned
 ADM_DIGESTS = "adm_digests"  # DigestsRequest → Digests | Turned
 ADM_EVENTS = "adm_events"  # EventsRequest → Events
 ADM_MEMBERS = "adm_members"  # ChangeMember → Done | Refused | Turned
+ADM_LOAD = "adm_load"  # CutRequest → GroupLoad | Turned
 WHO = "who"  # Who → Iam: the identity of a server, without a quorum
 WHO_WAITS = "who_waits"  # Waits, one way: a group that is in no configuration, to controllers
 
 HELD_SECONDS: Final[Mapping[str, float]] = {
     CTL_NEXT: CONFIGURATION_HELD_SECONDS,
+    HOST_REPORT: CONFIGURATION_HELD_SECONDS,
     KV_WATCH: WATCH_HELD_SECONDS,
     KV_WAIT: LOCK_HELD_SECONDS,
     SHARD_LOCK: LOCK_HELD_SECONDS,
@@ -244,6 +249,7 @@ class ChangeMember(msgspec.Struct, frozen=True, array_like=True):
         endpoint: of the server to add.
         identity: of the group that has the claim of the gid; servers of others do not answer as its leader.
         is_spare: whether the server is added as a spare, also if it was not started as one.
+        num: of the members from which the change was derived; it is refused if they have changed. None: not compared.
     """
 
     gid: int
@@ -254,6 +260,7 @@ class ChangeMember(msgspec.Struct, frozen=True, array_like=True):
     identity: str = ""
     replicas: int = 0
     is_spare: bool = False
+    num: int | None = None
 
 
 class RowsRequest(msgspec.Struct, frozen=True, array_like=True):
@@ -393,6 +400,21 @@ class CutRows(msgspec.Struct, frozen=True, array_like=True, tag="cr"):
     last: bool
 
 
+class GroupLoad(msgspec.Struct, frozen=True, array_like=True, tag="gl"):
+    """The shards of a group, as its leader ``node`` has them.
+
+    Attributes:
+        configuration: number of the one that the group has applied.
+        is_moving: whether shards still arrive or leave.
+        shards: (shard, keys, bytes, operations since the server has had the shard) of each.
+    """
+
+    node: int
+    configuration: int
+    is_moving: bool
+    shards: tuple[tuple[int, int, int, int], ...]
+
+
 class EventsRequest(msgspec.Struct, frozen=True, array_like=True):
     """Request for the last log events of a server."""
 
@@ -482,6 +504,7 @@ Answer = (
     | Cut
     | CutRows
     | Digests
+    | GroupLoad
 )
 ANSWERS: Codec[Any] = Codec(Answer, WIRE_BODY_BYTES_MAX)
 ENROLL: Codec[OpenAdminSession] = Codec(OpenAdminSession, 1 << 12)

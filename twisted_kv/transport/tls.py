@@ -15,6 +15,7 @@ from urllib.parse import urlsplit
 
 from cryptography import x509
 from cryptography.exceptions import InvalidSignature, UnsupportedAlgorithm
+from cryptography.hazmat.primitives.serialization import Encoding
 from OpenSSL.crypto import X509
 from OpenSSL.SSL import TLS1_3_VERSION, VERIFY_CLIENT_ONCE, VERIFY_PEER, Connection, Context
 from twisted.internet import ssl
@@ -34,6 +35,8 @@ from twisted_kv.transport import tls_errors
 SCHEME: Final = "twisted-kv"
 SERVERS: Final = frozenset({"controller", "group", "node"})
 """Kinds of identities."""
+HOST_PREFIX: Final = "host-"
+"""A kv-host has the kind "node", which older clients accept as a server, and a name that begins with this."""
 
 
 class Files(NamedTuple):
@@ -56,12 +59,17 @@ class Identity(NamedTuple):
     Attributes:
         label: names the cluster.
         kind: "controller", "group", "node", "admin" or "client".
-        name: the node of a controller or kv-node; GID/NODE of a group's; the name of a person or program.
+        name: the node of a controller or kv-node; host-ID; GID/NODE of a group's; the name of a person or program.
     """
 
     label: str
     kind: str
     name: str
+
+    @property
+    def is_host(self) -> bool:
+        """Whether it is that of a kv-host."""
+        return self.kind == "node" and self.name.startswith(HOST_PREFIX)
 
     def __str__(self) -> str:
         return f"{SCHEME}://{self.label}/{self.kind}/{self.name}"
@@ -147,6 +155,10 @@ class TlsContext:
         """Return the identity of our own certificate; None: it names none, or there is none."""
         files = self._read()
         return identity_of(x509.load_pem_x509_certificate(files.certificate)) if files.certificate else None
+
+    def authorities(self) -> str:
+        """Return the certificates of the trusted authorities as PEM, without any other text of their file."""
+        return "".join([each.public_bytes(Encoding.PEM).decode() for each in _authorities(self._read())])
 
     def ends_at(self) -> float:
         """Return when new connections begin to fail, in seconds since 1970.

@@ -4,26 +4,41 @@ from __future__ import annotations
 
 import os
 import time
-from collections.abc import Mapping
+from collections.abc import Awaitable, Callable, Mapping, Sequence
 from contextlib import ExitStack
+from functools import partial
 from pathlib import Path
 from typing import Any, Final
 
 import click
+from twisted.internet.defer import succeed
 
 from twisted_kv.admin.group_changes import find_majority
 from twisted_kv.admin.recover import LostGroup
 from twisted_kv.cli import render
 from twisted_kv.cli.command_runner import ExitStatus, ask_for, write_error
 from twisted_kv.cli.commands.members import SERVERS
-from twisted_kv.cli.options import ConnectionOptions, PathParameter, pass_connection_options, with_reactor
+from twisted_kv.cli.options import (
+    ConnectionOptions,
+    PathParameter,
+    pass_connection_options,
+    with_controllers,
+    with_reactor,
+)
 from twisted_kv.errors import CommandRefused, KVError, StartRefused
+from twisted_kv.hosts.host_directory import HostDirectory
+from twisted_kv.hosts.host_recovery import HostRecovery
 from twisted_kv.interfaces import SaveRefused
+from twisted_kv.storage.home_paths import expand_home
 
 NOT_ASKED: Final = "warning: this command has not checked whether the other servers still run"
 HANDED_OVER: Final = (
     "If the group has served since an earlier recovery, first move back the shards that have left it since: else they "
     "keep their present data, and those in these directories are deleted."
+)
+AFTER_HOST: Final = (
+    "Recovered. Remove the lost hosts with twisted-kv host remove, and add new ones. twisted-kv host list shows groups "
+    "that still have no leader: recover those on a host that has a server of them."
 )
 ONLY_ONE: Final = "If the controllers were recovered before, stop these servers, and delete their directories."
 
@@ -32,9 +47,8 @@ ONLY_ONE: Final = "If the controllers were recovered before, stop these servers,
 @click.argument(
     "directories",
     nargs=-1,
-    required=True,
     type=PathParameter(exists=True, file_okay=False, path_type=Path),
-    metavar="DIR…",
+    metavar="[DIR]…",
 )
 @click.option(
     "--again",
@@ -42,9 +56,16 @@ ONLY_ONE: Final = "If the controllers were recovered before, stop these servers,
     help="Replace an earlier recovery that used an older directory. Also needed for a first recovery if the "
     "directories are a majority but are older copies, such as snapshots of machines.",
 )
+@click.option(
+    "--newer-servers-lost",
+    is_flag=True,
+    help="Only with --data: let a group serve although the controllers know that its directory lacks writes.",
+)
 @click.option("--yes", is_flag=True, help="Do not ask for confirmation.")
 @pass_connection_options
-def recover_command(options: ConnectionOptions, directories: tuple[Path, ...], again: bool, yes: bool) -> int:
+def recover_command(
+    options: ConnectionOptions, directories: tuple[Path, ...], again: bool, newer_servers_lost: bool, yes: bool
+) -> int:
     """Recover a group that has lost a majority of its directories.
 
     Use it only if those directories are lost permanently. The recovered group has one server; add others afterwards.
@@ -54,46 +75,77 @@ def recover_command(options: ConnectionOptions, directories: tuple[Path, ...], a
     before it asks; with --json, only --yes changes anything. The lost servers can never come back: make sure that they
     stay off. If controllers are named, it is refused while a majority of the group answers.
 
+    On a kv-host, give --data in place of directories, while the host runs. The command then recovers each of its
+    servers whose group has no majority, and lets the group serve again.
+
     \b
+    twisted-kv recover --data /var/lib/kv
     twisted-kv recover /var/lib/kv/group-100-3
     twisted-kv recover --yes /var/lib/kv/group-100-3
     """
 
-    as_json = options.as_json
+    if not directories and options.data is None:
+        raise click.UsageError("Missing argument 'DIR…': name the directories that are left, or a host with --data.")
 
-    async def work(reactor: Any) -> int:
-        with ExitStack() as resources:
-            try:
-                # A directory can be named twice, also in other words.
-                paths = {os.path.realpath(path): str(path) for path in reversed(directories)}
-                group = LostGroup([*paths.values()][::-1], resources, again)
-                await refuse_if_running(options, reactor, group)
-                report = group.report()
-                is_confirmed = yes
-                if not as_json:
-                    write_report(report)
-                    if again:
-                        render.write_line(ONLY_ONE if group.name == "controller" else HANDED_OVER)
-                    is_confirmed = yes or ask_for(str(group.name), "to recover this group")
-                if is_confirmed:
-                    group.recover()
-            except StartRefused as refused:
-                # A damaged directory can only be replaced by a copy while the others are a majority.
-                reason, damaged, _ = str(refused).partition(": move the whole directory away")
-                advice = ": leave this directory out, or restore a backup" if damaged else ""
-                raise CommandRefused(f"{reason}{advice}; nothing was changed") from None
-            except SaveRefused as refused:
-                raise CommandRefused(f"{refused}: make room on the disk, then repeat the command") from None
-        if as_json:
-            render.write_json({**report, "recovered": is_confirmed})
-        elif is_confirmed:
+    async def of_directories(reactor: Any) -> int:
+        report = await recover_group(options, directories, again, yes, partial(refuse_if_running, options, reactor))
+        if options.as_json:
+            render.write_json(report)
+        elif report["recovered"]:
             for line in next_steps(report):
                 render.write_line(line)
         else:
             write_error("nothing was changed")
-        return ExitStatus.DONE if is_confirmed or as_json else ExitStatus.NO
+        return ExitStatus.DONE if report["recovered"] or options.as_json else ExitStatus.NO
 
-    return with_reactor(work)
+    async def of_host(reactor: Any, clerk: Any) -> int:
+        directory = HostDirectory(Path(expand_home(options.data or "")))
+        host = HostRecovery(directory, clerk, reactor, options.timeout_seconds, write_error)
+        reports = await host.recover(lambda path: recover_group(options, [path], again, yes), newer_servers_lost)
+        if options.as_json:
+            render.write_json({"groups": reports})
+        elif not reports:
+            render.write_line("All servers of this host have a majority, so none had to be recovered.")
+        elif all(report["recovered"] for report in reports):
+            render.write_line(AFTER_HOST)
+        else:
+            write_error("the last group that was shown is not recovered")
+        return ExitStatus.DONE if options.as_json or all(each["recovered"] for each in reports) else ExitStatus.NO
+
+    return with_reactor(of_directories) if directories else with_controllers(options, of_host)
+
+
+async def recover_group(
+    options: ConnectionOptions,
+    directories: Sequence[Path],
+    again: bool,
+    yes: bool,
+    check: Callable[[LostGroup], Awaitable[None]] = lambda group: succeed(None),
+) -> dict[str, Any]:
+    """Show what is left of a group, and recover it if the user agrees. Return the report, with ``recovered``."""
+    with ExitStack() as resources:
+        try:
+            # A directory can be named twice, also in other words.
+            paths = {os.path.realpath(path): str(path) for path in reversed(directories)}
+            group = LostGroup([*paths.values()][::-1], resources, again)
+            await check(group)
+            report = group.report()
+            is_confirmed = yes
+            if not options.as_json:
+                write_report(report)
+                if again:
+                    render.write_line(ONLY_ONE if group.name == "controller" else HANDED_OVER)
+                is_confirmed = yes or ask_for(str(group.name), "to recover this group")
+            if is_confirmed:
+                group.recover()
+        except StartRefused as refused:
+            # A damaged directory can only be replaced by a copy while the others are a majority.
+            reason, damaged, _ = str(refused).partition(": move the whole directory away")
+            advice = ": leave this directory out, or restore a backup" if damaged else ""
+            raise CommandRefused(f"{reason}{advice}; nothing was changed") from None
+        except SaveRefused as refused:
+            raise CommandRefused(f"{refused}: make room on the disk, then repeat the command") from None
+    return {**report, "recovered": is_confirmed}
 
 
 async def refuse_if_running(options: ConnectionOptions, reactor: Any, group: LostGroup) -> None:

@@ -7,6 +7,7 @@ from __future__ import annotations
 
 import os
 import secrets
+from contextlib import suppress
 from datetime import UTC, datetime
 from pathlib import Path
 from typing import Any
@@ -23,15 +24,21 @@ from twisted_kv.cli.options import (
     PathParameter,
     pass_connection_options,
     read_secret,
+    with_clerk_and_network,
     with_controllers,
 )
-from twisted_kv.errors import CommandRefused
+from twisted_kv.client_environment import CredentialsFile
+from twisted_kv.credentials import Credentials, load_security
+from twisted_kv.errors import CommandRefused, Unavailable
+from twisted_kv.hosts.host_admin import HostAdmin
+from twisted_kv.hosts.host_directory import write_durably
 from twisted_kv.state_machine.audit import find_broken_record, parse_record
 from twisted_kv.state_machine.users import User, Verifier
 from twisted_kv.transport import scram
 from twisted_kv.transport.endpoints import TLS_MISSING
 
 SECRET_BYTES = 24
+ENDPOINTS_MAX = 5
 
 
 USERS = cli.add_section("Users and certificates")
@@ -144,6 +151,13 @@ def user() -> None:
 @click.option("--new-secret", is_flag=True, help="Generate a password for the login, and print it once.")
 @click.option("--secret-from", metavar="FILE", help="Read the password from a file; - reads standard input.")
 @click.option("--no-secret", is_flag=True, help="Allow certificates only; an existing password is deleted.")
+@click.option(
+    "--out",
+    type=PathParameter(dir_okay=False, path_type=Path),
+    metavar="FILE",
+    help="Write all that an application needs to connect into this file, with a new password unless --secret-from is "
+    "given. The application finds it by the variable TWISTED_KV_CREDENTIALS.",
+)
 @pass_connection_options
 def set_user(
     options: ConnectionOptions,
@@ -154,12 +168,14 @@ def set_user(
     new_secret: bool,
     secret_from: str | None,
     no_secret: bool,
+    out: Path | None,
 ) -> int:
     """Create a user, or replace the rights of one.
 
     The user has only the rights given here. An existing secret is kept unless an option replaces or deletes it.
 
     \b
+    twisted-kv user set shop --reads shop/ --writes shop/ --out shop.toml
     twisted-kv user set web --reads "" --writes web/ --new-secret
     twisted-kv user set bob --reads shared/ --secret-from - < secret.txt
     twisted-kv user set carol --admin --no-secret
@@ -168,21 +184,48 @@ def set_user(
         raise click.UsageError("--new-secret, --secret-from and --no-secret exclude each other")
     if everything and (reads or writes):
         raise click.UsageError("--admin grants all rights: it excludes --reads and --writes")
-    generated = secrets.token_urlsafe(SECRET_BYTES) if new_secret else None
+    if out is not None and no_secret:
+        raise click.UsageError("--out writes a password into the file: it excludes --no-secret")
+    if out is not None and not os.access(out.absolute().parent, os.W_OK):
+        raise CommandRefused(f"--out {out}: its directory is missing or not writable; nothing was changed")
+    generated = secrets.token_urlsafe(SECRET_BYTES) if new_secret or (out and secret_from is None) else None
     secret = generated if secret_from is None else read_secret(secret_from)
     verifier = None if secret is None else _verifier(secret)
 
-    async def work(_: Any, admin: Any) -> int:
+    async def work(reactor: Any, admin: Any, network: Any, endpoints: list[str]) -> int:
+        if out is not None:
+            endpoints = await _endpoints_for_clients(HostAdmin(admin, network, reactor, options.timeout_seconds))
         keep = secret is None and not no_secret
         rights = {"reads": reads, "writes": writes, "admin": everything}
         await admin.set_user(name, **rights, verifier=verifier, keep_secret=keep, timeout=options.timeout_seconds)
+        if out is not None:
+            _write_credentials(out, options.credentials, endpoints, name, secret or "")
         if options.as_json:
-            render.write_json({"user": name, "secret": generated})
-        elif generated is not None:
-            click.echo(generated)
+            render.write_json({"user": name, "secret": None if out else generated})
+        elif out is not None or generated is not None:
+            click.echo(out or generated)
         return ExitStatus.DONE
 
-    return with_controllers(options, work)
+    return with_clerk_and_network(options, work)
+
+
+async def _endpoints_for_clients(admin: HostAdmin) -> list[str]:
+    """Return the endpoints of some hosts, or those of the controllers if the cluster has no hosts."""
+    # Older controllers do not answer this request.
+    with suppress(Unavailable):
+        hosts = [host.endpoint for host in (await admin.overview()).hosts if host.state == "active"]
+        if hosts:
+            return hosts[:ENDPOINTS_MAX]
+    return [*admin.controllers]
+
+
+def _write_credentials(path: Path, own: Credentials | None, endpoints: list[str], user: str, secret: str) -> None:
+    file = CredentialsFile(tuple(endpoints))
+    if own is not None:
+        security: Any = load_security(own)
+        label = own.label or str(getattr(security.identity(), "label", ""))
+        file = CredentialsFile(tuple(endpoints), user, secret, label, security.authorities())
+    write_durably(path.absolute(), file.text.encode())
 
 
 @user.command("remove")

@@ -40,6 +40,7 @@ from twisted_kv.state_machine.controller_commands import (
     Claim,
     ConfigurationAnswer,
     EndEpoch,
+    Exchange,
     Join,
     Leave,
     Move,
@@ -49,7 +50,7 @@ from twisted_kv.state_machine.controller_commands import (
     QueryUsers,
     RecordRestore,
 )
-from twisted_kv.state_machine.feature_level import RESTORES_LEVEL
+from twisted_kv.state_machine.feature_level import HOSTS_LEVEL, RESTORES_LEVEL
 from twisted_kv.transport.protocol import (
     ANSWERS,
     CTL_AUDIT,
@@ -76,6 +77,7 @@ MAJORITY_RUNS: Final = (
 )
 FORWARDED: Final = "peer_"
 """Prefix of verbs for forwarded requests, which are not forwarded again."""
+_LEVELS: Final[Mapping[type, int]] = {RecordRestore: RESTORES_LEVEL, Exchange: HOSTS_LEVEL}
 
 RequestFunction = Callable[[Any], "Deferred[Any]"]
 """Decoded request → answer."""
@@ -176,7 +178,8 @@ class ControllerHandlers(Handlers):
 
     async def _change(self, command: AdminCommand) -> Any:
         replica = self._replica()
-        if isinstance(command.change, RecordRestore) and (replica is None or replica.level < RESTORES_LEVEL):
+        level = _LEVELS.get(type(command.change), 0)
+        if level and (replica is None or replica.level < level):
             return await self._reject_level()
         refused = None if replica is None or not replica.is_leader else await self._find_harm(replica, command)
         return refused or await self._submit(CONTROLLER_COMMANDS.encode(command), unchanged)
@@ -190,7 +193,7 @@ class ControllerHandlers(Handlers):
             return not_yet if runs is None else Rejected(self._node, "BadRequest", MAJORITY_RUNS) if runs else None
         newest = QueryConfiguration(-1)
         known: Configuration = replica.query(newest).configuration
-        if not isinstance(command.change, Join | Leave | Move) or not known.num:
+        if not isinstance(command.change, Join | Leave | Move | Exchange) or not known.num:
             return None
         if not reports.are_complete(known.groups.keys()):
             return not_yet

@@ -44,7 +44,7 @@ class Admission:
         self._greetings = greetings
         self._peers = {node: endpoint for node, endpoint in record.listed.items() if node != parts.node}
         # A directory that has copied the data of a group can only join that one.
-        self._founds_with = tuple(sorted(record.listed)) if record.membership is None else ()
+        self._founds_with = tuple(sorted(record.listed)) if record.membership is None and not parts.joins else ()
         self._waiting: dict[NodeID, str] = {}
         self._founder = ""
         self._asked_since_founder: set[NodeID] = set()

@@ -55,7 +55,7 @@ class MemberRecord:
         if (stored := read_membership(facts)) is not None:
             voters = stored.members.incarnations
             # The record of a group that has never changed contains no endpoints.
-            if self.listed and not stored.members.num and self.listed.keys() != voters.keys():
+            if self.listed and not parts.joins and not stored.members.num and self.listed.keys() != voters.keys():
                 nodes = ", ".join(map(str, voters))
                 raise StartRefused(
                     f"this directory belongs to a group of nodes {nodes}, but --peer lists other nodes; "

@@ -37,6 +37,7 @@ from twisted_kv.transport.protocol import (
 
 ANSWERS_SECONDS_MAX: Final = 2 * ELECTION_TICKS * TICK_SECONDS
 """A voter that has not answered a new leader for so long is inactive, or copies the data."""
+CHANGED_MEANWHILE: Final = Refused("Unavailable", "the members were changed by somebody else meanwhile: try again")
 OUTDATED_ADDRESS: Final = (
     "node {0} does not know its present address, so a new server could not answer it: start it with --peer "
     "{0}=ADDRESS in place of --join, then give this command again"
@@ -93,6 +94,8 @@ class MemberRequests(Handlers):
         members = replica.members
         if request.identity not in ("", members.identity, *members.former_identities):
             return NotLeading(self._node, NOBODY)
+        if request.num not in (None, members.num):
+            return CHANGED_MEANWHILE
         try:
             if request.action == "lead":
                 self._transfer(replica, members, request.node)
@@ -120,7 +123,7 @@ class MemberRequests(Handlers):
         if following is not members:
             answer = await self._submit(GROUP_COMMANDS.encode(SetMembers(following)), unchanged)
             if answer == Done(False):
-                return Refused("Unavailable", "the members were changed by somebody else meanwhile: try again")
+                return CHANGED_MEANWHILE
             if not isinstance(answer, Done):
                 return answer
         return Done(encode_report(report_of(following)))

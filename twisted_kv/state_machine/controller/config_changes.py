@@ -7,7 +7,7 @@ versions must write the same text.
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterable, Sequence
+from collections.abc import Callable, Iterable, Mapping, Sequence
 from typing import Final
 
 import msgspec
@@ -23,6 +23,7 @@ from twisted_kv.state_machine.configuration import (
 from twisted_kv.state_machine.controller.rebalance import rebalance
 from twisted_kv.state_machine.controller_commands import (
     ConfigurationChange,
+    Exchange,
     Join,
     Leave,
     Move,
@@ -55,6 +56,8 @@ def apply_change(
             return _leave(newest, gids)
         case Move(shard=shard, gid=gid):
             return _move(newest, shard, gid)
+        case Exchange():
+            return _exchange(newest, change)
         case Readdress(gid=gid, endpoints=endpoints):
             return readdress(newest, gid, endpoints)
 
@@ -117,6 +120,35 @@ def _move(newest: Configuration, shard: int, gid: int) -> Configuration | Refuse
     if newest.shards[shard] == gid:
         return newest
     return next_configuration(newest, newest.members, (*newest.shards[:shard], gid, *newest.shards[shard + 1 :]))
+
+
+def _exchange(newest: Configuration, change: Exchange) -> Configuration | Refused:
+    first, second, shards = change.first, change.second, [*newest.shards]
+    if change.num != newest.num:
+        return Refused("BadRequest", f"configuration {newest.num} was created meanwhile: choose the shards again")
+    if not (0 <= first < len(shards) and 0 <= second < len(shards)):
+        return Refused("NoSuchShard", f"shards {first} and {second} are not both among 0 … {len(shards) - 1}")
+    shards[first], shards[second] = shards[second], shards[first]
+    return newest if shards[first] == shards[second] else next_configuration(newest, newest.members, shards)
+
+
+def moved_shards(newest: Configuration, history: Mapping[int, Configuration] | Sequence[Configuration]) -> set[int]:
+    """Return the shards that are where a Move has put them; no other change gives a single shard to a present group.
+
+    Args:
+        history: number → configuration. Those in which a shard got its holder are needed, and the ones before these.
+    """
+    moved: set[int] = set()
+    for num in {holder.num for holder in newest.holders if holder is not None}:
+        before, after = history[num - 1], history[num]
+        changed = [shard for shard, gid in enumerate(after.shards) if gid != before.shards[shard]]
+        if (
+            len(changed) == 1
+            and before.members == after.members
+            and newest.holders[changed[0]] == after.holders[changed[0]]
+        ):
+            moved.add(changed[0])
+    return moved
 
 
 def readdress(

@@ -1,4 +1,4 @@
-"""The state machine of the controllers: numbered configurations, claims of groups, users and the audit log.
+"""The state machine of the controllers: numbered configurations, claims of groups, hosts, users, the audit log.
 
 Each change is made at most once, by session and sequence, and existing configurations never change. The first replica
 group that claims a gid gets it, so two groups of servers with the same gid cannot both own a shard. Changes are refused
@@ -16,7 +16,7 @@ import msgspec
 
 from twisted_kv.codec import Codec, Malformed
 from twisted_kv.constants import SHARDS_MAX, VALUE_BYTES_CEILING
-from twisted_kv.state_machine import audit, claims
+from twisted_kv.state_machine import audit, claims, hosts
 from twisted_kv.state_machine.claims import Claims
 from twisted_kv.state_machine.commands import Done, Expired, RaiseLevel, Refused, SetMembers
 from twisted_kv.state_machine.configuration import Configuration, GroupEntry, empty_configuration
@@ -27,6 +27,7 @@ from twisted_kv.state_machine.controller_commands import (
     AdminCommand,
     Audited,
     Change,
+    ChangeHosts,
     Claim,
     ConfigurationAnswer,
     ConfigurationChange,
@@ -82,6 +83,10 @@ class ControllerMachine:
 
     Args:
         on_event: called with each new configuration, for the log of the server; no part of the state.
+
+    Attributes:
+        hosts: the table of hosts.
+        ever_joined: the gids of all configurations.
     """
 
     def __init__(self, on_event: Callable[[ConfigurationCreated], None] = lambda _: None) -> None:
@@ -106,6 +111,8 @@ class ControllerMachine:
                 return self._claim(claim)
             case EndEpoch() as request:
                 return end_epoch(request, self._claims, self._recoveries.count)
+            case ChangeHosts() as change_of_hosts:
+                return self._change_hosts(change_of_hosts)
             case RaiseLevel() as raised if is_old:
                 return Done(raise_old_level(self._levels, raised))
             case RaiseLevel(level=level, version=version):
@@ -174,6 +181,8 @@ class ControllerMachine:
         self._cluster = ""
         self._history = [empty_configuration()]
         self._claims = Claims(self._store)
+        self.hosts = hosts.HostTable(self._store)
+        self.ever_joined: set[int] = set()
         self._sessions = Sessions()
         self._users = Users()
         self._levels = LevelState(self._store)
@@ -209,6 +218,11 @@ class ControllerMachine:
     def users(self) -> Users:
         """The users and their rights."""
         return self._users
+
+    @property
+    def history(self) -> Sequence[Configuration]:
+        """All configurations, by their numbers."""
+        return self._history
 
     @property
     def _newest(self) -> Configuration:
@@ -253,10 +267,22 @@ class ControllerMachine:
         outcome = self._sessions.recall(session, sequence, command.floor, digest)
         if outcome is None:
             outcome = self._make_change(command)
-            self._add_audit_record(command, outcome)
+            text = audit.describe_change(command.change, controller_rules(self._levels).quoted)
+            self._add_audit_record(command.at, command.caller, text, outcome)
             self._sessions.record(session, sequence, digest, outcome)
         # A result is kept as a number only: the history has the rest, and never changes.
         return Configured(self._history[outcome.value]) if isinstance(outcome, Done) else outcome
+
+    def _change_hosts(self, command: ChangeHosts) -> Done | Refused:
+        if (command.hosts.header.version, command.num) != (self.hosts.header.version, self._newest.num):
+            return Done(False)
+        outcome = Done(True) if command.change is None else self._make_change(AdminCommand(0, 0, 0, command.change))
+        if isinstance(outcome, Refused):
+            return outcome
+        self.hosts.apply(command.hosts, command.event)
+        if command.caller is not None and command.event is not None:
+            self._add_audit_record(command.event.at, command.caller, command.event.text, outcome)
+        return Done(True)
 
     def _make_change(self, command: AdminCommand) -> Done | Refused:
         """Make a change. Returns Done(number of the newest configuration)."""
@@ -323,12 +349,11 @@ class ControllerMachine:
         self._users = users
         self._store(USERS_SPACE, "table", _to_json(users))
 
-    def _add_audit_record(self, command: AdminCommand, outcome: Done | Refused) -> None:
+    def _add_audit_record(self, at: float, caller: str, text: str, outcome: Done | Refused) -> None:
         newest = self._newest_record
         result = "done" if isinstance(outcome, Done) else f"{outcome.error}: {outcome.text}"
         previous = audit.record_hash(self._records[newest]) if newest else audit.NO_PREVIOUS
-        text = audit.describe_change(command.change, controller_rules(self._levels).quoted)
-        record = audit.Record(newest + 1, command.at, command.caller, text, result, self._newest.num, previous)
+        record = audit.Record(newest + 1, at, caller, text, result, self._newest.num, previous)
         self._records[record.number] = audit.encode_record(record)
         self._store(AUDIT_SPACE, _number_name(record.number), self._records[record.number])
         oldest = record.number - audit.RECORDS_MAX
@@ -348,6 +373,7 @@ class ControllerMachine:
     def _append(self, configuration: Configuration) -> None:
         assert configuration.num == len(self._history)
         self._history.append(configuration if self._levels.has_begun else with_old_former(configuration))
+        self.ever_joined.update(configuration.groups)
         self._store_newest()
         self._on_event(ConfigurationCreated(configuration.num, tuple(configuration.groups)))
 
@@ -379,6 +405,7 @@ class ControllerMachine:
         yield CLUSTER_SPACE, "id", self._cluster
         for configuration in self._history:
             yield CONFIGURATION_SPACE, _number_name(configuration.num), _to_json(configuration)
+        yield from self.hosts.rows()
         yield from self._levels.rows()
         for origin in sorted(self._origins):
             yield ORIGIN_SPACE, origin, ""
@@ -397,6 +424,8 @@ class ControllerMachine:
             self._cluster = value
         elif space in claims.SPACES:
             self._claims.load(space, name, value)
+        elif space in hosts.SPACES:
+            self.hosts.load(space, name, value)
         elif space == CONFIGURATION_SPACE:
             self._load_configuration(value)
         elif space == RECOVERIES_SPACE:
@@ -418,6 +447,7 @@ class ControllerMachine:
             self._history = [configuration]
         elif configuration.num == len(self._history):
             self._history.append(configuration)
+            self.ever_joined.update([member.gid for member in configuration.members])
         else:
             raise Malformed(f"configuration {configuration.num} follows {self._newest.num}")
 

@@ -1,0 +1,385 @@
+"""Help section "Hosts": founding a cluster of hosts, adding and removing them, and balancing the load."""
+
+from __future__ import annotations
+
+import secrets
+import time
+from collections.abc import Awaitable, Callable
+from dataclasses import replace
+from pathlib import Path
+from typing import Any, Final
+
+import click
+import msgspec
+
+from twisted_kv.cli import render
+from twisted_kv.cli.command_groups import cli
+from twisted_kv.cli.command_runner import ExitStatus, write_error
+from twisted_kv.cli.options import (
+    ConnectionOptions,
+    IntegerRange,
+    NumberRange,
+    PathParameter,
+    pass_connection_options,
+    with_clerk_and_network,
+)
+from twisted_kv.constants import SHARDS_DEFAULT, SHARDS_MAX, VALUE_BYTES_CEILING
+from twisted_kv.credentials import load_security
+from twisted_kv.errors import CommandRefused
+from twisted_kv.hosts.host_admin import HostAdmin
+from twisted_kv.hosts.host_directory import START_ADVICE, HostDirectory, InitRequest
+from twisted_kv.hosts.messages import REPLICAS_MAX, HostSummary, Overview, check_settings, is_named
+from twisted_kv.hosts.tokens import VALID_SECONDS_DEFAULT
+from twisted_kv.placement.layout import Action
+from twisted_kv.state_machine.hosts import PlacementSettings
+from twisted_kv.state_machine.users import NAME_PATTERN
+from twisted_kv.storage.home_paths import expand_home
+
+SECRET_BYTES: Final = 15
+INIT_SECONDS: Final = 60.0
+"""The default timeout of ``host init``, during which several processes start."""
+POLL_SECONDS: Final = 0.05
+PROGRESS_SECONDS: Final = 2.0
+_DEFAULTS: Final = PlacementSettings()
+
+HOSTS = cli.add_section("Hosts")
+
+
+@HOSTS.group()
+def host() -> None:
+    """Found a cluster of hosts, and add or remove machines.
+
+    \b
+    twistd -n kv-host --data /var/lib/kv --address 10.0.0.1
+    twisted-kv --data /var/lib/kv host init
+    twistd -n kv-host --data /var/lib/kv --address 10.0.0.2 --join TOKEN
+    twisted-kv --data /var/lib/kv host list
+    """
+
+
+def placement_options(function: Callable[..., Any]) -> Callable[..., Any]:
+    """Add the options that ``host init`` and ``host set`` share."""
+    for option in (
+        click.option(
+            "--balance-after",
+            "balance_seconds",
+            type=IntegerRange(-1),
+            metavar="SECONDS",
+            help=f"Exchange shards when the load has been uneven for so long; -1: never "
+            f"(at first {_DEFAULTS.balance_seconds}).",
+        ),
+        click.option(
+            "--replace-after",
+            "replace_seconds",
+            type=IntegerRange(-1),
+            metavar="SECONDS",
+            help=f"Replace the servers of a host that is silent for so long; -1: never "
+            f"(at first {_DEFAULTS.replace_seconds}).",
+        ),
+        click.option(
+            "--replicas",
+            type=IntegerRange(1, REPLICAS_MAX),
+            help=f"Number of hosts that keep a copy of each key (at first {_DEFAULTS.replicas}).",
+        ),
+    ):
+        function = option(function)
+    return function
+
+
+@host.command("init")
+@placement_options
+@click.option(
+    "--shards", type=IntegerRange(1, SHARDS_MAX), help=f"Number of shards, for ever (default {SHARDS_DEFAULT})."
+)
+@click.option("--value-bytes-max", type=IntegerRange(1, VALUE_BYTES_CEILING), help="Largest size of a value, for ever.")
+@click.option("--consensus", type=click.Choice(["raft", "paxos"]), default="raft", show_default=True, help="Algorithm.")
+@click.option("--label", default="twisted-kv", show_default=True, help="Name of the cluster in its certificates.")
+@click.option(
+    "--authority",
+    type=PathParameter(exists=True, file_okay=False, path_type=Path),
+    metavar="DIR",
+    help="Directory with ca.pem and ca.key of a cluster that is taken over. The host must be able to read them.",
+)
+@pass_connection_options
+def init_cluster(
+    options: ConnectionOptions,
+    shards: int | None,
+    value_bytes_max: int | None,
+    consensus: str,
+    label: str,
+    authority: Path | None,
+    **given: int | None,
+) -> int:
+    """Found a cluster on the host that waits in --data, and print a token for further hosts.
+
+    Give it once, on the first machine. If the directory contains servers of an existing cluster, such as a kv-node, the
+    host takes them over with their data.
+
+    \b
+    twisted-kv --data /var/lib/kv host init
+    """
+    if options.data is None:
+        raise click.UsageError("Missing option '--data': name the directory of the host on this machine.")
+    if NAME_PATTERN.fullmatch(label) is None:
+        raise click.BadParameter("use at most 64 letters, digits and . _ @ -", param_hint="--label")
+    if authority is not None and not all((authority / name).is_file() for name in ("ca.pem", "ca.key")):
+        raise click.BadParameter(f"{authority} does not contain both ca.pem and ca.key", param_hint="--authority")
+    chosen: Any = {name: value for name, value in given.items() if value is not None}
+    settings = check_settings(PlacementSettings(consensus=consensus, **chosen))
+    first = {name: value for name, value in {"shards": shards, "value-bytes-max": value_bytes_max}.items() if value}
+    options = replace(options, timeout=options.timeout or INIT_SECONDS)
+    request = InitRequest(settings, label, first, str(authority.absolute()) if authority else "")
+    _ask_to_found(HostDirectory(Path(expand_home(options.data or ""))), request, options.timeout_seconds)
+
+    async def work(admin: HostAdmin) -> int:
+        overview = await admin.wait(lambda overview: overview.is_at_rest, _Progress().show)
+        token = await _make_token(admin, options, VALID_SECONDS_DEFAULT)
+        if options.as_json:
+            render.write_json({"cluster": overview.cluster, "token": token})
+        else:
+            _write_steps(overview)
+            render.write_line(
+                "The cluster is founded. Within an hour, further hosts can join with --join and this token:"
+            )
+            render.write_line(token)
+        return _status_of(overview)
+
+    return _with_admin(options, work)
+
+
+def _ask_to_found(directory: HostDirectory, request: InitRequest, seconds: float) -> None:
+    """Return when the host has joined its own cluster. It may have been started a moment ago."""
+    if directory.load() is not None:
+        raise CommandRefused(f"the host of {directory.path} belongs to a cluster already; host token prints a token")
+    started_by, deadline = time.monotonic() + min(seconds, 10), time.monotonic() + seconds
+    while not directory.is_in_use:
+        if time.monotonic() >= started_by:
+            raise CommandRefused(f"no host runs on {directory.path}: {START_ADVICE}")
+        time.sleep(POLL_SECONDS)
+    directory.request_init(request)
+    try:
+        while (record := directory.load()) is None or record.founding is not None:
+            if not directory.is_in_use:
+                raise CommandRefused("the host has stopped before the cluster was founded: its log says why")
+            if time.monotonic() >= deadline:
+                raise CommandRefused(f"the host has not founded the cluster within {seconds:g} s: its log says why")
+            time.sleep(POLL_SECONDS)
+    finally:
+        directory.take_init_request()
+
+
+@host.command("token")
+@click.option(
+    "--valid-for",
+    "seconds",
+    type=NumberRange(1, 10 * 366 * 86400),
+    default=VALID_SECONDS_DEFAULT,
+    show_default=True,
+    metavar="SECONDS",
+    help="For how long hosts can join with the token.",
+)
+@pass_connection_options
+def token_command(options: ConnectionOptions, seconds: float) -> int:
+    """Print a token with which any number of hosts can join.
+
+    Keep it as secret as a password: a host can read all data.
+
+    \b
+    twisted-kv --data /var/lib/kv host token
+    """
+
+    async def work(admin: HostAdmin) -> int:
+        token = await _make_token(admin, options, seconds)
+        render.write_json({"token": token}) if options.as_json else render.write_line(token)
+        return ExitStatus.DONE
+
+    return _with_admin(options, work)
+
+
+async def _make_token(admin: HostAdmin, options: ConnectionOptions, seconds: float) -> str:
+    fingerprint = b""
+    if (security := load_security(options.credentials)) is not None:
+        from twisted_kv.hosts.certificates import fingerprint_of
+
+        fingerprint = fingerprint_of(security.authorities().encode())
+    return (await admin.make_token(secrets.token_urlsafe(SECRET_BYTES), seconds, fingerprint)).text
+
+
+@host.command("list")
+@click.option("--wait", "waits", is_flag=True, help="Show the progress until everything is in place, then the list.")
+@click.option("--history", is_flag=True, help="Show the last changes too.")
+@pass_connection_options
+def list_hosts(options: ConnectionOptions, waits: bool, history: bool) -> int:
+    """Show the hosts, their servers, and what is being moved and why.
+
+    A * marks a leader. Exits with 1 if something needs an administrator.
+
+    \b
+    twisted-kv --data /var/lib/kv host list --wait
+    """
+
+    async def work(admin: HostAdmin) -> int:
+        overview = await admin.wait(lambda overview: overview.is_at_rest or not waits, _Progress().show)
+        if options.as_json:
+            render.write_json(msgspec.to_builtins(overview) | {"at_rest": overview.is_at_rest})
+        elif not overview.hosts:
+            render.write_line("This cluster has no hosts: its servers were not started by twistd kv-host.")
+        else:
+            for event in overview.history if history else ():
+                render.write_line(f"{time.strftime('%Y-%m-%d %H:%M:%S', time.localtime(event.at))} {event.text}")
+            shown = [each for each in overview.hosts if each.state != "removed"]
+            render.write_table(["host", "zone", "state", "places", "free MB", "servers"], [*map(_cells, shown)])
+            _write_steps(overview)
+            render.write_line(overview.survival_text)
+        return _status_of(overview)
+
+    return _with_admin(options, work)
+
+
+@host.command("remove")
+@click.argument("names", nargs=-1, required=True, metavar="HOST…")
+@click.option("--cancel", is_flag=True, help="Keep a host whose removal is in progress.")
+@pass_connection_options
+def remove_host(options: ConnectionOptions, names: tuple[str, ...], cancel: bool) -> int:
+    """Move all servers away from a host, and wait until it may be switched off.
+
+    HOST is its address, as 'host list' shows it. The host may be dead. The removal goes on if this command is
+    interrupted. It is refused if the data of the host would have no place.
+
+    \b
+    twisted-kv --data /var/lib/kv host remove 10.0.0.2
+    """
+
+    async def work(admin: HostAdmin) -> int:
+        for each_name in names:
+            before = await (admin.keep(each_name) if cancel else admin.remove(each_name))
+        name = ", ".join(names)
+        named = {each.id for each in before.hosts for n in names if is_named(n, each.id, each.name, each.endpoint)}
+
+        def is_removed(overview: Overview) -> bool:
+            hosts = [each for each in overview.hosts if each.id in named]
+            return all(each.state == "removed" and (each.silent_seconds or not each.servers) for each in hosts)
+
+        def has_ended(overview: Overview) -> bool:
+            return is_removed(overview) or (overview.is_at_rest and _status_of(overview) == ExitStatus.NO)
+
+        overview = before if cancel else await admin.wait(has_ended, _Progress().show)
+        if options.as_json:
+            render.write_json({"hosts": names, "removed": is_removed(overview)})
+        elif cancel:
+            render.write_line(f"Kept in the cluster: {name}")
+        elif is_removed(overview):
+            render.write_line(f"Removed, and safe to switch off: {name}")
+        if cancel or is_removed(overview):
+            return ExitStatus.DONE
+        blocked = "; ".join([step.text for step in overview.steps if step.action is Action.BLOCKED])
+        write_error(f"the removal of {name} continues as soon as this is resolved: {blocked}")
+        return ExitStatus.NO
+
+    return _with_admin(options, work)
+
+
+@host.command("set")
+@placement_options
+@pass_connection_options
+def set_command(options: ConnectionOptions, **given: int | None) -> int:
+    """Change the settings of the cluster, and show them.
+
+    \b
+    twisted-kv --data /var/lib/kv host set --replicas 5
+    twisted-kv --data /var/lib/kv host set --replace-after -1     # during maintenance
+    """
+
+    async def work(admin: HostAdmin) -> int:
+        settings = (await admin.change_settings(**given)).settings
+        if options.as_json:
+            render.write_json(msgspec.to_builtins(settings))
+        else:
+            times = f"--replace-after {settings.replace_seconds} --balance-after {settings.balance_seconds}"
+            render.write_line(f"--replicas {settings.replicas} {times}")
+        return ExitStatus.DONE
+
+    return _with_admin(options, work)
+
+
+@HOSTS.command()
+@click.option(
+    "--seconds", type=NumberRange(0, 3600, min_open=True), default=10, show_default=True, help="How long to measure."
+)
+@click.option("--apply", "applies", is_flag=True, help="Make the exchange, instead of only showing it.")
+@pass_connection_options
+def balance(options: ConnectionOptions, seconds: float, applies: bool) -> int:
+    """Measure the load of the groups, and find two shards whose exchange makes it more even.
+
+    A cluster of hosts does this by itself. In other clusters, repeat the command until it finds nothing. Shards that
+    were placed by 'move' stay where they are.
+
+    \b
+    twisted-kv balance
+    twisted-kv balance --seconds 60 --apply
+    """
+
+    async def work(admin: HostAdmin) -> int:
+        newest, found = await admin.find_imbalance(seconds)
+        after = await admin.exchange(newest, found) if applies and found and found.shards else None
+        if options.as_json:
+            render.write_json({"imbalance": found and found._asdict(), "configuration": after and after.num})
+        elif found is None:
+            render.write_line("The load is even, or too low to matter.")
+        else:
+            prefix = f"Configuration {after.num}: " if after else "With --apply: " if found.shards else ""
+            render.write_line(prefix + found.text)
+        return ExitStatus.DONE
+
+    return _with_admin(options, work)
+
+
+def _with_admin(options: ConnectionOptions, work: Callable[[HostAdmin], Awaitable[int]]) -> int:
+    return with_clerk_and_network(
+        options, lambda reactor, clerk, network, _: work(HostAdmin(clerk, network, reactor, options.timeout_seconds))
+    )
+
+
+def _status_of(overview: Overview) -> int:
+    return ExitStatus.NO if any(step.action is Action.BLOCKED for step in overview.steps) else ExitStatus.DONE
+
+
+def _cells(host: HostSummary) -> list[str]:
+    marks = {"leader": "*", "voter": ""}
+    servers = [each.name + marks.get(each.role, f" ({each.role})") for each in host.servers]
+    state = f"{host.state}, silent for {host.silent_seconds:.0f} s" if host.silent_seconds else host.state
+    free = "-" if host.silent_seconds else f"{host.memory_bytes // 10**6}"
+    return [host.name, host.zone or "-", state, str(host.places), free, " ".join(servers) or "-"]
+
+
+def _lines_of(overview: Overview) -> list[str]:
+    """Return why servers do not run, and what is being done."""
+    titles = {Action.WAIT: "waiting", Action.BLOCKED: "blocked", Action.NOTE: "note"}
+    servers = [(host, each) for host in overview.hosts for each in host.servers if each.role != "deleted"]
+    return [f"{each.name} on {host.name} does not run: {each.error}" for host, each in servers if each.error] + [
+        f"{titles.get(step.action, 'next')}: {step.text}{step.error and f' ({step.error})'}" for step in overview.steps
+    ]
+
+
+def _write_steps(overview: Overview) -> None:
+    for line in _lines_of(overview):
+        render.write_line(line)
+
+
+class _Progress:
+    """Writes to standard error what has happened, and what is waited for if that takes a while."""
+
+    def __init__(self) -> None:
+        self._events: set[Any] | None = None
+        self._lines: list[str] = []
+        self._written_at = time.monotonic()
+
+    def show(self, overview: Overview) -> None:
+        seen, self._events = self._events, {*overview.history}
+        lines = [] if seen is None else [event.text for event in overview.history if event not in seen]
+        if not lines and time.monotonic() - self._written_at >= PROGRESS_SECONDS:
+            before, self._lines = self._lines, _lines_of(overview)
+            lines = [line for line in self._lines if line not in before]
+        for line in lines:
+            self._written_at = time.monotonic()
+            write_error(line)

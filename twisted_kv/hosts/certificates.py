@@ -1,0 +1,262 @@
+"""The certificates of a host: one for itself, one for each of its servers, and one for an administrator on it.
+
+All are for one key, which the host has made and which never leaves it. A host that runs a controller has the key of the
+authority, and signs for the others what the table gives to them. A host proves its id by its secret and not by a
+certificate, so it gets new ones also if the old ones have expired while it was off. Needs the extra ``tls``.
+"""
+
+from __future__ import annotations
+
+import datetime
+import shutil
+from collections.abc import Callable, Mapping
+from contextlib import suppress
+from pathlib import Path
+from typing import Any, Final
+
+from cryptography import x509
+from cryptography.hazmat.primitives import hashes, serialization
+from cryptography.hazmat.primitives.asymmetric import ec
+from msgspec.structs import replace
+from twisted.internet import ssl
+from twisted.internet.defer import Deferred
+from twisted.internet.endpoints import wrapClientTLS
+from twisted.internet.interfaces import IHandshakeListener
+from twisted.internet.protocol import Factory, Protocol
+from twisted.logger import Logger
+from twisted.python.failure import Failure
+from zope.interface import implementer
+
+from twisted_kv.admin.certs import Authority, names_host, private_pem, utc_now
+from twisted_kv.errors import CommandRefused, KVError, StartRefused, Unavailable
+from twisted_kv.hosts.host_directory import tls_files, write_durably
+from twisted_kv.hosts.messages import ReportAnswer
+from twisted_kv.hosts.supervisor import Supervisor
+from twisted_kv.state_machine.hosts import HostRow
+from twisted_kv.state_machine.members import CONTROLLERS
+from twisted_kv.transport.endpoints import client_endpoint
+from twisted_kv.transport.tls import HOST_PREFIX, Identity, identity_of
+
+VALID_DAYS: Final = 30
+RENEWAL_DAYS: Final = 20
+"""A certificate is renewed when it has no more days left."""
+CHECK_SECONDS: Final = 600
+CONNECT_SECONDS: Final = 5.0
+HOST: Final = "host"
+ADMIN: Final = "admin"
+_PEM: Final = serialization.Encoding.PEM
+
+
+def identities_of(row: HostRow, label: str) -> dict[str, Identity]:
+    """Return name of the file → identity, of all certificates that a row entitles its host to."""
+    if row.state == "removed":
+        return {}
+    servers = {
+        server.name: Identity(label, "group", f"{server.gid}/{server.node}")
+        if server.gid != CONTROLLERS
+        else Identity(label, "controller", str(server.node))
+        for server in row.needed_servers
+    }
+    name = f"{HOST_PREFIX}{row.id}"
+    return {HOST: Identity(label, "node", name), ADMIN: Identity(label, "admin", name), **servers}
+
+
+def fingerprint_of(pem: bytes) -> bytes:
+    """Return the SHA-256 of the first certificate in a file, which is that of the present authority."""
+    return x509.load_pem_x509_certificates(pem)[0].fingerprint(hashes.SHA256())
+
+
+class HostCertificates:
+    """The files in the subdirectory ``tls`` of a host.
+
+    Args:
+        now: returns the time in UTC.
+    """
+
+    log = Logger()
+
+    def __init__(self, path: Path, now: Callable[[], datetime.datetime] = utc_now) -> None:
+        self._path = path
+        self._now = now
+        self._authority_key = path / "ca.key"
+        self._checked: tuple[HostRow, datetime.datetime] | None = None
+
+    def files(self, name: str) -> tuple[Path, Path, Path]:
+        """Return the paths of the authority's certificate, of the one with this name, and of its key."""
+        return tls_files(self._path, name)
+
+    def has(self, name: str) -> bool:
+        """Return whether there is a certificate with this name."""
+        return (self._path / f"{name}.pem").exists()
+
+    def public_key(self) -> bytes:
+        """Return the public key of the host as PEM; a new host makes its key now."""
+        path = self._path / "host.key"
+        if not path.exists():
+            write_durably(path, private_pem(ec.generate_private_key(ec.SECP256R1())))
+        public = serialization.load_pem_private_key(path.read_bytes(), None).public_key()
+        return public.public_bytes(_PEM, serialization.PublicFormat.SubjectPublicKeyInfo)
+
+    def trust(self, authority: bytes | None) -> None:
+        """Begin anew, with the certificate of the authority of the cluster if that exists already."""
+        self.delete()
+        self._path.mkdir(mode=0o700)
+        if authority is not None:
+            write_durably(self._path / "ca.pem", authority, 0o644)
+
+    def found(self, row: HostRow, label: str, existing: Path | None) -> None:
+        """Begin with a new authority, or with a copy of an existing one, and sign the first certificates.
+
+        Raises:
+            StartRefused: the existing authority cannot be used.
+        """
+        try:
+            files = [(existing / name).read_bytes() for name in ("ca.pem", "ca.key")] if existing else None
+            self.trust(files[0] if files else None)
+            if files is not None:
+                write_durably(self._authority_key, files[1])
+            self._store(self._sign(row, label, self.public_key()))
+        except (OSError, CommandRefused) as error:
+            raise StartRefused(f"the certificate authority cannot be used: {error}") from None
+        for name in ("ca.pem", "ca.key"):
+            write_durably(self._path / name, (self._path / name).read_bytes())
+
+    def delete(self) -> None:
+        """Delete all keys and certificates."""
+        shutil.rmtree(self._path, ignore_errors=True)
+
+    def sign_for(self, answer: ReportAnswer, public_key: bytes) -> ReportAnswer:
+        """Return an answer of the controllers with the certificates for its row; unchanged if this host cannot sign.
+
+        Raises:
+            ValueError: this is not a public key, or the address of the host cannot stand in a certificate.
+        """
+        row = answer.assignment.row
+        if not self._authority_key.exists():
+            return answer
+        try:
+            certificates = self._sign(row, self._label(), public_key)
+        except CommandRefused as error:
+            raise ValueError(str(error)) from None
+        key = self._authority_key.read_text() if _runs_controller(row) else ""
+        return replace(answer, certificates=certificates, authority_key=key)
+
+    def accept(self, answer: ReportAnswer) -> None:
+        """Store what another host has signed."""
+        if answer.authority_key:
+            write_durably(self._authority_key, answer.authority_key.encode())
+        self._store(answer.certificates)
+
+    def sign_own(self, row: HostRow) -> None:
+        """Renew the certificates that are due, if this host can sign. That needs no other host."""
+        if self._authority_key.exists() and self.has(HOST) and self._are_due(row):
+            self._store(self._sign(row, self._label(), self.public_key()))
+
+    async def renew(self, supervisor: Supervisor) -> None:
+        """Get the certificates that are missing or due. A failure is tried again with the next call."""
+        row, now = supervisor.record.row, self._now()
+        if (
+            self._checked is not None
+            and self._checked[0] == row
+            and abs(now - self._checked[1]).total_seconds() < CHECK_SECONDS
+        ):
+            return
+        if not _runs_controller(row):
+            self._authority_key.unlink(missing_ok=True)
+        self.sign_own(row)
+        for gateway in supervisor.gateways:
+            if self._are_due(row):
+                with suppress(KVError):
+                    self.accept(await supervisor.enroll(gateway, self.public_key()))
+        if not self._are_due(row):
+            self._checked = row, now
+
+    def _are_due(self, row: HostRow) -> bool:
+        if _runs_controller(row) and not self._authority_key.exists():
+            return True
+        authority_ends = x509.load_pem_x509_certificates((self._path / "ca.pem").read_bytes())[0].not_valid_after_utc
+        # No certificate outlives its authority, so a renewal would not help near the end of that.
+        due = min(self._now() + datetime.timedelta(days=RENEWAL_DAYS), authority_ends)
+        for name in identities_of(row, ""):
+            try:
+                certificate = x509.load_pem_x509_certificate((self._path / f"{name}.pem").read_bytes())
+            except (OSError, ValueError):
+                return True
+            if certificate.not_valid_after_utc < due or (
+                name != ADMIN and not names_host(certificate, row.address.host)
+            ):
+                return True
+        return False
+
+    def _label(self) -> str:
+        identity = identity_of(x509.load_pem_x509_certificate((self._path / f"{HOST}.pem").read_bytes()))
+        assert identity is not None, "this module has signed it"
+        return identity.label
+
+    def _sign(self, row: HostRow, label: str, public_key: bytes) -> dict[str, str]:
+        key = serialization.load_pem_public_key(public_key)
+        if not isinstance(key, ec.EllipticCurvePublicKey):
+            raise ValueError("the key of a host is an elliptic-curve key")
+        authority = Authority(self._path, label, VALID_DAYS, now=self._now)
+        # The name localhost is for probes and browsers on the machine itself.
+        hosts = (row.address.host, "localhost")
+        signed = {name: authority.sign(identity, hosts, key) for name, identity in identities_of(row, label).items()}
+        return {name: certificate.public_bytes(_PEM).decode() for name, certificate in signed.items()}
+
+    def _store(self, certificates: Mapping[str, str]) -> None:
+        for name, pem in certificates.items():
+            write_durably(self._path / f"{Path(name).name}.pem", pem.encode(), 0o644)
+        if certificates:
+            names = ", ".join(certificates)
+            self.log.info("This host has new certificates: {names}", event="certificates_renewed", names=names)
+
+
+def _runs_controller(row: HostRow) -> bool:
+    return any(server.gid == CONTROLLERS for server in row.needed_servers)
+
+
+@implementer(IHandshakeListener)
+class _ChainReader(Protocol):
+    """Reads the certificates that a server shows, and sends nothing."""
+
+    def __init__(self) -> None:
+        self.chain: Deferred[list[x509.Certificate]] = Deferred(lambda _: self._abort())
+
+    def handshakeCompleted(self) -> None:
+        transport: Any = self.transport
+        shown = transport.getHandle().get_peer_cert_chain() or []
+        transport.loseConnection()
+        self.chain.callback([certificate.to_cryptography() for certificate in shown])
+
+    def connectionLost(self, reason: Failure | None = None) -> None:
+        if not self.chain.called:
+            self.chain.errback(reason)
+
+    def _abort(self) -> None:
+        transport: Any = self.transport
+        transport.abortConnection()
+
+
+async def fetch_authority(reactor: Any, gateway: str, fingerprint: bytes) -> bytes:
+    """Return the certificate of the authority with this fingerprint, which a host shows after its own.
+
+    This connection is not verified, and carries nothing else. The next one is verified against the authority.
+
+    Raises:
+        Unavailable: the host does not answer.
+        StartRefused: it belongs to another authority.
+    """
+    reader = _ChainReader()
+    endpoint = wrapClientTLS(ssl.CertificateOptions(), client_endpoint(reactor, "tcp" + gateway.removeprefix("tls")))
+    try:
+        await endpoint.connect(Factory.forProtocol(lambda: reader)).addTimeout(CONNECT_SECONDS, reactor)
+        chain = await reader.chain.addTimeout(CONNECT_SECONDS, reactor)
+    except Exception as error:
+        raise Unavailable(f"the host at {gateway} does not answer: {error}") from None
+    for certificate in chain:
+        if certificate.fingerprint(hashes.SHA256()) == fingerprint:
+            return certificate.public_bytes(_PEM)
+    raise StartRefused(
+        f"the host at {gateway} belongs to another cluster than the token, so its secret was not sent: make a new "
+        "token with twisted-kv host token"
+    )

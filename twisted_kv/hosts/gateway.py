@@ -1,0 +1,107 @@
+"""The port of a host. It passes requests on to the controllers, so a client needs the address of any one host.
+
+It also takes the reports of hosts that cannot reach the controllers themselves, because they have no certificate yet.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Mapping
+from functools import partial
+from typing import Any, Final
+
+from msgspec.structs import replace
+from twisted.internet.defer import Deferred, ensureDeferred, succeed
+
+from twisted_kv.codec import Malformed
+from twisted_kv.consensus.types import NOBODY
+from twisted_kv.errors import KVError
+from twisted_kv.hosts.messages import ENROLL_REQUESTS, HOST_REPORTS, ReportAnswer, as_answer, from_answer
+from twisted_kv.hosts.supervisor import Supervisor
+from twisted_kv.interfaces import Handler, INetwork, LeaderCall, LostAnswer, NotSent
+from twisted_kv.state_machine.commands import Refused
+from twisted_kv.state_machine.members import CONTROLLERS
+from twisted_kv.transport import protocol
+from twisted_kv.transport.protocol import ANSWERS, IAM, Busy, Iam, NotLeading, Rejected, Unsettled
+
+FORWARD_SECONDS: Final = 3.0
+FORWARDED_VERBS: Final = (
+    protocol.CTL_QUERY,
+    protocol.CTL_ENROLL,
+    protocol.CTL_CHANGE,
+    protocol.CTL_USERS,
+    protocol.CTL_AUDIT,
+    protocol.ADM_HOSTS,
+    protocol.ADM_MEMBERS,
+)
+
+
+class HostGateway:
+    """The handlers of a host.
+
+    Args:
+        sign: adds the certificates for a public key to an answer, if this host can sign. Raises ValueError if the key
+            is not valid.
+    """
+
+    def __init__(
+        self,
+        supervisor: Supervisor,
+        network: INetwork,
+        call_leader: LeaderCall,
+        sign: Callable[[ReportAnswer, bytes], ReportAnswer],
+    ) -> None:
+        self._supervisor = supervisor
+        self._network = network
+        self._call_leader = call_leader
+        self._sign = sign
+        self._turn = 0
+
+    @property
+    def handlers(self) -> Mapping[str, Handler]:
+        """Verb → request handler."""
+        forwarding = {verb: partial(self._answer, partial(self._forward, verb)) for verb in FORWARDED_VERBS}
+        return {**forwarding, protocol.HOST_ENROLL: partial(self._answer, self._enroll), protocol.WHO: self._identify}
+
+    def _answer(self, answer: Callable[[bytes], Any], body: bytes) -> Deferred[bytes]:
+        return ensureDeferred(answer(body)).addCallback(ANSWERS.encode)
+
+    async def _forward(self, verb: str, body: bytes) -> Any:
+        """Return the answer of the first controller that executes a request. Only its sender may repeat it."""
+        controllers = self._supervisor.controllers
+        for _ in controllers:
+            turn = self._turn
+            try:
+                answer = await self._network.call(controllers[turn % len(controllers)], verb, body, FORWARD_SECONDS)
+                decoded = ANSWERS.decode(answer)
+                if not isinstance(decoded, NotLeading) and not (isinstance(decoded, Busy) and not decoded.leads):
+                    return decoded
+            except NotSent:
+                pass
+            except (LostAnswer, Malformed):
+                self._turn = turn + 1
+                return Unsettled(NOBODY, NOBODY)
+            self._turn = turn + 1
+        return NotLeading(NOBODY, NOBODY)
+
+    async def _enroll(self, body: bytes) -> Any:
+        try:
+            request = ENROLL_REQUESTS.decode(body)
+            # Anybody can send this request. Only a token or the secret of a known host makes it count.
+            report = HOST_REPORTS.encode(replace(request.report, founding=None, users=None, waits=False))
+            answer = await self._call_leader(
+                self._supervisor.controllers, protocol.HOST_REPORT, report, FORWARD_SECONDS
+            )
+            if isinstance(answer, Refused) or not request.public_key:
+                return answer
+            return as_answer(self._sign(from_answer(answer, ReportAnswer), request.public_key))
+        except ValueError as error:
+            return Rejected(NOBODY, "BadRequest", str(error))
+        except KVError:
+            return Busy(NOBODY, 1.0)
+
+    def _identify(self, _: bytes) -> Deferred[bytes]:
+        """Answer as a controller without a number, with the addresses of the controllers."""
+        supervisor = self._supervisor
+        controllers = tuple(supervisor.peers_of(CONTROLLERS).items())
+        iam = Iam(CONTROLLERS, NOBODY, "", supervisor.record.assignment.cluster, voters=controllers)
+        return succeed(IAM.encode(iam))

@@ -1,0 +1,119 @@
+"""The requests of administrators about hosts and balance, for the command line, the console and the simulator."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Sequence
+from random import Random
+from typing import Any, Final
+
+from twisted.internet.defer import Deferred
+from twisted.internet.interfaces import IReactorTime
+from twisted.internet.task import deferLater
+
+from twisted_kv.client.controller_clerk import ControllerClerk
+from twisted_kv.client.routing.leader_pool import LeaderPool
+from twisted_kv.errors import Overloaded, Unavailable
+from twisted_kv.hosts.load_meter import LoadMeter
+from twisted_kv.hosts.messages import HOSTS_REQUESTS, HostsRequest, Overview, from_answer, hash_of
+from twisted_kv.hosts.tokens import CLUSTER_CHARACTERS, JoinToken
+from twisted_kv.interfaces import INetwork
+from twisted_kv.placement.balance import Imbalance, find_imbalance
+from twisted_kv.state_machine.configuration import Configuration
+from twisted_kv.state_machine.controller.config_changes import moved_shards
+from twisted_kv.state_machine.members import CONTROLLERS
+from twisted_kv.transport.protocol import ADM_HOSTS, ADM_LOAD, CUT_REQUEST, CutRequest, GroupLoad
+
+POLL_SECONDS: Final = 0.3
+TOKEN_GATEWAYS_MAX: Final = 3
+
+
+class HostAdmin:
+    """Sends the requests of one administrator. Methods raise a KVError.
+
+    Args:
+        seconds: timeout of each request.
+        caller: the administrator on whose behalf a server asks (state_machine/users).
+    """
+
+    def __init__(
+        self, clerk: ControllerClerk, network: INetwork, clock: IReactorTime, seconds: float, caller: str = ""
+    ) -> None:
+        self._clerk = clerk
+        self._call_leader = LeaderPool(clock, Random(0), network)
+        self._clock = clock
+        self._seconds = seconds
+        self._caller = caller
+
+    @property
+    def controllers(self) -> Sequence[str]:
+        """The endpoints that were given, and those of the controllers."""
+        return self._clerk.controllers
+
+    async def overview(self) -> Overview:
+        """Return the hosts, and what is being done. A cluster that was laid out by hand has no hosts."""
+        return await self._request("list")
+
+    async def make_token(self, secret: str, seconds: float, fingerprint: bytes) -> JoinToken:
+        """Return a token with which hosts can join for some time.
+
+        Args:
+            secret: random; only its hash is sent.
+            fingerprint: of the authority; empty without TLS.
+        """
+        overview = await self._request("token", token_hash=hash_of(secret), token_seconds=seconds)
+        hosts = [host for host in overview.hosts if host.state != "removed"]
+        hosts.sort(key=lambda host: (all(each.gid != CONTROLLERS for each in host.servers), host.silent_seconds))
+        gateways = tuple([host.endpoint for host in hosts[:TOKEN_GATEWAYS_MAX]])
+        return JoinToken(gateways, overview.cluster[:CLUSTER_CHARACTERS], fingerprint, secret)
+
+    async def remove(self, host: str) -> Overview:
+        """Let a host hand over its servers. Refused with BadRequest if they would have no place."""
+        return await self._request("remove", host=host)
+
+    async def keep(self, host: str) -> Overview:
+        """Cancel the removal of a host."""
+        return await self._request("keep", host=host)
+
+    async def change_settings(self, **settings: int | None) -> Overview:
+        """Change the fields of PlacementSettings that are not None."""
+        return await self._request("set", **settings)
+
+    async def wait(self, is_done: Callable[[Overview], bool], on_progress: Callable[[Overview], None]) -> Overview:
+        """Return the first overview for which ``is_done`` holds; there is no time limit."""
+        while True:
+            try:
+                overview = await self.overview()
+            except (Unavailable, Overloaded):  # the controllers change, too
+                overview = await self.overview()
+            if is_done(overview):
+                return overview
+            on_progress(overview)
+            await deferLater(self._clock, POLL_SECONDS)
+
+    async def _request(self, action: Any, **fields: Any) -> Overview:
+        # The query finds the present controllers, and their cluster.
+        cluster = (await self._clerk.owner(CONTROLLERS, timeout=self._seconds)).cluster
+        body = HOSTS_REQUESTS.encode(HostsRequest(action, caller=self._caller, cluster=cluster, **fields))
+        return from_answer(await self._call_leader(self.controllers, ADM_HOSTS, body, self._seconds), Overview)
+
+    # ── balance ────────────────────────────────────────────────────────────────────────────────────
+
+    async def find_imbalance(self, seconds: float) -> tuple[Configuration, Imbalance | None]:
+        """Measure the load for some seconds. Return the configuration, and what the rule of placement finds."""
+        newest, meter = await self._clerk.query(timeout=self._seconds), LoadMeter()
+        for pause in (0, seconds):
+            await deferLater(self._clock, pause)
+            loads = [await self._load_of(newest, gid) for gid in newest.groups]
+            if any(load.is_moving or load.configuration != newest.num for load in loads):
+                raise Unavailable("shards are moving, so the load cannot be measured yet")
+            meter.add(self._clock.seconds(), dict(zip(newest.groups, loads, strict=True)), newest, 0)
+        nums = {holder.num - before for holder in newest.holders if holder is not None for before in (0, 1)}
+        history = {num: await self._clerk.query(num, timeout=self._seconds) for num in sorted(nums)}
+        return newest, find_imbalance(newest.shards, meter.loads(len(newest.shards)), moved_shards(newest, history))
+
+    async def exchange(self, newest: Configuration, imbalance: Imbalance) -> Configuration:
+        """Make the exchange that was found in this configuration."""
+        return await self._clerk._exchange(imbalance.shards[0], imbalance.shards[1], newest.num, self._seconds)
+
+    def _load_of(self, newest: Configuration, gid: int) -> Deferred[GroupLoad]:
+        return self._call_leader(newest.groups[gid], ADM_LOAD, CUT_REQUEST.encode(CutRequest(gid)), self._seconds)

@@ -1,0 +1,242 @@
+"""The directory of a host: its record, its certificates, and a subdirectory for each server (docs/storage.md).
+
+Commands on the same machine talk to the host through two files in it. So they need no certificate and no running
+controller, only the right to write there.
+"""
+
+from __future__ import annotations
+
+import fcntl
+import os
+import secrets
+import shutil
+from collections.abc import Collection, Iterator
+from contextlib import contextmanager, suppress
+from pathlib import Path
+from typing import Final, NamedTuple, TypeVar
+
+import msgspec
+
+from twisted_kv.credentials import Credentials
+from twisted_kv.errors import CommandRefused, StartRefused
+from twisted_kv.hosts.supervisor import HostRecord
+from twisted_kv.replica.membership.member_record import CLUSTER
+from twisted_kv.state_machine.hosts import HostRow, PlacementSettings, ServerRow
+from twisted_kv.state_machine.members import CONTROLLERS
+from twisted_kv.storage.directory import lock_directory, open_directory, refuse_world_writable
+from twisted_kv.storage.home_paths import expand_home
+from twisted_kv.storage.nested_stores import holds_replica
+from twisted_kv.storage.read_only import process_with_lock
+
+T = TypeVar("T")
+
+RECORD_FILE: Final = "host.json"
+INIT_FILE: Final = "init.json"
+PAUSE_FILE: Final = "paused"
+TRASH_SUFFIX: Final = ".deleted"
+START_ADVICE: Final = "start one with twistd -n kv-host --data DIR, and name the same directory here"
+
+
+class InitRequest(msgspec.Struct, frozen=True):
+    """What ``twisted-kv host init`` asks of a waiting host.
+
+    Attributes:
+        options: of the first controller, such as the number of shards.
+        authority: the directory of an existing certificate authority; "": the host makes one.
+    """
+
+    settings: PlacementSettings
+    label: str
+    options: dict[str, int] = {}
+    authority: str = ""
+
+
+class FoundReplica(NamedTuple):
+    """The directory of a server that the host does not know yet."""
+
+    path: Path
+    gid: int
+    node: int
+    consensus: str
+    cluster: str
+
+
+class HostDirectory:
+    """The directory of a host. Methods raise StartRefused if it cannot be used.
+
+    Attributes:
+        tls: the subdirectory with the keys and certificates.
+    """
+
+    def __init__(self, path: Path) -> None:
+        self.path = path
+        self.tls = path / "tls"
+        self._lock: int | None = None
+
+    @property
+    def is_in_use(self) -> bool:
+        """Whether a host runs on the directory."""
+        return process_with_lock(str(self.path)) is not None
+
+    def open(self) -> None:
+        """Create the directory if it is missing, and keep other hosts from using it."""
+        if holds_replica(str(self.path)):
+            raise StartRefused(
+                f"{self.path} is the directory of a single server. To let a host take it over, move it into an empty "
+                "directory, and name that one with --data"
+            )
+        refuse_world_writable(str(self.path))
+        self.path.mkdir(mode=0o700, parents=True, exist_ok=True)
+        self._lock = lock_directory(str(self.path))
+
+    def close(self) -> None:
+        """Release the directory."""
+        if self._lock is not None:
+            os.close(self._lock)
+            self._lock = None
+
+    def load(self) -> HostRecord | None:
+        """Return the record; None if the host belongs to no cluster yet."""
+        return self._read(RECORD_FILE, HostRecord)
+
+    def save(self, record: HostRecord) -> None:
+        """Store the record durably."""
+        write_durably(self.path / RECORD_FILE, msgspec.json.format(msgspec.json.encode(record)))
+
+    # ── requests of commands ───────────────────────────────────────────────────────────────────────
+
+    def request_init(self, request: InitRequest) -> None:
+        """Ask the waiting host to found a cluster. The host may run as another user than this command."""
+        write_durably(self.path / INIT_FILE, msgspec.json.encode(request), 0o644)
+
+    def take_init_request(self) -> InitRequest | None:
+        """Return the request to found a cluster, if there is one, and delete it."""
+        try:
+            return self._read(INIT_FILE, InitRequest)
+        finally:
+            (self.path / INIT_FILE).unlink(missing_ok=True)
+
+    @contextmanager
+    def pausing(self, names: Collection[str]) -> Iterator[None]:
+        """Ask the host to stop these servers until the block ends, or this process does."""
+        write_durably(self.path / PAUSE_FILE, "\n".join(names).encode(), 0o644)
+        with open(self.path / PAUSE_FILE, "rb") as file:
+            fcntl.flock(file, fcntl.LOCK_EX)
+            try:
+                yield
+            finally:
+                (self.path / PAUSE_FILE).unlink(missing_ok=True)
+
+    def paused(self) -> Collection[str]:
+        """Return the names of the servers that a command needs stopped."""
+        with suppress(FileNotFoundError), open(self.path / PAUSE_FILE) as file:
+            try:
+                fcntl.flock(file, fcntl.LOCK_SH | fcntl.LOCK_NB)
+            except BlockingIOError:
+                return file.read().split()
+        return ()
+
+    # ── directories of servers ─────────────────────────────────────────────────────────────────────
+
+    def find_replicas(self, known: Collection[ServerRow] = ()) -> list[FoundReplica]:
+        """Return the directories of servers that were put here to be taken over, and check that they are stopped."""
+        found, names = [], {server.name for server in known}
+        for path in sorted(self.path.iterdir()):
+            if path.name in names or path.name.endswith(TRASH_SUFFIX) or not holds_replica(str(path)):
+                continue
+            directory = open_directory(str(path), create=False)
+            try:
+                facts = directory.log.identity()
+            finally:
+                directory.close()
+            if not facts.get(CLUSTER):
+                raise StartRefused(
+                    f"the server in {path} belongs to no cluster yet, or an older version has run it last: start it "
+                    "once in its cluster with this version, or move it away"
+                )
+            found.append(FoundReplica(path, int(facts["gid"]), int(facts["node"]), facts["consensus"], facts[CLUSTER]))
+        if len({(each.gid, each.node) for each in found} | {each.id for each in known}) < len(found) + len(known):
+            raise StartRefused(f"two directories in {self.path} belong to the same server: move the older one away")
+        return found
+
+    def take_over(self, found: Collection[FoundReplica], row: HostRow) -> None:
+        """Give the directories the names that their servers have in a row."""
+        names = {server.id: server.name for server in row.servers}
+        for replica in found:
+            if (replica.gid, replica.node) in names:
+                replica.path.rename(self.path / names[replica.gid, replica.node])
+        _sync(self.path)
+
+    def discard(self, server: ServerRow) -> None:
+        """Move the directory of a server out of use at once. ``empty_trash`` deletes it."""
+        with suppress(FileNotFoundError):
+            (self.path / server.name).rename(self.path / f"{server.name}.{secrets.token_hex(4)}{TRASH_SUFFIX}")
+        (self.tls / f"{server.name}.pem").unlink(missing_ok=True)
+        _sync(self.path)
+
+    def empty_trash(self) -> None:
+        """Delete the discarded directories. This blocks."""
+        for path in self.path.glob(f"*{TRASH_SUFFIX}"):
+            if path.is_symlink():  # to a directory on another disk
+                shutil.rmtree(path.resolve(), ignore_errors=True)
+                path.unlink(missing_ok=True)
+            shutil.rmtree(path, ignore_errors=True)
+
+    def _read(self, name: str, kind: type[T]) -> T | None:
+        try:
+            return msgspec.json.decode((self.path / name).read_bytes(), type=kind)
+        except (FileNotFoundError, NotADirectoryError):
+            return None
+        except OSError as error:
+            raise StartRefused(f"{self.path / name}: {error.strerror}") from None
+        except (msgspec.DecodeError, UnicodeDecodeError) as error:
+            raise StartRefused(
+                f"{self.path / name} is damaged ({error}): delete it, and start the host with --join and a new token"
+            ) from None
+
+
+def tls_files(tls: Path, name: str) -> tuple[Path, Path, Path]:
+    """Return the paths of the authority's certificate, of the one with this name, and of its key."""
+    return tls / "ca.pem", tls / f"{name}.pem", tls / "host.key"
+
+
+def read_access(path: str) -> tuple[list[str], Credentials | None]:
+    """Return the endpoints and the credentials for an administrator on a host.
+
+    Raises:
+        CommandRefused: this is not the directory of a host in a cluster, or it cannot be read.
+    """
+    try:
+        directory = HostDirectory(Path(expand_home(path)))
+        record = directory.load()
+    except (StartRefused, ValueError) as error:
+        raise CommandRefused(f"{error}; --data needs the rights of the user that runs the host") from None
+    if record is None:
+        advice = f"found one with twisted-kv --data {path} host init" if directory.is_in_use else START_ADVICE
+        raise CommandRefused(f"{path} is not the directory of a host in a cluster: {advice}")
+    if record.row.state == "removed":
+        raise CommandRefused(f"the host of {path} was removed from its cluster: give this command on another host")
+    address = record.row.address
+    endpoints = [address.endpoint(), *filter(None, record.assignment.peers.get(CONTROLLERS, {}).values())]
+    return endpoints, Credentials(*tls_files(directory.tls, "admin")) if address.scheme == "tls" else None
+
+
+def write_durably(path: Path, content: bytes, mode: int = 0o600) -> None:
+    """Replace a file so that it is whole after a power failure, and never readable beyond its mode."""
+    unfinished = path.with_name(f".{path.name}.unfinished")
+    unfinished.unlink(missing_ok=True)
+    with open(os.open(unfinished, os.O_WRONLY | os.O_CREAT | os.O_EXCL, mode), "wb") as file:
+        os.fchmod(file.fileno(), mode)
+        file.write(content)
+        file.flush()
+        os.fsync(file.fileno())
+    os.replace(unfinished, path)
+    _sync(path.parent)
+
+
+def _sync(directory: Path) -> None:
+    descriptor = os.open(directory, os.O_RDONLY)
+    try:
+        os.fsync(descriptor)
+    finally:
+        os.close(descriptor)

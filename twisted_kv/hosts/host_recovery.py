@@ -1,0 +1,121 @@
+"""``twisted-kv recover --data``: recovers those servers of a running host whose groups have lost their majority.
+
+The controllers come first. Members of groups that have restarted wait for them, and would look lost although they are
+a majority. A recovered group also needs the controllers to give it the claim of its gid.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Awaitable, Callable, Sequence
+from pathlib import Path
+from typing import Final
+
+from twisted.internet.interfaces import IReactorTime
+from twisted.internet.task import deferLater
+
+from twisted_kv.admin import group_changes
+from twisted_kv.admin.recover import Report
+from twisted_kv.client.controller_clerk import ControllerClerk
+from twisted_kv.consensus.quorum import is_quorum
+from twisted_kv.errors import CommandRefused, Unavailable
+from twisted_kv.hosts.host_directory import HostDirectory
+from twisted_kv.state_machine.hosts import ServerRow
+from twisted_kv.state_machine.members import CONTROLLERS
+from twisted_kv.storage.read_only import process_with_lock
+
+POLL_SECONDS: Final = 0.2
+START_SECONDS: Final = 60.0
+"""A recovered server must start, and the controllers then check for some seconds that the lost ones are silent."""
+
+
+class HostRecovery:
+    """The recovery of one host. Methods raise CommandRefused or a KVError.
+
+    Args:
+        seconds: a group counts as lost if no majority has answered for so long.
+        report: called with each line for the user.
+    """
+
+    def __init__(
+        self,
+        directory: HostDirectory,
+        clerk: ControllerClerk,
+        clock: IReactorTime,
+        seconds: float,
+        report: Callable[[str], None],
+    ) -> None:
+        record = directory.load()
+        if record is None or not directory.is_in_use:
+            raise CommandRefused(f"no host runs on {directory.path}: start it first; nothing was changed")
+        self._directory = directory
+        self._assignment = record.assignment
+        self._clerk = clerk
+        self._clock = clock
+        self._seconds = seconds
+        self._report = report
+
+    async def recover(
+        self, recover_directory: Callable[[Path], Awaitable[Report]], newer_servers_lost: bool
+    ) -> list[Report]:
+        """Recover the servers, and return a report for each. End at the first one that the user does not confirm.
+
+        Args:
+            recover_directory: recovers a stopped server; the field ``recovered`` of its result says whether it has.
+            newer_servers_lost: as for ``readdress``.
+        """
+        servers, reports = sorted(self._assignment.row.needed_servers, key=lambda server: server.id), []
+        for are_controllers in (True, False):
+            some = [server for server in servers if (server.gid == CONTROLLERS) == are_controllers]
+            for server in await self._find_lost(some):
+                with self._directory.pausing([server.name]):
+                    while process_with_lock(str(self._directory.path / server.name)) is not None:
+                        await deferLater(self._clock, POLL_SECONDS)
+                    reports.append(await recover_directory(self._directory.path / server.name))
+                if not reports[-1]["recovered"]:
+                    return reports
+            await (
+                self._wait_for_controllers(bool(reports))
+                if are_controllers
+                else self._claim(some, reports, newer_servers_lost)
+            )
+        return reports
+
+    async def _find_lost(self, servers: Sequence[ServerRow]) -> Sequence[ServerRow]:
+        deadline = self._clock.seconds() + self._seconds
+        while True:
+            servers = [server for server in servers if not await self._has_majority(server.gid)]
+            if not servers or self._clock.seconds() >= deadline:
+                return servers
+            await deferLater(self._clock, POLL_SECONDS)
+
+    async def _has_majority(self, gid: int) -> bool:
+        """Return whether most voters run, by the record of any of them."""
+        known = await self._clerk.probe(filter(None, self._assignment.peers.get(gid, {}).values()))
+        members = [server for server in known.values() if server is not None and server.gid == gid and server.identity]
+        return any(
+            is_quorum(
+                {each.node for each in members if each.identity == member.identity}, frozenset(dict(member.voters))
+            )
+            for member in members
+        )
+
+    async def _wait_for_controllers(self, are_recovered: bool) -> None:
+        try:
+            await self._clerk.query(timeout=START_SECONDS if are_recovered else self._seconds)
+        except Unavailable as error:
+            advice = "see the log of this host" if are_recovered else "recover a host that runs a controller first"
+            raise CommandRefused(f"the controllers do not answer ({error.text}): {advice}") from None
+
+    async def _claim(self, servers: Sequence[ServerRow], reports: Sequence[Report], newer_servers_lost: bool) -> None:
+        """Let the recovered groups serve, also those of an earlier attempt that was refused or interrupted."""
+        recovered = {report["group"] for report in reports}
+        for server in servers:
+            endpoints = [self._assignment.row.address.endpoint(server.slot)]
+            owner = await self._clerk.owner(server.gid, timeout=self._seconds)
+            running = await group_changes.find_recovered(self._clerk, endpoints)
+            if owner.identity and (server.gid in recovered or (running and running.identity != owner.identity)):
+                reached = self._clerk, self._clock, server.gid, endpoints, START_SECONDS
+                await group_changes.readdress(
+                    *reached, newer_servers_lost=newer_servers_lost, warn=self._report, on_wait=self._report
+                )
+                self._report(f"group {server.gid} serves again")

@@ -1,0 +1,232 @@
+"""Messages between hosts, the controllers and administrators. An answer is ``Done`` with one of these as JSON."""
+
+from __future__ import annotations
+
+import hashlib
+from typing import Any, Final, Literal, TypeVar
+
+import msgspec
+from msgspec import Struct
+
+from twisted_kv.codec import Codec
+from twisted_kv.errors import BadRequest, by_name
+from twisted_kv.placement.layout import Action
+from twisted_kv.state_machine.commands import Done, Refused
+from twisted_kv.state_machine.hosts import HostAddress, HostEvent, HostRow, PlacementSettings
+from twisted_kv.state_machine.users import Users
+
+T = TypeVar("T")
+
+SILENT_SECONDS: Final = 6
+"""A host reports every two seconds. It counts as silent after this time, so that one report may be lost."""
+REPLACE_SECONDS_MIN: Final = 10
+"""In a partition the hosts fall silent at different moments. None must be replaced before all have."""
+REPLICAS_MAX: Final = 7
+
+
+class ServerReport(Struct, frozen=True, array_like=True):
+    """A server whose directory a host has. ``error`` says why it does not run, if that is known."""
+
+    gid: int
+    node: int
+    slot: int
+    consensus: str
+    is_listening: bool = False
+    error: str = ""
+
+
+class SupervisorReport(Struct, frozen=True, array_like=True):
+    """What a host tells the controllers every two seconds. The first report of a host makes it join.
+
+    Attributes:
+        secret: proves the id.
+        version: of the row that the host follows.
+        memory_bytes, disk_bytes: what is free.
+        token: the secret of a token, with which an unknown host may join.
+        founding: the settings, if the host founds the cluster. Only the first host can join in this way.
+        users: version of the host's table of users; a later one is returned. None: none is.
+        waits: whether the answer may be delayed until the row changes.
+    """
+
+    id: str
+    secret: str
+    address: HostAddress
+    zone: str
+    places: int
+    version: int
+    servers: tuple[ServerReport, ...]
+    memory_bytes: int = 0
+    disk_bytes: int = 0
+    cluster: str = ""
+    token: str = ""
+    founding: PlacementSettings | None = None
+    users: int | None = None
+    waits: bool = False
+
+
+class Assignment(Struct, frozen=True):
+    """What a host has to run, and where its servers find the others.
+
+    Attributes:
+        peers: gid → node → endpoint, of the groups on this host and of the controllers.
+        gateways: endpoints of some other hosts. Those with a controller stand first, since they sign certificates.
+    """
+
+    cluster: str
+    row: HostRow
+    peers: dict[int, dict[int, str]] = {}
+    gateways: tuple[str, ...] = ()
+
+
+class ReportAnswer(Struct, frozen=True):
+    """The answer to a report.
+
+    Attributes:
+        users: the table of users, if the host has an older one.
+        certificates: name → PEM; only from a host that signs, in answer to HOST_ENROLL.
+        authority_key: likewise, and only for a host that runs a controller.
+    """
+
+    assignment: Assignment
+    users: Users | None = None
+    certificates: dict[str, str] = {}
+    authority_key: str = ""
+
+
+class EnrollRequest(Struct, frozen=True, array_like=True):
+    """A report that another host passes on, because its sender has no valid certificate or knows no controller.
+
+    Attributes:
+        public_key: as PEM, if the sender wants certificates for it.
+    """
+
+    report: SupervisorReport
+    public_key: bytes = b""
+
+
+class HostsRequest(Struct, frozen=True, array_like=True):
+    """A request of an administrator, which can be repeated without further effect. Answer: an Overview.
+
+    Attributes:
+        action: "list" changes nothing; "token" lets hosts join; "remove" lets a host leave, and "keep" cancels that;
+            "set" changes the settings that are not None.
+        host: the address or id of the host to remove or keep.
+        token_hash, token_seconds: of the secret of the token, and for how long the token is valid.
+    """
+
+    action: Literal["list", "token", "remove", "keep", "set"]
+    host: str = ""
+    token_hash: str = ""
+    token_seconds: float = 0.0
+    replicas: int | None = None
+    replace_seconds: int | None = None
+    balance_seconds: int | None = None
+    caller: str = ""
+    cluster: str = ""
+
+
+class ServerSummary(Struct, frozen=True):
+    """A server, for people. ``role``: leader, voter, learner, new, deleted, or unknown if its group has no leader."""
+
+    name: str
+    gid: int
+    node: int
+    endpoint: str
+    role: str
+    error: str = ""
+
+
+class HostSummary(Struct, frozen=True):
+    """A host, for people. ``silent_seconds`` is 0 while it answers."""
+
+    name: str
+    id: str
+    endpoint: str
+    zone: str
+    places: int
+    state: str
+    silent_seconds: float
+    memory_bytes: int
+    disk_bytes: int
+    servers: tuple[ServerSummary, ...]
+
+
+class StepSummary(Struct, frozen=True):
+    """What is being done or waited for. ``error`` says why the last attempt has failed."""
+
+    action: Action
+    text: str
+    error: str = ""
+
+
+class Overview(Struct, frozen=True):
+    """What ``twisted-kv host list`` and the console show.
+
+    Attributes:
+        hosts_survived: how many more hosts may fail, whichever they are; negative if a group cannot serve.
+        survives_zone: whether any one zone may fail; None if there are no zones.
+        history: the last events, oldest first.
+    """
+
+    cluster: str
+    settings: PlacementSettings
+    hosts: tuple[HostSummary, ...]
+    steps: tuple[StepSummary, ...]
+    hosts_survived: int
+    survives_zone: bool | None
+    history: tuple[HostEvent, ...]
+
+    @property
+    def is_at_rest(self) -> bool:
+        """Whether nothing is in progress. Something may still be blocked."""
+        return all(step.action in (Action.BLOCKED, Action.NOTE) for step in self.steps)
+
+    @property
+    def survival_text(self) -> str:
+        """Which failures the cluster survives, in one sentence."""
+        count = self.hosts_survived
+        if count < 0:
+            return "A group has no leader, so a part of the cluster does not serve."
+        if count == 0:
+            return "The cluster does not survive the failure of a host."
+        zone = {True: ", or of any one zone", False: ", but not of a whole zone", None: ""}[self.survives_zone]
+        return f"The cluster survives the failure of any {'one host' if count == 1 else f'{count} hosts'}{zone}."
+
+
+HOST_REPORTS: Final[Codec[SupervisorReport]] = Codec(SupervisorReport, 1 << 18)
+ENROLL_REQUESTS: Final[Codec[EnrollRequest]] = Codec(EnrollRequest, 1 << 13)
+HOSTS_REQUESTS: Final[Codec[HostsRequest]] = Codec(HostsRequest, 1 << 12)
+
+
+def check_settings(settings: PlacementSettings) -> PlacementSettings:
+    """Return the settings. Raises BadRequest if one is out of range."""
+    if not 1 <= settings.replicas <= REPLICAS_MAX:
+        raise BadRequest(f"--replicas {settings.replicas} is out of range: it must be 1 to {REPLICAS_MAX}")
+    for option, seconds in (("replace-after", settings.replace_seconds), ("balance-after", settings.balance_seconds)):
+        if seconds != -1 and seconds < REPLACE_SECONDS_MIN:
+            raise BadRequest(
+                f"--{option} {seconds} is too short: give {REPLACE_SECONDS_MIN} s or more, or -1 for never"
+            )
+    return settings
+
+
+def is_named(typed: str, id: str, name: str, endpoint: str) -> bool:
+    """Return whether an administrator means a host: by its id, its address, or its endpoint."""
+    return typed.strip().lower() in (id, name, endpoint, endpoint.partition(":")[2])
+
+
+def hash_of(secret: str) -> str:
+    """Return what the controllers store of a secret. Secrets are random, so a fast hash is enough."""
+    return hashlib.sha256(secret.encode()).hexdigest()
+
+
+def as_answer(value: Struct) -> Done:
+    """Return the answer that carries a value."""
+    return Done(msgspec.json.encode(value).decode())
+
+
+def from_answer(answer: Any, kind: type[T]) -> T:
+    """Return the value in an answer. Raises the KVError of a refusal."""
+    if isinstance(answer, Refused):
+        raise by_name(answer.error, answer.text)
+    return msgspec.json.decode(answer.value, type=kind)

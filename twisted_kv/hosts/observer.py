@@ -1,0 +1,202 @@
+"""What the leader of the controllers knows beside the table: the reports of hosts and groups, and who is silent.
+
+All of it is in memory. A controller that begins to lead has heard of nobody, so it changes nothing until most hosts
+have reported, and it counts the silence of the others from then on.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Mapping, Sequence
+from math import inf
+from typing import Any, Final
+
+from twisted.internet.defer import ensureDeferred, gatherResults
+from twisted.internet.interfaces import IReactorTime
+
+from twisted_kv.errors import KVError
+from twisted_kv.hosts.load_meter import LoadMeter, size_of
+from twisted_kv.hosts.messages import SILENT_SECONDS, SupervisorReport
+from twisted_kv.interfaces import LeaderCall
+from twisted_kv.placement.balance import find_imbalance
+from twisted_kv.placement.layout import HostState, Layout, ObservedGroup
+from twisted_kv.placement.rules import is_majority_silent
+from twisted_kv.state_machine.commands import Done
+from twisted_kv.state_machine.controller.config_changes import moved_shards
+from twisted_kv.state_machine.controller.config_controller import ControllerMachine
+from twisted_kv.state_machine.controller_commands import QueryConfiguration
+from twisted_kv.state_machine.hosts import HostRow, ServerID
+from twisted_kv.state_machine.members import CONTROLLERS, parse_report
+from twisted_kv.transport.protocol import (
+    ADM_LOAD,
+    ADM_MEMBERS,
+    CHANGE_MEMBERS,
+    CUT_REQUEST,
+    ChangeMember,
+    CutRequest,
+    GroupLoad,
+)
+
+ASK_SECONDS: Final = 1.5
+SERVER_SECONDS_MIN: Final = 60
+"""A silent server on a host that answers is not replaced sooner: it may be starting on a busy machine."""
+SMOOTHING_SHARE: Final = 1 / 8
+"""The rates of requests are averaged over this share of the time for which the load must be uneven."""
+
+
+class ClusterObserver:
+    """Collects what the rules need.
+
+    Args:
+        controllers: returns node → endpoint of the controllers, by their record.
+
+    Attributes:
+        reports: id of a host → its last report.
+    """
+
+    def __init__(
+        self,
+        machine: ControllerMachine,
+        controllers: Callable[[], Mapping[int, str]],
+        call_leader: LeaderCall,
+        clock: IReactorTime,
+    ) -> None:
+        self._machine = machine
+        self._controllers = controllers
+        self._call_leader = call_leader
+        self._clock = clock
+        self.reports: dict[str, SupervisorReport] = {}
+        self._heard_at: dict[str, float] = {}
+        self._last_report_at = -inf
+        self._listening_since = clock.seconds()
+        self._counting_since = clock.seconds()
+        self._groups: dict[int, ObservedGroup] = {}
+        self._silent_since: dict[ServerID, float] = {}
+        self._meter = LoadMeter()
+        self._uneven_since = inf
+
+    @property
+    def cluster(self) -> str:
+        """The id of the cluster; "" until it is created."""
+        cluster: str = self._machine.query(QueryConfiguration(0)).cluster
+        return cluster
+
+    # ── hosts ──────────────────────────────────────────────────────────────────────────────────────
+
+    def note_contact(self) -> None:
+        """Record that some host has reached this controller as its leader."""
+        now = self._clock.seconds()
+        if now - self._last_report_at > SILENT_SECONDS:  # another controller has led, or this one was paused
+            self._listening_since = now
+            self._count_anew()
+        self._last_report_at = now
+
+    def add_report(self, report: SupervisorReport) -> None:
+        """Record the report of a host."""
+        self.reports[report.id] = report
+        self._heard_at[report.id] = self._clock.seconds()
+
+    def heard_at(self, id: str) -> float:
+        """Return when a host has last reported, or else since when it could have."""
+        return max(self._heard_at.get(id, -inf), self._listening_since)
+
+    def _count_anew(self) -> None:
+        self._counting_since = self._clock.seconds()
+        self._silent_since.clear()
+        self._uneven_since = inf
+
+    def _is_overdue(self, silent_since: float, seconds_min: float = 0) -> bool:
+        seconds = self._machine.hosts.header.settings.replace_seconds
+        return seconds >= 0 and max(seconds, seconds_min) <= self._clock.seconds() - max(
+            silent_since, self._counting_since
+        )
+
+    def _host_state(self, row: HostRow) -> HostState:
+        report, heard_at = self.reports.get(row.id), self._heard_at.get(row.id, -inf)
+        answers = self._clock.seconds() - heard_at < SILENT_SECONDS
+        if report is None or not answers:
+            return HostState(row, False, self._is_overdue(heard_at), 0, 0, frozenset())
+        listening = frozenset([(each.gid, each.node) for each in report.servers if each.is_listening])
+        return HostState(row, True, False, report.memory_bytes, report.disk_bytes, listening)
+
+    # ── groups ─────────────────────────────────────────────────────────────────────────────────────
+
+    def peers(self) -> dict[int, dict[int, str]]:
+        """Return gid → node → endpoint of all known servers. The table has the newest address of a hosted server."""
+        peers = {gid: dict(state.members.endpoints) for gid, state in self._groups.items()}
+        peers[CONTROLLERS] = dict(self._controllers())
+        for row in self._machine.hosts.hosts.values():
+            for server in row.needed_servers:
+                peers.setdefault(server.gid, {})[server.node] = row.address.endpoint(server.slot)
+        return peers
+
+    async def observe(self) -> None:
+        """Ask the leader of each group on a host or in the configuration."""
+        rows, newest = self._machine.hosts.hosts.values(), self._machine.history[-1]
+        gids = sorted({CONTROLLERS, *newest.groups, *[server.gid for row in rows for server in row.needed_servers]})
+        peers = self.peers()
+        endpoints = {gid: sorted({*peers.get(gid, {}).values(), *newest.groups.get(gid, ())} - {""}) for gid in gids}
+        answers = await gatherResults([ensureDeferred(self._ask_group(gid, endpoints[gid])) for gid in gids])
+        found = {gid: answer for gid, answer in zip(gids, answers, strict=True) if answer is not None}
+        self._groups = {gid: state for gid, (state, _) in found.items()}
+        self._count_silent_servers()
+        self._measure({gid: load for gid, (_, load) in found.items()})
+
+    async def _ask_group(self, gid: int, endpoints: Sequence[str]) -> tuple[ObservedGroup, GroupLoad] | None:
+        cluster, claimed_by = self.cluster, self._machine.query(QueryConfiguration(-1, gid)).claimed_by
+        show = CHANGE_MEMBERS.encode(ChangeMember(gid, "show", cluster=cluster, identity=claimed_by))
+        try:
+            shown = await self._call_leader(endpoints, ADM_MEMBERS, show, ASK_SECONDS)
+            load: Any = GroupLoad(0, 0, False, ())
+            if gid != CONTROLLERS:
+                body = CUT_REQUEST.encode(CutRequest(gid, cluster))
+                load = await self._call_leader(endpoints, ADM_LOAD, body, ASK_SECONDS)
+        except KVError:
+            return None
+        if not (isinstance(shown, Done) and isinstance(load, GroupLoad)):
+            return None
+        members = parse_report(shown.value)
+        # A recovered group counts only when an administrator has given it the claim.
+        if claimed_by not in ("", members.identity):
+            return None
+        return ObservedGroup(members, load.configuration, load.is_moving, size_of(load)), load
+
+    def _count_silent_servers(self) -> None:
+        """Without a leader it is unknown who is silent. Only a group that has no data yet is given up then."""
+        now, silent_since = self._clock.seconds(), {}
+        for row in self._machine.hosts.hosts.values():
+            for server in row.needed_servers:
+                state = self._groups.get(server.gid)
+                is_new = server.gid != CONTROLLERS and server.gid not in self._machine.ever_joined
+                if is_new if state is None else server.node not in state.answering:
+                    silent_since[server.id] = self._silent_since.get(server.id, now)
+        self._silent_since = silent_since
+
+    def _measure(self, loads: Mapping[int, GroupLoad]) -> None:
+        now, newest = self._clock.seconds(), self._machine.history[-1]
+        self._meter.add(now, loads, newest, self._machine.hosts.header.settings.balance_seconds * SMOOTHING_SHARE)
+        # With all shards pinned, no exchange is searched for.
+        shards = len(newest.shards)
+        is_uneven = find_imbalance(newest.shards, self._meter.loads(shards), {*range(shards)}) is not None
+        self._uneven_since = min(self._uneven_since, now) if is_uneven else inf
+
+    # ── for the rules ──────────────────────────────────────────────────────────────────────────────
+
+    def layout(self) -> Layout:
+        """Return the present table and configuration, with the last reports."""
+        machine = self._machine
+        header, rows, newest = machine.hosts.header, machine.hosts.hosts.values(), machine.history[-1]
+        hosts = [*map(self._host_state, rows)]
+        if is_majority_silent(hosts):
+            # When a partition ends, the hosts return one after the other. The last ones must not count as lost.
+            self._count_anew()
+        is_uneven = 0 <= header.settings.balance_seconds <= self._clock.seconds() - self._uneven_since
+        return Layout(
+            header,
+            hosts,
+            self._groups,
+            newest,
+            frozenset(machine.ever_joined),
+            frozenset([id for id, since in self._silent_since.items() if self._is_overdue(since, SERVER_SECONDS_MIN)]),
+            self._meter.loads(len(newest.shards)) if is_uneven else (),
+            moved_shards(newest, machine.history) if is_uneven else frozenset(),
+        )

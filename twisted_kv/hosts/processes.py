@@ -1,0 +1,231 @@
+"""Runs the servers of a host as child processes, and restarts those that end or hang.
+
+Each child (server/hosted) reads lines of JSON on its standard input: its options, and again whenever addresses have
+changed. When that pipe closes, the child ends, so it does not outlive a host that was killed. It writes its log events
+and its state to another pipe. ``twisted.runner.procmon`` offers neither of the two pipes.
+"""
+
+from __future__ import annotations
+
+import os
+import shutil
+import sys
+import time
+from collections.abc import Callable, Mapping
+from contextlib import suppress
+from pathlib import Path
+from typing import Any, Final
+
+import msgspec
+from twisted.internet.defer import Deferred, ensureDeferred, gatherResults, succeed
+from twisted.internet.error import ProcessExitedAlready
+from twisted.internet.protocol import ProcessProtocol
+from twisted.internet.task import LoopingCall
+from twisted.internet.threads import deferToThreadPool
+from twisted.logger import Logger, LogLevel, globalLogPublisher
+from twisted.python.failure import Failure
+
+from twisted_kv.hosts.host_directory import HostDirectory
+from twisted_kv.hosts.supervisor import ProcessState, ServerAddresses
+from twisted_kv.state_machine.hosts import ServerRow
+
+REPORT_FD: Final = 3
+CHECK_SECONDS: Final = 1.0
+HANG_CHECKS: Final = 60
+"""A child that has sent nothing during so many checks is killed. A pause of the whole machine adds no checks."""
+STOP_SECONDS: Final = 7.0
+RESTART_SECONDS_MIN: Final = 0.5
+RESTART_SECONDS_MAX: Final = 30.0
+ERROR_CHARACTERS_MAX: Final = 500
+_OF_SYSTEMD: Final = ("NOTIFY_SOCKET", "WATCHDOG_USEC", "WATCHDOG_PID", "LISTEN_FDS", "LISTEN_PID", "LISTEN_FDNAMES")
+
+ServerOptions = Callable[[ServerRow, ServerAddresses], Mapping[str, Any] | None]
+"""Returns the options of a server by their names; None while it lacks its certificate."""
+
+
+class ChildProcesses:
+    """IServers on this machine."""
+
+    def __init__(self, directory: HostDirectory, options_of: ServerOptions, reactor: Any) -> None:
+        self._directory = directory
+        self._options_of = options_of
+        self._reactor = reactor
+        self._children: dict[str, _ServerProcess] = {}
+        self._stopping: set[_ServerProcess] = set()
+        self._checks = LoopingCall(self._check)
+        self._checks.clock = reactor
+        self._checks.start(CHECK_SECONDS, now=False)
+
+    def run(self, server: ServerRow, addresses: ServerAddresses) -> None:
+        options = self._options_of(server, addresses)
+        if options is not None and self._checks.running:
+            if server.name not in self._children:
+                self._children[server.name] = _ServerProcess(server, self._reactor)
+            self._children[server.name].update(options)
+
+    def stop(self, server: ServerRow, delete: bool) -> Deferred[None]:
+        return ensureDeferred(self._stop(server, delete))
+
+    def state(self, server: ServerRow) -> ProcessState:
+        child = self._children.get(server.name)
+        return ProcessState(error="it waits for its certificate") if child is None else child.state
+
+    def free_bytes(self) -> tuple[int, int]:
+        return free_memory(), shutil.disk_usage(self._directory.path).free
+
+    def close(self) -> Deferred[None]:
+        """Stop all servers; each hands over its leadership first."""
+        if self._checks.running:
+            self._checks.stop()
+        stopping = [child.stop() for child in (*self._children.values(), *self._stopping)]
+        return gatherResults(stopping).addCallback(lambda _: None)
+
+    async def _stop(self, server: ServerRow, delete: bool) -> None:
+        if (child := self._children.pop(server.name, None)) is not None:
+            self._stopping.add(child)
+            await child.stop()
+            self._stopping.discard(child)
+        if delete:
+            self._directory.discard(server)
+            await deferToThreadPool(self._reactor, self._reactor.getThreadPool(), self._directory.empty_trash)
+
+    def _check(self) -> None:
+        paused = self._directory.paused()
+        for name, child in self._children.items():
+            child.check(name in paused)
+
+
+class _ServerProcess(ProcessProtocol):
+    """One server, over all its restarts."""
+
+    log = Logger()
+
+    def __init__(self, server: ServerRow, reactor: Any) -> None:
+        self._server = server
+        self._reactor = reactor
+        self.state = ProcessState()
+        self._options: Mapping[str, Any] = {}
+        self._process: Any = None
+        self._is_ending = False
+        self._started_at = 0.0
+        self._restart_at = 0.0
+        self._restart_seconds = RESTART_SECONDS_MIN
+        self._silent_checks = 0
+        self._unread: dict[int, bytes] = {}
+        self._last_words = ""
+        self._waiting: list[Deferred[None]] = []
+
+    def update(self, options: Mapping[str, Any]) -> None:
+        before, self._options = self._options, options
+        if not before:
+            self._start()
+        elif options["listen"] != before["listen"]:
+            self.stop()
+        elif options != before and self._process is not None:
+            self._process.write(msgspec.json.encode(options) + b"\n")
+
+    def check(self, is_paused: bool) -> None:
+        self._silent_checks += 1
+        if is_paused:
+            self.stop()
+        elif self._process is None:
+            if self._reactor.seconds() >= self._restart_at:
+                self._start()
+        elif self._silent_checks == HANG_CHECKS:
+            self._last_words = f"it has not answered for {HANG_CHECKS * CHECK_SECONDS:g} s"
+            self._signal(self._process, "KILL")
+
+    def stop(self) -> Deferred[None]:
+        """End the process. The next check starts it again."""
+        if self._process is None:
+            return succeed(None)
+        ended: Deferred[None] = Deferred()
+        self._waiting.append(ended)
+        if not self._is_ending:
+            self._is_ending = True
+            self._signal(self._process, "TERM")
+            late = self._reactor.callLater(STOP_SECONDS, self._signal, self._process, "KILL")
+            ended.addCallback(lambda _: late.cancel() if late.active() else None)
+        return ended
+
+    def _start(self) -> None:
+        self.state = ProcessState(is_starting=True, error=self.state.error)
+        self._started_at, self._silent_checks, self._is_ending = self._reactor.seconds(), 0, False
+        self._unread, self._last_words = {}, ""
+        command = "kv-group" if self._server.gid else "kv-controller"
+        arguments = [sys.executable, "-P", "-m", "twisted_kv.server.hosted", command, self._options["data"]]
+        environment = {name: value for name, value in os.environ.items() if name not in _OF_SYSTEMD}
+        pipes = {0: "w", 1: "r", 2: "r", REPORT_FD: "r"}
+        try:
+            self._process = self._reactor.spawnProcess(self, sys.executable, arguments, environment, childFDs=pipes)
+        except OSError as error:  # no memory, or too many processes
+            self._on_ended(str(error))
+        else:
+            self._process.write(msgspec.json.encode(self._options) + b"\n")
+
+    def _signal(self, process: Any, name: str) -> None:
+        with suppress(ProcessExitedAlready):
+            process.signalProcess(name)
+
+    def childDataReceived(self, childFD: int, data: bytes) -> None:
+        *lines, self._unread[childFD] = (self._unread.get(childFD, b"") + data).split(b"\n")
+        for line in [each.decode(errors="replace") for each in lines]:
+            if childFD != REPORT_FD:
+                self._last_words = line
+            elif line.startswith("{"):
+                self._pass_on(msgspec.json.decode(line))
+            else:  # as for systemd (server/sd_notify)
+                self._silent_checks = 0
+                if line == "READY=1":
+                    self.state = ProcessState(is_listening=True)
+
+    def _pass_on(self, fields: dict[str, Any]) -> None:
+        """Log an event of the child, which comes as from ``--log-format json``, under the name of the server."""
+        name, level = self._server.name, LogLevel.levelWithName(fields["level"].replace("warning", "warn"))
+        text = "\n".join(filter(None, [fields["message"], fields.get("traceback")]))
+        origin = {"log_namespace": fields["system"], "log_system": f"{name}#{level.name}", "log_time": time.time()}
+        globalLogPublisher(
+            fields | origin | {"server": name, "log_level": level, "log_format": "{log_text}", "log_text": text}
+        )
+
+    def processEnded(self, reason: Failure) -> None:
+        signal = getattr(reason.value, "signal", None)
+        self._on_ended(self._last_words or (f"signal {signal}" if signal else reason.getErrorMessage()))
+
+    def _on_ended(self, why: str) -> None:
+        now, self._process = self._reactor.seconds(), None
+        if self._is_ending:
+            self.state, self._restart_at = ProcessState(), now
+        else:
+            has_run = now - self._started_at > RESTART_SECONDS_MAX
+            self._restart_seconds = (
+                RESTART_SECONDS_MIN if has_run else min(2 * self._restart_seconds, RESTART_SECONDS_MAX)
+            )
+            self._restart_at = now + self._restart_seconds
+            self.state = ProcessState(error=why[:ERROR_CHARACTERS_MAX])
+            self.log.warn(
+                "{server} has ended, and is started again in {seconds:g} s: {error}",
+                event="server_ended",
+                server=self._server.name,
+                seconds=self._restart_seconds,
+                error=self.state.error,
+            )
+        waiting, self._waiting = self._waiting, []
+        for ended in waiting:
+            ended.callback(None)
+
+
+def free_memory(meminfo: Path = Path("/proc/meminfo"), cgroup: Path = Path("/sys/fs/cgroup")) -> int:
+    """Return the bytes of memory that a new process could use: of the machine, or within the limit of a container."""
+    try:
+        free = 1024 * _figures(meminfo)["MemAvailable:"]
+    except (OSError, KeyError, ValueError):  # not Linux
+        return os.sysconf("SC_PAGE_SIZE") * os.sysconf("SC_PHYS_PAGES") // 2
+    with suppress(OSError, KeyError, ValueError):
+        # The cache of files counts as used, but is given up when memory is needed.
+        free = min(free, int((cgroup / "memory.max").read_text()) - _figures(cgroup / "memory.stat")["anon"])
+    return free
+
+
+def _figures(path: Path) -> dict[str, int]:
+    return {name: int(figure) for name, figure, *_ in map(str.split, path.read_text().splitlines())}

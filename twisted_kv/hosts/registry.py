@@ -1,0 +1,308 @@
+"""Answers hosts and administrators at the leader of the controllers, and makes their changes of the table of hosts.
+
+Each request begins with a linearizable read. So the answers that a host gets one after the other never go back in
+time, and a host is never refused by a controller that has not applied its row yet.
+"""
+
+from __future__ import annotations
+
+import hmac
+from collections.abc import Callable, Coroutine, Mapping
+from functools import partial
+from typing import Any, Final
+
+from msgspec.structs import replace
+from twisted.internet.defer import Deferred, ensureDeferred
+
+from twisted_kv.codec import Codec
+from twisted_kv.constants import CONFIGURATION_HELD_SECONDS
+from twisted_kv.errors import BadRequest, NotAuthorized
+from twisted_kv.hosts.messages import (
+    HOST_REPORTS,
+    HOSTS_REQUESTS,
+    SILENT_SECONDS,
+    Assignment,
+    HostsRequest,
+    Overview,
+    ReportAnswer,
+    StepSummary,
+    SupervisorReport,
+    as_answer,
+    check_settings,
+    hash_of,
+    is_named,
+)
+from twisted_kv.hosts.observer import ClusterObserver
+from twisted_kv.hosts.overview import failures_survived, summarize_host
+from twisted_kv.interfaces import Handler
+from twisted_kv.placement import rules
+from twisted_kv.replica.handlers.base import NOT_READY_SECONDS, Handlers, unchanged
+from twisted_kv.replica.member import Member
+from twisted_kv.state_machine.commands import Done, Refused
+from twisted_kv.state_machine.controller.config_controller import ControllerMachine
+from twisted_kv.state_machine.controller_commands import (
+    CONTROLLER_COMMANDS,
+    ChangeHosts,
+    ConfigurationAnswer,
+    QueryConfiguration,
+)
+from twisted_kv.state_machine.feature_level import HOSTS_LEVEL
+from twisted_kv.state_machine.hosts import HostEvent, HostRow, HostsChange
+from twisted_kv.state_machine.members import CONTROLLERS
+from twisted_kv.transport.protocol import ADM_HOSTS, HOST_REPORT, Busy
+
+GATEWAYS_MAX: Final = 10
+TOKENS_MAX: Final = 100
+EXPIRED_KEPT_SECONDS: Final = 7 * 86400
+"""An expired token stays in the table for so long, so that its refusal can name the reason."""
+NEW_TOKEN: Final = "make a new one with twisted-kv host token"
+CLONE_ADVICE: Final = (
+    "If this machine is a clone of that one, empty its directory and start it with --join; otherwise correct --address"
+)
+
+
+class HostRegistry(Handlers):
+    """The handlers of HOST_REPORT and ADM_HOSTS.
+
+    Args:
+        wall: returns the seconds since 1970, for tokens and the history.
+
+    Attributes:
+        errors: text of a step → why its last attempt has failed. The arranger fills it.
+    """
+
+    def __init__(
+        self, member: Member, machine: ControllerMachine, observer: ClusterObserver, wall: Callable[[], float]
+    ) -> None:
+        super().__init__(member.parts.node, lambda: member.replica, member.stats, lambda: member.cluster)
+        self._member = member
+        self._machine = machine
+        self._observer = observer
+        self._wall = wall
+        self.errors: dict[str, str] = {}
+        # (id, endpoint) of a host that wants the id or the address of another one → since when.
+        self._claims: dict[tuple[str, str], float] = {}
+        self._peers: tuple[object, dict[int, dict[int, str]]] = (None, {})
+
+    @property
+    def handlers(self) -> Mapping[str, Handler]:
+        """Verb → request handler."""
+        return {
+            HOST_REPORT: self._handler(HOST_REPORT, partial(self._handle, HOST_REPORTS, self._on_report)),
+            ADM_HOSTS: self._handler(ADM_HOSTS, partial(self._handle, HOSTS_REQUESTS, self._on_request)),
+        }
+
+    async def confirm(self) -> Any:
+        """Return None once a majority has confirmed that this controller leads; otherwise the answer of a refusal."""
+        answer = await self._read(QueryConfiguration(0), unchanged)
+        if not isinstance(answer, ConfigurationAnswer):
+            return answer
+        if self._machine.level < HOSTS_LEVEL and len(self._member.peers) > 1:
+            return await self._reject_level()
+        return None if answer.cluster and self._machine.level >= HOSTS_LEVEL else self._try_again()
+
+    async def commit(self, command: ChangeHosts) -> Any:
+        """Make a change. Return None if it was made; otherwise the answer of a refusal."""
+        answer = await self._submit(CONTROLLER_COMMANDS.encode(command), unchanged)
+        return None if answer == Done(True) else self._try_again() if answer == Done(False) else answer
+
+    def command(self, change: HostsChange, text: str, caller: str | None = None) -> ChangeHosts:
+        """Return the command for a change of the present table. ``text`` goes into the history, unless it is ""."""
+        event = HostEvent(self._wall(), text) if text else None
+        return ChangeHosts(change, self._machine.history[-1].num, None, event, caller)
+
+    def _try_again(self, seconds: float = NOT_READY_SECONDS) -> Busy:
+        return Busy(self._node, seconds, leads=True)
+
+    def _handle(
+        self, codec: Codec[Any], answer: Callable[[Any], Coroutine[Any, Any, Any]], body: bytes
+    ) -> Deferred[Any]:
+        request = codec.decode(body)
+
+        async def handle() -> Any:
+            try:
+                return await self.confirm() or await answer(request)
+            except (BadRequest, NotAuthorized) as error:
+                return Refused(type(error).__name__, error.text)
+
+        return self._wrong_cluster(request.cluster) or ensureDeferred(handle())
+
+    # ── hosts ──────────────────────────────────────────────────────────────────────────────────────
+
+    async def _on_report(self, report: SupervisorReport) -> Any:
+        table = self._machine.hosts
+        row = table.hosts.get(report.id)
+        self._authenticate(report, row)
+        self._observer.note_contact()
+        predecessor = self._find_predecessor(report, row)
+        if predecessor is not None and not self._is_silent(predecessor, report):
+            return self._try_again(1.0)
+        change, text = self._change_for(report, row, predecessor)
+        # A host that has just joined is not silent.
+        self._observer.add_report(report)
+        if change is not None and (refusal := await self.commit(self.command(change, text))):
+            return refusal
+
+        def has_news() -> bool:
+            present, users = self._machine.hosts.hosts.get(report.id), self._machine.users.version
+            return present is None or present.version != report.version or report.users not in (None, users)
+
+        if report.waits:
+            await self._member.long_polls.wait_until(has_news, CONFIGURATION_HELD_SECONDS)
+        row, users = self._machine.hosts.hosts.get(report.id), self._machine.users
+        if row is None:
+            return self._try_again()
+        return as_answer(ReportAnswer(self._assignment(row), None if report.users in (None, users.version) else users))
+
+    def _authenticate(self, report: SupervisorReport, row: HostRow | None) -> None:
+        table = self._machine.hosts
+        if row is not None:
+            if not hmac.compare_digest(row.secret_hash, hash_of(report.secret)):
+                raise NotAuthorized("the secret of this host is wrong: empty its directory, and start it with --join")
+        elif not report.token:
+            if report.founding is None or table.hosts:
+                raise NotAuthorized("the cluster does not know this host: start it with --join and a token")
+        elif (ends_at := dict(table.header.tokens).get(hash_of(report.token))) is None:
+            raise NotAuthorized(
+                f"the cluster does not know this token, which is wrong or has long expired: {NEW_TOKEN}"
+            )
+        elif ends_at <= self._wall():
+            raise NotAuthorized(
+                f"the token has expired {max(1, (self._wall() - ends_at) // 60):.0f} min ago: {NEW_TOKEN}"
+            )
+
+    def _find_predecessor(self, report: SupervisorReport, row: HostRow | None) -> HostRow | None:
+        """Return the row whose place a host wants: its own at another address, or that of another id at its address."""
+        if row is not None:
+            return None if row.address == report.address else row
+        return next((each for each in self._machine.hosts.hosts.values() if each.address == report.address), None)
+
+    def _is_silent(self, predecessor: HostRow, report: SupervisorReport) -> bool:
+        """Return whether the host of a row has stopped; False if that is not known yet.
+
+        Raises:
+            BadRequest: it still runs.
+        """
+        now, heard_at = self._member.parts.clock.seconds(), self._observer.heard_at(predecessor.id)
+        self._claims = {claim: since for claim, since in self._claims.items() if now - since < 2 * SILENT_SECONDS}
+        if predecessor.state == "removed" or now - heard_at >= SILENT_SECONDS:
+            return True
+        # The last report of a host that has stopped can still be on its way.
+        if heard_at > self._claims.setdefault((report.id, report.address.endpoint()), now) + 1:
+            shared = "id" if predecessor.id == report.id else "address"
+            raise BadRequest(f"a host with the same {shared} runs at {predecessor.address.name}. {CLONE_ADVICE}")
+        return False
+
+    def _change_for(
+        self, report: SupervisorReport, row: HostRow | None, predecessor: HostRow | None
+    ) -> tuple[HostsChange | None, str]:
+        """Return the change of the table that a report makes, and its text for the history."""
+        header, name, dropped = self._machine.hosts.header, report.address.name, tuple[str, ...]()
+        if row is not None:
+            if report.version < row.version and predecessor is None:  # the host has not seen its row yet
+                return None, ""
+            text = f"{row.address.name} has moved to {name}" if predecessor else ""
+            before = row
+        else:
+            text, before = f"{name} has joined", HostRow(report.id, hash_of(report.secret), report.address)
+            if report.founding is not None and not self._machine.hosts.hosts:
+                header = replace(header, settings=report.founding)
+            if predecessor is not None:
+                dropped = (predecessor.id,)
+            if predecessor is not None and predecessor.state != "removed":
+                # The leaders of the groups find the empty directories at the old addresses, and fill them.
+                servers = tuple([replace(server, stage="runs") for server in predecessor.needed_servers])
+                text = f"{name} has returned with an empty directory"
+                before = replace(before, state=predecessor.state, servers=servers)
+        after = self._with_reported_servers(replace(before, address=report.address), report, dropped)
+        after = replace(after, zone=report.zone, places=report.places)
+        return (None if after == row else HostsChange(header, (after,), dropped)), text
+
+    def _with_reported_servers(self, row: HostRow, report: SupervisorReport, dropped: tuple[str, ...]) -> HostRow:
+        """Return a row without the servers that its host has deleted, and with those that it has taken over."""
+        reported = {(each.gid, each.node): each for each in report.servers}
+        is_current = report.version >= row.version
+        kept = [each for each in row.servers if each.stage != "deletes" or each.id in reported or not is_current]
+        row = replace(row, servers=tuple(kept))
+        if unknown := is_current and reported.keys() - {server.id for server in row.servers}:
+            others = [each for each in self._machine.hosts.hosts.values() if each.id not in dropped]
+            for id in sorted(unknown - {server.id for other in others for server in other.servers}):
+                row = row.with_server(*id, reported[id].consensus)
+        return row
+
+    def _assignment(self, row: HostRow) -> Assignment:
+        table = self._machine.hosts
+        # Each host asks every two seconds, so the addresses of all servers are collected only once in a while.
+        moment = table.header.version, self._member.parts.clock.seconds() // CONFIGURATION_HELD_SECONDS
+        if self._peers[0] != moment:
+            self._peers = moment, self._observer.peers()
+        gids = {CONTROLLERS, *[server.gid for server in row.needed_servers]}
+        peers = {gid: self._peers[1].get(gid, {}) for gid in sorted(gids)}
+        return Assignment(self._observer.cluster, row, peers, self._gateways())
+
+    def _gateways(self) -> tuple[str, ...]:
+        rows = [row for row in self._machine.hosts.hosts.values() if row.state != "removed"]
+        rows.sort(key=lambda row: all(server.gid != CONTROLLERS for server in row.needed_servers))
+        return tuple([row.address.endpoint() for row in rows[:GATEWAYS_MAX]])
+
+    # ── administrators ─────────────────────────────────────────────────────────────────────────────
+
+    async def _on_request(self, request: HostsRequest) -> Any:
+        if request.action != "list":
+            if not self._machine.hosts.hosts:
+                raise BadRequest("this cluster has no hosts: its servers were not started by twistd kv-host")
+            change, text = self._change_on_request(request)
+            if change is not None and (refusal := await self.commit(self.command(change, text, request.caller))):
+                return refusal
+        return as_answer(self._overview())
+
+    def _change_on_request(self, request: HostsRequest) -> tuple[HostsChange | None, str]:
+        header, now = self._machine.hosts.header, self._wall()
+        if request.action == "token":
+            tokens = {hash: ends_at for hash, ends_at in header.tokens if ends_at > now - EXPIRED_KEPT_SECONDS}
+            if request.token_hash in tokens:
+                return None, ""
+            latest = sorted(tokens.items(), key=lambda token: token[1])[-(TOKENS_MAX - 1) :]
+            change = HostsChange(replace(header, tokens=(*latest, (request.token_hash, now + request.token_seconds))))
+            return change, f"make a token for {request.token_seconds:.0f} s"
+        if request.action == "set":
+            names = "replicas", "replace_seconds", "balance_seconds"
+            given = {name: getattr(request, name) for name in names if getattr(request, name) is not None}
+            settings = check_settings(replace(header.settings, **given))
+            text = "set " + ", ".join([f"{name} to {value}" for name, value in given.items()])
+            return (None if settings == header.settings else HostsChange(replace(header, settings=settings))), text
+        row = self._find_host(request.host)
+        name = row.address.name
+        if request.action == "keep":
+            if row.state == "removed":
+                raise BadRequest(f"{name} was removed already: empty its directory, and start it with --join")
+            change = HostsChange(header, (replace(row, state="active"),))
+            return (change if row.state == "leaving" else None), f"keep {name}"
+        if row.state != "active":
+            return None, ""
+        if obstacle := rules.find_obstacle(self._observer.layout(), row):
+            raise BadRequest(f"{name} cannot be removed: {obstacle}; nothing was changed")
+        return HostsChange(header, (replace(row, state="leaving"),)), f"let {name} leave"
+
+    def _find_host(self, name: str) -> HostRow:
+        rows = sorted(self._machine.hosts.hosts.values(), key=lambda row: row.state == "removed")
+        for row in rows:
+            if is_named(name, row.id, row.address.name, row.address.endpoint()):
+                return row
+        names = sorted([row.address.name for row in rows if row.state != "removed"])
+        known = ", ".join(names[:GATEWAYS_MAX]) + (", …" if len(names) > GATEWAYS_MAX else "")
+        raise BadRequest(f"there is no host {name!r}; the hosts are {known}")
+
+    def _overview(self) -> Overview:
+        observer, table, now = self._observer, self._machine.hosts, self._member.parts.clock.seconds()
+        layout = observer.layout()
+        hosts = [
+            summarize_host(host, layout.groups, observer.reports.get(host.row.id), now - observer.heard_at(host.row.id))
+            for host in sorted(layout.hosts, key=lambda host: (len(host.name), host.name))
+        ]
+        found = rules.steps(layout) if hosts else ()
+        steps = tuple([StepSummary(step.action, step.text, self.errors.get(step.text, "")) for step in found])
+        history = tuple(table.events.values())
+        return Overview(
+            observer.cluster, table.header.settings, tuple(hosts), steps, *failures_survived(layout), history
+        )

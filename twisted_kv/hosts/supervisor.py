@@ -1,0 +1,329 @@
+"""Runs the servers that the table gives to one host, and reports them to the controllers.
+
+The host stores its row before it acts on it. After a restart it runs the same servers without asking anybody, so a
+cluster returns from a power failure. It deletes a directory only when its row says so, never because a server is
+missing in the row.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Awaitable, Callable, Mapping, Sequence
+from contextlib import suppress
+from typing import Any, Final, NamedTuple, Protocol
+
+from msgspec import Struct
+from msgspec.structs import replace
+from twisted.internet.defer import Deferred
+from twisted.internet.interfaces import IReactorTime
+from twisted.internet.task import deferLater
+from twisted.logger import Logger
+
+from twisted_kv.codec import Malformed
+from twisted_kv.errors import BadRequest, KVError, NotAuthorized, StartRefused, Unavailable
+from twisted_kv.hosts.messages import (
+    ENROLL_REQUESTS,
+    HOST_REPORTS,
+    Assignment,
+    EnrollRequest,
+    ReportAnswer,
+    ServerReport,
+    SupervisorReport,
+    from_answer,
+)
+from twisted_kv.interfaces import INetwork, LeaderCall, LostAnswer, NotSent
+from twisted_kv.state_machine.commands import Done, Refused
+from twisted_kv.state_machine.hosts import HostRow, PlacementSettings, ServerID, ServerRow
+from twisted_kv.state_machine.members import CONTROLLERS
+from twisted_kv.state_machine.users import OutdatedUsers, Users
+from twisted_kv.transport.protocol import ANSWERS, HOST_ENROLL, HOST_REPORT, IAM, WHO, WHO_REQUEST, Who
+
+REPORT_SECONDS: Final = 5.0
+ENROLL_SECONDS: Final = 4.0
+BUSY_PAUSE_SECONDS: Final = 0.1
+"""Between two reports while a server starts or is deleted: the leader waits for that."""
+RETRY_SECONDS: Final = 0.5
+WARNING_SECONDS: Final = 10.0
+"""A host that has not reached the controllers for so long logs that, and again after ten times as long."""
+
+GuestCall = Callable[[str, str, bytes, float], "Deferred[bytes]"]
+"""As ``INetwork.call``, but without a certificate."""
+
+
+class HostRecord(Struct, frozen=True):
+    """What a host stores.
+
+    Attributes:
+        secret: proves the id of the host to the controllers.
+        assignment: the last one. Its row has the address, zone and places of the host's own options.
+        founding: the settings of a new cluster, until its controller has stored them.
+        first_options: the options with which that controller creates the cluster.
+    """
+
+    secret: str
+    assignment: Assignment
+    founding: PlacementSettings | None = None
+    first_options: dict[str, int] = {}
+
+    @property
+    def row(self) -> HostRow:
+        """The row of the host."""
+        return self.assignment.row
+
+    def with_row(self, **changes: Any) -> HostRecord:
+        """Return the record with these fields of the row changed."""
+        return replace(self, assignment=replace(self.assignment, row=replace(self.row, **changes)))
+
+
+class ServerAddresses(NamedTuple):
+    """The options of a server that change while it runs: node → endpoint of its group, and the controllers."""
+
+    peers: Mapping[int, str]
+    controllers: Sequence[str]
+
+
+class ProcessState(NamedTuple):
+    """Whether a server listens or is about to, and otherwise why it has ended."""
+
+    is_listening: bool = False
+    is_starting: bool = False
+    error: str = ""
+
+
+class IServers(Protocol):
+    """The processes and directories of a host."""
+
+    def run(self, server: ServerRow, addresses: ServerAddresses) -> None:
+        """Keep a server running from now on. If it runs already, give it the present addresses."""
+
+    def stop(self, server: ServerRow, delete: bool) -> Deferred[None]:
+        """Stop a server if it runs, and delete its directory if that is asked for and there is one."""
+
+    def state(self, server: ServerRow) -> ProcessState:
+        """Return the state of a server."""
+
+    def free_bytes(self) -> tuple[int, int]:
+        """Return the free memory and disk space."""
+
+
+class Supervisor:
+    """One host.
+
+    Args:
+        save: stores the record durably.
+        token: the secret of the token that the host was started with; "" if there is none.
+        gateways: further endpoints of hosts, from that token.
+
+    Attributes:
+        users: the table of users, for logins at this host.
+        problem: why the last report has failed; "" if it has not.
+    """
+
+    log = Logger()
+
+    def __init__(
+        self,
+        record: HostRecord,
+        save: Callable[[HostRecord], None],
+        servers: IServers,
+        call_as_guest: GuestCall,
+        clock: IReactorTime,
+        token: str = "",
+        gateways: Sequence[str] = (),
+    ) -> None:
+        self.record = record
+        self.users: Users = OutdatedUsers()
+        self.problem = "the host has just started"
+        self._save = save
+        self._servers = servers
+        self._call_as_guest = call_as_guest
+        self._clock = clock
+        self._token = token
+        self._given_gateways = gateways
+        self._running: dict[ServerID, ServerRow] = {}
+        self._deleted: dict[ServerID, bool] = {}  # whether the deletion is complete
+        self._gateway_turn = 0
+        self._reached_at = clock.seconds()
+        self._warning_seconds = WARNING_SECONDS
+
+    @property
+    def controllers(self) -> tuple[str, ...]:
+        """The endpoints of the controllers."""
+        return tuple([endpoint for endpoint in self.peers_of(CONTROLLERS).values() if endpoint])
+
+    @property
+    def gateways(self) -> list[str]:
+        """The endpoints of other hosts; those that sign certificates stand first."""
+        known = dict.fromkeys([*self.record.assignment.gateways, *self._given_gateways])
+        return [endpoint for endpoint in known if endpoint != self.record.row.address.endpoint()]
+
+    def peers_of(self, gid: int) -> dict[int, str]:
+        """Return node → endpoint of the servers of a group. This host knows best where its own servers are."""
+        row = self.record.row
+        own = {server.node: row.address.endpoint(server.slot) for server in row.needed_servers if server.gid == gid}
+        return dict(sorted((self.record.assignment.peers.get(gid, {}) | own).items()))
+
+    async def join(self, public_key: bytes = b"") -> ReportAnswer:
+        """Join the cluster through another host. Nothing is stored or started before the controllers have agreed.
+
+        Raises:
+            StartRefused: they have refused this host.
+        """
+        while True:
+            try:
+                answer = await self.enroll(self._next_gateway(), public_key)
+            except (BadRequest, NotAuthorized) as error:
+                raise StartRefused(error.text) from None
+            except KVError as error:
+                await self._on_failed_report(error)
+            else:
+                self._store(answer.assignment)
+                return answer
+
+    async def run(
+        self,
+        network: INetwork,
+        call_leader: LeaderCall,
+        prepare: Callable[[], Awaitable[None]],
+        contacts: Sequence[str] = (),
+    ) -> None:
+        """Run the servers, and follow the table. Return when the host was removed, and has deleted its servers.
+
+        Args:
+            prepare: called after each report; gets the certificates that the servers need.
+            contacts: endpoints of hosts or controllers that know the present addresses of the controllers.
+        Raises:
+            StartRefused: another host has this one's id.
+        """
+        self._follow_row()
+        while self.record.row.state != "removed" or not all(self._deleted.values()):
+            try:
+                answer = await self._report(call_leader)
+            except BadRequest as error:
+                raise StartRefused(error.text) from None
+            except KVError as error:
+                await self._ask_contacts(network, contacts)
+                await self._on_failed_report(error)
+            else:
+                self.users = answer.users or self.users
+                self._store(answer.assignment)
+            await prepare()
+            self._follow_row()
+            if self._is_busy():
+                await deferLater(self._clock, BUSY_PAUSE_SECONDS)
+
+    async def enroll(self, gateway: str, public_key: bytes = b"") -> ReportAnswer:
+        """Send a report through another host, which needs no certificate. Raises a KVError."""
+        report = self._make_report()
+        # A request without a login must be small.
+        report = replace(report, servers=tuple([replace(server, error="") for server in report.servers]))
+        body = ENROLL_REQUESTS.encode(EnrollRequest(report, public_key))
+        try:
+            answer = ANSWERS.decode(await self._call_as_guest(gateway, HOST_ENROLL, body, ENROLL_SECONDS))
+        except (NotSent, LostAnswer, Malformed) as error:
+            raise Unavailable(f"the host at {gateway} does not answer: {error}") from None
+        if not isinstance(answer, Done | Refused):
+            raise Unavailable(f"the host at {gateway} has no answer from the controllers yet")
+        return from_answer(answer, ReportAnswer)
+
+    # ── reports ────────────────────────────────────────────────────────────────────────────────────
+
+    async def _report(self, call_leader: LeaderCall) -> ReportAnswer:
+        """Report to the controllers. Go through another host if they have changed, or the certificate has expired."""
+        users = -1 if isinstance(self.users, OutdatedUsers) else self.users.version
+        body = HOST_REPORTS.encode(replace(self._make_report(), users=users, waits=not self._is_busy()))
+        try:
+            answer = await call_leader(self.controllers, HOST_REPORT, body, REPORT_SECONDS)
+        except KVError as error:
+            if self.gateways:
+                with suppress(Unavailable):
+                    passed_on = await self.enroll(self._next_gateway())
+                    await deferLater(self._clock, RETRY_SECONDS)
+                    return passed_on
+            raise Unavailable(error.text) from None
+        return from_answer(answer, ReportAnswer)
+
+    def _make_report(self) -> SupervisorReport:
+        record, row, servers = self.record, self.record.row, []
+        for server in row.servers:
+            if not self._deleted.get(server.id):
+                state = self._servers.state(server)
+                servers.append(ServerReport(*server.id, server.slot, server.consensus, state.is_listening, state.error))
+        facts = row.id, record.secret, row.address, row.zone, row.places, row.version, tuple(servers)
+        return SupervisorReport(
+            *facts, *self._servers.free_bytes(), record.assignment.cluster, self._token, record.founding
+        )
+
+    def _next_gateway(self) -> str:
+        self._gateway_turn += 1
+        return self.gateways[(self._gateway_turn - 1) % len(self.gateways)]
+
+    async def _on_failed_report(self, error: KVError) -> None:
+        self.problem = error.text
+        lasted = self._clock.seconds() - self._reached_at
+        if lasted >= self._warning_seconds:
+            self._warning_seconds = 10 * lasted
+            self.log.warn(
+                "This host cannot report to the controllers: {error}", event="report_failed", error=error.text
+            )
+        await deferLater(self._clock, RETRY_SECONDS)
+
+    async def _ask_contacts(self, network: INetwork, contacts: Sequence[str]) -> None:
+        """Learn new addresses of the controllers while they have no leader that could tell them."""
+        for contact in contacts:
+            with suppress(NotSent, LostAnswer, Malformed):
+                known = IAM.decode(await network.call(contact, WHO, WHO_REQUEST.encode(Who()), ENROLL_SECONDS))
+                assignment = self.record.assignment
+                if known.gid == CONTROLLERS and known.cluster == assignment.cluster:
+                    peers = assignment.peers | {CONTROLLERS: assignment.peers.get(CONTROLLERS, {}) | dict(known.voters)}
+                    self._replace_record(replace(self.record, assignment=replace(assignment, peers=peers)))
+
+    def _store(self, assignment: Assignment) -> None:
+        if self._warning_seconds != WARNING_SECONDS:
+            self.log.info("This host reports to the controllers again", event="report_succeeded")
+        self.problem, self._reached_at, self._warning_seconds = "", self._clock.seconds(), WARNING_SECONDS
+        # With a token, a host whose row was dropped would join again by itself.
+        self._token = ""
+        own = self.record.row
+        row = replace(assignment.row, address=own.address, zone=own.zone, places=own.places)
+        if row.version != own.version:
+            # A server that was taken over gets into the table only by a report that follows the newest row.
+            listed = {server.id for server in row.servers}
+            row = replace(row, servers=(*row.servers, *[each for each in own.needed_servers if each.id not in listed]))
+        self._replace_record(HostRecord(self.record.secret, replace(assignment, row=row)))
+
+    def _replace_record(self, record: HostRecord) -> None:
+        if record != self.record:
+            self._save(record)
+            self.record = record
+
+    # ── servers ────────────────────────────────────────────────────────────────────────────────────
+
+    def _follow_row(self) -> None:
+        servers = {server.id: server for server in self.record.row.servers}
+        for id in sorted(self._running.keys() - servers.keys()):
+            server = self._running.pop(id)
+            text = "The table of hosts does not give {server} to this host: it is stopped, and its directory is kept"
+            self.log.warn(text, event="server_unassigned", server=server.name)
+            self._servers.stop(server, delete=False)
+        # The number of a server that was never added to its group can be assigned again.
+        unneeded = {id for id, server in servers.items() if server.stage == "deletes"}
+        self._deleted = {id: is_done for id, is_done in self._deleted.items() if id in unneeded or not is_done}
+        for id, server in servers.items():
+            if id in self._deleted:
+                continue
+            if server.stage == "deletes":
+                self._running.pop(id, None)
+                self._deleted[id] = False
+                self._servers.stop(server, delete=True).addCallback(self._on_deleted, server)
+            else:
+                self._running[id] = server
+                self._servers.run(server, ServerAddresses(self.peers_of(server.gid), self.controllers))
+
+    def _on_deleted(self, _: None, server: ServerRow) -> None:
+        self._deleted[server.id] = True
+        self.log.info("{server} is no longer needed, and was deleted", event="server_deleted", server=server.name)
+
+    def _is_busy(self) -> bool:
+        return not all(self._deleted.values()) or any(
+            self._servers.state(server).is_starting for server in self._running.values()
+        )

@@ -1,0 +1,120 @@
+"""Chooses two shards whose exchange makes the load of the groups more even.
+
+An exchange keeps the number of shards of each group, so a later join or leave moves no more than it must. The load has
+two measures, bytes and requests. Each exchange lowers the sum of the squared loads over both, so exchanges come to an
+end, and the two measures cannot undo each other's work.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Sequence, Set
+from typing import Final, NamedTuple
+
+from twisted_kv.constants import MIB
+
+UNEVEN: Final = 1.2
+"""A group with more than this multiple of the mean load gives some away."""
+MARGIN: Final = 0.1
+"""After an exchange, the receiver has less load than the giver had, by at least this share of the mean."""
+MEASURES: Final = ("bytes", "requests")
+
+
+class ShardLoad(NamedTuple):
+    """The load of a shard, in the order of MEASURES."""
+
+    size_bytes: float = 0.0
+    requests_per_second: float = 0.0
+
+
+LOAD_MIN: Final = ShardLoad(64 * MIB, 50.0)
+"""A measure is ignored while the whole cluster has less."""
+
+
+class Imbalance(NamedTuple):
+    """A group with too much load.
+
+    Attributes:
+        factor: its load as a multiple of the mean.
+        measure: one of MEASURES.
+        shards: one of the group, and the one of another group to exchange it with; empty if no exchange helps.
+        heaviest: its shard with the most load.
+    """
+
+    gid: int
+    factor: float
+    measure: str
+    shards: tuple[int, ...]
+    heaviest: int
+
+    @property
+    def text(self) -> str:
+        """The finding and its remedy, in words."""
+        finding = f"group {self.gid} has {self.factor:.1f} times the mean of {self.measure}"
+        if self.shards:
+            return f"exchange shards {self.shards[0]} and {self.shards[1]}, because {finding}"
+        return f"{finding}, most of them in shard {self.heaviest}, and no exchange of shards would help"
+
+
+def find_imbalance(owners: Sequence[int], loads: Sequence[ShardLoad], pinned: Set[int]) -> Imbalance | None:
+    """Return the worst imbalance that an exchange improves, else the worst one; None if the load is even.
+
+    Args:
+        owners, loads: the gid and the load of each shard.
+        pinned: shards that must stay where they are.
+
+    >>> hot, cold = ShardLoad(0, 100), ShardLoad()
+    >>> find_imbalance([1, 1, 2, 2], [hot, hot, cold, cold], frozenset()).text
+    'exchange shards 0 and 2, because group 1 has 2.0 times the mean of requests'
+    >>> find_imbalance([1, 1, 2, 2], [hot, cold, cold, cold], frozenset()).shards
+    ()
+    """
+    groups = _Groups(owners, loads, pinned)
+    excesses = [(share, gid, measure) for gid, both in groups.shares.items() for measure, share in enumerate(both)]
+    worst: Imbalance | None = None
+    for share, gid, measure in sorted(excesses, reverse=True):
+        if share <= UNEVEN:
+            break
+        heaviest = max([(loads[shard][measure], shard) for shard in groups.shards[gid]])[1]
+        found = Imbalance(gid, share, MEASURES[measure], groups.best_exchange(gid, measure), heaviest)
+        if found.shards:
+            return found
+        worst = worst or found
+    return worst
+
+
+class _Groups:
+    """The loads of shards and groups, as multiples of the mean load of a group."""
+
+    def __init__(self, owners: Sequence[int], loads: Sequence[ShardLoad], pinned: Set[int]) -> None:
+        self.shards: dict[int, list[int]] = {}
+        for shard, gid in enumerate(owners):
+            self.shards.setdefault(gid, []).append(shard)
+        totals = [sum(measured) for measured in zip(*loads, strict=True)]
+        scales = [
+            len(self.shards) / total if total >= least else 0 for total, least in zip(totals, LOAD_MIN, strict=True)
+        ]
+        self._loads = [[each * scale for each, scale in zip(load, scales, strict=True)] for load in loads]
+        self.shares = {
+            gid: [sum(measured) for measured in zip(*[self._loads[shard] for shard in shards], strict=True)]
+            for gid, shards in self.shards.items()
+        }
+        self._movable = {gid: [each for each in shards if each not in pinned] for gid, shards in self.shards.items()}
+
+    def best_exchange(self, giver: int, measure: int) -> tuple[int, ...]:
+        """Return the two shards whose exchange helps most. Each other group offers its lightest shard."""
+        # Without a minimum, a group with one hot shard would exchange all its nearly idle ones.
+        relief_min = (self.shares[giver][measure] - 1) / (2 * len(self.shards[giver]))
+        best: tuple[int, ...] = ()
+        best_gain = 0.0
+        for taker, offered in self._movable.items():
+            if taker == giver or not offered:
+                continue
+            light = min(offered, key=lambda shard: self._loads[shard][measure])
+            gaps = [own - other for own, other in zip(self.shares[giver], self.shares[taker], strict=True)]
+            for heavy in self._movable[giver]:
+                moved = [out - back for out, back in zip(self._loads[heavy], self._loads[light], strict=True)]
+                # Half of what the sum of the squared loads falls by.
+                gain = sum([amount * (gap - amount) for amount, gap in zip(moved, gaps, strict=True)])
+                if moved[measure] >= relief_min and gain > max(best_gain, MARGIN * moved[measure]):
+                    best, best_gain = (heavy, light), gain
+        return best

@@ -1,0 +1,155 @@
+"""The input and the output of the rules: what the leader of the controllers knows at one moment, and a step."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping, Sequence, Set
+from dataclasses import dataclass, field
+from enum import StrEnum
+from typing import Final, NamedTuple
+
+from twisted_kv.constants import MIB
+from twisted_kv.placement.balance import ShardLoad
+from twisted_kv.state_machine.configuration import Configuration
+from twisted_kv.state_machine.hosts import HostRow, HostsHeader, ServerID
+from twisted_kv.state_machine.members import PAIR, MembersReport
+
+SERVER_BYTES: Final = 100 * MIB
+"""Memory and disk space that a server needs without any keys."""
+KEY_BYTES: Final = 250
+"""Memory that a key needs beside its name and its value."""
+
+
+class HostState(NamedTuple):
+    """A host, with what it has reported.
+
+    Attributes:
+        answers: whether it has reported lately.
+        is_lost: whether it has been silent for so long that its servers are replaced.
+        memory_bytes, disk_bytes: what is free.
+        listening: its servers that accept connections.
+    """
+
+    row: HostRow
+    answers: bool
+    is_lost: bool
+    memory_bytes: int
+    disk_bytes: int
+    listening: Set[ServerID]
+
+    @property
+    def name(self) -> str:
+        """Its address, for messages."""
+        return self.row.address.name
+
+    @property
+    def room_bytes(self) -> int:
+        """The size of the largest group of which it can start a member. Checkpoints need twice the size on disk."""
+        return min(self.memory_bytes - SERVER_BYTES, (self.disk_bytes - SERVER_BYTES) // 2)
+
+
+class ObservedGroup(NamedTuple):
+    """A group, or the controllers, as its leader has reported it.
+
+    Attributes:
+        configuration: number of the one that the group has applied.
+        is_moving: whether shards of that configuration still arrive or leave.
+        size_bytes: the memory that its keys need.
+    """
+
+    members: MembersReport
+    configuration: int = 0
+    is_moving: bool = False
+    size_bytes: int = 0
+
+    @property
+    def answering(self) -> set[int]:
+        """The numbers of the members that answer the leader, and that of the leader."""
+        return {self.members.leader, *[each.node for each in self.members.progress if each.answers]}
+
+    @property
+    def failures_survived(self) -> int:
+        """How many more voters may fail. A group of two also needs the controllers to continue."""
+        voters = self.members.incarnations.keys()
+        needed = 1 if self.members.replicas == PAIR == len(voters) else len(voters) // 2 + 1
+        return len(voters & self.answering) - needed
+
+
+@dataclass(frozen=True)
+class Layout:
+    """Everything from which the next step follows.
+
+    Attributes:
+        hosts: all rows of the table.
+        groups: gid → state, of the groups whose leader has answered; the controllers have the gid 0.
+        configuration: the newest one.
+        ever_joined: the gids of all configurations so far.
+        failed: the servers that have been silent for so long that they are replaced.
+        loads: of each shard, if the load has been uneven for long enough; otherwise empty.
+        pinned: the shards that an administrator has placed.
+    """
+
+    header: HostsHeader
+    hosts: Sequence[HostState]
+    groups: Mapping[int, ObservedGroup]
+    configuration: Configuration
+    ever_joined: Set[int] = field(default_factory=frozenset)
+    failed: Set[ServerID] = field(default_factory=frozenset)
+    loads: Sequence[ShardLoad] = ()
+    pinned: Set[int] = field(default_factory=frozenset)
+
+
+class Action(StrEnum):
+    """The kinds of steps."""
+
+    # Changes of the table of hosts
+    FOUND = "found"  # a host gets the first server of a new group
+    ASSIGN = "assign"  # a host gets a further server of a group
+    DELETE = "delete"  # a host is to delete a server
+    DISSOLVE = "dissolve"  # all servers of a group are to be deleted
+    RETIRE = "retire"  # a leaving host has handed over everything
+
+    # Changes of the configuration
+    JOIN = "join"
+    LEAVE = "leave"
+    READDRESS = "readdress"
+    EXCHANGE = "exchange"
+
+    # Requests to the leader of a group; the values are the actions of ChangeMember
+    ADD = "add"
+    PROMOTE = "promote"
+    REMOVE = "remove"
+    LEAD = "lead"
+    SET_REPLICAS = "set"
+
+    # Nothing to execute
+    WAIT = "wait"  # something is in progress
+    BLOCKED = "blocked"  # a rule cannot be met without an administrator
+    NOTE = "note"  # the cluster could do better, but is safe
+
+
+MEMBER_ACTIONS: Final = frozenset({Action.ADD, Action.PROMOTE, Action.REMOVE, Action.LEAD, Action.SET_REPLICAS})
+IDLE_ACTIONS: Final = frozenset({Action.WAIT, Action.BLOCKED, Action.NOTE})
+
+
+class PlacementStep(NamedTuple):
+    """One change, or the reason why there is none.
+
+    Attributes:
+        text: a sentence for the administrator, which says what is done and why.
+        host: id of a host.
+        endpoints: the one of the server for ADD; all of the group for READDRESS.
+        numbers: the gids for JOIN, the two shards for EXCHANGE.
+    """
+
+    action: Action
+    text: str
+    gid: int = 0
+    node: int = 0
+    host: str = ""
+    endpoints: tuple[str, ...] = ()
+    numbers: tuple[int, ...] = ()
+
+
+def group_text(gid: int) -> str:
+    """Return the name of a group in a sentence."""
+    return f"group {gid}" if gid else "the group of the controllers"

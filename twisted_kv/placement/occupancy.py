@@ -1,0 +1,206 @@
+"""Answers the questions of the rules about a layout: where each server is, and where another one should go."""
+
+from __future__ import annotations
+
+from collections import Counter
+from collections.abc import Iterable, Iterator, Mapping
+from functools import cached_property
+from math import inf
+from typing import Final, NamedTuple
+
+from twisted_kv.placement.layout import SERVER_BYTES, HostState, Layout
+from twisted_kv.state_machine.hosts import ServerRow
+from twisted_kv.state_machine.members import CONTROLLERS
+
+CONTROLLERS_MIN: Final = 3
+
+
+class Placed(NamedTuple):
+    """A server on its host."""
+
+    host: HostState
+    server: ServerRow
+
+    @property
+    def endpoint(self) -> str:
+        """At which the server listens."""
+        return self.host.row.address.endpoint(self.server.slot)
+
+    @property
+    def text(self) -> str:
+        """The server and its host, for messages."""
+        return f"{self.server.name} on {self.host.name}"
+
+
+def zone_of(host: HostState) -> tuple[str, str]:
+    """Return what hosts in one failure domain have in common. A host without a zone is a domain by itself."""
+    return host.row.zone, "" if host.row.zone else host.row.id
+
+
+def strain(count: int, places: int) -> float:
+    """Return what the last of ``count`` servers adds to the sum of count² ÷ places over all hosts.
+
+    That sum is lowest when the counts are in proportion to the places. A move from a host with a higher strain to one
+    with a lower strain lowers the sum, so such moves come to an end.
+    """
+    return (2 * count - 1) / places if places else inf
+
+
+class Occupancy:
+    """The servers of a layout, by group and by host.
+
+    Attributes:
+        servers: gid → node → server, also of the servers that are to be deleted.
+        counts: id of a host → number of its members of groups, without those that are to be deleted.
+        active: the hosts that are not leaving.
+    """
+
+    def __init__(self, layout: Layout) -> None:
+        self.layout = layout
+        self.servers: dict[int, dict[int, Placed]] = {}
+        self.counts: Counter[str] = Counter()
+        self.active = [host for host in layout.hosts if host.row.state == "active"]
+        for host in layout.hosts:
+            for server in host.row.servers:
+                self.servers.setdefault(server.gid, {})[server.node] = Placed(host, server)
+                self.counts[host.row.id] += server.gid != CONTROLLERS and server.stage != "deletes"
+
+    # ── groups ─────────────────────────────────────────────────────────────────────────────────────
+
+    def needed(self, gid: int) -> Mapping[int, Placed]:
+        """Return node → server, of the servers of a group that are not to be deleted."""
+        return {node: each for node, each in self.servers.get(gid, {}).items() if each.server.stage != "deletes"}
+
+    @cached_property
+    def gids(self) -> list[int]:
+        """The groups that have a server on a host, in ascending order; the controllers are the first."""
+        return [gid for gid in sorted(self.servers) if self.needed(gid)]
+
+    def is_manual(self, gid: int) -> bool:
+        """Return whether a group has a member that runs on no host. The rules leave such a group alone."""
+        state = self.layout.groups.get(gid)
+        return state is not None and not state.members.endpoints.keys() <= self.servers.get(gid, {}).keys()
+
+    def voters_wanted(self, gid: int) -> int:
+        """Return how many voters a group should have. Silent hosts count: no group shrinks because of a failure."""
+        return self._voters_wanted[gid != CONTROLLERS]
+
+    @cached_property
+    def _voters_wanted(self) -> tuple[int, int]:
+        replicas, with_places = self.layout.header.settings.replicas, sum(host.row.places > 0 for host in self.active)
+        # The controllers always need a majority, so an even number would be of no use.
+        controllers = max(CONTROLLERS_MIN, replicas | 1)
+        return max(1, min(controllers, len(self.active))), max(1, min(replicas, with_places))
+
+    def size_bytes(self, gid: int) -> int:
+        """Return the memory for the keys of a group; for one that is still to join, that for its future share."""
+        if gid == CONTROLLERS:
+            return 0
+        state = self.layout.groups.get(gid)
+        return state.size_bytes if state is not None and gid in self.layout.ever_joined else self.share_bytes
+
+    @cached_property
+    def share_bytes(self) -> int:
+        """The size that a new group will have when it has joined."""
+        groups, joined = self.layout.groups, self.layout.configuration.groups
+        return sum(groups[gid].size_bytes for gid in joined if gid in groups) // (len(joined) + 1)
+
+    @cached_property
+    def is_settled(self) -> bool:
+        """Whether all groups of the newest configuration have applied it, and no shard moves."""
+        groups, newest = self.layout.groups, self.layout.configuration
+        return all(
+            gid in groups and groups[gid].configuration == newest.num and not groups[gid].is_moving
+            for gid in newest.groups
+        )
+
+    # ── servers ────────────────────────────────────────────────────────────────────────────────────
+
+    def is_down(self, placed: Placed) -> bool:
+        """Return whether nobody waits for a server any longer."""
+        host = placed.host
+        is_gone = host.is_lost or (host.row.state != "active" and not host.answers)
+        return is_gone or placed.server.id in self.layout.failed or placed.server.stage == "deletes"
+
+    def objection(self, placed: Placed) -> str:
+        """Return why a server has to be replaced; "" if it may stay."""
+        host, server = placed
+        if host.row.state != "active":
+            return f"{host.name} is leaving"
+        if self.is_down(placed):
+            return f"{host.name if host.is_lost else placed.text} is silent"
+        if server.gid != CONTROLLERS and not host.row.places:
+            return f"{host.name} has no places"
+        if any(other.gid == server.gid and other.node < server.node for other in host.row.needed_servers):
+            return f"{host.name} runs two servers of the group"
+        return ""
+
+    def worst(self, servers: Iterable[Placed]) -> Placed:
+        """Return the one that a group with too many voters gives up: among equals, the oldest."""
+        servers = [*servers]
+        zones = Counter(zone_of(each.host) for each in servers)
+
+        def badness(each: Placed) -> tuple[float, ...]:
+            cost = zones[zone_of(each.host)], self.strain_of(each.server.gid, each.host)
+            return self.is_down(each), bool(self.objection(each)), *cost, -each.server.node
+
+        return max(servers, key=badness)
+
+    # ── hosts ──────────────────────────────────────────────────────────────────────────────────────
+
+    def strain_of(self, gid: int, host: HostState, added: int = 0) -> float:
+        """Return the strain of a host after it has got further servers. A controller needs no place."""
+        return 0.0 if gid == CONTROLLERS else strain(self.counts[host.row.id] + added, host.row.places)
+
+    @cached_property
+    def receiving(self) -> set[str]:
+        """The ids of the hosts to which the data of a group is being copied. Their free memory is not known yet."""
+        return {
+            placed.host.row.id
+            for gid, state in self.layout.groups.items()
+            if gid in self.layout.ever_joined
+            for node, placed in self.needed(gid).items()
+            if node not in state.members.incarnations
+        }
+
+    def has_room(self, host: HostState, size_bytes: int) -> bool:
+        """Return whether a host can start a server with this much data, beside those that will still get theirs."""
+        new = [each for each in host.row.needed_servers if each.gid and each.gid not in self.layout.ever_joined]
+        return host.room_bytes >= size_bytes + len(new) * self.share_bytes
+
+    def candidates(self, gid: int) -> Iterator[HostState]:
+        """Yield the hosts that could run another server of a group if they had room, the least strained first."""
+        taken = {placed.host.row.id for placed in self.servers.get(gid, {}).values()}
+        for host in self._by_strain:
+            if host.row.id not in taken and (gid == CONTROLLERS or host.row.places):
+                yield host
+
+    def targets(self, gid: int) -> list[HostState]:
+        """Return the best hosts for another server of a group: one of each zone, and one that has no zone."""
+        size_bytes, best = self.size_bytes(gid), dict[str, HostState]()
+        for host in self.candidates(gid):
+            if host.row.zone not in best and self.has_room(host, size_bytes):
+                best[host.row.zone] = host
+                if len(best) == len(self._zones):
+                    break
+        return [*best.values()]
+
+    def shortage(self, size_bytes: int, hosts: Iterable[HostState]) -> str:
+        """Return in words how much a server with this much data needs, and what the best of some hosts has."""
+        best = max(hosts, key=lambda host: host.room_bytes)
+        memory, disk = size_bytes + SERVER_BYTES, 2 * size_bytes + SERVER_BYTES
+        return (
+            f"it needs {memory / 1e6:,.0f} MB of memory and {disk / 1e6:,.0f} MB of disk space, and {best.name} has "
+            f"{best.memory_bytes / 1e6:,.0f} and {best.disk_bytes / 1e6:,.0f} MB free"
+        )
+
+    @cached_property
+    def _by_strain(self) -> list[HostState]:
+        def order(host: HostState) -> tuple[bool, float, str]:
+            return host.row.id in self.receiving, strain(self.counts[host.row.id] + 1, host.row.places), host.name
+
+        return sorted([host for host in self.active if host.answers], key=order)
+
+    @cached_property
+    def _zones(self) -> set[str]:
+        return {host.row.zone for host in self._by_strain}

@@ -1,0 +1,408 @@
+"""The rules of placement: a pure function from a layout to the steps that may be taken next.
+
+Every step follows from the layout alone, so a new leader of the controllers continues where the last one stopped. The
+rules have two levels. Each group first gets its voters, independently of the others (``_Repair``). Only when all groups
+are complete is the cluster improved, by one change at a time (``_Improvement``).
+
+A server moves in five steps: ASSIGN, ADD, PROMOTE, REMOVE and DELETE. Nothing records which voter the new one replaces:
+a group with too many voters gives up its worst one.
+"""
+
+from __future__ import annotations
+
+from collections import Counter
+from collections.abc import Callable, Collection, Iterator, Sequence
+from typing import Final
+
+from twisted_kv.constants import BEHIND_ENTRIES_MAX
+from twisted_kv.placement.balance import find_imbalance
+from twisted_kv.placement.layout import (
+    IDLE_ACTIONS,
+    Action,
+    HostState,
+    Layout,
+    ObservedGroup,
+    PlacementStep,
+    group_text,
+)
+from twisted_kv.placement.occupancy import Occupancy, Placed, strain, zone_of
+from twisted_kv.state_machine.controller.config_changes import lost_configurations_text
+from twisted_kv.state_machine.hosts import HostRow
+from twisted_kv.state_machine.members import CONTROLLERS, PAIR
+
+_UNUSED_GID: Final = -1
+"""Stands for a group that has no servers yet."""
+
+
+def next_step(layout: Layout) -> PlacementStep | None:
+    """Return the most urgent step that can be executed; None if there is none."""
+    return next((step for step in steps(layout) if step.action not in IDLE_ACTIONS), None)
+
+
+def steps(layout: Layout) -> Iterator[PlacementStep]:
+    """Yield the steps that may be taken next, the most urgent first, and what is waited for.
+
+    Any one of them may be executed. The others are outdated afterwards.
+    """
+    if stop := _reason_to_stop(layout):
+        yield stop
+        return
+    occupancy = Occupancy(layout)
+    repairs = [*_retirements(layout)]
+    repairs += [step for gid in occupancy.gids if (step := _Repair(occupancy, gid).step())]
+    yield from repairs
+    silent = [host.name for host in occupancy.active if not (host.answers or host.is_lost)]
+    if silent:
+        yield PlacementStep(Action.WAIT, f"no report from {', '.join(silent)}")
+    if not repairs and not silent:
+        yield from _Improvement(occupancy).steps()
+
+
+def is_majority_silent(hosts: Sequence[HostState]) -> bool:
+    """Return whether half of the hosts or more are silent. Then the network is more likely to be broken than they are.
+
+    Leaving hosts do not count, and neither do silent ones whose servers were replaced.
+    """
+    counted = [host for host in hosts if host.row.state == "active" and (host.answers or host.row.needed_servers)]
+    return 2 * sum(not host.answers for host in counted) >= len(counted) > 0
+
+
+def _reason_to_stop(layout: Layout) -> PlacementStep | None:
+    if is_majority_silent(layout.hosts):
+        silent = ", ".join([host.name for host in layout.hosts if host.row.state == "active" and not host.answers])
+        advice = "if some are lost for good, remove them with twisted-kv host remove"
+        return PlacementStep(
+            Action.WAIT, f"nothing is changed while half of the hosts or more are silent ({silent}); {advice}"
+        )
+    for gid, state in layout.groups.items():
+        if state.configuration > layout.configuration.num:
+            return PlacementStep(Action.BLOCKED, lost_configurations_text(gid, state.configuration))
+    return None
+
+
+def _retirements(layout: Layout) -> Iterator[PlacementStep]:
+    for host in layout.hosts:
+        if host.row.state == "leaving" and not host.row.needed_servers:
+            yield PlacementStep(
+                Action.RETIRE, f"remove {host.name}, which has handed over its servers", host=host.row.id
+            )
+
+
+def find_obstacle(layout: Layout, leaving: HostRow) -> str:
+    """Return why the servers of a host would have no place if it left; "" if they have one."""
+    occupancy = Occupancy(layout)
+    others = [host for host in occupancy.active if host.row.id != leaving.id]
+    if not others:
+        return "it is the last host"
+    room = {host.row.id: host.room_bytes for host in others}
+    for server in leaving.needed_servers:
+        gid, state = server.gid, layout.groups.get(server.gid)
+        if state is not None and server.node not in state.members.incarnations:
+            continue
+        if occupancy.is_manual(gid):
+            return f"{group_text(gid)} has members that run on no host: move {server.name} with twisted-kv member"
+        staying = {each.host.row.id for each in occupancy.needed(gid).values() if each.host.row.state == "active"}
+        if gid == CONTROLLERS or len(staying) > layout.header.settings.replicas:
+            continue
+        free = [host for host in others if host.answers and host.row.places and host.row.id not in staying]
+        if not free:
+            fewer = f", or accept fewer copies with twisted-kv host set --replicas {len(staying) - 1}"
+            return f"no other host could take {server.name}: add a host first{fewer if len(staying) > 1 else ''}"
+        size_bytes, best = occupancy.size_bytes(gid), max(free, key=lambda host: room[host.row.id])
+        if room[best.row.id] < size_bytes:
+            return f"{server.name} fits on no other host: {occupancy.shortage(size_bytes, free)}; add a host first"
+        room[best.row.id] -= size_bytes
+    return ""
+
+
+class _Repair:
+    """Finds the next step of one group, until it has the right number of voters on hosts that may keep them."""
+
+    def __init__(self, occupancy: Occupancy, gid: int) -> None:
+        self._occupancy = occupancy
+        self._layout = occupancy.layout
+        self._gid = gid
+        self._name = group_text(gid)
+        self._servers = occupancy.servers[gid]
+
+    def step(self) -> PlacementStep | None:
+        """Return the next step of the group; None if it is complete."""
+        if reason := self._reason_to_dissolve():
+            return self._step(Action.DISSOLVE, f"delete the servers of {self._name}, which {reason}")
+        state = self._layout.groups.get(self._gid)
+        if state is None:
+            founder = next((each for each in self._servers.values() if each.server.stage == "founds"), None)
+            return self._step(Action.WAIT, f"{founder.text} starts" if founder else f"{self._name} has no leader")
+        step = self._correct_endpoints(state) or self._delete_unused(state)
+        if step or self._occupancy.is_manual(self._gid):
+            return step
+        return self._set_replicas(state) or self._admit(state) or self._shrink(state) or self._grow(state)
+
+    def _step(self, action: Action, text: str, placed: Placed | None = None) -> PlacementStep:
+        if placed is None:
+            return PlacementStep(action, text, self._gid)
+        return PlacementStep(action, text, self._gid, placed.server.node, placed.host.row.id, (placed.endpoint,))
+
+    def _reason_to_dissolve(self) -> str:
+        """A group outside the configuration holds nothing once the groups in it have all their shards."""
+        gid, layout, occupancy = self._gid, self._layout, self._occupancy
+        if gid == CONTROLLERS or gid in layout.configuration.groups or occupancy.is_manual(gid):
+            return ""
+        if not occupancy.is_settled:
+            return ""
+        if gid in layout.ever_joined:
+            return "has left and handed over its shards" if layout.configuration.groups else ""
+        is_broken = gid not in layout.groups and any(map(occupancy.is_down, occupancy.needed(gid).values()))
+        return "has failed before it joined" if is_broken else ""
+
+    def _correct_endpoints(self, state: ObservedGroup) -> PlacementStep | None:
+        """List all members in the configuration, a learner before it votes: clients must find it when it leads."""
+        configuration = self._layout.configuration
+        entry = configuration.member(self._gid)
+        entry = entry or next((each for each in configuration.former[::-1] if each.gid == self._gid), None)
+        if entry is None:
+            return None
+        wanted = [self._servers[node].endpoint for node in state.members.endpoints if node in self._servers]
+        if self._occupancy.is_manual(self._gid):
+            wanted = [*dict.fromkeys([*entry.endpoints, *wanted])]
+        if {*wanted} == {*entry.endpoints}:
+            return None
+        text = f"list the present servers of {self._name} in the configuration"
+        return PlacementStep(Action.READDRESS, text, self._gid, endpoints=tuple(wanted))
+
+    def _delete_unused(self, state: ObservedGroup) -> PlacementStep | None:
+        """Delete a server that was removed, since its number is never used again, or that must not be added."""
+        occupancy = self._occupancy
+        for node, placed in occupancy.needed(self._gid).items():
+            is_unwanted = node <= state.members.last_node or occupancy.objection(placed)
+            if state.members.find(node) is None and (is_unwanted or occupancy.is_manual(self._gid)):
+                return self._step(Action.DELETE, f"delete {placed.text}, which is not a member", placed)
+        return None
+
+    def _set_replicas(self, state: ObservedGroup) -> PlacementStep | None:
+        """Only the value 2 has an effect: it lets either of two voters continue alone."""
+        replicas = self._layout.header.settings.replicas
+        if self._gid == CONTROLLERS or (replicas == PAIR) == (state.members.replicas == PAIR):
+            return None
+        return self._step(Action.SET_REPLICAS, f"set the number of replicas of {self._name} to {replicas}")
+
+    def _admit(self, state: ObservedGroup) -> PlacementStep | None:
+        """Bring a server that does not vote one step nearer to its vote."""
+        members, occupancy = state.members, self._occupancy
+        for learner in members.learners:
+            placed = self._servers[learner.node]
+            if objection := occupancy.objection(placed):
+                return self._step(Action.REMOVE, f"remove {placed.text}, because {objection}", placed)
+            progress = next(each for each in members.progress if each.node == learner.node)
+            is_near = progress.answers and progress.behind is not None and progress.behind <= BEHIND_ENTRIES_MAX
+            if learner.returns or not is_near:
+                return self._step(Action.WAIT, f"{placed.text} catches up: {progress.text}", placed)
+            # With a dead voter beside the new one, the majority would be larger, and every other voter needed.
+            dead = [voter for voter in self._voters(state) if self._is_dead(state, voter)]
+            if dead:
+                return self._step(Action.REMOVE, f"remove {dead[0].text}, whose successor has caught up", dead[0])
+            return self._step(Action.PROMOTE, f"let {placed.text} vote", placed)
+        for node, placed in occupancy.needed(self._gid).items():
+            if members.find(node) is None:
+                if placed.server.id not in placed.host.listening:
+                    return self._step(Action.WAIT, f"{placed.text} starts", placed)
+                return self._step(Action.ADD, f"copy the data to {placed.text}", placed)
+        return None
+
+    def _shrink(self, state: ObservedGroup) -> PlacementStep | None:
+        voters, wanted = self._voters(state), self._occupancy.voters_wanted(self._gid)
+        if len(voters) <= wanted:
+            return None
+        worst = self._occupancy.worst(voters)
+        if not self._is_dead(state, worst) and (waiting := self._wait_for_silent(state)):
+            return waiting
+        return self._step(Action.REMOVE, f"remove {worst.text}, because the group has more than {wanted} voters", worst)
+
+    def _grow(self, state: ObservedGroup) -> PlacementStep | None:
+        occupancy, gid = self._occupancy, self._gid
+        voters, wanted = self._voters(state), occupancy.voters_wanted(gid)
+        staying = [voter for voter in voters if not occupancy.objection(voter)]
+        if len(staying) >= wanted:
+            return self._wait_for_silent(state)
+        reason = occupancy.objection(occupancy.worst(voters)) or f"the group has {len(voters)} of {wanted} voters"
+        zones = Counter(zone_of(voter.host) for voter in staying)
+        if target := min(occupancy.targets(gid), key=lambda host: zones[zone_of(host)], default=None):
+            if gid in self._layout.ever_joined and target.row.id in occupancy.receiving:
+                return self._step(Action.WAIT, f"{self._name} waits until {target.name} has received another group")
+            return _assignment(gid, target, reason)
+        for voter in voters:
+            # Its host is the only one for a successor, and can have but one server of the group.
+            if self._is_dead(state, voter) and voter.host.answers and voter.host.row.state == "active":
+                return self._step(Action.REMOVE, f"remove {voter.text}, which is silent, to start it anew", voter)
+        return self._explain_missing_host(reason)
+
+    def _explain_missing_host(self, reason: str) -> PlacementStep:
+        occupancy, need = self._occupancy, f"{self._name} needs another server, because {reason}"
+        for placed in self._servers.values():
+            if placed.server.stage == "deletes" and placed.host.answers and placed.host.row.state == "active":
+                return self._step(Action.WAIT, f"{placed.text} is being deleted", placed)
+        if candidates := [*occupancy.candidates(self._gid)]:
+            shortage = occupancy.shortage(occupancy.size_bytes(self._gid), candidates)
+            return self._step(Action.BLOCKED, f"{need}; {shortage}: make room, or add a host")
+        return self._step(Action.BLOCKED, f"{need}; every other host that answers has one already: add a host")
+
+    def _wait_for_silent(self, state: ObservedGroup) -> PlacementStep | None:
+        silent = next((voter for voter in self._voters(state) if voter.server.node not in state.answering), None)
+        return silent and self._step(Action.WAIT, f"{silent.text} does not answer its leader", silent)
+
+    def _voters(self, state: ObservedGroup) -> list[Placed]:
+        return [self._servers[voter.node] for voter in state.members.voters]
+
+    def _is_dead(self, state: ObservedGroup, placed: Placed) -> bool:
+        """A server can answer its group while its host does not reach the controllers."""
+        return self._occupancy.is_down(placed) and placed.server.node not in state.answering
+
+
+def _assignment(gid: int, target: HostState, reason: str) -> PlacementStep:
+    text = f"give {target.name} {f'a server of group {gid}' if gid else 'a controller'}, because {reason}"
+    return PlacementStep(Action.ASSIGN, text, gid, host=target.row.id)
+
+
+class _Improvement:
+    """Finds the next step of a cluster whose groups are all complete."""
+
+    def __init__(self, occupancy: Occupancy) -> None:
+        self._occupancy = occupancy
+        self._layout = layout = occupancy.layout
+        self._hosts = [host for host in occupancy.active if host.answers and host.row.places]
+        self._copies = occupancy.voters_wanted(_UNUSED_GID)
+        self._managed = [gid for gid in occupancy.gids if not occupancy.is_manual(gid)]
+        self._joined = [gid for gid in self._managed if gid in layout.configuration.groups]
+        self._new = [gid for gid in self._managed if gid != CONTROLLERS and gid not in layout.ever_joined]
+
+    def steps(self) -> Iterator[PlacementStep]:
+        """Yield the first step that changes something, after the notes on what is not possible."""
+        if self._layout.configuration.groups and not self._occupancy.is_settled:
+            yield PlacementStep(Action.WAIT, f"shards move, to reach configuration {self._layout.configuration.num}")
+            return
+        missing = self._groups_missing()
+        founding = self._found() if missing > 0 else None
+        # A group that fits into free places needs no move. Otherwise the moves come first, and make room for it.
+        fits = sum(self._occupancy.counts[host.row.id] < host.row.places for host in self._hosts) >= self._copies
+        rules: Sequence[Callable[[], PlacementStep | None]] = (
+            lambda: self._give_up_group() if missing < 0 else None,
+            lambda: founding if fits else None,
+            self._spread_servers,
+            lambda: None if fits else founding,
+            self._join,
+            self._spread_leaders,
+            self._spread_load,
+        )
+        for step in filter(None, (rule() for rule in rules)):
+            yield step
+            if step.action is not Action.NOTE:
+                return
+
+    # ── the number of groups ───────────────────────────────────────────────────────────────────────
+
+    def _groups_missing(self) -> int:
+        """Return how many more groups the places allow; negative if there are too many."""
+        occupancy, configuration = self._occupancy, self._layout.configuration
+        manual = len(configuration.groups) - len(self._joined)
+        is_partly_hosted = any(gid != CONTROLLERS and occupancy.is_manual(gid) for gid in occupancy.gids)
+        # A new group must not have fewer copies than the groups from which it takes its shards.
+        if is_partly_hosted or (manual and self._copies < self._layout.header.settings.replicas) or not self._hosts:
+            return 0
+        allowed = max(1, _groups_allowed(self._hosts, self._copies))
+        return min(allowed, max(0, len(configuration.shards) - manual)) - len(self._joined) - len(self._new)
+
+    def _found(self) -> PlacementStep:
+        occupancy = self._occupancy
+        hosts = [*occupancy.candidates(_UNUSED_GID)]
+        full = [host for host in hosts if not occupancy.has_room(host, occupancy.share_bytes)]
+        if len(hosts) - len(full) < self._copies:
+            shortage = occupancy.shortage(occupancy.share_bytes, full) if full else "too few hosts answer"
+            action = Action.NOTE if self._joined or self._new else Action.BLOCKED
+            return PlacementStep(action, f"the places allow another group, but for each of its servers {shortage}")
+        host = next(host for host in hosts if host not in full)
+        gid = 1 + max([self._layout.header.last_gid, *self._layout.ever_joined, *occupancy.servers])
+        return PlacementStep(
+            Action.FOUND, f"found group {gid} on {host.name}, because places are free", gid, 1, host.row.id
+        )
+
+    def _give_up_group(self) -> PlacementStep:
+        if self._new:
+            return PlacementStep(
+                Action.DISSOLVE, f"delete group {self._new[-1]}, for which the places are gone", self._new[-1]
+            )
+        occupancy, gid = self._occupancy, self._joined[-1]
+        each_bytes = occupancy.size_bytes(gid) // (len(self._layout.configuration.groups) - 1)
+        for host in self._hosts:
+            growing = [each for each in host.row.needed_servers if each.gid not in (CONTROLLERS, gid)]
+            if each_bytes and growing and not occupancy.has_room(host, len(growing) * each_bytes):
+                text = f"there are more servers than places, but {host.name} lacks the room to merge groups"
+                return PlacementStep(Action.NOTE, text)
+        return PlacementStep(Action.LEAVE, f"let group {gid} leave, because there are more servers than places", gid)
+
+    def _join(self) -> PlacementStep | None:
+        names = f"group{'s' * (len(self._new) > 1)} {', '.join(map(str, self._new))}"
+        return PlacementStep(Action.JOIN, f"let {names} join", numbers=tuple(self._new)) if self._new else None
+
+    # ── even shares ────────────────────────────────────────────────────────────────────────────────
+
+    def _spread_servers(self) -> PlacementStep | None:
+        """Add the server that helps most, if its group will then give up one that is worse in zone or strain."""
+        occupancy = self._occupancy
+        best, best_gain = None, (0, 0.0)
+        for gid in self._managed:
+            hosts = [placed.host for placed in occupancy.needed(gid).values()]
+            for target in occupancy.targets(gid):
+                zones = Counter(map(zone_of, [*hosts, target]))
+                crowding, strained = max((zones[zone_of(host)], occupancy.strain_of(gid, host)) for host in hosts)
+                gain = crowding - zones[zone_of(target)], strained - occupancy.strain_of(gid, target, 1)
+                if gain > best_gain:
+                    reason = "the group has none in that zone" if gain[0] else "it has less than its share"
+                    best, best_gain = _assignment(gid, target, reason), gain
+        return best
+
+    def _spread_leaders(self) -> PlacementStep | None:
+        leaders = {gid: self._occupancy.servers[gid][self._layout.groups[gid].members.leader] for gid in self._joined}
+        counts = Counter(leader.host.row.id for leader in leaders.values())
+        best, best_gain = None, 0.0
+        for gid, leader in leaders.items():
+            present = strain(counts[leader.host.row.id], leader.host.row.places)
+            for node, other in self._occupancy.needed(gid).items():
+                gain = present - strain(counts[other.host.row.id] + 1, other.host.row.places)
+                if gain > best_gain:
+                    text = f"let {other.text} lead, because {leader.host.name} leads more than its share"
+                    best, best_gain = PlacementStep(Action.LEAD, text, gid, node), gain
+        return best
+
+    def _spread_load(self) -> PlacementStep | None:
+        layout, occupancy = self._layout, self._occupancy
+        found = find_imbalance(layout.configuration.shards, layout.loads, layout.pinned) if layout.loads else None
+        if found is None or not found.shards:
+            return found and PlacementStep(Action.NOTE, found.text)
+        # Until the exchange is complete, each of the two groups has both shards.
+        for shard, other in (found.shards, found.shards[::-1]):
+            gid = layout.configuration.shards[other]
+            if gid not in self._joined:
+                return PlacementStep(Action.NOTE, f"twisted-kv balance would {found.text}")
+            for placed in occupancy.needed(gid).values():
+                if not occupancy.has_room(placed.host, int(layout.loads[shard].size_bytes)):
+                    return PlacementStep(Action.NOTE, f"{placed.host.name} lacks the room to {found.text}")
+        return PlacementStep(Action.EXCHANGE, found.text, numbers=found.shards)
+
+
+def _groups_allowed(hosts: Collection[HostState], copies: int) -> int:
+    """Return how many groups fit into the places, with the voters of each spread over hosts and zones."""
+    zones: dict[tuple[str, str], list[int]] = {}
+    for host in hosts:
+        zones.setdefault(zone_of(host), []).append(host.row.places)
+    per_zone = 1
+    while per_zone < copies and sum(min(per_zone, len(places)) for places in zones.values()) < copies:
+        per_zone += 1
+
+    def fit(groups: int) -> bool:
+        usable = [min(groups * per_zone, sum(min(groups, each) for each in places)) for places in zones.values()]
+        return sum(usable) >= groups * copies
+
+    groups = sum(host.row.places for host in hosts) // copies
+    while not fit(groups):
+        groups -= 1
+    return groups

@@ -1,0 +1,211 @@
+"""The service ``kv-host``: runs the controller and the members of groups that the cluster places on this machine.
+
+The host has no replica of its own. Its port passes requests on to the controllers, and its listeners for the console,
+etcd and Redis are clients of the cluster. So they stay at one address, whichever servers come and go.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+from dataclasses import replace
+from typing import TYPE_CHECKING, Any, ClassVar
+
+from twisted.internet.defer import CancelledError, Deferred, ensureDeferred, succeed
+from twisted.internet.threads import deferToThreadPool
+from twisted.logger import Logger
+from twisted.python.failure import Failure
+
+from twisted_kv.client.routing.leader_pool import LeaderPool
+from twisted_kv.credentials import Credentials, load_security
+from twisted_kv.hosts.gateway import HostGateway
+from twisted_kv.hosts.host_directory import HostDirectory
+from twisted_kv.hosts.processes import ChildProcesses
+from twisted_kv.hosts.supervisor import HostRecord, ServerAddresses, Supervisor
+from twisted_kv.server.client_cache import ClientCache
+from twisted_kv.server.common_setup import CommonSetup, make_service
+from twisted_kv.server.factory import Failed, controller_clerk, fresh_random, key_clerk
+from twisted_kv.server.host_start import HostStart, listen_endpoint
+from twisted_kv.server.options import ServiceOptions, flags_of, parameters_of
+from twisted_kv.server.reactor_lag import ReactorLag
+from twisted_kv.server.script_api import controller_functions, group_functions
+from twisted_kv.server.server import ListeningServer, ServerParts, close_in_order
+from twisted_kv.server.twistd_service import ServerService
+from twisted_kv.server_settings import Kind, Settings
+from twisted_kv.state_machine.hosts import ServerRow
+from twisted_kv.state_machine.members import CONTROLLERS
+from twisted_kv.transport.network import PBNetwork
+
+if TYPE_CHECKING:  # it needs the extra tls
+    from twisted_kv.hosts.certificates import HostCertificates
+
+PASSED_ON = (
+    "log-bytes-max",
+    "compare-seconds",
+    "history-seconds",
+    "history-bytes",
+    "connections-max",
+    "round-trip-ms",
+    "requests-per-second",
+)
+"""The options of a host that its servers get."""
+
+
+class Options(ServiceOptions):
+    """Command line of ``twistd kv-host``."""
+
+    kind: ClassVar[Kind] = "host"
+    synopsis = "--data DIR [--address ADDRESS] [--join TOKEN] [options]"
+    examples = (
+        "twistd -n kv-host --data /var/lib/kv --address 10.0.0.1      # then: twisted-kv --data /var/lib/kv host init",
+        "twistd -n kv-host --data /var/lib/kv --address 10.0.0.2 --join TOKEN",
+    )
+    optParameters = parameters_of("host")
+    optFlags = flags_of("host")
+
+
+def makeService(options: Options) -> ServerService:
+    """Return the service for twistd."""
+    return make_service(options, HostServer)
+
+
+class HostServer:
+    """A host, from its start to its stop. It counts as started while it still waits for a cluster."""
+
+    log = Logger()
+
+    def __init__(self, settings: Settings, reactor: Any, failed: Failed) -> None:
+        self._settings = settings
+        self._reactor = reactor
+        self._failed = failed
+        self._directory = HostDirectory(settings.data)
+        self._start = HostStart(settings, self._directory, reactor)
+        self._children = ChildProcesses(self._directory, self._options_of, reactor)
+        self._certificates: HostCertificates | None = None
+        self._supervisor: Supervisor | None = None
+        self._server: ListeningServer | None = None
+        self._running: Deferred[None] = succeed(None)
+        self._is_stopping = False
+
+    def start(self) -> Deferred[None]:
+        """Open the directory, and go on in the background. Raises StartRefused."""
+        self._directory.open()
+        self._running = ensureDeferred(self._run()).addErrback(self._on_failed)
+        return succeed(None)
+
+    def describe(self) -> str:
+        """Return the state of the host in a few words."""
+        if self._supervisor is None or self._server is None:
+            return "waits to found or join a cluster"
+        servers = ", ".join([server.name for server in self._supervisor.record.row.needed_servers]) or "no server"
+        return f"runs {servers}{self._supervisor.problem and '; cannot report to the controllers'}"
+
+    def stop(self) -> Deferred[None]:
+        """Fires when the servers have stopped, and everything is closed."""
+        self._is_stopping = True
+        self._running.cancel()
+        own = [] if self._server is None else [self._server.stop]
+        return close_in_order(self._children.close, *own).addCallback(lambda _: self._directory.close())
+
+    def _on_failed(self, failure: Failure) -> None:
+        if not self._is_stopping:
+            self._failed(failure)
+
+    async def _run(self) -> None:
+        record, token = await self._start.find_record()
+        self._certificates = certificates = self._start.certificates_of(record)
+        secret, gateways = (token.secret, token.gateways) if token else ("", ())
+        self._supervisor = supervisor = Supervisor(
+            record, self._start.save, self._children, self._call_as_guest, self._reactor, secret, gateways
+        )
+        await self._start.complete(supervisor)
+        setup = CommonSetup(self._own_settings(supervisor.record), self._reactor, self._failed)
+        call_leader = LeaderPool(self._reactor, fresh_random(), setup.network)
+        self._server = setup.server(lambda _: self._make_parts(setup, supervisor, call_leader))
+        await self._server.start()
+        address = supervisor.record.row.address
+        self.log.info("Clients use {endpoint}", event="host_listening", endpoint=address.endpoint())
+        await deferToThreadPool(self._reactor, self._reactor.getThreadPool(), self._directory.empty_trash)
+
+        async def prepare() -> None:
+            if self._is_stopping:  # some calls turn a cancellation into an ordinary failure
+                raise CancelledError
+            if certificates is not None:
+                await certificates.renew(supervisor)
+
+        await supervisor.run(setup.network, call_leader, prepare, self._start.contacts(address))
+        if certificates is not None:
+            certificates.delete()
+        text = "This host was removed from its cluster, and has deleted its data. The machine may be switched off"
+        self.log.info(text, event="host_removed")
+        self._reactor.stop()
+
+    def _own_settings(self, record: HostRecord) -> Settings:
+        settings = replace(self._settings, listen=listen_endpoint(record.row.address), host_id=record.row.id)
+        if self._certificates is None:
+            return settings
+        authority, certificate, key = self._certificates.files("host")
+        return replace(settings, tls_ca=authority, tls_cert=certificate, tls_key=key)
+
+    def _make_parts(self, setup: CommonSetup, supervisor: Supervisor, call_leader: LeaderPool) -> ServerParts:
+        reactor, network, certificates = self._reactor, setup.network, self._certificates
+
+        def controllers() -> tuple[str, ...]:
+            return supervisor.controllers
+
+        def cluster() -> str:
+            return supervisor.record.assignment.cluster
+
+        def status() -> dict[str, Any]:
+            """Commands go on to the controllers in ``peers``; ``leader`` is 1 while the host reaches them."""
+            facts = {"role": supervisor.record.row.state, "leader": int(not supervisor.problem), "cluster": cluster()}
+            return {"kind": "host", "peers": supervisor.peers_of(CONTROLLERS), **facts}
+
+        def plain(caller: str) -> dict[str, Any]:
+            return {**admins.names(caller), **clerks.names(caller), "status": status}
+
+        admins = ClientCache(
+            lambda caller: controller_clerk(controllers(), reactor, network, caller, cluster), controller_functions
+        )
+        clerks = ClientCache(
+            lambda caller: key_clerk(controllers(), reactor, network, caller, cluster), group_functions
+        )
+        lag = ReactorLag(reactor)
+        for listener in (setup.etcd, setup.redis):
+            listener.connect(network, controllers, lambda: supervisor.users, cluster)
+        setup.web.set_host(lag, supervisor, setup.redis.listener)
+        sign = (lambda answer, _: answer) if certificates is None else certificates.sign_for
+        gateway = HostGateway(supervisor, network, call_leader, sign)
+        return ServerParts((), (admins, clerks, lag), plain, lambda: supervisor.users, gateway.handlers)
+
+    def _call_as_guest(self, endpoint: str, verb: str, body: bytes, timeout: float) -> Deferred[bytes]:
+        """Use a connection for one call: a server closes those that do not log in."""
+        credentials = None if self._certificates is None else Credentials(self._certificates.files("host")[0])
+        network = PBNetwork(self._reactor, security=load_security(credentials))
+        calling = network.call(endpoint, verb, body, timeout)
+        return calling.addBoth(lambda result: network.close().addCallback(lambda _: result))
+
+    def _options_of(self, server: ServerRow, addresses: ServerAddresses) -> Mapping[str, Any] | None:
+        assert self._supervisor is not None
+        record, certificates = self._supervisor.record, self._certificates
+        if certificates is not None and not certificates.has(server.name):
+            return None
+        founds = server.stage == "founds"
+        peers = {node: at for node, at in addresses.peers.items() if at and (node == server.node or not founds)}
+        # After a change of addresses, an outdated entry can have the endpoint of a present one.
+        unique = {at: node for node, at in sorted(peers.items(), key=lambda peer: peer[0] == server.node)}
+        options: dict[str, Any] = {
+            "data": str(self._directory.path / server.name),
+            "listen": listen_endpoint(record.row.address, server.slot),
+            "node": server.node,
+            "consensus": server.consensus,
+            "peer": [f"{node}={at}" for at, node in unique.items()],
+            "join": not founds,
+            "insecure": certificates is None,
+        }
+        options |= {"gid": server.gid, "controller": [*addresses.controllers]} if server.gid else record.first_options
+        options |= {name: getattr(self._settings, name.replace("-", "_")) for name in PASSED_ON}
+        if certificates is not None:
+            options |= dict(
+                zip(("tls-ca", "tls-cert", "tls-key"), map(str, certificates.files(server.name)), strict=True)
+            )
+        return options

@@ -1,0 +1,291 @@
+"""How a host gets its record at its start: it has one, it founds a cluster on request, or it joins one with a token.
+
+An empty directory never founds anything by itself, since it may be a lost disk or a mistyped path. Every check comes
+before the first change, so a host that is refused leaves its directory as it was.
+"""
+
+from __future__ import annotations
+
+import ipaddress
+import os
+import secrets
+import socket
+from importlib.util import find_spec
+from pathlib import Path
+from typing import TYPE_CHECKING, Any, Final
+
+from msgspec.structs import replace
+from twisted.internet.endpoints import quoteStringArgument
+from twisted.internet.task import deferLater
+from twisted.logger import Logger
+
+from twisted_kv.constants import HOST_PORT_DEFAULT, PLACES_MAX
+from twisted_kv.errors import StartRefused, Unavailable
+from twisted_kv.hosts.host_directory import FoundReplica, HostDirectory, InitRequest
+from twisted_kv.hosts.messages import Assignment
+from twisted_kv.hosts.supervisor import HostRecord, Supervisor
+from twisted_kv.hosts.tokens import CHARACTERS_MAX, JoinToken, parse_token
+from twisted_kv.server_settings import Settings
+from twisted_kv.state_machine.hosts import HostAddress, HostRow
+from twisted_kv.state_machine.members import CONTROLLERS
+from twisted_kv.storage.text_files import read_text
+from twisted_kv.transport.endpoints import TLS_MISSING, loopback_only
+
+if TYPE_CHECKING:  # it needs the extra tls
+    from twisted_kv.hosts.certificates import HostCertificates
+
+POLL_SECONDS: Final = 0.2
+RETRY_SECONDS: Final = 1.0
+LOOPBACK: Final = "127.0.0.1"
+
+
+class HostStart:
+    """The start of one host. Methods raise StartRefused."""
+
+    log = Logger()
+
+    def __init__(self, settings: Settings, directory: HostDirectory, reactor: Any) -> None:
+        self._settings = settings
+        self._directory = directory
+        self._reactor = reactor
+        self._found: list[FoundReplica] = []
+        self._certificates: HostCertificates | None = None
+        self._joins = False
+
+    async def find_record(self) -> tuple[HostRecord, JoinToken | None]:
+        """Return the record, and the token if one is given. A new host waits until it has a token or a request."""
+        stored, token = self._directory.load(), self._read_token()
+        self._found = self._directory.find_replicas(stored.row.servers if stored else ())
+        if stored is not None:
+            return self._resume(stored, token), token
+        self._check(self._new_record(self._may_use_tls() and not (token and not token.fingerprint)))
+        if token is None:
+            self.log.info(
+                "This host belongs to no cluster. Found one with `twisted-kv --data {path} host init`, or start the "
+                "host with --join and a token of an existing one",
+                event="host_waits",
+                path=str(self._directory.path),
+            )
+        while token is None:
+            if (request := self._directory.take_init_request()) is not None:
+                return self._found_cluster(request), None
+            await deferLater(self._reactor, POLL_SECONDS)
+            token = self._read_token()
+        return await self._prepare_join(token), token
+
+    async def complete(self, supervisor: Supervisor) -> None:
+        """Join the cluster if the host is new, and wait for the certificate of the host itself."""
+        certificates = self._certificates
+        if self._joins:
+            try:
+                answer = await supervisor.join(b"" if certificates is None else certificates.public_key())
+            except StartRefused:
+                if certificates is not None:
+                    certificates.delete()
+                raise
+            if certificates is not None:
+                certificates.accept(answer)
+            self.log.info(
+                "This host has joined cluster {cluster}", event="host_joined", cluster=answer.assignment.cluster
+            )
+        while certificates is not None and not certificates.has("host"):
+            await certificates.renew(supervisor)
+            await deferLater(self._reactor, POLL_SECONDS)
+
+    def save(self, record: HostRecord) -> None:
+        """Store a record. The directories that are taken over get their names first: a crash leaves them found."""
+        self._directory.take_over(self._found, record.row)
+        self._found = []
+        self._directory.save(record)
+
+    def certificates_of(self, record: HostRecord) -> HostCertificates | None:
+        """Return the certificates of the host; None if its cluster has no TLS."""
+        if record.row.address.scheme == "tls" and self._certificates is None:
+            if not _has_tls():
+                raise StartRefused(f"this cluster uses TLS. {TLS_MISSING}")
+            from twisted_kv.hosts.certificates import HostCertificates
+
+            self._certificates = HostCertificates(self._directory.tls)
+        return self._certificates
+
+    def contacts(self, own: HostAddress) -> list[str]:
+        """Return the endpoint of ``--contact``, if it is given."""
+        contact = self._settings.contact
+        return [] if contact is None else [HostAddress(own.scheme, contact[0], contact[1] or own.port).endpoint()]
+
+    # ── the three ways ─────────────────────────────────────────────────────────────────────────────
+
+    def _resume(self, stored: HostRecord, token: JoinToken | None) -> HostRecord:
+        cluster, path = stored.assignment.cluster, self._directory.path
+        if stored.row.state == "removed" and not any((path / server.name).exists() for server in stored.row.servers):
+            raise StartRefused(f"this host was removed from its cluster. To add it again, empty {path} and use --join")
+        if token is not None and not token.is_for(cluster):
+            raise StartRefused(
+                f"{path} belongs to cluster {cluster or '(still being founded)'}, and the token to another one "
+                f"({token.cluster}…): leave out --join, or name an empty directory with --data"
+            )
+        if self._settings.insecure and stored.row.address.scheme == "tls":
+            raise StartRefused("the cluster of this host uses TLS, which cannot be turned off: leave out --insecure")
+        record = self._with_found(self._with_options(stored), cluster)
+        self._check(record, stored.row.address)
+        certificates = self.certificates_of(record)
+        if record != stored:
+            self.save(record)
+        if certificates is not None:
+            certificates.sign_own(record.row)
+        return record
+
+    def _found_cluster(self, request: InitRequest) -> HostRecord:
+        record = self._with_found(self._new_record(self._may_use_tls()), self._found[0].cluster if self._found else "")
+        if not self._found:
+            row = record.row.with_server(CONTROLLERS, 1, request.settings.consensus, founds=True)
+            record = replace(record.with_row(servers=row.servers), first_options=request.options)
+        elif all(replica.gid != CONTROLLERS for replica in self._found):
+            raise StartRefused(
+                f"{self._directory.path} contains servers of a cluster, but no controller: run host init on a machine "
+                "with a controller, and start this host with --join"
+            )
+        record = replace(record, founding=request.settings)
+        if (certificates := self.certificates_of(record)) is not None:
+            certificates.found(record.row, request.label, Path(request.authority) if request.authority else None)
+        self.save(record)
+        return record
+
+    async def _prepare_join(self, token: JoinToken) -> HostRecord:
+        if token.fingerprint and self._settings.insecure:
+            raise StartRefused("the cluster of this token uses TLS: leave out --insecure")
+        record = self._new_record(bool(token.fingerprint))
+        for replica in self._found:
+            if not token.is_for(replica.cluster):
+                raise StartRefused(
+                    f"{replica.path} belongs to cluster {replica.cluster}, and the token to another one "
+                    f"({token.cluster}…): move that directory away, or use a token of its cluster"
+                )
+        record = self._with_found(record, self._found[0].cluster if self._found else "")
+        self._check(record)
+        host = record.row.address.host
+        if _is_loopback(host) and not all(_is_loopback(at.rpartition(":")[0][4:].strip("[]")) for at in token.gateways):
+            raise StartRefused(f"the other hosts cannot reach this one at {host}: give its address with --address")
+        if (certificates := self.certificates_of(record)) is not None:
+            certificates.trust(await self._fetch_authority(token))
+        self._joins = True
+        return record
+
+    async def _fetch_authority(self, token: JoinToken) -> bytes:
+        from twisted_kv.hosts.certificates import fetch_authority
+
+        has_warned = False
+        while True:
+            refusals = []
+            for gateway in token.gateways:
+                try:
+                    return await fetch_authority(self._reactor, gateway, token.fingerprint)
+                except (Unavailable, StartRefused) as error:
+                    refusals.append(error)
+            if wrong := next((error for error in refusals if isinstance(error, StartRefused)), None):
+                raise wrong
+            if not has_warned:
+                has_warned = True
+                self.log.warn(
+                    "This host cannot join yet, and keeps trying: {error}", event="join_waits", error=refusals[0].text
+                )
+            await deferLater(self._reactor, RETRY_SECONDS)
+
+    # ── the record ─────────────────────────────────────────────────────────────────────────────────
+
+    def _may_use_tls(self) -> bool:
+        return _has_tls() and not self._settings.insecure
+
+    def _new_record(self, uses_tls: bool) -> HostRecord:
+        cores = len(os.sched_getaffinity(0)) if hasattr(os, "sched_getaffinity") else os.cpu_count() or 1
+        places = min(PLACES_MAX, max(1, cores - 1, sum(replica.gid != CONTROLLERS for replica in self._found)))
+        address = HostAddress("tls" if uses_tls else "tcp", LOOPBACK, HOST_PORT_DEFAULT)
+        row = HostRow(secrets.token_hex(8), "", address, places=places)
+        return self._with_options(HostRecord(secrets.token_urlsafe(24), Assignment("", row)))
+
+    def _with_options(self, record: HostRecord) -> HostRecord:
+        """Return the record with the options that are given. The others stay as they were at the last start."""
+        settings, row = self._settings, record.row
+        address = HostAddress(
+            row.address.scheme, settings.address or row.address.host, settings.port or row.address.port
+        )
+        places = row.places if settings.servers is None else settings.servers
+        return record.with_row(address=address, zone=settings.zone or row.zone, places=places)
+
+    def _with_found(self, record: HostRecord, cluster: str) -> HostRecord:
+        row = record.row
+        for replica in self._found:
+            if replica.cluster != cluster:
+                raise StartRefused(
+                    f"{replica.path} belongs to cluster {replica.cluster}, and the other servers of this host to "
+                    f"{cluster}: move that directory away"
+                )
+            row = row.with_server(replica.gid, replica.node, replica.consensus)
+        return replace(record, assignment=replace(record.assignment, cluster=cluster, row=row))
+
+    def _read_token(self) -> JoinToken | None:
+        """Return the token. A file that is missing or empty has none yet: it may be mounted later."""
+        text, file = self._settings.join_token, self._settings.join_file
+        try:
+            if text is None and file is not None and file.exists():
+                text = read_text(str(file), 2 * CHARACTERS_MAX).strip() or None
+            return None if text is None else parse_token(text)
+        except (OSError, ValueError) as error:
+            reason = error.strerror if isinstance(error, OSError) else error
+            raise StartRefused(f"{'--join' if file is None else f'--join-file {file}'}: {reason}") from None
+
+    def _check(self, record: HostRecord, before: HostAddress | None = None) -> None:
+        """Check that the host may listen, and that it finds its ports free unless it has had them ``before``."""
+        settings, address = self._settings, record.row.address
+        is_new = address != before
+        if address.scheme == "tcp":
+            listeners = {"web": settings.web, "etcd": settings.etcd, "redis": settings.redis}
+            exposed = [f"--{name} {at}" for name, at in listeners.items() if at is not None and not loopback_only(at)]
+            exposed += [f"--address {address.host}"] if is_new and not _is_loopback(address.host) else []
+            if exposed and not settings.insecure:
+                advice = "this cluster has no TLS" if _has_tls() or before else TLS_MISSING
+                raise StartRefused(
+                    f"{exposed[0]} can be reached from other machines, and nothing would be encrypted or "
+                    f"authenticated: {advice}; give --insecure if you accept that"
+                )
+            if settings.requests_per_second is not None:
+                raise StartRefused("--requests-per-second needs authentication, and this cluster has no TLS")
+        for port in range(address.port, address.port + record.row.places + 2) if is_new else ():
+            try:
+                socket.create_server((_interface(address.host), port), family=_family(address.host)).close()
+            except (OSError, OverflowError) as error:
+                reason = os.strerror(error.errno) if isinstance(error, OSError) and error.errno else error
+                raise StartRefused(
+                    f"this host cannot listen on port {port} of {address.host} ({reason}). It needs an --address of "
+                    f"this machine, and the ports {address.port} to {address.port + record.row.places + 1}, whose "
+                    "first one is set by --port"
+                ) from None
+
+
+def listen_endpoint(address: HostAddress, slot: int = 0) -> str:
+    """Return the server endpoint of a slot. A host that is known by a name listens on all interfaces.
+
+    >>> listen_endpoint(HostAddress("tls", "10.0.0.1", 7000), 2), listen_endpoint(HostAddress("tls", "kv1", 7000))
+    ('tcp:7002:interface=10.0.0.1', 'tcp:7000')
+    """
+    interface = _interface(address.host)
+    return f"tcp:{address.port + slot}" + (f":interface={quoteStringArgument(interface)}" if interface else "")
+
+
+def _interface(host: str) -> str:
+    try:
+        return str(ipaddress.ip_address(LOOPBACK if host == "localhost" else host))
+    except ValueError:
+        return ""
+
+
+def _family(host: str) -> socket.AddressFamily:
+    return socket.AF_INET6 if ":" in host else socket.AF_INET
+
+
+def _is_loopback(host: str) -> bool:
+    return (interface := _interface(host)) != "" and ipaddress.ip_address(interface).is_loopback
+
+
+def _has_tls() -> bool:
+    return all(find_spec(name) is not None for name in ("OpenSSL", "service_identity"))

@@ -1,0 +1,85 @@
+"""A ``kv-controller`` or ``kv-group`` as a child of a host: ``python -m twisted_kv.server.hosted KIND DIR``.
+
+hosts/processes describes the pipes. DIR is only there to be seen in a list of processes.
+"""
+
+from __future__ import annotations
+
+import json
+import os
+import sys
+import threading
+import time
+from dataclasses import replace
+from typing import Any
+
+from twisted.logger import LogEvent, LogLevel, globalLogBeginner
+from twisted.python.failure import Failure
+
+from twisted_kv.hosts.processes import CHECK_SECONDS, REPORT_FD
+from twisted_kv.replica.membership.removal import REMOVED
+from twisted_kv.server.controller import controller_server
+from twisted_kv.server.group import group_server
+from twisted_kv.server.json_log import format_event
+from twisted_kv.server.sd_notify import WATCHDOG_MESSAGES, SupervisorNotifier
+from twisted_kv.server.server import ListeningServer
+from twisted_kv.server.twistd_service import ServerService, freeze_gc
+from twisted_kv.server_settings import Kind, settings_from
+
+
+def main(command: str) -> None:
+    """Run the server until a signal ends it, or its host has ended."""
+    from twisted.internet import reactor as installed
+
+    reactor: Any = installed
+    reactor.seconds = time.monotonic
+    kind: Kind = "group" if command == "kv-group" else "controller"
+    # Unbuffered: the interpreter cannot end while a thread holds the lock of a buffer.
+    requests = open(0, "rb", buffering=0)  # noqa: SIM115
+    reports = open(REPORT_FD, "w", encoding="utf-8", buffering=1)  # noqa: SIM115
+    given = settings_from(kind, json.loads(requests.readline()), {})
+    controllers: Any = [*given.controllers]
+    servers: list[ListeningServer] = []
+
+    def make(failed: Any) -> ListeningServer:
+        make_server = group_server if kind == "group" else controller_server
+
+        def fail_unless_removed(failure: Failure) -> None:
+            """A removal is the ordinary end of a server, which then waits until its host deletes it."""
+            if failure.getErrorMessage() != REMOVED:
+                failed(failure)
+
+        servers.append(make_server(replace(given, controllers=controllers), reactor, fail_unless_removed))
+        return servers[0]
+
+    def update(options: dict[str, Any]) -> None:
+        present = settings_from(kind, options, {})
+        controllers[:] = present.controllers
+        for server in servers:
+            server.use_peers(present.peers)
+
+    def follow_host() -> None:
+        for line in iter(requests.readline, b""):
+            reactor.callFromThread(update, json.loads(line))
+        # In a thread, so that this also ends a server whose reactor hangs.
+        os._exit(1)
+
+    def send(line: str) -> None:
+        reports.write(line + "\n")
+
+    def pass_on(event: LogEvent) -> None:
+        is_needless = event.get("event") == "runs_as_root" or event.get("error") == REMOVED
+        if event.get("log_level") is not LogLevel.debug and not is_needless:
+            reports.write(format_event(event))
+
+    globalLogBeginner.beginLoggingTo([pass_on], redirectStandardIO=False)  # type: ignore[list-item]
+    notifier = SupervisorNotifier(send, reactor, WATCHDOG_MESSAGES * CHECK_SECONDS)
+    service = ServerService(command, reactor, make, before_start=freeze_gc, notifier=notifier)
+    threading.Thread(target=follow_host, daemon=True).start()
+    reactor.addSystemEventTrigger("before", "shutdown", service.stopService)
+    service.startService()
+    reactor.run()
+
+
+if __name__ == "__main__":
+    main(sys.argv[1])

@@ -1,0 +1,236 @@
+"""The table of hosts, which the controllers replicate: the machines of the cluster, and the servers assigned to each.
+
+The table contains no rules. The leader of the controllers computes each change (placement/), and a change takes effect
+only if the table is still the one from which it was computed. So the rules can differ between versions.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterator, Mapping
+from typing import Final, Literal, TypeVar
+
+import msgspec
+
+from twisted_kv.codec import Malformed
+from twisted_kv.constants import BALANCE_SECONDS_DEFAULT, HOST_PORT_DEFAULT, REPLACE_SECONDS_DEFAULT
+
+T = TypeVar("T")
+
+HEADER_SPACE: Final = "hosts"  # "header" → HostsHeader
+HOST_SPACE: Final = "host"  # id → HostRow
+EVENT_SPACE: Final = "host_event"  # version of the table → HostEvent
+SPACES: Final = (HEADER_SPACE, HOST_SPACE, EVENT_SPACE)
+EVENTS_MAX: Final = 200
+
+ServerID = tuple[int, int]
+"""(gid, node); the controllers have the gid 0."""
+
+
+class ServerRow(msgspec.Struct, frozen=True):
+    """A controller or a member of a group that a host runs.
+
+    Attributes:
+        slot: the server listens on the port of its host plus this number.
+        stage: "founds": the server founds its group; "runs": it is a member, or waits to be added; "deletes": it is no
+            longer needed, and its host deletes the directory.
+    """
+
+    gid: int
+    node: int
+    slot: int
+    consensus: str = "raft"
+    stage: Literal["founds", "runs", "deletes"] = "runs"
+
+    @property
+    def id(self) -> ServerID:
+        """Gid and node."""
+        return self.gid, self.node
+
+    @property
+    def name(self) -> str:
+        """The name of its directory, which messages use too."""
+        return f"group-{self.gid}-{self.node}" if self.gid else f"controller-{self.node}"
+
+
+class HostAddress(msgspec.Struct, frozen=True):
+    """Where a host and its servers listen.
+
+    >>> HostAddress("tls", "::1", 7100).endpoint(2), HostAddress("tcp", "kv1", 7000).name
+    ('tls:[::1]:7102', 'kv1')
+    """
+
+    scheme: Literal["tcp", "tls"]
+    host: str
+    port: int
+
+    @property
+    def name(self) -> str:
+        """The address, with the port unless that is the default."""
+        return self.host if self.port == HOST_PORT_DEFAULT else self.endpoint().partition(":")[2]
+
+    def endpoint(self, slot: int = 0) -> str:
+        """Return the client endpoint of the server in a slot; slot 0 is the host itself."""
+        host = f"[{self.host}]" if ":" in self.host else self.host
+        return f"{self.scheme}:{host}:{self.port + slot}"
+
+
+class HostRow(msgspec.Struct, frozen=True):
+    """A host.
+
+    Attributes:
+        id: random; made when the host joins.
+        secret_hash: SHA-256 of the secret by which the host proves its id.
+        zone: the failure domain; "": the host shares one with no other host.
+        places: how many members of groups the host is meant to run.
+        state: a host that is "leaving" hands over its servers, and is "removed" afterwards.
+        version: of the table, when this row was last changed.
+    """
+
+    id: str
+    secret_hash: str
+    address: HostAddress
+    zone: str = ""
+    places: int = 1
+    state: Literal["active", "leaving", "removed"] = "active"
+    servers: tuple[ServerRow, ...] = ()
+    version: int = 0
+
+    @property
+    def needed_servers(self) -> list[ServerRow]:
+        """The servers except those that are to be deleted."""
+        return [server for server in self.servers if server.stage != "deletes"]
+
+    def with_server(self, gid: int, node: int, consensus: str, founds: bool = False) -> HostRow:
+        """Return the row with another server, in the lowest free slot. Slot 1 is kept for a controller."""
+        used = {server.slot for server in self.servers}
+        slot = next(slot for slot in range(2 if gid else 1, len(used) + 3) if slot not in used)
+        server = ServerRow(gid, node, slot, consensus, "founds" if founds else "runs")
+        return msgspec.structs.replace(self, servers=(*self.servers, server))
+
+
+class PlacementSettings(msgspec.Struct, frozen=True):
+    """What the administrator has chosen for the cluster.
+
+    Attributes:
+        replicas: the number of voters of each group, if there are enough hosts.
+        replace_seconds: a host or server that is silent for so long is replaced; -1: never.
+        balance_seconds: shards are exchanged when the load has been uneven for so long; -1: never.
+        consensus: of new groups.
+    """
+
+    replicas: int = 3
+    replace_seconds: int = REPLACE_SECONDS_DEFAULT
+    balance_seconds: int = BALANCE_SECONDS_DEFAULT
+    consensus: str = "raft"
+
+
+class HostsHeader(msgspec.Struct, frozen=True):
+    """The part of the table that belongs to no host.
+
+    Attributes:
+        version: grows with each change.
+        last_gid: the highest gid that was founded on a host. No gid is founded twice.
+        tokens: (SHA-256 of the secret, end in seconds since 1970) of the tokens with which hosts can join.
+    """
+
+    version: int = 0
+    settings: PlacementSettings = PlacementSettings()
+    last_gid: int = 0
+    tokens: tuple[tuple[str, float], ...] = ()
+
+
+class HostEvent(msgspec.Struct, frozen=True):
+    """A line of the history of the hosts; ``at`` is in seconds since 1970."""
+
+    at: float
+    text: str
+
+
+class HostsChange(msgspec.Struct, frozen=True):
+    """A change of the table.
+
+    Attributes:
+        header: the new one, with the version from which the change was computed.
+        rows: are added or replaced.
+        dropped: ids of the rows that are deleted.
+    """
+
+    header: HostsHeader
+    rows: tuple[HostRow, ...] = ()
+    dropped: tuple[str, ...] = ()
+
+
+class HostTable:
+    """The table.
+
+    Args:
+        store: called with space, name and text of each changed row; None: it is deleted.
+
+    Attributes:
+        hosts: id → row. A change replaces the mapping, so a reader may keep it.
+        events: version → event, oldest first.
+    """
+
+    def __init__(self, store: Callable[[str, str, str | None], None] = lambda *_: None) -> None:
+        self._store = store
+        self.header = HostsHeader()
+        self.hosts: Mapping[str, HostRow] = {}
+        self.events: dict[int, HostEvent] = {}
+
+    def apply(self, change: HostsChange, event: HostEvent | None = None) -> None:
+        """Make a change that was computed from the present version."""
+        assert change.header.version == self.header.version
+        version = self.header.version + 1
+        self.header = msgspec.structs.replace(change.header, version=version)
+        self._store(HEADER_SPACE, "header", _to_json(self.header))
+        hosts = {id: row for id, row in self.hosts.items() if id not in change.dropped}
+        for id in change.dropped:
+            self._store(HOST_SPACE, id, None)
+        for row in change.rows:
+            hosts[row.id] = msgspec.structs.replace(row, version=version)
+            self._store(HOST_SPACE, row.id, _to_json(hosts[row.id]))
+        self.hosts = dict(sorted(hosts.items()))
+        if event is not None:
+            self.events[version] = event
+            self._store(EVENT_SPACE, _event_name(version), _to_json(event))
+        if len(self.events) > EVENTS_MAX:
+            oldest = next(iter(self.events))
+            del self.events[oldest]
+            self._store(EVENT_SPACE, _event_name(oldest), None)
+
+    def rows(self) -> Iterator[tuple[str, str, str]]:
+        """Yield space, name and text of all rows."""
+        for id, row in self.hosts.items():
+            yield HOST_SPACE, id, _to_json(row)
+        for version, event in self.events.items():
+            yield EVENT_SPACE, _event_name(version), _to_json(event)
+        if self.header.version:
+            yield HEADER_SPACE, "header", _to_json(self.header)
+
+    def load(self, space: str, name: str, text: str) -> None:
+        """Restore a stored row. The rows of a space come in ascending order of name.
+
+        Raises:
+            Malformed: it cannot be read.
+        """
+        if space == HEADER_SPACE:
+            self.header = _parse(text, HostsHeader)
+        elif space == HOST_SPACE:
+            self.hosts = {**self.hosts, name: _parse(text, HostRow)}
+        else:
+            self.events[int(name)] = _parse(text, HostEvent)
+
+
+def _event_name(version: int) -> str:
+    return f"{version:020d}"
+
+
+def _to_json(value: msgspec.Struct) -> str:
+    return msgspec.json.encode(value).decode()
+
+
+def _parse(text: str, kind: type[T]) -> T:
+    try:
+        return msgspec.json.decode(text, type=kind)
+    except msgspec.DecodeError as error:
+        raise Malformed(f"a row of the table of hosts that cannot be read: {error}") from None
