@@ -65,8 +65,9 @@ BALANCE_SECONDS_DEFAULT: Final = 120
 # Long poll: if there is no configuration after the group's own, the controller delays its answer for so long.
 CONFIGURATION_HELD_SECONDS: Final = 2.0
 
-# The leader holds a request that waits for a lock, or for the decision of a transaction, at most so long.
-LOCK_HELD_SECONDS: Final = 1.0
+# The leader holds a request that waits for a lock, or for the decision of a transaction, at most so long. That is
+# longer than a transaction keeps its locks, so the request does not lose its place in the queue.
+LOCK_HELD_SECONDS: Final = 1.5
 
 # Long poll of those who watch keys.
 WATCH_HELD_SECONDS: Final = 60.0

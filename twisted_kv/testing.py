@@ -40,6 +40,7 @@ from twisted.python.failure import Failure
 from twisted_kv.client import controller_clerk
 from twisted_kv.constants import SHARDS_DEFAULT, SHARDS_MAX
 from twisted_kv.real_store import RealStore, memory_directory
+from twisted_kv.simulation.checkers.serializability import NotSerializable, RecordedTransaction, TransactionHistory
 from twisted_kv.simulation.cluster.cluster import CONTROLLERS, Cluster, ClusterOptions
 from twisted_kv.simulation.cluster.member_factory import CORE_KINDS
 from twisted_kv.simulation.cluster.recorded_client import Misused, NotLinearizable, RecordedHistory, SimulatedClerk
@@ -49,12 +50,15 @@ from twisted_kv.simulation.world.world import Host, World
 __all__ = [
     "Misused",
     "NotLinearizable",
+    "NotSerializable",
     "RealStore",
     "RecordedHistory",
+    "RecordedTransaction",
     "SimulatedClerk",
     "SimulatedCluster",
     "StoreBroken",
     "Stuck",
+    "TransactionHistory",
 ]
 
 Work = Callable[[], Any] | Coroutine[Any, Any, Any] | Deferred[Any]
@@ -239,7 +243,7 @@ class SimulatedCluster:
         return deferLater(self.clock, seconds)
 
     def settle(self, timeout: float = SETTLE_SECONDS) -> None:
-        """Let virtual time pass until every group has a leader and no shard moves.
+        """Let virtual time pass until every group has a leader, no shard moves, and no key is locked.
 
         Raises:
             Stuck: this took longer than ``timeout`` virtual seconds; the text says what is missing.

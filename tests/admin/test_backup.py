@@ -12,15 +12,14 @@ from typing import Any
 import pytest
 from twisted.internet.defer import Deferred, ensureDeferred
 
-from twisted_kv.admin.backup import Backup, groups_with_data, next_position
+from twisted_kv.admin.backup import Backup, groups_with_data
 from twisted_kv.admin.backup_directory import Archive, ArchiveWriter, Manifest, ShardFile, open_archive
 from twisted_kv.constants import KIB
 from twisted_kv.errors import CommandRefused, Unavailable
 from twisted_kv.interfaces import LostAnswer
 from twisted_kv.state_machine.configuration import GroupEntry, empty_configuration, next_configuration, shard_of
-from twisted_kv.state_machine.rows import RowKey
 from twisted_kv.testing import SimulatedCluster
-from twisted_kv.transport.protocol import ADM_CUT, ADM_ROWS, ANSWERS, CTL_QUERY, Cut, CutRows
+from twisted_kv.transport.protocol import ADM_CUT, ADM_ROWS, ANSWERS, Cut, CutRows
 
 SHARDS = 8
 SECONDS = 10.0
@@ -155,13 +154,12 @@ def test_a_leader_that_is_killed_meanwhile_is_replaced(cluster: SimulatedCluster
 
 
 @pytest.mark.parametrize("source_first", [True, False])
-@pytest.mark.parametrize("reads_before", [0, 1])
 def test_a_shard_that_moves_between_two_snapshots_is_backed_up_once(
-    cluster: SimulatedCluster, tmp_path: Path, source_first: bool, reads_before: int
+    cluster: SimulatedCluster, tmp_path: Path, source_first: bool
 ) -> None:
     """Between the snapshots of two groups, a shard moves from 100 to 101 and is written to.
 
-    If 100 is read first, both snapshots have the shard. If 101 is read first, neither has it, and they are repeated.
+    The move has to wait until the pause is over, and so the snapshots are repeated.
     """
     clerk, admin = cluster.clerk(), cluster.controller_clerk()
     cluster.run(filled(clerk, DATA))
@@ -193,13 +191,7 @@ def test_a_shard_that_moves_between_two_snapshots_is_backed_up_once(
         return None
 
     def answered(verb: str, answer: bytes) -> bytes:
-        reads = sum(sent == ADM_ROWS for _, sent in network.sent)
-        if (
-            verb != CTL_QUERY
-            and isinstance(ANSWERS.decode(answer), Cut | CutRows)
-            and reads >= reads_before
-            and not cut.called
-        ):
+        if verb == ADM_CUT and isinstance(ANSWERS.decode(answer), Cut) and not cut.called:
             cut.callback(None)
         return answer
 
@@ -248,11 +240,11 @@ def test_a_backup_during_moves_has_all_earlier_writes(tmp_path: Path) -> None:
             network = Network(cluster)
             network.before = some_time_later
             cluster.run(backup(cluster, network, tmp_path / str(number)))
-            phases.add(sum(verb == ADM_CUT for _, verb in network.sent))
+            phases.add(open_archive(tmp_path / str(number)).manifest.configuration["num"])
             found = contents(open_archive(tmp_path / str(number)))
             for key, count in least.items():
                 assert count <= len(found.get(key, "")) <= sent[key], (number, key)
-        assert len(phases) > 1, "no backup had to read a group twice, so this tests nothing"
+        assert len(phases) == 4, "no shards moved during a backup, so this tests nothing"
         going[0] = False
         for each in working:
             cluster.run(each)
@@ -341,9 +333,3 @@ def test_which_groups_are_read() -> None:
     assert groups_with_data(second, include_sources=True) == [two, one]
     assert groups_with_data(third, include_sources=False) == [two]
     assert three not in groups_with_data(third, include_sources=True)
-
-
-def test_rows_of_other_shards_are_skipped_in_the_second_round() -> None:
-    assert next_position(RowKey(-1, 0, "owed", "1/1"), {4, 9}) == RowKey(4, 0, "", "")
-    assert next_position(RowKey(9, 1, "key", "k"), {4, 9}) == RowKey(9, 1, "key", "k")
-    assert next_position(RowKey(10, 1, "key", "k"), {4, 9}).shard == 1 << 62

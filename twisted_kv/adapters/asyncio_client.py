@@ -144,6 +144,9 @@ class Tx(optimistic.TransactionWrites):
         return bool(await _await(self._clerk, partial(self._attempts.end, self, commits)))
 
 
+TxFunction = Callable[[Tx], Awaitable[T]]
+
+
 class Clerk(AsyncioClient[twisted_kv.Clerk]):
     """Client of one cluster for asyncio; any number of calls can be in flight.
 
@@ -184,7 +187,7 @@ class Clerk(AsyncioClient[twisted_kv.Clerk]):
     configuration = as_coroutine(twisted_kv.Clerk.configuration)
 
     @copied_from(twisted_kv.Clerk.transaction)
-    async def transaction(self, function: Callable[[Tx], Awaitable[T] | T], *, timeout: float | None = None) -> T:
+    async def transaction(self, function: TxFunction[T], *, timeout: float | None = None) -> T:
         attempts = self._open_client().wrapped._begin_attempts(function, timeout)
         result: T = await optimistic.run_attempts(partial(Tx, self, attempts), function, Tx._end)
         return result

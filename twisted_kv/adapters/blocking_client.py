@@ -293,6 +293,9 @@ class Tx(optimistic.TransactionWrites):
         return self._clerk._call(lambda _: self._attempts.end(self, commits))
 
 
+TxFunction = Callable[[Tx], T]
+
+
 class Futures:
     """The calls of a Clerk without waiting for results: each returns a concurrent.futures.Future at once.
 
@@ -399,7 +402,7 @@ class Clerk(BlockingClient[twisted_kv.Clerk]):
         raise Unavailable(f"others changed {key!r} all the time")
 
     @copied_from(twisted_kv.Clerk.transaction)
-    def transaction(self, function: Callable[[Tx], T], *, timeout: float | None = None) -> T:
+    def transaction(self, function: TxFunction[T], *, timeout: float | None = None) -> T:
         attempts = self._call(lambda wrapped: succeed(wrapped._begin_attempts(function, timeout)))
         while True:
             attempt = Tx(self, attempts)

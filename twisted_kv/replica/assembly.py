@@ -11,6 +11,7 @@ from twisted.python.failure import Failure
 from twisted_kv.constants import SHARDS_DEFAULT, VALUE_BYTES_DEFAULT
 from twisted_kv.errors import StartRefused
 from twisted_kv.interfaces import Handler, LeaderCall
+from twisted_kv.replica.handlers.backup_pauses import BackupPauses
 from twisted_kv.replica.handlers.controller_handlers import ControllerHandlers
 from twisted_kv.replica.handlers.follower_reads import FollowerReads
 from twisted_kv.replica.handlers.group_handlers import GroupHandlers
@@ -93,23 +94,30 @@ def assemble_group(
     parts = replace(parts, ask_controllers=partial(call_controllers, KnownControllers(machine, controllers)))
     check = ConsistencyCheck(parts, machine, compare_seconds, lambda failure: member.on_failed(failure))
     asked_at: dict[int, float] = {}
+    pauses: BackupPauses
     transactions: TransactionHandlers
 
+    def is_leader() -> bool:
+        return member.replica is not None and member.replica.is_leader
+
     def make_handlers(replica: Callable[[], Replica | None], long_polls: LongPolls) -> Mapping[str, Handler]:
-        nonlocal transactions
+        nonlocal pauses, transactions
         node, gid, clock, stats = parts.node, parts.gid, parts.clock, parts.stats
         reads = FollowerReads(node, gid, replica, parts.peers, parts.network, clock, stats)
-        queue = LockQueue(machine.spanning, long_polls, lambda: member.replica is not None and member.replica.is_leader)
-        keys = GroupHandlers(node, gid, replica, machine, clock, asked_at, stats, reads, queue)
-        transactions = TransactionHandlers(node, gid, replica, machine, keys, queue, long_polls, stats)
+        pauses = BackupPauses(node, gid, replica, machine, long_polls, lambda: queue.is_locking(), stats)
+        queue: LockQueue = LockQueue(machine.spanning, long_polls, is_leader, pauses.is_paused)
+        keys = GroupHandlers(node, gid, replica, machine, clock, asked_at, stats, reads)
+        transactions = TransactionHandlers(node, replica, machine, keys, queue, long_polls, stats)
         hashes = HashHandlers(node, gid, replica, machine, clock, long_polls, stats)
         watches = WatchHandlers(node, replica, machine, clock, long_polls, stats, history_limits)
         handlers = {**keys.handlers, **reads.handlers, **transactions.handlers, **watches.handlers}
         load = LoadHandlers(node, gid, replica, machine, stats)
-        return {**handlers, **load.handlers, **hashes.handlers, **check.handlers(hashes)}
+        return {**handlers, **load.handlers, **pauses.handlers, **hashes.handlers, **check.handlers(hashes)}
 
     def make_tasks(replica: Replica) -> GroupTasks:
-        tasks = GroupTasks(parts, replica, machine, make_leader_call(), asked_at, check, stop, transactions.take_steps)
+        tasks = GroupTasks(
+            parts, replica, machine, make_leader_call(), asked_at, check, stop, transactions.take_steps, pauses
+        )
         member.long_polls.observe(tasks.coordinator.poke)
         return tasks
 

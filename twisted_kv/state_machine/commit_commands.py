@@ -96,10 +96,14 @@ CommitStep = LockPart | FinishPart | Decide | Forget | AskHome
 
 
 class CommitSteps(msgspec.Struct, frozen=True, array_like=True, tag="t"):
-    """Steps of one kind: a command of the log, or a query if they are AskHome. Result: an Outcome for each."""
+    """Steps of one kind: a command of the log, or a query if they are AskHome. Result: an Outcome for each.
+
+    ``seconds``: the leader may hold a request of LockParts so long, until one of them can be locked.
+    """
 
     steps: Annotated[tuple[CommitStep, ...], msgspec.Meta(min_length=1, max_length=BATCH_STEPS_MAX)]
     cluster: str = ""
+    seconds: float = 0.0
 
 
 class BranchResults(msgspec.Struct, frozen=True, array_like=True):
@@ -164,16 +168,19 @@ class ReadDecisions(msgspec.Struct, frozen=True, array_like=True, tag="rd"):
     cluster: str = ""
 
 
+HeldKind = Literal["write", "read", "decisions", "scan"]
+
+
 class HeldRequest(msgspec.Struct, frozen=True, array_like=True):
     """Repeats calls that met a lock or were Undecided. The leader holds it until one of them can be answered.
 
     Attributes:
-        body: an encoded Write, Read or ReadDecisions, as ``kind`` says.
+        body: an encoded Write, Read, ReadDecisions or query of KV_SCAN, as ``kind`` says.
         seconds: it is held so long at most, and at most for LOCK_HELD_SECONDS.
         caller: replaces the caller in the body.
     """
 
-    kind: Literal["write", "read", "decisions"]
+    kind: HeldKind
     body: bytes
     seconds: float
     caller: str = ""

@@ -54,7 +54,7 @@ SHARD_FINISH = "shard_finish"  # CommitSteps → Outcomes | Turned
 SHARD_ASK = "shard_ask"  # CommitSteps → Outcomes | Turned
 KV_WRITE = "kv_write"  # Write → Outcomes | Turned
 KV_READ = "kv_read"  # Read → Outcomes | Turned
-KV_WAIT = "kv_wait"  # HeldRequest → Outcomes | Turned
+KV_WAIT = "kv_wait"  # HeldRequest → Outcomes, or as KV_SCAN
 KV_OPEN = "kv_open"  # Open → Outcomes | Turned
 KV_CLOSE = "kv_close"  # CloseSessions, one way
 KV_SCAN = "kv_scan"  # Scan | ReadRange | ReadSteps | ReadAt → Scanned | RangePage | PageAt | Outcome | Turned
@@ -362,7 +362,7 @@ class IndexRequest(msgspec.Struct, frozen=True, array_like=True):
 
 
 class PauseRequest(msgspec.Struct, frozen=True, array_like=True):
-    """Request of a backup to the leader: take no new locks of transactions, or end that pause (``ends``).
+    """Request of a backup to the leader: take no new locks and copy no shards, or end that pause (``ends``).
 
     The answer is Done(whether no lock is left). At the end it is Done(whether that has been so all the time since, and
     no shard has arrived). ``number``: random, and the same in both requests.

@@ -13,7 +13,7 @@ from abc import ABC, abstractmethod
 from collections import deque
 from collections.abc import Callable, Sequence
 from operator import attrgetter
-from typing import Any, ClassVar, Final, Literal, Protocol
+from typing import Any, ClassVar, Final, Protocol
 
 import msgspec
 from twisted.internet.interfaces import IDelayedCall, IReactorTime
@@ -26,7 +26,7 @@ from twisted_kv.client.routing.leader_client import LeaderClient
 from twisted_kv.constants import KIB, LOCK_HELD_SECONDS
 from twisted_kv.errors import by_name
 from twisted_kv.state_machine.commands import Outcome, WrongGroup
-from twisted_kv.state_machine.commit_commands import HELD_REQUESTS, HeldRequest
+from twisted_kv.state_machine.commit_commands import HELD_REQUESTS, HeldKind, HeldRequest
 from twisted_kv.state_machine.keys.leases import CHANGE_LEASE
 from twisted_kv.state_machine.transactions import NEW_VERBS, OLD_SERVERS
 from twisted_kv.transport.protocol import KV_WAIT, Busy, Outcomes, Rejected
@@ -286,7 +286,7 @@ class Batcher(ABC):
         self,
         calls: list[Call],
         reason: str,
-        kind: Literal["write", "read", "decisions"],
+        kind: HeldKind,
         encode: Callable[[list[Call]], bytes],
     ) -> None:
         """Repeat calls in a request that the leader holds until one of them can be answered."""

@@ -6,7 +6,7 @@ The calls on many keys begin together, so each group gets them in one request. W
 from __future__ import annotations
 
 from abc import abstractmethod
-from collections.abc import Awaitable, Callable, Iterable, Mapping, Sequence
+from collections.abc import Callable, Iterable, Mapping, Sequence
 from itertools import islice
 from typing import Any, Final, TypeVar
 
@@ -15,7 +15,7 @@ from twisted.internet.defer import Deferred, DeferredList, ensureDeferred, fail,
 from twisted_kv.client.batching.pending_calls import deadline_after
 from twisted_kv.client.calls.key_calls import KeyCalls
 from twisted_kv.client.calls.leases import AnyLease
-from twisted_kv.client.calls.optimistic import Attempts, Tx, check_function, listed_keys, run_attempts
+from twisted_kv.client.calls.optimistic import Attempts, Tx, TxFunction, check_function, listed_keys, run_attempts
 from twisted_kv.client.calls.transactions import AnyStep, Delete, Get, Is, Put, encode_transaction
 from twisted_kv.entry import Entry
 from twisted_kv.errors import KVError, WrongType, by_name
@@ -37,7 +37,7 @@ class BulkCalls(KeyCalls):
     def _pause_up_to(self, seconds: float) -> Deferred[None]:
         """Wait for a random time, or until ``close``."""
 
-    def transaction(self, function: Callable[[Tx], Awaitable[T] | T], *, timeout: float | None = None) -> Deferred[T]:
+    def transaction(self, function: TxFunction[T], *, timeout: float | None = None) -> Deferred[T]:
         """Run a function that reads and writes any keys, as if no other client ran meanwhile.
 
         Args:

@@ -176,6 +176,9 @@ class Tx(TransactionWrites):
         return self._attempts.read(self, keys)
 
 
+TxFunction = Callable[[Tx], Awaitable[T]]
+
+
 async def run_attempts(
     make: Callable[[], Any], function: Callable[[Any], Any], end: Callable[[Any, bool], Awaitable[bool]]
 ) -> Any:

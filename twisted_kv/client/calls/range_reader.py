@@ -20,6 +20,7 @@ from twisted_kv.client.batching.pending_calls import refusal_error
 from twisted_kv.client.calls.follower_pages import FollowerPages
 from twisted_kv.client.calls.key_scans import LONG_PAGES, PAGE_BYTES, PageRequest, merge_pages
 from twisted_kv.client.routing.leader_client import LeaderClient
+from twisted_kv.constants import LOCK_HELD_SECONDS
 from twisted_kv.errors import Closed, KVError, NoSuchShard, Unavailable, by_name
 from twisted_kv.state_machine.commands import (
     SCAN_BYTES_MAX,
@@ -36,8 +37,9 @@ from twisted_kv.state_machine.commands import (
     Scanned,
     WrongGroup,
 )
+from twisted_kv.state_machine.commit_commands import HELD_REQUESTS, HeldRequest
 from twisted_kv.state_machine.key_shards import shard_of, shards_of
-from twisted_kv.transport.protocol import KV_SCAN
+from twisted_kv.transport.protocol import KV_SCAN, KV_WAIT
 
 RETRY_SECONDS: Final = 0.1
 ATTEMPT_SECONDS: Final = 2.0
@@ -115,6 +117,7 @@ class RangeReader:
             return None
         try:
             answer, _ = await leader.call(KV_SCAN, body, self._end_of_attempt(deadline), is_write=False)
+            answer = await self._after_locks(leader, query, answer, deadline)
         except KVError:  # if it is not temporary, the logged transaction fails in the same way
             return None
         return answer.value if isinstance(answer, Done) else None
@@ -136,7 +139,7 @@ class RangeReader:
                 page = await self._read(leader, query, until)
             else:
                 page = await self._batcher.read(leader, query, until)
-            _check_unlocked(page)
+            page = await self._after_locks(leader, query, page, deadline)
             return None if page is None else (page, set(asked).difference(page.missing) if page.missing else asked)
 
         return merge_pages(await self._ask_all(wanted, ask, deadline), request)
@@ -147,8 +150,9 @@ class RangeReader:
 
         async def ask(leader: LeaderClient, asked: Sequence[int], until: float) -> Covered[int] | None:
             query, count = self._query(request, asked, request.keys_max, counted=True), 0
-            while (page := await self._batcher.read(leader, query, until)) is not None:
-                _check_unlocked(page)
+            while page := await self._after_locks(
+                leader, query, await self._batcher.read(leader, query, until), deadline
+            ):
                 until = self._end_of_attempt(deadline)
                 count += page.count
                 if page.missing:
@@ -166,7 +170,7 @@ class RangeReader:
     async def _read_shard(self, shard: int, query: Scan | ReadSteps | ReadAt, kind: type[T], deadline: float) -> T:
         async def ask(leader: LeaderClient, asked: Sequence[int], until: float) -> Covered[T] | None:
             answer, _ = await leader.call(KV_SCAN, SCANS.encode(query), until, is_write=False)
-            _check_unlocked(answer)
+            answer = await self._after_locks(leader, query, answer, deadline)
             if isinstance(answer, Refused):
                 if isinstance(query, ReadSteps):
                     raise refusal_error(answer, query.key, query.transaction)
@@ -175,6 +179,23 @@ class RangeReader:
 
         (found,) = await self._ask_all([shard], ask, deadline)
         return found
+
+    async def _after_locks(
+        self, leader: LeaderClient, query: Scan | ReadRange | ReadSteps | ReadAt, answer: T, deadline: float
+    ) -> T:
+        """Return the answer to a query. If the query has met a lock, repeat it in a request that the leader holds.
+
+        Raises:
+            Unavailable: the lock is still there.
+        """
+        if _is_locked(answer):
+            now = self._clock.seconds()
+            held = HeldRequest("scan", SCANS.encode(query), (deadline - now) / 2, self._routes.caller)
+            until = min(deadline, now + LOCK_HELD_SECONDS + ATTEMPT_SECONDS)
+            answer, _ = await leader.call(KV_WAIT, HELD_REQUESTS.encode(held), until, is_write=False)
+        if _is_locked(answer):
+            raise Unavailable(KEY_LOCKED)
+        return answer
 
     def _query(
         self,
@@ -230,10 +251,8 @@ class RangeReader:
                 raise Unavailable("another cluster has replaced this one")
 
 
-def _check_unlocked(answer: object) -> None:
-    """Raise Unavailable if a read has waited for a lock in vain; it is repeated then."""
-    if isinstance(answer, RangePage | WrongGroup) and answer.is_locked:
-        raise Unavailable(KEY_LOCKED)
+def _is_locked(answer: object) -> bool:
+    return isinstance(answer, RangePage | WrongGroup) and answer.is_locked
 
 
 async def _try(answer: Awaitable[T]) -> T | Unavailable:

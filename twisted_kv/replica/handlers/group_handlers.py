@@ -16,13 +16,12 @@ from twisted.internet.task import deferLater
 from twisted.logger import Logger
 
 from twisted_kv.consensus.types import NotLeader
-from twisted_kv.constants import LOCK_HELD_SECONDS, VALUE_BYTES_CEILING
+from twisted_kv.constants import VALUE_BYTES_CEILING
 from twisted_kv.errors import Overloaded
 from twisted_kv.interfaces import Handler
 from twisted_kv.replica.handlers.base import NOT_READY_SECONDS, AnswerFunction, Handlers, IRequestReplica, unchanged
 from twisted_kv.replica.handlers.follower_reads import FollowerReads
 from twisted_kv.replica.handlers.load_shedding import LoadLimiter
-from twisted_kv.replica.handlers.lock_queue import LockQueue, QueuedCall
 from twisted_kv.replica.log.pending import LeadershipLost, Overwritten
 from twisted_kv.replica.stats import Stats
 from twisted_kv.state_machine.commands import (
@@ -44,7 +43,6 @@ from twisted_kv.state_machine.commands import (
 )
 from twisted_kv.state_machine.configuration import Configuration, shard_of
 from twisted_kv.state_machine.group.group_state import Controllers
-from twisted_kv.state_machine.keys.footprints import Footprint, footprint_of
 from twisted_kv.state_machine.keys.transaction_checks import check_request, check_spanning, check_transaction
 from twisted_kv.state_machine.move_commands import (
     DROPS,
@@ -57,7 +55,7 @@ from twisted_kv.state_machine.move_commands import (
     PullRows,
 )
 from twisted_kv.state_machine.operations import check_key
-from twisted_kv.state_machine.transactions import OLD_SERVERS, TRANSACTIONS
+from twisted_kv.state_machine.transactions import OLD_SERVERS
 from twisted_kv.transport.protocol import (
     KV_CLOSE,
     KV_CONTROLLERS,
@@ -77,8 +75,6 @@ from twisted_kv.transport.protocol import (
 )
 
 _log: Final = Logger("twisted_kv.replica.old_owners.OlderGroups")
-SCAN_HELD_SECONDS: Final = LOCK_HELD_SECONDS / 2
-"""A scan waits so long for locks. Its client expects the answer as soon as that of any other read."""
 
 
 class IGroupMachine(Protocol):
@@ -114,7 +110,6 @@ class GroupHandlers(Handlers):
         asked_at: gid of a group that gets shards of this one → when it last asked for one.
             The background task of the hand-over adds and removes the keys.
         follower_reads: answers pages of scans while this member follows; None: only the leader does.
-        lock_queue: in which scans wait for locks; None: they are answered at once.
     """
 
     def __init__(
@@ -127,11 +122,9 @@ class GroupHandlers(Handlers):
         asked_at: dict[int, float],
         counts: Stats | None = None,
         follower_reads: FollowerReads | None = None,
-        lock_queue: LockQueue | None = None,
     ) -> None:
         super().__init__(node, replica, counts, lambda: machine.cluster)
         self._follower_reads = follower_reads
-        self._lock_queue = lock_queue
         self._gid = gid
         self._machine = machine
         self._clock = clock
@@ -253,16 +246,12 @@ class GroupHandlers(Handlers):
                 assert self._follower_reads is not None
                 await self._sort(query.shards, self._can_follow)
                 page = await self._follower_reads.read(query)
-                return NotLeading(self._node, 0) if _is_locked(page) else page
+                return NotLeading(self._node, 0) if isinstance(page, RangePage) and page.is_locked else page
             await self._sort(query.shards)
             for other in query.others:
                 if other.shards:
                     await self._sort(other.shards)
-        answer = await self._read(query, unchanged)
-        if self._lock_queue is None or not _is_locked(answer):
-            return answer
-        call = QueuedCall(_footprint_of_scan(query), range(len(self._machine.configuration.shards)), is_read=True)
-        return await self._lock_queue.run([call], SCAN_HELD_SECONDS, lambda: self._read(query, unchanged))
+        return await self._read(query, unchanged)
 
     def _can_follow(self) -> bool:
         """Return whether this member can answer as a follower now."""
@@ -316,21 +305,6 @@ class GroupHandlers(Handlers):
         command = DROPS.decode(body)
         wrong = self._wrong_server(self._gid, command.gid or self._gid) or self._wrong_cluster(command.cluster)
         return wrong or self._submit(body, unchanged)
-
-
-def _is_locked(answer: Any) -> bool:
-    if isinstance(answer, RangePage):
-        return any(page.is_locked for page in (answer, *(answer.others or ())))
-    return isinstance(answer, WrongGroup) and answer.is_locked
-
-
-def _footprint_of_scan(query: Scan | ReadRange | ReadSteps | ReadAt) -> Footprint:
-    if isinstance(query, ReadSteps):
-        return footprint_of(TRANSACTIONS.decode(query.transaction).parts())
-    if isinstance(query, Scan):
-        return Footprint((), [(query.after or "", None)])
-    others = query.others if isinstance(query, ReadRange) else ()
-    return Footprint((), [(query.start, query.end), *[(other.start, other.end) for other in others]])
 
 
 class OlderGroups:

@@ -1,7 +1,9 @@
 """The leader's queue of requests that wait for the locks of transactions. It is in memory only.
 
-A new lock waits behind all earlier requests that conflict with it, so a key that is locked again and again can still be
-read and written. The queue is needed for fairness and for backups; the state machine checks the locks itself.
+A new lock waits behind all earlier requests that conflict with it, and reads and writes go before waiting locks. So a
+key that is locked again and again can still be read and written.
+
+The queue is needed for fairness and for backups; the state machine checks the locks itself.
 """
 
 from __future__ import annotations
@@ -38,23 +40,28 @@ class QueuedCall:
 class LockQueue:
     """The requests that wait, and those that were admitted and are not answered yet.
 
-    Attributes:
+    Args:
         is_paused: returns whether no new lock may be taken.
     """
 
-    def __init__(self, spanning: SpanningTransactions, long_polls: LongPolls, is_leader: Callable[[], bool]) -> None:
+    def __init__(
+        self,
+        spanning: SpanningTransactions,
+        long_polls: LongPolls,
+        is_leader: Callable[[], bool],
+        is_paused: Callable[[], bool],
+    ) -> None:
         self._spanning = spanning
         self._long_polls = long_polls
         self._is_leader = is_leader
         self._requests: dict[Deferred[Any], Sequence[QueuedCall]] = {}
         # Those that wait; without a timer while they are checked for the first time.
         self._timers: dict[Deferred[Any], IDelayedCall | None] = {}
-        self.is_paused: Callable[[], bool] = bool
+        self._is_paused = is_paused
         long_polls.observe(self.admit)
 
-    @property
     def is_locking(self) -> bool:
-        """Whether a lock is on its way into the log."""
+        """Return whether a lock is on its way into the log."""
         return any(call.is_admitted and call.locks_for for calls in self._requests.values() for call in calls)
 
     def run(self, calls: Sequence[QueuedCall], seconds: float, execute: Callable[[], Deferred[Any]]) -> Deferred[Any]:
@@ -81,28 +88,37 @@ class LockQueue:
             self._start(request)
 
     def _find_ready(self) -> list[Deferred[Any]]:
-        earlier, locking, is_paused = FootprintSet(), FootprintSet(), self.is_paused()
+        """Admit the calls that take no lock, since they are quick, and then the locks that overtake nothing."""
+        calls = [(request, call) for request, some in self._requests.items() for call in some]
         ready: dict[Deferred[Any], None] = {}
-        for request, calls in self._requests.items():
-            is_waiting = request in self._timers
-            for call in calls:
-                if is_waiting and self._may_go(call, earlier, locking, is_paused):
-                    call.is_admitted = True
+        ahead, spanning = FootprintSet(), self._spanning
+        for _, call in calls:
+            if call.is_admitted and call.locks_for is not None:
+                ahead.add(call.footprint)
+        for request, call in calls:
+            if call.locks_for is None and not call.is_admitted and not ahead.overlaps(call.footprint):
+                call.is_admitted = not spanning.is_locked(call.footprint, call.shards, call.is_read)
+                if call.is_admitted:
                     ready[request] = None
-                earlier.add(call.footprint)
-                if call.is_admitted and call.locks_for is not None:
-                    locking.add(call.footprint)
+        for _, call in calls:
+            if call.is_admitted and call.locks_for is None:
+                ahead.add(call.footprint)
+        is_paused = self._is_paused()
+        for request, call in calls:
+            if call.is_admitted:
+                continue
+            if call.locks_for is not None and self._may_lock(call, call.locks_for, ahead, is_paused):
+                call.is_admitted = True
+                ready[request] = None
+            ahead.add(call.footprint)
         return [*ready]
 
-    def _may_go(self, call: QueuedCall, earlier: FootprintSet, locking: FootprintSet, is_paused: bool) -> bool:
-        footprint, spanning = call.footprint, self._spanning
-        if call.locks_for is None:
-            return not locking.overlaps(footprint) and not spanning.is_locked(footprint, call.shards, call.is_read)
-        if not spanning.needs_lock(call.locks_for, call.shards):
-            return True
-        if is_paused or earlier.overlaps(footprint):
+    def _may_lock(self, call: QueuedCall, id_: TransactionId, ahead: FootprintSet, is_paused: bool) -> bool:
+        if not self._spanning.needs_lock(id_, call.shards):
+            return True  # it is answered without a log entry
+        if is_paused or ahead.overlaps(call.footprint):
             return False
-        return spanning.can_lock(call.locks_for, footprint, call.shards)
+        return self._spanning.can_lock(id_, call.footprint, call.shards)
 
     def _start(self, request: Deferred[Any]) -> None:
         if request not in self._timers:

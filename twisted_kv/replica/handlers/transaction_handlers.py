@@ -1,20 +1,17 @@
-"""Handles the requests of two-phase commit, calls that wait for it, and the pauses that backups need.
-
-See docs/two-phase-commit.md.
-"""
+"""Handles the requests of two-phase commit, and the calls that wait for it (docs/two-phase-commit.md)."""
 
 from __future__ import annotations
 
 from collections.abc import Callable, Mapping, Sequence
 from functools import partial
-from typing import Any, Final, NamedTuple
+from typing import Any, Final
 
 from msgspec.structs import replace
-from twisted.internet.defer import Deferred, ensureDeferred
+from twisted.internet.defer import Deferred
 
 from twisted_kv.constants import LOCK_HELD_SECONDS
 from twisted_kv.interfaces import Handler
-from twisted_kv.replica.handlers.base import AnswerFunction, Handlers, IRequestReplica, unchanged
+from twisted_kv.replica.handlers.base import AnswerFunction, Handlers, IRequestReplica
 from twisted_kv.replica.handlers.group_handlers import GroupHandlers
 from twisted_kv.replica.handlers.lock_queue import LockQueue, QueuedCall
 from twisted_kv.replica.handlers.long_poll import LongPolls
@@ -23,10 +20,13 @@ from twisted_kv.state_machine.commands import (
     GROUP_COMMANDS,
     LOCKED,
     READS,
+    SCANS,
     UNDECIDED,
-    Done,
     Outcome,
-    Read,
+    ReadAt,
+    ReadRange,
+    ReadSteps,
+    Scan,
     decode_write,
 )
 from twisted_kv.state_machine.commit_commands import (
@@ -44,28 +44,11 @@ from twisted_kv.state_machine.group.shard_group import GroupMachine
 from twisted_kv.state_machine.key_shards import shards_of
 from twisted_kv.state_machine.keys.footprints import Footprint, footprint_of, footprint_of_write
 from twisted_kv.state_machine.keys.transaction_checks import check_spanning
-from twisted_kv.state_machine.shards.migration import Pulling
 from twisted_kv.state_machine.transactions import TRANSACTIONS
-from twisted_kv.transport.protocol import ADM_PAUSE, KV_WAIT, PAUSE_REQUESTS, SHARD_ASK, SHARD_FINISH, SHARD_LOCK
+from twisted_kv.transport.protocol import KV_WAIT, SHARD_ASK, SHARD_FINISH, SHARD_LOCK
 
 STEP_VERBS: Final[Mapping[type, str]] = {LockPart: SHARD_LOCK, FinishPart: SHARD_FINISH, AskHome: SHARD_ASK}
 """The steps that other groups may send. Only the home's own leader logs the others."""
-PAUSE_SECONDS: Final = 10.0
-"""A pause ends by itself after this time, in case its backup was killed."""
-DRAIN_SECONDS: Final = 3.0
-"""Long enough for a transaction to be aborted and its locks to be released."""
-
-
-class _Pause(NamedTuple):
-    """A pause of new locks, in one term of this leader.
-
-    Attributes:
-        arrivals: changes when a shard may have arrived, since the moment when no lock was left; None before that.
-    """
-
-    term: int
-    until: float
-    arrivals: tuple[int, int] | None = None
 
 
 class TransactionHandlers(Handlers):
@@ -78,7 +61,6 @@ class TransactionHandlers(Handlers):
     def __init__(
         self,
         node: int,
-        gid: int,
         replica: Callable[[], IRequestReplica | None],
         machine: GroupMachine,
         keys: GroupHandlers,
@@ -87,19 +69,16 @@ class TransactionHandlers(Handlers):
         counts: Stats | None = None,
     ) -> None:
         super().__init__(node, replica, counts, lambda: machine.cluster)
-        self._gid = gid
         self._machine = machine
         self._keys = keys
         self._queue = queue
         self._long_polls = long_polls
-        self._pauses: dict[int, _Pause] = {}
-        queue.is_paused = lambda: bool(self._pauses and self._present_pauses())
 
     @property
     def handlers(self) -> Mapping[str, Handler]:
         """Verb → request handler."""
         answers: dict[str, AnswerFunction] = {verb: partial(self._steps, kind) for kind, verb in STEP_VERBS.items()}
-        answers |= {KV_WAIT: self.wait, ADM_PAUSE: self.pause}
+        answers |= {KV_WAIT: self.wait}
         return {verb: self._handler(verb, answering) for verb, answering in answers.items()}
 
     def _servers_num(self) -> int:
@@ -110,7 +89,7 @@ class TransactionHandlers(Handlers):
     def wait(self, body: bytes) -> Deferred[Any]:
         """Handle KV_WAIT."""
         held = HELD_REQUESTS.decode(body)
-        seconds = min(held.seconds, LOCK_HELD_SECONDS) if held.seconds > 0 else 0.0
+        seconds = _limited(held.seconds)
         if held.kind == "decisions":
             query = replace(DECISION_READS.decode(held.body), caller=held.caller)
             return self._wrong_cluster(query.cluster) or self._wait_for_decision(query, seconds)
@@ -118,6 +97,10 @@ class TransactionHandlers(Handlers):
             read = replace(READS.decode(held.body), caller=held.caller)
             calls = [self._queued(Footprint((key,)), is_read=True) for key in read.keys]
             return self._queue.run(calls, seconds, partial(self._keys.read, READS.encode(read)))
+        if held.kind == "scan":
+            scan = replace(SCANS.decode(held.body), caller=held.caller)
+            call = QueuedCall(_footprint_of_scan(scan), range(len(self._machine.configuration.shards)), is_read=True)
+            return self._queue.run([call], seconds, partial(self._keys.scan, SCANS.encode(scan)))
         write = replace(decode_write(held.body), caller=held.caller)
         if refused := self._keys.refuse_write(write):
             return refused
@@ -169,10 +152,10 @@ class TransactionHandlers(Handlers):
         if self._machine.level < SPANNING_LEVEL:
             return self._reject_level()
         if type(steps[0]) is LockPart:
-            return self._lock(steps)
+            return self._lock(steps, _limited(command.seconds))
         return self._submit(GROUP_COMMANDS.encode(command), self._outcomes)
 
-    def _lock(self, steps: Sequence[LockPart]) -> Deferred[Any]:
+    def _lock(self, steps: Sequence[LockPart], seconds: float) -> Deferred[Any]:
         """Wait until one of the parts can be locked. Log those that can, and answer with their votes."""
         spanning = self._machine.spanning
         parts = [TRANSACTIONS.decode(step.part) for step in steps]
@@ -197,50 +180,15 @@ class TransactionHandlers(Handlers):
                 return self._submit(GROUP_COMMANDS.encode(CommitSteps(tuple(needed))), answer)
             return self._refer_to_leader() or self._answer(answer())
 
-        return self._queue.run(calls, LOCK_HELD_SECONDS, log)
+        return self._queue.run(calls, seconds, log)
 
-    # ── backups ────────────────────────────────────────────────────────────────────────────────────
 
-    def pause(self, body: bytes) -> Deferred[Any]:
-        """Handle ADM_PAUSE."""
-        request = PAUSE_REQUESTS.decode(body)
-        if wrong := self._wrong_server(self._gid, request.gid) or self._wrong_cluster(request.cluster):
-            return wrong
-        if not request.ends:
-            return self._refer_to_leader() or ensureDeferred(self._begin_pause(request.number))
-        pause = self._present_pauses().pop(request.number, None)
-        self._queue.admit()
-        return self._answer(Done(pause is not None and pause.arrivals == self._arrivals()))
+def _limited(seconds: float) -> float:
+    return min(seconds, LOCK_HELD_SECONDS) if seconds > 0 else 0.0
 
-    async def _begin_pause(self, number: int) -> Any:
-        pause = self._present_pauses()[number] = _Pause(self._term(), self._long_polls.clock.seconds() + PAUSE_SECONDS)
-        # The log of a new leader can contain locks that it has not applied yet.
-        confirmed = await self._read(Read(()), unchanged)
-        if confirmed != ():
-            self._pauses.pop(number, None)
-            return confirmed
-        await self._long_polls.wait_until(self._is_drained, DRAIN_SECONDS)
-        if not self._is_drained() or number not in self._present_pauses():
-            self._pauses.pop(number, None)
-            self._queue.admit()
-            return Done(False)
-        self._pauses[number] = pause._replace(arrivals=self._arrivals())
-        return Done(True)
 
-    def _is_drained(self) -> bool:
-        return not self._queue.is_locking and not self._machine.spanning.has_locks
-
-    def _present_pauses(self) -> dict[int, _Pause]:
-        """Return the pauses, after deleting those that are over. In another term, other leaders may have locked."""
-        now, term = self._long_polls.clock.seconds(), self._term()
-        self._pauses = {key: pause for key, pause in self._pauses.items() if pause.term == term and now < pause.until}
-        return self._pauses
-
-    def _arrivals(self) -> tuple[int, int]:
-        """Return a value that changes whenever a shard arrives, which may bring locks or newer transactions."""
-        return self._machine.configuration.num, sum(isinstance(copy.state, Pulling) for copy in self._machine.copies)
-
-    def _term(self) -> int:
-        """Return the term in which this member leads; -1 if it does not."""
-        replica = self._replica()
-        return replica.standing.term if replica is not None and replica.is_leader else -1
+def _footprint_of_scan(query: Scan | ReadRange | ReadSteps | ReadAt) -> Footprint:
+    if isinstance(query, ReadSteps):
+        transaction = TRANSACTIONS.decode(query.transaction)
+        return footprint_of(transaction.when + transaction.then + transaction.otherwise)
+    return Footprint((), [(query.after or "", None) if isinstance(query, Scan) else (query.start, query.end)])

@@ -44,6 +44,9 @@ FIRST_VOTE_SECONDS = 2.0
 """A transaction is aborted if no group has voted after this time."""
 OTHER_VOTES_SECONDS = 1.0
 """It is also aborted so long after its first vote: a group may be down, and a move can cause a deadlock."""
+VOTE_SECONDS: Final = 0.2
+"""A part stops waiting for a lock so long before the abort. Otherwise a long queue would give each lock to a
+transaction that is aborted before its vote arrives."""
 ASK_AFTER_SECONDS = 0.5
 """The home is asked about a lock that is so old."""
 
@@ -184,8 +187,13 @@ class Coordinator:
                 gid = min(gids.values())
                 part = transaction.select({key for key in gids if gids[key] == gid})
                 if gid != voting.waits_for[0]:
-                    voting.waits_for, is_queued = (gid, "it has not answered, or other transactions have locks"), False
-                outcome = await self._sender.send(gid, LockPart(id_, TRANSACTIONS.encode(part), row.caller), is_queued)
+                    voting.waits_for, is_queued = (gid, "it has not answered"), False
+                seconds = voting.abort_at - VOTE_SECONDS - self._clock.seconds() if is_queued else 0.0
+                if seconds < 0:
+                    voting.waits_for = (gid, "other transactions have locked them")
+                    await self._abort(id_, voting)
+                    continue
+                outcome = await self._sender.send(gid, LockPart(id_, TRANSACTIONS.encode(part), row.caller), seconds)
                 if type(outcome) is Done:
                     await self._count_vote(id_, voting, gid, VOTES.decode(outcome.value))
                 elif type(outcome) is WrongGroup and outcome.is_locked:

@@ -14,6 +14,7 @@ from twisted.logger import Logger
 from twisted_kv.constants import CONFIGURATION_HELD_SECONDS, COPY_CHUNK_BYTES
 from twisted_kv.errors import StartRefused
 from twisted_kv.interfaces import LeaderCall
+from twisted_kv.replica.handlers.backup_pauses import BackupPauses
 from twisted_kv.replica.handlers.group_reports import NO_CONFIGURATION
 from twisted_kv.replica.log.ready_loop import Replica
 from twisted_kv.replica.member_parts import MemberParts
@@ -67,6 +68,7 @@ class GroupTasks(Tasks):
             it.
         on_failed: called if the server must stop, because the group was recovered without it.
         take_steps: executes steps of two-phase commit in this group.
+        pauses: during which no shard is copied.
 
     Attributes:
         coordinator: runs beside the other tasks, of which only a few run at once.
@@ -82,6 +84,7 @@ class GroupTasks(Tasks):
         consistency_check: ConsistencyCheck,
         on_failed: Callable[[StartRefused], None],
         take_steps: Callable[[CommitSteps], Deferred[Any]],
+        pauses: BackupPauses,
     ) -> None:
         gid, clock, ask_controllers = parts.gid, parts.clock, parts.ask_controllers
         assert ask_controllers is not None
@@ -97,6 +100,7 @@ class GroupTasks(Tasks):
         self._clock = clock
         self._machine = machine
         self._asked_at = asked_at
+        self._pauses = pauses
         self._old_owners = OldOwners(ask, clock, self._configuration)
         self._recovered_shards = RecoveredShards(gid, replica, machine, ask, clock, self._configuration)
         self._claim = ClaimCheck(
@@ -243,8 +247,14 @@ class GroupTasks(Tasks):
     async def pull(self, task: Pull) -> None:
         """Copy a shard: fetch its chunks and append them to the log. While one is logged, the next one is requested.
 
-        This ends when the freeze has to be requested, or when the state did not expect a chunk.
+        This ends when the freeze has to be requested, when the state did not expect a chunk, or for a backup.
         """
+        if self._pauses.is_paused():
+            raise NotReady
+        with self._pauses.copying():
+            await self._pull(task)
+
+    async def _pull(self, task: Pull) -> None:
         logged: Deferred[bool] = succeed(True)
         owner = (task.source.gid, task.source.joined)
         self._copying.append(owner)
@@ -262,7 +272,7 @@ class GroupTasks(Tasks):
                 if answer.state == "rows":
                     self._frozen_at.setdefault((task.shard, task.num), begun)
                 logged = ensureDeferred(self._log_chunk(task, answer))
-                if answer.level:
+                if answer.level or (answer.state == "ahead" and self._pauses.is_paused()):
                     await logged
                     return
                 task = msgspec.structs.replace(task, chunk=task.chunk + 1, cursor=answer.cursor)

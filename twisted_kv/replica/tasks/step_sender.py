@@ -25,7 +25,7 @@ from twisted_kv.state_machine.configuration import Configuration
 from twisted_kv.state_machine.group.shard_group import GroupMachine
 from twisted_kv.transport.protocol import Outcomes, Rejected
 
-REQUEST_SECONDS: Final = LOCK_HELD_SECONDS + 1.5
+REQUEST_SECONDS: Final = LOCK_HELD_SECONDS + 1.0
 REQUEST_STEPS_MAX: Final = 256
 FORGET_SECONDS: Final = 0.1
 """Nobody waits for a Forget, so many of them share a log entry."""
@@ -74,16 +74,16 @@ class StepSender:
         gid, num = self._hints.get(shard, (0, -1))
         return gid if num == configuration.num else configuration.shards[shard]
 
-    def send(self, gid: int, step: CommitStep, is_alone: bool = False) -> Deferred[Outcome]:
+    def send(self, gid: int, step: CommitStep, seconds: float = 0.0) -> Deferred[Outcome]:
         """Send a step once. Fires with its outcome, or with a Refused that says why there is none.
 
         Args:
-            is_alone: in a request of its own, so that it keeps its place in the queue of the leader.
+            seconds: how long a LockPart may wait in the queue of the leader. It then has a request of its own.
         """
         outcome: Deferred[Outcome] = FastDeferred()
         kind = type(step)
-        if is_alone:
-            self._start(self._request(gid, [(step, outcome)]))
+        if seconds:
+            self._start(self._request(gid, [(step, outcome)], seconds))
         elif (gid, kind) in self._batches:
             self._batches[gid, kind][0].append((step, outcome))
         else:
@@ -122,8 +122,8 @@ class StepSender:
         request.addErrback(lambda failure: failure.trap(CancelledError) and None)
         request.addBoth(lambda result: self._requests.pop(request) or result)
 
-    async def _request(self, gid: int, batch: _Batch) -> None:
-        answer = await self._call(gid, CommitSteps(tuple([step for step, _ in batch]), self._machine.cluster))
+    async def _request(self, gid: int, batch: _Batch, seconds: float = 0.0) -> None:
+        answer = await self._call(gid, CommitSteps(tuple([step for step, _ in batch]), self._machine.cluster, seconds))
         outcomes = answer.outcomes if isinstance(answer, Outcomes) else ()
         if not outcomes:
             self._hints = {shard: hint for shard, hint in self._hints.items() if hint[0] != gid}

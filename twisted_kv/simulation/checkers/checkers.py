@@ -49,6 +49,7 @@ FIRST_CLAIM: Final = "first claim"
 NEWEST_CONFIGURATION: Final = "newest configuration"
 CHANGED_ONCE: Final = "changed once"
 LINEARIZABLE: Final = "linearizable"
+SERIALIZABLE: Final = "serializable"
 DECIDED: Final = "decided"
 EXACTLY_ONCE: Final = "exactly once"
 DURABLE: Final = "durable"
@@ -107,6 +108,7 @@ CHECKERS: Final[Mapping[str, str]] = {
     NEWEST_CONFIGURATION: "the newest configuration is never older than one received by any client before the query",
     CHANGED_ONCE: "a change reported as done was made once, and one reported as refused was never made",
     LINEARIZABLE: "the calls on each key have an order in which one register would return the same results",
+    SERIALIZABLE: "transactions over several keys have a serial order, and every read and backup has the whole sum",
     DECIDED: "the search for this order ended within its limit of steps",
     EXACTLY_ONCE: "an appended token is stored once at most, and the tokens of a client are in the order of its calls",
     DURABLE: "every acknowledged token is stored at the end",

@@ -6,7 +6,7 @@ Events of a group are counted at the first replica that applies an entry.
 
 from __future__ import annotations
 
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Mapping, Sequence
 from typing import Any
 
 from twisted_kv.simulation.checkers.checkers import LogPosition
@@ -24,6 +24,7 @@ from twisted_kv.state_machine.commands import (
     Write,
     WrongGroup,
 )
+from twisted_kv.state_machine.commit_commands import ABORTED, CommitStep, CommitSteps, Decide, LockPart, TransactionId
 from twisted_kv.state_machine.configuration import Configuration, shard_of
 from twisted_kv.state_machine.controller_commands import CONTROLLER_COMMANDS, AdminCommand, Configured, EndEpoch
 from twisted_kv.state_machine.members import parse_membership
@@ -54,6 +55,7 @@ class Coverage:
         self._applied: dict[str, int] = {}
         self._ahead_of_log: set[str] = set()
         self._falsely_failed: set[str] = set()
+        self.decided: set[TransactionId] = set()
         self._permitted: set[bytes] = set()
         self._installing: set[str] = set()
 
@@ -204,6 +206,9 @@ class _GroupCoverage:
                 if value.caller:
                     self._on_user_write(command, reply)
                 return
+            case CommitSteps(steps=steps):
+                self._on_steps(steps, reply)
+                return
             case SetMembers(members=members):
                 if any(spare.node < members.last_node for spare in members.spares):
                     self._coverage.reach("spare took a place")
@@ -222,6 +227,8 @@ class _GroupCoverage:
                     self._coverage.reach("install repeated")
                 elif any(None in decode_run(run).values.values() for run in value.runs):
                     self._coverage.reach("key deleted while its shard was copied")
+                if reply.value and value.last:
+                    self._on_arrival(value.shard, machine)
             case Drop():
                 if reply.value is True:
                     if (value.shard, value.num) in self._dropped:
@@ -233,7 +240,7 @@ class _GroupCoverage:
         coverage = self._coverage
         for operation, outcome in zip(write.operations, outcomes, strict=True):
             if isinstance(outcome, WrongGroup):
-                coverage.reach("not served when applied")
+                coverage.reach("write met a lock" if outcome.is_locked else "not served when applied")
             elif isinstance(outcome, Expired):
                 coverage.reach("session expired")
             elif isinstance(outcome, Done):
@@ -241,6 +248,22 @@ class _GroupCoverage:
                 if coverage.was_written(shard, operation.session, operation.sequence):
                     coverage.reach("repeat suppressed")
                 coverage.on_write_done(shard, operation.session, operation.sequence, self._gid)
+
+    def _on_steps(self, steps: Sequence[CommitStep], outcomes: Any) -> None:
+        decided = self._coverage.decided
+        for step, outcome in zip(steps, outcomes, strict=True):
+            if isinstance(step, Decide) and outcome == Done(True):
+                decided.add(step.id)
+                if step.refusal is not None and step.refusal.error == ABORTED:
+                    self._coverage.reach("transaction aborted")
+            elif isinstance(step, LockPart) and isinstance(outcome, Done) and step.id in decided:
+                self._coverage.reach("lock taken after the decision")
+
+    def _on_arrival(self, shard: int, machine: Any) -> None:
+        if any(lock.shard == shard for lock in machine.spanning.locks()):
+            self._coverage.reach("lock moved with its shard")
+        if any(home == shard for (home, _, _), _ in machine.spanning.homed()):
+            self._coverage.reach("transaction moved with its home")
 
     def _on_user_write(self, command: bytes, outcomes: Any) -> None:
         refused = [isinstance(outcome, Refused) and outcome.error == "NotAuthorized" for outcome in outcomes]

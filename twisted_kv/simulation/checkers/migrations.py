@@ -40,6 +40,7 @@ from twisted_kv.state_machine.commands import (
 from twisted_kv.state_machine.commit_commands import CommitSteps
 from twisted_kv.state_machine.configuration import Configuration
 from twisted_kv.state_machine.keys.key_table import KEY_SPACE
+from twisted_kv.state_machine.keys.lock_table import HOME_SPACE, LOCK_SPACE
 from twisted_kv.state_machine.move_commands import Drop, Freeze, Install
 from twisted_kv.state_machine.revisions import RaiseRevisions
 from twisted_kv.state_machine.sessions import COUNTER_ROW
@@ -311,8 +312,10 @@ class _GroupHistory:
 
 
 def _row_hashes(contents: Shard) -> Mapping[tuple[str, str], int]:
-    """Return (space, name) → hash of the value, for all keys and sessions of a copy."""
+    """Return (space, name) → hash of the value, for all keys, sessions, locks and transactions of a copy."""
     rows = {(SESSION_SPACE, name): zlib.crc32(value) for name, value in contents.sessions.rows()}
+    for space, table in ((LOCK_SPACE, contents.keys.locks), (HOME_SPACE, contents.keys.homed)):
+        rows |= {(space, name): zlib.crc32(table.row_value(name) or b"") for name in table.names()}
     for key, record in contents.keys.records.items():
         rows[KEY_SPACE, key] = zlib.crc32(record.encode()) if isinstance(record, str) else ~zlib.crc32(record)
     return rows

@@ -77,6 +77,11 @@ class ReferenceModel:
         """Check nothing any more of these shards: their group was recovered without all writes."""
         self._forgotten.update(shards)
 
+    @property
+    def has_forgotten(self) -> bool:
+        """Whether any shard is no longer checked."""
+        return bool(self._forgotten)
+
     def is_forgotten(self, shard: int) -> bool:
         """Whether this shard is no longer checked."""
         return shard in self._forgotten

@@ -61,11 +61,13 @@ class ShapeHints(msgspec.Struct, frozen=True):
         short_lived_key_clients: clients with short-lived keys in a shard that all clients use.
         users: clients are users with permissions, which administrators change.
         coordination: probability that some clients use watches, leases and locks.
+        spanning: some clients use transactions over several shards, and one takes backups.
         replacements: an operator replaces servers by new ones.
         recoveries: groups and controllers lose a majority of their servers for good, and an operator recovers them.
         old_directories: they are recovered from directories that may be old. So acknowledged writes can be lost, and no
             clients are used that would report this.
         mistakes: an operator makes one of these (workloads/mistakes.py), and a founder may lose its directory.
+        seconds: duration of the faults, unless the run is short.
         is_short: few clients call for a short time, so that thousands of runs are possible.
         self_changing: probability that the last group is one of two servers, or has a spare.
     """
@@ -95,6 +97,8 @@ class ShapeHints(msgspec.Struct, frozen=True):
     mistakes: tuple[str, ...] = ()
     is_short: bool = False
     self_changing: float = 0.2
+    spanning: bool = False
+    seconds: tuple[float, ...] = (4.0, 8.0, 12.0)
 
 
 class Plan(msgspec.Struct, frozen=True):
@@ -365,6 +369,28 @@ PLANS: Final[Mapping[str, Plan]] = {
             shape=ShapeHints(groups=(2,), members=(3,), shard_moves=0.9, coordination=1.0),
         ),
         Plan(
+            "transactions",
+            {"crash_leader": 3.0, "isolate_leader": 3.0, "pause_leader": 2.0, "crash": 1.0, "crash_group": 1.0}
+            | {"separate_groups": 2.0, "halves": 1.0, "unreliable": 1.5, "storm": 1.0, "withhold": 1.0}
+            | {"kill_at_migration": 1.0, "power_cut": 0.5, "slow_disk": 1.0, "replay_commands": 4.0},
+            (0.2, 1.0),
+            (0.1, 1.5),
+            churn_seconds=(0.2, 1.5),
+            shape=ShapeHints(
+                controllers=(1, 1, 3),
+                groups=(2, 2, 3),
+                members=(3,),
+                seconds=(3.0, 5.0),
+                log_bytes_max=(3_000, 30_000, 1 << 20),
+                shard_moves=0.9,
+                sessions_max=(4, 4096, 4096),
+                chunk_bytes=(250, 1000, ROWS_CHUNK_BYTES),
+                coordination=0.2,
+                spanning=True,
+            ),
+            consensus=MIXED,
+        ),
+        Plan(
             "members",
             {"crash_leader": 3.0, "crash": 3.0, "terminate": 1.0, "isolate_leader": 2.0, "halves": 1.0, "minority": 2.0}
             | {"pause": 1.0, "pause_leader": 1.0, "unreliable": 1.0, "storm": 0.5, "power_cut": 1.0, "slow_disk": 1.0}
@@ -404,6 +430,13 @@ PLANS: Final[Mapping[str, Plan]] = {
                 recoveries=True,
                 old_directories=True,
             ),
+            consensus=MIXED,
+        ),
+        Plan(
+            "lost-locks",
+            {"crash_leader": 1.0, "crash": 1.0, "isolate_leader": 1.0, "minority": 1.0, "slow_link": 1.0},
+            churn_seconds=(0.5, 3.0),
+            shape=ShapeHints(groups=(2, 3), members=(3,), recoveries=True, old_directories=True, spanning=True),
             consensus=MIXED,
         ),
         Plan(

@@ -5,7 +5,8 @@ again that were decided long ago. Commands are replayed in bursts, above all dur
 the system promises to handle them:
 
 - Proposed by the leader again, whether or not they were applied, because they are harmless when repeated
-  (state_machine/*commands.py): Configure, Install, Freeze, Dropped, AdoptUsers of a group; Found of the controllers.
+  (state_machine/*commands.py): Configure, Install, Freeze, Dropped, AdoptUsers and CommitSteps of a group; Found of
+  the controllers.
 - Sent to their request handler again: Drop, Open, CloseSessions, Enroll and Claim; Write and Administer only if they
   were applied with a final outcome. Otherwise the client may have been informed that the command was not executed, and
   then it must not be sent again. A Write also goes to other groups, as a retry does after its shard has moved.
@@ -35,6 +36,7 @@ from twisted_kv.state_machine.commands import (
     Refused,
     Write,
 )
+from twisted_kv.state_machine.commit_commands import CommitSteps, LockPart
 from twisted_kv.state_machine.configuration import next_configuration
 from twisted_kv.state_machine.controller_commands import (
     CONTROLLER_COMMANDS,
@@ -47,7 +49,16 @@ from twisted_kv.state_machine.controller_commands import (
 )
 from twisted_kv.state_machine.move_commands import Drop, Dropped, Freeze, Install
 from twisted_kv.state_machine.users import Users
-from twisted_kv.transport.protocol import CTL_CHANGE, CTL_CLAIM, CTL_ENROLL, KV_CLOSE, KV_OPEN, KV_WRITE, SHARD_DROP
+from twisted_kv.transport.protocol import (
+    CTL_CHANGE,
+    CTL_CLAIM,
+    CTL_ENROLL,
+    KV_CLOSE,
+    KV_OPEN,
+    KV_WRITE,
+    SHARD_DROP,
+    SHARD_LOCK,
+)
 
 _CONTROLLERS: Final = 0
 _COMMANDS_KEPT: Final = 60
@@ -65,6 +76,7 @@ _TASK_WEIGHTS: Final[Mapping[type, float]] = {
     Drop: 3.0,
     CreateCluster: 0.2,
     AdoptUsers: 2.0,
+    CommitSteps: 12.0,
 }
 """Commands that leaders propose because of their state → weight."""
 _REQUEST_WEIGHTS: Final[Mapping[type, float]] = {
@@ -187,7 +199,9 @@ class ReplayedCommands:
 
     def _send_recorded(self, gid: int, what: str, value: Any, command: bytes) -> None:
         self._world.trace.record_notable("replay", what, gid=gid, kind=type(value).__name__)
-        self._send(gid, _VERBS.get(type(value), ""), command)
+        # Locks go through the leader's queue, which a backup can pause.
+        is_lock = isinstance(value, CommitSteps) and isinstance(value.steps[0], LockPart)
+        self._send(gid, SHARD_LOCK if is_lock else _VERBS.get(type(value), ""), command)
 
     def _make_altered(self, gid: int) -> Iterator[Any]:
         """Generate one altered command of each type, as far as there are any."""

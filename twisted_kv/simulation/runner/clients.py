@@ -11,9 +11,10 @@ from typing import Any, Final
 from twisted_kv.client.clerk import Clerk
 from twisted_kv.simulation.checkers.checkers import KEYS_EXPIRE, LEASES, LOCKS, READ_YOUR_WRITES, WATCHES
 from twisted_kv.simulation.checkers.history import CallHistory
+from twisted_kv.simulation.checkers.serializability import TransactionHistory
 from twisted_kv.simulation.checkers.watched_changes import WatchedChanges
 from twisted_kv.simulation.cluster.authenticated_clients import ANONYMOUS, ClientIdentity, authenticated_admin
-from twisted_kv.simulation.cluster.cluster import Cluster
+from twisted_kv.simulation.cluster.cluster import CONTROLLERS, Cluster
 from twisted_kv.simulation.nemesis.plans import Plan
 from twisted_kv.simulation.runner.run_parameters import TIMEOUT_SECONDS_MAX, Shape
 from twisted_kv.simulation.workloads.actor import Actor, ClientContext, IClerk, ReplaceableClerk
@@ -38,6 +39,14 @@ from twisted_kv.simulation.workloads.keys import (
     SingleWriterClient,
     TransactionClient,
     with_reads,
+)
+from twisted_kv.simulation.workloads.spanning import (
+    ACCOUNTS,
+    LISTS,
+    BackupClient,
+    ListClient,
+    RandomStepsClient,
+    TransferClient,
 )
 from twisted_kv.simulation.workloads.users import UserWorkload
 from twisted_kv.simulation.world.world import World, between, chance, one_of
@@ -77,6 +86,7 @@ class RunClients:
         callers: clients that call from the beginning.
         watchers: those of them that watch keys.
         administrators: clients that change the configuration.
+        transactions: those over several shards.
         hosts: names of the hosts of all Clerks.
         clerks: Clerks that are closed and replaced during the run.
     """
@@ -95,9 +105,11 @@ class RunClients:
         self._is_replacing = False
         self.clerks: list[ReplaceableClerk] = []
         self.hosts: list[str] = []
+        self.transactions = TransactionHistory()
         self.callers: Sequence[Actor] = [
             *self._make_clients(),
             *self._choose(chain(self._make_scanning_clients(), self._make_coordinating_clients())),
+            *(self._make_spanning_clients() if plan.shape.spanning else ()),
         ]
         self.watchers = [client for client in self.callers if isinstance(client, WatchingClient)]
         self.administrators = list(self._make_administrators())
@@ -183,6 +195,16 @@ class RunClients:
         for number in range(holders_max + 2):
             yield LockClient(self._context(f"holder-{number}"), "shared", resource)
 
+    def _make_spanning_clients(self) -> Iterator[Actor]:
+        """Yield clients with transactions over several shards."""
+        for number in range(2):
+            yield ListClient(self._context(f"lister-{number}", number), self.transactions)
+            yield TransferClient(self._context(f"payer-{number}", number + 1), self.transactions)
+            yield RandomStepsClient(self._context(f"stepper-{number}", number + 2), self.transactions, self._keys)
+        controllers = partial(self._cluster.endpoints, CONTROLLERS)
+        on_backup = partial(self._world.reach, "backup during transactions")
+        yield BackupClient(self._context("backup"), self.transactions, controllers, on_backup)
+
     def _context(self, name: str, number: int = 0) -> ClientContext:
         """Return the context of a client that makes its own Clerks. The number selects its timeout."""
         world = self._world
@@ -231,7 +253,8 @@ class RunClients:
             self._replace_clerk_later(clerks)
 
     def _make_administrators(self) -> Iterator[Administrator]:
-        busy_shards = sorted({shard_of(key, SHARDS) for key in self._keys.names}) if self._shape.shard_moves else []
+        busy_keys = [*self._keys.names, *((*LISTS, *ACCOUNTS) if self._plan.shape.spanning else ())]
+        busy_shards = sorted({shard_of(key, SHARDS) for key in busy_keys}) if self._shape.shard_moves else []
         for number in range(self._shape.administrators):
             name = f"churn-{number}"
             yield Administrator(

@@ -43,6 +43,7 @@ from twisted_kv.simulation.checkers.independent_rules import shard_of_key
 from twisted_kv.simulation.cluster.cluster import CONTROLLERS, Cluster
 from twisted_kv.simulation.workloads.administrators import CheckedControllerClerk
 from twisted_kv.simulation.workloads.coordination import WatchingClient
+from twisted_kv.simulation.workloads.spanning import PREFIX as SPANNING_PREFIX
 from twisted_kv.simulation.world.world import World, one_of, shuffled
 from twisted_kv.transport.protocol import PEER_STEP
 
@@ -287,7 +288,9 @@ class RecoveryPhase:
             while True:
                 chunk = await self._auditor.scan(shard, after, bytes_max, timeout=RECOVERY_SECONDS)
                 order = [*([] if after is None else [after]), *chunk.keys]
-                if order != sorted(set(order)) or not set(chunk.keys) <= calls.keys():
+                if order != sorted(set(order)) or any(
+                    key not in calls and not key.startswith(SPANNING_PREFIX) for key in chunk.keys
+                ):
                     self._add_violation(
                         SCAN_RESULTS,
                         f"a scan of shard {shard} after {after!r} returns {chunk.keys}; possible are {keys}",

@@ -105,7 +105,7 @@ def draw_shape(random: Random, plan: Plan) -> Shape:
         keys=one_of(random, (1, 3, 8)),
         full_mix=random.random() < 0.5,
         timeouts=tuple(one_of(random, (0.4, 1.5, TIMEOUT_SECONDS_MAX)) for _ in range(3)),
-        seconds=one_of(random, (0.7, 1.5) if hints.is_short else (4.0, 8.0, 12.0)),
+        seconds=one_of(random, (0.7, 1.5) if hints.is_short else hints.seconds),
         controllers=one_of(random, hints.controllers),
         administrators=one_of(random, hints.administrators),
         reads=hints.reads,

@@ -30,6 +30,7 @@ from twisted_kv.simulation.checkers.checkers import (
     NO_FAILED_CALLS,
     NO_LEAKS,
     RUN_COMPLETED,
+    SERIALIZABLE,
     SERVERS_REPLACED,
     UNKNOWN_ERROR_UNKNOWN,
     Violation,
@@ -215,6 +216,8 @@ class SingleRun:
                 self._late_events.append(Event(finding.at, CHECKER, f"event of a violation: {checker}", ()))
             yield Violation(checker, f"{finding.key}: {finding.reason}")
         yield from check_exactly_once(self._history, self._recovery.final_values)
+        if not self._cluster.checker.migrations.model.has_forgotten:  # lost entries can leave half a transaction
+            yield from (Violation(SERIALIZABLE, text) for text in self._clients.transactions.anomalies(total=0))
         failures = self._history.failed_count + self._history.unknown_count
         if failures and self._plan.has_no_faults:
             yield Violation(NO_FAILED_CALLS, f"{failures} calls failed without any fault")

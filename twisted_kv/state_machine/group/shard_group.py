@@ -299,6 +299,11 @@ class GroupMachine:
         """The shards that the group serves, as of the last applied command."""
         return frozenset(self._shard_table.serving)
 
+    @property
+    def arrivals(self) -> int:
+        """How many shards were received completely since this object was created; not replicated."""
+        return self._moves.arrivals
+
     def serves(self, shard: int) -> bool:
         """Return whether the group serves a shard."""
         return shard in self._shard_table.serving

@@ -66,6 +66,9 @@ class ShardMoves:
         shard_table: the shard copies, whose states are changed.
         group_state: receives configurations and pending drops.
         on_event: called with events for the log of the server, once for each transition; no part of the state.
+
+    Attributes:
+        arrivals: shards that were received completely since this object was created; no part of the state.
     """
 
     def __init__(
@@ -79,6 +82,7 @@ class ShardMoves:
         self._shard_table = shard_table
         self._group_state = group_state
         self._on_event = on_event
+        self.arrivals = 0
         self._tasks: tuple[Task, ...] | None = None
 
     def tasks(self) -> Sequence[Task]:
@@ -184,6 +188,7 @@ class ShardMoves:
         copy.contents.install(map(decode_run, command.runs) if batches is None else batches)
         if command.last:
             copy.contents.finish_install()
+            self.arrivals += 1
             if self._recoveries:
                 # The group was recovered. Lost servers may have served this copy already.
                 copy.contents.skip_numbers(self._recoveries)

@@ -1,0 +1,216 @@
+"""Checks that transactions over several keys are strictly serializable; public through ``twisted_kv.testing``.
+
+The transactions append unique items to lists, and read whole lists. Every read then shows the order of the writes
+before it, so the order that any serial execution must have can be derived, and searched for a cycle. This needs linear
+time, where a search over all orders needs exponential time.
+
+Source: Kingsbury and Alvaro, "Elle: Inferring Isolation Anomalies from Experimental Observations" (2020).
+"""
+
+from __future__ import annotations
+
+from collections import defaultdict
+from collections.abc import Hashable, Iterable, Iterator, Mapping
+from contextlib import contextmanager
+from graphlib import CycleError, TopologicalSorter
+from itertools import count, pairwise
+from typing import Literal
+
+from twisted_kv.errors import KVError
+
+
+class NotSerializable(AssertionError):
+    """No order of the transactions explains their results."""
+
+
+class RecordedTransaction:
+    """One transaction of a history: what it tries to write, and what it has read.
+
+    Attributes:
+        client: the name that it was given.
+        outcome: "unknown" also while it runs.
+    """
+
+    def __init__(self, client: str, begun: int) -> None:
+        self.client = client
+        self.outcome: Literal["committed", "failed", "unknown"] = "unknown"
+        self._begun = begun
+        self._ended = 0
+        self._appends: list[tuple[str, Hashable]] = []
+        self._reads: dict[str, tuple[Hashable, ...]] = {}
+        self._sum: int | None = None
+
+    def appends(self, key: str, item: Hashable) -> None:
+        """Record an append, before it is sent. No other append to the key may have an equal item."""
+        self._appends.append((key, item))
+
+    def read(self, key: str, items: Iterable[Hashable]) -> None:
+        """Record the list that a key had before this transaction's own appends; an absent key has an empty one."""
+        self._reads[key] = tuple(items)
+
+    def read_balances(self, balances: Iterable[int]) -> None:
+        """Record the balances of all accounts, between which other transactions transfer amounts."""
+        self._sum = sum(balances)
+
+    def __str__(self) -> str:
+        parts = [f"read {key!r} up to {items[-1:]!r}" for key, items in self._reads.items()]
+        parts += [f"append {item!r} to {key!r}" for key, item in self._appends]
+        return f"{self.client} #{self._begun} ({self.outcome}: {', '.join(parts)})"
+
+
+_Node = RecordedTransaction | int
+"""A transaction, or the moment at which one has returned."""
+
+
+class TransactionHistory:
+    """The transactions of any number of clients in one process, with any kind of Clerk.
+
+    >>> history = TransactionHistory()
+    >>> with history.transaction("writer") as recorded:
+    ...     recorded.appends("a", 1)
+    ...     recorded.appends("b", 1)
+    >>> with history.transaction("reader") as recorded:
+    ...     recorded.read("a", [1])
+    ...     recorded.read("b", [])
+    >>> history.anomalies()[0].partition(":")[0]
+    'these transactions must each come before the next, in a cycle'
+    """
+
+    def __init__(self) -> None:
+        self._events = count(1)
+        self._transactions: list[RecordedTransaction] = []
+
+    def __len__(self) -> int:
+        return len(self._transactions)
+
+    @contextmanager
+    def transaction(self, client: str = "client") -> Iterator[RecordedTransaction]:
+        """Record the transaction that is executed in a ``with`` block.
+
+        It has committed if the block ends normally, and has failed after a KVError that is definite. After any other
+        exception its outcome is unknown. Exceptions are passed on.
+        """
+        recorded = RecordedTransaction(client, next(self._events))
+        self._transactions.append(recorded)
+        try:
+            yield recorded
+        except KVError as error:
+            recorded.outcome = "failed" if error.definite else "unknown"
+            raise
+        recorded.outcome, recorded._ended = "committed", next(self._events)
+
+    def check(self, total: int | None = None) -> None:
+        """Check that the transactions have a serial order in which each one follows all that returned before it began.
+
+        Args:
+            total: the sum of all balances; None: any, but always the same.
+
+        Raises:
+            NotSerializable: the text names the transactions that contradict each other.
+        """
+        if found := self.anomalies(total):
+            raise NotSerializable("\n".join(found[:10]))
+
+    def anomalies(self, total: int | None = None) -> list[str]:
+        """Return what ``check`` would raise, as a list of texts."""
+        committed = [each for each in self._transactions if each.outcome == "committed"]
+        writers = {append: each for each in self._transactions for append in each._appends}
+        if len(writers) < sum(len(each._appends) for each in self._transactions):
+            raise ValueError("two appends to one key have equal items, so the checker cannot tell them apart")
+        orders: dict[str, tuple[Hashable, ...]] = {}
+        for each in committed:
+            orders |= {key: items for key, items in each._reads.items() if len(items) >= len(orders.get(key, ()))}
+        found = [*_wrong_sums(committed, total), *_impossible_reads(committed, orders, writers)]
+        return found or _cycle(_dependencies(committed, orders, writers))
+
+
+_Writers = Mapping[tuple[str, Hashable], RecordedTransaction]
+_Orders = Mapping[str, tuple[Hashable, ...]]
+"""Key → the longest list that was read."""
+
+
+def _wrong_sums(committed: list[RecordedTransaction], total: int | None) -> Iterator[str]:
+    for each in committed:
+        total = each._sum if total is None else total
+        if each._sum not in (None, total):
+            yield f"{each.client} #{each._begun} read balances with the sum {each._sum}, not {total}"
+
+
+def _impossible_reads(committed: list[RecordedTransaction], orders: _Orders, writers: _Writers) -> Iterator[str]:
+    for key, order in orders.items():
+        seen: set[Hashable] = set()
+        for item in order:
+            writer = writers.get((key, item))
+            if writer is None:
+                yield f"{key!r} contains {item!r}, which nobody has appended"
+            elif writer.outcome == "failed":
+                yield f"{key!r} contains {item!r} of {writer}"
+            elif item in seen:
+                yield f"{key!r} contains {item!r} twice"
+            seen.add(item)
+    for each in committed:
+        for key, items in each._reads.items():
+            if items != orders[key][: len(items)]:
+                yield f"{each} read a list of {key!r} that is not the beginning of {orders[key]!r}"
+
+
+def _dependencies(
+    committed: list[RecordedTransaction], orders: _Orders, writers: _Writers
+) -> dict[_Node, dict[_Node, str]]:
+    """Return node → those that must come before it, with the reasons."""
+    before: defaultdict[_Node, dict[_Node, str]] = defaultdict(dict)
+    # A transaction with an unknown outcome has committed if any of its items was read.
+    observed = {(key, item): writers[key, item] for key, order in orders.items() for item in order}
+    effective = dict.fromkeys([*committed, *observed.values()])
+    # Items that nobody has read follow all others of their key, in an unknown order.
+    unread: defaultdict[str, list[RecordedTransaction]] = defaultdict(list)
+    for each in effective:
+        for key, item in each._appends:
+            if (key, item) not in observed:
+                unread[key].append(each)
+
+    def following(key: str, place: int) -> list[RecordedTransaction]:
+        return [writers[key, orders[key][place]]] if place < len(orders[key]) else unread[key]
+
+    for key, order in orders.items():
+        for place, item in enumerate(order):
+            for later in following(key, place + 1):
+                before[later][writers[key, item]] = f"appended to {key!r} before"
+    for each in committed:
+        for key, items in each._reads.items():
+            if items:
+                before[each][writers[key, items[-1]]] = f"appended to {key!r} what was read by"
+            for later in following(key, len(items)):
+                before[later][each] = f"read {key!r} without the item of"
+    for each in effective:
+        # It may append several items to a key, and read the key before that; but it cannot have read its own item.
+        if not any(items and writers[key, items[-1]] is each for key, items in each._reads.items()):
+            before[each].pop(each, None)
+    _add_real_time(before, committed, effective)
+    return before
+
+
+def _add_real_time(
+    before: defaultdict[_Node, dict[_Node, str]],
+    committed: list[RecordedTransaction],
+    effective: Iterable[RecordedTransaction],
+) -> None:
+    """Order each transaction after all that returned before it began. Moments save an edge for each pair."""
+    events = [(each._ended, each) for each in committed] + [(each._begun, each) for each in effective]
+    last = 0
+    for moment, each in sorted(events, key=lambda event: event[0]):
+        if moment == each._begun:
+            before[each][last] = ""
+        else:
+            before[moment], last = {each: "returned before the start of", last: ""}, moment
+
+
+def _cycle(before: dict[_Node, dict[_Node, str]]) -> list[str]:
+    try:
+        TopologicalSorter(before).prepare()
+    except CycleError as error:
+        steps = [
+            f"\n  {one} {before[other][one]}" for one, other in pairwise(error.args[1]) if not isinstance(one, int)
+        ]
+        return [f"these transactions must each come before the next, in a cycle:{''.join(steps)} the first"]
+    return []

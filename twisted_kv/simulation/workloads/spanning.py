@@ -1,0 +1,192 @@
+"""Clients with transactions over several shards: appends to lists, transfers, random steps, and backups of them.
+
+A ``TransactionHistory`` checks the first two from outside, and the reference model checks all where they are executed.
+"""
+
+from __future__ import annotations
+
+import re
+import tempfile
+from collections.abc import Callable, Sequence
+from contextlib import suppress
+from functools import partial
+from pathlib import Path
+from typing import Final
+
+from twisted.internet.task import deferLater
+
+from twisted_kv.admin.backup import Backup
+from twisted_kv.admin.backup_directory import Archive, ArchiveWriter
+from twisted_kv.client.calls.optimistic import Tx
+from twisted_kv.client.calls.transactions import Append, Get, Increment
+from twisted_kv.errors import CommandRefused, KVError
+from twisted_kv.interfaces import INetwork
+from twisted_kv.real_store import memory_directory
+from twisted_kv.simulation.checkers.serializability import TransactionHistory
+from twisted_kv.simulation.workloads.actor import ClerkOwner, ClientContext
+from twisted_kv.simulation.workloads.keys import SharedKeys
+from twisted_kv.simulation.world.world import between, chance, one_of, shuffled
+from twisted_kv.state_machine.keys.leases import LeaseChange
+from twisted_kv.state_machine.transactions import Condition, Step, Transaction
+
+PREFIX: Final = "spanning/"
+"""Of all keys of these clients."""
+LISTS: Final = [f"{PREFIX}list{number}" for number in range(6)]
+ACCOUNTS: Final = [f"{PREFIX}account{number}" for number in range(5)]
+"""All begin with 0, and can be overdrawn."""
+TAGS: Final = [f"{PREFIX}{{key{number}}}/" for number in range(4)]
+PAUSE_SECONDS: Final = (0.0, 0.15)
+TTL_MS: Final = (50, 300, 1500)
+BACKUP_PAUSE_SECONDS: Final = (0.2, 2.5)
+BACKUP_SECONDS: Final = 1.0
+
+
+class SpanningClient(ClerkOwner):
+    """Makes one transaction after the other, and ignores errors."""
+
+    def __init__(self, context: ClientContext, history: TransactionHistory) -> None:
+        super().__init__(context)
+        self._clerk = self._make_clerk()
+        self._history = history
+
+    async def _act(self) -> None:
+        with suppress(KVError):
+            await self._transact()
+        await deferLater(self._clock, between(self._random, *PAUSE_SECONDS))
+
+    async def _transact(self) -> None:
+        raise NotImplementedError
+
+    def _some(self, keys: Sequence[str], least: int, most: int) -> Sequence[str]:
+        return shuffled(self._random, keys)[: one_of(self._random, range(least, most + 1))]
+
+
+class ListClient(SpanningClient):
+    """Reads some lists and appends to some: by transactions, atomic reads, and calls on one key."""
+
+    _count = 0
+
+    async def _transact(self) -> None:
+        self._count += 1
+        clerk, item = self._clerk, f"<{self._name}.{self._count}>"
+        read = self._some(LISTS, 0, 3)
+        written = self._some(LISTS, 0 if read else 1, 2)
+        with self._history.transaction(self._name) as recorded:
+            for key in written:
+                recorded.appends(key, item)
+            if not written:
+                values = await self._read(read)
+            elif not read and len(written) == 1:
+                values = {}
+                await clerk.append(written[0], item, timeout=self._timeout)
+            else:
+                steps = [*map(Get, read), *[Append(key, item) for key in written]]
+                done = await clerk.transact((), steps, timeout=self._timeout)  # type: ignore[arg-type]
+                values = {entry.key: entry.value for entry in done.results if entry is not None}
+            for key in read:
+                recorded.read(key, re.findall("<.*?>", values.get(key, "")))
+
+    async def _read(self, keys: Sequence[str]) -> dict[str, str]:
+        if len(keys) > 1:
+            return await self._clerk.get_many(keys, atomic=True, timeout=self._timeout)
+        if chance(self._random, 0.5):
+            return {keys[0]: await self._clerk.get(keys[0], timeout=self._timeout)}
+        return {key: value async for key, value in self._clerk.items(keys[0], timeout=self._timeout)}
+
+
+class TransferClient(SpanningClient):
+    """Transfers amounts between accounts, and reads all balances."""
+
+    async def _transact(self) -> None:
+        (source, target), amount = self._some(ACCOUNTS, 2, 2), one_of(self._random, range(1, 10))
+        match one_of(self._random, ("increments", "function", "read", "read by function")):
+            case "increments":
+                steps = [Increment(source, -amount), Increment(target, amount)]
+                await self._clerk.transact((), steps, timeout=self._timeout)
+            case "function":
+                await self._clerk.transaction(partial(_transfer, source, target, amount), timeout=self._timeout)
+            case how:
+                with self._history.transaction(self._name) as recorded:
+                    if how == "read":
+                        balances = await self._clerk.get_many(ACCOUNTS, atomic=True, timeout=self._timeout)
+                    else:
+                        balances = await self._clerk.transaction(_read_one_by_one, timeout=self._timeout)
+                    recorded.read_balances(map(int, balances.values()))
+
+
+async def _transfer(source: str, target: str, amount: int, tx: Tx) -> None:
+    for key, change in ((source, -amount), (target, amount)):
+        tx.put(key, str(int(await tx.get(key, "0")) + change))
+
+
+async def _read_one_by_one(tx: Tx) -> dict[str, str]:
+    return {key: await tx.get(key, "0") for key in ACCOUNTS}
+
+
+class RandomStepsClient(SpanningClient):
+    """Uses conditions, ranges, refused steps, keys that expire, and leases. Its conditions also lock shared keys."""
+
+    def __init__(self, context: ClientContext, history: TransactionHistory, shared: SharedKeys) -> None:
+        super().__init__(context, history)
+        self._shared = shared
+
+    async def _transact(self) -> None:
+        random, tags = self._random, self._some(TAGS, 1, 3)
+        if chance(random, 0.3):
+            action = one_of(random, ("grant", "grant", "renew", "revoke"))
+            change = LeaseChange(action, 1, one_of(random, TTL_MS))  # type: ignore[arg-type]
+            await self._clerk._change_lease(tags[0], change, self._timeout)
+            return
+        keys = [*self._some([tag + "a" for tag in TAGS], 0, 1), *self._some(self._shared.names, 0, 1)]
+        when = tuple([Condition(key, "version", one_of(random, ("<", ">")), 1) for key in keys])
+        then, otherwise = (tuple([self._draw_step(tag) for tag in tags]) for _ in range(2))
+        if chance(random, 0.1):  # bytes cannot be appended to text
+            then += (Step("p", f"{tags[0]}a", "text", None, TTL_MS[0]), Step("a", f"{tags[0]}a", None, b"bytes"))
+        await self._clerk._execute(tags[0], Transaction(when, then, otherwise), self._timeout)
+
+    def _draw_step(self, tag: str) -> Step:
+        key, tells_old = tag + one_of(self._random, "ab"), chance(self._random, 0.5)
+        end = one_of(self._random, (None, f"{tag}c"))
+        return one_of(
+            self._random,
+            (
+                Step("p", key, "text", None, one_of(self._random, TTL_MS), tells_old=tells_old),
+                Step("p", key, "text", None, one_of(self._random, TTL_MS)),
+                Step("p", key, "leased", lease=1),
+                Step("g", key, end=end),
+                Step("d", key, end=end, tells_old=tells_old),
+            ),
+        )
+
+
+class BackupClient(SpanningClient):
+    """Takes backups, and records the balances in each.
+
+    Args:
+        controllers: returns their present endpoints.
+        on_backup: called for each complete one.
+    """
+
+    def __init__(
+        self,
+        context: ClientContext,
+        history: TransactionHistory,
+        controllers: Callable[[], Sequence[str]],
+        on_backup: Callable[[], None],
+    ) -> None:
+        super().__init__(context, history)
+        self._network: INetwork = self._clerk._network
+        self._controllers = controllers
+        self._on_backup = on_backup
+
+    async def _transact(self) -> None:
+        await deferLater(self._clock, between(self._random, *BACKUP_PAUSE_SECONDS))
+        with tempfile.TemporaryDirectory(dir=memory_directory()) as folder, suppress(CommandRefused):
+            archive = ArchiveWriter(Path(folder, "backup"))
+            arguments = (self._network, self._clock, self._random, self._controllers(), archive, BACKUP_SECONDS)
+            manifest = await Backup(*arguments, lambda _: None).take(lambda: "2000-01-01T00:00:00Z")
+            written = Archive(archive.directory, manifest)
+            stored = [each for shard in manifest.shards for each in written.read_shard(shard)]
+            with self._history.transaction(self._name) as recorded:
+                recorded.read_balances(int(each.value) for each in stored if each.key in ACCOUNTS)
+            self._on_backup()
