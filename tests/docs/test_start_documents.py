@@ -145,7 +145,7 @@ def test_the_shop_works_with_the_rights_in_the_page_on_keys(tmp_path: Path) -> N
     as_user = (
         "unset TWISTED_KV_TLS_CERT TWISTED_KV_TLS_KEY\n"
         "export TWISTED_KV_USER=shop TWISTED_KV_SECRET_FILE=shop.password\n"
-        "until twisted-kv put '{shop}/open' yes; do sleep 0.1; done\n"  # until the group has the new user
+        "until twisted-kv put shop/open yes; do sleep 0.1; done\n"  # until the group has the new user
     )
     with working_directory(tmp_path) as directory:
         write_files(TUTORIAL, directory)

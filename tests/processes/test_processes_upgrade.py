@@ -9,7 +9,7 @@ import signal
 import sqlite3
 import subprocess
 import sys
-from contextlib import closing
+from contextlib import closing, suppress
 from pathlib import Path
 from tempfile import TemporaryDirectory
 
@@ -29,6 +29,8 @@ from process_harness import (
 )
 from twisted.internet.defer import ensureDeferred, gatherResults
 
+from twisted_kv import Append, OutcomeUnknown, Unavailable
+from twisted_kv.replica.tasks import coordinator
 from twisted_kv.state_machine.configuration import shard_of
 from twisted_kv.state_machine.feature_level import FEATURE_LEVEL
 from twisted_kv.state_machine.move_commands import OTHER_FORMAT
@@ -223,6 +225,41 @@ async def test_a_cluster_of_format_3_is_upgraded_server_by_server(tmp_path, monk
         watch.close()
         in_all_shards.close()
         await stop_writers(harness, writers, running)
+
+
+@process_test
+async def test_transactions_begin_when_all_their_groups_are_upgraded(tmp_path, monkeypatch):
+    """Before that they have no effect, and a backup works. Afterwards an old client waits for their locks."""
+    monkeypatch.chdir(tmp_path)
+    old = extract(FORMAT_3, tmp_path / "old")
+    use_version(monkeypatch, old)
+    async with ProcessHarness(tmp_path, controllers=1, gids=(100, 101)) as harness:
+        await harness.join(100, 101)
+        clerk, keys = harness.clerk, [f"key/{number}" for number in range(20)]
+        await clerk.put_many(dict.fromkeys(keys, ""), timeout=TIMEOUT_SECONDS)
+        monkeypatch.delenv("PYTHONPATH")
+        for gid in (100, 101):
+            with suppress(Unavailable, OutcomeUnknown):
+                await clerk.transact(then=[Append(key, "!") for key in keys], timeout=1.0)
+                pytest.fail("a group of level 0 has taken part")
+            await harness.sleep(coordinator.FIRST_VOTE_SECONDS)
+            assert (await run_command(harness, "backup", f"backup {gid}"))["keys"] == len(keys)
+            for server in harness.cluster.groups[gid]:
+                await harness.kill(server, signum=signal.SIGTERM)
+                harness.restart(server)
+                await harness.status(server)
+
+        async def append_by_old_client():
+            for _ in range(3):
+                await run_old_command(harness, old, "append", keys[0], "o")
+
+        appending, count = ensureDeferred(append_by_old_client()), 0
+        while not count or not appending.called:
+            await clerk.transact(then=[Append(key, "t") for key in keys], timeout=TIMEOUT_SECONDS)
+            count += 1
+        await appending
+        values = await clerk.get_many(keys, atomic=True, timeout=TIMEOUT_SECONDS)
+        assert sorted(values.pop(keys[0])) == sorted("ooo" + "t" * count) and {*values.values()} == {"t" * count}
 
 
 @process_test

@@ -8,7 +8,7 @@ import pytest
 from twisted.internet.defer import Deferred, fail, gatherResults, succeed
 from twisted.python.failure import Failure
 
-from twisted_kv.client.calls.transactions import Get, Increment, Transacted
+from twisted_kv.client.calls.transactions import Enqueue, Get, Increment, Transacted
 from twisted_kv.client.coordination.watched_changes import Change
 from twisted_kv.entry import Entry
 from twisted_kv.errors import OutcomeUnknown, Unavailable, ValueTooLarge
@@ -86,6 +86,8 @@ def test_conditions_and_transactions_have_plain_values() -> None:
     done = result(names["transact"], {"then": [{"get": "k"}, {"increment": "n"}]})
     assert done == {"succeeded": True, "results": [plain, 3], "revision": 9}
     assert clerk.calls[-1] == ("transact", [], [Get("k"), Increment("n")], [])
+    result(names["transact"], {"then": [{"enqueue": "mail", "value": "job"}]})
+    assert clerk.calls[-1] == ("transact", [], [Enqueue("mail", "job")], [])
 
 
 def test_functions_of_a_controller_server() -> None:

@@ -53,7 +53,6 @@ from twisted_kv.state_machine.controller_commands import (
 from twisted_kv.state_machine.group.client_requests import ClientRequests
 from twisted_kv.state_machine.group.shard_group import GroupMachine
 from twisted_kv.state_machine.keys import expiry
-from twisted_kv.state_machine.keys.lock_table import LockTable
 from twisted_kv.state_machine.sessions import Sessions
 from twisted_kv.state_machine.shards import migration
 from twisted_kv.state_machine.shards.migration import ChunkReceived, Leaving, Pulling
@@ -421,10 +420,10 @@ def forget_sessions(monkeypatch):
     return run(monkeypatch, "lossy", single_writer_clients=3)
 
 
-def read_locked_keys(monkeypatch):
-    """A read between Decide and Finish sees half of a transaction."""
-    blocks = LockTable.blocks
-    monkeypatch.setattr(LockTable, "blocks", lambda self, keys, is_read=False: not is_read and blocks(self, keys))
+def read_keys_one_by_one(monkeypatch):
+    """Each read is linearizable, but together they see half of a transaction."""
+    get_many = Clerk.get_many
+    monkeypatch.setattr(Clerk, "get_many", lambda self, keys, atomic=False, **named: get_many(self, keys, **named))
     reports = (run_seed(seed, PLANS["transactions"]) for seed in range(1, 7))
     return next((report.violations for report in reports if report.violations), ())
 
@@ -560,7 +559,7 @@ FAULTS = {
     checkers.NEWEST_CONFIGURATION: show_an_old_configuration,
     checkers.CHANGED_ONCE: call_a_change_refused,
     checkers.LINEARIZABLE: forget_sessions,
-    checkers.SERIALIZABLE: read_locked_keys,
+    checkers.SERIALIZABLE: read_keys_one_by_one,
     checkers.EXACTLY_ONCE: store_a_token_twice,
     checkers.READ_YOUR_WRITES: change_what_is_read,
     checkers.DECIDED: give_up_searching,

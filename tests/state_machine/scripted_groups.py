@@ -18,6 +18,7 @@ from twisted_kv.state_machine.commands import (
     Write,
 )
 from twisted_kv.state_machine.configuration import Configuration, GroupEntry, ShardOwner, empty_configuration, shard_of
+from twisted_kv.state_machine.feature_level import FEATURE_LEVEL
 from twisted_kv.state_machine.group.shard_group import GroupMachine
 from twisted_kv.state_machine.leader_tasks import AskDrop, HandOver, NextConfiguration, Pull
 from twisted_kv.state_machine.move_commands import Drop, Dropped, Freeze, Install, PullAnswer, PullRows
@@ -123,7 +124,7 @@ class Group:
         freeze: bool = False,
     ) -> PullAnswer:
         """Request rows until there are some, and apply the freeze if the group asks for it."""
-        query = PullRows(shard, num, cursor, bytes_max, freeze)
+        query = PullRows(shard, num, cursor, bytes_max, freeze, level=FEATURE_LEVEL)
         while (answer := self.machine.query(query)).state in ("sorting", "handing"):
             if answer.state == "handing":
                 self.apply(Freeze(shard, num))

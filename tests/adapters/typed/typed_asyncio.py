@@ -20,8 +20,21 @@ from twisted_kv.asyncio import (
     Lock,
     Once,
     Put,
+    Tx,
     Watch,
 )
+
+
+async def pay(tx: Tx) -> int:
+    tx.increment("ann", -5)
+    tx.put("bob", 5)  # type: ignore[arg-type]
+    return len(await tx.get_many(["ann", "bob"]))
+
+
+async def transfer(clerk: Clerk) -> None:
+    count: int = await clerk.transaction(pay, timeout=2.0)
+    text: str = await clerk.transaction(pay)  # type: ignore[arg-type]
+    print(count, text, await clerk.get_many(["ann"], atomic=True))
 
 
 async def coordinate(clerk: Clerk) -> None:

@@ -18,8 +18,21 @@ from twisted_kv.blocking import (
     Once,
     Overloaded,
     Put,
+    Tx,
     Watch,
 )
+
+
+def pay(tx: Tx) -> int:
+    tx.increment("ann", -5)
+    tx.put("bob", 5)  # type: ignore[arg-type]
+    return len(tx.get_many(["ann", "bob"]))
+
+
+def transfer(clerk: Clerk) -> None:
+    count: int = clerk.transaction(pay, timeout=2.0)
+    text: str = clerk.transaction(pay)  # type: ignore[arg-type]
+    print(count, text, clerk.get_many(["ann"], atomic=True))
 
 
 def coordinate(clerk: Clerk) -> None:

@@ -18,7 +18,20 @@ from twisted_kv import (
     Lock,
     Once,
     Put,
+    Tx,
 )
+
+
+async def pay(tx: Tx) -> int:
+    tx.increment("ann", -5)
+    tx.put("bob", 5)  # type: ignore[arg-type]
+    return len(await tx.get_many(["ann", "bob"]))
+
+
+async def transfer(clerk: Clerk) -> None:
+    count: int = await clerk.transaction(pay, timeout=2.0)
+    text: str = await clerk.transaction(pay)  # type: ignore[assignment]
+    print(count, text, await clerk.get_many(["ann"], atomic=True))
 
 
 async def coordinate(clerk: Clerk) -> None:

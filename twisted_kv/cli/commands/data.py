@@ -238,14 +238,14 @@ def transact(options: ConnectionOptions, file: BinaryIO) -> int:
 
     Exits with 1 if its conditions do not hold, and with 2 if it is invalid.
 
-    Prints the results as JSON. Steps are put, append, delete, increment and get. Conditions are revision, created,
-    version, value and exists. All keys need the same {tag}. If FILE is -, standard input is read.
+    Prints the results as JSON. Steps are put, append, delete, increment, get and enqueue. Conditions are revision,
+    created, version, value and exists. If FILE is -, standard input is read.
 
     \b
-    {"when": [{"key": "{42}/cart", "exists": false}],
-     "then": [{"put": "{42}/cart", "value": "1 lamp"},
-              {"increment": "{42}/stock", "by": -1}],
-     "otherwise": [{"get": "{42}/cart"}]}
+    {"when": [{"key": "cart/42", "exists": false}],
+     "then": [{"put": "cart/42", "value": "1 lamp"},
+              {"increment": "stock/lamp", "by": -1}],
+     "otherwise": [{"get": "cart/42"}]}
 
     \b
     twisted-kv txn order.json

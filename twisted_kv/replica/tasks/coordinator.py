@@ -189,7 +189,7 @@ class Coordinator:
                 if gid != voting.waits_for[0]:
                     voting.waits_for, is_queued = (gid, "it has not answered"), False
                 seconds = voting.abort_at - VOTE_SECONDS - self._clock.seconds() if is_queued else 0.0
-                if seconds < 0:
+                if is_queued and seconds < RETRY_SECONDS:
                     voting.waits_for = (gid, "other transactions have locked them")
                     await self._abort(id_, voting)
                     continue

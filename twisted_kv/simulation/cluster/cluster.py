@@ -102,7 +102,7 @@ class Cluster(ReplaceableMembers):
         self.strays = StrayServers(world, self.hub, options, self.checker.report_stopped)
         self._copies = DirectoryCopies()
         self._start_count = 0
-        self._path = path
+        self.path = path
         for gid, count in {CONTROLLERS: options.controllers, **options.groups}.items():
             self._add_group(gid, count)
         self._rivals = options.rivals
@@ -124,7 +124,7 @@ class Cluster(ReplaceableMembers):
         """Create the members of a group, and start them."""
         prefix = f"g{key}" if key > 0 else f"rival{-key}" if key < 0 else "ctl"
         self._specs[key] = specs = [
-            MemberSpec(f"{prefix}-{node}", key, node, os.path.join(self._path, f"{prefix}-{node}"), self._options.wire)
+            MemberSpec(f"{prefix}-{node}", key, node, os.path.join(self.path, f"{prefix}-{node}"), self._options.wire)
             for node in range(1, count + 1)
         ]
         self._by_name.update({spec.name: spec for spec in specs})
@@ -324,7 +324,7 @@ class Cluster(ReplaceableMembers):
 
     def start_foreign(self, name: str, gid: int, controller: str) -> str:
         """Start the only server of a group of another cluster, or its controller. Returns its endpoint."""
-        spec = MemberSpec(name, gid, 1, os.path.join(self._path, name))
+        spec = MemberSpec(name, gid, 1, os.path.join(self.path, name))
         core = CORE_KINDS[self._options.consensus.get(gid, RAFT.name)]
         self.strays.start(spec, core, {1: spec.endpoint}, [controller], [spec.endpoint])
         return spec.endpoint

@@ -23,7 +23,7 @@ class LostMajority(NamedTuple):
 class ReplaceableMembers(ClusterState):
     """The part of a ``Cluster`` that changes which members it has."""
 
-    _path: str
+    path: str
 
     @abstractmethod
     def restart(self, name: str) -> None:
@@ -43,7 +43,7 @@ class ReplaceableMembers(ClusterState):
         following = max(spec.node for spec in used) + 1
         name = f"{used[0].name.rpartition('-')[0]}-{node or following}{'b' * bool(node)}"
         node = node or following
-        path = os.path.join(self._path, name)
+        path = os.path.join(self.path, name)
         spec = used[0]._replace(name=name, node=node, path=path, joins=True, is_spare=is_spare)
         self._specs[gid].append(spec)
         self._by_name[name] = spec

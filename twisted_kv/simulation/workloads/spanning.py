@@ -21,7 +21,6 @@ from twisted_kv.client.calls.optimistic import Tx
 from twisted_kv.client.calls.transactions import Append, Get, Increment
 from twisted_kv.errors import CommandRefused, KVError
 from twisted_kv.interfaces import INetwork
-from twisted_kv.real_store import memory_directory
 from twisted_kv.simulation.checkers.serializability import TransactionHistory
 from twisted_kv.simulation.workloads.actor import ClerkOwner, ClientContext
 from twisted_kv.simulation.workloads.keys import SharedKeys
@@ -164,6 +163,7 @@ class BackupClient(SpanningClient):
 
     Args:
         controllers: returns their present endpoints.
+        path: a directory for the backups.
         on_backup: called for each complete one.
     """
 
@@ -172,16 +172,18 @@ class BackupClient(SpanningClient):
         context: ClientContext,
         history: TransactionHistory,
         controllers: Callable[[], Sequence[str]],
+        path: str,
         on_backup: Callable[[], None],
     ) -> None:
         super().__init__(context, history)
         self._network: INetwork = self._clerk._network
         self._controllers = controllers
+        self._path = path
         self._on_backup = on_backup
 
     async def _transact(self) -> None:
         await deferLater(self._clock, between(self._random, *BACKUP_PAUSE_SECONDS))
-        with tempfile.TemporaryDirectory(dir=memory_directory()) as folder, suppress(CommandRefused):
+        with tempfile.TemporaryDirectory(dir=self._path) as folder, suppress(CommandRefused):
             archive = ArchiveWriter(Path(folder, "backup"))
             arguments = (self._network, self._clock, self._random, self._controllers(), archive, BACKUP_SECONDS)
             manifest = await Backup(*arguments, lambda _: None).take(lambda: "2000-01-01T00:00:00Z")

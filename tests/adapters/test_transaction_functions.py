@@ -1,0 +1,78 @@
+"""``transaction`` behaves alike with asyncio and threads. tests/scenarios/test_two_phase_commit.py has its rules."""
+
+from __future__ import annotations
+
+import asyncio
+
+import pytest
+
+from twisted_kv import WrongType, blocking
+from twisted_kv.asyncio import Clerk
+
+
+def test_a_coroutine_function_runs_again_after_a_conflict(node: str) -> None:
+    async def main() -> None:
+        async with Clerk([node]) as clerk:
+            seen = []
+
+            async def copy(tx):
+                seen.append(await tx.get("a/source", None))
+                await asyncio.sleep(0)
+                if len(seen) == 1:
+                    await clerk.put("a/source", "new")
+                tx.put("a/target", str(seen[-1]))
+                return await tx.get_many(["a/target", "a/absent"])
+
+            assert await clerk.transaction(copy) == {"a/target": "new"} and seen == [None, "new"]
+            assert await clerk.delete_many(["a/source", "a/target"], atomic=True) == 2
+
+    asyncio.run(main())
+
+
+def test_a_cancelled_function_writes_nothing(node: str) -> None:
+    async def wait_forever(tx):
+        tx.put("c/key", "")
+        await asyncio.Event().wait()
+
+    async def main() -> None:
+        async with Clerk([node]) as clerk:
+            with pytest.raises(TimeoutError):
+                await asyncio.wait_for(clerk.transaction(wait_forever), 0.01)
+            assert not await clerk.exists("c/key")
+
+    asyncio.run(main())
+
+
+def test_a_function_of_a_thread_runs_again_after_a_conflict(node: str) -> None:
+    with blocking.Clerk([node]) as clerk:
+        seen = []
+
+        def copy(tx):
+            seen.append(tx.get("b/source", None))
+            if len(seen) == 1:
+                clerk.put("b/source", "new")
+            tx.put("b/target", str(seen[-1]))
+            tx.enqueue("b", "job")
+
+        clerk.transaction(copy)
+        assert clerk.get_many(["b/source", "b/target"], atomic=True) == {"b/source": "new", "b/target": "new"}
+        assert seen == [None, "new"] and clerk.queue("b").count() == 1
+
+
+def test_an_exception_in_a_thread_writes_nothing(node: str) -> None:
+    def fail(tx):
+        tx.put("e/key", "")
+        raise LookupError
+
+    with blocking.Clerk([node]) as clerk:
+        with pytest.raises(LookupError):
+            clerk.transaction(fail)
+        assert not clerk.exists("e/key")
+
+
+def test_the_clerk_for_threads_refuses_a_coroutine_function(node: str) -> None:
+    async def never_awaited(tx):
+        tx.put("w/key", "")
+
+    with blocking.Clerk([node]) as clerk, pytest.raises(WrongType):
+        clerk.transaction(never_awaited)

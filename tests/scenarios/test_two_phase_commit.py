@@ -1,0 +1,378 @@
+"""Transactions over several groups, with whole clusters in virtual time (docs/two-phase-commit.md)."""
+
+from __future__ import annotations
+
+from contextlib import contextmanager
+from functools import partial
+from itertools import count
+from random import Random
+
+import pytest
+from twisted.internet.defer import gatherResults
+
+from twisted_kv import Append, Delete, Enqueue, Get, Increment, Is, Put, testing
+from twisted_kv.admin.backup import Backup
+from twisted_kv.admin.backup_directory import ArchiveWriter, open_archive
+from twisted_kv.errors import BadRequest, Conflict, KVError, OutcomeUnknown, Unavailable, ValueTooLarge, WrongType
+from twisted_kv.simulation.cluster.cluster import ClusterOptions
+from twisted_kv.simulation.nemesis.random_limits import Knobs
+from twisted_kv.state_machine.commit_commands import COMMIT_STEPS, AskHome, CommitSteps
+from twisted_kv.state_machine.key_shards import shard_of
+from twisted_kv.state_machine.transactions import STEPS_MAX
+from twisted_kv.testing import SimulatedCluster
+from twisted_kv.transport.protocol import (
+    ADM_CUT,
+    ANSWERS,
+    KV_WAIT,
+    SHARD_ASK,
+    SHARD_FINISH,
+    SHARD_LOCK,
+    Outcomes,
+)
+
+SHARDS = 6
+
+
+class Bank:
+    """A cluster with the accounts ``ann``, ``bob`` and ``eve`` in the groups 100, 101 and 102; each has 10.
+
+    Attributes:
+        withheld: verbs whose requests are lost, and collected in ``requests``.
+    """
+
+    def __init__(self, cluster):
+        self.cluster, self.clerk, self.withheld, self.requests = cluster, cluster.clerk(), set(), []
+        self._owners = cluster.run(self.clerk.configuration()).shards
+        self.accounts = self.ann, self.bob, self.eve = [self.key_in(gid) for gid in cluster.groups]
+        cluster.run(self.clerk.put_many(dict.fromkeys(self.accounts, "10")))
+        hub = cluster._open_cluster.hub
+        self._send = hub.send_request
+        hub.send_request = lambda each: self.requests.append(each) if each.verb in self.withheld else self._send(each)
+
+    def key_in(self, gid, name="account"):
+        return next(key for each in count() if self._owners[shard_of(key := f"{name}{each}", SHARDS)] == gid)
+
+    def transfer(self, source, target, clerk=None, timeout=10.0):
+        return (clerk or self.clerk).transact((), [Increment(source, -1), Increment(target, 1)], timeout=timeout)
+
+    def deliver(self):
+        """Deliver the withheld requests, and all later ones."""
+        self.withheld.clear()
+        for request in self.requests:
+            self._send(request)
+
+    def state_of(self, gid):
+        return self.cluster._open_cluster.machine(self.cluster.leader(gid)).spanning
+
+    def is_locked(self, gid):
+        return self.state_of(gid).has_locks
+
+    def wait_until(self, condition, seconds=5.0):
+        assert self.cluster._pass_until(condition, seconds)
+
+    def balances(self):
+        """Return the balances, after a check that no lock and no row is left."""
+        self.cluster.settle()
+        return [int(self.cluster.run(self.clerk.get(key))) for key in self.accounts]
+
+
+@contextmanager
+def opened_bank(members=1):
+    with SimulatedCluster(groups=3, members=members, controllers=1, shards=SHARDS) as cluster:
+        yield Bank(cluster)
+
+
+@pytest.fixture
+def bank():
+    with opened_bank() as opened:
+        yield opened
+
+
+# ── the grouping does not matter ───────────────────────────────────────────────────────────────────
+
+A, B, C, D = "a", "b", "d", "f"
+SUITE = [
+    lambda clerk: clerk.put_many({A: "1", B: "2", C: b"\xff"}, atomic=True),
+    lambda clerk: clerk.get_many([A, B, C, D], atomic=True),
+    lambda clerk: clerk.transact([Is(A, value="1"), Is(D, exists=False)], [Increment(A, 4), Get(B), Append(D, "x")]),
+    lambda clerk: clerk.transact([Is(A, value="5"), Is(B, version=9)], [Delete(A)], [Get(C), Delete(D), Delete("no")]),
+    lambda clerk: clerk.transact([Is(A, value="5"), Is(B, value="2")], []),
+    lambda clerk: clerk.transact([], [Put(A, "0"), Increment(A), Increment(B), Increment(A, 5)]),
+    lambda clerk: clerk.transact([], [Put(A, "lost"), Append(C, "text"), Increment(A)]),
+    lambda clerk: clerk.transact([], [Put(A, "lost"), Increment(A), Append(C, "text")]),
+    lambda clerk: clerk.transact([Is(A, value="6")], [Increment(B)], [Append(C, "refused if it were taken")]),
+    lambda clerk: clerk.transact([], [Put(A, "lost"), Put(B, "lost"), Get(A)]),
+    lambda clerk: clerk.transact([], [Put(f"many{number}", "") for number in range(STEPS_MAX + 1)]),
+    lambda clerk: clerk.put_many({f"large{number}": bytes(1 << 20) for number in range(5)}, atomic=True),
+    lambda clerk: clerk.put_many({f"many{number}": "" for number in range(STEPS_MAX)}, atomic=True),
+    lambda clerk: clerk.transact([], [Put(D, "ordered"), Enqueue("mail", "job")]),
+    lambda clerk: clerk.delete_many([A, D, "no"], atomic=True),
+    lambda clerk: clerk.get_many([A, B, C, D], atomic=True),
+    lambda clerk: clerk.count("many"),
+]
+
+
+def results_of_suite(groups):
+    results = []
+    with SimulatedCluster(groups=groups, members=1, controllers=1, shards=SHARDS) as cluster:
+        clerk = cluster.clerk()
+        owners = cluster.run(clerk.configuration()).shards
+        assert len({owners[shard_of(key, SHARDS)] for key in (A, B, C, D)}) == groups
+        for call in SUITE:
+            try:
+                results.append(cluster.run(call(clerk)))
+            except KVError as error:
+                results.append((type(error), str(error)))
+        cluster.settle()
+    return results
+
+
+def test_one_group_and_three_give_equal_results():
+    results = results_of_suite(3)
+    assert results == results_of_suite(1)
+    errors = [result for result in results if type(result) is tuple]
+    assert [kind for kind, _ in errors] == [WrongType, WrongType, BadRequest, BadRequest, ValueTooLarge]
+    assert str(STEPS_MAX) in errors[3][1] and str(4 << 20) in errors[4][1]
+    assert results[-2:] == [{B: "4", C: b"\xff"}, STEPS_MAX]
+
+
+# ── faults ─────────────────────────────────────────────────────────────────────────────────────────
+
+
+def test_a_dead_client_blocks_nothing(bank):
+    doomed = bank.cluster.clerk()
+    bank.transfer(bank.ann, bank.bob, doomed)
+    bank.wait_until(lambda: bank.is_locked(100))
+    bank.cluster.kill(doomed.name)
+    assert bank.balances() == [9, 11, 10]
+
+
+def test_no_key_is_locked_before_the_home_has_logged_the_transaction():
+    """Otherwise the home would answer "abort" for a lock whose transaction commits later."""
+    with opened_bank(members=3) as bank:
+        leader = bank.cluster.leader(101)
+        bank.cluster.pause(*[name for name in bank.cluster.groups[101] if name != leader])
+        transfer = bank.transfer(bank.bob, bank.ann)
+        assert not bank.cluster._pass_until(lambda: bank.is_locked(100), 0.3)
+        bank.cluster.heal()
+        bank.cluster.run(transfer)
+        assert bank.balances() == [11, 9, 10]
+
+
+def test_a_lock_stays_while_its_home_is_down(bank):
+    bank.withheld |= {SHARD_FINISH}
+    bank.cluster.run(bank.transfer(bank.ann, bank.bob))
+    bank.cluster.kill(*bank.cluster.groups[100])
+    with pytest.raises(Unavailable, match="a transaction has locked a key"):
+        bank.cluster.run(bank.clerk.get(bank.bob, timeout=15.0))
+    bank.withheld.clear()
+    bank.cluster.heal()
+    assert bank.balances() == [9, 11, 10]
+
+
+def test_the_row_stays_until_all_its_locks_are_finished(bank):
+    bank.withheld |= {SHARD_FINISH, SHARD_ASK}
+    bank.cluster.run(bank.transfer(bank.ann, bank.bob))
+    bank.cluster.pass_time(6.0)
+    bank.withheld.remove(SHARD_ASK)
+    assert bank.cluster.run(bank.clerk.get(bank.bob)) == "11"
+
+
+def test_a_late_lock_is_released_by_asking_the_home(bank):
+    bank.withheld |= {SHARD_LOCK}
+    with pytest.raises(KVError):
+        bank.cluster.run(bank.transfer(bank.ann, bank.bob, timeout=0.5))
+    bank.cluster.pass_time(5.0)
+    bank.deliver()
+    bank.wait_until(lambda: bank.is_locked(101))
+    assert bank.balances() == [10, 10, 10]
+
+
+def test_a_deposed_leader_does_not_answer_for_the_home():
+    with opened_bank(members=3) as bank:
+        cluster, leader = bank.cluster, bank.cluster.leader(100)
+        cluster.partition([leader], [name for name in cluster.groups[100] if name != leader])
+        network = cluster._open_cluster.hub.at(cluster._world.host("participant"))
+        question = COMMIT_STEPS.encode(CommitSteps((AskHome((shard_of(bank.ann, SHARDS), 1, 9), 0, 1),)))
+        endpoint = cluster.endpoints[100][cluster.groups[100].index(leader)]
+        assert type(ANSWERS.decode(cluster.run(network.call(endpoint, SHARD_ASK, question, 30.0)))) is not Outcomes
+
+
+def test_a_session_that_is_lost_after_undecided_means_an_unknown_outcome(monkeypatch):
+    knobs = Knobs(sessions_max=1)
+    monkeypatch.setattr(testing, "ClusterOptions", partial(ClusterOptions, knobs=knobs))
+    with knobs.patched(), opened_bank() as bank:
+        bank.withheld |= {KV_WAIT}
+        transfer = bank.transfer(bank.ann, bank.bob)
+        bank.cluster.pass_time(0.2)
+        bank.cluster.run(bank.cluster.clerk().increment(bank.ann, 0))
+        bank.deliver()
+        with pytest.raises(OutcomeUnknown):
+            bank.cluster.run(transfer)
+        assert bank.balances() == [9, 11, 10]
+
+
+def test_a_group_that_is_down_keeps_other_keys_locked_for_two_seconds_at_most(bank):
+    bank.cluster.kill(*bank.cluster.groups[102])
+    steps = [Increment(key) for key in bank.accounts]
+    doomed, other = bank.clerk.transact((), steps, timeout=6.0), bank.cluster.clerk()
+    doomed.addErrback(lambda failure: failure.trap(KVError))
+    while not doomed.called:
+        bank.cluster.run(gatherResults([other.increment(key, 0, timeout=2.0) for key in (bank.ann, bank.bob)]))
+    bank.cluster.pass_time(2.0)
+    assert not bank.is_locked(100) and not bank.is_locked(101)
+    bank.cluster.heal()
+    assert bank.balances() == [10, 10, 10]
+
+
+# ── contention ─────────────────────────────────────────────────────────────────────────────────────
+
+
+def test_transfers_in_opposite_directions_need_no_abort(bank):
+    other = bank.cluster.clerk()
+    for _ in range(3):
+        bank.cluster.run(gatherResults([bank.transfer(bank.ann, bank.bob), bank.transfer(bank.bob, bank.ann, other)]))
+    assert bank.state_of(100).aborted == bank.state_of(101).aborted == 0
+
+
+@pytest.mark.parametrize("gid", [100, 102])
+def test_a_key_that_32_clients_lock_all_the_time_can_be_used_within_a_second(bank, gid):
+    hot, transfers = bank.key_in(gid, "hot"), []
+
+    async def keep_locking(clerk, own):
+        while True:
+            transfers.append(await bank.transfer(own, hot, clerk))
+
+    for number in range(32):
+        bank.cluster.start(keep_locking(bank.cluster.clerk(), bank.key_in(101, f"own{number}-")))
+    bank.cluster.pass_time(0.5)
+    for _ in range(5):
+        for call in (lambda: bank.clerk.put(hot, "0"), lambda: bank.clerk.get(hot), lambda: bank.clerk.count("hot")):
+            bank.cluster.run(call, timeout=1.0)
+    assert len(transfers) > 15
+
+
+# ── Clerk.transaction ──────────────────────────────────────────────────────────────────────────────
+
+
+def test_a_function_runs_again_after_a_conflict(bank):
+    seen = []
+
+    async def pay(tx):
+        seen.append(await tx.get(bank.ann))
+        if len(seen) == 1:
+            await bank.clerk.put(bank.ann, "3")
+        tx.increment(bank.bob, int(seen[-1]))
+        tx.put(bank.ann, "0")
+        return await tx.get(bank.ann)
+
+    assert bank.cluster.run(bank.clerk.transaction(pay)) == "0"
+    assert seen == ["10", "3"] and bank.balances() == [0, 13, 10]
+
+
+def test_an_exception_is_passed_on_only_if_the_function_saw_one_moment(bank):
+    sums = []
+
+    async def audit(tx):
+        first = int(await tx.get(bank.ann))
+        if not sums:
+            await bank.transfer(bank.ann, bank.bob)
+        sums.append(first + int(await tx.get(bank.bob)))
+        tx.delete(bank.eve)
+        raise LookupError(sums[-1])
+
+    with pytest.raises(LookupError, match="20"):
+        bank.cluster.run(bank.clerk.transaction(audit))
+    assert sums == [21, 20] and bank.balances() == [9, 11, 10]
+
+
+def test_conflicts_until_the_timeout_raise_conflict(bank):
+    async def lose(tx):
+        await tx.get(bank.ann)
+        await bank.clerk.increment(bank.ann, 0)
+        tx.delete(bank.bob)
+
+    with pytest.raises(Conflict, match="nothing was written"):
+        bank.cluster.run(bank.clerk.transaction(lose, timeout=1.0))
+    assert bank.balances() == [10, 10, 10]
+
+
+def test_a_function_does_not_run_again_after_an_unknown_outcome(bank):
+    runs = []
+
+    def pay(tx):
+        runs.append(tx)
+        tx.increment(bank.ann, -1)
+        tx.increment(bank.bob, 1)
+
+    bank.withheld |= {KV_WAIT, SHARD_LOCK}
+    with pytest.raises(OutcomeUnknown):
+        bank.cluster.run(bank.clerk.transaction(pay, timeout=0.5))
+    with pytest.raises(BadRequest, match="has ended"):
+        runs.pop().delete(bank.ann)
+    assert not runs
+
+
+# ── backups ────────────────────────────────────────────────────────────────────────────────────────
+
+
+def start_backup(bank, path):
+    """Start a backup; fire with its balances."""
+
+    async def take():
+        there = bank.cluster._open_cluster
+        network = there.hub.at(bank.cluster._world.host("administrator"))
+        arguments = (bank.cluster.clock, Random(1), there.endpoints(0), ArchiveWriter(path / "b"), 30.0)
+        await Backup(network, *arguments, lambda _: None).take(lambda: "2026-01-01T00:00:00Z")
+        archive = open_archive(path / "b")
+        found = {each.key: each.value for facts in archive.manifest.shards for each in archive.read_shard(facts)}
+        return [int(found[key]) for key in bank.accounts]
+
+    return bank.cluster.start(take())
+
+
+def backup_with_one_snapshot(bank, path):
+    """Start a backup, and let only group 100 take its snapshot."""
+    bank.withheld |= {ADM_CUT}
+    backup = start_backup(bank, path)
+    bank.wait_until(lambda: len(bank.requests) == 3)
+    bank._send(bank.requests.pop(0))
+    bank.cluster.pass_time(0.2)
+    return backup
+
+
+def test_a_backup_waits_for_a_transaction_that_is_half_finished(bank, tmp_path):
+    bank.withheld |= {SHARD_FINISH, SHARD_ASK}
+    bank.cluster.run(bank.transfer(bank.ann, bank.bob))
+    backup = start_backup(bank, tmp_path)
+    bank.cluster.pass_time(1.0)
+    bank.deliver()
+    assert bank.cluster.run(backup) == [9, 11, 10]
+
+
+def test_transactions_wait_for_the_snapshots_of_a_backup_and_plain_calls_do_not(bank, tmp_path):
+    backup = backup_with_one_snapshot(bank, tmp_path)
+    transfer = bank.transfer(bank.ann, bank.bob)
+    bank.cluster.run(bank.clerk.increment(bank.eve), timeout=0.1)
+    bank.cluster.pass_time(0.5)
+    bank.deliver()
+    assert bank.cluster.run(backup) == [10, 10, 11] and bank.cluster.run(transfer)
+
+
+def test_a_backup_is_repeated_if_a_pause_has_not_lasted(bank, tmp_path):
+    backup = backup_with_one_snapshot(bank, tmp_path)
+    bank.cluster.run(bank.transfer(bank.ann, bank.bob, timeout=20.0))
+    bank.cluster.pass_time(0.2)
+    bank.deliver()
+    assert bank.cluster.run(backup) == [9, 11, 10]
+
+
+def test_no_shard_arrives_between_the_snapshots_of_a_backup(bank, tmp_path):
+    """A transaction within its new group would need no lock, and its old group's snapshot would lack it."""
+    backup = backup_with_one_snapshot(bank, tmp_path)
+    bank.cluster.run(bank.cluster.controller_clerk().move(shard_of(bank.ann, SHARDS), 101))
+    bank.cluster.pass_time(2.0)
+    transfer = bank.transfer(bank.ann, bank.bob)
+    bank.cluster.pass_time(0.5)
+    bank.deliver()
+    assert bank.cluster.run(backup) == [10, 10, 10] and bank.cluster.run(transfer)

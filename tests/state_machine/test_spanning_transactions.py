@@ -1,0 +1,316 @@
+"""The rows of two-phase commit follow the table of states in docs/two-phase-commit.md, also while their shards move.
+
+The home is shard 0 in group 1, with the key ANN. BOB is in shard 1 in group 2.
+"""
+
+from __future__ import annotations
+
+from itertools import product
+from typing import get_args
+
+import pytest
+from group_examples import K0 as ANN
+from group_examples import K1 as BOB
+from group_examples import serving_both
+from scripted_groups import CLUSTER, key_in, put, put_steps, put_ttl, settle
+
+from twisted_kv.state_machine.commands import (
+    LOCKED,
+    UNDECIDED,
+    AdoptUsers,
+    AdvanceClock,
+    CloseSessions,
+    Done,
+    Expired,
+    Open,
+    Operation,
+    ReadSteps,
+    Refused,
+    Scan,
+    Write,
+    WrongGroup,
+)
+from twisted_kv.state_machine.commit_commands import (
+    ABORTED,
+    AskHome,
+    Begun,
+    CommitStep,
+    CommitSteps,
+    Decide,
+    Decided,
+    FinishPart,
+    Forget,
+    LockPart,
+)
+from twisted_kv.state_machine.group import spanning_transactions
+from twisted_kv.state_machine.keys.leases import CHANGE_LEASE, LEASE_CHANGES, LeaseChange
+from twisted_kv.state_machine.move_commands import PullRows
+from twisted_kv.state_machine.rows import BEGINNING
+from twisted_kv.state_machine.transactions import TRANSACT_SPANNING, TRANSACTIONS, Condition, Step, Transaction
+from twisted_kv.state_machine.users import User, Users
+
+ID, OTHER_ID = (0, 1, 2), (0, 1, 3)
+TO_BOB = Transaction((), (Step("a", BOB, "+"),))
+TO_BOTH = Transaction((), (Step("a", ANN, "+"), Step("a", BOB, "+")))
+ABORT = Refused(ABORTED, "too slow")
+
+
+def operation(transaction=TO_BOTH, sequence=2, key=ANN, session=1):
+    return Operation(TRANSACT_SPANNING, key, TRANSACTIONS.encode(transaction), session, sequence, 1)
+
+
+class Store:
+    """Two groups, whose steps a test takes in place of their leaders. Both keys have the value "v"."""
+
+    def __init__(self):
+        self.history, self.groups = serving_both()
+        self.assign(1, 2)
+
+    def assign(self, *gids):
+        self.history.assign(*gids)
+        settle(self.groups, self.history)
+        self.home, self.other = (self.groups[gid] for gid in gids)
+
+    def begin(self, *arguments):
+        return self.home.write(operation(*arguments))[0]
+
+    def at_home(self, step):
+        return self.home.apply(CommitSteps((step,)))[0]
+
+    def at_other(self, step):
+        return self.other.apply(CommitSteps((step,)))[0]
+
+    def lock(self, part=TO_BOB, id_=ID):
+        return self.at_other(LockPart(id_, TRANSACTIONS.encode(part), ""))
+
+    def finish(self, branch="then"):
+        return self.at_other(FinishPart(ID, self.tokens, branch))
+
+    def pass_time(self, now):
+        self.other.apply(AdvanceClock(self.other.machine.clock, now))
+
+    @property
+    def tokens(self):
+        return tuple([(lock.shard, lock.token) for lock in self.other.machine.spanning.locks()])
+
+    @property
+    def row(self):
+        return self.home.machine.spanning.row_of(ID)
+
+
+@pytest.fixture
+def store():
+    return Store()
+
+
+# ── the table of states ────────────────────────────────────────────────────────────────────────────
+
+HOME_STATES = {type(None): "none", Begun: "open", Decided: "decided"}
+HOME_TRANSITIONS = {("none", Operation): "open", ("open", Decide): "decided", ("decided", Forget): "none"}
+LOCK_TRANSITIONS = {("none", LockPart): "held", ("held", FinishPart): "none"}
+
+
+def event_of(kind, token=0):
+    return {
+        Operation: Write((operation(),)),
+        LockPart: CommitSteps((LockPart(ID, TRANSACTIONS.encode(TO_BOB), ""),)),
+        FinishPart: CommitSteps((FinishPart(ID, ((1, token),), "then"),)),
+        Decide: CommitSteps((Decide(ID, ((1, token),), "then", b"result"),)),
+        Forget: CommitSteps((Forget(ID),)),
+        AskHome: CommitSteps((AskHome(ID, 1, token),)),
+    }[kind]
+
+
+def test_the_table_of_states_is_complete():
+    """Each event in each state: it has the effect in the table, or none. A new kind of step fails here."""
+    events = (Operation, *get_args(CommitStep))
+    for (steps, state), kind in product(enumerate(HOME_STATES.values()), events):
+        store = Store()
+        for earlier in (Operation, Decide)[:steps]:
+            store.home.apply(event_of(earlier))
+        before = store.row
+        store.home.apply(event_of(kind))
+        assert HOME_STATES[type(store.row)] == HOME_TRANSITIONS.get((state, kind), state)
+        assert (store.row != before) == ((state, kind) in HOME_TRANSITIONS)
+    for state, kind in product(("none", "held"), events):
+        store = Store()
+        if state == "held":
+            store.lock()
+        before = store.other.machine.digest()
+        store.other.apply(event_of(kind, dict(store.tokens).get(1, 0)))
+        assert ("held" if store.tokens else "none") == LOCK_TRANSITIONS.get((state, kind), state)
+        assert (store.other.machine.digest() != before) == ((state, kind) in LOCK_TRANSITIONS)
+
+
+def test_one_group_executes_a_transaction_as_one_entry(store):
+    store.assign(1, 1)
+    assert type(store.begin()) is Done and store.row is None
+    assert store.home.get(ANN) == store.home.get(BOB) == Done("v+")
+
+
+def test_a_refused_step_leaves_all_shards_unchanged(store):
+    store.assign(1, 1)
+    assert store.begin(Transaction((), (Step("a", ANN, "+"), Step("a", BOB, None, b"bytes")))).error == "WrongType"
+    assert store.home.get(ANN) == store.home.get(BOB) == Done("v")
+
+
+# ── exactly once ───────────────────────────────────────────────────────────────────────────────────
+
+
+def test_a_retry_gets_the_stored_result(store):
+    store.assign(1, 1)
+    first = store.begin()
+    store.assign(1, 2)
+    assert store.begin() == first and store.row is None
+
+
+def test_a_retry_waits_for_its_row_although_one_group_has_all_shards_now(store):
+    assert store.begin() == UNDECIDED
+    store.assign(1, 1)
+    assert store.begin() == UNDECIDED
+    assert store.home.get(BOB) == Done("v")
+
+
+def test_an_abort_is_stored_in_the_session(store):
+    store.begin()
+    store.at_home(Decide(ID, (), "abort", refusal=ABORT))
+    assert store.begin() == ABORT and store.row is None
+
+
+def test_the_first_decision_wins(store):
+    store.begin()
+    assert store.at_home(Decide(ID, ((1, 7),), "then", b"result")) == Done(True)
+    assert store.at_home(Decide(ID, ((1, 7),), "abort", refusal=ABORT)) == Done(False)
+    assert store.begin() == Done(b"result") and store.at_home(AskHome(ID, 1, 7)) == Done("then")
+
+
+def test_a_transaction_is_decided_after_its_session_was_closed(store):
+    store.begin()
+    store.home.apply(CloseSessions(((0, 1),)))
+    assert store.at_home(Decide(ID, ((1, 7),), "then", b"result")) == Done(True)
+    assert store.begin() == Expired()
+
+
+def test_a_late_lock_and_finish_do_not_write_twice(store):
+    store.lock()
+    finish = FinishPart(ID, store.tokens, "then")
+    store.at_other(finish)
+    store.lock()
+    store.at_other(finish)
+    assert store.at_home(AskHome(ID, *store.tokens[0])) == Done("abort")
+    store.finish("abort")
+    assert store.other.get(BOB) == Done("v+")
+
+
+def test_the_home_names_only_the_locks_of_its_decision(store):
+    store.begin()
+    assert store.at_home(AskHome(ID, 1, 7)) == Done(None)
+    store.at_home(Decide(ID, ((1, 7),), "otherwise", b"result"))
+    assert [store.at_home(AskHome(ID, 1, token)) for token in (7, 8)] == [Done("otherwise"), Done("abort")]
+    assert type(store.at_other(AskHome(ID, 1, 7))) is WrongGroup
+
+
+def test_overloaded_is_never_the_answer_for_an_open_transaction(store, monkeypatch):
+    monkeypatch.setattr(spanning_transactions, "OPEN_MAX", 1)
+    store.begin()
+    assert store.begin(TO_BOTH, 3).error == "Overloaded"
+    assert store.begin() == UNDECIDED
+
+
+# ── who waits ──────────────────────────────────────────────────────────────────────────────────────
+
+
+def test_reads_wait_for_a_lock_that_may_write(store):
+    store.lock(Transaction((), (), TO_BOB.then))
+    steps = TRANSACTIONS.encode(Transaction((), (Step("g", BOB),)))
+    assert store.other.get(BOB) == LOCKED
+    assert store.other.machine.query(ReadSteps(BOB, steps)) == LOCKED
+    assert store.other.machine.query(ReadSteps(BOB, steps, is_spanning=True)) == LOCKED
+    assert store.other.machine.query(Scan(1, None, 1000)) == LOCKED
+    assert store.other.get(key_in(1, 2, 1)) == Done(None)
+
+
+def test_writes_wait_and_their_refusal_is_not_stored(store):
+    store.lock()
+    writes = (put(BOB, "new", 2), put_steps(BOB, (Step("a", BOB, "!"),), 3))
+    assert store.other.write(*writes, put(key_in(1, 2, 1), "", 4, floor=2)) == (LOCKED, LOCKED, Done())
+    store.finish()
+    assert type(store.other.write(writes[1])[0]) is Done
+    assert store.other.get(BOB) == Done("v+!")
+
+
+def test_the_key_of_a_condition_can_be_read_but_not_written(store):
+    absent = key_in(1, 2, 1)
+    store.lock(Transaction((Condition(absent, "revision", "=", 0),)))
+    assert store.other.get(absent) == Done(None)
+    assert store.other.write(put(absent, "", 2)) == (LOCKED,)
+
+
+def test_a_transaction_in_one_entry_waits_for_locks(store):
+    store.lock()
+    store.assign(1, 1)
+    assert store.begin(TO_BOTH, 3) == LOCKED
+    assert store.home.get(ANN) == Done("v")
+
+
+def test_a_part_locks_all_its_keys_or_none(store):
+    store.assign(2, 2)
+    store.lock()
+    assert store.lock(TO_BOTH, OTHER_ID) == LOCKED
+    assert store.other.get(ANN) == Done("v")
+
+
+def test_a_locked_key_expires_when_it_is_released(store):
+    store.other.write(put_ttl(BOB, "v", 100, 2))
+    store.pass_time(1)
+    store.lock(Transaction((Condition(BOB, "version", ">", 0),)))
+    store.pass_time(1000)
+    assert store.other.get(BOB) == Done("v")
+    store.finish()
+    assert store.other.get(BOB) == Done(None)
+
+
+def test_the_lease_of_a_locked_put_can_be_renewed_but_does_not_end(store):
+    def change(action, sequence):
+        body = LEASE_CHANGES.encode(LeaseChange(action, 5, 100))
+        return store.other.write(Operation(CHANGE_LEASE, BOB, body, 1, sequence, 1))[0]
+
+    change("grant", 2)
+    store.lock(Transaction((), (Step("p", BOB, "leased", lease=5),)))
+    assert (change("renew", 3), change("revoke", 4)) == (Done(100), LOCKED)
+    store.pass_time(1)
+    store.pass_time(1000)
+    store.finish()
+    assert store.other.get(BOB) == Done(None) and change("renew", 5) == Done(None)
+
+
+def test_the_home_checks_the_rights_for_all_keys(store):
+    store.home.apply(AdoptUsers(CLUSTER, Users(1, (User("ann", reads=(ANN,), writes=(ANN,)),))))
+    session = store.home.apply(Open((0,), b"a" * 16, caller="user:ann"))[0].value
+    [outcome] = store.home.apply(Write((operation(session=session),), "user:ann"))
+    assert outcome.error == "NotAuthorized" and not store.home.machine.spanning.homed()
+
+
+# ── moves and restarts ─────────────────────────────────────────────────────────────────────────────
+
+
+def test_locks_and_rows_move_with_their_shards_and_survive_restarts(store):
+    store.begin()
+    store.lock()
+    row, tokens = store.row, store.tokens
+    store.assign(2, 3)
+    for group in (store.home, store.other):
+        group.checkpoint()
+        group.restart()
+    assert (store.row, store.tokens) == (row, tokens) and store.other.get(BOB) == LOCKED
+    assert type(store.groups[2].apply(CommitSteps((FinishPart(ID, tokens, "then"),)))[0]) is WrongGroup
+    store.finish()
+    assert store.other.get(BOB) == Done("v+")
+
+
+def test_a_group_of_level_0_does_not_get_a_shard_with_a_lock(store):
+    store.lock()
+    num = store.other.machine.shards_status()[0]["num"]
+    store.other.configure(store.history.assign(1, 3))
+    assert store.other.ask(1, num, bytes_max=1 << 20).state == "rows"
+    assert store.other.machine.query(PullRows(1, num, BEGINNING, 1 << 20, False, level=0)).state == "wait"
