@@ -65,6 +65,8 @@ def test_the_parts_of_a_group_server(tmp_path: Path, monkeypatch: pytest.MonkeyP
         "reads": 0,
         "transactions": 0,
         "lease_changes": 0,
+        "two_phase_commits": 0,
+        "aborts": 0,
         "peers": parts.peers,
         "version": __version__,
         "compiled": is_compiled(),

@@ -70,6 +70,8 @@ def test_a_member_of_a_group_reports_its_operations() -> None:
         "reads": 2,
         "transactions": 0,
         "lease_changes": 0,
+        "two_phase_commits": 0,
+        "aborts": 0,
         "peers": {1: "tcp:c:1", 2: "tcp:d:1"},
         "version": __version__,
         "compiled": is_compiled(),
