@@ -15,12 +15,13 @@ KEYS = st.sampled_from(["", "a", "é", "\U0010ffff", *map(str, range(10))])
 @settings(max_examples=200)
 @given(
     st.lists(
-        st.tuples(KEYS, st.none() | st.text(max_size=2)) | st.dictionaries(KEYS, st.text(max_size=2)), max_size=20
+        st.tuples(KEYS, st.none() | st.text(max_size=2)) | st.dictionaries(KEYS, st.none() | st.text(max_size=2)),
+        max_size=20,
     ),
     st.integers(0, 20),
 )
 def test_the_content_is_that_of_a_dict(
-    steps: list[tuple[str, str | None] | dict[str, Value]], split_before: int
+    steps: list[tuple[str, str | None] | dict[str, Value | None]], split_before: int
 ) -> None:
     parted, expected = PartedDict(), dict[str, Value]()
     former = parted.parts[0]
@@ -29,9 +30,9 @@ def test_the_content_is_that_of_a_dict(
             parted.split()
             assert former == expected, "those who still read it find all keys"
         if isinstance(step, dict):
-            assert parted.pop_all(step) == {key: expected[key] for key in expected if key in step}
-            parted.update(step)
-            expected.update(step)
+            before = {key: expected[key] for key in expected if key in step}
+            assert parted.replace_all(step) == before
+            expected = {key: value for key, value in (expected | step).items() if value is not None}
         elif step[1] is not None:
             parted[step[0]] = expected[step[0]] = step[1]
         elif step[0] in expected:

@@ -6,9 +6,9 @@ nobody. In parts it takes a few milliseconds, and what reads all keys can pause 
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Iterator, Mapping
+from collections.abc import Iterator, Mapping
 from itertools import chain
-from typing import Final
+from typing import Final, cast
 
 from twisted_kv.state_machine.rows import SORTED_AT_ONCE, Value, sort_names
 
@@ -83,16 +83,20 @@ class PartedDict:
         for key, value in rows.items():
             parts[part_of(key)][key] = value
 
-    def pop_all(self, keys: Iterable[str]) -> dict[str, Value]:
-        """Remove those of these keys that exist; return them with their values."""
-        if len(self.parts) == 1 and self.parts[0].keys().isdisjoint(keys):
-            return {}  # as nearly always while rows are loaded
-        found: dict[str, Value] = {}
-        for key in keys:
-            part = self.part(key)
+    def replace_all(self, rows: Mapping[str, Value | None]) -> dict[str, Value]:
+        """Store some values; None deletes a key. Returns the former values of the keys that existed."""
+        parts, mask = self.parts, len(self.parts) - 1
+        former: dict[str, Value] = {}
+        if not mask and None not in rows.values() and parts[0].keys().isdisjoint(rows):
+            parts[0].update(cast("Mapping[str, Value]", rows))  # as nearly always while small shards are loaded
+            return former
+        for key, value in rows.items():
+            part = parts[hash(key) >> _HASH_SHIFT & mask]  # part_of, without the cost of a call
             if key in part:
-                found[key] = part.pop(key)
-        return found
+                former[key] = part.pop(key)
+            if value is not None:
+                part[key] = value
+        return former
 
     def free(self, keys_max: int) -> None:
         """Delete at most ``keys_max`` keys."""

@@ -284,12 +284,11 @@ class KeyTable:
         assert space == KEY_SPACE, f"keys have no space {space!r}"
         self._order = None
         self.creation_orders.clear()
-        if replaced := self.records.pop_all(rows):
+        if replaced := self.records.replace_all(rows):
             self.bytes -= _size_of_rows(replaced)
         present: Any = (
             {key: value for key, value in rows.items() if value is not None} if None in rows.values() else rows
         )
-        self.records.update(present)
         self._split_if_large()
         if self.group_order is not None:
             self.group_order.record_all(rows)
