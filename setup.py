@@ -25,7 +25,9 @@ COMPILED = {
         "acceptor ballots dispatch election learner node progress promise proposer roles slots state"
     ),
     "twisted_kv/consensus/raft": "dispatch election log node progress replication roles snapshots state transfer",
-    "twisted_kv/redis": "commands connection dispatch replies requests shard_queue shard_reads store view",
+    "twisted_kv/redis": (
+        "command_queue commands commits connection dispatch key_reader replies requests shard_reads store view"
+    ),
     "twisted_kv/replica": "stats",
     "twisted_kv/replica/handlers": "base group_handlers load_shedding",
     "twisted_kv/replica/log": "log_writer peer_messages pending ready_loop",
@@ -86,7 +88,11 @@ setup(
     package_dir={"": "."},
     # twisted/plugins has no __init__.py and must not get one: it is merged into Twisted's own.
     packages=[*find_packages(include=["twisted_kv", "twisted_kv.*"]), "twisted.plugins"],
-    package_data={"twisted_kv": ["py.typed"], "twisted_kv.web": ["console/*", "ready/*"]},
+    package_data={
+        "twisted_kv": ["py.typed"],
+        "twisted_kv.web": ["console/*", "ready/*"],
+        "twisted_kv.redis": ["*.lua"],
+    },
     ext_modules=extensions() if IS_REQUESTED else [],
     cmdclass={"build_ext": OptionalBuild},
     # The type checker needs what the package imports.

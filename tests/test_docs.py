@@ -123,7 +123,7 @@ def test_every_command_is_in_the_document() -> None:
 
 
 def test_every_documented_command_exists() -> None:
-    documented = re.findall(r"^\| `([a-z]+(?: [a-z]+)*)", COMMANDS, re.MULTILINE)
+    documented = re.findall(r"^\| `([a-z][a-z-]*(?: [a-z]+)*)", COMMANDS, re.MULTILINE)
     assert sorted(documented) == sorted(ALL_COMMANDS)
 
 

@@ -139,7 +139,40 @@ SOURCES = {
     "Size of a request before the login": ("redis.requests.UNAUTHENTICATED_LIMITS.bytes_max",),
     "Size of all requests that a server has not executed yet": ("redis.connection.WAITING_BYTES_MAX",),
     "Size of one reply": ("redis.replies.REPLY_BYTES_MAX",),
-    "Cursors of `SCAN` at one server": ("redis.database_commands.CURSORS_MAX",),
+    "Cursors of `SCAN` at one server": ("redis.cursors.CURSORS_MAX",),
+    "Keys that a command, a `MULTI` or a script reads": ("redis.view.KEYS_MAX",),
+    "Keys and pages that it changes in one shard, and their size": (
+        "redis.commits.CHANGES_MAX",
+        "constants.VALUE_BYTES_CEILING",
+    ),
+    "Keys and pages that it changes in several shards, and their size": (
+        "state_machine.transactions.STEPS_MAX",
+        "state_machine.transactions.SPANNING_BYTES_MAX",
+    ),
+    "Size of all values and pages that it reads and writes": ("redis.view.HANDLED_BYTES_MAX",),
+    "Members of collections that one command reads or writes": ("redis.containers.MEMBERS_MAX",),
+    "Members of a list that one command searches": ("redis.list_commands.SEARCHED_MAX",),
+    "Size of the key of a collection": ("redis.containers.KEY_BYTES_MAX",),
+    "Size of the elements of one `PFADD`, and keys of one `PFCOUNT`": (
+        "redis.hyperloglog_commands.ADDED_BYTES_MAX",
+        "redis.hyperloglog_commands.MERGED_MAX",
+    ),
+    "Keys for which the clients of one server wait": ("redis.waiters.KEYS_MAX",),
+    "Subscriptions of a connection, and patterns at one server": (
+        "redis.channel_commands.SUBSCRIPTIONS_MAX",
+        "redis.channel_commands.PATTERNS_MAX",
+    ),
+    "Size of the messages that a subscriber has not read": ("redis.connection.UNREAD_BYTES_MAX",),
+    "Size, time and memory of a script": (
+        "redis.script_commands.SCRIPT_BYTES_MAX",
+        "redis.lua_processes.SCRIPT_SECONDS_MAX",
+        "redis.lua_processes.SCRIPT_MEMORY_BYTES_MAX",
+    ),
+    "Scripts that run at a time at one server": ("redis.lua_processes.PROCESSES_MAX",),
+    "Loaded scripts at one server, and their size": (
+        "redis.lua_processes.LOADED_MAX",
+        "redis.lua_processes.LOADED_BYTES_MAX",
+    ),
 }
 """First cell of a row → constants with its figures, in this order."""
 ON_OTHER_PAGES = [

@@ -1,4 +1,4 @@
-"""Runs the commands and programs of docs/redis.md, but those for Django (tests/processes) and Flask (tests/redis)."""
+"""Runs the programs of docs/redis.md, but those for Django (tests/processes), Flask and Celery (tests/redis)."""
 
 from __future__ import annotations
 
@@ -18,12 +18,12 @@ from redis.backoff import ConstantBackoff
 from redis.retry import Retry
 
 from twisted_kv.admin.local_cluster import free_ports, twistd
-from twisted_kv.redis.commands import COMMANDS
-from twisted_kv.redis.dispatch import OTHER_COMMANDS
+from twisted_kv.redis.dispatch import COMMANDS, OTHER_COMMANDS
 from twisted_kv.redis.view import KEYS_MAX
 
-PAGE = (Path(__file__).resolve().parents[2] / "docs" / "redis.md").read_text()
-BLOCKS = re.findall(r"^```(?:sh|python)\n(.*?)^```$", PAGE, re.S | re.M)
+DOCS = Path(__file__).resolve().parents[2] / "docs"
+PAGE = (DOCS / "redis.md").read_text()
+BLOCKS = re.findall(r"^ *```(?:sh|python)\n(.*?)^ *```$", PAGE, re.S | re.M)
 SECONDS_MAX = 120
 
 
@@ -34,7 +34,7 @@ def block_with(words: str) -> str:
 
 @contextmanager
 def node(directory: Path, native: int, port: int, *options: str) -> Iterator[None]:
-    words = block_with("twistd").replace("6379", str(port)).replace("./kv", f"kv-{port}").split()[1:]
+    words = block_with("twistd").splitlines()[-1].replace("6379", str(port)).replace("./kv", f"kv-{port}").split()[1:]
     command = [*twistd(), "--pidfile=", *words, "--listen", f"tcp:{native}:interface=127.0.0.1", *options]
     with open(directory / f"{port}.log", "wb") as log:
         process = subprocess.Popen(command, cwd=directory, stdout=log)
@@ -51,9 +51,19 @@ def connect(port: int, **options: Any) -> redis.Redis:
     return redis.Redis("127.0.0.1", port, socket_timeout=SECONDS_MAX, retry=retry, **options)
 
 
+def twisted_kv(*words: str) -> tuple[int, str]:
+    ended = subprocess.run([sys.executable, "-m", "twisted_kv.cli", *words], capture_output=True, text=True)
+    return ended.returncode, (ended.stdout + ended.stderr).strip()
+
+
 def test_the_page_names_the_commands_that_are_served() -> None:
-    served = PAGE.partition("## Commands that work as in Redis")[2].partition("## Refused")[0]
-    named = set(re.findall(r"`([A-Z]+)`", served)) - {"TRYAGAIN"}
+    served = (
+        (DOCS / "redis-commands.md")
+        .read_text()
+        .partition("## Commands that work as in Redis")[2]
+        .partition("## Refused")[0]
+    )
+    named = set(re.findall(r"`([A-Z_]+)`", served))
     assert named == {name.decode().upper() for name in (*COMMANDS, *OTHER_COMMANDS)}
     assert served.count(str(KEYS_MAX)) == 3
 
@@ -68,12 +78,28 @@ def test_the_lock_and_the_copy(tmp_path: Path) -> None:
         values = {b"\xff%d" % number: b"\xfe" * number for number in range(1100)}
         old.mset(values)
         old.expireat(b"\xff1", 2**32)
-        assert new.dbsize() == 0
-        program = block_with("scan_iter") + block_with(".lock(")
-        program = re.sub("637[89]", lambda port: str(ports[1 if port[0] == "6378" else 3]), program)
+        numbers = {b"%d" % number: number / 3 for number in range(1200)}
+        with old.pipeline(transaction=False) as fill:
+            fill.hset("h", mapping=numbers).rpush("l", *numbers).sadd("s", *numbers).zadd("z", numbers).expire("z", 999)
+            for number in range(1, 600):
+                fill.xadd("x", {"n": number}, id=f"{number}-1")
+            fill.xadd("empty", {"n": 1}, id="7-7", maxlen=0, approximate=False).execute()
+        new.rpush("l", "replaced")
+        copy = re.sub("637[89]", lambda port: str(ports[1 if port[0] == "6378" else 3]), block_with("copy-redis"))
+        source, target = copy.split()[2:]
+        assert twisted_kv("copy-redis", f"{source}/0", f"{target}/1") == (0, "1106 keys copied")
+        assert twisted_kv(*copy.split()[1:]) == (0, "1106 keys copied")
+        assert twisted_kv("copy-redis", source, source) == (1, "twisted-kv: SOURCE and TARGET are the same database")
+        for question in ("HGETALL h", "LRANGE l 0 -1", "SMEMBERS s", "ZRANGE z 0 -1 WITHSCORES", "XRANGE x - +"):
+            assert new.execute_command(*question.split()) == old.execute_command(*question.split())
+        assert new.ttl("z") > 0 and new.xinfo_stream("empty") == old.xinfo_stream("empty")
+        program = block_with(".lock(").replace("6379", str(ports[3]))
         assert subprocess.run([sys.executable, "-c", program], capture_output=True, check=True).stdout == b"1\n"
         assert new.mget(values) == [*values.values()]
-        assert (new.expiretime(b"\xff1"), new.ttl(b"\xff2"), new.exists("report")) == (2**32, -1, 0)
+        assert abs(new.expiretime(b"\xff1") - 2**32) < SECONDS_MAX and (new.ttl(b"\xff2"), new.exists("report")) == (
+            -1,
+            0,
+        )
         with urllib.request.urlopen(f"http://127.0.0.1:{web}/metrics", timeout=SECONDS_MAX) as page:
             counted = dict(re.findall(r"^twisted_kv_redis_(\w+) (.+)$", page.read().decode(), re.M))
         assert float(counted["connections"]) >= 1 and float(counted["commands_total"]) > len(values)

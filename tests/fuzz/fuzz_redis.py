@@ -7,25 +7,44 @@ command returns a reply that can be encoded, and changes nothing if that is an e
 from __future__ import annotations
 
 from random import Random
+from types import CoroutineType, SimpleNamespace
 from typing import Any
 
 from fuzz_servers import Finding
 from fuzz_targets import Target, Verdict
 from fuzz_values import mutate, one_of, up_to
 
-from twisted_kv.redis.commands import COMMANDS, make_job, unknown_command
+from twisted_kv.errors import BadRequest
+from twisted_kv.redis.access import Login
+from twisted_kv.redis.commands import make_job, unknown_command
+from twisted_kv.redis.commits import ViewChanges
+from twisted_kv.redis.cursors import Cursors
+from twisted_kv.redis.dispatch import COMMANDS
+from twisted_kv.redis.jobs import without_waiting
+from twisted_kv.redis.known_scripts import SCRIPTS
 from twisted_kv.redis.patterns import Pattern
-from twisted_kv.redis.replies import RedisError, encode
+from twisted_kv.redis.replies import RedisError, encode, translated
 from twisted_kv.redis.requests import HIREDIS, ProtocolError, RequestParser
-from twisted_kv.redis.scripts import SCRIPTS
+from twisted_kv.redis.state import RedisClient
 from twisted_kv.redis.stored_keys import Item
 from twisted_kv.redis.view import View
 
 NOW = 1_800_000_000_000
-FOUND = {"a": (2, Item(b"1")), "b": (3, Item(b"\xff", NOW + 5000)), "c": (4, Item(b"1e999", 2**63 - 1))}
+STRINGS = {"a": Item(b"1"), "b": Item(b"\xff", NOW + 5000), "c": Item(b"1e999", 2**63 - 1)}
+COLLECTIONS = (
+    b"HSET h a 1 b x",
+    b"RPUSH l a 1 a",
+    b"SADD s a 1",
+    b"ZADD z 1 a inf b -2 c",
+    b"XADD x 1-1 a 1",
+    b"PFADD p a",
+)
 WORDS = (
-    *b"a b c d 0 1 2 -1 9999 9223372036854775807 -9223372036854775808 1e9999 -1e-9999 .5 inf NX XX GT".split(),
+    *b"a b c d h l s z x p h l s z x 0 1 1 2".split(),
+    *b"0 1 2 -1 9999 9223372036854775807 -9223372036854775808 1e9999 -1e-9999 .5 inf NX XX GT".split(),
     *b"""GET EX PXAT KEEPTTL PERSIST DB REPLACE *[a-\\ *a*?[^]* "a\\x41" 'a'b""".split(),
+    *b"LEFT MIN COUNT RANK LIMIT BYSCORE BYLEX REV WITHSCORES WEIGHTS INCR MAXLEN MINID ~ * - + (1 [a 1-* $".split(),
+    *b"STREAMS BLOCK STREAM BY ALPHA STORE *->a FROMMEMBER FROMLONLAT BYRADIUS BYBOX km ANY SET i64 u3 BIT NOT".split(),
     *(b"", b"\r\n", b"9" * 5000),
 )
 OTHER_TYPES = (
@@ -60,7 +79,7 @@ class Redis(Target):
 
 def _draw_request(random: Random) -> bytes:
     name, command = one_of(random, [*COMMANDS.items()])
-    count = abs(command.arity) - 1 + (up_to(random, 4) if command.arity < 0 else 0)
+    count = abs(command.arity) - 1 + (up_to(random, 6) if command.arity < 0 else 0)
     words = [name, *[one_of(random, WORDS) for _ in range(count)]]
     if name == b"evalsha":
         digest, script = one_of(random, [*SCRIPTS.items()])
@@ -86,16 +105,49 @@ def _parse(data: bytes, module: Any, step: int) -> tuple[list[list[bytes]], str]
     return requests, ""
 
 
+class _AllKeys(dict[str, Any]):
+    """The keys of a view that never has to read."""
+
+    def __contains__(self, key: object) -> bool:
+        return True
+
+    def __missing__(self, key: str) -> tuple[int, None]:
+        return 0, None
+
+
+def _make_view(items: dict[str, Any]) -> View:
+    view = View(None, NOW)
+    view.found = _AllKeys({key: (2, item) for key, item in items.items()})
+    return view
+
+
+def _make_items() -> dict[str, Any]:
+    view = _make_view({})
+    for request in map(bytes.split, COLLECTIONS):
+        make_job(COMMANDS[request[0].lower()], request, CLIENT).reply(view)
+    return {f"redis:{key}": item for key, item in STRINGS.items()} | view.changes
+
+
+_SHARED = SimpleNamespace(channels=SimpleNamespace(receivers=lambda *_: ()))
+_LISTENER = SimpleNamespace(cursors=Cursors(), scripts=SimpleNamespace(get=lambda *_: None), shared=_SHARED)
+CLIENT = RedisClient(_LISTENER, 1, None, None, print, print, login=Login(""))
+ITEMS = _make_items()
+
+
 def _execute(request: list[bytes]) -> None:
-    view, command = View(FOUND, NOW), COMMANDS.get(request[0].lower())
+    view, command = _make_view(ITEMS), COMMANDS.get(request[0].lower())
     try:
-        reply = unknown_command(request) if command is None else make_job(command, request, "").reply(view)
+        reply = unknown_command(request) if command is None else make_job(command, request, CLIENT).reply(view)
         Pattern(request[-1]).matches(request[0])
-    except RedisError as error:
-        encode(error, 2)
+    except (RedisError, BadRequest) as error:
+        encode(translated(error), 2)
         return
-    encoded = encode(reply, 2)
-    view.transaction()
+    if type(reply) is CoroutineType:  # it would start Lua
+        reply.close()
+        return
+    encoded = encode(without_waiting(reply), 2)
+    encode(without_waiting(reply), 3)
+    ViewChanges(view, b"")
     if isinstance(reply, RedisError):
         if encoded.count(b"\n") != 1:
             raise Finding(f"an error of several lines: {encoded!r}")

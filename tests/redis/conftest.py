@@ -3,8 +3,9 @@ from __future__ import annotations
 from collections.abc import Iterator
 
 import pytest
-from simulated_redis import SHARDS, Connection, SimulatedRedis
+from simulated_redis import SHARDS, Connection, RunningRedis, SimulatedRedis
 
+from twisted_kv.redis import tree
 from twisted_kv.testing import SimulatedCluster
 
 
@@ -25,3 +26,18 @@ def server(cluster: SimulatedCluster) -> Iterator[SimulatedRedis]:
 def client(server: SimulatedRedis) -> Connection:
     """In database 1, whose keys are in one shard."""
     return server.connect(1)
+
+
+@pytest.fixture
+def listeners(cluster: SimulatedCluster) -> Iterator[list[SimulatedRedis]]:
+    """Two listeners, whose clocks run."""
+    made = [RunningRedis(cluster, name) for name in ("first", "second")]
+    yield [*made]
+    for listener in made:
+        listener.close()
+
+
+@pytest.fixture
+def small_nodes(monkeypatch: pytest.MonkeyPatch) -> None:
+    """A few members make a tree of several levels."""
+    monkeypatch.setattr(tree, "ENTRIES_MAX", 4)

@@ -16,7 +16,10 @@ def pack(*words: bytes | str | int) -> bytes:
 
 
 def read_reply(file: BinaryIO) -> Any:
-    """Return the next reply. A status is text, an error text that begins with "-", a missing array "no array"."""
+    """Return the next reply. A status is text, an error text that begins with "-", a missing array "no array".
+
+    A push of RESP3 is a tuple; its doubles, booleans and big numbers are text that begins with their mark.
+    """
     line = file.readline()
     if not line.endswith(b"\r\n"):
         raise EOFError
@@ -25,17 +28,20 @@ def read_reply(file: BinaryIO) -> Any:
         return line[:-2].removeprefix(b"+").decode("latin-1")
     if kind == b"_":
         return None
+    if kind in b",#(":
+        return line[:-2].decode()
     number = int(rest)
     if kind == b":":
         return number
     if number < 0:
         return None if kind == b"$" else "no array"
-    if kind == b"$":
+    if kind in b"$=":
         return file.read(number + 2)[:-2]
     if kind == b"%":
         return {read_reply(file): read_reply(file) for _ in range(number)}
-    assert kind == b"*", line
-    return [read_reply(file) for _ in range(number)]
+    assert kind in b"*~>", line
+    items = [read_reply(file) for _ in range(number)]
+    return items if kind == b"*" else {*items} if kind == b"~" else tuple(items)
 
 
 class SocketClient:

@@ -15,6 +15,7 @@ from __future__ import annotations
 import argparse
 import os
 import re
+import shutil
 import signal
 import subprocess
 import sys
@@ -58,9 +59,38 @@ DIFFERENT = {
     "a write must take less than 0.1 s": "test_interrupted_command",
 }
 """Reason → pattern for the names of the tests that can fail because of it."""
-UNITS = ("type/string", "type/incr", "expire", "keyspace", "scan", "multi", "protocol")
+UNITS = (
+    "type/string",
+    "type/incr",
+    "expire",
+    "keyspace",
+    "scan",
+    "multi",
+    "protocol",
+    "type/hash",
+    "type/list",
+    "type/list-2",
+    "type/list-3",
+    "type/set",
+    "type/zset",
+    "type/stream",
+    "scripting",
+    "pubsub",
+    "pubsubshard",
+    "sort",
+    "geo",
+    "bitops",
+    "bitfield",
+    "hyperloglog",
+)
 SKIPPED = "/script timeout|OOM|use-memory|queueing commands #2|Blocking commands|^MULTI with "
 """Tests of Redis that send refused commands, and would then leave their connection in MULTI for all later tests."""
+IGNORE_ENCODINGS = """
+    if {[regexp {^config (get|set) (save|(hash|list|set|zset|stream|hll)-\\S+)} $args -> verb name]} {
+        return [expr {$verb eq "set" ? "OK" : [list $name 128]}]
+    }
+    if {[string match "memory usage *" $args]} {return 1}
+"""
 
 Results = dict[str, str | None]
 """Test → None if it has passed, else its failure."""
@@ -128,36 +158,42 @@ class Cluster(LocalCluster):
         admin = ControllerClerk(self.controller_endpoints, self.reactor)
         shards = (await admin.join({gid: self.endpoints(gid) for gid in GIDS}, timeout=START_SECONDS)).shards
         await admin.close()
-        owner = shards[shard_of(f"{{redis:{DATABASE}}}", len(shards))]
-        self._members = {child.endpoint: child for child in self.groups[owner]}
+        self._owner = shards[shard_of(f"{{redis:{DATABASE}}}", len(shards))]
 
     async def kill_leaders(self) -> None:
         """Kill the leader of the group with DATABASE, which has half of database 0 too, again and again."""
-        network, before = PBNetwork(self.reactor), await deferToThread(count_connections, self.port)
-        try:
-            # Until somebody else has connected.
-            while await deferToThread(count_connections, self.port) == (before := before + 1):
-                await deferLater(self.reactor, 0.2)
-            await deferLater(self.reactor, FIRST_KILL_SECONDS)
-            while True:
-                answers = await query_all(network, [*self._members], "status")
-                roles = {member_status(each, "group")["role"]: at for at, each in answers.items() if type(each) is dict}
-                # Not before the last one is back, which a slow machine delays.
-                if "leader" in roles and all(type(each) is dict for each in answers.values()):
-                    await self._kill(self._members[roles["leader"]])
-                await deferLater(self.reactor, 0.2)
-        finally:
-            await network.close()
+        before = await deferToThread(count_connections, self.port)
+        # Until somebody else has connected.
+        while await deferToThread(count_connections, self.port) == (before := before + 1):
+            await deferLater(self.reactor, 0.2)
+        await deferLater(self.reactor, FIRST_KILL_SECONDS)
+        while True:
+            await self.kill_leader(self._owner, DEAD_SECONDS)
+            await deferLater(self.reactor, ALIVE_SECONDS)
 
-    async def _kill(self, leader: Child) -> None:
+    async def kill_leader(self, gid: int, dead_seconds: float) -> None:
+        """Kill the leader of a group, and start it again."""
+        leader = await self._find_leader(gid)
         leader.kill(signal.SIGKILL)
         self.kills += 1
         try:
-            await deferLater(self.reactor, DEAD_SECONDS)
+            await deferLater(self.reactor, dead_seconds)
         finally:
             await leader.gone()
             self.spawn(leader)
-        await deferLater(self.reactor, ALIVE_SECONDS)
+
+    async def _find_leader(self, gid: int) -> Child:
+        network, members = PBNetwork(self.reactor), {child.endpoint: child for child in self.groups[gid]}
+        try:
+            while True:
+                answers = await query_all(network, [*members], "status")
+                roles = {member_status(each, "group")["role"]: at for at, each in answers.items() if type(each) is dict}
+                # Not before the last one is back, which a slow machine delays.
+                if "leader" in roles and all(type(each) is dict for each in answers.values()):
+                    return members[roles["leader"]]
+                await deferLater(self.reactor, 0.2)
+        finally:
+            await network.close()
 
 
 class Original:
@@ -239,14 +275,31 @@ def run_pytest(directory: Path, suite: Suite, port: int, names: Collection[str])
     return results
 
 
+def adapt_own(source: Path, copy: Path) -> None:
+    """Copy Redis' tests. Their commands on internal encodings never reach the server; scripts run only by EVAL."""
+    shutil.copytree(source / "tests", copy / "tests")
+    shutil.copy(source / "runtest", copy)
+    for name, old, new in (
+        ("test_helper.tcl", "proc r {args} {\n", f"proc r {{args}} {{\n{IGNORE_ENCODINGS}"),
+        ("unit/scripting.tcl", "foreach is_eval {0 1}", "foreach is_eval {1}"),
+    ):
+        text = (copy / "tests" / name).read_text()
+        assert old in text, name
+        (copy / "tests" / name).write_text(text.replace(old, new))
+
+
 def run_own(source: Path, port: int, units: Sequence[str], skipped: Sequence[str]) -> Results:
     # It listens on the port that is 32 below its base.
     command = f"./runtest --host 127.0.0.1 --port {port} --baseport {free_ports(1)[0] + 32} --clients 1 --durable"
     command += " --singledb --ignore-encoding --ignore-digest" + "".join([f" --single unit/{unit}" for unit in units])
-    words = [*command.split(), "--tags", "-needs:repl -needs:debug -slow"]
+    words = [*command.split(), "--tags", "-needs:repl -needs:debug -slow", "--timeout", "40"]
     words += [word for pattern in skipped for word in ("--skiptest", pattern)]
     environment = {**os.environ, "TERM": "dumb"}
-    ended = subprocess.run(words, cwd=source, env=environment, capture_output=True, text=True, timeout=SUITE_SECONDS)
+    with tempfile.TemporaryDirectory(prefix="twisted-kv-runtest-") as copy:
+        adapt_own(source, Path(copy))
+        ended = subprocess.run(
+            words, cwd=copy, env=environment, capture_output=True, text=True, errors="replace", timeout=SUITE_SECONDS
+        )
     text, end, _ = ended.stdout.partition("The End")
     assert end, ended.stdout[-3000:] + ended.stderr
     results: Results = {}

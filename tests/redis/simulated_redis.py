@@ -11,11 +11,13 @@ from twisted.internet.defer import succeed
 from twisted.internet.testing import StringTransportWithDisconnection
 
 from twisted_kv.client.clerk import Clerk
-from twisted_kv.redis.access import RedisAccess
+from twisted_kv.redis.access import Login, RedisAccess
+from twisted_kv.redis.background import ListenerTasks
 from twisted_kv.redis.connection import RedisFactory
+from twisted_kv.redis.shared import SharedParts
 from twisted_kv.redis.state import RedisListener
 from twisted_kv.redis.store import RedisStore
-from twisted_kv.state_machine.users import Users
+from twisted_kv.state_machine.users import User, Users
 from twisted_kv.testing import SimulatedCluster
 
 SHARDS = 4
@@ -51,6 +53,14 @@ class Connection:
         """Return the replies when the server has nothing more to do."""
         while self.protocol._is_serving and self.protocol._writable is None:
             await self._cluster.sleep(0.002)
+        return self._take_replies()
+
+    def received(self, seconds: float = 0.5) -> list[Any]:
+        """Return what has arrived after some time, also if a command still blocks."""
+        self._cluster.pass_time(seconds)
+        return self._take_replies()
+
+    def _take_replies(self) -> list[Any]:
         data = self.transport.value()
         self.transport.clear()
         file, replies = BytesIO(data), []
@@ -92,14 +102,14 @@ class SimulatedRedis:
         self.stores: dict[str, RedisStore] = {}
         self._host = cluster.clerk(name)
         access = RedisAccess(label, lambda: self.users, cluster.clock, self._hash, self._count_refusal, **limits)
-        self.factory = RedisFactory(RedisListener(access, self.store_of, cluster.clock))
+        self.shared = SharedParts(
+            ListenerTasks(self._host._clock, lambda: self.now, lambda: self._make_clerk("", "own"))
+        )
+        self.factory = RedisFactory(RedisListener(access, self.store_of, cluster.clock, self.shared))
 
     def store_of(self, caller: str) -> RedisStore:
         if caller not in self.stores:
-            host, random = self._host, Random(f"{self.name}/{caller}")
-            endpoints = self.cluster._open_cluster.endpoints(0)
-            clerk = Clerk(endpoints, host._clock, random, host._network, caller)
-            self.stores[caller] = RedisStore(clerk, host._clock, lambda: self.now, lambda: self.store_of(""))
+            self.stores[caller] = RedisStore(self._make_clerk(caller, caller), self.shared)
         return self.stores[caller]
 
     def connect(self, database: int = 0) -> Connection:
@@ -108,10 +118,32 @@ class SimulatedRedis:
             assert connection.ask(f"SELECT {database}") == "OK"
         return connection
 
+    def log_in(self, name: str, reads: tuple[str, ...], writes: tuple[str, ...]) -> Connection:
+        """Make a user of the cluster, and return a connection of that user in database 1."""
+        self.cluster.run(self.cluster.controller_clerk().set_user(name, reads=reads, writes=writes))
+        self.cluster.pass_time(3)
+        self.users = self.users.with_user(User(name, reads=reads, writes=writes))
+        connection = self.connect(1)
+        connection.protocol.client.login = Login(f"user:{name}")
+        return connection
+
+    def stored_keys(self) -> list[str]:
+        """Return all keys of the store."""
+
+        async def read() -> list[str]:
+            return [key async for key in self._host.keys("")]
+
+        return self.cluster.run(read())
+
     def close(self) -> None:
         self.factory.cut_all()
+        self.factory.listener.close()
         for store in self.stores.values():
             store.close()
+
+    def _make_clerk(self, caller: str, name: str) -> Clerk:
+        host, endpoints = self._host, self.cluster._open_cluster.endpoints(0)
+        return Clerk(endpoints, host._clock, Random(f"{self.name}/{name}"), host._network, caller)
 
     def _hash(self, work: Any) -> Any:
         self.hash_count += 1
@@ -119,3 +151,13 @@ class SimulatedRedis:
 
     def _count_refusal(self, role: str, reason: str) -> None:
         self.refusals.append((role, reason))
+
+
+class RunningRedis(SimulatedRedis):
+    """A listener whose wall clock follows the virtual time."""
+
+    now = property(lambda self: wall_clock(self.cluster.now), lambda self, _: None)
+
+
+def wall_clock(seconds: float) -> int:
+    return NOW + int(seconds * 1000)

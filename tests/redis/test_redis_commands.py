@@ -5,8 +5,7 @@ from simulated_redis import Connection
 
 def test_commands_that_are_not_served(client: Connection) -> None:
     client.check(
-        ("lpush k v", "-ERR unknown command 'lpush': twisted-kv has strings, but no lists"),
-        ("SUBSCRIBE k", "-ERR unknown command 'SUBSCRIBE': twisted-kv has strings, but no channels"),
+        ("xack k g 1", "-ERR unknown command 'xack': twisted-kv has no consumer groups"),
         ("NONE a b", "-ERR unknown command 'NONE', with args beginning with: 'a' 'b' "),
     )
 

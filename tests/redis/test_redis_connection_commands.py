@@ -18,7 +18,7 @@ def test_hello_changes_the_protocol_from_its_own_reply_on(client: Connection) ->
     )
     client.send("CLIENT LIST")
     assert re.fullmatch(
-        rb"=\d+\r\ntxt:id=.* name=web lib-name=lib lib-ver= db=1 resp=3\n\r\n", client.transport.value()
+        rb"=\d+\r\ntxt:id=.* name=web lib-name=lib lib-ver= flags=N db=1 resp=3\n\r\n", client.transport.value()
     )
     client.transport.clear()
     assert client.ask("CLIENT MAINT_NOTIFICATIONS on").startswith("-ERR unknown subcommand")
@@ -36,5 +36,5 @@ def test_nothing_is_executed_after_quit(server: SimulatedRedis, client: Connecti
 
 
 def test_info(client: Connection) -> None:
-    assert client.ask("INFO clients") == b"# Clients\r\nconnected_clients:1\r\n"
+    assert client.ask("INFO clients") == b"# Clients\r\nconnected_clients:1\r\nblocked_clients:0\r\n"
     assert b"\r\ntotal_commands_processed:2\r\n" in client.ask("INFO")

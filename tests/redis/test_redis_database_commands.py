@@ -3,8 +3,8 @@ from __future__ import annotations
 import pytest
 from simulated_redis import Connection, SimulatedRedis
 
-from twisted_kv.redis import database_commands
-from twisted_kv.redis.stored_keys import DEADLINE_LENGTH_MAX, Item
+from twisted_kv.redis import cursors
+from twisted_kv.redis.stored_keys import FIRST_LINE_LENGTH_MAX, Item
 
 KEYS = [b"key:%04d" % number for number in range(1000)]
 
@@ -27,13 +27,13 @@ def test_a_scan_returns_each_key_once_while_others_are_deleted(server: Simulated
 
 
 def test_cursors_are_limited(client: Connection, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(database_commands, "CURSORS_MAX", 1)
+    monkeypatch.setattr(cursors, "CURSORS_MAX", 1)
     fill(client)
     (old, _), (new, _) = client.ask_all("SCAN 0", "SCAN 0")
     assert client.ask(["SCAN", old]).startswith("-ERR invalid cursor")
     assert client.ask_all("SELECT 2", ["SCAN", new], "SELECT 1")[1].startswith("-ERR invalid cursor")
     assert client.ask(["SCAN", new])[1] == KEYS[100:200]
-    client.check(("SCAN 0 TYPE hash", [b"0", []]), ("SCAN 0 COUNT 0", "-ERR syntax error"))
+    client.check(("SCAN 0 TYPE hash COUNT 2000", [b"0", []]), ("SCAN 0 COUNT 0", "-ERR syntax error"))
 
 
 def test_a_flush_deletes_only_keys_of_redis(server: SimulatedRedis) -> None:
@@ -59,6 +59,8 @@ def test_a_flush_deletes_keys_that_have_just_expired(server: SimulatedRedis) -> 
 def test_keys_are_listed_without_their_values(server: SimulatedRedis, monkeypatch: pytest.MonkeyPatch) -> None:
     client, lengths = server.connect(1), []
     client.ask(["SET", "large", "x" * 10_000, "EX", 100])
-    monkeypatch.setattr("twisted_kv.redis.store.from_stored", lambda value: lengths.append(len(value)) or Item(b""))
-    assert client.ask("SCAN 00") == [b"0", [b"large"]] and lengths == [DEADLINE_LENGTH_MAX]
+    monkeypatch.setattr(
+        "twisted_kv.redis.key_reader.from_stored", lambda _, value, is_cut: lengths.append(len(value)) or Item(b"")
+    )
+    assert client.ask("SCAN 00") == [b"0", [b"large"]] and lengths == [FIRST_LINE_LENGTH_MAX]
     assert client.ask("INFO keyspace") == b"# Keyspace\r\ndb1:keys=1\r\n"

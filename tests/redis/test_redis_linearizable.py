@@ -13,7 +13,7 @@ from random import Random
 from typing import Any, NamedTuple
 
 import pytest
-from simulated_redis import NOW, SHARDS, Connection, SimulatedRedis
+from simulated_redis import SHARDS, Connection, RunningRedis, SimulatedRedis, wall_clock
 from twisted.internet.defer import ensureDeferred, gatherResults
 
 from twisted_kv.state_machine.configuration import shard_of
@@ -30,16 +30,6 @@ class Call(NamedTuple):
     replies: list[Any]
     sent: float
     answered: float
-
-
-def wall_clock(seconds: float) -> int:
-    return NOW + int(seconds * 1000)
-
-
-class RunningRedis(SimulatedRedis):
-    """A listener whose wall clock follows the virtual time."""
-
-    now = property(lambda self: wall_clock(self.cluster.now), lambda self, _: None)
 
 
 def execute(state: State, command: list[Any]) -> tuple[Any, State]:

@@ -9,12 +9,13 @@ MSET = ["MSET", *[word for key in KEYS for word in (key, key)]]
 def test_the_gets_of_all_connections_need_one_request_to_each_group(server: SimulatedRedis) -> None:
     clients = [server.connect() for _ in KEYS]
     clients[0].ask(MSET)
+    clients[0].ask(["MGET", *KEYS])  # it finds both leaders
     clerk = server.stores[""]._clerk
     calls, network, verbs = clerk._calls.count, clerk._network, []
     call = network.call
     network.call = lambda endpoint, verb, *rest: verbs.append(verb) or call(endpoint, verb, *rest)
     for key, client in zip(KEYS, clients, strict=True):
-        client.send(f"GET {key}", "GET none")
+        client.send(f"GET {key}", f"GET {{redis:{key}}}none")
     assert [client.replies() for client in clients] == [[b"%d" % key, None] for key in KEYS]
     assert verbs.count("kv_read") == 2 and clerk._calls.count == calls
 

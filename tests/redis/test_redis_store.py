@@ -21,7 +21,9 @@ def test_commands_on_many_keys_are_divided(server: SimulatedRedis, database: int
 
 
 def test_atomic_commands_are_not_divided(server: SimulatedRedis) -> None:
-    assert server.connect().ask(["MSETNX", *range(40)]).startswith("-CROSSSLOT")
+    client = server.connect()
+    assert client.ask_all(["MSETNX", *range(40)], ["MSETNX", *range(38, 80)], "DBSIZE") == [1, 0, 20]
+    assert client.ask(["MSETNX", *range(2 * KEYS_MAX + 2)]).startswith("-ERR a command, a MULTI or a script can read")
 
 
 def test_the_error_of_a_part_is_that_of_the_command(server: SimulatedRedis) -> None:

@@ -7,10 +7,14 @@ from simulated_redis import NOW, SimulatedRedis
 from twisted_kv.redis.stored_keys import Item, from_stored, to_stored
 
 
-@given(st.sampled_from([b"", b"\0expires=5\n", b"\0expires="]), st.binary(), st.sampled_from([0, 10, 2**63 - 1]))
+@given(
+    st.sampled_from([b"", b"\0expires=5\n", b"\0expires=", b"\0expires=0 hash\n"]),
+    st.binary(),
+    st.sampled_from([0, 10, 2**63 - 1]),
+)
 def test_every_value_comes_back(start: bytes, rest: bytes, deadline: int) -> None:
     item = Item(start + rest, deadline)
-    assert from_stored(to_stored(item)) == item
+    assert from_stored("k", to_stored("k", item)) == item
     assert not item.has_expired(10) and item.has_expired(11) == (deadline == 10)
 
 

@@ -16,7 +16,9 @@ def test_an_error_of_a_command_does_not_stop_the_others(client: Connection) -> N
     assert replies[-1] == ["OK", "-ERR value is not an integer or out of range", "PONG", "OK", b"x"]
 
 
-@pytest.mark.parametrize("refused", ["HSET a b c", "GET", "FLUSHDB", "WATCH", ["SET", "a", bytes(2000)]], ids=range(5))
+@pytest.mark.parametrize(
+    "refused", ["XACK a b c", "GET", "SUBSCRIBE a", "WATCH", ["SET", "a", bytes(2000)]], ids=range(5)
+)
 def test_a_refused_command_discards_all(client: Connection, refused: str, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(dispatch, "LIMITS", RequestLimits(10, 2000))
     assert client.ask_all("MULTI", "SET a 1", refused, "SET b 1", "EXEC", "DBSIZE")[-2:] == [ABORTED, 0]
@@ -59,12 +61,20 @@ def test_a_watched_key_expires(server: SimulatedRedis, client: Connection) -> No
     assert client.ask_all("MULTI", "EXEC")[-1] == "no array"
 
 
-def test_database_0_needs_tags(server: SimulatedRedis) -> None:
+def test_a_transaction_over_several_shards_has_a_lower_limit(server: SimulatedRedis) -> None:
     client = server.connect()
-    spread = [f"SET {number} 1" for number in range(20)]
-    assert client.ask_all("MULTI", *spread, "EXEC")[-1].startswith("-CROSSSLOT")
-    assert client.ask_all("MULTI", *[each.replace(" ", " {tag}", 1) for each in spread], "EXEC")[-1] == ["OK"] * 20
-    assert client.ask("DBSIZE") == 20
+    sets = [f"SET {number} 1" for number in range(1001)]
+    refusal = "-ERR this would change 1001 keys and pages; a transaction over several shards can change 1000"
+    assert client.ask_all("MULTI", *sets, "EXEC", "DBSIZE")[-2:] == [refusal, 0]
+    assert client.ask_all("MULTI", *sets[1:], "EXEC", "DBSIZE")[-2:] == [["OK"] * 1000, 1000]
+
+
+def test_a_transaction_sees_its_own_keys_and_can_change_the_database(client: Connection) -> None:
+    client.ask("MSET a 1 b 1")
+    commands = ["DEL a", "SET c 1", "KEYS *", "DBSIZE", "FLUSHDB", "RANDOMKEY", "SELECT 2", "SET d 1", "SELECT 99"]
+    replies = [1, "OK", [b"b", b"c"], 2, "OK", None, "OK", "OK", "-ERR DB index is out of range"]
+    assert client.ask_all("MULTI", *commands, "EXEC")[-1] == replies
+    assert client.ask_all("KEYS *", "SELECT 1", "KEYS *") == [[b"d"], "OK", []]
 
 
 def test_large_transactions(client: Connection) -> None:
@@ -74,7 +84,7 @@ def test_large_transactions(client: Connection) -> None:
     assert client.ask_all("MULTI", mset, *[f"EXPIRE {key} 9" for key in keys], "EXEC")[-1] == ["OK", *[1] * len(keys)]
     increments = [f"INCR {key}" for key in keys]
     assert client.ask_all("MULTI", *increments[:KEYS_MAX], "EXEC")[-1] == [2] * KEYS_MAX
-    refusal = "-ERR a transaction can read 896 keys and change 16384; this one reads 1792 and changes 1792"
+    refusal = "-ERR a command, a MULTI or a script can read at most 896 keys"
     assert client.ask_all("MULTI", *increments, "EXEC")[-1] == refusal
     assert client.ask(["WATCH", *keys]) == "-ERR a connection can watch 896 keys"
 

@@ -33,7 +33,7 @@ COMMON_OPTIONS_HELP: Final = (
 )
 COMMANDS: Final = {
     "data": ("get", "put", "append", "puthash", "delete", "incr", "scan", "txn"),
-    "backups": ("load", "dump", "backup", "restore"),
+    "backups": ("load", "dump", "copy-redis", "backup", "restore"),
     "coordination": ("watch", "lock", "once", "elect"),
     "jobs": ("mapreduce",),
     "hosts": ("host", "balance"),

@@ -156,6 +156,6 @@ class RedisAccess:
             return login
         user = await self._secret_checker.find_user(name, secret)
         if user is None:
-            raise self.users().refusal("the name or the secret is wrong")
+            raise self.users().refusal("the name or the password is wrong")
         self._accepted[name] = digest, user.verifier
         return login._replace(verifier=user.verifier)

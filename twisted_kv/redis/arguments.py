@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import math
 import re
 from fractions import Fraction
 from typing import Final
@@ -11,6 +12,8 @@ from twisted_kv.redis.replies import RedisError
 INTEGER_MAX: Final = 2**63 - 1
 INTEGER_MIN: Final = -(2**63)
 NOT_INTEGER: Final = "ERR value is not an integer or out of range"
+NOT_FLOAT: Final = "ERR value is not a valid float"
+NOT_POSITIVE: Final = "ERR value is out of range, must be positive"
 
 _INTEGER: Final = re.compile(rb"0|-?[1-9][0-9]{0,18}")
 _DECIMAL: Final = re.compile(rb"[-+]?(?:[0-9]+\.?[0-9]*|\.[0-9]+)(?:[eE][-+]?0*[0-9]{1,3})?")
@@ -42,6 +45,61 @@ def integer(word: bytes, error: str = NOT_INTEGER) -> int:
     return number
 
 
+def at_least(lowest: int, word: bytes, error: str) -> int:
+    """Return a number, or raise a RedisError if the word is none or the number is lower."""
+    number = integer(word, error)
+    if number < lowest:
+        raise RedisError(error)
+    return number
+
+
+def add_integers(one: int, other: int) -> int:
+    """Return a sum, or raise a RedisError if it has more than 64 bits."""
+    if not INTEGER_MIN <= one + other <= INTEGER_MAX:
+        raise RedisError("ERR increment or decrement would overflow")
+    return one + other
+
+
+def double(word: bytes, error: str = NOT_FLOAT) -> float:
+    """Return a decimal number or an infinity, or raise a RedisError.
+
+    >>> double(b"1e3"), double(b"-inf")
+    (1000.0, -inf)
+    """
+    if _INFINITY.fullmatch(word) or (_DECIMAL.fullmatch(word) and math.isfinite(float(word))):
+        return float(word)
+    raise RedisError(error)
+
+
+def positions(first: int, last: int, size: int) -> tuple[int, int]:
+    """Return the start and the stop for two positions, both included; negative ones count from the end.
+
+    >>> positions(1, -1, 5), positions(-9, 9, 5), positions(3, 1, 5)
+    ((1, 5), (0, 5), (0, 0))
+    """
+    start, stop = max(0, first + size if first < 0 else first), min(size, (last + size if last < 0 else last) + 1)
+    return (start, stop) if start < stop else (0, 0)
+
+
+def timeout_of(word: bytes) -> float:
+    """Return the seconds for which a command blocks; 0: without end."""
+    seconds = double(word, "ERR timeout is not a float or out of range")
+    if seconds < 0:
+        raise RedisError("ERR timeout is negative")
+    if seconds * 1000 > INTEGER_MAX:
+        raise RedisError("ERR timeout is out of range")
+    return seconds
+
+
+def check_float(word: bytes, error: str = NOT_FLOAT) -> bool:
+    """Raise a RedisError unless ``add_floats`` can read a word; return whether it is finite."""
+    if _INFINITY.fullmatch(word):
+        return False
+    if len(word) > _DECIMAL_BYTES_MAX or _DECIMAL.fullmatch(word) is None:
+        raise RedisError(error)
+    return True
+
+
 def add_floats(one: bytes, other: bytes) -> bytes:
     """Return the sum of two decimal numbers with the precision of Redis, which uses the long double of x86.
 
@@ -58,11 +116,7 @@ def add_floats(one: bytes, other: bytes) -> bytes:
 
 def _to_float(word: bytes) -> Fraction | None:
     """Return a number; None: it is infinite."""
-    if _INFINITY.fullmatch(word):
-        return None
-    if len(word) > _DECIMAL_BYTES_MAX or _DECIMAL.fullmatch(word) is None:
-        raise RedisError("ERR value is not a valid float")
-    return _rounded(Fraction(word.decode()))
+    return _rounded(Fraction(word.decode())) if check_float(word) else None
 
 
 def _rounded(number: Fraction) -> Fraction:

@@ -22,6 +22,7 @@ from zope.interface import implementer
 from twisted_kv.constants import CONNECTIONS_DEFAULT_MIN, MIB
 from twisted_kv.errors import KVError
 from twisted_kv.redis.dispatch import execute_next
+from twisted_kv.redis.key_reader import TURN_SECONDS
 from twisted_kv.redis.replies import RedisError, Reply, encode
 from twisted_kv.redis.requests import ProtocolError, Request, RequestParser
 from twisted_kv.redis.state import RedisClient, RedisListener
@@ -36,8 +37,8 @@ WAITING_BYTES_MAX = 256 * MIB
 UNAUTHENTICATED_BYTES_MAX: Final = 2 * AHEAD_BYTES
 WRITE_BYTES: Final = 1 * MIB
 """After so many bytes of replies, the next ones wait until the client reads."""
-TURN_SECONDS: Final = 0.02
-"""A client whose commands need not wait for the store lets others run after so long."""
+UNREAD_BYTES_MAX = 32 * MIB
+"""A subscriber is cut if it gets so many bytes of messages while it does not read."""
 GIVEN_UP_SECONDS: Final = 0.2
 """A client that closes its connection after it has waited so long for a reply has given up."""
 UNATTENDED_SECONDS: Final = 1.0
@@ -62,7 +63,7 @@ class RedisConnection(Protocol):
         self._requests: deque[Request] = deque()
         self._has_received = self._is_serving = self._is_lost = False
         self._is_reading = True
-        self._has_ended = False
+        self._unread_bytes = 0
         self._serving: Deferred[None] | None = None
         self._active_at = 0.0
         self._giving_up: IDelayedCall | None = None
@@ -72,7 +73,8 @@ class RedisConnection(Protocol):
     def connectionMade(self) -> None:
         listener, transport = self._listener, self.transport
         listener.accepted += 1
-        self.client = RedisClient(listener, listener.accepted, transport.getPeer(), transport.getHost())
+        addresses = transport.getPeer(), transport.getHost()
+        self.client = RedisClient(listener, listener.accepted, *addresses, self._push, self.cut)
         self.client.login = self.client.certified = listener.access.first_login(None)
         self._write = writer(transport)
         if hasattr(self.client.peer, "port"):
@@ -94,9 +96,9 @@ class RedisConnection(Protocol):
         """The client sends no more. Commands that have arrived are still executed, unless it has given up."""
         if not self._is_serving:
             self._leave()
-        elif not self._has_ended:
-            self._has_ended = True
-            self._cancel_after(GIVEN_UP_SECONDS)
+        elif not self.client.has_ended:
+            self.client.has_ended = True
+            self._cancel_after(0.0 if self.client.is_blocked else GIVEN_UP_SECONDS)
 
     def writeConnectionLost(self) -> None:
         """Not called, since the server never closes only its own half."""
@@ -133,7 +135,7 @@ class RedisConnection(Protocol):
 
     def resumeProducing(self) -> None:
         """The client has read everything."""
-        writable, self._writable = self._writable, None
+        writable, self._writable, self._unread_bytes = self._writable, None, 0
         if writable is not None:
             self._active_at = self._listener.clock.seconds()
             writable.callback(None)
@@ -146,8 +148,22 @@ class RedisConnection(Protocol):
         self.client.is_leaving = True
         self._connections.remove(self)
         self._write = self.transport.write  # which drops the errors of commands that are ended next
+        if self.client.is_blocked and self._serving is not None:
+            self._serving.cancel()
         self.transport.abortConnection()
         self._count_size()
+
+    def _push(self, reply: Reply) -> None:
+        if self.client.is_leaving:
+            return
+        data = encode(reply, self.client.protocol)
+        self._unread_bytes += 0 if self._writable is None else len(data)
+        if self._unread_bytes <= UNREAD_BYTES_MAX:
+            self.transport.write(data)
+        else:
+            text = "Cut the Redis client {peer}: it has not read {bytes} bytes of published messages"
+            self._connections.logger.warn(text, event="redis_cut", peer=str(self.client.peer), bytes=self._unread_bytes)
+            self.cut()
 
     async def _serve(self) -> None:
         try:
@@ -163,7 +179,7 @@ class RedisConnection(Protocol):
         if self._giving_up is not None:
             self._giving_up.cancel()
             self._giving_up = None
-        if self.client.is_leaving or self._has_ended:
+        if self.client.is_leaving or self.client.has_ended:
             self._leave()
         self._count_size()
 
@@ -186,6 +202,9 @@ class RedisConnection(Protocol):
             replies = await execute_next(client, requests)
             listener.commands += len(replies)
             self._active_at = listener.clock.seconds()
+            if client.replies_to_skip and not any(map(_is_unknown, replies)):
+                skipped = int(min(len(replies), client.replies_to_skip))
+                replies, client.replies_to_skip = replies[skipped:], client.replies_to_skip - skipped
             await self._send(replies)
 
     async def _send(self, replies: list[Reply]) -> None:
@@ -194,7 +213,7 @@ class RedisConnection(Protocol):
         for reply in replies:
             if type(reply) is bytes:  # as ``encode``, without a call
                 part = b"$%d\r\n%b\r\n" % (len(reply), reply)
-            elif isinstance(reply, Exception) and type(reply) is not RedisError:
+            elif _is_unknown(reply):
                 self._write(b"".join(parts))
                 raise reply
             else:
@@ -224,6 +243,7 @@ class RedisConnection(Protocol):
         client = self.client
         if client.is_leaving or (self._is_lost and not self._is_serving):
             self._parser, client.multi = RequestParser(), None
+            client.unsubscribe_all()
         if self._is_lost and not self._is_serving:
             self._connections.remove(self)
         size = self._parser.size + (0 if client.multi is None else client.multi.size)
@@ -239,6 +259,11 @@ class RedisConnection(Protocol):
             self.cut()
         elif self._connections.waiting_bytes > WAITING_BYTES_MAX:
             self._connections.cut_largest()
+
+
+def _is_unknown(reply: Reply) -> bool:
+    """Return whether this stands for a command whose outcome is unknown."""
+    return isinstance(reply, Exception) and type(reply) is not RedisError
 
 
 class RedisFactory(Factory):
@@ -279,7 +304,8 @@ class RedisFactory(Factory):
 
     def cut_largest(self) -> None:
         """Cut the connection with the most requests that wait."""
-        largest = max(self._connections.values(), key=lambda connection: connection.size)
+        waiting = [each for each in self._connections.values() if each.size] or [*self._connections.values()]
+        largest = max(waiting, key=lambda each: (not each.client.is_cut_last, each.size))
         text = "Cut the Redis client {peer}: {bytes} bytes of its requests are waiting"
         self.logger.warn(text, event="redis_cut", peer=str(largest.client.peer), bytes=largest.size)
         largest.cut()

@@ -2,12 +2,12 @@
 
 from __future__ import annotations
 
-import re
+import secrets
 from collections.abc import Callable, Mapping
 from typing import Final
 
 from twisted_kv._version import __version__
-from twisted_kv.redis import scripts
+from twisted_kv.redis import client_commands
 from twisted_kv.redis.access import DEFAULT_USER
 from twisted_kv.redis.arguments import integer
 from twisted_kv.redis.key_commands import database_of
@@ -36,7 +36,6 @@ _NO_SECRET: Final = (
     "Are you sure your configuration is correct?"
 )
 """redis-py compares all of it."""
-_NAME: Final = re.compile(rb"[!-~]{0,256}")
 
 
 async def hello(client: RedisClient, *words: bytes) -> Reply:
@@ -57,7 +56,7 @@ async def hello(client: RedisClient, *words: bytes) -> Reply:
     if client.login is None:
         raise client.listener.access.refuse_unknown()
     if b"SETNAME" in options:
-        set_name(client, *options[b"SETNAME"])
+        client_commands.set_name(client, *options[b"SETNAME"])
     client.protocol = protocol
     facts = {b"server": b"redis", b"version": VERSION.encode(), b"proto": protocol, b"id": client.id}
     return facts | {b"mode": b"standalone", b"role": b"master", b"modules": []}
@@ -91,41 +90,23 @@ def reset(client: RedisClient) -> Reply:
     """RESET"""
     client.login, client.database, client.protocol = client.certified, 0, 2
     client.multi, client.watched = None, {}
+    client.replies_to_skip, client.is_cut_last = 0, False
+    client.unsubscribe_all()
     client.names.pop(b"name", None)
     return "RESET"
 
 
-def set_name(client: RedisClient, name: bytes, field: bytes = b"name") -> Reply:
-    """CLIENT SETNAME name"""
-    if _NAME.fullmatch(name) is None:
-        raise RedisError("ERR Client names cannot contain spaces, newlines or special characters.")
-    client.names[field] = name
-    return OK
+def who_am_i(client: RedisClient) -> Reply:
+    """ACL WHOAMI"""
+    return client.caller.partition(":")[2].encode() or DEFAULT_USER
 
 
-def set_info(client: RedisClient, field: bytes, name: bytes) -> Reply:
-    """CLIENT SETINFO LIB-NAME | LIB-VER name"""
-    if field.lower() not in (b"lib-name", b"lib-ver"):
-        raise RedisError(f"ERR Unrecognized option '{shown(field)}'")
-    return set_name(client, name, field.lower())
-
-
-def describe(client: RedisClient) -> Reply:
-    """CLIENT INFO"""
-    return Text(_line_of(client))
-
-
-def _line_of(client: RedisClient) -> bytes:
-    host, port = _host_and_port(client.peer)
-    names = [b"%b=%b" % (field, client.names.get(field, b"")) for field in (b"name", b"lib-name", b"lib-ver")]
-    numbers = client.database, client.protocol
-    return b"id=%d addr=%b:%d %b db=%d resp=%d\n" % (client.id, host, port, b" ".join(names), *numbers)
-
-
-def list_clients(client: RedisClient) -> Reply:
-    """CLIENT LIST: those of the same user."""
-    others = client.listener.clients.values()
-    return Text(b"".join([_line_of(other) for other in others if other.login and other.caller == client.caller]))
+def make_password(client: RedisClient, *words: bytes) -> Reply:
+    """ACL GENPASS [bits]"""
+    bits = integer(b" ".join(words)) if words else 256
+    if not 0 < bits <= 4096:
+        raise RedisError("ERR a password has 1 to 4096 bits")
+    return secrets.token_hex(512)[: (bits + 3) // 4].encode()
 
 
 def get_settings(client: RedisClient, *texts: bytes) -> Reply:
@@ -146,7 +127,8 @@ async def info(client: RedisClient, *sections: bytes) -> Reply:
             "redis_mode": "standalone",
             "arch_bits": 64,
         },
-        "Clients": {"connected_clients": len(listener.clients)},
+        "Clients": {"connected_clients": len(listener.clients), "blocked_clients": listener.shared.waiters.count},
+        "Memory": {"maxmemory": 0, "maxmemory_policy": "noeviction", "number_of_cached_scripts": len(listener.scripts)},
         "Persistence": {"loading": 0},
         "Stats": {"total_connections_received": listener.accepted, "total_commands_processed": listener.commands},
         "Replication": {"role": "master", "connected_slaves": 0},
@@ -174,29 +156,14 @@ def _section(title: str, fields: Mapping[str, object]) -> str:
 
 def slots(client: RedisClient) -> Reply:
     """CLUSTER SLOTS: this server has all of them, since it serves every key."""
-    return [[0, SLOTS - 1, [*_host_and_port(client.host), b"0" * 40]]]
-
-
-def _host_and_port(address: object) -> tuple[bytes, int]:
-    return getattr(address, "host", "").encode(), getattr(address, "port", 0)
+    return [[0, SLOTS - 1, [*client_commands.host_and_port(client.host), b"0" * 40]]]
 
 
 SUBCOMMANDS: Final[Mapping[bytes, Mapping[bytes, tuple[Callable[..., Reply], int]]]] = {
-    b"client": {
-        b"id": (lambda client: client.id, 2),
-        b"getname": (lambda client: client.names.get(b"name") or None, 2),
-        b"setname": (set_name, 3),
-        b"setinfo": (set_info, 4),
-        b"info": (describe, 2),
-        b"list": (list_clients, 2),
-    },
+    b"client": client_commands.SUBCOMMANDS,
+    b"acl": {b"whoami": (who_am_i, 2), b"genpass": (make_password, -2)},
     b"config": {b"get": (get_settings, -3)},
     b"cluster": {b"slots": (slots, 2)},
-    b"script": {
-        b"load": (lambda client, text: scripts.load(text), 3),
-        b"exists": (lambda client, *digests: [int(each.lower() in scripts.SCRIPTS) for each in digests], -3),
-        b"flush": (lambda client, *_: OK, -2),
-    },
     b"function": {b"flush": (lambda client, *_: OK, -2)},
 }
 """Command → subcommand → function of the client and the arguments, and the arity (redis/commands)."""

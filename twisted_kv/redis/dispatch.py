@@ -7,21 +7,30 @@ from __future__ import annotations
 
 from collections import deque
 from collections.abc import Callable, Mapping
+from dataclasses import replace
 from functools import partial
 from inspect import iscoroutine
 from itertools import islice
 from typing import Final
 
+from twisted.internet.defer import CancelledError
+
+from twisted_kv.redis import channel_commands as channels
 from twisted_kv.redis import connection_commands as connection
 from twisted_kv.redis import database_commands as database
+from twisted_kv.redis import script_commands as scripts
 from twisted_kv.redis import transaction_commands as transaction
-from twisted_kv.redis.commands import COMMANDS, check_arity, make_job, unknown_command
-from twisted_kv.redis.replies import OK, RedisError, Reply, shown, translated
+from twisted_kv.redis.commands import DATA_COMMANDS, NESTED_COMMANDS, check_arity, make_job, unknown_command
+from twisted_kv.redis.jobs import Blocked, Command, QueuedCommand
+from twisted_kv.redis.replies import OK, RedisError, Reply, shown, translated, wrong_arity
 from twisted_kv.redis.requests import LIMITS, Request
-from twisted_kv.redis.shard_queue import QueuedCommand
 from twisted_kv.redis.state import Multi, RedisClient
+from twisted_kv.redis.store import RedisStore
 from twisted_kv.redis.string_commands import put_all
 
+COMMANDS: Final[Mapping[bytes, Command]] = {**DATA_COMMANDS, **scripts.COMMANDS}
+"""Those that run on a view."""
+SUBCOMMANDS: Final = {**connection.SUBCOMMANDS, b"script": scripts.SUBCOMMANDS, b"pubsub": channels.SUBCOMMANDS}
 TOGETHER_MAX: Final = 256
 """Keys of the commands that a client has in progress; it limits the memory for replies."""
 
@@ -29,6 +38,9 @@ _GET: Final = (b"GET", b"get")
 _SET: Final = (b"SET", b"set")
 _WITHOUT_LOGIN: Final = (b"auth", b"hello", b"quit", b"reset")
 _IN_MULTI: Final = (b"exec", b"discard", b"multi", b"watch", b"quit", b"reset")
+_WHILE_SUBSCRIBED: Final = (b"quit", b"reset", *channels.SUBSCRIPTION_COMMANDS)
+_QUEUED_AS_THEY_ARE: Final = (b"info", b"command", b"config", b"pubsub", b"script")
+"""Commands that can be part of a MULTI although they use no view. To repeat them does no harm."""
 _OF_HTTP: Final = (b"post", b"host:")
 """A web page can make a browser on this machine send a request whose body contains commands."""
 
@@ -40,9 +52,12 @@ async def execute_next(client: RedisClient, requests: deque[Request]) -> list[Re
     """
     count = len(requests)
     try:
-        if client.login is None or client.multi is not None or requests[0][0].lower() not in COMMANDS:
+        command = COMMANDS.get(requests[0][0].lower())
+        if command is None or client.login is None or client.multi is not None or _only_listens(client):
             return await _execute_one(client, requests.popleft())
         with client.using_store() as store:
+            if command.can_block:
+                return await _execute_blocking(client, store, make_job(command, requests.popleft(), client))
             if keys := _take_gets(client, requests):
                 return await store.get_all(keys)
             if (sets := _merge_sets(client, requests)) is not None:
@@ -59,6 +74,25 @@ async def execute_next(client: RedisClient, requests: deque[Request]) -> list[Re
         return [translated(error)] * (count - len(requests))
 
 
+def _only_listens(client: RedisClient) -> bool:
+    """Return whether a client has subscriptions, and could not tell their messages from other replies."""
+    return bool(client.subscriptions) and client.protocol == 2
+
+
+async def _execute_blocking(client: RedisClient, store: RedisStore, job: QueuedCommand) -> list[Reply]:
+    if client.has_ended:
+        raise CancelledError
+    client.is_blocked = True
+    try:
+        (reply,) = replies = await store.execute([job])
+        if type(reply) is not Blocked:
+            return replies
+        client.waiter = waiter = client.listener.shared.waiters.add(store, reply)
+        return await waiter.done
+    finally:
+        client.is_blocked, client.waiter = False, None
+
+
 def _take_gets(client: RedisClient, requests: deque[Request]) -> list[str]:
     """Remove the next requests and return their keys, if they are all GET."""
     prefix, count = client.prefix, min(len(requests), TOGETHER_MAX)
@@ -69,8 +103,8 @@ def _take_gets(client: RedisClient, requests: deque[Request]) -> list[str]:
 
 
 def _merge_sets(client: RedisClient, requests: deque[Request]) -> QueuedCommand | None:
-    """Return one job for the next requests, if they are several SET without options in a database of one shard."""
-    if len(requests) < 2 or not client.database:
+    """Return one job for the next requests, if they are several SET without options."""
+    if len(requests) < 2:
         return None
     prefix, keys, values = client.prefix, [], []
     for words in islice(requests, TOGETHER_MAX):
@@ -83,15 +117,21 @@ def _merge_sets(client: RedisClient, requests: deque[Request]) -> QueuedCommand 
 
 def _take_jobs(client: RedisClient, requests: deque[Request]) -> list[QueuedCommand]:
     jobs: list[QueuedCommand] = []
-    prefix, keys = client.prefix, 0
+    keys = 0
     while requests and keys < TOGETHER_MAX and (command := COMMANDS.get(requests[0][0].lower())) is not None:
+        if command.can_block and jobs:
+            break
         try:
-            job = make_job(command, requests.popleft(), prefix)
+            job = make_job(command, requests.popleft(), client)
         except RedisError as error:
-            job = QueuedCommand(lambda view, reply: reply, (error,))
+            job = _constant(error)
         jobs.append(job)
         keys += len(job.keys)
     return jobs
+
+
+def _constant(reply: Reply) -> QueuedCommand:
+    return QueuedCommand(lambda view: reply, ())
 
 
 async def _execute_one(client: RedisClient, request: Request) -> list[Reply]:
@@ -101,9 +141,11 @@ async def _execute_one(client: RedisClient, request: Request) -> list[Reply]:
         return []
     if client.login is None and name not in _WITHOUT_LOGIN:
         raise client.listener.access.refuse_unknown()
+    if _only_listens(client) and name not in _WHILE_SUBSCRIBED:
+        return [_answer_subscriber(name, request)]
     try:
         if client.multi is not None and name not in _IN_MULTI:
-            return [_queue(client, client.multi, request)]
+            return [_queue(client.multi, request)]
         run = _find(request)
     except RedisError as error:
         if name == b"exec":
@@ -116,11 +158,31 @@ async def _execute_one(client: RedisClient, request: Request) -> list[Reply]:
     return [await reply if iscoroutine(reply) else reply]
 
 
-def _queue(client: RedisClient, multi: Multi, request: Request) -> Reply:
-    if request[0].lower() in COMMANDS:
-        job = make_job(COMMANDS[request[0].lower()], request, client.prefix)
-    elif _find(request) is transaction.unwatch:
-        job = QueuedCommand(lambda view: OK, ())
+def _answer_subscriber(name: bytes, request: Request) -> Reply:
+    if name == b"ping":
+        return [b"pong", b"".join(request[1:])] if len(request) < 3 else wrong_arity("ping")
+    if name not in COMMANDS:
+        _find(request)
+    return RedisError(
+        f"ERR Can't execute '{shown(name)}': only (P|S)SUBSCRIBE / (P|S)UNSUBSCRIBE / PING / QUIT / RESET are allowed "
+        "in this context"
+    )
+
+
+def _queue(multi: Multi, request: Request) -> Reply:
+    name, client = request[0].lower(), multi.client
+    if (command := COMMANDS.get(name) or NESTED_COMMANDS.get(name)) is not None:
+        job = make_job(command, request, client)
+    elif (run := _find(request)) is connection.select:
+        multi.client = replace(client)
+        try:
+            job = _constant(run(multi.client, request[1]))
+        except RedisError as error:
+            job = _constant(error)
+    elif run is transaction.unwatch:
+        job = _constant(OK)
+    elif name in _QUEUED_AS_THEY_ARE:
+        job = QueuedCommand(lambda view: run(client, *request[1:]), ())
     else:
         raise RedisError("ERR Command not allowed inside a transaction")
     size = multi.size + sum(map(len, request)) + 100 * len(request)
@@ -140,10 +202,10 @@ def _find(request: Request) -> Callable[..., Reply]:
 
 
 def _run_subcommand(name: bytes, client: RedisClient, subcommand: bytes, *words: bytes) -> Reply:
-    if subcommand.lower() not in connection.SUBCOMMANDS[name]:
-        served = ", ".join(map(shown, connection.SUBCOMMANDS[name])).upper()
+    if subcommand.lower() not in SUBCOMMANDS[name]:
+        served = ", ".join(map(shown, SUBCOMMANDS[name])).upper()
         raise RedisError(f"ERR unknown subcommand '{shown(subcommand)}'. twisted-kv has {shown(name).upper()} {served}")
-    run, arity = connection.SUBCOMMANDS[name][subcommand.lower()]
+    run, arity = SUBCOMMANDS[name][subcommand.lower()]
     check_arity([b"%b|%b" % (name, subcommand), subcommand, *words], arity)
     return run(client, *words)
 
@@ -151,11 +213,18 @@ def _run_subcommand(name: bytes, client: RedisClient, subcommand: bytes, *words:
 def _describe_commands(client: RedisClient, subcommand: bytes = b"info", *names: bytes) -> Reply:
     """COMMAND [COUNT | INFO [name…]]. Clients for clusters find the keys of a command by it."""
     rows = {name: [name, arity, [], 0, 0, 0] for name, (_, arity) in OTHER_COMMANDS.items()}
-    for name, (_, arity, keys) in COMMANDS.items():
+    for name, (_, arity, keys, _) in COMMANDS.items():
         if keys is None or keys.stop == 0:
             rows[name] = [name, arity, ["movablekeys"] if keys is None else [], 0, 0, 0]
         else:
-            rows[name] = [name, arity, [], 1, keys.stop or -1, keys.step]
+            rows[name] = [
+                name,
+                arity,
+                [],
+                keys.start + 1,
+                -1 if keys.stop is None else keys.stop - (keys.stop < 0),
+                keys.step,
+            ]
     rows[b"watch"][3:] = [1, -1, 1]
     if subcommand.lower() == b"count":
         return len(rows)
@@ -171,8 +240,11 @@ OTHER_COMMANDS: Final[Mapping[bytes, tuple[Callable[..., Reply], int]]] = {
     b"quit": (connection.quit_, -1),
     b"reset": (connection.reset, 1),
     b"info": (connection.info, -1),
+    b"role": (lambda client: [b"master", 0, []], 1),
+    b"lastsave": (lambda client: client.listener.shared.background.now() // 1000, 1),  # every write is saved
     b"command": (_describe_commands, -1),
-    **{name: (partial(_run_subcommand, name), -2) for name in connection.SUBCOMMANDS},
+    **{name: (partial(_run_subcommand, name), -2) for name in SUBCOMMANDS},
+    **channels.SUBSCRIPTION_COMMANDS,
     b"multi": (transaction.multi, 1),
     b"exec": (transaction.exec_, 1),
     b"discard": (transaction.discard, 1),

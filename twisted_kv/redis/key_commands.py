@@ -5,11 +5,15 @@ Keys are given in their stored form. A function raises its RedisError before it 
 
 from __future__ import annotations
 
+from functools import partial
 from typing import Final
 
+from msgspec.structs import replace
+
 from twisted_kv.redis.arguments import INTEGER_MAX, INTEGER_MIN, integer
-from twisted_kv.redis.replies import CROSS_SHARD, OK, SYNTAX, RedisError, Reply, shown
-from twisted_kv.redis.stored_keys import DATABASES, PREFIXES
+from twisted_kv.redis.jobs import ALL_KEYS, TWO_KEYS, Command
+from twisted_kv.redis.replies import NO_SUCH_KEY, OK, SYNTAX, RedisError, Reply, shown
+from twisted_kv.redis.stored_keys import DATABASES, PREFIXES, name_of
 from twisted_kv.redis.view import View
 
 TIME_OPTIONS: Final = {b"EX": (1000, True), b"PX": (1, True), b"EXAT": (1000, False), b"PXAT": (1, False)}
@@ -40,6 +44,7 @@ def database_of(word: bytes) -> int:
 
 def delete(view: View, *keys: str) -> Reply:
     """DEL key…"""
+    view.require(keys)
     count = 0
     for key in keys:
         if view.get(key) is not None:
@@ -50,22 +55,24 @@ def delete(view: View, *keys: str) -> Reply:
 
 def exists(view: View, *keys: str) -> Reply:
     """EXISTS key…"""
+    view.require(keys)
     return sum([view.get(key) is not None for key in keys])
 
 
 def type_(view: View, key: str) -> Reply:
     """TYPE key"""
-    return "none" if view.get(key) is None else "string"
+    item = view.get(key)
+    return "none" if item is None else item.kind
 
 
 def rename(view: View, key: str, new: str) -> Reply:
     """RENAME key new"""
     item = view.get(key)
     if item is None:
-        raise RedisError("ERR no such key")
+        raise RedisError(NO_SUCH_KEY)
     if new != key:
         view.delete(key)
-        view.put(new, item.value, item.deadline)
+        view.store(new, item)
     return OK
 
 
@@ -78,22 +85,35 @@ def renamenx(view: View, key: str, new: str) -> Reply:
 
 
 def copy(view: View, key: str, new: str, *words: bytes) -> Reply:
-    """COPY key new [DB number] [REPLACE]; only within a database."""
+    """COPY key new [DB number] [REPLACE]"""
     replaces, rest = False, iter(words)
     for word in rest:
         if word.upper() == b"REPLACE":
             replaces = True
         elif word.upper() != b"DB" or (number := next(rest, None)) is None:
             raise RedisError(SYNTAX)
-        elif not key.startswith(PREFIXES[database_of(number)]):
-            raise RedisError(CROSS_SHARD)
+        else:
+            new = _in_database(new, number)
     if new == key:
         raise RedisError("ERR source and destination objects are the same")
     item = view.get(key)
     if (not replaces and exists(view, new)) or item is None:
         return 0
-    view.put(new, item.value, item.deadline)
+    view.store(new, item)
     return 1
+
+
+def move(view: View, key: str, number: bytes) -> Reply:
+    """MOVE key database"""
+    is_moved = copy(view, key, key, b"DB", number)
+    if is_moved:
+        view.delete(key)
+    return is_moved
+
+
+def _in_database(key: str, number: bytes) -> str:
+    """Return the stored key with the same name in another database."""
+    return PREFIXES[database_of(number)] + name_of(key).decode("latin-1")
 
 
 def expire(command: str, kind: bytes, view: View, key: str, time: bytes, *words: bytes) -> Reply:
@@ -116,7 +136,7 @@ def expire(command: str, kind: bytes, view: View, key: str, time: bytes, *words:
     if deadline <= view.now:
         view.delete(key)
     else:
-        view.put(key, item.value, deadline)
+        view.store(key, replace(item, deadline=deadline))
     return 1
 
 
@@ -134,5 +154,27 @@ def persist(view: View, key: str) -> Reply:
     item = view.get(key)
     if item is None or not item.deadline:
         return 0
-    view.put(key, item.value)
+    view.store(key, replace(item, deadline=0))
     return 1
+
+
+COMMANDS: Final = {
+    b"del": Command(delete, -2, ALL_KEYS),
+    b"unlink": Command(delete, -2, ALL_KEYS),
+    b"exists": Command(exists, -2, ALL_KEYS),
+    b"touch": Command(exists, -2, ALL_KEYS),
+    b"type": Command(type_, 2),
+    b"rename": Command(rename, 3, TWO_KEYS),
+    b"renamenx": Command(renamenx, 3, TWO_KEYS),
+    b"copy": Command(copy, -3, TWO_KEYS),
+    b"expire": Command(partial(expire, "expire", b"EX"), -3),
+    b"pexpire": Command(partial(expire, "pexpire", b"PX"), -3),
+    b"expireat": Command(partial(expire, "expireat", b"EXAT"), -3),
+    b"pexpireat": Command(partial(expire, "pexpireat", b"PXAT"), -3),
+    b"ttl": Command(partial(ttl, b"EX"), 2),
+    b"pttl": Command(partial(ttl, b"PX"), 2),
+    b"expiretime": Command(partial(ttl, b"EXAT"), 2),
+    b"pexpiretime": Command(partial(ttl, b"PXAT"), 2),
+    b"persist": Command(persist, 2),
+    b"move": Command(move, 3),
+}

@@ -1,12 +1,12 @@
 """Replies, and their form in RESP2 and RESP3 (https://redis.io/docs/latest/develop/reference/protocol-spec/).
 
-A reply is None, an int, bytes, a Text, a str (a status), a list, a dict, NO_ARRAY or a RedisError. Errors have Redis'
-texts where it has the same error, since clients compare them.
+A reply is None, an int, a float, bytes, a str (a status), a list, a dict, NO_ARRAY, a RedisError, or one of the other
+classes here. Errors have Redis' texts where it has the same error, since clients compare them.
 """
 
 from __future__ import annotations
 
-from typing import Any, Final
+from typing import Any, Final, Literal
 
 from twisted_kv.constants import MIB
 from twisted_kv.errors import KVError, NotAuthorized
@@ -19,7 +19,8 @@ NO_ARRAY: Final = object()
 REPLY_BYTES_MAX = 128 * MIB
 
 SYNTAX: Final = "ERR syntax error"
-CROSS_SHARD: Final = "CROSSSLOT Keys in request don't hash to the same slot"
+WRONG_TYPE: Final = "WRONGTYPE Operation against a key holding the wrong kind of value"
+NO_SUCH_KEY: Final = "ERR no such key"
 
 
 class RedisError(Exception):
@@ -31,6 +32,26 @@ class Text:
 
     def __init__(self, data: bytes) -> None:
         self.data = data
+
+
+class Encoded:
+    """A reply that is encoded already, as that of a script."""
+
+    def __init__(self, data: bytes) -> None:
+        self.data = data
+
+
+class Shaped:
+    """A list whose form depends on the protocol.
+
+    Attributes:
+        shape: a "set" and a "push" have their own marks in RESP3. The items of "pairs" are nested by twos in RESP3.
+            Those of "keyed" are nested by twos in RESP2, and a map in RESP3. "several" are separate replies.
+    """
+
+    def __init__(self, shape: Literal["set", "push", "pairs", "keyed", "several"], items: list[Reply]) -> None:
+        self.shape = shape
+        self.items = items
 
 
 def wrong_arity(name: str) -> RedisError:
@@ -79,8 +100,34 @@ def encode(reply: Reply, protocol: int) -> bytes:
     if kind is dict:
         head = b"%%%d\r\n" % len(reply) if protocol == 3 else b"*%d\r\n" % (2 * len(reply))
         return head + b"".join([encode(part, protocol) for pair in reply.items() for part in pair])
+    if kind is float:
+        return b",%.17g\r\n" % reply if protocol == 3 else encode(b"%.17g" % reply, 2)
+    if kind is Encoded:
+        data: bytes = reply.data
+        return data
+    if kind is Shaped:
+        return _encode_shaped(reply.shape, reply.items, protocol)
     assert kind is list, kind
-    # The same large value can be in a list many times.
-    if sum([len(part) for part in reply if type(part) is bytes]) > REPLY_BYTES_MAX:
-        return encode(RedisError(f"ERR the reply has more than {REPLY_BYTES_MAX} bytes"), protocol)
-    return b"*%d\r\n%b" % (len(reply), b"".join([encode(part, protocol) for part in reply]))
+    return _encode_list(b"*%d\r\n" % len(reply), reply, protocol)
+
+
+def _encode_shaped(shape: str, items: list[Reply], protocol: int) -> bytes:
+    if shape == "several":
+        return _encode_list(b"", items, protocol)
+    if shape == ("pairs" if protocol == 3 else "keyed"):
+        return encode([items[first : first + 2] for first in range(0, len(items), 2)], protocol)
+    if shape == "keyed":
+        return _encode_list(b"%%%d\r\n" % (len(items) // 2), items, protocol)
+    mark = b"*" if protocol == 2 else b"~" if shape == "set" else b">"
+    return _encode_list(b"%b%d\r\n" % (mark, len(items)), items, protocol)
+
+
+def _encode_list(head: bytes, items: list[Reply], protocol: int) -> bytes:
+    parts, size = [head], 0
+    for item in items:
+        part = b"$%d\r\n%b\r\n" % (len(item), item) if type(item) is bytes else encode(item, protocol)
+        parts.append(part)
+        size += len(part)
+        if size > REPLY_BYTES_MAX:  # the same large value can be in a list many times
+            return encode(RedisError(f"ERR the reply has more than {REPLY_BYTES_MAX} bytes"), protocol)
+    return b"".join(parts)

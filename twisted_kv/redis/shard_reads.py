@@ -24,6 +24,9 @@ BATCH_KEYS: Final = 1000
 
 _FAILED: Final = object()
 
+Results = tuple[list[Any] | None, bool]
+"""The result of each key, None for an absent one, or None if some key was not read; and whether one group had all."""
+
 
 class ShardReads:
     """The reads of one Clerk.
@@ -38,16 +41,12 @@ class ShardReads:
         self._reads_entries = reads_entries
         self._keys: list[str] = []
         self._shards: list[int] = []
-        self._waiting: list[tuple[Deferred[list[Any] | None], int]] = []
+        self._waiting: list[tuple[Deferred[Results], int]] = []
         self._timer: IDelayedCall | None = None
 
-    def read(self, keys: Sequence[str], shards: Sequence[int]) -> Deferred[list[Any] | None]:
-        """Fires with the result of each key, None for an absent one; or with None if some key was not read.
-
-        Args:
-            shards: of each key.
-        """
-        done: Deferred[list[Any] | None] = Deferred()
+    def read(self, keys: Sequence[str], shards: Sequence[int]) -> Deferred[Results]:
+        """Read keys, given the shard of each."""
+        done: Deferred[Results] = Deferred()
         self._keys += keys
         self._shards += shards
         self._waiting.append((done, len(self._keys)))
@@ -66,12 +65,13 @@ class ShardReads:
         leaders = {shard: self._clerk.leader_of(shard) for shard in set(shards)}
         places: dict[LeaderClient | None, list[int]] = {leader: [] for leader in leaders.values()}
         if len(places) == 1:
-            self._ask(leaders[shards[0]], keys).addCallback(_deliver, waiting)
+            self._ask(leaders[shards[0]], keys).addCallback(_deliver, waiting, [])
             return
         for place, shard in enumerate(shards):
             places[leaders[shard]].append(place)
         asked = [self._ask(leader, [keys[place] for place in some]) for leader, some in places.items()]
-        gatherResults(asked).addCallback(_merge, [*chain(*places.values())]).addCallback(_deliver, waiting)
+        merged = gatherResults(asked).addCallback(_merge, [*chain(*places.values())])
+        merged.addCallback(_deliver, waiting, [leaders[shard] for shard in shards])
 
     def _ask(self, leader: LeaderClient | None, keys: list[str]) -> Deferred[list[Any]]:
         if leader is None or not leader.leader_known or self._clerk.is_closed:
@@ -87,11 +87,13 @@ def _merge(answers: list[list[Any]], places: list[int]) -> list[Any]:
     return results
 
 
-def _deliver(results: list[Any], waiting: list[tuple[Deferred[list[Any] | None], int]]) -> None:
+def _deliver(results: list[Any], waiting: list[tuple[Deferred[Results], int]], groups: list[Any]) -> None:
+    """``groups``: of each key; none: all keys have the same."""
     start = 0
     for done, end in waiting:
-        own, start = results[start:end], end
-        done.callback(None if _FAILED in own else own)
+        own = results[start:end]
+        done.callback((None if _FAILED in own else own, len({*groups[start:end]}) < 2))
+        start = end
 
 
 def _results_of(answer: Any, count: int) -> list[Any]:

@@ -2,17 +2,22 @@
 
 from __future__ import annotations
 
-from collections import OrderedDict
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 from dataclasses import dataclass, field
 
+from twisted.internet.defer import Deferred
 from twisted.internet.interfaces import IReactorTime
 
 from twisted_kv.redis.access import Login, RedisAccess
-from twisted_kv.redis.shard_queue import QueuedCommand
+from twisted_kv.redis.cursors import Cursors
+from twisted_kv.redis.jobs import QueuedCommand
+from twisted_kv.redis.lua_processes import LoadedScripts, LuaProcesses
+from twisted_kv.redis.replies import Reply
+from twisted_kv.redis.shared import SharedParts
 from twisted_kv.redis.store import RedisStore
 from twisted_kv.redis.stored_keys import PREFIXES
+from twisted_kv.redis.waiters import Waiter
 
 
 @dataclass
@@ -22,17 +27,27 @@ class RedisListener:
     Attributes:
         store_of: returns the store of a caller (state_machine/users).
         clients: by id.
-        cursors: (caller, database, cursor of SCAN) → stored key at which it continues; the newest last.
         accepted, commands: numbers of connections and of commands since the start.
     """
 
     access: RedisAccess
     store_of: Callable[[str], RedisStore]
     clock: IReactorTime
+    shared: SharedParts
     clients: dict[int, RedisClient] = field(default_factory=dict)
-    cursors: OrderedDict[tuple[str, int, int], str] = field(default_factory=OrderedDict)
+    cursors: Cursors = field(default_factory=Cursors)
+    scripts: LoadedScripts = field(default_factory=LoadedScripts)
+    lua: LuaProcesses = field(init=False)
     accepted: int = 0
     commands: int = 0
+
+    def __post_init__(self) -> None:
+        self.lua = LuaProcesses(self.clock)
+
+    def close(self) -> Deferred[None]:
+        """End its tasks and processes."""
+        self.lua.close()
+        return self.shared.background.close()
 
 
 @dataclass
@@ -40,26 +55,35 @@ class Multi:
     """The commands after MULTI.
 
     Attributes:
+        client: a copy of the client, in the database that the commands so far have selected.
         size: about how many bytes of memory they use.
         is_refused: whether one of them was refused, so that none will be executed.
     """
 
+    client: RedisClient
     jobs: list[QueuedCommand] = field(default_factory=list)
     size: int = 0
     is_refused: bool = False
 
 
-@dataclass
+@dataclass(eq=False)
 class RedisClient:
     """The state of a connection.
 
     Attributes:
         peer, host: the addresses of the client and of the server (Twisted's IAddress).
+        push, cut: as in ISubscriber (redis/channels).
         certified: the login that it has without a secret.
         login: None: it must authenticate.
         protocol: the version of RESP.
         names: its name, and those of its library.
         watched: stored key → revision at WATCH.
+        subscriptions: kind (redis/channels) → channels or patterns.
+        is_blocked: whether a blocking command is under way.
+        waiter: of that command, if it has found nothing.
+        replies_to_skip: as CLIENT REPLY has asked; can be infinite.
+        is_cut_last: whether others are cut first if too many requests wait.
+        has_ended: whether it has closed its connection, or at least its sending half.
         is_leaving: whether the connection is closed after the replies so far.
     """
 
@@ -67,6 +91,8 @@ class RedisClient:
     id: int
     peer: object
     host: object
+    push: Callable[[Reply], None]
+    cut: Callable[[], None]
     certified: Login | None = None
     login: Login | None = None
     database: int = 0
@@ -74,6 +100,12 @@ class RedisClient:
     names: dict[bytes, bytes] = field(default_factory=dict)
     multi: Multi | None = None
     watched: dict[str, int] = field(default_factory=dict)
+    subscriptions: dict[str, dict[bytes, None]] = field(default_factory=dict)
+    is_blocked: bool = False
+    waiter: Waiter | None = None
+    replies_to_skip: float = 0
+    is_cut_last: bool = False
+    has_ended: bool = False
     is_leaving: bool = False
 
     @property
@@ -86,6 +118,22 @@ class RedisClient:
     def prefix(self) -> str:
         """That of the stored keys of its database."""
         return PREFIXES[self.database]
+
+    def key(self, word: bytes) -> str:
+        """Return the stored form of a key in its database."""
+        return self.prefix + word.decode("latin-1")
+
+    def may_read(self, key: str) -> bool:
+        """Return whether its user may read a stored key, as far as this server knows."""
+        access = self.listener.access
+        return self.login is not None and access.is_valid(self.login) and access.users().may_read(self.caller, key)
+
+    def unsubscribe_all(self) -> None:
+        """End its subscriptions."""
+        for kind, names in self.subscriptions.items():
+            for name in names:
+                self.listener.shared.channels.remove(kind, name, self)
+        self.subscriptions = {}
 
     @contextmanager
     def using_store(self) -> Iterator[RedisStore]:

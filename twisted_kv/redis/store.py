@@ -1,56 +1,56 @@
-"""Executes the commands of one user through a Clerk: sends each to the queue of its shard.
+"""Executes the commands of one user through a Clerk.
 
-MGET, MSET, DEL and EXISTS are divided if their keys are in several shards, or are too many for one transaction. Other
-commands on several shards are refused.
+There is a queue for each group, and one for commands whose keys are in several groups. The commands that a client sends
+together go into the same queue, so they keep their order.
 """
 
 from __future__ import annotations
 
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Iterable, Sequence
 from functools import partial
 from itertools import chain
-from typing import Any
+from typing import Any, Final
 
-from msgspec.structs import replace
 from twisted.internet.defer import Deferred
-from twisted.internet.interfaces import IDelayedCall, IReactorTime
+from twisted.internet.interfaces import IDelayedCall
 
-from twisted_kv.client.calls.key_scans import KeyScan
 from twisted_kv.client.clerk import Clerk
-from twisted_kv.constants import CALL_TIMEOUT_SECONDS
+from twisted_kv.constants import CALL_TIMEOUT_SECONDS, MIB
 from twisted_kv.redis import key_commands, string_commands
-from twisted_kv.redis.replies import CROSS_SHARD, OK, RedisError, Reply
-from twisted_kv.redis.shard_queue import QueuedCommand, Replies, ShardQueue
-from twisted_kv.redis.shard_reads import ShardReads
-from twisted_kv.redis.stored_keys import DEADLINE_LENGTH_MAX, from_stored, values_of
+from twisted_kv.redis.command_queue import CommandQueue, Queued, Replies
+from twisted_kv.redis.jobs import QueuedCommand
+from twisted_kv.redis.key_reader import KeyReader
+from twisted_kv.redis.replies import OK, RedisError, Reply
+from twisted_kv.redis.shared import SharedParts
 from twisted_kv.redis.view import KEYS_MAX, View
-from twisted_kv.state_machine.key_shards import shard_of, shards_of
+from twisted_kv.state_machine.key_shards import shards_of
+from twisted_kv.state_machine.transactions import OLD_SERVERS
+
+CONTENDED_SECONDS: Final = 5.0
+BY_SHARD_SECONDS: Final = 10.0
+MSET_BYTES_MAX: Final = 3 * MIB
+"""A larger MSET is divided, since it would not fit into a transaction over several shards."""
 
 
 class RedisStore:
     """The keys, in their stored form. Methods raise the errors of a Clerk.
 
-    Args:
-        now: returns the ms since 1970.
-        own_store: returns the store that has the rights of the server.
-
     Attributes:
         user_count: connections that are using it; it must not be closed meanwhile.
     """
 
-    def __init__(
-        self, clerk: Clerk, clock: IReactorTime, now: Callable[[], int], own_store: Callable[[], RedisStore]
-    ) -> None:
+    def __init__(self, clerk: Clerk, shared: SharedParts) -> None:
         self._clerk = clerk
-        self._clock = clock
-        self._now = now
-        self._own_store = own_store
-        self._values = ShardReads(clerk, clock, reads_entries=False)
-        self._entries = ShardReads(clerk, clock, reads_entries=True)
-        self._queues: dict[int, ShardQueue] = {}
-        self._ready: list[ShardQueue] = []
+        self._shared = shared
+        self._clock = shared.background.clock
+        self._now = shared.background.now
+        self._reader = KeyReader(clerk, shared.background.clerk, self._clock, shared.pages)
+        self._queues: dict[object, CommandQueue] = {}
+        self._ready: list[CommandQueue] = []
         self._timer: IDelayedCall | None = None
         self._shards = 0
+        self._contended: set[str] = set()
+        self._contended_until = self._by_shard_until = 0.0
         self.user_count = 0
 
     def close(self) -> Deferred[None]:
@@ -59,87 +59,59 @@ class RedisStore:
         while self._timer is not None:
             self._timer.cancel()
             self._start_queues()
-        self._values.flush()
-        self._entries.flush()
+        self._reader.flush()
         return closed
 
     async def get_all(self, keys: Sequence[str]) -> list[Reply]:
         """Return the replies to a GET of each key of a database, as ``execute`` but faster."""
-        now, count = self._now(), await self._count_shards()
-        stored = await self._values.read(keys, shards_of(keys, count))
-        values = None if stored is None else values_of(stored, now)
+        values = await self._reader.read_strings(keys, self._now())
         return values or await self.execute([QueuedCommand(string_commands.get, (key,), (key,)) for key in keys])
 
     async def execute(self, jobs: Sequence[QueuedCommand]) -> list[Reply]:
-        """Return the replies to some jobs, as in ``Replies``. Those on the same shard are executed in their order.
+        """Return the replies to some jobs, as in ``Replies``. They are executed in their order.
 
         If this is cancelled, the jobs are not executed, unless they may have reached a leader already.
         """
         if not jobs:
             return []
+        queue: CommandQueue | None = None
         if any(job.keys for job in jobs):
-            await self._count_shards()
-        replies = Replies(len(jobs), self._clock.seconds() + CALL_TIMEOUT_SECONDS, self._withdraw_cancelled)
+            self._shards = await self._reader.count_shards()
+            queue = self._queue_for(jobs)
+        replies = Replies(len(jobs), self._clock.seconds() + CALL_TIMEOUT_SECONDS, self.withdraw_cancelled)
         for place, job in enumerate(jobs):
-            self._route(job, replies, place)
+            self._route(job, replies, place, queue)
         return await replies.done
 
     async def read_revisions(self, keys: Sequence[str]) -> dict[str, int]:
         """Return key → revision, 0 for an absent key; of at most KEYS_MAX keys."""
-        by_shard: dict[int, list[str]] = {}
-        for key, shard in zip(keys, shards_of(keys, await self._count_shards()), strict=True):
-            by_shard.setdefault(shard, []).append(key)
-        revisions: dict[str, int] = {}
-        for shard, some in by_shard.items():
-            found, _, _ = await self._queue_of(shard).read(some)
-            revisions |= {key: revision for key, (revision, _) in found.items()}
-        return revisions
+        found, _ = await self._reader.read_keys(keys, self._now())
+        return {key: revision for key, (revision, _) in found.items()}
 
     async def count(self, prefix: str) -> int:
         """Return the number of keys with a prefix, including those that have just expired."""
-        return await self._clerk.count(prefix)
+        if not await self._shared.sweeper.has_keys(prefix):
+            return await self._clerk.count(prefix)
+        start: str | None = ""
+        count = 0
+        while start is not None:  # pages must not be counted
+            keys, start = await self.scan(prefix, start, KEYS_MAX, with_expired=True)
+            count += len(keys)
+        return count
 
-    async def read_page(
+    async def scan(
         self, prefix: str, start: str | None, count: int, with_expired: bool = False
-    ) -> tuple[list[str], str | None]:
-        """Return up to ``count`` keys with a prefix, and the ``start`` of the next page; None: this is the last."""
-        request, now = KeyScan("items", prefix, start, None, False, count).request, 0 if with_expired else self._now()
-        if request is None:
-            return [], None
-        page = await self._clerk._read_page(replace(request, length_max=DEADLINE_LENGTH_MAX))
-        expired = [
-            key for key, value in zip(page.keys, page.values, strict=True) if from_stored(value).has_expired(now)
-        ]
-        revisions: dict[str, int] = {}
-        for first in range(0, len(expired), KEYS_MAX):
-            revisions |= await self.read_revisions(expired[first : first + KEYS_MAX])
-        return [key for key in page.keys if revisions.get(key) != 0], None if page.rest is None else page.rest[0]
+    ) -> tuple[dict[str, str], str | None]:
+        """As ``KeyReader.scan``."""
+        return await self._reader.scan(prefix, start, count, 0 if with_expired else self._now())
 
-    async def _count_shards(self) -> int:
-        shards = await self._clerk.count_shards(self._clock.seconds() + CALL_TIMEOUT_SECONDS)
-        if shards != self._shards:
-            self._shards, self._queues = shards, {}
-        return shards
+    # Called by queues and waiters.
 
-    def _queue_of(self, shard: int) -> ShardQueue:
-        queue = self._queues.get(shard)
-        if queue is None:
-            queue = self._queues[shard] = ShardQueue(
-                self._clerk,
-                lambda: self._own_store()._clerk,
-                self._entries,
-                shard,
-                self._clock,
-                self._now,
-                self._start_soon,
-            )
-        return queue
-
-    def _withdraw_cancelled(self) -> None:
-        for queue in self._queues.values():
+    def withdraw_cancelled(self) -> None:
+        for queue in [*self._queues.values()]:
             queue.withdraw_cancelled()
 
-    def _start_soon(self, queue: ShardQueue) -> None:
+    def start_soon(self, queue: CommandQueue) -> None:
         """Start a queue when the reactor has read its connections once more.
 
         Clients that have just got replies send their next commands meanwhile. Otherwise they would alternate with the
@@ -149,6 +121,24 @@ class RedisStore:
         if self._timer is None:
             self._timer = self._clock.callLater(0, self._after_turn)
 
+    def on_conflict(self, keys: Sequence[str]) -> None:
+        """A transaction over several groups is slower than those of one group, and would lose against them again.
+
+        So all commands on its keys share its queue for a while.
+        """
+        if self._group_of(keys) is None:
+            self._contended.update(keys)
+            self._contended_until = self._clock.seconds() + CONTENDED_SECONDS
+
+    def on_old_servers(self, queue: CommandQueue, jobs: Iterable[Queued]) -> bool:
+        """Until all servers are upgraded, each shard has its own queue."""
+        if any(each is queue and type(name) is int for name, each in self._queues.items()):
+            return False
+        self._by_shard_until = self._clock.seconds() + BY_SHARD_SECONDS
+        for job, replies, place in jobs:
+            self._route(job, replies, place, None)
+        return True
+
     def _after_turn(self) -> None:
         self._timer = self._clock.callLater(0, self._start_queues)
 
@@ -157,27 +147,51 @@ class RedisStore:
         for queue in ready:
             queue.start()
 
-    def _route(self, job: QueuedCommand, replies: Replies, place: int) -> None:
-        keys = job.keys
-        if not keys:
-            replies.set(place, job.reply(View({}, self._now())))
-            return
-        shard = shard_of(keys[0], self._shards)
-        if len(keys) > 1:
-            is_spread = len(set(shards_of(keys, self._shards))) > 1
-            if (is_spread or len(keys) > KEYS_MAX) and job.run in _COMBINATIONS:
-                self._divide(job, replies, place)
-                return
-            if is_spread:
-                replies.set(place, RedisError(CROSS_SHARD))
-                return
-        self._queue_of(shard).add(job, replies, place)
+    def _queue_for(self, jobs: Sequence[QueuedCommand]) -> CommandQueue | None:
+        """Return the queue for jobs that keep their order; None: each goes to that of its shard."""
+        now = self._clock.seconds()
+        if now < self._by_shard_until:
+            return None
+        if self._contended and (now > self._contended_until or len(self._contended) > 10 * KEYS_MAX):
+            self._contended.clear()
+        if len(self._clerk.leaders_of(range(self._shards))) == 1:
+            return self._queue_of(None)
+        keys = [key for job in jobs for key in job.keys]
+        return self._queue_of(self._group_of(keys) if self._contended.isdisjoint(keys) else None)
 
-    def _divide(self, job: QueuedCommand, replies: Replies, place: int) -> None:
+    def _group_of(self, keys: Sequence[str]) -> object:
+        """Return what stands for the group of some keys; None if they have several."""
+        groups = {self._clerk.leader_of(shard) for shard in {*shards_of(keys, self._shards)}}
+        return groups.pop() if len(groups) == 1 else None
+
+    def _queue_of(self, name: object) -> CommandQueue:
+        queue = self._queues.get(name)
+        if queue is None:
+            queue = self._queues[name] = CommandQueue(self, self._clerk, self._reader, self._shared)
+        return queue
+
+    def _route(self, job: QueuedCommand, replies: Replies, place: int, queue: CommandQueue | None) -> None:
+        if not job.keys:
+            replies.set(place, job.reply(View(self._reader, self._now())))
+        elif len(job.keys) > 1 and job.run in _COMBINATIONS and self._must_divide(job, queue is None):
+            self._divide(job, replies, place, queue)
+        elif queue is not None:
+            queue.add(job, replies, place)
+        elif len(shards := {*shards_of(job.keys, self._shards)}) == 1:
+            self._queue_of(shards.pop()).add(job, replies, place)
+        else:
+            replies.set(place, RedisError(f"CROSSSLOT Keys in request don't hash to the same slot, and {OLD_SERVERS}"))
+
+    def _must_divide(self, job: QueuedCommand, is_by_shard: bool) -> bool:
+        if job.run is string_commands.mset and len(job.arguments) % 2:
+            return False
+        if is_by_shard or (job.run is string_commands.mset and sum(map(len, job.arguments)) > MSET_BYTES_MAX):
+            return len(job.keys) > KEYS_MAX or len({*shards_of(job.keys, self._shards)}) > 1
+        return len(job.keys) > KEYS_MAX
+
+    def _divide(self, job: QueuedCommand, replies: Replies, place: int, queue: CommandQueue | None) -> None:
+        """Execute MGET, MSET, DEL or EXISTS in parts, each within one shard."""
         width = 2 if job.run is string_commands.mset else 1
-        if len(job.arguments) % width:
-            self._route(QueuedCommand(job.run, job.arguments), replies, place)  # for its error
-            return
         by_shard: dict[int, list[Any]] = {}
         # Each value is read once, however often it is requested.
         keys = [*dict.fromkeys(job.keys)] if job.run is string_commands.mget else job.keys
@@ -186,10 +200,10 @@ class RedisStore:
         size = width * KEYS_MAX
         lists = [words[first : first + size] for words in by_shard.values() for first in range(0, len(words), size)]
         parts = [QueuedCommand(job.run, words, words[::width]) for words in lists]
-        of_parts = Replies(len(parts), replies.deadline, self._withdraw_cancelled, replies)
+        of_parts = Replies(len(parts), replies.deadline, self.withdraw_cancelled, replies)
         of_parts.done.addCallback(_combine, job, parts).addCallback(partial(replies.set, place))
         for number, part in enumerate(parts):
-            self._route(part, of_parts, number)
+            self._route(part, of_parts, number, queue)
 
 
 def _combine(replies: list[Reply], job: QueuedCommand, parts: Sequence[QueuedCommand]) -> Reply:

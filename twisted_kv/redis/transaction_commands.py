@@ -1,17 +1,19 @@
 """MULTI, EXEC and WATCH (https://redis.io/docs/latest/develop/using-commands/transactions/).
 
-The queued commands become one job, so they are atomic, and their keys must be in one shard. WATCH reads the revisions
-of its keys, and this job compares them.
+The queued commands become one job, so they are atomic. WATCH reads the revisions of its keys, and this job compares
+them.
 """
 
 from __future__ import annotations
 
 from collections.abc import Mapping, Sequence
+from dataclasses import replace
 
+from twisted_kv.redis.jobs import QueuedCommand, run_all, try_all, without_waiting
 from twisted_kv.redis.key_commands import delete
 from twisted_kv.redis.replies import NO_ARRAY, OK, RedisError, Reply
-from twisted_kv.redis.shard_queue import QueuedCommand
 from twisted_kv.redis.state import Multi, RedisClient
+from twisted_kv.redis.tree import NotRead
 from twisted_kv.redis.view import KEYS_MAX, View
 
 
@@ -19,7 +21,7 @@ def multi(client: RedisClient) -> Reply:
     """MULTI"""
     if client.multi is not None:
         raise RedisError("ERR MULTI calls can not be nested")
-    client.multi = Multi()
+    client.multi = Multi(replace(client))
     return OK
 
 
@@ -45,7 +47,9 @@ async def exec_(client: RedisClient) -> Reply:
         if len(keys) > KEYS_MAX and not watched and all(job.run is delete for job in queued.jobs):
             replies = await store.execute(queued.jobs)
             return next((reply for reply in replies if isinstance(reply, Exception)), replies)
-        (reply,) = await store.execute([QueuedCommand(_run_all, (watched, queued.jobs), [*keys])])
+        (reply,) = await store.execute([QueuedCommand(_begin, (watched, queued.jobs), [*keys] or [client.prefix])])
+    if type(reply) is list:
+        client.database = queued.client.database
     return reply
 
 
@@ -53,7 +57,7 @@ async def watch(client: RedisClient, *keys: bytes) -> Reply:
     """WATCH key…"""
     if client.multi is not None:
         raise RedisError("ERR WATCH inside MULTI is not allowed")
-    new = [*{client.prefix + key.decode("latin-1") for key in keys} - client.watched.keys()]
+    new = [*{*map(client.key, keys)} - client.watched.keys()]
     if len(client.watched) + len(new) > KEYS_MAX:
         raise RedisError(f"ERR a connection can watch {KEYS_MAX} keys")
     if new:
@@ -68,7 +72,15 @@ def unwatch(client: RedisClient) -> Reply:
     return OK
 
 
-def _run_all(view: View, watched: Mapping[str, int], jobs: Sequence[QueuedCommand]) -> Reply:
-    if {key: view.revision(key) for key in watched} != watched:
-        return NO_ARRAY
-    return [job.reply(view) for job in jobs]
+def _begin(view: View, watched: Mapping[str, int], jobs: Sequence[QueuedCommand]) -> Reply:
+    if view.is_trial or not view.found:
+        # NotRead lets the queue add what its other jobs need, so that one read serves them all.
+        try_all(view.trial(), jobs)
+    view.require(watched)
+    if view.must_load:
+        raise NotRead
+    return _run(view, jobs) if {key: view.revision(key) for key in watched} == watched else NO_ARRAY
+
+
+async def _run(view: View, jobs: Sequence[QueuedCommand]) -> Reply:
+    return [*map(without_waiting, await run_all(view, jobs))]

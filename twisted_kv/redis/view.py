@@ -1,138 +1,182 @@
-"""The keys on which commands run: those that were read from a shard, and the changes that the commands have made.
+"""The keys on which commands run: those that were read, and the changes that the commands have made.
 
 A view records which keys the commands have used. Its changes are written by a transaction, on the condition that these
-keys still have the revisions that were read (optimistic concurrency control).
+keys still have the revisions that were read (optimistic concurrency control). Pages need no condition: a page never
+changes, and every change of a collection changes its key.
 """
 
 from __future__ import annotations
 
-from collections.abc import Mapping
-from typing import Any, Final
+import random
+from collections.abc import Iterable, Sequence
+from typing import Any, Final, Protocol
 
 from twisted_kv.constants import MIB
 from twisted_kv.errors import BadRequest, ValueTooLarge
-from twisted_kv.redis.stored_keys import Item, to_stored
-from twisted_kv.state_machine.keys.leases import TTL_MS_MAX
-from twisted_kv.state_machine.transactions import (
-    DEPTH_MAX,
-    TRANSACT,
-    TRANSACTION_RESULTS,
-    Condition,
-    Step,
-    Transaction,
-)
-from twisted_kv.state_machine.transactions import LEVEL_0_STEPS_MAX as STEPS_MAX
+from twisted_kv.redis.replies import WRONG_TYPE, RedisError
+from twisted_kv.redis.stored_keys import STRING, Item
+from twisted_kv.redis.tree import NotRead, TreeNode
 
-KEYS_MAX: Final = (DEPTH_MAX - 1) * STEPS_MAX
-"""Keys that are used: each is a condition, and each level of a transaction but the last has some of them."""
-CHANGES_MAX: Final = STEPS_MAX * STEPS_MAX
+KEYS_MAX: Final = 896
+"""Keys that are read for one transaction; each is a condition."""
 HANDLED_BYTES_MAX: Final = 128 * MIB
-"""Of all values that the commands get and put; it limits their time and memory."""
+"""Of all values and pages that the commands get and put; it limits their time and memory."""
 CHANGED: Final = -1
 """In place of the revision of a key that a command has changed."""
 
-Found = Mapping[str, tuple[int, Item | None]]
+Found = dict[str, tuple[int, Item | None]]
 """Stored key → its revision (0: absent) and its value (None: absent)."""
-_ABSENT: Final = (0, None)
+Pages = dict[str, tuple[TreeNode, int]]
+"""Key of a page → its node and its stored size."""
+Message = tuple[str, bytes, bytes]
+"""The kind of a channel (redis/channels), its name, and what is published."""
+
+
+class IViewSource(Protocol):
+    """Reads for a view (redis/key_reader)."""
+
+    async def read_keys(self, keys: Sequence[str], now: int) -> tuple[Found, bool]:
+        """Return keys, none of which has expired at this time, and whether they are of one moment."""
+
+    async def read_pages(self, keys: Sequence[str]) -> Pages:
+        """Return at least the first of these pages."""
+
+    def cached_page(self, key: str) -> tuple[TreeNode, int] | None:
+        """Return a page if it need not be read."""
+
+    def is_turn_over(self) -> bool:
+        """Return whether commands have run for so long that the reactor must get a turn."""
+
+    async def next_turn(self) -> None:
+        """Give the reactor a turn."""
 
 
 class View:
-    """The keys of a shard. One that was not read appears absent.
+    """Keys at one time. To use a key or a page that was not read raises NotRead; ``load`` then reads it.
+
+    So a command must not change the view before it has read all that it needs.
 
     Attributes:
         now: the one time of all commands, in ms since 1970. No key that was read has expired at this time.
+        found: the keys that were read.
+        used: key → revision, of those on whose stored state the commands depend.
         changes: key → new value; None: deleted.
+        messages: what the commands have published.
+        filled: keys that have got a collection, for which clients may wait.
+        served: the waiting clients that get a reply if the changes are written (redis/waiters).
+        seed: for the next random choice of a command.
+        is_snapshot: whether all keys were read at one moment.
+        is_trial: whether commands run on it only to learn what they need.
     """
 
-    def __init__(self, found: Found, now: int) -> None:
-        self._found = found
-        self._used: dict[str, int] = {}
-        self._handled_bytes = 0
+    def __init__(self, source: IViewSource, now: int) -> None:
+        self.source = source
         self.now = now
+        self.found: Found = {}
+        self.used: dict[str, int] = {}
         self.changes: dict[str, Item | None] = {}
+        self.messages: list[Message] = []
+        self.filled: dict[str, None] = {}
+        self.served: list[Any] = []
+        self.seed = random.getrandbits(64)
+        self.is_snapshot = True
+        self.is_trial = False
+        self._pages: dict[str, TreeNode] = {}
+        self._wanted_keys: dict[str, None] = {}
+        self._wanted_pages: dict[str, None] = {}
+        self._handled_bytes = 0
 
     @property
-    def used(self) -> list[str]:
-        """The keys on whose stored state the commands depend."""
-        return [*self._used]
+    def must_load(self) -> bool:
+        """Whether commands have missed keys or pages."""
+        return bool(self._wanted_keys or self._wanted_pages)
 
-    @property
-    def needed(self) -> list[str]:
-        """The keys to read before the commands run again."""
-        return [*dict.fromkeys([*self._found, *self._used])]
+    def trial(self) -> View:
+        """Return a copy whose changes are dropped. What its commands need is read by the next ``load`` of this view."""
+        copy = View(self.source, self.now)
+        copy.found, copy.changes, copy.seed, copy.is_trial = self.found, {**self.changes}, self.seed, True
+        copy._pages, copy._wanted_keys, copy._wanted_pages = self._pages, self._wanted_keys, self._wanted_pages
+        return copy
 
-    @property
-    def is_complete(self) -> bool:
-        """Whether all used keys were read. If not, the commands must run again."""
-        return all(key in self._found for key in self._used)
+    def require(self, keys: Iterable[str]) -> None:
+        """Raise NotRead unless all of these keys can be used."""
+        missing = [key for key in keys if key not in self.found and key not in self.changes]
+        if missing:
+            self._wanted_keys.update(dict.fromkeys(missing))
+            raise NotRead
 
-    def get(self, key: str) -> Item | None:
-        """Return the value of a key; None if it is absent."""
+    def get(self, key: str, kind: str = "") -> Item | None:
+        """Return the value of a key; None if it is absent. Raises a RedisError if it is not of the given kind."""
         if key in self.changes:
             item = self.changes[key]
         else:
-            self._used[key], item = self._found.get(key, _ABSENT)
+            if key not in self.found:
+                self._wanted_keys[key] = None
+                raise NotRead
+            self.used[key], item = self.found[key]
         if item is not None:
-            self._count(item.value)
+            if kind and item.kind != kind:
+                raise RedisError(WRONG_TYPE)
+            self._count(len(item.value))
         return item
+
+    def string(self, key: str) -> Item | None:
+        """Return the value of a key that must be a string."""
+        return self.get(key, STRING)
 
     def revision(self, key: str) -> int:
         """Return the revision of a key, 0 if it is absent, or CHANGED."""
         if key in self.changes:
             return CHANGED
-        return 0 if self.get(key) is None else self._used[key]
+        return 0 if self.get(key) is None else self.used[key]
+
+    def page(self, prefix: str, number: int) -> TreeNode:
+        """Return a page of a collection."""
+        key = f"{prefix}{number:x}"
+        node = self._pages.get(key)
+        if node is None:
+            cached = self.source.cached_page(key)
+            if cached is None:
+                self._wanted_pages[key] = None
+                raise NotRead
+            node = self._pages[key] = cached[0]
+        return node
 
     def put(self, key: str, value: bytes, deadline: int = 0) -> None:
-        """Store a value; delete the key if the deadline has passed."""
-        self._count(value)
+        """Store a string; delete the key if the deadline has passed."""
+        self._count(len(value))
         self.changes[key] = None if deadline and deadline < self.now else Item(value, deadline)
+
+    def store(self, key: str, item: Item) -> None:
+        """Store a value of any kind."""
+        self._count(len(item.value))
+        self.changes[key] = item
+        if item.roots:
+            self.filled[key] = None
 
     def delete(self, key: str) -> None:
         """Delete a key."""
         self.changes[key] = None
 
-    def check_size(self) -> None:
-        """Raise BadRequest if too many keys were used or changed for one transaction."""
-        if len(self._used) > KEYS_MAX or len(self.changes) > CHANGES_MAX:
-            raise BadRequest(
-                f"a transaction can read {KEYS_MAX} keys and change {CHANGES_MAX}; this one reads {len(self._used)} "
-                f"and changes {len(self.changes)}"
-            )
+    async def load(self) -> None:
+        """Read the keys and pages that commands have missed. Raises BadRequest if they are too many or too large."""
+        keys, pages = [*self._wanted_keys], [*self._wanted_pages]
+        self._wanted_keys.clear()
+        self._wanted_pages.clear()
+        if len(self.found) + len(keys) > KEYS_MAX:
+            raise BadRequest(f"a command, a MULTI or a script can read at most {KEYS_MAX} keys")
+        if keys:
+            found, is_snapshot = await self.source.read_keys(keys, self.now)
+            self.is_snapshot = is_snapshot and not self.found
+            self.found.update(found)
+        while pages:
+            read = await self.source.read_pages(pages)
+            del pages[: len(read)]
+            for key, (node, size) in read.items():
+                self._pages[key] = node
+                self._count(size)
 
-    def transaction(self) -> Transaction:
-        """Return the transaction that writes the changes; ``has_succeeded`` checks its result."""
-        steps = [self._step(key, item) for key, item in self.changes.items()]
-        if len(steps) > STEPS_MAX:
-            parts = [tuple(steps[first : first + STEPS_MAX]) for first in range(0, len(steps), STEPS_MAX)]
-            steps = [Step(TRANSACT, "", steps=Transaction((), part)) for part in parts]
-        conditions = [Condition(key, "revision", "=", revision) for key, revision in self._used.items()]
-        transaction = Transaction(tuple(conditions[:STEPS_MAX]), tuple(steps))
-        for first in range(STEPS_MAX, len(conditions), STEPS_MAX):
-            inner = Step(TRANSACT, "", steps=transaction)
-            transaction = Transaction(tuple(conditions[first : first + STEPS_MAX]), (inner,))
-        return transaction
-
-    def has_succeeded(self, encoded: Any) -> bool:
-        """Return whether all conditions of the transaction have held, given its result; unused if it has none."""
-        if not self._used:
-            return True
-        result = TRANSACTION_RESULTS.decode(encoded)
-        succeeded = result.succeeded
-        results: Any = result.results
-        for _ in range(STEPS_MAX, len(self._used), STEPS_MAX):
-            if succeeded:
-                succeeded, results, _ = results[0]  # a TransactionResult, as a list
-        return succeeded
-
-    def _step(self, key: str, item: Item | None) -> Step:
-        if item is None:
-            return Step("d", key)
-        stored, ttl_ms = to_stored(item), item.deadline and item.deadline - self.now + 1
-        if ttl_ms > TTL_MS_MAX:
-            ttl_ms = 0
-        return Step("p", key, stored, None, ttl_ms) if isinstance(stored, str) else Step("p", key, None, stored, ttl_ms)
-
-    def _count(self, value: bytes) -> None:
-        self._handled_bytes += len(value)
+    def _count(self, size: int) -> None:
+        self._handled_bytes += size
         if self._handled_bytes > HANDLED_BYTES_MAX:
             raise ValueTooLarge(f"the values that are read and written have more than {HANDLED_BYTES_MAX} bytes")

@@ -13,6 +13,7 @@ from twisted.internet.defer import Deferred, ensureDeferred, maybeDeferred, succ
 from twisted.internet.threads import deferToThreadPool
 from twisted.logger import Logger
 
+from twisted_kv.client.clerk import Clerk
 from twisted_kv.errors import StartRefused
 from twisted_kv.interfaces import INetwork
 from twisted_kv.server.auth_stats import RefusalCounters
@@ -86,11 +87,13 @@ class RedisSetup:
             return succeed(None)
         stopped = maybeDeferred(self._port.stopListening)
         self._factory.cut_all()
-        return close_in_order(self._stores.close, lambda: stopped)
+        return close_in_order(self._factory.listener.close, self._stores.close, lambda: stopped)
 
     async def _listen(self, endpoint: str) -> None:
         from twisted_kv.redis.access import RedisAccess
+        from twisted_kv.redis.background import ListenerTasks
         from twisted_kv.redis.connection import RedisFactory
+        from twisted_kv.redis.shared import SharedParts
         from twisted_kv.redis.state import RedisListener
 
         reactor = self._reactor
@@ -103,11 +106,14 @@ class RedisSetup:
             self._refusal_counters.count,
             self._settings.requests_per_second,
         )
-        self._factory = RedisFactory(RedisListener(access, self._store_of, reactor), connections_max(self._settings))
+        shared = SharedParts(ListenerTasks(reactor, lambda: time.time_ns() // 1_000_000, lambda: self._make_clerk("")))
+        listener = RedisListener(access, self._store_of, reactor, shared)
+        self._factory = RedisFactory(listener, connections_max(self._settings))
         try:
             server = server_endpoint(reactor, endpoint)
             self._port = await (server if security is None else security.server_endpoint(server)).listen(self._factory)
         except Exception as error:
+            listener.close()
             raise StartRefused(f"cannot listen on --redis {endpoint}: {error}") from error
         self.log.info("Clients of Redis at {address}", event="redis_listening", address=str(self._port.getHost()))
 
@@ -118,8 +124,11 @@ class RedisSetup:
     def _make_store(self, caller: str) -> RedisStore:
         from twisted_kv.redis.store import RedisStore
 
-        clerk = key_clerk(self._controllers(), self._reactor, self._calls, caller, self._cluster)
-        return RedisStore(clerk, self._reactor, lambda: time.time_ns() // 1_000_000, lambda: self._store_of(""))
+        assert self.listener is not None
+        return RedisStore(self._make_clerk(caller), self.listener.shared)
+
+    def _make_clerk(self, caller: str) -> Clerk:
+        return key_clerk(self._controllers(), self._reactor, self._calls, caller, self._cluster)
 
 
 def _is_used(store: RedisStore) -> bool:

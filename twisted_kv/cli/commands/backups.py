@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Iterator
-from contextlib import contextmanager
+from contextlib import closing, contextmanager
 from datetime import UTC, datetime
 from pathlib import Path
 from random import Random
@@ -25,6 +25,7 @@ from twisted_kv.admin.backup_directory import (
 from twisted_kv.admin.directory_keys import read_keys
 from twisted_kv.admin.import_export import leased_text
 from twisted_kv.admin.import_formats import read_lines
+from twisted_kv.admin.redis_copy import RedisCopy
 from twisted_kv.admin.restore import (
     RestoreMode,
     following_revision,
@@ -132,6 +133,36 @@ def dump_command(options: ConnectionOptions, file: str, directory: str | None) -
         return ExitStatus.DONE
 
     return with_clerk(options, work) if directory is None else with_reactor(read_directory)
+
+
+@DATA.command("copy-redis")
+@click.argument("source")
+@click.argument("target")
+@pass_connection_options
+def copy_redis_command(options: ConnectionOptions, source: str, target: str) -> int:
+    """Copy the keys of a running Redis, of all types and with their deadlines.
+
+    SOURCE is the URL of Redis, and TARGET that of the option --redis of a server. If SOURCE names no database, all are
+    copied. Keys that exist at TARGET are replaced. Stop the programs that write to Redis first, since later changes are
+    not copied. The exit status is 1 if a key could not be copied; all others are still copied.
+
+    \b
+    twisted-kv copy-redis redis://old:6379 redis://127.0.0.1:6379
+    twisted-kv copy-redis redis://old:6379/2 rediss://site:PASSWORD@new:6379/0
+    """
+    with (
+        exiting_when_interrupted(),
+        closing(RedisCopy(source, target)) as copy,
+        render.progress_bar("copying", copy.total) as on_progress,
+    ):
+        result = copy.run(on_progress)
+    for problem in result.problems:
+        write_error(problem)
+    if options.as_json:
+        render.write_json({"copied": result.copied, "problems": result.problems})
+    else:
+        render.write_line(f"{result.copied} keys copied")
+    return ExitStatus.NO if result.problems else ExitStatus.DONE
 
 
 @contextmanager

@@ -9,6 +9,7 @@ import pytest
 from simulated_redis import SHARDS, Connection, SimulatedRedis
 from twisted.internet.defer import ensureDeferred, gatherResults, succeed
 
+from twisted_kv.redis.jobs import QueuedCommand
 from twisted_kv.state_machine.configuration import shard_of
 from twisted_kv.testing import SimulatedCluster
 
@@ -61,7 +62,7 @@ def test_a_busy_listener_lets_others_change_a_key(servers: list[SimulatedRedis])
     busy, other = servers[0].connect(1), servers[1].connect(1)
     other.ask("INCR n")
     busy.ask("INCR n")
-    queue = servers[0].stores[""]._queue_of(SHARD)
+    queue = servers[0].stores[""]._queue_for([QueuedCommand(print, (), ["{redis:1}n"])])
     ends, count_streak = [], queue._count_streak
     queue._count_streak = lambda view, began: ends.append((began, cluster.now)) or count_streak(view, began)
     busy.ask_all(*["INCR n"] * 256 * 10)
@@ -75,7 +76,7 @@ def test_keys_that_are_read_one_by_one_are_of_one_moment(servers: list[Simulated
     writer.ask("MSET a 1 b 1")
     reader.ask("GET a")
     store = servers[0].stores[""]
-    store._entries.read = lambda *_: succeed(None)
+    store._reader._entries.read = lambda *_: succeed((None, True))
     entry, changes = store._clerk.entry, ["MSET a 2 b 2"]
 
     async def read_late(key: str) -> Any:

@@ -1,4 +1,4 @@
-"""The Lua scripts of some libraries, as functions of a view. There is no interpreter.
+"""The Lua scripts of some libraries, as functions of a view. They are faster than Lua, and need no interpreter.
 
 A script is recognised by the SHA-1 of its text, as EVALSHA sends it. All of them count as loaded, at every server.
 Their keys are given in the stored form. tests/redis/run_redis_suites.py runs the libraries themselves.
@@ -6,18 +6,15 @@ Their keys are given in the stored form. tests/redis/run_redis_suites.py runs th
 
 from __future__ import annotations
 
-import hashlib
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Callable, Mapping
 from functools import partial
 from typing import Any, Final, NamedTuple
 
 from twisted_kv.redis.arguments import integer, to_integer
 from twisted_kv.redis.key_commands import delete, exists, expire, rename, ttl
-from twisted_kv.redis.replies import RedisError, Reply
+from twisted_kv.redis.replies import Reply
 from twisted_kv.redis.string_commands import get, incrby, set_
 from twisted_kv.redis.view import View
-
-UNKNOWN: Final = "ERR twisted-kv has no Lua, and knows only the scripts of some libraries for locks and rate limits"
 
 
 class Script(NamedTuple):
@@ -26,39 +23,6 @@ class Script(NamedTuple):
     run: Callable[..., Reply]
     key_count: int
     argument_count: int
-
-
-def load(text: bytes) -> bytes:
-    """SCRIPT LOAD text"""
-    digest = hashlib.sha1(text, usedforsecurity=False).hexdigest().encode()
-    if digest not in SCRIPTS:
-        raise RedisError(f"{UNKNOWN}; this one has the SHA-1 {digest.decode()}")
-    return digest
-
-
-def places_of_keys(arguments: Sequence[bytes]) -> slice:
-    """Return which arguments of EVAL or EVALSHA are keys."""
-    count = integer(arguments[1])
-    if count > len(arguments) - 2:
-        raise RedisError("ERR Number of keys can't be greater than number of args")
-    if count < 0:
-        raise RedisError("ERR Number of keys can't be negative")
-    return slice(2, 2 + count)
-
-
-def evaluate_text(view: View, text: bytes, *words: Any) -> Reply:
-    """EVAL text count key… argument…"""
-    return evaluate(view, load(text), *words)
-
-
-def evaluate(view: View, digest: bytes, key_count: bytes, *words: Any) -> Reply:
-    """EVALSHA digest count key… argument…"""
-    script = SCRIPTS.get(digest.lower())
-    if script is None:
-        raise RedisError("NOSCRIPT No matching script. Please use EVAL.")
-    if (int(key_count), len(words)) != (script.key_count, script.key_count + script.argument_count):
-        raise RedisError(f"ERR this script takes {script.key_count} keys and {script.argument_count} arguments")
-    return script.run(view, *words)
 
 
 # ── locks: the value of the key is the token of the holder ─────────────────────────────────────────

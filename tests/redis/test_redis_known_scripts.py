@@ -4,12 +4,19 @@ from __future__ import annotations
 
 from typing import Any
 
+import pytest
 from redis.lock import Lock
 from simulated_redis import Connection, SimulatedRedis
 
-from twisted_kv.redis import scripts
+from twisted_kv.redis import known_scripts as scripts
+from twisted_kv.redis import script_commands
 
 DIGESTS = {script.run: digest for digest, script in scripts.SCRIPTS.items()}
+
+
+@pytest.fixture(autouse=True)
+def without_lua(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(script_commands, "HAS_LUA", False)
 
 
 def run(client: Connection, function: Any, *words: Any) -> Any:
@@ -37,9 +44,9 @@ def test_the_lock_of_redis_py(client: Connection) -> None:
 
 def test_other_scripts_are_refused(client: Connection) -> None:
     assert client.ask("EVALSHA 00 0").startswith("-NOSCRIPT")
-    assert client.ask(["EVAL", "return 1", 0]).startswith("-ERR twisted-kv has no Lua")
+    assert client.ask(["EVAL", "return 1", 0]).endswith("pip install 'twisted-kv[redis]'")
     assert client.ask(["SCRIPT", "EXISTS", "00", DIGESTS[scripts._release]]) == [0, 1]
-    assert run(client, scripts._release, "lock") == "-ERR this script takes 1 keys and 1 arguments"
+    assert run(client, scripts._release, "lock") == "-NOSCRIPT No matching script. Please use EVAL."
     assert client.ask("EVALSHA 00 2 a") == "-ERR Number of keys can't be greater than number of args"
 
 

@@ -1,0 +1,35 @@
+"""The Celery application of run_celery_trial.py. As a program, it sends tasks and prints each one that was accepted."""
+
+import os
+import sys
+import time
+
+from celery import Celery
+
+app = Celery("trial_tasks", broker=os.environ["BROKER_URL"])
+app.conf.update(
+    task_acks_late=True,
+    broker_connection_max_retries=None,
+    broker_transport_options={"visibility_timeout": 20, "master_name": "trial"},
+)
+
+
+@app.task(name="record")
+def record(number):
+    with open(os.environ["EXECUTED_FILE"], "a") as file:
+        file.write(f"{number}\n")
+
+
+if __name__ == "__main__":
+    count, seconds = int(sys.argv[1]), float(sys.argv[2])
+    for number in range(count):
+        began = time.monotonic()
+        while True:
+            try:
+                record.delay(number)
+                break
+            except Exception:  # it was not accepted
+                time.sleep(0.1)
+        sys.stdout.write(f"{number}\n")
+        sys.stdout.flush()
+        time.sleep(max(0.0, began + seconds / count - time.monotonic()))

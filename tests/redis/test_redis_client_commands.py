@@ -1,0 +1,20 @@
+from __future__ import annotations
+
+from simulated_redis import Connection, SimulatedRedis
+
+
+def test_a_user_lists_unblocks_and_ends_only_own_connections(server: SimulatedRedis, client: Connection) -> None:
+    blocked, stranger = server.connect(), server.log_in("bob", (), ())
+    id_ = blocked.ask("CLIENT ID")
+    blocked.send("BLPOP a 0", "BLPOP a 0")
+    assert blocked.received() == [] and b" flags=b " in client.ask(f"CLIENT LIST ID {id_}")
+    stranger.check((f"CLIENT UNBLOCK {id_}", 0), ("CLIENT KILL TYPE normal", 0), ("ACL WHOAMI", b"bob"))
+    assert client.ask(f"CLIENT UNBLOCK {id_} ERROR") == 1 and blocked.received()[0].startswith("-UNBLOCKED")
+    assert client.ask("CLIENT KILL TYPE normal") == 1 and not blocked.transport.connected
+    assert stranger.transport.connected and not server.shared.waiters.count
+
+
+def test_replies_can_be_left_out(client: Connection) -> None:
+    assert client.ask_all("CLIENT REPLY SKIP", "INCR a", "INCR a") == [2]
+    assert client.ask_all("CLIENT REPLY OFF", "INCR a", "CLIENT REPLY SKIP", "INCR a", "INCR a") == []
+    assert client.ask_all("CLIENT REPLY ON", "GET a") == ["OK", b"5"]

@@ -1,0 +1,143 @@
+"""What all types of collections have in common. compare_with_redis.py compares their replies with those of Redis."""
+
+from __future__ import annotations
+
+from typing import Any
+
+import pytest
+from simulated_redis import Connection, SimulatedRedis
+from twisted.internet.defer import ensureDeferred, gatherResults
+
+from twisted_kv.redis import containers, pages, sweeper
+from twisted_kv.redis.stored_keys import PAGE_MARK
+
+pytestmark = pytest.mark.usefixtures("small_nodes")
+MEMBERS = [b"%03d" % number for number in range(40)]
+TYPES = {
+    "hash": ([["HSET", "k", member, 1] for member in MEMBERS], "HKEYS {}"),
+    "list": ([["RPUSH", "k", *MEMBERS]], "LRANGE {} 0 -1"),
+    "set": ([["SADD", "k", *MEMBERS]], "SMEMBERS {}"),
+    "zset": ([["ZADD", "k", int(member), member] for member in MEMBERS], "ZRANGE {} 0 -1"),
+    "stream": ([["XADD", "k", int(member) + 1, "f", member] for member in MEMBERS], "XRANGE {} - +"),
+}
+WRONG_TYPE = "-WRONGTYPE Operation against a key holding the wrong kind of value"
+
+
+def members_of(client: Connection, kind: str, key: str = "k") -> list[bytes]:
+    found = client.ask(TYPES[kind][1].format(key))
+    return [fields[1] for _, fields in found] if kind == "stream" else found
+
+
+def pages_of(server: SimulatedRedis) -> list[str]:
+    return [key for key in server.stored_keys() if PAGE_MARK in key]
+
+
+@pytest.mark.parametrize("kind", TYPES)
+def test_a_collection_is_one_key(listeners: list[SimulatedRedis], kind: str) -> None:
+    client, other = [listener.connect() for listener in listeners]
+    client.ask_all(*TYPES[kind][0], "EXPIRE k 100")
+    assert len(pages_of(listeners[0])) > 10 and members_of(other, kind) == MEMBERS
+    other.check(("TYPE k", kind), ("KEYS *", [b"k"]), ("DBSIZE", 1), (f"SCAN 0 TYPE {kind}", [b"0", [b"k"]]))
+    other.check(("GET k", WRONG_TYPE), ("MGET k", [None]), ("SET s 1", "OK"), (TYPES[kind][1].format("s"), WRONG_TYPE))
+    client.check(("COPY k {}copy", 1), ("RENAME k new", "OK"), ("EXISTS k", 0))
+    listeners[0].cluster.pass_time(1)
+    assert not [key for key in pages_of(listeners[0]) if key.startswith("redis:k")]
+    assert members_of(other, kind, "new") == members_of(other, kind, "{}copy") == MEMBERS
+    assert 90 < other.ask("TTL new") <= 100
+
+
+@pytest.mark.parametrize("removal", ["DEL k", "SET k 1", "PEXPIRE k 100", "FLUSHDB", "LTRIM k 1 0"])
+def test_the_pages_of_a_removed_collection_are_deleted(listeners: list[SimulatedRedis], removal: str) -> None:
+    """Also by another listener, after the death of the first one."""
+    client = listeners[0].connect(1)
+    client.ask_all(["RPUSH", "k", *MEMBERS], ["RPUSH", "kept", *MEMBERS], removal)
+    client.ask_all(*[["RPUSH", "kept", *MEMBERS]] * (removal == "FLUSHDB"))
+    listeners[0].close()
+    listeners[0].cluster.pass_time(2 * sweeper.PAUSE_SECONDS)
+    assert {key.partition(PAGE_MARK)[0] for key in pages_of(listeners[1])} == {"{redis:1}kept"}
+    assert members_of(listeners[1].connect(1), "list", "kept") == MEMBERS
+
+
+def test_the_register_forgets_keys_without_pages(server: SimulatedRedis, client: Connection) -> None:
+    client.ask_all(["SADD", "k", *MEMBERS], ["SADD", "kept", *MEMBERS])
+    client.ask("DEL k")
+    for remaining in (["k", "kept"], ["kept"]):
+        server.cluster.pass_time(2 * sweeper.PAUSE_SECONDS)
+        assert [
+            key[len(sweeper.REGISTER) + 9 :] for key in server.stored_keys() if sweeper.REGISTER in key
+        ] == remaining
+        server.now += sweeper.ENTRY_MS_MIN + 1
+
+
+def test_to_remove_most_members_copies_the_rest(
+    server: SimulatedRedis, client: Connection, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(pages, "REMOVED_MAX", 10)
+    client.ask(["RPUSH", "k", *MEMBERS])
+    before = pages_of(server)
+    assert client.ask("LTRIM k 0 9") == "OK"
+    server.cluster.pass_time(1)
+    assert not {*before} & {*pages_of(server)} and members_of(client, "list") == MEMBERS[:10]
+
+
+def test_listeners_that_share_a_list_lose_and_repeat_nothing(listeners: list[SimulatedRedis]) -> None:
+    """Each finds that the pages which it wants to read were replaced. The shards move meanwhile."""
+
+    async def work(client: Connection, name: int) -> list[Any]:
+        popped = []
+        for number in range(15):
+            client.send(["RPUSH", "k", *[f"{name}.{number}.{each}" for each in range(3)]], "LMOVE k done LEFT RIGHT")
+            popped.append((await client.wait())[1])
+        return popped
+
+    cluster, clients = listeners[0].cluster, [listener.connect() for listener in listeners * 2]
+    working = [ensureDeferred(work(client, name)) for name, client in enumerate(clients)]
+    cluster.pass_time(0.2)
+    cluster.run(cluster.controller_clerk().leave([100]))
+    popped = [member for some in cluster.run(gatherResults(working)) for member in some]
+    done, left = clients[0].ask_all("LRANGE done 0 -1", "LRANGE k 0 -1")
+    assert sorted(popped) == sorted(done) and len({*done, *left}) == len(done + left) == 4 * 15 * 3
+
+
+def test_rights_cover_the_pages(server: SimulatedRedis, client: Connection) -> None:
+    client.ask_all(["SADD", "secret", *MEMBERS], ["SADD", "public", *MEMBERS])
+    user = server.log_in("bob", ("{redis:1}own", "{redis:1}public"), ("{redis:1}own",))
+    user.check((["SADD", "own", *MEMBERS], 40), ("SUNIONSTORE own2 public", 40), ("SCARD public", 40))
+    for refused in ("SCARD secret", "SADD public x", "RENAME own public", "SUNIONSTORE own secret"):
+        assert user.ask(refused).startswith("-NOPERM"), refused
+
+
+def test_limits(client: Connection, monkeypatch: pytest.MonkeyPatch) -> None:
+    client.ask(["SADD", "k", *MEMBERS])
+    monkeypatch.setattr(containers, "MEMBERS_MAX", 39)
+    refusal = "-ERR a command can handle 39 members, and this one has 40; use several"
+    for request in ("SMEMBERS k", ["RPUSH", "l", *MEMBERS], ["SREM", "k", *MEMBERS], "SRANDMEMBER k -40"):
+        assert client.ask(request) == refusal
+    assert client.ask(["SADD", "k" * 2000, 1]) == "-ERR the key of a set has at most 2000 bytes, with its prefix"
+    assert client.ask(["HSET", "h", "f", bytes(3_000_000)]).startswith("-ERR the value has 30000")
+
+
+def test_a_scan_returns_every_member_that_stays(client: Connection) -> None:
+    members, cursor, found = [b"%03d" % number for number in range(250)], b"0", []
+    client.ask(["SADD", "k", *members])
+    while cursor != b"0" or not found:
+        cursor, some = client.ask(["SSCAN", "k", cursor])
+        found += some
+        client.ask(["SREM", "k", *some[::2]])
+    assert found == members
+
+
+def test_random_members(client: Connection) -> None:
+    client.ask(["SADD", "k", *MEMBERS])
+    assert {*client.ask("SRANDMEMBER k -2000")} == {*MEMBERS} and len({*client.ask("SRANDMEMBER k 30")}) == 30
+    popped = [member for some in client.ask_all(*["SPOP k 4"] * 11) for member in some]
+    assert sorted(popped) == MEMBERS != popped
+
+
+@pytest.mark.parametrize("kind", TYPES)
+def test_dump_and_restore(client: Connection, kind: str) -> None:
+    data = client.ask_all(*TYPES[kind][0], "DUMP k")[-1]
+    assert client.ask(["RESTORE", "k", 0, data]).startswith("-BUSYKEY")
+    assert client.ask(["RESTORE", "new", 0, data.replace(b"007", b"008")]).startswith("-ERR DUMP payload")
+    client.check((["RESTORE", "new", 5000, data], "OK"), ("PTTL new", 5000))
+    assert members_of(client, kind, "new") == MEMBERS

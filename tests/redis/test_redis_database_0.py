@@ -1,0 +1,78 @@
+"""Database 0 is spread over two groups, and behaves like one Redis."""
+
+from __future__ import annotations
+
+from typing import Any
+
+import pytest
+from simulated_redis import SHARDS, Connection, SimulatedRedis
+from twisted.internet.defer import ensureDeferred, gatherResults
+
+from twisted_kv.replica.handlers import group_handlers
+from twisted_kv.state_machine.key_shards import shard_of
+
+
+def keys_of_groups(server: SimulatedRedis) -> list[str]:
+    """Return a key of group 100, and one of group 101."""
+    owners = server.cluster.run(server.cluster.controller_clerk().query(-1)).shards
+    by_group = {owners[shard_of(f"redis:{number}", SHARDS)]: str(number) for number in range(20)}
+    return [by_group[100], by_group[101]]
+
+
+async def repeat(client: Connection, rounds: list[list[str]]) -> list[list[Any]]:
+    replies = []
+    for requests in rounds:
+        client.send(*requests)
+        replies.append(await client.wait())
+    return replies
+
+
+def test_transactions_are_atomic_and_pipelines_keep_their_order(listeners: list[SimulatedRedis]) -> None:
+    (a, b), numbers = keys_of_groups(listeners[0]), range(1, 16)
+    first, second = listeners
+    first.connect().ask(f"MSET {a} 0 {b} 0 {{redis:{a}}}x 0 {{redis:{b}}}y 0")
+    x, y = f"{{redis:{a}}}x", f"{{redis:{b}}}y"
+    work = [
+        repeat(first.connect(), [["MULTI", f"INCR {a}", f"DECR {b}", "EXEC"] for _ in numbers]),
+        repeat(second.connect(), [["MULTI", f"DECR {a}", f"INCR {b}", "EXEC"] for _ in numbers]),
+        repeat(first.connect(), [[f"SET {x} {number}", f"SET {y} {number}"] for number in numbers]),
+        repeat(second.connect(), [[f"MGET {a} {b}", f"GET {y}", f"GET {x}"] for _ in range(30)]),
+        repeat(second.connect(), [[f"GET {y}", f"GET {x}", "GET none"] for _ in range(30)]),
+    ]
+    *_, mixed, gets = first.cluster.run(gatherResults([*map(ensureDeferred, work)]))
+    assert {int(one) + int(other) for (one, other), _, _ in mixed} == {0}
+    assert all(
+        int(later) <= int(earlier) for later, earlier in [each[1:] for each in mixed] + [each[:2] for each in gets]
+    )
+    assert first.connect().ask(f"MGET {a} {b}") == [b"0", b"0"]
+
+
+def test_a_group_that_is_down_does_not_stop_the_keys_of_another(server: SimulatedRedis) -> None:
+    (a, b), stuck, client = keys_of_groups(server), server.connect(), server.connect()
+    client.ask(f"MSET {a} 0 {b} 0")
+    server.cluster.kill(*server.cluster.groups[101])
+    stuck.send(f"INCR {b}")
+    client.send(f"INCR {a}")
+    assert client.received() == [1] and stuck.received() == []
+
+
+def test_a_busy_key_does_not_starve_a_transaction_over_groups(server: SimulatedRedis) -> None:
+    a, b = keys_of_groups(server)
+    busy = [ensureDeferred(repeat(server.connect(), [[f"INCR {a}"]] * 60)) for _ in range(3)]
+    client = server.connect()
+    counted, _ = client.ask_all("MULTI", f"INCR {a}", f"INCR {b}", "EXEC")[-1]
+    assert counted < 40
+    server.cluster.run(gatherResults(busy))
+
+
+@pytest.mark.pure
+def test_during_an_upgrade_it_works_shard_by_shard(server: SimulatedRedis, monkeypatch: pytest.MonkeyPatch) -> None:
+    check = group_handlers.check_request
+    monkeypatch.setattr(group_handlers, "check_request", lambda *arguments: check(*arguments[:3], 0))
+    (a, b), client = keys_of_groups(server), server.connect()
+    client.send(f"SET {a} 1", f"SET {b} 2", f"MSET {a} 3 {b} 4", f"INCR {a}", f"MGET {a} {b}")
+    assert client.received(2) == ["OK", "OK", "OK", 4, [b"4", b"4"]]
+    assert client.ask(f"RENAME {a} {b}").startswith("-CROSSSLOT")
+    monkeypatch.undo()
+    server.cluster.pass_time(11)
+    assert client.ask(f"RENAME {a} {b}") == "OK"

@@ -1,0 +1,137 @@
+"""Scripts, and their guards. Each test starts a process for Lua."""
+
+from __future__ import annotations
+
+import time
+from itertools import pairwise
+from typing import Any
+
+import pytest
+from simulated_redis import Connection, SimulatedRedis
+from twisted.internet.defer import ensureDeferred, gatherResults
+
+from twisted_kv.redis import lua_processes
+
+pytestmark = pytest.mark.process
+
+
+def run(client: Connection, script: str, *words: Any, keys: int = 0) -> Any:
+    return client.ask(["EVAL", script, keys, *words])
+
+
+def test_values_libraries_and_errors(client: Connection) -> None:
+    for script, expected in {
+        "return {1.9, 'a', true, false, {ok = 'FINE'}, {}, nil, 2}": [1, b"a", 1, None, "FINE", []],
+        "redis.call('rpush', 'l', 1, 0.5) return redis.call('lrange', 'l', 0, -1)": [b"1", b"0.5"],
+        "return redis.pcall('incr', 'l').err:sub(1, 9)": b"WRONGTYPE",
+        "redis.call('select', 2) return redis.call('keys', '*')": [],
+        'return cjson.encode(cjson.decode(\'[1.5, null, {"a": "/é"}, []]\'))': '[1.5,null,{"a":"\\/é"},{}]'.encode(),
+        "return {cmsgpack.unpack(cmsgpack.pack({1, {2}}, '\\255', -2^40))}": [[1, [2]], b"\xff", -(2**40)],
+        "return {struct.unpack('>hs', struct.pack('>hs', -2, 'ab'))}": [-2, b"ab", 6],
+        "return {bit.band(-1, 0xf0), bit.lshift(1, 31), bit.tohex(255, 4)}": [240, -(2**31), b"00ff"],
+    }.items():
+        assert run(client, script) == expected, script
+    assert run(client, "return (").startswith("-ERR Error compiling script (new function): user_script:1:")
+    assert run(client, "redis.call('set', 'a', 1)\nredis.call('incr', 'l')").endswith("on @user_script:2.")
+    assert client.ask("GET a") == b"1", "as in Redis, an error undoes nothing"
+    assert "read-only" in client.ask(["EVAL_RO", "return redis.call('del', 'a')", 0]) and client.ask("EXISTS a") == 1
+    digest = client.ask(["SCRIPT", "LOAD", "return KEYS[1] .. ARGV[1]"])
+    assert client.ask_all("MULTI", ["EVALSHA", digest, 1, "k", "v"], "EXEC")[-1] == [b"kv"]
+    assert client.ask_all("SCRIPT FLUSH", ["EVALSHA", digest, 0])[1].startswith("-NOSCRIPT")
+
+
+def test_a_script_is_atomic_and_is_repeated_after_a_conflict(listeners: list[SimulatedRedis]) -> None:
+    script = """local name = redis.call('get', 'next') or 0
+        redis.call('set', 'next', name + 1) redis.call('sadd', 'key' .. name % 3, name) return tonumber(name)"""
+
+    async def count(client: Connection) -> list[int]:
+        numbers = []
+        for _ in range(8):
+            client.send(["EVAL", script, 0])
+            numbers += await client.wait()
+        return numbers
+
+    clients = [listener.connect() for listener in listeners]
+    assert [run(client, "return 1") for client in clients] == [1, 1]
+    first, second = listeners[0].cluster.run(gatherResults([ensureDeferred(count(client)) for client in clients]))
+    assert sorted(first + second) == [*range(16)] and len(clients[0].ask("SUNION key0 key1 key2")) == 16
+
+
+def test_a_script_reaches_nothing_but_its_libraries(client: Connection) -> None:
+    names = "python os io debug package require dofile loadfile load module getfenv setfenv newproxy print"
+    for name in names.split():
+        assert f"nonexistent global variable '{name}'" in run(client, f"return {name}")
+    for script in (
+        "x = 1",
+        "redis.call = 1",
+        "rawset(_G, 'x', 1)",
+        "setmetatable(_G, nil)",
+        "getmetatable('').__index = 1",
+        "getmetatable(cjson).__index = 1",
+    ):
+        assert "Attempt to modify a readonly table" in run(client, script), script
+    for script, expected in {
+        "return loadstring(string.dump(function() end)) == nil": 1,
+        "return (pcall(loadstring('return io')))": None,
+        "return {type(cjson.encode), type(redis.sha1hex), type(bit.band)}": [b"function"] * 3,
+        # An exception of Python arrives as a text, also where a script can look at the error itself.
+        "return type(select(2, pcall(cjson.decode, {})))": b"string",
+        "return select(2, xpcall(function() struct.pack(1) end, type))": b"string",
+        "return type(select(2, coroutine.resume(coroutine.create(bit.band), {})))": b"string",
+    }.items():
+        assert run(client, script) == expected, script
+    assert "not allowed from script" in run(client, "return redis.call('auth', 'other', 'x')")
+
+
+@pytest.mark.parametrize(
+    "endless",
+    [
+        "while true do pcall(function() while true do end end) end",
+        "string.find(string.rep('a', 9999), string.rep('a-', 20) .. 'b')",
+        "while true do redis.call('ping') end",
+    ],
+)
+def test_a_script_is_stopped_in_time_and_never_holds_the_reactor(
+    server: SimulatedRedis, client: Connection, monkeypatch: pytest.MonkeyPatch, endless: str
+) -> None:
+    run(client, "return 1")
+    monkeypatch.setattr(lua_processes, "SCRIPT_SECONDS_MAX", 0.3)
+    turns, call_later = [], server.cluster.clock.callLater
+    monkeypatch.setattr(
+        server.cluster.clock, "callLater", lambda *words: turns.append(time.process_time()) or call_later(*words)
+    )
+    reply = run(client, f"redis.call('set', 'a', 1) redis.call('publish', 'a', 1) {endless}")
+    monkeypatch.undo()
+    assert reply == "-ERR the script has run for more than 0.3 s; it has changed nothing"
+    assert len(turns) > 3 and max(later - earlier for earlier, later in pairwise(turns)) < 0.1
+    assert server.stored_keys() == [] and run(client, "return 2") == 2
+
+
+def test_the_memory_of_a_script_is_limited(client: Connection) -> None:
+    refusal = "-ERR the script has needed more than 67108864 bytes of memory; it has changed nothing"
+    assert run(client, "redis.call('set', 'a', 1) local s = 'a' while true do s = s .. s end") == refusal
+    assert run(client, "local t, s = {}, string.rep('a', 1e6) for i = 1, 99 do t[i] = s end return t") == refusal
+    assert run(client, "local function f() return 1 + f() end f()").startswith("-ERR user_script:1: stack overflow")
+    assert client.ask("EXISTS a") == 0
+
+
+def test_a_script_has_the_rights_of_its_user(server: SimulatedRedis, client: Connection) -> None:
+    client.ask("SET secret 1")
+    digest = client.ask(["SCRIPT", "LOAD", "table.insert(_G, 'left behind')"])
+    client.ask(["EVALSHA", digest, 0])
+    user = server.log_in("bob", ("{redis:1}own",), ("{redis:1}own",))
+    assert run(user, "return redis.call('incr', 'own')") == 1
+    for call in ("'get', 'secret'", "'set', 'secret', 2", "'publish', 'news', 1", "'flushall'"):
+        assert run(user, f"redis.call('incr', 'own') return redis.pcall({call})").startswith("-NOPERM"), call
+    assert client.ask("MGET own secret") == [b"1", b"1"]
+    assert run(user, "return {redis.call('keys', '*'), #_G}") == [[b"own"], 0]
+    assert user.ask(["EVALSHA", digest, 0]).startswith("-NOSCRIPT")
+
+
+def test_script_kill(server: SimulatedRedis, client: Connection) -> None:
+    other = server.connect()
+    assert run(client, "return 1") == 1 and other.ask("SCRIPT KILL").startswith("-NOTBUSY")
+    client.ask(["SCRIPT", "LOAD", "while true do end"])
+    client.send(["EVAL", "while true do end", 0])
+    assert client.received(0.05) == [] and other.ask("SCRIPT KILL") == "OK"
+    assert "killed by user" in client.replies()[0]

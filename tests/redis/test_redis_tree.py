@@ -1,0 +1,88 @@
+"""A tree and its pages against a dict and a list."""
+
+from __future__ import annotations
+
+import math
+from random import Random
+from types import SimpleNamespace
+
+import pytest
+
+from twisted_kv.redis import tree as trees
+from twisted_kv.redis.pages import PageChanges
+from twisted_kv.redis.stored_keys import Item, from_stored, to_stored
+from twisted_kv.redis.tree import EMPTY, Tree, TreeNode
+from twisted_kv.redis.view import View
+
+pytestmark = pytest.mark.usefixtures("small_nodes")
+KEY = "redis:k"
+
+
+class Stored:
+    """A tree whose nodes are stored after each change."""
+
+    def __init__(self) -> None:
+        self.item = Item(b"", 0, "list", (EMPTY,))
+        self.pages: dict[str, TreeNode] = {}
+        self.loaded: set[int] = set()
+
+    @property
+    def tree(self) -> Tree:
+        return Tree(self.item.roots[0], self._load)
+
+    def save(self, tree: Tree) -> PageChanges:
+        view = View(SimpleNamespace(cached_page=lambda key: (self.pages[key], 0)), 0)
+        changes = PageChanges(view, KEY, self.item, Item(b"", 0, "list", (tree.root,), self.item.pages))
+        assert not changes.written.keys() & self.pages.keys(), "a page never changes"
+        for key in changes.deleted:
+            del self.pages[key]
+        self.pages |= changes.written
+        self.item = from_stored(KEY, to_stored(KEY, changes.item))
+        self.loaded.clear()
+        return changes
+
+    def check_that_no_page_is_left_over(self) -> None:
+        self.tree.slice(0, len(self.tree))
+        assert len(self.loaded) == len(self.pages)
+
+    def _load(self, number: int) -> TreeNode:
+        self.loaded.add(number)
+        return self.pages[f"{self.item.pages}{number:x}"]
+
+
+def test_keys(new_seed: int, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(trees, "NODE_BYTES_MAX", 40)
+    random, stored, twin = Random(new_seed), Stored(), {}
+    keys = [bytes(random.choices(b"ab\0", k=random.choice([0, 2, 4, 6, 50]))) for _ in range(200)]
+    for number in range(150):
+        removed = random.choice([0.0, 0.5, 1.0])
+        chosen = random.sample(keys, random.choice([1, 3, 150]))
+        changes = {key: None if random.random() < removed else b"%d" % number for key in chosen}
+        stored.save(stored.tree.update(changes))
+        twin = {key: value for key, value in sorted((twin | changes).items()) if value is not None}
+        stored.check_that_no_page_is_left_over()
+        assert stored.tree.slice(0, 999) == ([*twin], [*twin.values()])
+        for key in random.sample(keys, 5):
+            assert (stored.tree.get(key), stored.tree.rank(key)) == (twin.get(key), sum(other < key for other in twin))
+
+
+def test_positions(new_seed: int) -> None:
+    random, stored, twin = Random(new_seed), Stored(), []
+    for number in range(300):
+        start = random.choice([0, len(twin), random.randint(0, len(twin))])
+        stop = min(len(twin), start + random.choice([0, 0, 1, 7, 90]))
+        values = [b"%d.%d" % (number, each) for each in range(random.choice([0, 1, 2, 40]))]
+        stored.save(stored.tree.splice(start, stop, values))
+        twin[start:stop] = values
+        stored.check_that_no_page_is_left_over()
+        assert stored.tree.slice(0, len(twin))[1] == twin and stored.tree.slice(start, stop)[1] == twin[start:stop]
+
+
+def test_a_change_of_one_member_needs_one_path() -> None:
+    stored = Stored()
+    stored.save(stored.tree.update({b"%05d" % number: b"" for number in range(4096)}))
+    changed = stored.tree.update({b"02000": b"new"})
+    height = changed.root.height
+    assert len(stored.loaded) == height <= math.log2(4096)
+    changes = stored.save(changed)
+    assert len(changes.written) == len(changes.deleted) == height

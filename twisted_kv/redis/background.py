@@ -1,0 +1,77 @@
+"""The tasks of a listener that no command waits for."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Coroutine
+from typing import Any, Final
+
+from twisted.internet.defer import CancelledError, Deferred, ensureDeferred, succeed
+from twisted.internet.interfaces import IReactorTime
+from twisted.internet.task import deferLater
+from twisted.logger import Logger
+from twisted.python.failure import Failure
+
+from twisted_kv.client.clerk import Clerk
+from twisted_kv.client.routing.failed_attempts import closed_error
+from twisted_kv.errors import KVError
+
+RETRY_SECONDS: Final = 0.5
+
+
+class ListenerTasks:
+    """Runs tasks, and ends them with the listener.
+
+    Args:
+        now: returns the ms since 1970.
+        make_clerk: returns a new Clerk with the rights of the server.
+    """
+
+    log = Logger()
+
+    def __init__(self, clock: IReactorTime, now: Callable[[], int], make_clerk: Callable[[], Clerk]) -> None:
+        self.clock = clock
+        self.now = now
+        self._make_clerk = make_clerk
+        self._clerk: Clerk | None = None
+        self._tasks: dict[Deferred[None], None] = {}
+        self._is_closed = False
+
+    def clerk(self) -> Clerk:
+        """Return the Clerk with the rights of the server."""
+        if self._clerk is None:
+            if self._is_closed:
+                raise closed_error()
+            self._clerk = self._make_clerk()
+        return self._clerk
+
+    def start(self, task: Callable[..., Coroutine[Any, Any, None]], *arguments: Any) -> None:
+        """Run a task. After an error of the store, it begins again."""
+        if not self._is_closed:
+            running = ensureDeferred(self._repeat(task, arguments))
+            self._tasks[running] = None
+            running.addBoth(self._on_ended, running)
+
+    async def sleep(self, seconds: float) -> None:
+        """Wait for so long."""
+        if self._is_closed:  # a call of the Clerk can turn a cancellation into another error
+            raise CancelledError
+        await deferLater(self.clock, seconds)
+
+    def close(self) -> Deferred[None]:
+        """End all tasks, and close the Clerk."""
+        self._is_closed = True
+        for running in [*self._tasks]:
+            running.cancel()
+        return succeed(None) if self._clerk is None else self._clerk.close()
+
+    async def _repeat(self, task: Callable[..., Coroutine[Any, Any, None]], arguments: tuple[Any, ...]) -> None:
+        while True:
+            try:
+                return await task(*arguments)
+            except KVError:
+                await self.sleep(RETRY_SECONDS)
+
+    def _on_ended(self, result: Failure | None, running: Deferred[None]) -> None:
+        del self._tasks[running]
+        if result is not None and not self._is_closed:
+            self.log.failure("Bug in a task of the listener for Redis clients", result, event="redis_broke")

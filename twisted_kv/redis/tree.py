@@ -1,0 +1,214 @@
+"""A B+ tree that counts its entries and is never modified: a change returns a new tree, which shares the other nodes.
+
+All collections of Redis are such trees. An entry is found by its key or by its position, in O(log n). A list uses only
+positions. A node is removed when it is empty, and never merged with its neighbour, so a change reads only the nodes on
+its path (Johnson and Shasha, "B-trees with inserts and deletes: why free-at-empty is better than merge-at-half", 1993).
+"""
+
+from __future__ import annotations
+
+from bisect import bisect_left, bisect_right
+from collections.abc import Callable, Iterable, Mapping, Sequence
+from itertools import accumulate, pairwise
+from typing import Any, Final, TypeVar
+
+import msgspec
+
+from twisted_kv.constants import KIB
+
+ENTRIES_MAX = 64
+NODE_BYTES_MAX = 8 * KIB
+"""A node with more entries or bytes is split. No constants: tests make them small."""
+
+T = TypeVar("T")
+R = TypeVar("R")
+
+
+class NotRead(Exception):
+    """A key or a page is needed that has not been read. The view has noted it, and the command runs again later."""
+
+
+def each(function: Callable[[T], R], arguments: Iterable[T]) -> list[R]:
+    """Return the result of each argument. NotRead is raised only at the end, so that one read serves them all."""
+    results, is_complete = [], True
+    for argument in arguments:
+        try:
+            results.append(function(argument))
+        except NotRead:
+            is_complete = False
+    if not is_complete:
+        raise NotRead
+    return results
+
+
+class TreeNode(msgspec.Struct, frozen=True, array_like=True, gc=False):
+    """A node. Its lists are never changed.
+
+    Attributes:
+        height: 0 for a leaf.
+        keys: in a leaf those of the entries, else a lower bound of each child; that of the first child is ignored.
+        values: in a leaf those of the entries, else the children: each is a TreeNode, or the number of a stored page.
+        counts: the number of entries below each child.
+    """
+
+    height: int
+    keys: list[bytes]
+    values: list[Any]
+    counts: list[int]
+
+    @property
+    def size(self) -> int:
+        """The number of entries in and below it."""
+        return sum(self.counts) if self.height else len(self.keys)
+
+
+EMPTY: Final = TreeNode(0, [], [], [])
+
+
+class Tree:
+    """Entries in order. Each has a key and a value.
+
+    Args:
+        load: returns the page with a number, or raises NotRead.
+
+    >>> tree = Tree(EMPTY, {}.__getitem__).update({b"b": b"2", b"a": b"1", b"c": b"3"})
+    >>> tree.get(b"b"), tree.rank(b"c"), tree.splice(0, 1).slice(0, 9)
+    (b'2', 2, ([b'b', b'c'], [b'2', b'3']))
+    """
+
+    __slots__ = ("_load", "root")
+
+    def __init__(self, root: TreeNode, load: Callable[[int], TreeNode]) -> None:
+        self.root = root
+        self._load = load
+
+    def __len__(self) -> int:
+        return self.root.size
+
+    def get(self, key: bytes) -> bytes | None:
+        """Return the value of a key; None if it is absent."""
+        node = self.root
+        while node.height:
+            node = self._child(node, bisect_right(node.keys, key, 1) - 1)
+        place = bisect_left(node.keys, key)
+        return node.values[place] if place < len(node.keys) and node.keys[place] == key else None
+
+    def rank(self, key: bytes) -> int:
+        """Return the number of entries with lower keys."""
+        node, before = self.root, 0
+        while node.height:
+            place = bisect_right(node.keys, key, 1) - 1
+            before += sum(node.counts[:place])
+            node = self._child(node, place)
+        return before + bisect_left(node.keys, key)
+
+    def slice(self, start: int, stop: int) -> tuple[list[bytes], list[bytes]]:
+        """Return the keys and the values at the positions from ``start`` on and before ``stop``."""
+        keys: list[bytes] = []
+        values: list[bytes] = []
+
+        def collect(node: TreeNode, start: int, stop: int) -> None:
+            if node.height:
+                each(lambda part: collect(self._child(node, part[0]), *part[1:]), _overlaps(node, start, stop))
+            else:
+                keys.extend(node.keys[start:stop])
+                values.extend(node.values[start:stop])
+
+        if start < stop:
+            collect(self.root, start, stop)
+        return keys, values
+
+    def update(self, changes: Mapping[bytes, bytes | None]) -> Tree:
+        """Return the tree with these values for these keys; None removes a key."""
+        return self._with_root(self._update(self.root, sorted(changes), changes))
+
+    def splice(self, start: int, stop: int, values: Sequence[bytes] = ()) -> Tree:
+        """Return the tree with other values in place of those at some positions. They have empty keys."""
+        return self._with_root(self._splice(self.root, start, stop, values))
+
+    def _child(self, node: TreeNode, place: int) -> TreeNode:
+        child: TreeNode | int = node.values[place]
+        return self._load(child) if isinstance(child, int) else child
+
+    def _update(self, node: TreeNode, keys: list[bytes], changes: Mapping[bytes, bytes | None]) -> TreeNode:
+        if node.height:
+            by_child: dict[int, list[bytes]] = {}
+            for key in keys:
+                by_child.setdefault(bisect_right(node.keys, key, 1) - 1, []).append(key)
+            changed = each(lambda place: self._update(self._child(node, place), by_child[place], changes), by_child)
+            return _with_children(node, [*by_child], changed)
+        new_keys, new_values = [*node.keys], [*node.values]
+        for key in keys:
+            place, value = bisect_left(new_keys, key), changes[key]
+            end = place + (place < len(new_keys) and new_keys[place] == key)
+            new_keys[place:end], new_values[place:end] = ((), ()) if value is None else ((key,), (value,))
+        return TreeNode(0, new_keys, new_values, [])
+
+    def _splice(self, node: TreeNode, start: int, stop: int, values: Sequence[bytes]) -> TreeNode:
+        if not node.height:
+            keys = [*node.keys[:start], *[b""] * len(values), *node.keys[stop:]]
+            return TreeNode(0, keys, [*node.values[:start], *values, *node.values[stop:]], [])
+        parts = _overlaps(node, start, stop)
+
+        def change(part: tuple[int, int, int]) -> TreeNode:
+            place, first, end = part
+            added = values if part is parts[0] else ()
+            if end - first == node.counts[place] and not added:
+                return EMPTY
+            return self._splice(self._child(node, place), first, end, added)
+
+        return _with_children(node, [place for place, _, _ in parts], each(change, parts))
+
+    def _with_root(self, root: TreeNode) -> Tree:
+        while root.height and len(root.keys) < 2:
+            root = self._child(root, 0) if root.keys else EMPTY
+        while _is_too_large(root):
+            root = _with_children(TreeNode(root.height + 1, [b""], [0], [0]), [0], [root])
+        return Tree(root, self._load)
+
+
+def _overlaps(node: TreeNode, start: int, stop: int) -> list[tuple[int, int, int]]:
+    """Return the children that have some positions, at least one, each with the start and the stop within it."""
+    offsets = [0, *accumulate(node.counts)]
+    first = bisect_right(offsets, start, 1, len(node.counts)) - 1
+    last = bisect_left(offsets, stop, first + 1, len(node.counts)) - 1
+    return [
+        (place, max(0, start - offsets[place]), min(stop - offsets[place], node.counts[place]))
+        for place in range(first, last + 1)
+    ]
+
+
+def _with_children(node: TreeNode, places: list[int], children: list[TreeNode]) -> TreeNode:
+    """Return a node with other children at some ascending places. Large ones are split, and empty ones are left out."""
+    keys, values, counts = [*node.keys], [*node.values], [*node.counts]
+    for place, child in zip(reversed(places), reversed(children), strict=True):
+        parts = _split(child) if child.keys else []
+        keys[place : place + 1] = [keys[place], *[_bound(*pair) for pair in pairwise(parts)]][: len(parts)]
+        values[place : place + 1] = parts
+        counts[place : place + 1] = [part.size for part in parts]
+    return TreeNode(node.height, keys, values, counts)
+
+
+def _is_too_large(node: TreeNode) -> bool:
+    # Each half of an inner node needs two children. Otherwise the tree could grow for ever.
+    if len(node.keys) < (4 if node.height else 2):
+        return False
+    if len(node.keys) > ENTRIES_MAX:
+        return True
+    return sum(map(len, node.keys)) + (0 if node.height else sum(map(len, node.values))) > NODE_BYTES_MAX
+
+
+def _split(node: TreeNode) -> list[TreeNode]:
+    if not _is_too_large(node):
+        return [node]
+    half = len(node.keys) // 2
+    left = TreeNode(node.height, node.keys[:half], node.values[:half], node.counts[:half])
+    return _split(left) + _split(TreeNode(node.height, node.keys[half:], node.values[half:], node.counts[half:]))
+
+
+def _bound(left: TreeNode, right: TreeNode) -> bytes:
+    """Return a short key that separates two neighbours."""
+    last, first, length = left.keys[-1], right.keys[0], 1
+    while length < len(first) and (right.height or first[:length] <= last):
+        length *= 2
+    return first[:length]
