@@ -48,9 +48,9 @@ class Sample:
     cpu_us: float
 
 
-def start_systems(workspace: Workspace) -> tuple[str, list[System]]:
+def start_systems(workspace: Workspace, with_group: bool = True) -> tuple[str, list[System]]:
     """Start all servers; return the version of Redis, and the systems with Redis first."""
-    children, redis, cluster = workspace.children, Redis(), Cluster([GID])
+    children, redis = workspace.children, Redis()
     try:
         version = redis.prepare(workspace.servers)
     except Missing as missing:
@@ -59,19 +59,27 @@ def start_systems(workspace: Workspace) -> tuple[str, list[System]]:
     native, node = free_ports(2)
     options = [f"--data={workspace.servers / 'node'}", f"--listen=tcp:{native}:interface=127.0.0.1", _option(node)]
     children.start("node", [*twistd(), "--nodaemon", "--pidfile=", "kv-node", *options])
-    commands = cluster.commands(workspace.servers)
-    ports = dict(zip(commands, free_ports(len(commands)), strict=True))
-    for name, words in commands.items():
-        children.start(name, [*words, _option(ports[name])])
-    cluster.join([GID])
-    _wait_for(ports[cluster.members(GID)[0]])
-    leader = ports[cluster.leader(GID)]
+    ours: list[tuple[str, int, tuple[str, ...]]] = [("kv-node", node, ("node",))]
+    if with_group:
+        ours.append(("three servers", _start_group(workspace), ("group", "controller")))
     systems = [System("Redis", int(redis.endpoints()[0].rpartition(":")[2]), 0, ("redis",))]
-    for title, port, processes in (("kv-node", node, ("node",)), ("three servers", leader, ("group", "controller"))):
+    for title, port, processes in ours:
         systems += [System(f"{title}, database {database}", port, database, processes) for database in (1, 0)]
     for system in systems:
         _wait_for(system.port)
     return version, systems
+
+
+def _start_group(workspace: Workspace) -> int:
+    """Start a cluster of one group; return the port of its leader."""
+    cluster = Cluster([GID])
+    commands = cluster.commands(workspace.servers)
+    ports = dict(zip(commands, free_ports(len(commands)), strict=True))
+    for name, words in commands.items():
+        workspace.children.start(name, [*words, _option(ports[name])])
+    cluster.join([GID])
+    _wait_for(ports[cluster.members(GID)[0]])
+    return ports[cluster.leader(GID)]
 
 
 def _option(port: int) -> str:
@@ -86,25 +94,30 @@ def _wait_for(port: int) -> None:
         time.sleep(0.1)
 
 
+def cpu_seconds(workspace: Workspace, system: System) -> float:
+    """Return the processor time that the servers of a system have used so far."""
+    pids = workspace.children.pids()
+    return sum([cpu_seconds_of(pid) for process, pid in pids.items() if process.startswith(system.processes)])
+
+
 def run_load(workspace: Workspace, system: System, load: tuple[str, int], count: int, options: Sequence[str]) -> Sample:
-    """Run redis-benchmark with about so many operations. It fails after any error of a command."""
+    """Run a load with about so many operations."""
     name, pipeline = load
     count = max(1, count // (CONNECTIONS * pipeline)) * CONNECTIONS * pipeline
-    pids = [pid for process, pid in workspace.children.pids().items() if process.startswith(system.processes)]
-    words = f"-h 127.0.0.1 -p {system.port} --dbnum {system.database} -c {CONNECTIONS} -P {pipeline} -t {name}"
-    before = sum(map(cpu_seconds_of, pids))
-    ended = subprocess.run(
-        ["redis-benchmark", *words.split(), *options, "--csv", "-n", str(count)],
-        capture_output=True,
-        text=True,
-        check=False,
-    )
-    used = sum(map(cpu_seconds_of, pids)) - before
+    title = name.upper() + (f", pipelines of {pipeline}" if pipeline > 1 else "")
+    words = ["-c", str(CONNECTIONS), "-P", str(pipeline), "-t", name, *options]
+    return run_benchmark(workspace, system, title, count, words)
+
+
+def run_benchmark(workspace: Workspace, system: System, title: str, count: int, options: Sequence[str]) -> Sample:
+    """Run redis-benchmark with so many operations. It fails after any error of a command."""
+    words = f"redis-benchmark -h 127.0.0.1 -p {system.port} --dbnum {system.database} --csv -n {count}"
+    before = cpu_seconds(workspace, system)
+    ended = subprocess.run([*words.split(), *options], capture_output=True, text=True, check=False)
+    used = cpu_seconds(workspace, system) - before
     if ended.returncode != 0:
         raise Failed(f"redis-benchmark on {system.title}: {ended.stderr.strip()}")
-    rate = float([*csv.reader(ended.stdout.splitlines())][-1][1])
-    title = name.upper() + (f", pipelines of {pipeline}" if pipeline > 1 else "")
-    return Sample(system.title, title, rate, 1e6 * used / count)
+    return Sample(system.title, title, float([*csv.reader(ended.stdout.splitlines())][-1][1]), 1e6 * used / count)
 
 
 def tables(samples: Sequence[Sample]) -> list[Table]:

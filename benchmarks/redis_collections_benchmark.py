@@ -1,0 +1,86 @@
+"""Measures LPUSH, HSET and ZADD on a small and on a large collection, on a kv-node and on Redis."""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from dataclasses import asdict
+from pathlib import Path
+from statistics import median
+from typing import Any, Final
+
+import click
+import redis
+
+from benchmarks.measurement import Results, Workspace, run_measurement
+from benchmarks.redis_clients_benchmark import Sample, System, run_benchmark, start_systems
+from benchmarks.report import Table
+
+SMALL: Final = 1000
+FILLED_AT_ONCE: Final = 5000
+COMMANDS: Final = {
+    "LPUSH": "LPUSH list{} member:__rand_int__",
+    "HSET": "HSET hash{} member:__rand_int__ __rand_int__",
+    "ZADD": "ZADD zset{} __rand_int__ member:__rand_int__",
+}
+"""redis-benchmark puts a random number below the size, with twelve digits, in place of each ``__rand_int__``."""
+
+
+def fill(client: Any, size: int) -> None:
+    """Make a collection of each type."""
+    for first in range(0, size, FILLED_AT_ONCE):
+        members = {f"member:{number:012}": number for number in range(first, min(size, first + FILLED_AT_ONCE))}
+        client.rpush(f"list{size}", *members)
+        client.hset(f"hash{size}", mapping=members)
+        client.zadd(f"zset{size}", members)
+
+
+def tables(samples: dict[tuple[str, str], list[tuple[Sample, Sample]]], large: int) -> list[Table]:
+    """Return the medians of the rates, and of how many times longer a command takes on the large collection."""
+
+    def cells(pairs: Sequence[tuple[Sample, Sample]]) -> list[str]:
+        rates = [f"{median(sample.rate for sample in side):,.0f}" for side in zip(*pairs, strict=True)]
+        return [*rates, f"{median(one.rate / other.rate for one, other in pairs):.2f}"]
+
+    header = ("commands per second", f"{SMALL:,} members", f"{large:,} members", "ratio of the times")
+    return [Table(header, [(f"{system}, {load}", *cells(pairs)) for (system, load), pairs in samples.items()])]
+
+
+@click.command(context_settings={"help_option_names": ["-h", "--help"], "show_default": True})
+@click.option("--rounds", default=3, type=click.IntRange(1))
+@click.option("--members", default=1_000_000, type=click.IntRange(SMALL + 1), help="Size of the large collections.")
+@click.option("--commands", default=200, type=click.IntRange(1), help="In a measurement with one connection.")
+@click.option("--out", type=click.Path(file_okay=False, path_type=Path), help="Results; default: a new directory.")
+def command(rounds: int, members: int, commands: int, out: Path | None) -> int:
+    """Measure commands on one member with redis-benchmark; it needs the programs of Redis in PATH.
+
+    Results go to a directory: collections.txt, collections.md, collections.json, and the logs of all processes.
+    """
+    about = ["HSET and ZADD change a member that is chosen at random; the list is cut to its size after each run"]
+    samples: dict[tuple[str, str], list[tuple[Sample, Sample]]] = {}
+
+    def run(workspace: Workspace, system: System, name: str, connections: int, size: int) -> Sample:
+        options = ["-c", str(connections), "-r", str(size), *COMMANDS[name].format(size).split()]
+        sample = run_benchmark(workspace, system, name, commands * min(connections, 5), options)
+        with redis.Redis(port=system.port, host="127.0.0.1") as client:
+            client.ltrim(f"list{size}", -size, -1)
+        return sample
+
+    def measure(workspace: Workspace) -> None:
+        systems = [system for system in start_systems(workspace, with_group=False)[1] if system.database == 0]
+        for system in systems:
+            with redis.Redis(port=system.port, host="127.0.0.1", socket_timeout=60) as client:
+                fill(client, SMALL)
+                fill(client, members)
+        for number in range(rounds):
+            for system in systems:
+                for name in COMMANDS:
+                    for connections, load in ((1, f"{name}, one connection"), (50, f"{name}, 50 connections")):
+                        small, large = [run(workspace, system, name, connections, size) for size in (SMALL, members)]
+                        samples.setdefault((system.title, load), []).append((small, large))
+            workspace.log(f"round {number + 1} of {rounds} has ended")
+
+    def get_results() -> Results:
+        plain = [asdict(sample) for pairs in samples.values() for pair in pairs for sample in pair]
+        return Results(about, tables(samples, members), plain)
+
+    return run_measurement("collections", out, measure, get_results)
