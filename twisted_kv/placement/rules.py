@@ -63,7 +63,8 @@ def is_majority_silent(hosts: Sequence[HostState]) -> bool:
 
     Leaving hosts do not count, and neither do silent ones whose servers were replaced.
     """
-    counted = [host for host in hosts if host.row.state == "active" and (host.answers or host.row.needed_servers)]
+    replaced = {host.row.id for host in hosts if host.row.servers and not host.row.needed_servers and not host.answers}
+    counted = [host for host in hosts if host.row.state == "active" and host.row.id not in replaced]
     return 2 * sum(not host.answers for host in counted) >= len(counted) > 0
 
 
@@ -101,13 +102,16 @@ def find_obstacle(layout: Layout, leaving: HostRow) -> str:
             continue
         if occupancy.is_manual(gid):
             return f"{group_text(gid)} has members that run on no host: move {server.name} with twisted-kv member"
-        staying = {each.host.row.id for each in occupancy.needed(gid).values() if each.host.row.state == "active"}
-        if gid == CONTROLLERS or len(staying) > layout.header.settings.replicas:
+        # Other hosts of the group may be leaving too, and need a free host each.
+        staying = {each.host.row.id for each in occupancy.needed(gid).values()} & room.keys()
+        missing = min(layout.header.settings.replicas, len(occupancy.needed(gid))) - len(staying)
+        if gid == CONTROLLERS or missing <= 0:
             continue
         free = [host for host in others if host.answers and host.row.places and host.row.id not in staying]
-        if not free:
-            fewer = f", or accept fewer copies with twisted-kv host set --replicas {len(staying) - 1}"
-            return f"no other host could take {server.name}: add a host first{fewer if len(staying) > 1 else ''}"
+        if len(free) < missing:
+            left = len(staying) + len(free)
+            fewer = f", or accept fewer copies with twisted-kv host set --replicas {left}" if left else ""
+            return f"no other host could take {server.name}: add a host first{fewer}"
         size_bytes, best = occupancy.size_bytes(gid), max(free, key=lambda host: room[host.row.id])
         if room[best.row.id] < size_bytes:
             return f"{server.name} fits on no other host: {occupancy.shortage(size_bytes, free)}; add a host first"
