@@ -23,6 +23,7 @@ from twisted_kv.consensus.raft import replication
 from twisted_kv.consensus.raft.node import RaftNode
 from twisted_kv.consensus.types import Entry, HardState, Restored, TransferLeadership
 from twisted_kv.errors import Unavailable
+from twisted_kv.placement import rules
 from twisted_kv.replica.handlers.group_handlers import GroupHandlers
 from twisted_kv.replica.log import checkpoints
 from twisted_kv.replica.log.peer_messages import PeerMessenger
@@ -38,6 +39,7 @@ from twisted_kv.simulation.nemesis.plans import PLANS
 from twisted_kv.simulation.nemesis.random_limits import Knobs
 from twisted_kv.simulation.runner import recovery, single_run
 from twisted_kv.simulation.runner.core_run import CorePlan, run_cores
+from twisted_kv.simulation.runner.hosts_run import HOSTS_PLAN, run_hosts
 from twisted_kv.simulation.runner.single_run import run_seed
 from twisted_kv.state_machine.claims import Claims
 from twisted_kv.state_machine.controller import config_changes as changes
@@ -458,6 +460,12 @@ def lose_calls(monkeypatch):
     return run(monkeypatch, "lossy", seconds=1.0)
 
 
+def leave_hosts_unused(monkeypatch):
+    monkeypatch.setattr(rules._Improvement, "_spread_servers", lambda self: None)
+    monkeypatch.setattr(rules, "_groups_allowed", lambda hosts, copies: 1)
+    return next(report.violations for seed in range(1, 21) if (report := run_hosts(seed, HOSTS_PLAN)).violations)
+
+
 def give_up_replacing_servers(monkeypatch):
     monkeypatch.setattr(MemberAdmin, "replace", lambda self, *_: fail(RuntimeError("neither added nor removed")))
     return run(monkeypatch, "members", seconds=4.0, replacements=True)
@@ -571,6 +579,7 @@ FAULTS = {
     checkers.LOCKS: overlook_earlier_holders,
     checkers.CALLS_RETURN: lose_calls,
     checkers.SERVERS_REPLACED: give_up_replacing_servers,
+    checkers.PLACEMENT: leave_hosts_unused,
     checkers.READABLE: refuse_to_read,
     checkers.SETTLES: never_delete_a_copy,
     checkers.ONE_ELECTION: hand_over_all_the_time,

@@ -66,7 +66,7 @@ class ClusterObserver:
         self._clock = clock
         self.reports: dict[str, SupervisorReport] = {}
         self._heard_at: dict[str, float] = {}
-        self._last_report_at = -inf
+        self._led_at = -inf
         self._listening_since = clock.seconds()
         self._counting_since = clock.seconds()
         self._groups: dict[int, ObservedGroup] = {}
@@ -82,13 +82,13 @@ class ClusterObserver:
 
     # ── hosts ──────────────────────────────────────────────────────────────────────────────────────
 
-    def note_contact(self) -> None:
-        """Record that some host has reached this controller as its leader."""
+    def note_leadership(self) -> None:
+        """Record that a majority has confirmed that this controller leads."""
         now = self._clock.seconds()
-        if now - self._last_report_at > SILENT_SECONDS:  # another controller has led, or this one was paused
+        if now - self._led_at > SILENT_SECONDS:  # another controller has led, or this one was paused
             self._listening_since = now
             self._count_anew()
-        self._last_report_at = now
+        self._led_at = now
 
     def add_report(self, report: SupervisorReport) -> None:
         """Record the report of a host."""

@@ -97,6 +97,7 @@ class HostRegistry(Handlers):
         answer = await self._read(QueryConfiguration(0), unchanged)
         if not isinstance(answer, ConfigurationAnswer):
             return answer
+        self._observer.note_leadership()
         if self._machine.level < HOSTS_LEVEL and len(self._member.peers) > 1:
             return await self._reject_level()
         return None if answer.cluster and self._machine.level >= HOSTS_LEVEL else self._try_again()
@@ -133,7 +134,6 @@ class HostRegistry(Handlers):
         table = self._machine.hosts
         row = table.hosts.get(report.id)
         self._authenticate(report, row)
-        self._observer.note_contact()
         predecessor = self._find_predecessor(report, row)
         if predecessor is not None and not self._is_silent(predecessor, report):
             return self._try_again(1.0)

@@ -317,7 +317,14 @@ class Supervisor:
                 self._servers.stop(server, delete=True).addCallback(self._on_deleted, server)
             else:
                 self._running[id] = server
-                self._servers.run(server, ServerAddresses(self.peers_of(server.gid), self.controllers))
+                self._servers.run(server, self._addresses_for(server))
+
+    def _addresses_for(self, server: ServerRow) -> ServerAddresses:
+        peers = self.peers_of(server.gid)
+        own = peers[server.node]
+        # After a change of addresses, an outdated entry can have the endpoint of a present one.
+        others = {} if server.stage == "founds" else {at: node for node, at in peers.items() if at not in ("", own)}
+        return ServerAddresses({server.node: own} | {node: at for at, node in others.items()}, self.controllers)
 
     def _on_deleted(self, _: None, server: ServerRow) -> None:
         self._deleted[server.id] = True

@@ -189,17 +189,13 @@ class HostServer:
         record, certificates = self._supervisor.record, self._certificates
         if certificates is not None and not certificates.has(server.name):
             return None
-        founds = server.stage == "founds"
-        peers = {node: at for node, at in addresses.peers.items() if at and (node == server.node or not founds)}
-        # After a change of addresses, an outdated entry can have the endpoint of a present one.
-        unique = {at: node for node, at in sorted(peers.items(), key=lambda peer: peer[0] == server.node)}
         options: dict[str, Any] = {
             "data": str(self._directory.path / server.name),
             "listen": listen_endpoint(record.row.address, server.slot),
             "node": server.node,
             "consensus": server.consensus,
-            "peer": [f"{node}={at}" for at, node in unique.items()],
-            "join": not founds,
+            "peer": [f"{node}={at}" for node, at in addresses.peers.items()],
+            "join": server.stage != "founds",
             "insecure": certificates is None,
         }
         options |= {"gid": server.gid, "controller": [*addresses.controllers]} if server.gid else record.first_options

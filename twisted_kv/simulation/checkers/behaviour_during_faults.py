@@ -228,7 +228,9 @@ class ForwardingChecker:
         def watched(handler: Handler) -> Handler:
             return lambda body: handler(body).addCallback(self._check_answer, body)
 
-        return {verb: watched(handler) for verb, handler in handlers.items()}
+        return {
+            verb: watched(handler) if FORWARDED + verb in handlers else handler for verb, handler in handlers.items()
+        }
 
     def _on_error(self, failure: Failure, body: bytes) -> Failure:
         if failure.check(LostAnswer) is not None:

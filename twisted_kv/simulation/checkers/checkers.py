@@ -42,6 +42,7 @@ UNKNOWN_ERROR_UNKNOWN: Final = "unknown error is unknown"
 HOSTILE_CLIENTS: Final = "hostile clients"
 NO_UNEXPECTED_STOP: Final = "no unexpected stop"
 SERVERS_REPLACED: Final = "servers replaced"
+PLACEMENT: Final = "placement"
 HANDLER_ERRORS: Final = "handler errors"
 LOGGED_FAILURES: Final = "logged failures"
 CONFIGURATIONS: Final = "configurations"
@@ -101,6 +102,7 @@ CHECKERS: Final[Mapping[str, str]] = {
     HOSTILE_CLIENTS: "messages of hostile clients that break the protocol are not executed (simulated TCP)",
     NO_UNEXPECTED_STOP: "members stop by themselves only after injected faults, and can always be stopped cleanly",
     SERVERS_REPLACED: "an operator can replace one server after the other, working or lost",
+    PLACEMENT: "hosts delete no server that is needed, and come to rest with the rules of placement met",
     HANDLER_ERRORS: "request handlers never fail, whatever they receive",
     LOGGED_FAILURES: "only injected faults are logged as failures",
     CONFIGURATIONS: "a change makes one configuration, balanced with the fewest moves, and equal on all controllers",

@@ -28,9 +28,11 @@ from twisted_kv.state_machine.controller_commands import (
     CONTROLLER_COMMANDS,
     AdminCommand,
     Change,
+    ChangeHosts,
     Claim,
     ConfigurationAnswer,
     Configured,
+    Exchange,
     Join,
     Leave,
     Move,
@@ -104,6 +106,9 @@ class ConfigurationChecker:
         made = newest.num - before.num
         if isinstance(value, AdminCommand):
             self._on_admin_command(value, reply, before, newest)
+        elif isinstance(value, ChangeHosts) and value.change is not None and reply == Done(True):
+            if error := find_error(value.change, before, newest):
+                self._report(CONFIGURATIONS, f"{value.change}: {error}: {before.shards} became {newest.shards}")
         elif made:
             self._report(CONFIGURATIONS, f"{type(value).__name__} makes configuration {newest.num}")
         for num in range(len(self._known), newest.num + 1):
@@ -219,6 +224,9 @@ def find_error(
             gids -= set(leaving)
         case Move(shard=shard, gid=gid):
             owners = (*owners[:shard], gid, *owners[shard + 1 :])
+        case Exchange(first=first, second=second):
+            other = {first: second, second: first}
+            owners = tuple([owners[other.get(shard, shard)] for shard in range(len(owners))])
         case Readdress(gid=gid, endpoints=endpoints):
             known = [member for member in before.members + before.former[::-1] if member.gid == gid]
             own = [member.endpoints for member in known if is_claimed(member)][:1]

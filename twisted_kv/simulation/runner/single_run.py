@@ -71,10 +71,10 @@ def run_seed(seed: int, plan: Plan, sink: Callable[[Event], None] | None = None)
         sink: called with every event of the trace.
     """
     world = World(seed, sink)
-    with tempfile.TemporaryDirectory(prefix="twisted-kv-", dir=_memory_directory()) as path:
+    with tempfile.TemporaryDirectory(prefix="twisted-kv-", dir=memory_directory()) as path:
         shape = draw_shape(world.random_for("shape"), plan)
         run = SingleRun(world, plan, shape, path)
-        with shape.knobs.patched(), _observing_logs(run), _collecting_afterwards():
+        with shape.knobs.patched(), _observing_logs(run), collecting_afterwards():
             try:
                 run.execute()
             except RecoveryTimeout as stuck:
@@ -363,7 +363,7 @@ def _observing_logs(run: SingleRun) -> Iterator[None]:
 
 
 @contextmanager
-def _collecting_afterwards() -> Iterator[None]:
+def collecting_afterwards() -> Iterator[None]:
     """Collect garbage only at the end: that runs code of killed servers, at a time that depends on earlier runs."""
     gc.disable()
     try:
@@ -373,6 +373,6 @@ def _collecting_afterwards() -> Iterator[None]:
         gc.collect()
 
 
-def _memory_directory() -> str | None:
+def memory_directory() -> str | None:
     """Return a directory in memory, if there is one, because it is faster."""
     return "/dev/shm" if os.access("/dev/shm", os.W_OK) else None

@@ -1,0 +1,18 @@
+"""Simulated runs of clusters of hosts."""
+
+from __future__ import annotations
+
+import pytest
+
+from twisted_kv.simulation.runner.many_runs import plan_of, run_seed
+
+
+def test_a_cluster_of_hosts_arranges_itself_and_does_so_again_in_the_same_way():
+    first, second = (run_seed(3, plan_of("hosts", 3)) for _ in range(2))
+    assert first.violations == () and first.figures["steps"] > 10 and first.digest == second.digest
+
+
+@pytest.mark.long
+@pytest.mark.parametrize("seed", range(1, 13))
+def test_hosts_with_both_cores(seed):
+    assert run_seed(seed, plan_of("hosts/mixed", seed)).violations == ()

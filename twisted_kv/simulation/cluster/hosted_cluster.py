@@ -1,0 +1,277 @@
+"""A simulated cluster of hosts: the production supervisor, gateway and arranger, with simulated members as children.
+
+A process is named ``MACHINE/PROCESS``. The name of a member also has the number of its directory, so that the checkers
+take a directory that was deleted and made again for another member.
+"""
+
+from __future__ import annotations
+
+import os
+import shutil
+from collections.abc import Iterator, Sequence
+from functools import partial
+from itertools import count
+from typing import Any, Final
+
+from msgspec.structs import replace
+from twisted.internet.defer import Deferred, ensureDeferred, succeed
+from twisted.python.failure import Failure
+
+from twisted_kv.client.routing.leader_pool import LeaderPool
+from twisted_kv.hosts.arranger import Arranger
+from twisted_kv.hosts.gateway import HostGateway
+from twisted_kv.hosts.messages import Assignment
+from twisted_kv.hosts.supervisor import HostRecord, ProcessState, ServerAddresses, Supervisor
+from twisted_kv.hosts.tokens import JoinToken
+from twisted_kv.replica.membership.removal import REMOVED
+from twisted_kv.simulation.checkers.checkers import PLACEMENT
+from twisted_kv.simulation.checkers.event_coverage import Coverage
+from twisted_kv.simulation.checkers.invariants import InvariantChecker
+from twisted_kv.simulation.cluster.member_factory import (
+    CORE_KINDS,
+    ClusterOptions,
+    MemberFactory,
+    MemberSpec,
+    SimulatedMember,
+)
+from twisted_kv.simulation.nemesis.replayed_commands import ReplayedCommands
+from twisted_kv.simulation.world.network import Hub
+from twisted_kv.simulation.world.world import Host, World
+from twisted_kv.state_machine.hosts import HostAddress, HostRow, PlacementSettings, ServerID, ServerRow
+from twisted_kv.state_machine.members import CONTROLLERS, Members
+
+RESTART_SECONDS: Final = 0.5
+FREE_BYTES: Final = 1 << 40
+
+
+class MachineHub(Hub):
+    """A network whose links are cut between machines, also for processes that start later."""
+
+    def is_cut(self, source: str, target: str) -> bool:
+        return super().is_cut(source.partition("/")[0], target.partition("/")[0])
+
+
+class HostedCluster:
+    """Machines that come and go. Only the first one is there at the beginning, and founds the cluster.
+
+    Attributes:
+        machines: all that were ever started, by name.
+        records: gid → the newest record that any member has had.
+    """
+
+    def __init__(self, world: World, path: str, options: ClusterOptions, consensus: str) -> None:
+        self.world = world
+        self.path = path
+        self.hub = MachineHub(world)
+        self.checker = InvariantChecker(lambda name: CORE_KINDS[consensus])
+        self.checker.now = world.clock.seconds
+        self.coverage = Coverage(world)
+        self.machines: dict[str, SimulatedMachine] = {}
+        self._records: dict[int, Members] = {}
+        self.numbers = count(1)
+        self._replayed = ReplayedCommands(world, lambda *_: None)
+        self._options = options
+
+    def add_machine(self, zone: str, places: int) -> SimulatedMachine:
+        """Return a machine with an empty disk, which is not started yet."""
+        name = f"h{len(self.machines) + 1}"
+        self.machines[name] = SimulatedMachine(self, name, zone, places)
+        return self.machines[name]
+
+    def make_factory(self, controllers: Sequence[str]) -> MemberFactory:
+        """Return a factory for members that find the controllers in this list, which may change."""
+        shared = self.world, self.hub, self.checker, self.coverage, self._options
+        return MemberFactory(*shared, set(), self._replayed, lambda: controllers)
+
+    def children(self, gid: int) -> Iterator[tuple[SimulatedMachine, SimulatedMember]]:
+        """Yield the running members of a group, with their machines."""
+        for machine in self.machines.values():
+            yield from ((machine, child) for id, child in machine.children.items() if id[0] == gid)
+
+    def leader(self, gid: int) -> tuple[SimulatedMachine, SimulatedMember] | None:
+        """Return the member that leads in the highest term, as far as the members know."""
+        replicas = [(each, each[1].member.replica) for each in self.children(gid)]
+        leading = [(replica.standing.term, each) for each, replica in replicas if replica and replica.is_leader]
+        return max(leading, key=lambda found: found[0])[1] if leading else None
+
+    def record_of(self, gid: int) -> Members:
+        """Return the newest record of a group that any of its members has, or had when it stopped."""
+        running = [child.member.record.members for _, child in self.children(gid)]
+        newest = max([self._records.get(gid, Members()), *running], key=lambda each: (each.num, len(each.voters)))
+        self._records[gid] = newest
+        return newest
+
+    def controller_machine(self) -> Any:
+        """Return the state machine of the running controller that knows most; None if none runs."""
+        machines = [child.machine for _, child in self.children(CONTROLLERS)]
+        return max(machines, key=lambda each: (each.hosts.header.version, len(each.history)), default=None)
+
+    def gateways(self) -> list[str]:
+        """Return the endpoints of the hosts that run."""
+        return [each.address.endpoint() for each in self.machines.values() if each.process]
+
+    def close(self) -> None:
+        """Close all files."""
+        for machine in self.machines.values():
+            machine.stop_all()
+
+
+class SimulatedMachine:
+    """One machine: its disk, its host, and the servers of that. Implements IServers.
+
+    Attributes:
+        record: on its disk; None: the disk is empty.
+        process: of the host; None: it does not run.
+        children: the members that run.
+        directories: the names of the members whose directories are on its disk.
+        is_gone: whether it will never run again, because it has died or was removed.
+    """
+
+    def __init__(self, cluster: HostedCluster, name: str, zone: str, places: int) -> None:
+        self._cluster = cluster
+        self._world = cluster.world
+        self.name = name
+        self.address = HostAddress("tcp", name, 7000)
+        self._zone, self._places = zone, places
+        self.record: HostRecord | None = None
+        self.process: Host | None = None
+        self.children: dict[ServerID, SimulatedMember] = {}
+        self.directories: dict[ServerID, str] = {}
+        self.is_gone = False
+        self._wanted: dict[ServerID, tuple[ServerRow, ServerAddresses]] = {}
+        self._controllers: list[str] = []
+
+    # ── the machine ────────────────────────────────────────────────────────────────────────────────
+
+    def found(self, settings: PlacementSettings) -> None:
+        """Start the host as the first one of a cluster."""
+        record = self._new_record()
+        row = record.row.with_server(CONTROLLERS, 1, settings.consensus, founds=True)
+        self.record = replace(record.with_row(servers=row.servers), founding=settings)
+        self.start(None)
+
+    def start(self, token: JoinToken | None) -> None:
+        """Start the host. With an empty disk it needs a token."""
+        self._world.trace.record_notable(self.name, "boots")
+        self.process = process = self._world.host(f"{self.name}/host")
+
+        def begin() -> None:
+            running = ensureDeferred(self._supervise(process, token))
+            running.addErrback(lambda failure: self._cluster.checker.report_stopped(failure.getTraceback()))
+
+        process.clock.callLater(0, begin)
+
+    def stop_all(self, is_power_cut: bool = False) -> None:
+        """End the host and its servers at this instant."""
+        for id in [*self.children]:
+            self._kill(id, is_power_cut)
+        self._wanted.clear()
+        if self.process is not None:
+            self._cluster.hub.process_died(self.process, silent=is_power_cut)
+            self.process.clock.stop()
+            self.process = None
+
+    def wipe(self) -> None:
+        """Lose the disk of a machine that is off."""
+        self.record = None
+        for name in self.directories.values():
+            shutil.rmtree(os.path.join(self._cluster.path, name.replace("/", "-")), ignore_errors=True)
+        self.directories.clear()
+
+    def crash(self, id: ServerID) -> None:
+        """Kill one server, which its host starts again."""
+        self._kill(id)
+        assert self.process is not None
+        self.process.clock.callLater(RESTART_SECONDS, self._start_child, id)
+
+    def _new_record(self) -> HostRecord:
+        row = HostRow(f"{self.name}.{next(self._cluster.numbers)}", "", self.address, self._zone, self._places)
+        return HostRecord(f"secret of {row.id}", Assignment("", row))
+
+    async def _supervise(self, process: Host, token: JoinToken | None) -> None:
+        network, clock = self._cluster.hub.at(process), process.clock
+        record = (self.record or self._new_record()).with_row(address=self.address)
+        given = (token.secret, token.gateways) if token else ("", ())
+        supervisor = Supervisor(record, partial(setattr, self, "record"), self, network.call, clock, *given)
+        if self.record is None:
+            await supervisor.join()
+        random = self._world.random_for(f"{process.name}/{next(self._cluster.numbers)}")
+        call_leader = LeaderPool(clock, random, network)
+        gateway = HostGateway(supervisor, network, call_leader, lambda answer, _: answer)
+        self._cluster.hub.listen(self.address.endpoint(), process, gateway.handlers)
+        await supervisor.run(network, call_leader, lambda: succeed(None))
+        self._world.trace.record_notable(self.name, "was removed")
+        self.is_gone = True
+        self.stop_all()
+
+    # ── IServers ───────────────────────────────────────────────────────────────────────────────────
+
+    def run(self, server: ServerRow, addresses: ServerAddresses) -> None:
+        is_new = server.id not in self._wanted
+        self._wanted[server.id] = server, addresses
+        self._controllers[:] = addresses.controllers
+        if is_new and self.process is not None:
+            self.process.clock.callLater(RESTART_SECONDS, self._start_child, server.id)
+        elif server.id in self.children:
+            self.children[server.id].member.use_peers(addresses.peers)
+
+    def stop(self, server: ServerRow, delete: bool) -> Deferred[None]:
+        self._wanted.pop(server.id, None)
+        if server.id in self.children:
+            self._kill(server.id)
+        if delete and server.id in self.directories:
+            self._check_deletion(server)
+            name = self.directories.pop(server.id)
+            shutil.rmtree(os.path.join(self._cluster.path, name.replace("/", "-")), ignore_errors=True)
+        return succeed(None)
+
+    def state(self, server: ServerRow) -> ProcessState:
+        return ProcessState(server.id in self.children, server.id not in self.children)
+
+    def free_bytes(self) -> tuple[int, int]:
+        return FREE_BYTES, FREE_BYTES
+
+    # ── children ───────────────────────────────────────────────────────────────────────────────────
+
+    def _check_deletion(self, server: ServerRow) -> None:
+        """A voter may be deleted only with its whole group, when that holds no shard."""
+        cluster = self._cluster
+        if server.node in cluster.record_of(server.gid).incarnations:
+            leader = cluster.leader(server.gid)
+            if server.gid == CONTROLLERS or (leader is not None and leader[1].machine.status()["copies"]):
+                cluster.checker.add_violation(PLACEMENT, f"{self.name} deletes {server.name}, which is still needed")
+
+    def _start_child(self, id: ServerID) -> None:
+        if id in self.children or id not in self._wanted:
+            return
+        cluster, (server, addresses) = self._cluster, self._wanted[id]
+        name = self.directories.setdefault(id, f"{self.name}/{server.name}#{next(cluster.numbers)}")
+        path = os.path.join(cluster.path, name.replace("/", "-"))
+        spec = MemberSpec(name, *id, path, joins=server.stage != "founds")
+        self._world.trace.record_notable(name, "boots")
+        process_name, stopped = f"{name}/{next(cluster.numbers)}", partial(self._on_stopped, id)
+        self.children[id] = child = cluster.make_factory(self._controllers).create(
+            spec, process_name, addresses.peers, stopped
+        )
+        handlers, failed = dict(child.member.handlers), partial(stopped, child.host)
+        if server.gid == CONTROLLERS:
+            random = self._world.random_for(f"{process_name}/arranger")
+            call_leader = LeaderPool(child.host.clock, random, cluster.hub.at(child.host))
+            handlers |= Arranger(child.member, child.machine, call_leader, self._world.clock.seconds, failed).handlers
+        cluster.hub.listen(self.address.endpoint(server.slot), child.host, handlers)
+        child.host.clock.callLater(0, lambda: child.member.start().addErrback(failed))
+
+    def _on_stopped(self, id: ServerID, process: Host, failure: Failure) -> None:
+        """A server that was removed waits for its deletion, as a real one does. No other may stop by itself."""
+        if not process.clock.stopped and failure.getErrorMessage() != REMOVED:
+            self._cluster.checker.report_stopped(f"{process.name} stopped by itself: {failure.getTraceback()}")
+
+    def _kill(self, id: ServerID, is_power_cut: bool = False) -> None:
+        cluster = self._cluster
+        cluster.record_of(id[0])
+        child = self.children.pop(id)
+        self._world.trace.record_notable(child.host.name, "is killed")
+        cluster.hub.process_died(child.host, silent=is_power_cut)
+        child.host.clock.stop()
+        cluster.coverage.on_process_died(id[0], child.host.name)
+        child.directory.close()
