@@ -73,6 +73,13 @@ PROGRAMS: Final = (
         "--keys 2000 --quiet 1 --saturation 1",
         {COMPILED: ""},
     ),
+    Program(
+        "idle-move",
+        "shard_move.py --kill none --keys 300000 --share 0.002 --quiet 1 --saturation 1",
+        "--keys 2000",
+        {COMPILED: ""},
+    ),
+    Program("hosts", "hosts.py", "--replicas 1 --idle 1", {PURE: ""}),
     Program("mapreduce", "mapreduce.py --rounds 1 --texts 300", "--texts 2", {COMPILED: ""}),
 )
 

@@ -1,0 +1,118 @@
+"""Starts four hosts with TLS, measures their idle supervisors, and then puts all load on four shards of one group."""
+
+from __future__ import annotations
+
+import json
+import subprocess
+import time
+from collections import Counter
+from collections.abc import Callable, Sequence
+from itertools import count
+from pathlib import Path
+from typing import Any, Final
+
+import click
+
+from benchmarks.child_processes import Failed
+from benchmarks.load_task_and_outcome import TIMEOUT_SECONDS
+from benchmarks.machine import cpu_seconds_of
+from benchmarks.measurement import Results, Workspace, run_measurement
+from benchmarks.peers.measured_system import python
+from benchmarks.report import Table
+from twisted_kv.admin.local_cluster import twistd
+from twisted_kv.blocking import Clerk
+from twisted_kv.hosts.host_directory import read_access
+from twisted_kv.state_machine.key_shards import shard_of
+
+HOSTS: Final = 4
+HOT_SHARDS: Final = 4
+BALANCE_SECONDS: Final = 10
+WINDOW_SECONDS: Final = 3.0
+SECONDS_MAX: Final = 180.0
+
+
+class Hosts:
+    """The hosts, each at its own address of loopback."""
+
+    def __init__(self, workspace: Workspace, replicas: int) -> None:
+        self._workspace = workspace
+        self._replicas = replicas
+        self.data = str(workspace.servers / "host-1")
+
+    def start(self, number: int, *options: str) -> None:
+        """Start a host. With as many places as replicas, there are as many groups as hosts."""
+        own = [f"--data={self._workspace.servers}/host-{number}", f"--address=127.0.52.{number}"]
+        command = [*twistd(), "--nodaemon", "--pidfile=", "kv-host", *own, f"--servers={self._replicas}", *options]
+        self._workspace.children.start(f"host-{number}", command)
+
+    def run(self, *words: str) -> Any:
+        """Run ``twisted-kv``, and return its output. Raises Failed."""
+        command = python("twisted_kv.cli", f"--data={self.data}", f"--timeout={TIMEOUT_SECONDS:g}", "--json", *words)
+        result = subprocess.run(command, capture_output=True, text=True, timeout=SECONDS_MAX, check=False)
+        if result.returncode != 0:
+            raise Failed(f"twisted-kv {words[0]}: {result.stderr.strip()}")
+        return json.loads(result.stdout)
+
+    def writes(self) -> Counter[str]:
+        """Return gid → the writes that the group has executed; all members count them."""
+        return Counter({gid: members[0]["writes"] for gid, members in self.run("status")["groups"].items()})
+
+
+def busiest_share(hosts: Hosts, write: Callable[[], object]) -> float:
+    """Write for a while. Return the writes of the busiest group as a multiple of the mean."""
+    before, until = hosts.writes(), time.monotonic() + WINDOW_SECONDS
+    while time.monotonic() < until:
+        write()
+    executed = hosts.writes() - before
+    return max(executed.values()) / (executed.total() / HOSTS)
+
+
+def keys_in(shards: Sequence[int], number_of_shards: int) -> list[str]:
+    """Return a key of each shard."""
+    return [next(key for key in map(str, count()) if shard_of(key, number_of_shards) == shard) for shard in shards]
+
+
+@click.command(context_settings={"help_option_names": ["-h", "--help"], "show_default": True})
+@click.option("--replicas", default=3, type=click.IntRange(1, HOSTS))
+@click.option("--idle", default=15.0, type=click.FloatRange(1), help="Seconds for which the supervisors are measured.")
+@click.option("--out", type=click.Path(file_okay=False, path_type=Path), help="Results; default: a new directory.")
+def command(replicas: int, idle: float, out: Path | None) -> int:
+    """Measure a cluster of four hosts with TLS; it needs Linux and the extra tls.
+
+    Results go to a directory: hosts.txt, hosts.md, hosts.json, and the logs of all processes.
+    """
+    rows: list[tuple[str, str]] = []
+
+    def measure(workspace: Workspace) -> None:
+        hosts, begun = Hosts(workspace, replicas), time.monotonic()
+        hosts.start(1)
+        token = hosts.run("host", "init", f"--replicas={replicas}", f"--balance-after={BALANCE_SECONDS}")["token"]
+        for number in range(2, HOSTS + 1):
+            hosts.start(number, f"--join={token}")
+        while len(hosts.run("host", "list", "--wait")["hosts"]) < HOSTS:
+            workspace.children.check()
+        rows.append(("from the first start until all servers are in place, s", f"{time.monotonic() - begun:.0f}"))
+
+        pids = workspace.children.pids().values()
+        before = [*map(cpu_seconds_of, pids)]
+        time.sleep(idle)
+        most = max(cpu_seconds_of(pid) - earlier for pid, earlier in zip(pids, before, strict=True))
+        rows.append(("processor time of the busiest idle supervisor, % of a core", f"{100 * most / idle:.1f}"))
+
+        first = hosts.run("query")
+        owners = first["shards"]
+        hot = [shard for shard, gid in enumerate(owners) if gid == owners[0]][:HOT_SHARDS]
+        values, (endpoints, credentials) = dict.fromkeys(keys_in(hot, len(owners)), "x"), read_access(hosts.data)
+        with Clerk(endpoints, credentials=credentials, timeout=TIMEOUT_SECONDS) as clerk:
+            begun, shares = time.monotonic(), []
+            # Until the share has stayed the same for longer than the cluster waits before an exchange.
+            while len(shares) < 5 or max(shares[-5:]) - min(shares[-5:]) > 0.05 or shares[-1] == shares[0]:
+                if time.monotonic() > begun + SECONDS_MAX:
+                    raise Failed(f"the load has not come to rest: {shares}")
+                shares.append(busiest_share(hosts, lambda: clerk.put_many(values)))
+        rows.append(("all load on four shards of one group: busiest group ÷ mean, at first", f"{shares[0]:.2f}"))
+        rows.append(("the same at the end", f"{shares[-1]:.2f}"))
+        rows.append(("exchanges of shards", str(hosts.run("query")["num"] - first["num"])))
+
+    about = [f"{HOSTS} hosts with TLS run {HOSTS} groups with {replicas} replicas each"]
+    return run_measurement("hosts", out, measure, lambda: Results(about, [Table(("", "hosts"), rows)], rows))
