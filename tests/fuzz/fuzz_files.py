@@ -22,11 +22,11 @@ from fuzz_values import mutate, one_of, up_to
 
 from twisted_kv.cli.options import ConnectionOptions
 from twisted_kv.errors import StartRefused
-from twisted_kv.server import controller, group, node
+from twisted_kv.server import controller, group, host, node
 from twisted_kv.server_settings import Settings, options_of
 from twisted_kv.storage.directory import open_directory
 
-SERVICES: dict[str, Any] = {"controller": controller, "group": group, "node": node}
+SERVICES: dict[str, Any] = {"controller": controller, "group": group, "node": node, "host": host}
 WORDS = (
     "", "d", "1", "0", "-1", "3", "99999999999999999999", "9" * 5000, "1_0", "٣", "nan", "raft", "paxos", "true",
     "\n", "a\nb", "tcp:0:interface=127.0.0.1", "tcp:7001", "tcp:x", "unix:/tmp/x", "1=tcp:127.0.0.1:7001", "2=tcp:h:5",
@@ -40,6 +40,7 @@ TOML = (
 )  # fmt: skip
 VALID_OPTIONS = {
     "node": ["--data", "d"],
+    "host": ["--data", "d"],
     "controller": ["--data", "d", "--listen", "tcp:0:interface=127.0.0.1", "--node", "1", "--peer", "1=tcp:h:5"],
     "group": ["--data", "d", "--listen", "tcp:0:interface=127.0.0.1", "--node", "1", "--peer", "1=tcp:h:5",
               "--gid", "1", "--controller", "tcp:h:6"],

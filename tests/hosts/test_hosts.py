@@ -60,3 +60,10 @@ def test_a_killed_test_leaves_nothing_behind() -> None:
         # The pipe closes when the last process in the namespaces has ended.
         assert process.stdout.read() == b""
     assert machine_network() == before
+
+
+def test_hosts_arrange_themselves_through_all_faults_of_machines() -> None:
+    command = [sys.executable, str(RUN.with_name("run_kv_hosts.py"))]
+    result = subprocess.run(command, capture_output=True, text=True, timeout=1500, check=False)
+    assert result.returncode == 0, result.stdout + result.stderr
+    assert "acknowledged writes are there" in result.stdout

@@ -66,12 +66,15 @@ class HostStart:
                 event="host_waits",
                 path=str(self._directory.path),
             )
-        while token is None:
-            if (request := self._directory.take_init_request()) is not None:
-                return self._found_cluster(request), None
+        while token is None and (request := self._directory.take_init_request()) is None:
             await deferLater(self._reactor, POLL_SECONDS)
             token = self._read_token()
-        return await self._prepare_join(token), token
+        # Directories may have been moved here meanwhile.
+        self._found = self._directory.find_replicas()
+        if token is not None:
+            return await self._prepare_join(token), token
+        assert request is not None
+        return self._found_cluster(request), None
 
     async def complete(self, supervisor: Supervisor) -> None:
         """Join the cluster if the host is new, and wait for the certificate of the host itself."""

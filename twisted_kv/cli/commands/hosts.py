@@ -253,6 +253,8 @@ def remove_host(options: ConnectionOptions, names: tuple[str, ...], cancel: bool
     async def work(admin: HostAdmin) -> int:
         for each_name in names:
             before = await (admin.keep(each_name) if cancel else admin.remove(each_name))
+            if not cancel:  # a later one may be refused
+                write_error(f"{each_name} is leaving")
         name = ", ".join(names)
         named = {each.id for each in before.hosts for n in names if is_named(n, each.id, each.name, each.endpoint)}
 

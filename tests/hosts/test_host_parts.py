@@ -1,0 +1,148 @@
+"""The parts of a host that need no process: tokens, files of credentials, certificates, and the checks at its start."""
+
+from __future__ import annotations
+
+import datetime
+from types import SimpleNamespace
+
+import pytest
+from cryptography import x509
+from hypothesis import given
+from hypothesis import strategies as st
+from msgspec.structs import replace
+from twisted.internet.defer import ensureDeferred
+from twisted.internet.task import Clock
+
+from twisted_kv.admin.certs import utc_now
+from twisted_kv.client_environment import CredentialsFile, find_controllers, find_credentials, read_credentials_file
+from twisted_kv.constants import PLACES_MAX
+from twisted_kv.credentials import load_security
+from twisted_kv.errors import BadRequest, StartRefused
+from twisted_kv.hosts.certificates import HostCertificates
+from twisted_kv.hosts.host_directory import HostDirectory
+from twisted_kv.hosts.messages import (
+    ENROLL_REQUESTS,
+    Assignment,
+    EnrollRequest,
+    ReportAnswer,
+    ServerReport,
+    SupervisorReport,
+)
+from twisted_kv.hosts.processes import free_memory
+from twisted_kv.hosts.tokens import JoinToken, parse_token
+from twisted_kv.server import host_start
+from twisted_kv.server_settings import BadSettings, settings_from
+from twisted_kv.state_machine.hosts import HostAddress, HostRow
+from twisted_kv.transport.broker import UNAUTHENTICATED
+from twisted_kv.transport.tls import identity_of
+
+TOKEN = JoinToken(("tls:10.0.0.1:7000",), "0123456789ab", bytes(32), "secret")
+FIRST = HostRow("a", "", HostAddress("tls", "10.0.0.1", 7000)).with_server(0, 1, "raft")
+SECOND = HostRow("b", "", HostAddress("tls", "kv2", 7000)).with_server(5, 2, "raft")
+
+
+@given(st.integers(0, len(TOKEN.text)), st.integers(0, 9), st.text(max_size=9))
+def test_a_changed_token_is_refused_without_being_shown(start, length, inserted):
+    try:
+        assert parse_token(TOKEN.text[:start] + inserted + TOKEN.text[start + length :]) == TOKEN
+    except ValueError as error:
+        assert TOKEN.text[10:30] not in str(error) and "token" in str(error)
+
+
+def test_the_report_of_the_largest_host_needs_no_login(tmp_path):
+    """It may run twice its places for a while."""
+    servers = tuple(ServerReport(4000 + slot, 999, slot, "paxos", True) for slot in range(2 * PLACES_MAX))
+    address = HostAddress("tls", "a" * 253, 65000)
+    report = SupervisorReport(
+        "i" * 16, "s" * 32, address, "z" * 64, 100, 2**40, servers, 2**50, 2**50, "c" * 32, "t" * 20
+    )
+    body = ENROLL_REQUESTS.encode(EnrollRequest(report, HostCertificates(tmp_path).public_key()))
+    assert len(body) < UNAUTHENTICATED.bytes_max - 100
+
+
+@pytest.fixture
+def signer(tmp_path):
+    certificates = HostCertificates(tmp_path / "first")
+    certificates.found(FIRST, "shop", None)
+    return certificates
+
+
+def test_a_host_gets_the_names_of_its_row_and_the_key_of_the_authority_only_with_a_controller(signer, tmp_path):
+    key = HostCertificates(tmp_path).public_key()
+    answer = signer.sign_for(ReportAnswer(Assignment("c", SECOND)), key)
+    names = [str(identity_of(x509.load_pem_x509_certificate(pem.encode()))) for pem in answer.certificates.values()]
+    assert names == [f"twisted-kv://shop/{name}" for name in ("node/host-b", "admin/host-b", "group/5/2")]
+    assert answer.authority_key == ""
+    with_controller = SECOND.with_server(0, 2, "raft")
+    assert "PRIVATE KEY" in signer.sign_for(ReportAnswer(Assignment("c", with_controller)), key).authority_key
+    removed = replace(SECOND, state="removed")
+    assert signer.sign_for(ReportAnswer(Assignment("c", removed)), key).certificates == {}
+    with pytest.raises(ValueError, match="PEM"):
+        signer.sign_for(ReportAnswer(Assignment("c", SECOND)), b"no key")
+
+
+def test_certificates_are_renewed_after_ten_days_and_the_authority_goes_with_the_controller(signer, tmp_path):
+    days, file = [0], signer.files("controller-1")[1]
+    certificates = HostCertificates(tmp_path / "first", lambda: utc_now() + datetime.timedelta(days=days[0]))
+    supervisor = SimpleNamespace(record=SimpleNamespace(row=FIRST), gateways=[])
+    for days[0], is_renewed in ((9, False), (11, True), (12, False)):
+        before = file.read_bytes()
+        assert ensureDeferred(certificates.renew(supervisor)).result is None
+        assert (file.read_bytes() != before) == is_renewed
+    supervisor.record.row = replace(FIRST, servers=())
+    ensureDeferred(certificates.renew(supervisor))
+    assert not (tmp_path / "first" / "ca.key").exists()
+
+
+@pytest.mark.parametrize(("encoding", "newline"), [("utf-8", "\n"), ("utf-8-sig", "\r\n"), ("utf-16", "\r\n")])
+def test_one_variable_gives_a_client_addresses_and_login(signer, tmp_path, monkeypatch, encoding, newline):
+    content = CredentialsFile(("tls:a:7000",), "shop", 'pä"ss\\', "shop", signer.files("host")[0].read_text())
+    (tmp_path / "app.toml").write_text(content.text, encoding=encoding, newline=newline)
+    monkeypatch.setenv("TWISTED_KV_CREDENTIALS", str(tmp_path / "app.toml"))
+    credentials = find_credentials(find_controllers(None))
+    assert find_controllers(None) == ("tls:a:7000",) and (credentials.user, credentials.secret) == ("shop", 'pä"ss\\')
+    assert load_security(credentials).authorities() == content.authority
+
+
+@pytest.mark.parametrize("text", ["", "controllers = 5", "-----BEGIN CERTIFICATE-----"])
+def test_another_file_is_refused_as_credentials(tmp_path, text):
+    (tmp_path / "file").write_text(text)
+    with pytest.raises(BadRequest, match="is not a file that twisted-kv user set --out has written"):
+        read_credentials_file(str(tmp_path / "file"))
+
+
+def start_of(tmp_path, **options):
+    directory = HostDirectory(tmp_path)
+    start = host_start.HostStart(settings_from("host", {"data": str(tmp_path), **options}, {}), directory, Clock())
+    results = []
+    ensureDeferred(start.find_record()).addBoth(results.append)
+    return results
+
+
+def test_without_the_extra_a_host_refuses_any_address_but_loopback(tmp_path, monkeypatch):
+    monkeypatch.setattr(host_start, "_has_tls", lambda: False)
+    [failure] = start_of(tmp_path, address="10.0.0.1")
+    assert failure.check(StartRefused) and "pip install 'twisted-kv[tls]'; give --insecure" in failure.value.text
+
+
+@pytest.mark.parametrize(
+    ("address", "message"),
+    [("0.0.0.0", "others cannot connect"), ("kv1:7000", "the port is set by --port"), ("10.0.0.256", "neither an IP")],
+)
+def test_wrong_addresses(address, message):
+    with pytest.raises(BadSettings, match=message):
+        settings_from("host", {"data": "d", "address": address}, {})
+
+
+def test_the_directory_of_a_single_server_is_no_host(tmp_path):
+    (tmp_path / "log.sqlite3").touch()
+    with pytest.raises(StartRefused, match="move it into an empty directory"):
+        HostDirectory(tmp_path).open()
+
+
+def test_the_limit_of_a_container_counts_as_its_memory(tmp_path):
+    (tmp_path / "meminfo").write_text("MemTotal: 9000 kB\nMemAvailable: 4000 kB\n")
+    (tmp_path / "memory.stat").write_text("anon 1000\nfile 5000\n")
+    for limit, free in (("max", 4_096_000), ("8000", 7000)):
+        (tmp_path / "memory.max").write_text(f"{limit}\n")
+        assert free_memory(tmp_path / "meminfo", tmp_path) == free
