@@ -14,6 +14,7 @@ from twisted.internet.defer import Deferred, ensureDeferred
 
 from twisted_kv.admin.backup import Backup, groups_with_data
 from twisted_kv.admin.backup_directory import Archive, ArchiveWriter, Manifest, ShardFile, open_archive
+from twisted_kv.admin.backup_snapshots import GroupSnapshots
 from twisted_kv.constants import KIB
 from twisted_kv.errors import CommandRefused, Unavailable
 from twisted_kv.interfaces import LostAnswer
@@ -333,3 +334,13 @@ def test_which_groups_are_read() -> None:
     assert groups_with_data(second, include_sources=True) == [two, one]
     assert groups_with_data(third, include_sources=False) == [two]
     assert three not in groups_with_data(third, include_sources=True)
+
+
+def test_a_group_that_has_left_and_joined_again_can_be_paused_twice(cluster: SimulatedCluster) -> None:
+    administrator = cluster.controller_clerk()
+    cluster.run(administrator.leave([101]))
+    configuration = cluster.run(administrator.join({101: cluster.endpoints[101]}))
+    cluster.settle()
+    members = [*configuration.members, GroupEntry(101, 1, tuple(cluster.endpoints[101]))]
+    taker = GroupSnapshots(Network(cluster), cluster.clock, Random(1), "", SECONDS)
+    assert len(cluster.run(taker.take(members))) == 3

@@ -108,25 +108,25 @@ class GroupSnapshots:
             return None
 
     async def _take_together(self, leaders: Mapping[GroupEntry, str | None]) -> dict[GroupEntry, tuple[str, Cut]]:
-        number = 1 + self._random.getrandbits(62)
-        paused: dict[GroupEntry, str] = {}
+        paused: dict[GroupEntry, tuple[str, int]] = {}
         try:
             # In the order in which transactions lock the groups, so that those that have begun can end.
             for member, endpoint in sorted(leaders.items(), key=lambda leader: leader[0].gid):
                 if endpoint is not None:
-                    paused[member] = endpoint
-                    if not await self._pause(member, endpoint, number, ends=False):
+                    # Each has its own number: a group that has left and joined again is listed twice.
+                    paused[member] = (endpoint, 1 + self._random.getrandbits(62))
+                    if not await self._pause(member, *paused[member], ends=False):
                         raise _Interrupted(member, "a transaction keeps keys locked; see twisted-kv status")
             cuts = await wait_for_all([ensureDeferred(self._cut(*leader)) for leader in leaders.items()])
         except _Interrupted:
             with suppress(_Interrupted):
-                await self._end_pauses(paused, number)
+                await self._end_pauses(paused)
             raise
-        await self._end_pauses(paused, number)
+        await self._end_pauses(paused)
         return dict(zip(leaders, cuts, strict=True))
 
-    async def _end_pauses(self, paused: Mapping[GroupEntry, str], number: int) -> None:
-        ends = [ensureDeferred(self._pause(*leader, number, ends=True)) for leader in paused.items()]
+    async def _end_pauses(self, paused: Mapping[GroupEntry, tuple[str, int]]) -> None:
+        ends = [ensureDeferred(self._pause(member, *pause, ends=True)) for member, pause in paused.items()]
         for member, has_lasted in zip(paused, await wait_for_all(ends), strict=True):
             if not has_lasted:
                 raise _Interrupted(member, "the snapshots took too long, or a shard arrived meanwhile")
