@@ -53,7 +53,7 @@ def test_the_pages_of_a_removed_collection_are_deleted(listeners: list[Simulated
     client.ask_all(["RPUSH", "k", *MEMBERS], ["RPUSH", "kept", *MEMBERS], removal)
     client.ask_all(*[["RPUSH", "kept", *MEMBERS]] * (removal == "FLUSHDB"))
     listeners[0].close()
-    listeners[0].cluster.pass_time(2 * sweeper.PAUSE_SECONDS)
+    listeners[0].cluster.pass_time(3 * sweeper.PAUSE_SECONDS)
     assert {key.partition(PAGE_MARK)[0] for key in pages_of(listeners[1])} == {"{redis:1}kept"}
     assert members_of(listeners[1].connect(1), "list", "kept") == MEMBERS
 
@@ -141,3 +141,15 @@ def test_dump_and_restore(client: Connection, kind: str) -> None:
     assert client.ask(["RESTORE", "new", 0, data.replace(b"007", b"008")]).startswith("-ERR DUMP payload")
     client.check((["RESTORE", "new", 5000, data], "OK"), ("PTTL new", 5000))
     assert members_of(client, kind, "new") == MEMBERS
+
+
+def test_pages_that_are_restored_before_their_key_are_kept(server: SimulatedRedis, client: Connection) -> None:
+    cluster, clerk = server.cluster, server.cluster.clerk()
+    client.ask(["RPUSH", "k", *MEMBERS])
+    root = cluster.run(clerk.get("{redis:1}k"))
+    cluster.run(clerk.delete("{redis:1}k"))
+    cluster.pass_time(sweeper.PAUSE_SECONDS)
+    cluster.run(clerk.put("{redis:1}k", root))
+    before = pages_of(server)
+    cluster.pass_time(3 * sweeper.PAUSE_SECONDS)
+    assert pages_of(server) == before != []

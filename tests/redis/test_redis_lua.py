@@ -135,3 +135,13 @@ def test_script_kill(server: SimulatedRedis, client: Connection) -> None:
     client.send(["EVAL", "while true do end", 0])
     assert client.received(0.05) == [] and other.ask("SCRIPT KILL") == "OK"
     assert "killed by user" in client.replies()[0]
+
+
+def test_a_process_is_kept_after_a_refusal_and_replaced_after_its_death(server: SimulatedRedis) -> None:
+    user, lua = server.log_in("bob", (), ()), server.factory.listener.lua
+    assert run(user, "return 1") == 1
+    (process,) = lua._idle
+    assert run(user, "return redis.call('get', 'a')").startswith("-NOPERM") and lua._idle == [process]
+    process._child.kill()
+    process._child.wait()
+    assert run(user, "return 1") == 1

@@ -55,7 +55,7 @@ def _refuse_attribute(*_: object) -> None:
 def main(memory_bytes: int) -> None:
     """Answer the messages of the listener."""
     signal.signal(signal.SIGINT, signal.SIG_IGN)  # the listener ends this process
-    signal.signal(signal.SIGALRM, signal.SIG_DFL)
+    signal.signal(signal.SIGPROF, signal.SIG_DFL)
     with suppress(ValueError, OSError):  # not every system can limit it
         resource.setrlimit(resource.RLIMIT_AS, (MEMORY_FACTOR * max(memory_bytes, 1 << 25),) * 2)
     listener = _Parent()
@@ -76,13 +76,13 @@ def main(memory_bytes: int) -> None:
         verb, *words = listener.receive()
         if verb == "run":
             digest, text, keys, arguments, protocol, seconds = words
-            signal.alarm(int(seconds) + 2)  # ends a script whose listener has died
+            signal.setitimer(signal.ITIMER_PROF, seconds + 2)  # ends a script whose listener has died
             libraries.reset()
             try:
                 reply = run(digest, text, lua.table_from(keys), lua.table_from(arguments), protocol)
             except (LuaMemoryError, MemoryError):
                 reply = None
-            signal.alarm(0)
+            signal.setitimer(signal.ITIMER_PROF, 0)
             listener.send("memory" if reply is None else "reply", reply)
         else:
             listener.send(compile_(*words) if verb == "compile" else b"")

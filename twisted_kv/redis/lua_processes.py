@@ -23,7 +23,7 @@ from twisted.internet.defer import DeferredSemaphore
 from twisted.internet.interfaces import IReactorTime
 from twisted.internet.task import deferLater
 
-from twisted_kv.constants import MIB
+from twisted_kv.constants import CALL_TIMEOUT_SECONDS, MIB
 from twisted_kv.redis.key_reader import TURN_SECONDS
 from twisted_kv.redis.replies import RedisError
 from twisted_kv.redis.requests import Request
@@ -36,8 +36,13 @@ PROCESSES_MAX: Final = 8
 """So many scripts run at a time, and so many processes wait for the next one."""
 POLL_SECONDS: Final = 0.002
 """The reactor waits so long for a process before it does other work. Most answers come much sooner."""
+WAITED_SECONDS_MIN: Final = 0.25
+"""A command that takes longer has waited for the store, as in an election. That does not count for its script."""
+ABORT_SECONDS: Final = 0.1
 LOADED_MAX = 10_000
 LOADED_BYTES_MAX = 64 * MIB
+
+_ABORTED: Final = b"-ERR this run of the script is aborted\r\n"
 
 
 class ScriptStopped(RedisError):
@@ -99,6 +104,11 @@ class _Process:
                 raise ScriptStopped(f"the process for Lua could not be started ({error.strerror})") from None
         self._socket.setblocking(False)
         self._poll = select.poll()
+
+    @property
+    def is_alive(self) -> bool:
+        """Whether it still runs."""
+        return self._child.poll() is None
 
     async def ask(self, message: list[Any], deadline: float) -> list[Any]:
         """Send a message, and return the answer. ``deadline``: by ``time.monotonic``."""
@@ -176,21 +186,36 @@ class LuaProcesses:
         """Run a script; return its reply, encoded in this protocol.
 
         Args:
-            call: executes a command of the script, and returns its reply, encoded in the given protocol.
+            call: executes a command of the script, and returns its reply, encoded in the given protocol. Its exception
+                aborts the script, and is raised here.
         """
 
+        failure: Exception | None = None
+
         async def talk(process: _Process, deadline: float) -> bytes:
-            kind, *rest = await process.ask(
-                ["run", digest, text, keys, arguments, protocol, SCRIPT_SECONDS_MAX], deadline
-            )
-            while kind == "call":
-                kind, *rest = await process.ask([await call(*rest)], deadline)
-            if kind == "memory":
+            nonlocal failure
+            last_deadline = deadline + CALL_TIMEOUT_SECONDS
+            message = ["run", digest, text, keys, arguments, protocol, SCRIPT_SECONDS_MAX]
+            while (answer := await process.ask(message, deadline))[0] == "call":
+                began = time.monotonic()
+                try:
+                    message = [_ABORTED if failure else await call(*answer[1:])]
+                except Exception as error:  # most scripts end at this error, which keeps their process
+                    failure, message, deadline = error, [_ABORTED], min(deadline, time.monotonic() + ABORT_SECONDS)
+                if failure is None and (waited := time.monotonic() - began) > WAITED_SECONDS_MIN:
+                    deadline = min(deadline + waited, last_deadline)
+            if answer[0] == "memory":
                 raise ScriptStopped(f"the script has needed more than {SCRIPT_MEMORY_BYTES_MAX} bytes of memory")
-            reply: bytes = rest[0]
+            reply: bytes = answer[1]
             return reply
 
-        return await self._use(caller, talk)
+        try:
+            reply = await self._use(caller, talk)
+        except ScriptStopped as stopped:
+            raise failure or stopped from None
+        if failure is not None:
+            raise failure
+        return reply
 
     def kill(self, caller: str) -> bool:
         """Stop the scripts of a user; return whether there were any."""
@@ -206,13 +231,8 @@ class LuaProcesses:
             process.stop("the server stops")
 
     async def _use(self, caller: str, talk: Callable[[_Process, float], Awaitable[bytes]]) -> bytes:
-        await self._places.acquire()
-        process = next((each for each in reversed(self._idle) if each.caller == caller), None)
-        try:
-            if process is not None:
-                self._idle.remove(process)
-            elif self._is_closed:
-                raise ScriptStopped("the server stops")
+        async with self._places:
+            process = self._take_idle(caller)
             is_new, process = process is None, process or _Process(caller, self._clock)
             self._busy.append(process)
             try:
@@ -228,5 +248,13 @@ class LuaProcesses:
             if len(self._idle) > PROCESSES_MAX:
                 self._idle.pop(0).stop("")
             return result
-        finally:
-            self._places.release()
+
+    def _take_idle(self, caller: str) -> _Process | None:
+        if self._is_closed:
+            raise ScriptStopped("the server stops")
+        for process in [each for each in reversed(self._idle) if each.caller == caller]:
+            self._idle.remove(process)
+            if process.is_alive:
+                return process
+            process.stop("")
+        return None

@@ -22,6 +22,7 @@ PAUSE_SECONDS: Final = 10.0
 ENTRY_MS_MIN: Final = 120_000
 """An entry stays for so long without pages, since the transaction that writes them may still be under way."""
 KEYS_PER_STEP: Final = 50
+SUSPECTED_MAX: Final = 100_000
 PAGES_PER_STEP: Final = 500
 
 
@@ -33,6 +34,7 @@ class Sweeper:
         self._registered: dict[str, int] = {}
         self._abandoned: dict[str, None] = {}
         self._position = ""
+        self._suspected: dict[str, float] = {}
         background.start(self._sweep_register)
 
     async def register(self, keys: Iterable[str]) -> None:
@@ -59,7 +61,7 @@ class Sweeper:
     async def _sweep_abandoned(self) -> None:
         while self._abandoned:
             key = next(iter(self._abandoned))
-            await self._sweep(key)
+            await self._sweep(key, is_abandoned=True)
             del self._abandoned[key]
 
     async def _sweep_register(self) -> None:
@@ -69,7 +71,8 @@ class Sweeper:
             now = self._background.now()
             self._registered = {key: at for key, at in self._registered.items() if at > now - ENTRY_MS_MIN}
             entries = await self._first_keys(REGISTER, self._position, KEYS_PER_STEP)
-            has_work = any([await self._sweep_entry(entry) for entry in entries])
+            suspected = len(self._suspected)
+            has_work = any([await self._sweep_entry(entry) for entry in entries]) or len(self._suspected) != suspected
             self._position = entries[-1] + "\0" if len(entries) == KEYS_PER_STEP else ""
 
     async def _sweep_entry(self, name: str) -> bool:
@@ -85,19 +88,29 @@ class Sweeper:
         except Conflict:
             return False
 
-    async def _sweep(self, key: str) -> bool:
-        """Delete the pages of former generations of a key; return whether it has others."""
+    async def _sweep(self, key: str, is_abandoned: bool = False) -> bool:
+        """Delete the pages of former generations of a key; return whether it still has pages."""
         clerk, prefix = self._background.clerk(), prefix_of_pages(key)
         start, has_pages = "", False
         while pages := await self._first_keys(prefix, start, 1):
             generation = pages[0][: len(prefix) + GENERATION_LENGTH]
             # The key is read after the page. So if it has another generation, this one has ended and never returns.
-            if from_stored(key, await clerk.get(key)).pages == generation:
+            if from_stored(key, await clerk.get(key)).pages == generation or not (
+                is_abandoned or self._is_due(generation)
+            ):
                 start, has_pages = end_of_prefix(generation) or "", True
                 continue
             while pages := await self._first_keys(generation, "", PAGES_PER_STEP):
                 await clerk.delete_many(pages)
+            self._suspected.pop(generation, None)
         return has_pages
+
+    def _is_due(self, generation: str) -> bool:
+        """Return whether pages have had no key for some time. A restore can write them a moment before their key."""
+        now = self._background.clock.seconds()
+        if len(self._suspected) > SUSPECTED_MAX:  # other listeners have deleted most of them
+            self._suspected = dict([*self._suspected.items()][SUSPECTED_MAX // 2 :])
+        return now - self._suspected.setdefault(generation, now) >= PAUSE_SECONDS
 
     async def _first_keys(self, prefix: str, start: str, count: int) -> list[str]:
         scan = KeyScan("keys", prefix, start, None, False, count)
