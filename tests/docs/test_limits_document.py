@@ -153,10 +153,6 @@ SOURCES = {
     "Members of collections that one command reads or writes": ("redis.containers.MEMBERS_MAX",),
     "Members of a list that one command searches": ("redis.list_commands.SEARCHED_MAX",),
     "Size of the key of a collection": ("redis.containers.KEY_BYTES_MAX",),
-    "Size of the elements of one `PFADD`, and keys of one `PFCOUNT`": (
-        "redis.hyperloglog_commands.ADDED_BYTES_MAX",
-        "redis.hyperloglog_commands.MERGED_MAX",
-    ),
     "Keys for which the clients of one server wait": ("redis.waiters.KEYS_MAX",),
     "Subscriptions of a connection, and patterns at one server": (
         "redis.channel_commands.SUBSCRIPTIONS_MAX",

@@ -98,12 +98,12 @@ class SimulatedRedis:
         self.now = NOW
         self.users = Users()
         self.refusals: list[tuple[str, str]] = []
-        self.hash_count = 0
+        self.hash_count = self.thread_count = 0
         self.stores: dict[str, RedisStore] = {}
         self._host = cluster.clerk(name)
         access = RedisAccess(label, lambda: self.users, cluster.clock, self._hash, self._count_refusal, **limits)
         self.shared = SharedParts(
-            ListenerTasks(self._host._clock, lambda: self.now, lambda: self._make_clerk("", "own"))
+            ListenerTasks(self._host._clock, lambda: self.now, lambda: self._make_clerk("", "own"), self._run_in_thread)
         )
         self.factory = RedisFactory(RedisListener(access, self.store_of, cluster.clock, self.shared))
 
@@ -144,6 +144,10 @@ class SimulatedRedis:
     def _make_clerk(self, caller: str, name: str) -> Clerk:
         host, endpoints = self._host, self.cluster._open_cluster.endpoints(0)
         return Clerk(endpoints, host._clock, Random(f"{self.name}/{name}"), host._network, caller)
+
+    def _run_in_thread(self, work: Any) -> Any:
+        self.thread_count += 1
+        return self.cluster.sleep(0.001).addCallback(lambda _: work())
 
     def _hash(self, work: Any) -> Any:
         self.hash_count += 1

@@ -8,7 +8,7 @@ import pytest
 from simulated_redis import Connection, SimulatedRedis
 from twisted.internet.defer import ensureDeferred, gatherResults
 
-from twisted_kv.redis import containers, pages, sweeper
+from twisted_kv.redis import containers, jobs, pages, sweeper
 from twisted_kv.redis.stored_keys import PAGE_MARK
 
 pytestmark = pytest.mark.usefixtures("small_nodes")
@@ -153,3 +153,11 @@ def test_pages_that_are_restored_before_their_key_are_kept(server: SimulatedRedi
     before = pages_of(server)
     cluster.pass_time(3 * sweeper.PAUSE_SECONDS)
     assert pages_of(server) == before != []
+
+
+def test_a_long_command_runs_once_in_a_thread(server: SimulatedRedis, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(jobs, "WORK_MAX", 30)
+    client = server.connect()
+    assert client.ask(["RPUSH", "k", *MEMBERS[:10]]) == 10 and server.thread_count == 0
+    replies = client.ask_all("MULTI", "LPOP k", ["RPUSH", "k", *MEMBERS], "RPOP k 35", "LLEN k", "EXEC")[-1]
+    assert replies == [MEMBERS[0], 49, MEMBERS[:4:-1], 14] and server.thread_count >= 2

@@ -28,9 +28,16 @@ class ListenerTasks:
 
     log = Logger()
 
-    def __init__(self, clock: IReactorTime, now: Callable[[], int], make_clerk: Callable[[], Clerk]) -> None:
+    def __init__(
+        self,
+        clock: IReactorTime,
+        now: Callable[[], int],
+        make_clerk: Callable[[], Clerk],
+        run_in_thread: Callable[[Callable[[], Any]], Deferred[Any]],
+    ) -> None:
         self.clock = clock
         self.now = now
+        self.run_in_thread = run_in_thread
         self._make_clerk = make_clerk
         self._clerk: Clerk | None = None
         self._tasks: dict[Deferred[None], None] = {}

@@ -9,7 +9,7 @@ from operator import and_, or_, xor
 from typing import Final, NamedTuple
 
 from twisted_kv.redis.arguments import integer
-from twisted_kv.redis.jobs import Command
+from twisted_kv.redis.jobs import Command, spend
 from twisted_kv.redis.replies import SYNTAX, RedisError, Reply
 from twisted_kv.redis.stored_keys import Item
 from twisted_kv.redis.string_commands import get, overwrite, slice_of
@@ -104,6 +104,7 @@ def bitop(view: View, name: bytes, destination: str, *keys: str) -> Reply:
         raise RedisError("ERR BITOP NOT must be called with a single source key.")
     view.require(keys)
     values = [get(view, key) or b"" for key in keys]
+    spend(sum(map(len, values)) // 4096)
     length = max(map(len, values))
     values += [b"\xff" * length] if name.upper() == b"NOT" else []
     result = reduce(_OPERATORS[name.upper()], [int.from_bytes(value, "little") for value in values])

@@ -10,7 +10,7 @@ from typing import Final, TypeVar
 
 from twisted_kv.redis.arguments import INTEGER_MAX, at_least, integer, timeout_of
 from twisted_kv.redis.cursors import scan_options
-from twisted_kv.redis.jobs import Blocked, first_of, without_waiting
+from twisted_kv.redis.jobs import Blocked, first_of, spend, without_waiting
 from twisted_kv.redis.replies import SYNTAX, RedisError, Reply
 from twisted_kv.redis.state import RedisClient
 from twisted_kv.redis.stored_keys import Item, name_of
@@ -19,7 +19,7 @@ from twisted_kv.redis.view import View
 from twisted_kv.state_machine.operations import size_of
 
 MEMBERS_MAX = 100_000
-"""That one command reads or writes. The reactor does nothing else meanwhile."""
+"""That one command reads or writes."""
 KEY_BYTES_MAX: Final = 2000
 """Of the stored key of a collection. The key of a page contains it twice."""
 CURSOR_BYTES_MAX: Final = 4096
@@ -30,9 +30,10 @@ Entries = tuple[list[bytes], list[bytes]]
 
 
 def check_count(count: int) -> None:
-    """Raise a RedisError if a command would handle too many members."""
+    """Count the members that a command is about to handle; raise a RedisError if they are too many."""
     if count > MEMBERS_MAX:
         raise RedisError(f"ERR a command can handle {MEMBERS_MAX} members, and this one has {count}; use several")
+    spend(max(0, count))
 
 
 class Container:

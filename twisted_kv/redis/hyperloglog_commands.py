@@ -13,15 +13,13 @@ import struct
 from collections.abc import Sequence
 from typing import Final
 
-from twisted_kv.redis.jobs import ALL_KEYS, Command
+from twisted_kv.redis.containers import check_count
+from twisted_kv.redis.jobs import ALL_KEYS, Command, spend
 from twisted_kv.redis.replies import OK, RedisError, Reply
 from twisted_kv.redis.view import View
 
 INDEX_BITS: Final = 14
 REGISTERS: Final = 1 << INDEX_BITS
-ADDED_BYTES_MAX: Final = 256 * 1024
-"""Of the elements of one PFADD, each counted with 16 bytes more. Python needs long to hash them."""
-MERGED_MAX: Final = 128
 
 _HEADER_BYTES: Final = 16
 _DENSE_HEADER: Final = b"HYLL" + bytes(11) + b"\x80"
@@ -38,10 +36,8 @@ _TO_DIGITS: Final = bytes.maketrans(bytes(range(64)), _DIGITS)
 
 def pfadd(view: View, key: str, *elements: bytes) -> Reply:
     """PFADD key element…"""
-    if sum(map(len, elements)) + 16 * len(elements) > ADDED_BYTES_MAX:
-        raise RedisError(
-            f"ERR the elements of one PFADD have at most {ADDED_BYTES_MAX} bytes, counting 16 more for each"
-        )
+    check_count(len(elements))
+    spend(sum(map(len, elements)) // 64)
     old = _registers(view, key)
     registers = bytearray(old)
     for bits in map(_murmur_hash, elements):
@@ -70,8 +66,7 @@ def pfmerge(view: View, *keys: str) -> Reply:
 
 
 def _merged(view: View, keys: Sequence[str]) -> bytes:
-    if len(keys) > MERGED_MAX:
-        raise RedisError(f"ERR a command can merge {MERGED_MAX} HyperLogLogs")
+    spend(100 * len(keys))
     view.require(keys)
     first, *others = [_registers(view, key) for key in keys]
     return bytes(map(max, first, *others)) if others else first

@@ -2,7 +2,10 @@
 
 from __future__ import annotations
 
+import math
+import threading
 from collections.abc import Callable, Sequence
+from functools import partial
 from types import CoroutineType
 from typing import Any, Final, NamedTuple
 
@@ -16,6 +19,28 @@ TWO_KEYS: Final = slice(0, 2, 1)
 ALL_KEYS: Final = slice(0, None, 1)
 ALL_BUT_LAST: Final = slice(0, -1, 1)
 PAIRS: Final = slice(0, None, 2)
+WORK_MAX = 2000
+"""A command that handles more members runs in a thread, so that the reactor can send heartbeats meanwhile."""
+
+
+class NeedsThread(Exception):
+    """A command is too long for the reactor. As with NotRead, it has not changed the view yet."""
+
+
+class _Work(threading.local):
+    """How many members the running command can still handle; only ``run_all`` and ``try_all`` limit it."""
+
+    left = math.inf
+
+
+_work: Final = _Work()
+
+
+def spend(members: int) -> None:
+    """Count the work that a command is about to do."""
+    _work.left -= members
+    if _work.left < 0:
+        raise NeedsThread
 
 
 class Command(NamedTuple):
@@ -92,8 +117,8 @@ def try_all(trial: View, jobs: Sequence[QueuedCommand]) -> None:
     """Run jobs on a trial view, so that one read gets what all of them need first."""
     for job in jobs:
         try:
-            reply = job.reply(trial)
-        except NotRead:
+            reply = _reply_soon(job, trial)
+        except (NotRead, NeedsThread):
             continue
         if type(reply) is CoroutineType:
             reply.close()
@@ -106,7 +131,11 @@ async def run_all(
     replies: list[Reply] = []
     while len(replies) < len(jobs):
         try:
-            reply = jobs[len(replies)].reply(view)
+            try:
+                reply = _reply_soon(jobs[len(replies)], view)
+            except NeedsThread:
+                view.has_used_thread = True
+                reply = await view.source.run_in_thread(partial(jobs[len(replies)].reply, view))
         except NotRead:
             if len(jobs) > len(replies) + 1:
                 try_all(view.trial(), jobs[len(replies) + 1 :])
@@ -123,6 +152,14 @@ async def run_all(
         if view.used and view.source.is_turn_over():
             await view.source.next_turn()
     return replies
+
+
+def _reply_soon(job: QueuedCommand, view: View) -> Reply:
+    _work.left = WORK_MAX
+    try:
+        return job.reply(view)
+    finally:
+        _work.left = math.inf
 
 
 async def run_one(view: View, run: Callable[..., Reply], *arguments: Any) -> Reply:

@@ -11,7 +11,6 @@ from typing import Any, Final
 
 from msgspec.structs import replace
 from twisted.internet.defer import Deferred, DeferredList
-from twisted.internet.interfaces import IReactorTime
 from twisted.internet.task import deferLater
 
 from twisted_kv.client.calls.key_scans import KeyScan
@@ -19,6 +18,7 @@ from twisted_kv.client.clerk import Clerk
 from twisted_kv.constants import CALL_TIMEOUT_SECONDS
 from twisted_kv.entry import Entry
 from twisted_kv.errors import OutcomeUnknown, Unavailable
+from twisted_kv.redis.background import ListenerTasks
 from twisted_kv.redis.commits import Commit
 from twisted_kv.redis.pages import NODES, PageCache
 from twisted_kv.redis.shard_reads import ShardReads
@@ -39,16 +39,12 @@ class PageDeleted(Exception):
 
 
 class KeyReader:
-    """An IViewSource. Methods raise the errors of a Clerk.
+    """An IViewSource. Methods raise the errors of a Clerk."""
 
-    Args:
-        own_clerk: returns a Clerk with the rights of the server; a user who may only read cannot delete expired keys.
-    """
-
-    def __init__(self, clerk: Clerk, own_clerk: Callable[[], Clerk], clock: IReactorTime, cache: PageCache) -> None:
+    def __init__(self, clerk: Clerk, background: ListenerTasks, cache: PageCache) -> None:
         self._clerk = clerk
-        self._own_clerk = own_clerk
-        self._clock = clock
+        self._background = background
+        self._clock = clock = background.clock
         self._cache = cache
         self._values = ShardReads(clerk, clock, reads_entries=False)
         self._entries = ShardReads(clerk, clock, reads_entries=True)
@@ -114,6 +110,9 @@ class KeyReader:
         await deferLater(self._clock, 0)
         self._turn_began = self._clock.seconds()
 
+    async def run_in_thread(self, work: Callable[[], Any]) -> Any:
+        return await self._background.run_in_thread(work)
+
     async def scan(self, prefix: str, start: str | None, count: int, now: int) -> tuple[dict[str, str], str | None]:
         """Return up to ``count`` keys with a prefix, each with its kind, and the next ``start``; None: this is the end.
 
@@ -136,9 +135,10 @@ class KeyReader:
         return {key: item.kind for key, item in items.items()}, start
 
     async def _delete_if_unchanged(self, by_shard: list[dict[str, int]], shard_count: int) -> None:
+        """The server does this, since the user may have only the right to read."""
         commits = [Commit(revisions, [Step("d", key) for key in revisions], shard_count) for revisions in by_shard]
         try:
-            await _gather([commit.send(self._own_clerk()) for commit in commits])
+            await _gather([commit.send(self._background.clerk()) for commit in commits])
         except OutcomeUnknown as error:
             raise Unavailable(f"an expired key could not be deleted: {error.text}") from None
 

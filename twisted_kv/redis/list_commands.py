@@ -9,7 +9,7 @@ from typing import Any, Final
 
 from twisted_kv.redis.arguments import INTEGER_MAX, NOT_POSITIVE, at_least, integer, positions, timeout_of
 from twisted_kv.redis.containers import Container, check_count, pop_from_first
-from twisted_kv.redis.jobs import ALL_BUT_LAST, TWO_KEYS, Blocked, Command, first_of
+from twisted_kv.redis.jobs import ALL_BUT_LAST, TWO_KEYS, Blocked, Command, first_of, spend
 from twisted_kv.redis.replies import NO_ARRAY, NO_SUCH_KEY, OK, SYNTAX, RedisError, Reply, wrong_arity
 from twisted_kv.redis.stored_keys import name_of
 from twisted_kv.redis.view import View
@@ -215,6 +215,7 @@ def _search(members: Container, value: bytes, is_reverse: bool, length: int = 0)
         # The command begins again after each read, so the parts grow.
         end = min(4 * done + 16, size, length or size, SEARCHED_MAX)
         start, stop = (size - end, size - done) if is_reverse else (done, end)
+        spend((stop - start) // 50)
         values = members.tree.slice(start, stop)[1]
         if value in values:
             places = [place for place, other in enumerate(values, start) if other == value]

@@ -6,6 +6,7 @@ A new node gets a new random number, so a page never changes, and a cached page 
 from __future__ import annotations
 
 import secrets
+import threading
 from collections import OrderedDict
 from functools import partial
 from typing import Final
@@ -33,26 +34,29 @@ class PageCache:
     def __init__(self) -> None:
         self._pages: OrderedDict[str, tuple[TreeNode, int]] = OrderedDict()
         self._bytes = 0
+        self._lock = threading.RLock()  # long commands run in threads
 
     def get(self, key: str) -> tuple[TreeNode, int] | None:
         """Return a page and its stored size, if it is here."""
-        page = self._pages.get(key)
-        if page is not None:
-            self._pages.move_to_end(key)
-        return page
+        with self._lock:
+            if key in self._pages:
+                self._pages.move_to_end(key)
+            return self._pages.get(key)
 
     def add(self, key: str, node: TreeNode, size: int) -> None:
         """Add a page that is stored."""
-        self.remove(key)
-        self._pages[key] = node, size
-        self._bytes += size
-        while self._bytes > CACHE_BYTES_MAX:
-            self.remove(next(iter(self._pages)))
+        with self._lock:
+            self.remove(key)
+            self._pages[key] = node, size
+            self._bytes += size
+            while self._bytes > CACHE_BYTES_MAX:
+                self.remove(next(iter(self._pages)))
 
     def remove(self, key: str) -> None:
         """Remove a page, if it is here."""
-        if key in self._pages:
-            self._bytes -= self._pages.pop(key)[1]
+        with self._lock:
+            if key in self._pages:
+                self._bytes -= self._pages.pop(key)[1]
 
 
 class PageChanges:

@@ -20,7 +20,7 @@ from twisted_kv.redis.connection_commands import info, select
 from twisted_kv.redis.jobs import Blocked, Command, run_all
 from twisted_kv.redis.known_scripts import SCRIPTS
 from twisted_kv.redis.lua_processes import HAS_LUA, ScriptStopped
-from twisted_kv.redis.replies import OK, Encoded, RedisError, Reply, encode, shown
+from twisted_kv.redis.replies import OK, Encoded, RedisError, Reply, Shaped, encode, shown
 from twisted_kv.redis.requests import Request
 from twisted_kv.redis.state import RedisClient
 from twisted_kv.redis.view import View
@@ -140,6 +140,9 @@ async def _run(
             reply = error
         if only_reads and view.changes != changes:
             view.changes, reply = {**changes}, RedisError("ERR Write commands are not allowed from read-only scripts.")
+        if view.has_used_thread and type(reply) in (list, dict, Shaped):
+            encoded: bytes = await view.source.run_in_thread(partial(encode, reply, protocol))
+            return encoded
         return encode(reply, protocol)
 
     try:

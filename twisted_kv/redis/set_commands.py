@@ -123,10 +123,7 @@ def difference(containers: Sequence[Container]) -> list[bytes]:
 
 
 def _filter(members: list[bytes], containers: Iterable[Container], keeps_present: bool) -> list[bytes]:
-    compared = 0
     for container in containers:
-        check_count(compared // 4)
-        compared += len(members)
         values = zip(members, container.get_all(members), strict=True)
         members = [member for member, value in values if (value is not None) == keeps_present]
     return members

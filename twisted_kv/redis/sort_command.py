@@ -44,12 +44,9 @@ def sort(may_store: bool, client: RedisClient, view: View, name: bytes, *words: 
     else:
         members = Container(view, key, SET if kind == SET else LIST).entries()[kind != SET]
     if options.by:
-        weights = each(partial(_look_up, client, view, options.by), members)
-        error = "ERR One or more scores can't be converted into double"
-        ranks: list[Any] = [
-            (weight is not None, weight) if options.is_alpha else double(weight or b"0", error) for weight in weights
-        ]
-        members = [member for _, member in sorted(zip(ranks, members, strict=True))]
+        # Two sorts of plain values. One of pairs would keep the reactor waiting for the interpreter's lock.
+        members = sorted(members)
+        members = sorted(members, key=_ranks(client, view, options, members).__getitem__)
     start = max(0, options.offset)
     members = members[:: -1 if options.is_descending else 1][
         start : None if options.limit < 0 else start + options.limit
@@ -63,6 +60,14 @@ def sort(may_store: bool, client: RedisClient, view: View, name: bytes, *words: 
     result.tree = result.tree.splice(0, 0, [value or b"" for value in values])
     result.save()
     return len(values)
+
+
+def _ranks(client: RedisClient, view: View, options: _SortOptions, members: Sequence[bytes]) -> dict[bytes, Any]:
+    weights = zip(members, each(partial(_look_up, client, view, options.by), members), strict=True)
+    if options.is_alpha:
+        return {member: b"" if weight is None else b"." + weight for member, weight in weights}
+    error = "ERR One or more scores can't be converted into double"
+    return {member: double(weight or b"0", error) for member, weight in weights}
 
 
 def _parse(words: Sequence[bytes], may_store: bool) -> _SortOptions:

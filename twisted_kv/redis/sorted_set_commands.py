@@ -325,8 +325,9 @@ def combine(name: str, client: RedisClient, view: View, *words: bytes) -> Reply:
             if stored is not None:
                 score = _or_zero(weight * (unpack(stored) if stored else 1.0))
                 scores[member] = aggregate(scores[member], score) if member in scores else score
-    scored = sorted(scores.items(), key=lambda pair: pair[::-1])
-    return store(view, client.key(words[0]), scored) if stores else _reply(scored, has_scores)
+    if stores:
+        return store(view, client.key(words[0]), [*scores.items()])
+    return _reply([(member, scores[member]) for member in sorted(sorted(scores), key=scores.__getitem__)], has_scores)
 
 
 def _combination_options(

@@ -44,7 +44,7 @@ class RedisStore:
         self._shared = shared
         self._clock = shared.background.clock
         self._now = shared.background.now
-        self._reader = KeyReader(clerk, shared.background.clerk, self._clock, shared.pages)
+        self._reader = KeyReader(clerk, shared.background, shared.pages)
         self._queues: dict[object, CommandQueue] = {}
         self._ready: list[CommandQueue] = []
         self._timer: IDelayedCall | None = None

@@ -8,7 +8,7 @@ changes, and every change of a collection changes its key.
 from __future__ import annotations
 
 import random
-from collections.abc import Iterable, Sequence
+from collections.abc import Callable, Iterable, Sequence
 from typing import Any, Final, Protocol
 
 from twisted_kv.constants import MIB
@@ -50,6 +50,9 @@ class IViewSource(Protocol):
     async def next_turn(self) -> None:
         """Give the reactor a turn."""
 
+    async def run_in_thread(self, work: Callable[[], Any]) -> Any:
+        """Return the result of a function."""
+
 
 class View:
     """Keys at one time. To use a key or a page that was not read raises NotRead; ``load`` then reads it.
@@ -66,6 +69,7 @@ class View:
         served: the waiting clients that get a reply if the changes are written (redis/waiters).
         seed: for the next random choice of a command.
         is_snapshot: whether all keys were read at one moment.
+        has_used_thread: whether some command was too long for the reactor.
         is_trial: whether commands run on it only to learn what they need.
     """
 
@@ -80,7 +84,7 @@ class View:
         self.served: list[Any] = []
         self.seed = random.getrandbits(64)
         self.is_snapshot = True
-        self.is_trial = False
+        self.is_trial = self.has_used_thread = False
         self._pages: dict[str, TreeNode] = {}
         self._wanted_keys: dict[str, None] = {}
         self._wanted_pages: dict[str, None] = {}

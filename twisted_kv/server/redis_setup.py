@@ -102,11 +102,15 @@ class RedisSetup:
             None if security is None else security.identity().label,
             lambda: self._users(),
             reactor,
-            lambda work: deferToThreadPool(reactor, reactor.getThreadPool(), work),
+            self._run_in_thread,
             self._refusal_counters.count,
             self._settings.requests_per_second,
         )
-        shared = SharedParts(ListenerTasks(reactor, lambda: time.time_ns() // 1_000_000, lambda: self._make_clerk("")))
+        shared = SharedParts(
+            ListenerTasks(
+                reactor, lambda: time.time_ns() // 1_000_000, lambda: self._make_clerk(""), self._run_in_thread
+            )
+        )
         listener = RedisListener(access, self._store_of, reactor, shared)
         self._factory = RedisFactory(listener, connections_max(self._settings))
         try:
@@ -116,6 +120,9 @@ class RedisSetup:
             listener.close()
             raise StartRefused(f"cannot listen on --redis {endpoint}: {error}") from error
         self.log.info("Clients of Redis at {address}", event="redis_listening", address=str(self._port.getHost()))
+
+    def _run_in_thread(self, work: Callable[[], Any]) -> Deferred[Any]:
+        return deferToThreadPool(self._reactor, self._reactor.getThreadPool(), work)
 
     def _store_of(self, caller: str) -> RedisStore:
         store: RedisStore = self._stores.names(caller)["store"]()
