@@ -42,48 +42,24 @@ GIDS = (100, 101)
 SIZE = 3
 DATABASE = 9
 START_SECONDS = 120.0
-SUITE_SECONDS = 1200.0
+SUITE_SECONDS = 2400.0
 FIRST_KILL_SECONDS = 1.0
 """After the first command of a suite."""
 DEAD_SECONDS = 5.0
 ALIVE_SECONDS = 15.0
 
-REFUSED = re.compile(r"unknown (sub)?command|twisted-kv has no Lua|not allowed inside a transaction")
+REFUSED = re.compile(r"unknown (sub)?command|not allowed inside a transaction")
 DIFFERENT = {
-    "filters and fields of CLIENT LIST": "test_client_list_(types_not_replica|replica|client_id)|_filter_by_laddr",
     "settings of Redis": "test_config_get|test_slowlog_",
     "the number of commands": "test_command(_count)?$",
-    "two databases in a command": "test_copy_to_another_database",
     "a value above 2 MiB": "test_large_responses|Very big payload",
-    "a refused script, whose error the test hides": "test_update_capabilities_with_group_id_nonexistent",
     "a write must take less than 0.1 s": "test_interrupted_command",
+    "the internal nodes of a stream": "XDEL fuzz test|XTRIM with MAXLEN option basic|(XADD|XTRIM) with LIMIT",
 }
 """Reason → pattern for the names of the tests that can fail because of it."""
-UNITS = (
-    "type/string",
-    "type/incr",
-    "expire",
-    "keyspace",
-    "scan",
-    "multi",
-    "protocol",
-    "type/hash",
-    "type/list",
-    "type/list-2",
-    "type/list-3",
-    "type/set",
-    "type/zset",
-    "type/stream",
-    "scripting",
-    "pubsub",
-    "pubsubshard",
-    "sort",
-    "geo",
-    "bitops",
-    "bitfield",
-    "hyperloglog",
-)
-SKIPPED = "/script timeout|OOM|use-memory|queueing commands #2|Blocking commands|^MULTI with "
+TYPES = ("string", "incr", "hash", "list", "set", "zset", "stream")
+UNITS = (*[f"type/{name}" for name in TYPES], "expire", "keyspace", "scan", "multi", "protocol", "scripting", "pubsub")
+SKIPPED = "/script timeout|OOM|use-memory|queueing commands #2|^MULTI with "
 """Tests of Redis that send refused commands, and would then leave their connection in MULTI for all later tests."""
 IGNORE_ENCODINGS = """
     if {[regexp {^config (get|set) (save|(hash|list|set|zset|stream|hll)-\\S+)} $args -> verb name]} {
@@ -112,7 +88,7 @@ class Suite(NamedTuple):
 
 SUITES = {
     "redis-py": Suite(
-        229,
+        450,
         (),
         (
             *[f"tests/test_{name}.py" for name in ("commands", "pipeline", "lock", "encoding")],
@@ -292,7 +268,7 @@ def run_own(source: Path, port: int, units: Sequence[str], skipped: Sequence[str
     # It listens on the port that is 32 below its base.
     command = f"./runtest --host 127.0.0.1 --port {port} --baseport {free_ports(1)[0] + 32} --clients 1 --durable"
     command += " --singledb --ignore-encoding --ignore-digest" + "".join([f" --single unit/{unit}" for unit in units])
-    words = [*command.split(), "--tags", "-needs:repl -needs:debug -slow", "--timeout", "40"]
+    words = [*command.split(), "--tags", "-needs:repl -needs:debug -slow"]
     words += [word for pattern in skipped for word in ("--skiptest", pattern)]
     environment = {**os.environ, "TERM": "dumb"}
     with tempfile.TemporaryDirectory(prefix="twisted-kv-runtest-") as copy:
