@@ -65,6 +65,10 @@ PROGRAMS: Final = (
         "redis", "redis_clients.py --rounds 3 --seconds 0.4 --keys 10000", "--rounds 1 --seconds 0 --keys 99", BOTH
     ),
     Program("transactions", "transactions.py --rounds 3 --seconds 2", "--rounds 1 --seconds 0.2", {COMPILED: ""}),
+    Program("celery", "celery_tasks.py --rounds 2 --tasks 600", "--rounds 1 --tasks 5", {COMPILED: ""}),
+    Program(
+        "collections", "redis_collections.py --rounds 3", "--rounds 1 --members 2000 --commands 20", {COMPILED: ""}
+    ),
     Program("failover", "failover.py --peers ours,etcd --rounds 1 --times 10 --period 4", "--times 1", {COMPILED: ""}),
     Program("many-keys", "many_keys.py --keys 1000000", "--keys 1000", {COMPILED: ""}),
     Program(
