@@ -178,7 +178,7 @@ def _bits_in(value: bytes, words: Sequence[bytes]) -> tuple[int, int, int]:
     return int.from_bytes(value) >> bits - stop & (1 << stop - start) - 1, start, stop
 
 
-COMMANDS: Final = {
+COMMANDS: Final[dict[bytes, Command]] = {
     b"getbit": Command(getbit, 3),
     b"setbit": Command(setbit, 4),
     b"bitcount": Command(bitcount, -2),

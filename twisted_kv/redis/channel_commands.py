@@ -83,7 +83,7 @@ def _confirmation(client: RedisClient, kind: str, verb: str, name: bytes | None)
     return Shaped("push", [(kind + verb).encode(), name, count])
 
 
-COMMANDS: Final = {
+COMMANDS: Final[dict[bytes, Command]] = {
     b"publish": Command(partial(publish, PLAIN), 3, None),
     b"spublish": Command(partial(publish, SHARDED), 3, None),
 }

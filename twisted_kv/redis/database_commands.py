@@ -109,7 +109,7 @@ async def _scan_in(client: RedisClient, view: View, *words: bytes) -> Reply:
     return [cursor, [name for name in names if view.changes.get(client.key(name), True)]]
 
 
-NESTED_COMMANDS: Final = {
+NESTED_COMMANDS: Final[dict[bytes, Command]] = {
     b"keys": Command(_keys_in, 2, None),
     b"scan": Command(_scan_in, -2, None),
     b"dbsize": Command(partial(_from_keys_in, len), 1, None),

@@ -85,4 +85,4 @@ def _is_entry(counters: bytes, id_: bytes, fields: bytes) -> bool:
     return len(id_) == 16 and id_ <= counters[:16] and len(FIELDS.decode(fields)) % 2 == 0
 
 
-COMMANDS: Final = {b"dump": Command(dump, 2), b"restore": Command(restore, -4)}
+COMMANDS: Final[dict[bytes, Command]] = {b"dump": Command(dump, 2), b"restore": Command(restore, -4)}

@@ -247,7 +247,7 @@ def _middle(number: int, degrees_max: float) -> float:
     return (low + high) / 2
 
 
-COMMANDS: Final = {
+COMMANDS: Final[dict[bytes, Command]] = {
     b"geoadd": Command(geoadd, -5),
     b"geopos": Command(geopos, -2),
     b"geohash": Command(geohash, -2),

@@ -89,7 +89,7 @@ def _put(fields: Container, values: Mapping[bytes, bytes]) -> int:
     return added
 
 
-COMMANDS: Final = {
+COMMANDS: Final[dict[bytes, Command]] = {
     b"hset": Command(hset, -4),
     b"hmset": Command(hmset, -4),
     b"hsetnx": Command(hsetnx, 4),

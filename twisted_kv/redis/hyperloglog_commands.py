@@ -124,7 +124,7 @@ def _tau(share: float) -> float:
     )
 
 
-COMMANDS: Final = {
+COMMANDS: Final[dict[bytes, Command]] = {
     b"pfadd": Command(pfadd, -2),
     b"pfcount": Command(pfcount, -2, ALL_KEYS),
     b"pfmerge": Command(pfmerge, -2, ALL_KEYS),

@@ -158,7 +158,7 @@ def persist(view: View, key: str) -> Reply:
     return 1
 
 
-COMMANDS: Final = {
+COMMANDS: Final[dict[bytes, Command]] = {
     b"del": Command(delete, -2, ALL_KEYS),
     b"unlink": Command(delete, -2, ALL_KEYS),
     b"exists": Command(exists, -2, ALL_KEYS),

@@ -223,7 +223,7 @@ def _search(members: Container, value: bytes, is_reverse: bool, length: int = 0)
         done = end
 
 
-COMMANDS: Final = {
+COMMANDS: Final[dict[bytes, Command]] = {
     b"lpush": Command(partial(push, False), -3),
     b"rpush": Command(partial(push, True), -3),
     b"lpushx": Command(partial(pushx, False), -3),

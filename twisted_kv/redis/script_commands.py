@@ -176,7 +176,7 @@ async def _call(client: RedisClient, view: View, request: Request) -> Reply:
     )
 
 
-COMMANDS: Final = {
+COMMANDS: Final[dict[bytes, Command]] = {
     b"eval": Command(partial(evaluate, True, False), -3, None),
     b"eval_ro": Command(partial(evaluate, True, True), -3, None),
     b"evalsha": Command(partial(evaluate, False, False), -3, None),

@@ -134,7 +134,7 @@ def _open_all(view: View, keys: Sequence[str]) -> list[Container]:
     return [Container(view, key, SET) for key in keys]
 
 
-COMMANDS: Final = {
+COMMANDS: Final[dict[bytes, Command]] = {
     b"sadd": Command(sadd, -3),
     b"srem": Command(lambda view, key, *members: Container(view, key, SET).remove(members), -3),
     b"scard": Command(lambda view, key: len(Container(view, key, SET)), 2),

@@ -104,4 +104,7 @@ def _look_up(client: RedisClient, view: View, pattern: bytes, member: bytes) -> 
     return hget(view, key, field) if field else get(view, key)
 
 
-COMMANDS: Final = {b"sort": Command(partial(sort, True), -2, None), b"sort_ro": Command(partial(sort, False), -2, None)}
+COMMANDS: Final[dict[bytes, Command]] = {
+    b"sort": Command(partial(sort, True), -2, None),
+    b"sort_ro": Command(partial(sort, False), -2, None),
+}

@@ -356,7 +356,7 @@ def _reply(scored: Scored, has_scores: bool) -> Reply:
     return Shaped("pairs", [word for pair in scored for word in pair]) if has_scores else [name for name, _ in scored]
 
 
-COMMANDS: Final = {
+COMMANDS: Final[dict[bytes, Command]] = {
     b"zadd": Command(zadd, -4),
     b"zincrby": Command(lambda view, key, *words: zadd(view, key, b"INCR", *words), 4),
     b"zrem": Command(zrem, -3),

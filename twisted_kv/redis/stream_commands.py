@@ -294,7 +294,7 @@ def _text(id_: int) -> bytes:
     return b"%d-%d" % divmod(id_, 1 << 64)
 
 
-COMMANDS: Final = {
+COMMANDS: Final[dict[bytes, Command]] = {
     b"xadd": Command(xadd, -5),
     b"xtrim": Command(xtrim, -4),
     b"xdel": Command(xdel, -3),

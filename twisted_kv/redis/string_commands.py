@@ -247,7 +247,7 @@ def _deadline_in(view: View, command: str, options: dict[bytes, bytes]) -> int:
     return 0
 
 
-COMMANDS: Final = {
+COMMANDS: Final[dict[bytes, Command]] = {
     b"get": Command(get, 2),
     b"mget": Command(mget, -2, ALL_KEYS),
     b"set": Command(set_, -3),
