@@ -11,7 +11,7 @@ import pytest
 import pytest_twisted
 from certificates import Certificates
 from fake_server import CONTROLLERS, PEERS, FakeNetwork, Port, ReactorLag, Replica, group_view
-from twisted.internet.defer import Deferred
+from twisted.internet.defer import Deferred, succeed
 from twisted.internet.endpoints import HostnameEndpoint
 from twisted.internet.protocol import Factory, Protocol, connectionDone
 from twisted.internet.task import Clock
@@ -25,6 +25,7 @@ from twisted_kv.state_machine.users import Users
 from twisted_kv.web.console_auth import ConsoleAccess
 from twisted_kv.web.health import Check
 from twisted_kv.web.server import WebServer, readiness
+from twisted_kv.web.server_view import HostView, ServerView
 
 
 class Env:
@@ -62,7 +63,7 @@ def env() -> Any:
     from twisted.internet import reactor
 
     made = Env(reactor)
-    pytest_twisted.blockon(made.web.listen(Port()))
+    pytest_twisted.blockon(made.web.listen())
     yield made
     pytest_twisted.blockon(made.web.close())
 
@@ -84,7 +85,7 @@ async def test_without_members_it_is_alive_and_not_ready(env: Env) -> None:
 @pytest_twisted.ensureDeferred
 async def test_with_members_it_reports_their_state(env: Env, tmp_path: Path) -> None:
     replica = Replica()
-    env.web.set_members([group_view(tmp_path, replica)], env.links, ReactorLag())
+    env.web.set_view(ServerView([group_view(tmp_path, replica)], Port(), env.links, ReactorLag()))
     assert await env.ask("/readyz") == (200, "ready\n")
     replica.disk_full = True
     assert await env.ask("/readyz") == (503, "not ready: group 100 node 1: disk: the disk is full\n")
@@ -99,7 +100,7 @@ async def test_with_members_it_reports_their_state(env: Env, tmp_path: Path) -> 
 async def test_refused_logins_are_counted(env: Env, tmp_path: Path) -> None:
     guard = RefusalCounters()
     views, keys = [group_view(tmp_path, Replica())], ConsoleAccess(False, "prod", Users)
-    env.web.set_members(views, env.links, ReactorLag(), guard, keys, lambda caller: {})
+    env.web.set_view(ServerView(views, Port(), env.links, ReactorLag(), guard), keys, lambda caller: {})
     asked = quote(json.dumps({"name": "a/b", "secret": ""}))
     headers = f"Host: 127.0.0.1\r\nOrigin: http://127.0.0.1\r\nX-Twisted-KV: {asked}\r\n"
     assert (await env.ask("/console/login", "POST", headers))[0] == 403
@@ -107,7 +108,7 @@ async def test_refused_logins_are_counted(env: Env, tmp_path: Path) -> None:
 
 
 def test_peers_and_controllers_are_probed(env: Env, tmp_path: Path) -> None:
-    env.web.set_members([group_view(tmp_path, Replica())], env.links, ReactorLag())
+    env.web.set_view(ServerView([group_view(tmp_path, Replica())], Port(), env.links, ReactorLag()))
     assert {endpoint for endpoint, _ in env.links.asked} == {*PEERS.values(), *CONTROLLERS}
 
 
@@ -115,7 +116,7 @@ def test_peers_and_controllers_are_probed(env: Env, tmp_path: Path) -> None:
 async def test_a_port_in_use_refuses_the_start(env: Env) -> None:
     second = WebServer(f"tcp:{env.web.getHost().port}:interface=127.0.0.1", env.reactor)
     with pytest.raises(StartRefused, match="cannot listen on --web"):
-        await second.listen(Port())
+        await second.listen()
     await second.close()
 
 
@@ -125,7 +126,7 @@ async def test_tls_with_alpn(tmp_path: Path) -> None:
 
     certificates = Certificates(tmp_path)
     web = WebServer("tcp:0:interface=127.0.0.1", reactor, load_security(certificates.of("controller/1")))
-    await web.listen(Port())
+    await web.listen()
     context = ssl.create_default_context(cafile=certificates.ca)
     context.set_alpn_protocols(["h2", "http/1.1"])
 
@@ -150,3 +151,21 @@ def test_text_of_the_readiness() -> None:
     assert readiness(checks[:1], verbose=False) == "ready\n"
     assert readiness(checks, verbose=False) == "not ready: b: leader: nobody\n"
     assert readiness(checks, verbose=True) == "ok  a: disk\nnot b: leader: nobody\nnot ready: b: leader: nobody\n"
+
+
+@pytest_twisted.ensureDeferred
+async def test_a_host_answers_for_its_servers(env: Env) -> None:
+    servers, own = {"controller-1": "", "group-1-1": "it does not vote yet"}, ["no controller answers"]
+    texts = [b'# HELP a_total A.\n# TYPE a_total counter\na_total{server="%d"} 1.0\n' % number for number in (1, 2)]
+    unused: Any = None
+    host = HostView("10.0.0.1", tuple, lambda: own[0], lambda: servers, lambda: succeed([*texts, b""]), unused)
+    env.web.set_view(ServerView((), Port(), env.links, ReactorLag(), host=host))
+    problems = "host 10.0.0.1: controllers: no controller answers; group-1-1: ready: it does not vote yet"
+    assert await env.ask("/readyz") == (503, f"not ready: {problems}\n")
+    own[0] = ""
+    assert (await env.ask("/readyz"))[0] == 503
+    _, text = await env.ask("/metrics")
+    assert text.endswith('# HELP a_total A.\n# TYPE a_total counter\na_total{server="1"} 1.0\na_total{server="2"} 1.0\n')
+    assert 'twisted_kv_server_ready{server="group-1-1"} 0.0' in text and "twisted_kv_host_reports 1.0" in text
+    servers["group-1-1"] = ""
+    assert await env.ask("/readyz") == (200, "ready\n")

@@ -95,6 +95,7 @@ def make_bundle(
     options: Mapping[str, Any],
     environment: Mapping[str, str],
     taken_at: str,
+    hosts: Mapping[str, Any] | None = None,
 ) -> dict[str, bytes]:
     """Return file name → contents, the manifest first.
 
@@ -103,6 +104,7 @@ def make_bundle(
         configurations: the last ones, ascending; None if no quorum of the controllers answered.
         events: endpoint → last events of the server, each a JSON object; None if it did not answer.
         options: those of the command, which must contain no secret.
+        hosts: the overview of the hosts as plain values, which contains no token and no secret; None if there is none.
     """
     left_out = dict(ALWAYS_LEFT_OUT)
     unknown: set[str] = set()
@@ -114,6 +116,8 @@ def make_bundle(
             {**options, "variables": _variables(environment)},
         ),
     }
+    if hosts is not None:
+        files["hosts.json"] = ("the hosts, their servers, the steps of the placement, and its history", hosts)
     if configurations is None:
         left_out["configurations"] = (
             "no quorum of the controllers answered; status.json has the newest one of any controller"

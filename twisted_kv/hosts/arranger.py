@@ -16,7 +16,7 @@ from twisted.logger import Logger
 from twisted.python.failure import Failure
 
 from twisted_kv.errors import KVError
-from twisted_kv.hosts.messages import SILENT_SECONDS
+from twisted_kv.hosts.messages import SILENT_SECONDS, Overview
 from twisted_kv.hosts.observer import ClusterObserver
 from twisted_kv.hosts.registry import HostRegistry
 from twisted_kv.interfaces import Handler, LeaderCall
@@ -71,6 +71,10 @@ class Arranger:
     def handlers(self) -> Mapping[str, Handler]:
         """Verb → request handler, for hosts and administrators."""
         return self._registry.handlers
+
+    def overview(self) -> Overview | None:
+        """Return the hosts as this controller sees them; None unless it leads a cluster of hosts."""
+        return self._registry.overview() if self._is_in_charge() else None
 
     def close(self) -> Deferred[None]:
         """Stop. A step that was sent may still take effect."""

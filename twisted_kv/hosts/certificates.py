@@ -20,8 +20,8 @@ from cryptography.hazmat.primitives.asymmetric import ec
 from msgspec.structs import replace
 from twisted.internet import ssl
 from twisted.internet.defer import Deferred
-from twisted.internet.endpoints import wrapClientTLS
-from twisted.internet.interfaces import IHandshakeListener
+from twisted.internet.endpoints import wrapClientTLS, wrapServerTLS
+from twisted.internet.interfaces import IHandshakeListener, IStreamServerEndpoint
 from twisted.internet.protocol import Factory, Protocol
 from twisted.logger import Logger
 from twisted.python.failure import Failure
@@ -64,6 +64,23 @@ def identities_of(row: HostRow, label: str) -> dict[str, Identity]:
 def fingerprint_of(pem: bytes) -> bytes:
     """Return the SHA-256 of the first certificate in a file, which is that of the present authority."""
     return x509.load_pem_x509_certificates(pem)[0].fingerprint(hashes.SHA256())
+
+
+class TemporaryCertificate:
+    """A self-signed certificate that exists only in memory, for the health checks of a host that has not joined yet.
+
+    A health check has a fixed scheme, so the port must speak HTTPS both before and after the host has joined.
+    """
+
+    def server_endpoint(self, endpoint: IStreamServerEndpoint) -> IStreamServerEndpoint:
+        """Return the endpoint with TLS on top."""
+        key, now = ec.generate_private_key(ec.SECP256R1()), utc_now()
+        name = x509.Name([x509.NameAttribute(x509.NameOID.COMMON_NAME, "a host that belongs to no cluster yet")])
+        end = now + datetime.timedelta(days=VALID_DAYS)
+        builder = x509.CertificateBuilder(name, name, key.public_key(), x509.random_serial_number(), now, end)
+        pem = builder.sign(key, hashes.SHA256()).public_bytes(_PEM) + private_pem(key)
+        wrapped: IStreamServerEndpoint = wrapServerTLS(ssl.PrivateCertificate.loadPEM(pem).options(), endpoint)
+        return wrapped
 
 
 class HostCertificates:

@@ -2,7 +2,8 @@
 
 Each child (server/hosted) reads lines of JSON on its standard input: its options, and again whenever addresses have
 changed. When that pipe closes, the child ends, so it does not outlive a host that was killed. It writes its log events
-and its state to another pipe. ``twisted.runner.procmon`` offers neither of the two pipes.
+and its state to a second pipe. An empty line asks for its metrics, which it writes to a third.
+``twisted.runner.procmon`` offers none of these pipes.
 """
 
 from __future__ import annotations
@@ -27,9 +28,14 @@ from twisted.python.failure import Failure
 
 from twisted_kv.hosts.host_directory import HostDirectory
 from twisted_kv.hosts.supervisor import ProcessState, ServerAddresses
-from twisted_kv.state_machine.hosts import ServerRow
+from twisted_kv.state_machine.hosts import HostRow, ServerRow
 
 REPORT_FD: Final = 3
+METRICS_FD: Final = 4
+METRICS_SECONDS: Final = 3.0
+PROBLEM_PREFIX: Final = "PROBLEM="
+"""Begins the line in which a child reports why it is not ready; nothing follows if it is."""
+UNREADY_CHECKS: Final = 5
 CHECK_SECONDS: Final = 1.0
 HANG_CHECKS: Final = 60
 """A child that has sent nothing during so many checks is killed. A pause of the whole machine adds no checks."""
@@ -69,6 +75,18 @@ class ChildProcesses:
     def state(self, server: ServerRow) -> ProcessState:
         child = self._children.get(server.name)
         return ProcessState(error="it waits for its certificate") if child is None else child.state
+
+    def problems(self, row: HostRow) -> dict[str, str]:
+        """Return name → why that server of the row is not ready to serve; "" if it is."""
+        states = {server.name: self.state(server) for server in row.needed_servers}
+        return {
+            name: self._children[name].problem if state.is_listening else state.error or "it does not run yet"
+            for name, state in states.items()
+        }
+
+    def metrics(self) -> Deferred[list[bytes]]:
+        """Return the metrics of the servers as texts; an empty one for a server that does not answer in time."""
+        return gatherResults([child.metrics() for child in self._children.values() if child.state.is_listening])
 
     def free_bytes(self) -> tuple[int, int]:
         return free_memory(), shutil.disk_usage(self._directory.path).free
@@ -114,6 +132,22 @@ class _ServerProcess(ProcessProtocol):
         self._unread: dict[int, bytes] = {}
         self._last_words = ""
         self._waiting: list[Deferred[None]] = []
+        self._reported_problem = ""
+        self._scrapes: list[Deferred[bytes]] = []
+
+    @property
+    def problem(self) -> str:
+        """Why the running server is not ready; "" if it is."""
+        if self._is_ending:
+            return "it is stopping"
+        return "it does not answer" if self._silent_checks >= UNREADY_CHECKS else self._reported_problem
+
+    def metrics(self) -> Deferred[bytes]:
+        scrape: Deferred[bytes] = Deferred(self._scrapes.remove)
+        self._scrapes.append(scrape)
+        if len(self._scrapes) == 1:
+            self._process.write(b"\n")
+        return scrape.addTimeout(METRICS_SECONDS, self._reactor).addErrback(lambda _: b"")
 
     def update(self, options: Mapping[str, Any]) -> None:
         before, self._options = self._options, options
@@ -155,7 +189,7 @@ class _ServerProcess(ProcessProtocol):
         command = "kv-group" if self._server.gid else "kv-controller"
         arguments = [sys.executable, "-P", "-m", "twisted_kv.server.hosted", command, self._options["data"]]
         environment = {name: value for name, value in os.environ.items() if name not in _OF_SYSTEMD}
-        pipes = {0: "w", 1: "r", 2: "r", REPORT_FD: "r"}
+        pipes = {0: "w", 1: "r", 2: "r", REPORT_FD: "r", METRICS_FD: "r"}
         try:
             self._process = self._reactor.spawnProcess(self, sys.executable, arguments, environment, childFDs=pipes)
         except OSError as error:  # no memory, or too many processes
@@ -170,10 +204,15 @@ class _ServerProcess(ProcessProtocol):
     def childDataReceived(self, childFD: int, data: bytes) -> None:
         *lines, self._unread[childFD] = (self._unread.get(childFD, b"") + data).split(b"\n")
         for line in [each.decode(errors="replace") for each in lines]:
-            if childFD != REPORT_FD:
+            if childFD == METRICS_FD:
+                while self._scrapes:
+                    self._scrapes.pop().callback(msgspec.json.decode(line).encode())
+            elif childFD != REPORT_FD:
                 self._last_words = line
             elif line.startswith("{"):
                 self._pass_on(msgspec.json.decode(line))
+            elif line.startswith(PROBLEM_PREFIX):
+                self._reported_problem = line.removeprefix(PROBLEM_PREFIX)
             else:  # as for systemd (server/sd_notify)
                 self._silent_checks = 0
                 if line == "READY=1":

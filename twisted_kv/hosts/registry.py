@@ -254,7 +254,7 @@ class HostRegistry(Handlers):
             change, text = self._change_on_request(request)
             if change is not None and (refusal := await self.commit(self.command(change, text, request.caller))):
                 return refusal
-        return as_answer(self._overview())
+        return as_answer(self.overview())
 
     def _change_on_request(self, request: HostsRequest) -> tuple[HostsChange | None, str]:
         header, now = self._machine.hosts.header, self._wall()
@@ -293,7 +293,8 @@ class HostRegistry(Handlers):
         known = ", ".join(names[:GATEWAYS_MAX]) + (", …" if len(names) > GATEWAYS_MAX else "")
         raise BadRequest(f"there is no host {name!r}; the hosts are {known}")
 
-    def _overview(self) -> Overview:
+    def overview(self) -> Overview:
+        """Return the hosts and the steps, as this controller sees them."""
         observer, table, now = self._observer, self._machine.hosts, self._member.parts.clock.seconds()
         layout = observer.layout()
         hosts = [

@@ -19,6 +19,7 @@ from twisted_kv.server.twistd_service import ServerService, freeze_gc
 from twisted_kv.server.web_setup import WebSetup
 from twisted_kv.server_settings import Settings
 from twisted_kv.storage.disk_executor import disk_for_long_work
+from twisted_kv.web.monitor import ServerMonitor
 
 
 def make_service(options: ServiceOptions, make_server: Callable[[Settings, Any, Failed], IRunnable]) -> ServerService:
@@ -36,12 +37,15 @@ class CommonSetup:
 
     Attributes:
         web, etcd, redis: the optional listeners, which start and stop with the server.
+
+    Args:
+        monitor: for a server of a host; it is connected with the members.
     """
 
-    def __init__(self, settings: Settings, reactor: Any, failed: Failed) -> None:
+    def __init__(self, settings: Settings, reactor: Any, failed: Failed, monitor: ServerMonitor | None = None) -> None:
         self._settings, self._reactor, self._failed = settings, reactor, failed
         self.network = network = make_network(settings, reactor)
-        self.web = WebSetup(settings.web, reactor, network)
+        self.web = WebSetup(settings.web, reactor, network, monitor)
         self.etcd = EtcdSetup(settings, reactor, network, self.web.refusal_counters)
         self.redis = RedisSetup(settings, reactor, network, self.web.refusal_counters)
         self.directories = Directories(settings, reactor, disk_for_long_work(reactor), failed)

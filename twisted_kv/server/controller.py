@@ -20,6 +20,7 @@ from twisted_kv.server.status import controller_status
 from twisted_kv.server.twistd_service import ServerService
 from twisted_kv.server.unjoined_groups import UnjoinedGroups
 from twisted_kv.server_settings import Kind, Settings
+from twisted_kv.web.monitor import ServerMonitor
 
 
 class Options(PeerOptions):
@@ -40,9 +41,11 @@ def makeService(options: Options) -> ServerService:
     return make_service(options, controller_server)
 
 
-def controller_server(settings: Settings, reactor: Any, failed: Callable[[Failure], None]) -> ListeningServer:
+def controller_server(
+    settings: Settings, reactor: Any, failed: Callable[[Failure], None], monitor: ServerMonitor | None = None
+) -> ListeningServer:
     """Return a server with one replica of the controller; it does not listen yet."""
-    setup = CommonSetup(settings, reactor, failed)
+    setup = CommonSetup(settings, reactor, failed, monitor)
     network, web, etcd, redis = setup.network, setup.web, setup.etcd, setup.redis
 
     def make_parts(_: Any) -> ServerParts:
@@ -56,11 +59,11 @@ def controller_server(settings: Settings, reactor: Any, failed: Callable[[Failur
         )
         lag = ReactorLag(reactor)
         unjoined, events = UnjoinedGroups(reactor.seconds), RecentEvents()
-        web.set_members(lag, (settings, member), redis=redis.listener)
+        arranger = make_arranger(member, reactor, network, failed)
+        web.set_members(lag, (settings, member), redis=redis.listener, placement=arranger.overview)
         etcd.connect(network, controllers, UserTable(member))
         redis.connect(network, controllers, UserTable(member))
         own = {"status": unjoined.add_to(lag.add_to(partial(controller_status, member)))}
-        arranger = make_arranger(member, reactor, network, failed)
         return ServerParts(
             (member,),
             (arranger, clerks, lag, events),

@@ -22,6 +22,7 @@ from twisted_kv.server.twistd_service import ServerService
 from twisted_kv.server.unjoined_groups import UnjoinedAnnouncer
 from twisted_kv.server_settings import Kind, Settings
 from twisted_kv.transport.local_calls import LocalCalls
+from twisted_kv.web.monitor import ServerMonitor
 
 
 class Options(ControllersOption, PeerOptions):
@@ -43,9 +44,11 @@ def makeService(options: Options) -> ServerService:
     return make_service(options, group_server)
 
 
-def group_server(settings: Settings, reactor: Any, failed: Callable[[Failure], None]) -> ListeningServer:
+def group_server(
+    settings: Settings, reactor: Any, failed: Callable[[Failure], None], monitor: ServerMonitor | None = None
+) -> ListeningServer:
     """Return a server with one member of a group; it does not listen yet."""
-    setup = CommonSetup(settings, reactor, failed)
+    setup = CommonSetup(settings, reactor, failed, monitor)
     network, web, etcd, redis = setup.network, setup.web, setup.etcd, setup.redis
 
     def make_parts(_: Any) -> ServerParts:

@@ -6,7 +6,8 @@ etcd and Redis are clients of the cluster. So they stay at one address, whicheve
 
 from __future__ import annotations
 
-from collections.abc import Mapping
+from collections.abc import AsyncIterator, Mapping
+from contextlib import asynccontextmanager
 from dataclasses import replace
 from typing import TYPE_CHECKING, Any, ClassVar
 
@@ -30,6 +31,7 @@ from twisted_kv.server.reactor_lag import ReactorLag
 from twisted_kv.server.script_api import controller_functions, group_functions
 from twisted_kv.server.server import ListeningServer, ServerParts, close_in_order
 from twisted_kv.server.twistd_service import ServerService
+from twisted_kv.server.web_setup import make_web_server
 from twisted_kv.server_settings import Kind, Settings
 from twisted_kv.state_machine.hosts import ServerRow
 from twisted_kv.state_machine.members import CONTROLLERS
@@ -111,13 +113,14 @@ class HostServer:
             self._failed(failure)
 
     async def _run(self) -> None:
-        record, token = await self._start.find_record()
-        self._certificates = certificates = self._start.certificates_of(record)
-        secret, gateways = (token.secret, token.gateways) if token else ("", ())
-        self._supervisor = supervisor = Supervisor(
-            record, self._start.save, self._children, self._call_as_guest, self._reactor, secret, gateways
-        )
-        await self._start.complete(supervisor)
+        async with self._answering_health_checks():
+            record, token = await self._start.find_record()
+            self._certificates = certificates = self._start.certificates_of(record)
+            secret, gateways = (token.secret, token.gateways) if token else ("", ())
+            self._supervisor = supervisor = Supervisor(
+                record, self._start.save, self._children, self._call_as_guest, self._reactor, secret, gateways
+            )
+            await self._start.complete(supervisor)
         setup = CommonSetup(self._own_settings(supervisor.record), self._reactor, self._failed)
         call_leader = LeaderPool(self._reactor, fresh_random(), setup.network)
         self._server = setup.server(lambda _: self._make_parts(setup, supervisor, call_leader))
@@ -139,6 +142,24 @@ class HostServer:
         self.log.info(text, event="host_removed")
         self._reactor.stop()
 
+    @asynccontextmanager
+    async def _answering_health_checks(self) -> AsyncIterator[None]:
+        """Serve ``--web`` while the host waits for its cluster: it is alive, and not ready."""
+        if self._settings.web is None:
+            yield
+            return
+        security = None
+        if self._start.will_use_tls():
+            from twisted_kv.hosts.certificates import TemporaryCertificate
+
+            security = TemporaryCertificate()
+        web = make_web_server(self._settings.web, self._reactor, security)
+        try:
+            await web.listen()
+            yield
+        finally:
+            await web.close()
+
     def _own_settings(self, record: HostRecord) -> Settings:
         settings = replace(self._settings, listen=listen_endpoint(record.row.address), host_id=record.row.id)
         if self._certificates is None:
@@ -158,7 +179,8 @@ class HostServer:
         def status() -> dict[str, Any]:
             """Commands go on to the controllers in ``peers``; ``leader`` is 1 while the host reaches them."""
             facts = {"role": supervisor.record.row.state, "leader": int(not supervisor.problem), "cluster": cluster()}
-            return {"kind": "host", "peers": supervisor.peers_of(CONTROLLERS), **facts}
+            servers = self._children.problems(supervisor.record.row)
+            return {"kind": "host", "peers": supervisor.peers_of(CONTROLLERS), "server_problems": servers, **facts}
 
         def plain(caller: str) -> dict[str, Any]:
             return {**admins.names(caller), **clerks.names(caller), "status": status}
@@ -172,7 +194,7 @@ class HostServer:
         lag = ReactorLag(reactor)
         for listener in (setup.etcd, setup.redis):
             listener.connect(network, controllers, lambda: supervisor.users, cluster)
-        setup.web.set_host(lag, supervisor, setup.redis.listener)
+        setup.web.set_host(lag, supervisor, self._children, setup.redis.listener)
         sign = (lambda answer, _: answer) if certificates is None else certificates.sign_for
         gateway = HostGateway(supervisor, network, call_leader, sign)
         return ServerParts((), (admins, clerks, lag), plain, lambda: supervisor.users, gateway.handlers)

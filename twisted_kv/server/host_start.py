@@ -111,6 +111,11 @@ class HostStart:
             self._certificates = HostCertificates(self._directory.tls)
         return self._certificates
 
+    def will_use_tls(self) -> bool:
+        """Return whether the cluster of this host has TLS, as far as that is known before the host has joined."""
+        stored = self._directory.load()
+        return self._may_use_tls() if stored is None else stored.row.address.scheme == "tls" and _has_tls()
+
     def contacts(self, own: HostAddress) -> list[str]:
         """Return the endpoint of ``--contact``, if it is given."""
         contact = self._settings.contact

@@ -11,20 +11,58 @@ import sys
 import threading
 import time
 from dataclasses import replace
-from typing import Any
+from functools import cached_property, partial
+from pathlib import Path
+from typing import TYPE_CHECKING, Any
 
+from twisted.internet.threads import deferToThreadPool
 from twisted.logger import LogEvent, LogLevel, globalLogBeginner
 from twisted.python.failure import Failure
 
-from twisted_kv.hosts.processes import CHECK_SECONDS, REPORT_FD
+from twisted_kv.hosts.processes import CHECK_SECONDS, METRICS_FD, PROBLEM_PREFIX, REPORT_FD
 from twisted_kv.replica.membership.removal import REMOVED
 from twisted_kv.server.controller import controller_server
 from twisted_kv.server.group import group_server
 from twisted_kv.server.json_log import format_event
-from twisted_kv.server.sd_notify import WATCHDOG_MESSAGES, SupervisorNotifier
+from twisted_kv.server.sd_notify import WATCHDOG_MESSAGES, SupervisorNotifier, one_line
 from twisted_kv.server.server import ListeningServer
 from twisted_kv.server.twistd_service import ServerService, freeze_gc
 from twisted_kv.server_settings import Kind, settings_from
+from twisted_kv.web.monitor import ServerMonitor
+
+if TYPE_CHECKING:
+    from twisted_kv.web.exposition import Exposition
+
+
+class _MetricsPipe:
+    """Sends the metrics of a server to its host. A thread writes them, so that a busy host cannot block the server."""
+
+    def __init__(self, monitor: ServerMonitor, directory: Path, reactor: Any) -> None:
+        self._monitor = monitor
+        self._name = directory.name
+        self._run = partial(deferToThreadPool, reactor, reactor.getThreadPool())
+        self._file = open(METRICS_FD, "w", encoding="utf-8", buffering=1)  # noqa: SIM115
+        self._is_sending = False
+
+    def send(self) -> None:
+        """Send the present metrics, unless the host has not read the last ones yet."""
+        if not self._is_sending:
+            self._is_sending = True
+            sending = self._exposition.text().addCallback(partial(self._run, self._write))
+            sending.addBoth(self._on_sent)
+
+    @cached_property
+    def _exposition(self) -> Exposition:
+        from twisted_kv.web.exposition import Exposition  # only a host with --web has the extra
+
+        return Exposition(self._monitor.samples, self._run, self._name)
+
+    def _write(self, text: bytes) -> None:
+        self._file.write(json.dumps(text.decode()) + "\n")
+
+    def _on_sent(self, result: Any) -> Any:
+        self._is_sending = False
+        return result
 
 
 def main(command: str) -> None:
@@ -40,6 +78,8 @@ def main(command: str) -> None:
     given = settings_from(kind, json.loads(requests.readline()), {})
     controllers: Any = [*given.controllers]
     servers: list[ListeningServer] = []
+    monitor = ServerMonitor(reactor)
+    metrics = _MetricsPipe(monitor, given.data, reactor)
 
     def make(failed: Any) -> ListeningServer:
         make_server = group_server if kind == "group" else controller_server
@@ -49,7 +89,7 @@ def main(command: str) -> None:
             if failure.getErrorMessage() != REMOVED:
                 failed(failure)
 
-        servers.append(make_server(replace(given, controllers=controllers), reactor, fail_unless_removed))
+        servers.append(make_server(replace(given, controllers=controllers), reactor, fail_unless_removed, monitor))
         return servers[0]
 
     def update(options: dict[str, Any]) -> None:
@@ -60,12 +100,15 @@ def main(command: str) -> None:
 
     def follow_host() -> None:
         for line in iter(requests.readline, b""):
-            reactor.callFromThread(update, json.loads(line))
+            reactor.callFromThread(partial(update, json.loads(line)) if line.strip() else metrics.send)
         # In a thread, so that this also ends a server whose reactor hangs.
         os._exit(1)
 
     def send(line: str) -> None:
-        reports.write(line + "\n")
+        """The notifier calls this every second, and when the server stops."""
+        checks = monitor.checks() if service.running else []
+        problem = next((check.problem for check in checks if check.problem), "" if checks else "it is stopping")
+        reports.write(f"{PROBLEM_PREFIX}{one_line(problem)}\n{line}\n")
 
     def pass_on(event: LogEvent) -> None:
         is_needless = event.get("event") == "runs_as_root" or event.get("error") == REMOVED

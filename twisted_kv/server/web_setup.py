@@ -1,6 +1,6 @@
-"""Makes the web server of ``--web``, and connects it with the members of the server.
+"""Makes the web server of ``--web``, and connects it with the members of the server, or with the host.
 
-The modules of web/ and prometheus-client are imported only if the option is given.
+The web server and prometheus-client are imported only if the option is given.
 """
 
 from __future__ import annotations
@@ -10,11 +10,14 @@ from collections.abc import Callable, Mapping, Sequence
 from functools import partial
 from typing import TYPE_CHECKING, Any
 
-from twisted.internet.defer import Deferred, succeed
+from twisted.internet.defer import Deferred, ensureDeferred, succeed
 
 from twisted_kv.client.clerk import Clerk
 from twisted_kv.client.controller_clerk import ControllerClerk
 from twisted_kv.errors import StartRefused
+from twisted_kv.hosts.host_admin import HostAdmin
+from twisted_kv.hosts.messages import Overview
+from twisted_kv.hosts.processes import ChildProcesses
 from twisted_kv.hosts.supervisor import Supervisor
 from twisted_kv.interfaces import Handler
 from twisted_kv.replica.log.ready_loop import Replica
@@ -29,21 +32,25 @@ from twisted_kv.server.server_changes import ServerChanges
 from twisted_kv.server_settings import Settings
 from twisted_kv.state_machine.group.shard_group import GroupMachine
 from twisted_kv.state_machine.shards.status import ShardStats
+from twisted_kv.state_machine.users import Users
 from twisted_kv.transport.endpoints import loopback_only
-from twisted_kv.transport.network import ITlsContext, PBNetwork
+from twisted_kv.transport.network import PBNetwork
+from twisted_kv.web.monitor import ServerMonitor
+from twisted_kv.web.server_view import HostView, IRedisListener, MemberView, ServerView
 
 if TYPE_CHECKING:
-    from twisted_kv.web.console_auth import ConsoleAccess
-    from twisted_kv.web.server import WebServer
-    from twisted_kv.web.server_view import IRedisListener
+    from twisted_kv.web.server import IServerTls, WebServer
     from twisted_kv.web.slow_requests import SlowRequests
+
+OVERVIEW_SECONDS = 2.0
+HOST_CHANGE_SECONDS = 10.0
 
 MemberWithSettings = tuple[Settings, Member]
 """A member and its settings."""
 
 
 class WebSetup:
-    """Access to the web server; without ``--web`` its methods do nothing.
+    """Access to the web server; without ``--web`` and without a monitor, its methods do nothing.
 
     Attributes:
         refusal_counters: counts refusals, with or without a web server.
@@ -51,31 +58,38 @@ class WebSetup:
     Args:
         endpoint: server endpoint of the web server; None: there is none.
         network: its certificate is used for HTTPS, if it has one.
+        monitor: for a server of a host, which has no web server of its own.
     """
 
-    def __init__(self, endpoint: str | None, reactor: Any, network: PBNetwork) -> None:
+    def __init__(
+        self, endpoint: str | None, reactor: Any, network: PBNetwork, monitor: ServerMonitor | None = None
+    ) -> None:
+        self._monitor = monitor
+        self._port: Any = None
         self._endpoint = endpoint
         self._network = network
         self.refusal_counters = RefusalCounters()
-        self._clients: Sequence[IClosable] = ()
+        self._clients: list[IClosable] = []
+        self._host_clerk: ControllerClerk | None = None
         self._web_server: WebServer | None = (
-            None if endpoint is None else _make_web_server(endpoint, reactor, network.security)
+            None if endpoint is None else make_web_server(endpoint, reactor, network.security)
         )
         self._reactor = reactor
         self._slow_requests: SlowRequests | None = None
 
     def listen(self, port: Any) -> Deferred[None]:
         """Start the web server, if there is one."""
-        return succeed(None) if self._web_server is None else self._web_server.listen(port)
+        self._port = port
+        return succeed(None) if self._web_server is None else self._web_server.listen()
 
     def set_members(
-        self, reactor_lag: ReactorLag, *members: MemberWithSettings, redis: IRedisListener | None = None
+        self,
+        reactor_lag: ReactorLag,
+        *members: MemberWithSettings,
+        redis: IRedisListener | None = None,
+        placement: Callable[[], Overview | None] = lambda: None,
     ) -> None:
-        """Connect the web server with the members; their directories are open."""
-        if self._web_server is None:
-            return
-        from twisted_kv.web.server_view import MemberView
-
+        """Connect the web server or the monitor with the members; their directories are open."""
         views = [
             MemberView(
                 "group" if settings.gid else "controller",
@@ -90,11 +104,54 @@ class WebSetup:
             )
             for settings, member in members
         ]
-        controllers, reactor, network = partial(_controllers, members), self._reactor, self._network
+        view = ServerView(views, self._port, self._network, reactor_lag, self.refusal_counters, redis, None, placement)
+        if self._monitor is not None:
+            self._monitor.start(view)
+        first = members[0][1]
+        self._open_console(view, partial(_controllers, members), lambda: first.cluster, UserTable(first))
+
+    def set_host(
+        self, reactor_lag: ReactorLag, supervisor: Supervisor, children: ChildProcesses, redis: IRedisListener | None
+    ) -> None:
+        """Connect the web server with a host."""
+        if self._web_server is None:
+            return
+        reactor, network = self._reactor, self._network
+
+        def controllers() -> tuple[str, ...]:
+            return supervisor.controllers
 
         def cluster() -> str:
-            return members[0][1].cluster
+            return supervisor.record.assignment.cluster
 
+        def servers() -> dict[str, str]:
+            return children.problems(supervisor.record.row)
+
+        self._host_clerk = clerk = controller_clerk(controllers(), reactor, network, "", cluster)
+        self._clients.append(clerk)
+        overview = HostAdmin(clerk, network, reactor, OVERVIEW_SECONDS).overview
+        name = supervisor.record.row.address.name
+        host = HostView(name, controllers, lambda: supervisor.problem, servers, children.metrics, overview)
+        view = ServerView((), self._port, network, reactor_lag, self.refusal_counters, redis, host)
+        self._open_console(view, controllers, cluster, lambda: supervisor.users)
+
+    def _open_console(
+        self,
+        view: ServerView,
+        controllers: Callable[[], tuple[str, ...]],
+        cluster: Callable[[], str],
+        users: Callable[[], Users],
+    ) -> None:
+        """Give the web server its view, and the clients that act for the users of the console.
+
+        On a server without TLS, everybody who can connect through loopback may see keys and make changes; with TLS,
+        users. Controllers may act for an administrator, members of groups may read keys for a user, and hosts may both.
+        """
+        if self._web_server is None:
+            return
+        from twisted_kv.web.console_auth import ConsoleAccess
+
+        reactor, network = self._reactor, self._network
         changes = ServerChanges(controllers, reactor, network)
         administrators = ClientCache(
             lambda caller: controller_clerk(controllers(), reactor, network, caller, cluster),
@@ -103,46 +160,32 @@ class WebSetup:
         readers = ClientCache(
             lambda caller: key_clerk(controllers(), reactor, network, caller, cluster), _key_functions
         )
-        self._clients = (changes, administrators, readers)
-        self._web_server.set_members(
-            views,
-            self._network,
-            reactor_lag,
-            self.refusal_counters,
-            self._console_access(members),
-            administrators.names,
-            readers.names,
-            redis,
-        )
+        self._clients += (changes, administrators, readers)
 
-    def set_host(self, reactor_lag: ReactorLag, supervisor: Supervisor, redis: IRedisListener | None) -> None:
-        """Connect the web server with a host."""
-        if self._web_server is not None:
-            self._web_server.set_members((), self._network, reactor_lag, self.refusal_counters, redis=redis)
+        def names(caller: str) -> Mapping[str, Callable[..., Any]]:
+            own = {} if self._host_clerk is None else self._host_functions(self._host_clerk, caller)
+            return {**administrators.names(caller), **own}
 
-    def _console_access(self, members: Sequence[MemberWithSettings]) -> ConsoleAccess:
-        """Return who may see keys and change something in the console.
-
-        On a server without TLS, everybody who can connect through loopback; with TLS, users. Only controllers may act
-        for an administrator, and only members of groups may read keys for a user.
-        """
-        from twisted_kv.web.console_auth import ConsoleAccess
-
-        kinds = {"group" if settings.gid else "controller" for settings, _ in members}
-        security: Any = self._network.security
+        kinds = {member.kind for member in view.members} or {"controller", "group"}
+        security: Any = network.security
         own = None if security is None else security.identity()
+        label = None if own is None else own.label
         is_open = security is None and self._endpoint is not None and loopback_only(self._endpoint)
-        return ConsoleAccess(
-            is_open,
-            None if own is None else own.label,
-            UserTable(members[0][1]),
-            is_open or "controller" in kinds,
-            is_open or (own is not None and "group" in kinds),
-        )
+        shows_keys = is_open or (label is not None and "group" in kinds)
+        access = ConsoleAccess(is_open, label, users, is_open or "controller" in kinds, shows_keys)
+        self._web_server.set_view(view, access, names, readers.names)
+
+    def _host_functions(self, clerk: ControllerClerk, caller: str) -> Mapping[str, Callable[..., Any]]:
+        admin = HostAdmin(clerk, self._network, self._reactor, HOST_CHANGE_SECONDS, caller)
+        return {
+            "hosts": lambda: ensureDeferred(admin.overview()),
+            "remove_host": lambda id: ensureDeferred(admin.remove(id)),
+            "keep_host": lambda id: ensureDeferred(admin.keep(id)),
+        }
 
     def with_timing(self, member: Member) -> IMember:
-        """Return the member of a group with handlers that record slow requests, if there is a web server."""
-        if self._web_server is None:
+        """Return the member of a group with handlers that record slow requests, if a console can show them."""
+        if self._web_server is None and self._monitor is None:
             return member
         from twisted_kv.web.slow_requests import SlowRequests
 
@@ -155,7 +198,9 @@ class WebSetup:
         return None if self._slow_requests is None else self._slow_requests.recent()
 
     def close(self) -> Deferred[None]:
-        """Stop the web server."""
+        """Stop the web server or the monitor."""
+        if self._monitor is not None:
+            self._monitor.close()
         if self._web_server is None:
             return succeed(None)
         return close_in_order(self._web_server.close, *[client.close for client in self._clients])
@@ -197,7 +242,8 @@ def _controllers_of_group(settings: Settings, member: Member) -> Sequence[str]:
     return KnownControllers(machine, settings.controllers) if isinstance(machine, GroupMachine) else ()
 
 
-def _make_web_server(endpoint: str, reactor: Any, security: ITlsContext | None) -> WebServer:
+def make_web_server(endpoint: str, reactor: Any, security: IServerTls | None) -> WebServer:
+    """Return a web server that does not listen yet. Raises StartRefused if the extra is missing."""
     try:
         from twisted_kv.web.server import WebServer
     except ImportError as error:

@@ -6,7 +6,7 @@ The leaders are also asked for the load of their shards. Errors are part of the 
 from __future__ import annotations
 
 import json
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Awaitable, Callable, Mapping, Sequence
 from typing import Any, Final, Protocol
 
 from twisted.internet.defer import CancelledError, Deferred
@@ -18,7 +18,8 @@ from twisted_kv.cluster_status.poll import StatusSample, poll_status
 from twisted_kv.cluster_status.query import IPlainNetwork, query_all
 from twisted_kv.cluster_status.report import NO_REPORT, ClusterReport, representative_member
 from twisted_kv.errors import CommandRefused, KVError
-from twisted_kv.web.console_state import Parts, state_parts
+from twisted_kv.hosts.messages import Overview
+from twisted_kv.web.console_state import Parts, placement_part, state_parts
 from twisted_kv.web.timeline import Timeline
 
 SAMPLE_SECONDS: Final = 1.0
@@ -46,6 +47,7 @@ class ClusterWatch:
         clock: for the interval.
         wall_clock: returns seconds since 1970, to be shown.
         own_state: returns the state of this server.
+        overview: asks the controllers about the hosts; None if this server is no host.
     """
 
     def __init__(
@@ -55,6 +57,7 @@ class ClusterWatch:
         clock: Any,
         wall_clock: Callable[[], float],
         own_state: Callable[[], Mapping[str, Any]],
+        overview: Callable[[], Awaitable[Overview]] | None = None,
     ) -> None:
         self._network = network
         self._controllers = controllers
@@ -62,6 +65,8 @@ class ClusterWatch:
         self._clock = clock
         self._wall_clock = wall_clock
         self._own_state = own_state
+        self._ask_overview = overview
+        self._placement: Parts | None = None
         self._timeline = Timeline()
         self._browsers: list[IBrowser] = []
         self._polling: Deferred[None] | None = None
@@ -126,6 +131,11 @@ class ClusterWatch:
         self._collector.controllers = self._controllers()
         report = await self._collector.collect()
         await self._query_members(report)
+        if self._ask_overview is not None:
+            try:
+                self._placement = placement_part(await self._ask_overview(), report)
+            except KVError:  # unlike the status, the overview needs a majority of the controllers
+                self._placement = self._placement and self._placement | {"is_current": False}
         return report
 
     async def _query_members(self, report: ClusterReport) -> None:
@@ -151,9 +161,8 @@ class ClusterWatch:
         self.report = seen.report
         parts = state_parts(seen, _loads_of_owners(self._loads, seen), _loads_of_owners(self._loads_before, seen))
         self._timeline.add_sample(parts, self._wall_clock())
-        self._send_changes(
-            {"trouble": None, **parts, "timeline": self._timeline.events(), "slow": self._slow, **self._common_parts()}
-        )
+        parts |= {"timeline": self._timeline.events(), "slow": self._slow, "placement": self._placement}
+        self._send_changes({"trouble": None, **parts, **self._common_parts()})
 
     def _common_parts(self) -> Parts:
         return {"here": self._own_state(), "seen": round(self._wall_clock(), 1)}

@@ -1,4 +1,4 @@
-"""Changes that administrators can make in the console: move a shard, remove a group, or change the servers of one.
+"""Changes that administrators can make in the console: move a shard, remove a group or a host, or change servers.
 
 A plan is made by the same function as in the controller. A change is made only if the configuration, or the servers of
 the group, are still those of the plan. All calls go through a ControllerClerk for the administrator: the controller
@@ -8,7 +8,7 @@ checks and records them.
 from __future__ import annotations
 
 from collections.abc import Callable, Mapping
-from typing import Any
+from typing import Any, NamedTuple
 
 from twisted.internet.defer import Deferred
 
@@ -17,16 +17,25 @@ from twisted_kv.cluster_status.change_plan import change_warnings, plan_change, 
 from twisted_kv.cluster_status.report import ClusterReport
 from twisted_kv.cluster_status.server_plan import plan_servers, server_plan_lines, server_warnings
 from twisted_kv.errors import BadRequest, WrongType
+from twisted_kv.hosts.messages import Overview
 from twisted_kv.state_machine.configuration import Configuration
 from twisted_kv.state_machine.controller_commands import Leave, Move
 from twisted_kv.state_machine.members import MembersReport, ServerChange
 from twisted_kv.transport.endpoints import check_endpoint
 
 CHANGE_TIMEOUT_SECONDS = 10.0
+HOST_ID_CHARACTERS_MAX = 64
 
 ControllerFunctions = Mapping[str, Callable[..., Deferred[Any]]]
 """The functions ``query``, ``move`` and ``leave`` of a ControllerClerk; ``servers`` and ``change_servers`` of
-server/server_changes."""
+server/server_changes; at a host also ``hosts``, ``remove_host`` and ``keep_host`` of a HostAdmin."""
+
+
+class HostRemoval(NamedTuple):
+    """The removal of the host with this id, or the cancellation of its removal."""
+
+    id: str
+    cancels: bool
 
 
 async def plan(names: ControllerFunctions, wanted: Mapping[str, Any], report: ClusterReport) -> dict[str, Any]:
@@ -38,6 +47,8 @@ async def plan(names: ControllerFunctions, wanted: Mapping[str, Any], report: Cl
         KVError: it would be refused, or no controller answers.
     """
     change = parse_change(wanted)
+    if isinstance(change, HostRemoval):
+        return await _plan_removal(names, change)
     if isinstance(change, ServerChange):
         servers: MembersReport = await names["servers"](change.gid)
         effect = with_warnings(plan_servers(servers, change), server_warnings(report, servers, change))
@@ -46,6 +57,27 @@ async def plan(names: ControllerFunctions, wanted: Mapping[str, Any], report: Cl
     found = with_warnings(plan_change(newest, change, report.groups), change_warnings(report, change))
     lines = plan_lines(found)
     return {"configuration": newest.num, "changes": found["changes"], "lines": lines[:-1] or lines}
+
+
+async def _plan_removal(names: ControllerFunctions, change: HostRemoval) -> dict[str, Any]:
+    overview: Overview = await _host_function(names, "hosts")()
+    host = next((each for each in overview.hosts if each.id == change.id and each.state != "removed"), None)
+    if host is None:
+        raise BadRequest("this host is no longer in the cluster")
+    servers = ", ".join([server.name for server in host.servers if server.role != "deleted"]) or "none"
+    lines = [
+        f"The servers of {host.name} are replaced on other hosts: {servers}.",
+        "The host then deletes its data and its keys, and exits. It may be switched off when it has left the list.",
+        "The removal is refused if the data would have no place.",
+    ]
+    kept = [f"{host.name} stays in the cluster, and gets its share of the servers again."]
+    return {"configuration": 0, "changes": True, "lines": kept if change.cancels else lines}
+
+
+def _host_function(names: ControllerFunctions, name: str) -> Callable[..., Deferred[Any]]:
+    if name not in names:
+        raise BadRequest("only the console of a host can remove a host")
+    return names[name]
 
 
 async def list_servers(names: ControllerFunctions, wanted: Mapping[str, Any]) -> dict[str, Any]:
@@ -68,7 +100,7 @@ async def list_servers(names: ControllerFunctions, wanted: Mapping[str, Any]) ->
 
 
 async def make_change(names: ControllerFunctions, wanted: Mapping[str, Any]) -> dict[str, Any]:
-    """Make a change; return the number of the new ``configuration``. One of servers returns their ``group``.
+    """Make a change; return the number of the new ``configuration``. Others return their ``group`` or ``host``.
 
     Raises:
         KVError: it was refused, no controller answers, or the outcome is unknown.
@@ -76,6 +108,9 @@ async def make_change(names: ControllerFunctions, wanted: Mapping[str, Any]) -> 
     change, planned_num = parse_change(wanted), wanted.get("configuration")
     if type(planned_num) is not int:  # isinstance would accept True
         raise WrongType(f"a configuration is an integer, not {type(planned_num).__name__}")
+    if isinstance(change, HostRemoval):
+        await _host_function(names, "keep_host" if change.cancels else "remove_host")(change.id)
+        return {"host": change.id, "cancelled": change.cancels}
     if isinstance(change, ServerChange):
         servers: MembersReport = await names["servers"](change.gid)
         if servers.num != planned_num:
@@ -92,7 +127,7 @@ async def make_change(names: ControllerFunctions, wanted: Mapping[str, Any]) -> 
     return {"configuration": made.num}
 
 
-def parse_change(wanted: Mapping[str, Any]) -> Move | Leave | ServerChange:
+def parse_change(wanted: Mapping[str, Any]) -> Move | Leave | ServerChange | HostRemoval:
     """Return the change that a browser requests.
 
     Raises:
@@ -105,7 +140,11 @@ def parse_change(wanted: Mapping[str, Any]) -> Move | Leave | ServerChange:
         return leave_command([wanted.get("gid")])  # type: ignore[list-item]
     if wanted.get("kind") == "servers":
         return _parse_server_change(wanted)
-    raise BadRequest("the kind of a change must be move, leave or servers")
+    if wanted.get("kind") in ("remove_host", "keep_host"):
+        if not isinstance(id := wanted.get("host"), str) or not (id.isalnum() and len(id) <= HOST_ID_CHARACTERS_MAX):
+            raise WrongType("a host is named by its id")
+        return HostRemoval(id, wanted["kind"] == "keep_host")
+    raise BadRequest("the kind of a change must be move, leave or servers, or remove_host or keep_host")
 
 
 def _parse_server_change(wanted: Mapping[str, Any]) -> ServerChange:

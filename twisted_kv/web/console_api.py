@@ -162,6 +162,8 @@ class ConsoleApi:
     async def _make_change(self, gate: ConsoleAuth, request: Request, asked: dict[str, Any]) -> dict[str, Any]:
         person = self._require_administrator(gate, request)
         made = await make_change(self._names(person.caller), asked)
+        if "host" in made:  # the history of the hosts and the audit log record it
+            return made
         if "group" in made:
             self.log.info(
                 "{name} changed the servers of {group} in the console",

@@ -9,6 +9,8 @@ from __future__ import annotations
 from collections.abc import Mapping, Sequence
 from typing import Any, Final
 
+import msgspec
+
 from twisted_kv.cluster_status.hosts import dead_hosts, host_cells, host_of
 from twisted_kv.cluster_status.poll import StatusSample
 from twisted_kv.cluster_status.problems import Problem, ProblemKind, problems
@@ -25,6 +27,7 @@ from twisted_kv.cluster_status.report import (
     to_plain,
 )
 from twisted_kv.cluster_status.top import group_line
+from twisted_kv.hosts.messages import Overview
 from twisted_kv.state_machine.members import PAIR
 
 _GROUP_TROUBLES: Final = (
@@ -68,6 +71,23 @@ def state_parts(seen: StatusSample, loads: Loads, loads_before: Loads) -> Parts:
         ],
         "moves": moving_shards(report),
         "loads": _loads(len(report.config.shards), loads, loads_before, seen.seconds),
+    }
+
+
+def placement_part(overview: Overview, report: ClusterReport) -> Parts:
+    """Return the part ``placement``: the overview of the hosts, and the groups whose members the cluster chooses.
+
+    A group with a member on no host is left to the administrators.
+    """
+    hosted = {server.endpoint for host in overview.hosts for server in host.servers}
+    endpoints = {"controller": leader_of(report.controller).peers.values(), **report.config.groups}
+    return {
+        "is_current": True,
+        "hosts": msgspec.to_builtins([host for host in overview.hosts if host.state != "removed"]),
+        "steps": msgspec.to_builtins(overview.steps),
+        "history": [{"at": event.at, "text": event.text} for event in reversed(overview.history)],
+        "survives": overview.survival_text,
+        "hosted_groups": [name for name, listed in endpoints.items() if {*listed} - {""} <= hosted],
     }
 
 

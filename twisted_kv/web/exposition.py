@@ -40,17 +40,21 @@ class Exposition:
     Args:
         samples: returns the current values.
         run: runs a function in a thread.
+        server: the name of a server on its host, which all series get as a label; "": none.
     """
 
     def __init__(
-        self, samples: Callable[[], Iterable[Sample]], run: Callable[[Callable[[], bytes]], Deferred[bytes]]
+        self,
+        samples: Callable[[], Iterable[Sample]],
+        run: Callable[[Callable[[], bytes]], Deferred[bytes]],
+        server: str = "",
     ) -> None:
         self._samples = samples
         self._run = run
         self._collector = _ValueCollector()
         self._registry = CollectorRegistry(auto_describe=False)
-        self._registry.register(self._collector)
-        self._registry.register(ProcessMetrics())
+        for collector in (self._collector, ProcessMetrics()):
+            self._registry.register(_WithServerLabel(collector, server) if server else collector)
         self._waiting: list[Deferred[bytes]] = []
 
     def text(self) -> Deferred[bytes]:
@@ -70,6 +74,29 @@ class Exposition:
         waiting, self._waiting = self._waiting, []
         for deferred in waiting:
             deferred.callback(text)  # a Failure, too
+
+
+def merge_texts(texts: Iterable[bytes]) -> bytes:
+    """Return the metrics of several processes as one text. The format allows only one section for each metric."""
+    sections: dict[bytes, list[bytes]] = {}
+    for text in texts:
+        for section in text.split(b"# HELP ")[1:]:
+            description, kind, series = section.split(b"\n", 2)
+            sections.setdefault(description.split()[0], [b"# HELP %s\n%s\n" % (description, kind)]).append(series)
+    return b"".join([part for parts in sections.values() for part in parts])
+
+
+class _WithServerLabel(Collector):
+    """Adds the label ``server`` to the series of another collector."""
+
+    def __init__(self, collector: Collector, server: str) -> None:
+        self._collector = collector
+        self._labels = {"server": server}
+
+    def collect(self) -> Iterator[Metric]:
+        for family in self._collector.collect():
+            family.samples = [sample._replace(labels=sample.labels | self._labels) for sample in family.samples]
+            yield family
 
 
 class _ValueCollector(Collector):

@@ -1,7 +1,8 @@
 """Health checks of a server for ``/readyz``.
 
 A server is ready if each of its members could serve a client. A follower is ready, too, but only when it has caught up
-with the leader and votes: a rolling restart stops the next member as soon as this one is ready.
+with the leader and votes: a rolling restart stops the next member as soon as this one is ready. A host is ready
+if it reports to the controllers, and all its servers are ready.
 """
 
 from __future__ import annotations
@@ -32,11 +33,19 @@ class Check(NamedTuple):
     name: str
     problem: str | None
 
+    @property
+    def text(self) -> str:
+        """The member, the check, and the reason if it failed."""
+        return ": ".join(filter(None, self))
+
 
 def run_checks(server: ServerView | None, probes: Probes | None) -> list[Check]:
     """Run all checks of a server; there is only one until its directories are open."""
     if server is None or probes is None:
-        return [Check("server", "directory", "the server has not opened its directories yet")]
+        return [Check("server", "directory", "the server has not opened its directories yet, or waits for a cluster")]
+    if (host := server.host) is not None:
+        servers = [Check(name, "ready", problem or None) for name, problem in host.servers().items()]
+        return [Check(f"host {host.name}", "controllers", host.problem() or None), *servers]
     return [check for view in server.members for check in _checks(view, probes)]
 
 

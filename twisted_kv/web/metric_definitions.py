@@ -44,6 +44,14 @@ _OF_SERVERS: Final = (
     Metric("twisted_kv_etcd_connections", "gauge", "Open connections to --etcd."),
     Metric("twisted_kv_etcd_calls_total", "counter", "Calls to --etcd that have ended.", ("api", "code")),
 )
+_OF_HOSTS: Final = (
+    Metric("twisted_kv_host_reports", "gauge", "1: this host reports to the controllers."),
+    Metric("twisted_kv_server_ready", "gauge", "1: this server of the host runs and is ready.", ("server",)),
+    Metric("twisted_kv_host_silent_seconds", "gauge", "Time without a report, or 0 if the host answers.", ("host",)),
+    Metric("twisted_kv_hosts_survived", "gauge", "Further hosts that may fail; -1: a group cannot serve."),
+    Metric("twisted_kv_placement_steps", "gauge", "Steps of the placement that are in progress."),
+    Metric("twisted_kv_placement_blocked", "gauge", "Steps of the placement that need an administrator."),
+)
 _OF_MEMBERS: Final = (
     Metric("twisted_kv_formed", "gauge", "1: the group has formed."),
     Metric("twisted_kv_voter", "gauge", "1: the member votes; 0: it is a learner or a spare."),
@@ -122,5 +130,5 @@ def _with_member(metric: Metric) -> Metric:
 
 
 METRICS: Final = {
-    metric.name: metric for metric in (*_OF_SERVERS, *map(_with_member, _OF_MEMBERS), *map(_with_member, _OF_GROUPS))
+    metric.name: metric for metric in (*_OF_SERVERS, *_OF_HOSTS, *map(_with_member, (*_OF_MEMBERS, *_OF_GROUPS)))
 }

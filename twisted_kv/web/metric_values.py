@@ -19,6 +19,8 @@ from twisted_kv._version import __version__
 from twisted_kv.cluster_status.redundancy import count_ready_spares
 from twisted_kv.cluster_status.report import MemberStatus, from_plain
 from twisted_kv.consensus.types import NOBODY, Role
+from twisted_kv.hosts.messages import Overview
+from twisted_kv.placement.layout import Action
 from twisted_kv.replica.log.ready_loop import Replica
 from twisted_kv.replica.stats import Histogram, Stats
 from twisted_kv.state_machine.commands import Expired, Refused, WrongGroup
@@ -89,6 +91,21 @@ def _of_server(server: ServerView) -> Values:
         yield "redis_connections", (), len(server.redis.clients)
         yield "redis_commands_total", (), server.redis.commands
     yield from _of_refusals(server.refusal_counters)
+    if server.host is not None:
+        yield "host_reports", (), not server.host.problem()
+        for name, problem in server.host.servers().items():
+            yield "server_ready", (name,), not problem
+    if (overview := server.placement()) is not None:
+        yield from _of_placement(overview)
+
+
+def _of_placement(overview: Overview) -> Values:
+    for host in overview.hosts:
+        if host.state != "removed":
+            yield "host_silent_seconds", (host.name,), host.silent_seconds
+    yield "hosts_survived", (), max(-1, overview.hosts_survived)
+    yield "placement_steps", (), sum(step.action not in (Action.BLOCKED, Action.NOTE) for step in overview.steps)
+    yield "placement_blocked", (), sum(step.action is Action.BLOCKED for step in overview.steps)
 
 
 def _of_refusals(guard: IRefusalCounters | None) -> Values:

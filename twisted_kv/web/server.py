@@ -1,17 +1,18 @@
 """The web server of one server process: its endpoint, paths and pages.
 
 It listens before any directory is open, so that a server that is starting answers as not ready. The members are added
-once their directories are open.
+once their directories are open. A host has no members: it answers for the servers that it runs.
 """
 
 from __future__ import annotations
 
 import time
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Callable
 from functools import partial
-from typing import Any, Final, TypeVar
+from typing import Any, Final, Protocol, TypeVar
 
 from twisted.internet.defer import Deferred, ensureDeferred, maybeDeferred
+from twisted.internet.interfaces import IStreamServerEndpoint
 from twisted.internet.threads import deferToThreadPool
 from twisted.logger import Logger
 from twisted.web.server import Request
@@ -20,26 +21,17 @@ from twisted_kv._version import __version__
 from twisted_kv.cluster_status.report import NO_REPORT, ClusterReport
 from twisted_kv.errors import StartRefused
 from twisted_kv.transport.endpoints import server_endpoint
-from twisted_kv.transport.listener import ListeningPort
-from twisted_kv.transport.network import ITlsContext, PBNetwork
 from twisted_kv.web.cluster_watch import ClusterWatch
 from twisted_kv.web.console_actions import ControllerFunctions
 from twisted_kv.web.console_api import POSTS, ConsoleApi
 from twisted_kv.web.console_auth import ConsoleAccess, ConsoleAuth
 from twisted_kv.web.console_files import Console
 from twisted_kv.web.console_keys import KeyFunctions
-from twisted_kv.web.exposition import CONTENT_TYPE, Exposition
-from twisted_kv.web.health import Check, all_passed, run_checks
-from twisted_kv.web.metric_values import Sample, samples_of
-from twisted_kv.web.peer_probes import Probes
+from twisted_kv.web.exposition import CONTENT_TYPE, Exposition, merge_texts
+from twisted_kv.web.health import Check, all_passed
+from twisted_kv.web.monitor import ServerMonitor
 from twisted_kv.web.restricted_http import HttpAnswer, Page, Root, make_factory
-from twisted_kv.web.server_view import (
-    IReactorLag,
-    IRedisListener,
-    IRefusalCounters,
-    MemberView,
-    ServerView,
-)
+from twisted_kv.web.server_view import ServerView
 
 UNAUTHENTICATED: Final = "stranger"
 
@@ -55,6 +47,12 @@ INDEX: Final = b"""twisted-kv
 """
 
 
+class IServerTls(Protocol):
+    """A certificate with its key."""
+
+    def server_endpoint(self, endpoint: IStreamServerEndpoint) -> IStreamServerEndpoint: ...
+
+
 class WebServer:
     """Serves metrics, health checks and the console of one server.
 
@@ -66,18 +64,16 @@ class WebServer:
 
     log = Logger()
 
-    def __init__(self, endpoint: str, reactor: Any, security: ITlsContext | None = None) -> None:
+    def __init__(self, endpoint: str, reactor: Any, security: IServerTls | None = None) -> None:
         self._endpoint = endpoint
         self._reactor = reactor
         self._security = security
         self._auth: ConsoleAuth | None = None
         self._names: Callable[[str], ControllerFunctions] = lambda caller: {}
         self._key_functions: Callable[[str], KeyFunctions] = lambda caller: {}
-        self._main_port: ListeningPort | None = None
-        self._server: ServerView | None = None
-        self._probes: Probes | None = None
+        self._monitor = ServerMonitor(reactor)
         self._port: Any = None
-        self._exposition = Exposition(self._samples, self._run_in_thread)
+        self._exposition = Exposition(self._monitor.samples, self._run_in_thread)
         pages: dict[bytes, Page] = {b"metrics": self._metrics, b"livez": self._livez, b"readyz": self._readyz}
         self._watch: ClusterWatch | None = None
         root = Root(lambda _: HttpAnswer(INDEX), pages)
@@ -92,27 +88,18 @@ class WebServer:
         root.putChild(b"console", Console(lambda: self._watch, reactor, desk.pages))
         self._factory = make_factory(root, reactor, {b"/console/" + name for name in POSTS})
 
-    def listen(self, port: ListeningPort) -> Deferred[None]:
-        """Fires when the endpoint is bound; fails with StartRefused if that is not possible.
-
-        Args:
-            port: the main listener of the server, for its metrics.
-        """
-        self._main_port = port
+    def listen(self) -> Deferred[None]:
+        """Fires when the endpoint is bound; fails with StartRefused if that is not possible."""
         return ensureDeferred(self._listen())
 
-    def set_members(
+    def set_view(
         self,
-        members: Sequence[MemberView],
-        network: PBNetwork,
-        reactor_lag: IReactorLag,
-        refusal_counters: IRefusalCounters | None = None,
+        view: ServerView,
         keys: ConsoleAccess | None = None,
         names: Callable[[str], ControllerFunctions] | None = None,
         key_functions: Callable[[str], KeyFunctions] | None = None,
-        redis: IRedisListener | None = None,
     ) -> None:
-        """Add the members; their directories are open.
+        """Add the parts of the server; its directories are open.
 
         Args:
             keys: who may log in to the console; None: nobody.
@@ -124,10 +111,10 @@ class WebServer:
         if keys is not None and names is not None:
             self._names = names
             self._auth = ConsoleAuth(keys, self._reactor, self._run_in_thread)
-        assert self._main_port is not None, "listen comes first"
-        self._server = ServerView(members, self._main_port, network, reactor_lag, refusal_counters, redis)
-        self._probes = Probes(partial(other_servers, members), network, self._reactor)
-        self._watch = ClusterWatch(network, partial(controllers_of, members), self._reactor, time.time, self._own_state)
+        self._monitor.start(view)
+        overview = None if view.host is None else view.host.overview
+        controllers = partial(controllers_of, view)
+        self._watch = ClusterWatch(view.network, controllers, self._reactor, time.time, self._own_state, overview)
 
     def close(self) -> Deferred[None]:
         """Fires when the port is free; also works after a failed start."""
@@ -150,56 +137,52 @@ class WebServer:
     async def _close(self) -> None:
         if self._watch is not None:
             self._watch.close()
-        if self._probes is not None:
-            self._probes.close()
+        self._monitor.close()
         if self._port is not None:
             await maybeDeferred(self._port.stopListening)
             self._factory.close_all()
 
     # ── pages ──────────────────────────────────────────────────────────────────────────────────────
 
-    def _samples(self) -> Iterator[Sample]:
-        return samples_of(self._server, self._probes)
-
     def _run_in_thread(self, work: Callable[[], T]) -> Deferred[T]:
         return deferToThreadPool(self._reactor, self._reactor.getThreadPool(), work)
 
     def _metrics(self, request: Request) -> Deferred[HttpAnswer]:
-        return self._exposition.text().addCallback(HttpAnswer, content_type=CONTENT_TYPE)
+        return ensureDeferred(self._all_metrics()).addCallback(HttpAnswer, content_type=CONTENT_TYPE)
+
+    async def _all_metrics(self) -> bytes:
+        own, view = await self._exposition.text(), self._monitor.view
+        return own if view is None or view.host is None else merge_texts([own, *await view.host.metrics()])
 
     def _livez(self, request: Request) -> HttpAnswer:
         return HttpAnswer(b"alive\n")
 
     def _count_refusal(self, reason: str) -> None:
-        if self._server is not None and self._server.refusal_counters is not None:
-            self._server.refusal_counters.count(UNAUTHENTICATED, reason)
+        if (view := self._monitor.view) is not None and view.refusal_counters is not None:
+            view.refusal_counters.count(UNAUTHENTICATED, reason)
 
     def _report(self) -> ClusterReport:
         return NO_REPORT if self._watch is None else self._watch.report
 
     def _own_state(self) -> dict[str, Any]:
         """Return the state of this server that the console shows beside that of the cluster."""
-        assert self._server is not None, "the members are known before anybody can watch"
-        checks = run_checks(self._server, self._probes)
-        names = [check.member for check in checks if check.name == "directory"]
-        wrong = [f"{check.member}: {_check_text(check)}" for check in checks if check.problem is not None]
+        checks = self._monitor.checks()
+        names = [check.member for check in checks if check.name == "directory"] or [checks[0].member]
+        wrong = [check.text for check in checks if check.problem is not None]
         return {"names": names, "version": __version__, "wrong": wrong}
 
     def _readyz(self, request: Any) -> HttpAnswer:
-        checks = run_checks(self._server, self._probes)
+        checks = self._monitor.checks()
         verbose = b"verbose" in request.query.split(b"&")
         return HttpAnswer(readiness(checks, verbose).encode(), 200 if all_passed(checks) else 503)
 
 
-def other_servers(members: Sequence[MemberView]) -> set[str]:
-    """Return the endpoints of the peers of all members, and of their controllers."""
-    return {endpoint for view in members for endpoint in (*view.peers.values(), *view.controllers)}
-
-
-def controllers_of(members: Sequence[MemberView]) -> list[str]:
+def controllers_of(server: ServerView) -> list[str]:
     """Return the endpoints from which to collect the status of the cluster."""
-    found = [endpoint for view in members for endpoint in view.controllers]
-    for view in members:
+    if server.host is not None:
+        return [*server.host.controllers()]
+    found = [endpoint for view in server.members for endpoint in view.controllers]
+    for view in server.members:
         if view.kind == "controller":
             found += view.endpoints.values()
     return list(dict.fromkeys(found))
@@ -207,15 +190,6 @@ def controllers_of(members: Sequence[MemberView]) -> list[str]:
 
 def readiness(checks: list[Check], verbose: bool) -> str:
     """Return the text of ``/readyz``: one line; if ``verbose``, preceded by one for each check."""
-    wrong = [check for check in checks if check.problem is not None]
-    lines = [
-        f"{'ok ' if not check.problem else 'not'} {check.member}: {_check_text(check)}" for check in checks if verbose
-    ]
-    verdict = (
-        "ready" if not wrong else "not ready: " + "; ".join(f"{check.member}: {_check_text(check)}" for check in wrong)
-    )
-    return "\n".join([*lines, verdict, ""])
-
-
-def _check_text(check: Check) -> str:
-    return check.name if check.problem is None else f"{check.name}: {check.problem}"
+    wrong = [check.text for check in checks if check.problem is not None]
+    lines = [f"{'ok ' if not check.problem else 'not'} {check.text}" for check in checks if verbose]
+    return "\n".join([*lines, "not ready: " + "; ".join(wrong) if wrong else "ready", ""])

@@ -1,15 +1,18 @@
-"""The parts of a server that the web server reads. All of them answer at once, from memory and without a quorum.
+"""The parts of a server that the web server reads. Unless they return a Deferred, they answer from memory.
 
 The protocols describe classes of ``server``, ``etcd`` and ``redis``: those packages import this one.
 """
 
 from __future__ import annotations
 
-from collections.abc import Callable, Mapping, Sequence, Sized
+from collections.abc import Awaitable, Callable, Mapping, Sequence, Sized
 from dataclasses import dataclass, field
 from pathlib import Path
 from typing import Protocol
 
+from twisted.internet.defer import Deferred
+
+from twisted_kv.hosts.messages import Overview
 from twisted_kv.replica.member import Member
 from twisted_kv.state_machine.shards.status import ShardStats
 from twisted_kv.transport.listener import ListeningPort
@@ -93,8 +96,32 @@ class MemberView:
 
 
 @dataclass(frozen=True)
+class HostView:
+    """A host.
+
+    Attributes:
+        controllers: returns their endpoints.
+        problem: returns why the host cannot report to them; "" if it can.
+        servers: returns name → why that server of the host is not ready; "" if it is.
+        metrics: returns the metrics of those servers that answer, as text.
+        overview: asks the controllers about all hosts. Raises a KVError.
+    """
+
+    name: str
+    controllers: Callable[[], Sequence[str]]
+    problem: Callable[[], str]
+    servers: Callable[[], Mapping[str, str]]
+    metrics: Callable[[], Deferred[list[bytes]]]
+    overview: Callable[[], Awaitable[Overview]]
+
+
+@dataclass(frozen=True)
 class ServerView:
-    """One server process, with one or two members."""
+    """One process: a server with one or two members, or a host, which has none.
+
+    Attributes:
+        placement: returns the hosts of the cluster if this server leads their controllers; otherwise None.
+    """
 
     members: Sequence[MemberView]
     port: ListeningPort
@@ -102,3 +129,5 @@ class ServerView:
     reactor_lag: IReactorLag
     refusal_counters: IRefusalCounters | None = None
     redis: IRedisListener | None = None
+    host: HostView | None = None
+    placement: Callable[[], Overview | None] = lambda: None

@@ -2,11 +2,13 @@
 
 A server is alive if it answers, in any state. It is serving if each of its members knows a leader, has caught up
 with it, and votes or is a spare. A restart does not help a server that is alive but not serving: it needs its peers.
+A host is serving if it reports to the controllers, and all its servers are ready.
 """
 
 from __future__ import annotations
 
 from collections.abc import Mapping
+from pathlib import Path
 from typing import Any
 
 import click
@@ -18,41 +20,56 @@ from twisted_kv.cli.options import ConnectionOptions, parse_endpoint, pass_conne
 from twisted_kv.cluster_status.query import IPlainNetwork
 from twisted_kv.constants import BEHIND_ENTRIES_MAX
 from twisted_kv.errors import NotAuthorized, Unavailable
+from twisted_kv.hosts.host_directory import HostDirectory, read_access
 from twisted_kv.interfaces import CallNotAuthorized, LostAnswer, NotSent
+from twisted_kv.storage.home_paths import expand_home
 
 
 @STATUS.command("probe")
-@click.argument("endpoint")
+@click.argument("endpoint", required=False)
 @click.option("--serving", is_flag=True, help="Exit with 1 unless the server knows a leader, has caught up, and votes.")
 @pass_connection_options
-def probe_command(options: ConnectionOptions, endpoint: str, serving: bool) -> int:
-    """Show the state of one server, for health checks.
+def probe_command(options: ConnectionOptions, endpoint: str | None, serving: bool) -> int:
+    """Show the state of one server or host, for health checks.
 
-    Sends one request to ENDPOINT, without retries. Exits with 4 if there is no answer.
+    Sends one request to ENDPOINT, without retries. Exits with 4 if there is no answer. With --data and without
+    ENDPOINT, it checks the host on this machine, which is serving only if all its servers are.
 
     \b
     twisted-kv probe --timeout 5 tcp:127.0.0.1:7101
     twisted-kv probe --timeout 5 --serving tcp:127.0.0.1:7101
+    twisted-kv --data /var/lib/kv probe --serving
     """
-    parse_endpoint(endpoint)
+    if endpoint is not None:
+        parse_endpoint(endpoint)
+    elif options.data is None:
+        raise click.UsageError(
+            "Missing argument 'ENDPOINT': name a server, or give --data for a host."
+        )
+    elif (directory := HostDirectory(Path(expand_home(options.data)))).is_in_use and directory.load() is None:
+        return _report(options, {"host": {"role": "waiting"}}, serving)
 
     async def work(reactor: Any) -> int:
+        asked = endpoint or read_access(options.data or "")[0][0]
         network = options.network(reactor)
         try:
-            members = await query_members(network, endpoint, options.timeout_seconds)
+            return _report(options, await query_members(network, asked, options.timeout_seconds), serving)
         finally:
             await network.close()
-        if options.as_json:
-            render.write_json({kind: member["role"] for kind, member in members.items()})
-        else:
-            render.write_line(", ".join(f"{kind} {member['role']}" for kind, member in members.items()))
-        problems = [problem for kind, member in members.items() if (problem := _serving_problem(kind, member))]
-        if serving and problems:
-            write_error("; ".join(problems))
-            return ExitStatus.NO
-        return ExitStatus.DONE
 
     return run(work)
+
+
+def _report(options: ConnectionOptions, members: Mapping[str, Mapping[str, Any]], serving: bool) -> int:
+    if options.as_json:
+        render.write_json({kind: member["role"] for kind, member in members.items()})
+    else:
+        render.write_line(", ".join(f"{kind} {member['role']}" for kind, member in members.items()))
+    problems = [problem for kind, member in members.items() if (problem := _serving_problem(kind, member))]
+    if serving and problems:
+        write_error("; ".join(problems))
+        return ExitStatus.NO
+    return ExitStatus.DONE
 
 
 async def query_members(network: IPlainNetwork, endpoint: str, timeout: float) -> Mapping[str, Mapping[str, Any]]:
@@ -75,6 +92,11 @@ async def query_members(network: IPlainNetwork, endpoint: str, timeout: float) -
 
 def _serving_problem(kind: str, member: Mapping[str, Any]) -> str:
     """Return why a member is not serving; "" if it is."""
+    if member["role"] == "waiting":
+        return "it belongs to no cluster yet"
+    if kind == "host":
+        servers = [f"{name}: {problem}" for name, problem in member["server_problems"].items() if problem]
+        return "; ".join(servers) if member["leader"] else "it cannot report to the controllers"
     if not member["leader"]:
         return f"it knows no leader of its {kind}"
     if member.get("other_group_joined"):

@@ -4,12 +4,14 @@ from __future__ import annotations
 
 import json
 import os
+from contextlib import suppress
 from datetime import UTC, datetime
 from functools import partial
 from pathlib import Path
 from typing import Any
 
 import click
+import msgspec
 from click.shell_completion import get_completion_class
 
 from twisted_kv.admin import debug_bundle
@@ -21,7 +23,8 @@ from twisted_kv.cli.options import ConnectionOptions, PathParameter, pass_connec
 from twisted_kv.cluster_status import collector
 from twisted_kv.cluster_status import query as asking
 from twisted_kv.cluster_status.report import to_plain
-from twisted_kv.errors import Overloaded, Unavailable
+from twisted_kv.errors import KVError, Overloaded, Unavailable
+from twisted_kv.hosts.host_admin import HostAdmin
 
 SUPPORT = cli.add_section("Support")
 
@@ -41,7 +44,8 @@ def debug() -> None:
 def bundle_command(options: ConnectionOptions, file: Path) -> int:
     """Write a new FILE for a bug report.
 
-    The file contains the status, the last events, configurations and versions, but no keys or values.
+    The file contains the status, the hosts, the last events, configurations and versions, but no keys, values or
+    secrets.
 
     Its manifest lists what it contains and what was left out. It is written even if no server answers.
 
@@ -49,7 +53,7 @@ def bundle_command(options: ConnectionOptions, file: Path) -> int:
     twisted-kv debug bundle report.tar.gz
     """
 
-    async def work(_: Any, admin: Any, network: Any, controllers: list[str]) -> int:
+    async def work(reactor: Any, admin: Any, network: Any, controllers: list[str]) -> int:
         report = await collector.StatusCollector(network, controllers).collect()
         try:
             newest = await admin.query(-1, timeout=options.timeout_seconds)
@@ -58,11 +62,16 @@ def bundle_command(options: ConnectionOptions, file: Path) -> int:
             history = [*await wait_for_all([query(num) for num in range(first, newest.num)]), newest]
         except (Unavailable, Overloaded):
             history = None
+        hosts = None
+        if history is not None:
+            with suppress(KVError):  # older controllers do not know the request
+                overview = await HostAdmin(admin, network, reactor, options.timeout_seconds).overview()
+                hosts = msgspec.to_builtins(overview) if overview.hosts else None
         endpoints = dict.fromkeys(member.endpoint for members in report.all_groups.values() for member in members)
         events = await asking.query_events(network, list(endpoints))
         taken_at = datetime.now(UTC).isoformat(timespec="seconds")
         given = {"controllers": list(options.controllers), "timeout": options.timeout}
-        contents = debug_bundle.make_bundle(to_plain(report), history, events, given, os.environ, taken_at)
+        contents = debug_bundle.make_bundle(to_plain(report), history, events, given, os.environ, taken_at, hosts)
         debug_bundle.write(file, contents)
         if options.as_json:
             render.write_json(json.loads(contents["manifest.json"]))

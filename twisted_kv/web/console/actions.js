@@ -1,6 +1,7 @@
 // Logs in a user, plans a change and makes it.
 
 import * as groups from "./groups.js";
+import * as hosts from "./hosts.js";
 import * as keys from "./keys.js";
 import * as map from "./shard_map.js";
 import * as servers from "./servers.js";
@@ -27,6 +28,7 @@ function setLogin(next) {
   setText(button, isLoggedIn ? `Log out${login.name ? ` ${login.name}` : ""}` : login.way_in === "press" ? "Take the controls" : "Log in");
   const leave = (gid) => plan({ kind: "leave", gid }, `Remove group ${gid}`);
   groups.setActions(login.may_change ? { leave, changeServers: servers.open } : null);
+  hosts.setActions(login.may_change ? plan : null);
   keys.setLogin(login);
   showMover();
 }

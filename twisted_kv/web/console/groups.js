@@ -7,6 +7,7 @@ const LAG_LATE = 100;
 const STALL_LATE = 250;
 const cards = new Map();
 let actions = null;
+let hosted = [];
 
 /** Set the functions that remove a group (by its gid) and change its servers; null: the user may not. */
 export function setActions(allowed) {
@@ -14,9 +15,16 @@ export function setActions(allowed) {
   for (const card of cards.values()) showButtons(card);
 }
 
+/** Set the groups whose servers the cluster places. It would undo a change of them by hand. */
+export function setHosted(groups) {
+  hosted = groups;
+  for (const card of cards.values()) showButtons(card);
+}
+
 function showButtons(card) {
-  card.leave.hidden = !actions || !card.listed;
-  card.servers.hidden = !actions || !(card.listed || card.isController);
+  const mayChange = actions && !hosted.includes(card.gid);
+  card.leave.hidden = !mayChange || !card.listed;
+  card.servers.hidden = !mayChange || !(card.listed || card.isController);
 }
 
 export function show(groups) {
@@ -51,7 +59,7 @@ function makeCard(gid) {
   const table = h("table", { "aria-labelledby": `g${gid}-title` }, h("thead", {}, row), body);
   const element = h("article", { class: "group", id: `g${gid}`, "aria-labelledby": `g${gid}-title` });
   element.append(h("header", {}, ...(isController ? [] : [chip]), title, facts, servers, ...(isController ? [] : [leave])), why, table);
-  return { element, chip, facts, why, body, leave, servers, isController, rows: new Map(), listed: !isController };
+  return { gid, element, chip, facts, why, body, leave, servers, isController, rows: new Map(), listed: !isController };
 }
 
 function updateCard(card, group) {

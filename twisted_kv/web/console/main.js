@@ -45,7 +45,8 @@ function draw(parts) {
   assignColours([...cluster.shards, ...groupList.map((group) => group.group).filter((gid) => gid !== "controller")]);
   if (parts.cluster || parts.loads || parts.moves || parts.groups) map.show(cluster.shards, loads, data.moves.filter((move) => move.phase !== "leaving"), left);
   if (parts.groups || parts.cluster) groups.show(groupList);
-  if (parts.hosts) hosts.show(data.hosts);
+  if (data.placement) groups.setHosted(data.placement.hosted_groups);
+  if (parts.hosts || parts.placement) hosts.show(data.hosts, data.placement);
   moves.show(data.moves, data.seen);
   if (parts.timeline) timeline.show(data.timeline, data.seen);
   else timeline.strip(data.seen);
@@ -70,7 +71,7 @@ function placeKeys(areFirst) {
 }
 
 function hasProblem(groupList) {
-  return [...groupList, ...data.hosts].some((each) => each.trouble);
+  return groupList.some((group) => group.trouble) || hosts.troubles(data.hosts, data.placement).length > 0;
 }
 
 function drawFigures(cluster, groupList) {
@@ -99,7 +100,7 @@ function drawFigures(cluster, groupList) {
 
 function drawProblems(cluster, groupList, here) {
   const lines = groupList.filter((group) => group.trouble).map((group) => [`#g${group.group}`, group.trouble]);
-  lines.unshift(...data.hosts.filter((host) => host.trouble).map((host) => ["#hosts-title", host.trouble]));
+  lines.unshift(...hosts.troubles(data.hosts, data.placement).map((text) => ["#hosts-title", text]));
   if (cluster.trouble) lines.unshift(["", cluster.trouble]);
   for (const text of here.wrong) lines.push(["", `here: ${text}`]);
   for (const each of cluster.strangers) lines.push(["", `${each.endpoint} is listed in group ${each.listed}, but belongs to ${each.gid === each.listed ? "another group with this gid" : each.gid ? `group ${each.gid}` : "the controllers"}`]);

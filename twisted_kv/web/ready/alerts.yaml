@@ -41,6 +41,47 @@ groups:
           summary: "{{ $labels.instance }} cannot be scraped"
           description: A group serves as long as a majority of its members is up.
 
+      # The next five rules are for a cluster of kv-host. The leader of the controllers reports on all hosts.
+      - alert: TwistedKvHostSilent
+        expr: max by (job, host) (twisted_kv_host_silent_seconds) > 0
+        for: 1m
+        labels: {severity: warning}
+        annotations:
+          summary: "Host {{ $labels.host }} does not report to the controllers"
+          description: Start it again, or run twisted-kv host remove if it is gone for good.
+
+      - alert: TwistedKvServerNotReady
+        expr: twisted_kv_server_ready == 0
+        for: 10m
+        labels: {severity: warning}
+        annotations:
+          summary: "{{ $labels.server }} on {{ $labels.instance }} does not run, or is not ready"
+          description: /readyz of the host and twisted-kv host list show the reason.
+
+      - alert: TwistedKvPlacementBlocked
+        expr: max by (job) (twisted_kv_placement_blocked) > 0
+        for: 5m
+        labels: {severity: warning}
+        annotations:
+          summary: The cluster cannot replace or move a server without an administrator
+          description: twisted-kv host list shows the reason. Usually the cluster needs a further host.
+
+      - alert: TwistedKvHostCannotReport
+        expr: twisted_kv_host_reports == 0
+        for: 2m
+        labels: {severity: warning}
+        annotations:
+          summary: "{{ $labels.instance }} cannot report to the controllers"
+          description: If all hosts have this alert, the controllers have no majority. Otherwise check the network.
+
+      - alert: TwistedKvGroupUnserved
+        expr: max by (job) (twisted_kv_hosts_survived) < 0
+        for: 1m
+        labels: {severity: critical}
+        annotations:
+          summary: A group of the cluster has no leader
+          description: Some keys are unavailable. twisted-kv host list shows the hosts of the group.
+
       - alert: TwistedKvNoLeader
         expr: max by (job, kind, gid) (twisted_kv_has_leader * twisted_kv_voter) == 0
         for: 15s
@@ -51,10 +92,12 @@ groups:
             No voter knows a leader, so no request is answered. Most likely a majority of the members is down, or they
             cannot reach each other; /readyz?verbose of each one shows its checks.
 
+      # A cluster of hosts removes groups by itself; TwistedKvGroupUnserved covers it.
       - alert: TwistedKvGroupGone
         expr: >-
           max by (job, kind, gid) (max_over_time(twisted_kv_formed[1h]))
           unless on (job, kind, gid) max by (job, kind, gid) (twisted_kv_formed)
+          unless on (job) twisted_kv_hosts_survived
         for: 1m
         labels: {severity: critical}
         annotations:
@@ -119,7 +162,7 @@ groups:
         for: 2m
         labels: {severity: warning}
         annotations:
-          summary: "The reactor of {{ $labels.instance }} is blocked at times"
+          summary: "The reactor of {{ $labels.instance }} {{ $labels.server }} is blocked at times"
           description: >-
             Nothing was answered for {{ $value | humanizeDuration }} in the last minute; from 0.4 s on, a leader is
             replaced. Possible causes: too few cores, a slow disk, large requests.
