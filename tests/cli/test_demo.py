@@ -15,17 +15,21 @@ from twisted.python.failure import Failure
 from twisted_kv.cli import demo as tour
 from twisted_kv.cli.demo import Demo, demo, python_texts
 from twisted_kv.errors import CommandRefused, OutcomeUnknown, Unavailable
-from twisted_kv.interfaces import NotSent
-from twisted_kv.state_machine.configuration import Configuration, GroupEntry
-from twisted_kv.state_machine.controller.rebalance import rebalance
+from twisted_kv.hosts.host_directory import HostDirectory
+from twisted_kv.hosts.messages import HostSummary, Overview, ServerSummary
+from twisted_kv.hosts.tokens import JoinToken
+from twisted_kv.state_machine.hosts import PlacementSettings
 
-SHARDS = 16
 WRITE_SECONDS = 0.01
+PLACING_SECONDS = 1.0
+TOKEN = JoinToken(("tcp:a:1",), "cluster", b"", "secret")
 
 
 class Child:
-    def __init__(self, name: str) -> None:
+    def __init__(self, name: str, options: tuple[str, ...], started_at: float) -> None:
         self.name = self.endpoint = name
+        self.options = options
+        self.started_at = started_at
         self.running = True
 
     def kill(self, signum: int) -> None:
@@ -38,14 +42,13 @@ class Child:
 
 
 class FakeCluster:
-    """A fake cluster in virtual time; the first running server of each group leads."""
+    """A fake cluster in virtual time. Each host gets one server a while after its start; that of the first leads."""
 
-    def __init__(self, reactor: Any = None, directory: Path | None = None) -> None:
+    def __init__(self, directory: Path, reactor: Any = None) -> None:
         self.clock = reactor or Clock()
-        self.directory = directory or Path("/none")
-        self.controllers: list[Child] = []
-        self.groups: dict[int, list[Child]] = {}
-        self.configuration_now = Configuration(shards=(0,) * SHARDS)
+        self.directory = directory
+        self.hosts: list[Child] = []
+        self.placing_seconds = PLACING_SECONDS
         self.data: dict[str, str] = {}
         self.lost: str | None = None
         self.writes: Exception | None = None
@@ -53,42 +56,30 @@ class FakeCluster:
 
     # Methods of the cluster of processes.
 
-    def start_controllers(self, count: int) -> None:
-        self.controllers = [Child(f"controller-{node}") for node in range(1, count + 1)]
-
-    def start_group(self, gid: int, count: int) -> None:
-        self.groups[gid] = [Child(f"group-{gid}-{node}") for node in range(1, count + 1)]
-
-    def spawn(self, child: Child) -> None:
-        assert not child.running
-        child.running = True
-
-    @property
-    def controller_endpoints(self) -> list[str]:
-        return [child.endpoint for child in self.controllers]
-
-    def endpoints(self, gid: int) -> list[str]:
-        return [child.endpoint for child in self.groups[gid]]
+    def start_host(self, *options: str) -> Child:
+        self.hosts.append(Child(f"host-{len(self.hosts) + 1}", options, self.clock.seconds()))
+        return self.hosts[-1]
 
     def stop(self) -> Deferred[None]:
         self.stopped += 1
         return succeed(None)
 
-    # Method of the network.
+    # Methods of the HostAdmin.
 
-    def ask(self, endpoint: str, name: str, *arguments: Any, timeout: float) -> Deferred[Any]:
-        for gid, children in {0: self.controllers, **self.groups}.items():
-            running = [child for child in children if child.running]
-            for child in running:
-                if child.endpoint == endpoint:
-                    role = "leader" if child is running[0] else "follower"
-                    owned = self.configuration_now.shards.count(gid) if gid else 0
-                    return succeed({"role": role, "term": 1, "shards": owned, "migrations": 0, "keys": owned})
-        return fail(NotSent())
+    async def make_token(self, *_: Any) -> JoinToken:
+        return TOKEN
+
+    async def overview(self) -> Overview:
+        hosts = []
+        for node, child in enumerate(self.hosts, 1):
+            server = ServerSummary(f"group-1-{node}", 1, node, "", "leader" if node == 1 else "voter")
+            is_placed = child.running and self.clock.seconds() >= child.started_at + self.placing_seconds
+            hosts.append(HostSummary(child.name, "", child.endpoint, "", 1, "active", 0, 0, 0, (server,) * is_placed))
+        return Overview("", PlacementSettings(), tuple(hosts), (), 1, None, ())
 
     # Methods of the Clerks.
 
-    def put(self, key: str, value: str) -> Deferred[None]:
+    def put(self, key: str, value: str, timeout: float = 0) -> Deferred[None]:
         if self.writes is not None:
             return fail(self.writes)
         self.data[key] = value
@@ -96,23 +87,6 @@ class FakeCluster:
 
     def get(self, key: str) -> Deferred[Any]:
         return succeed("" if key == self.lost else self.data[key])
-
-    def configuration(self) -> Deferred[Configuration]:
-        return succeed(self.configuration_now)
-
-    def join(self, groups: dict[int, list[str]]) -> Deferred[Configuration]:
-        joined = {member.gid: member for member in self.configuration_now.members}
-        joined |= {gid: GroupEntry(gid, 1, tuple(endpoints)) for gid, endpoints in groups.items()}
-        return self._change(joined)
-
-    def leave(self, gids: list[int]) -> Deferred[Configuration]:
-        return self._change({m.gid: m for m in self.configuration_now.members if m.gid not in gids})
-
-    def _change(self, members: dict[int, GroupEntry]) -> Deferred[Configuration]:
-        before = self.configuration_now
-        shards = tuple(rebalance(before.shards, sorted(members)))
-        self.configuration_now = Configuration(before.num + 1, shards, tuple(members.values()))
-        return deferLater(self.clock, 10 * WRITE_SECONDS).addCallback(lambda _: self.configuration_now)
 
     def close(self) -> Deferred[None]:
         return succeed(None)
@@ -134,56 +108,59 @@ def no_bar(title: str, total: int) -> Iterator[Callable[[int], None]]:
     yield lambda done: None
 
 
-def walk(cluster: FakeCluster) -> list[str]:
+@pytest.fixture(autouse=True)
+def fake_admin(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(tour, "HostAdmin", lambda cluster, *_: cluster)
+
+
+def walk(cluster: Any, **options: Any) -> list[str]:
     lines: list[str] = []
-    guide = Demo(cluster.clock, cluster, cluster, lambda _: cluster, lambda _: cluster, lines.append, no_bar)  # type: ignore[arg-type]
+    guide = Demo(cluster.clock, cluster, cluster, lambda _: cluster, lambda _: cluster, lines.append, no_bar, **options)
     cluster.result(guide.run({f"text/{number}": "x" * number for number in range(600)}))
     return lines
 
 
-def test_all_steps_print_their_duration() -> None:
+def test_the_host_of_a_leader_is_killed_and_replaced(tmp_path: Path) -> None:
     """Each step prints a title, and a result with its duration."""
-    cluster = FakeCluster()
+    cluster = FakeCluster(tmp_path)
     lines = walk(cluster)
-    assert len(lines) == 16
+    assert len(lines) == 12
     assert all(line.endswith(" s)") for line in lines[1::2])
-    output = "\n".join(lines)
-    for word in (
-        "9 processes",
-        "loading 600 texts",
-        "SIGKILL",
-        "group-100-2 leads after group-100-1 was killed",
-        "102",
-        "removing group 101",
-    ):
-        assert word in output
-    assert cluster.configuration_now.groups.keys() == {100, 102}
-    assert all(child.running for children in cluster.groups.values() for child in children)
+    for word in ("loading 600 texts", "host-3 runs group-1-3", "SIGKILL", "host-1 ran group-1-1", "host-4 runs"):
+        assert word in "\n".join(lines)
+    assert [child.running for child in cluster.hosts] == [False, True, True, True]
+    assert [TOKEN.text in child.options for child in cluster.hosts] == [False, True, True, True]
 
 
-def test_the_demo_writes_while_shards_move() -> None:
-    """Both when a group joins and when one leaves."""
-    cluster = FakeCluster()
+def test_the_demo_writes_while_hosts_come_and_go_and_reads_that_back(tmp_path: Path) -> None:
+    cluster = FakeCluster(tmp_path)
     lines = walk(cluster)
-    assert sum(key.startswith("tour/moving/") for key in cluster.data) >= 5
-    assert "shards moved" in lines[11]
-    assert "writes meanwhile" in lines[11]
-    assert "holds nothing more" in lines[13]
+    assert all("meanwhile" in line for line in lines[5:10:2])
+    assert len(cluster.data) > 650
+    assert f"all {len(cluster.data) - 1} values" in lines[-1]
 
 
-def test_a_lost_value_is_an_error() -> None:
+def test_the_options_become_settings_of_the_cluster(tmp_path: Path) -> None:
+    cluster = FakeCluster(tmp_path)
+    walk(cluster, replicas=5, consensus="paxos")
+    request = HostDirectory(tmp_path / "host-1").take_init_request()
+    assert request is not None and (request.settings.replicas, request.settings.consensus) == (5, "paxos")
+    assert sum(child.running for child in cluster.hosts) == 5
+
+
+def test_a_lost_value_is_an_error(tmp_path: Path) -> None:
     """The command then exits with 1."""
-    cluster = FakeCluster()
+    cluster = FakeCluster(tmp_path)
     cluster.lost = "text/7"
-    with pytest.raises(CommandRefused, match=r"1 of 600 .*text/7"):
+    with pytest.raises(CommandRefused, match=r"1 of \d+ .*text/7"):
         walk(cluster)
 
 
-def test_a_cluster_that_does_not_start_is_an_error(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_servers_that_are_not_placed_are_an_error(monkeypatch: pytest.MonkeyPatch, tmp_path: Path) -> None:
     monkeypatch.setattr(tour, "STEP_SECONDS_MAX", 0.0)
-    cluster = FakeCluster()
-    monkeypatch.setattr(cluster, "ask", lambda *args, **kwargs: fail(NotSent()))
-    with pytest.raises(CommandRefused, match="controller has a leader"):
+    cluster = FakeCluster(tmp_path)
+    cluster.placing_seconds = float("inf")
+    with pytest.raises(CommandRefused, match="all servers are in place"):
         walk(cluster)
 
 
@@ -201,8 +178,8 @@ class DemoRunner:
         monkeypatch.setattr(tour, "PBNetwork", lambda reactor: self.clusters[0])
         monkeypatch.setattr(tour, "python_texts", lambda: {"a": "text"})
 
-    def make(self, reactor: Any, directory: Path, consensus: str) -> FakeCluster:
-        self.clusters.append(FakeCluster(reactor, directory))
+    def make(self, reactor: Any, directory: Path) -> FakeCluster:
+        self.clusters.append(FakeCluster(directory, reactor))
         return self.clusters[0]
 
     def demo(self, keep: bool = False) -> Deferred[None]:
@@ -231,7 +208,7 @@ def test_keep_leaves_the_cluster_running_until_ctrl_c(monkeypatch: pytest.Monkey
     for _ in range(1000):
         runner.clock.advance(WRITE_SECONDS)
     assert not done.called
-    assert "TWISTED_KV_CONTROLLERS=controller-1,controller-2,controller-3" in runner.lines[-2]
+    assert "TWISTED_KV_CONTROLLERS=host-2,host-3,host-4" in runner.lines[-2]
     assert runner.clusters[0].stopped == 0
     done.addErrback(lambda failure: None)
     done.cancel()

@@ -1,4 +1,4 @@
-"""Makes the screenshots of docs/console.md: a real cluster under load, then moving shards.
+"""Makes the screenshots of docs/console.md: a real cluster of hosts under load, then while a host is removed.
 
 Needs the same programs as the tests of the console.
 
@@ -7,20 +7,20 @@ python tests/console/screenshots.py [FOLDER]
 
 from __future__ import annotations
 
+import json
 import subprocess
 import sys
-import threading
 from pathlib import Path
 from tempfile import TemporaryDirectory
 from typing import Any
 
-sys.path.insert(0, str(Path(__file__).resolve().parent))
+sys.path[:0] = [str(Path(__file__).resolve().parent.parent / name) for name in ("console", "hosts")]
 
 from browser import missing, opened
-from served_cluster import ServedCluster
+from real_hosts import RealHosts
 
 SCREENSHOTS = Path(__file__).resolve().parent.parent.parent / "docs" / "pictures"
-WIDE = {"width": 1160, "height": 690}
+WIDE = {"width": 1160, "height": 760}
 LIVE = '#live[data-state="live"]'
 
 
@@ -34,40 +34,50 @@ class Camera:
 
     def page(self) -> Any:
         page = self._browser.new_context(viewport=WIDE, color_scheme="light", reduced_motion="reduce").new_page()
-        page.set_default_timeout(60_000)
+        page.set_default_timeout(300_000)
         page.goto(self._address)
         page.wait_for_selector(LIVE)
         page.wait_for_selector(".cell")
         return page
 
-    def take(self, page: Any, name: str) -> None:
+    def take(self, page: Any, name: str, state: str) -> None:
+        """Wait for a selector: on a busy machine, the console reports blocked servers for a while."""
+        page.wait_for_selector(state, state="attached")
         path = self._folder / f"console-{name}.png"
         page.screenshot(path=path)
         sys.stdout.write(f"{path}: {path.stat().st_size // 1000} kB\n")
 
 
-def load_on(cluster: ServedCluster, seconds: int) -> subprocess.Popen[bytes]:
-    """Start a benchmark of the cluster."""
-    command = [sys.executable, "-m", "twisted_kv.cli", "-c", cluster.controller, "bench", "--seconds", str(seconds)]
-    return subprocess.Popen(command, stdout=subprocess.DEVNULL, stderr=subprocess.DEVNULL)
+def load(hosts: RealHosts, count: int, size: int) -> None:
+    """Write this number of values of this size."""
+    lines = [json.dumps({"key": f"key {number}", "value": "x" * size}) + "\n" for number in range(count)]
+    hosts.kv("load", "-", input="".join(lines))
 
 
-def take_all(cluster: ServedCluster, camera: Camera) -> None:
+def take_all(hosts: RealHosts, browser: Any, folder: Path) -> None:
     """Bring the cluster into each state, and make its screenshot."""
+    hosts.start(1, "--zone", "a", "--web", f"tcp:9100:interface={hosts.address(1)}", "--insecure", servers=2)
+    token = hosts.kv("host", "init", "--shards", 64).splitlines()[-1]
+    for number, zone in ((2, "b"), (3, "c"), (4, "c")):
+        hosts.start(number, "--zone", zone, "--join", token, "--insecure", servers=2)
+    hosts.settle(1, 2, 3, 4)
+    load(hosts, 1000, 20_000)
+    camera = Camera(browser, f"http://{hosts.address(1)}:9100/console/", folder)
     page = camera.page()
-    cluster.load(1000, 2000)
-    load = load_on(cluster, 12)
-    page.wait_for_timeout(8000)
-    page.locator("#s3").click()
-    camera.take(page, "light")
-    load.wait()
-    leaving = threading.Thread(target=cluster.kv, args=("leave", "200"))
-    cluster.load(150, 200_000)
-    page.locator(".cell").last.click()
-    leaving.start()
-    page.wait_for_selector('.move:has(progress[value]):has-text("/s")')
-    camera.take(page, "migration")
-    leaving.join()
+    bench = [sys.executable, "-m", "twisted_kv.cli", "--data", str(hosts.data(1)), "bench", "--seconds", "600"]
+    with subprocess.Popen([*bench, "--clients", "1"], stdout=subprocess.DEVNULL) as running:
+        try:
+            page.wait_for_selector('#figures div:has-text("operations/s") dd:text-matches("[1-9]")')
+            page.get_by_role("button", name="Take the controls").click()
+            page.locator("#login-do").click()
+            page.wait_for_selector(".host button")
+            camera.take(page, "light", "#attention[hidden]")
+        finally:
+            running.terminate()
+    page.locator(".host button").last.click()
+    page.locator("#plan-do").click()
+    page.wait_for_selector('.host:has-text("leaving")')
+    camera.take(page, "migration", "main:has(#attention[hidden]):has(#steps li)")
 
 
 def main() -> int:
@@ -77,13 +87,8 @@ def main() -> int:
         return 1
     folder = Path(sys.argv[1]) if len(sys.argv) > 1 else SCREENSHOTS
     folder.mkdir(parents=True, exist_ok=True)
-    with TemporaryDirectory() as directory, opened() as browser:
-        cluster = ServedCluster(Path(directory), shards=64)
-        try:
-            cluster.begin()
-            take_all(cluster, Camera(browser, cluster.page(), folder))
-        finally:
-            cluster.end()
+    with TemporaryDirectory() as directory, opened() as browser, RealHosts(directory, "127.0.1") as hosts:
+        take_all(hosts, browser, folder)
     return 0
 
 

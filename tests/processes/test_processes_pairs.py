@@ -240,5 +240,5 @@ async def test_a_group_of_two_fails_over_after_the_controllers_were_recovered(tm
 def test_the_demo_with_groups_of_two():
     command = [sys.executable, "-m", "twisted_kv.cli", "demo", "--replicas", "2"]
     output = subprocess.run(command, capture_output=True, text=True, timeout=TEST_SECONDS, check=True).stdout
-    for text in ("7 processes are running", "has caught up, and votes", "every value was read back"):
+    for text in ("host-4 runs", "the other hosts serve all keys", "every value was read back"):
         assert text in output

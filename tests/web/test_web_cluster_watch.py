@@ -97,6 +97,7 @@ def test_a_browser_gets_everything_and_then_changes(env: Env) -> None:
         "moves",
         "loads",
         "timeline",
+        "placement",
         "slow",
         "here",
         "seen",

@@ -4,18 +4,32 @@ import re
 from itertools import product
 from pathlib import Path
 from typing import Any
+from unittest.mock import Mock
 
 import yaml
-from fake_server import PEERS, FakeNetwork, FakeRefusals, Replica, controller_view, group_view, server_of
+from fake_server import (
+    PEERS,
+    FakeNetwork,
+    FakeRefusals,
+    Port,
+    ReactorLag,
+    Replica,
+    controller_view,
+    group_view,
+    server_of,
+)
 from twisted.internet.task import Clock
 
 import twisted_kv.web
 from twisted_kv.consensus.types import Role
+from twisted_kv.hosts.messages import HostSummary, Overview, StepSummary
+from twisted_kv.placement.layout import Action
 from twisted_kv.replica.stats import Histogram
+from twisted_kv.state_machine.hosts import PlacementSettings
 from twisted_kv.transport.protocol import KV_READ, KV_WRITE, NotLeading, Outcomes, Rejected
 from twisted_kv.web.metric_definitions import METRICS
 from twisted_kv.web.metric_values import samples_of
-from twisted_kv.web.server_view import MemberView
+from twisted_kv.web.server_view import HostView, MemberView, ServerView
 
 GROUP = ("group", "100", "1")
 
@@ -153,11 +167,38 @@ def test_before_the_directories_are_open_only_the_version_is_known() -> None:
     assert [sample.name for sample in samples_of(None, None)] == ["twisted_kv_build_info"]
 
 
+def of_hosts() -> dict[tuple[str, tuple[str, ...]], Any]:
+    """Return (name, labels) → value for a host, and for a leader of the controllers with a silent host."""
+    unused: Any = None
+    states = (("a", "active", 0.0), ("b", "active", 7.5), ("c", "removed", 90.0))
+    hosts = tuple([HostSummary(name, "", "", "", 1, state, silent, 0, 0, ()) for name, state, silent in states])
+    steps = tuple([StepSummary(action, "") for action in (Action.BLOCKED, Action.NOTE, Action.WAIT, Action.ADD)])
+    overview = Overview("", PlacementSettings(), hosts, steps, -3, None, ())
+    host = HostView("a", tuple, str, lambda: {"controller-1": "", "group-1-1": "it is stopping"}, unused, unused)
+    server = ServerView((), Port(), unused, ReactorLag(), host=host, placement=lambda: overview)
+    return {(name, labels): value for name, labels, value in samples_of(server, Mock())}
+
+
+def test_hosts_and_placement() -> None:
+    expected = {
+        ("twisted_kv_host_reports", ()): 1,
+        ("twisted_kv_server_ready", ("controller-1",)): 1,
+        ("twisted_kv_server_ready", ("group-1-1",)): 0,
+        ("twisted_kv_host_silent_seconds", ("a",)): 0,
+        ("twisted_kv_host_silent_seconds", ("b",)): 7.5,
+        ("twisted_kv_hosts_survived", ()): -1,
+        ("twisted_kv_placement_steps", ()): 2,
+        ("twisted_kv_placement_blocked", ()): 1,
+    }
+    assert of_hosts().items() >= expected.items()
+    assert ("twisted_kv_host_silent_seconds", ("c",)) not in of_hosts()
+
+
 def test_every_metric_has_a_value(tmp_path: Path) -> None:
     view = group_view(tmp_path, Replica())
     view.member.stats.count_answer(KV_WRITE, Outcomes)
     returned = {f"twisted_kv_{name[0]}" for name in values(view, guard=FakeRefusals())}
-    assert returned == METRICS.keys()
+    assert returned | {name for name, _ in of_hosts()} == METRICS.keys()
 
 
 def test_a_lone_server_and_spares(tmp_path: Path) -> None:

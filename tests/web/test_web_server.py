@@ -74,7 +74,7 @@ async def test_without_members_it_is_alive_and_not_ready(env: Env) -> None:
     assert await env.ask("/livez") == (200, "alive\n")
     assert await env.ask("/readyz") == (
         503,
-        "not ready: server: directory: the server has not opened its directories yet\n",
+        "not ready: server: directory: the server has not opened its directories yet, or waits for a cluster\n",
     )
     status, text = await env.ask("/metrics")
     assert status == 200
@@ -165,7 +165,9 @@ async def test_a_host_answers_for_its_servers(env: Env) -> None:
     own[0] = ""
     assert (await env.ask("/readyz"))[0] == 503
     _, text = await env.ask("/metrics")
-    assert text.endswith('# HELP a_total A.\n# TYPE a_total counter\na_total{server="1"} 1.0\na_total{server="2"} 1.0\n')
+    assert text.endswith(
+        '# HELP a_total A.\n# TYPE a_total counter\na_total{server="1"} 1.0\na_total{server="2"} 1.0\n'
+    )
     assert 'twisted_kv_server_ready{server="group-1-1"} 0.0' in text and "twisted_kv_host_reports 1.0" in text
     servers["group-1-1"] = ""
     assert await env.ask("/readyz") == (200, "ready\n")

@@ -3,11 +3,13 @@
 from __future__ import annotations
 
 import os
+import secrets
 import shutil
 import signal
 import socket
 import sys
 from collections.abc import Sequence
+from contextlib import suppress
 from dataclasses import dataclass, field
 from pathlib import Path
 from typing import Any
@@ -16,8 +18,14 @@ from twisted.internet.defer import Deferred, DeferredList
 from twisted.internet.protocol import ProcessProtocol
 from twisted.python.failure import Failure
 
+from twisted_kv.errors import CommandRefused
+
 STOP_SECONDS = 10.0
 MIXED = "mixed"
+HOST_PORTS = 10
+"""The ports that are left free for one host and its servers."""
+UNUSED_PORTS = range(20_000, 32_000, HOST_PORTS)
+"""Below the ports that the kernel chooses for connections."""
 
 
 @dataclass(eq=False)
@@ -74,6 +82,7 @@ class LocalCluster:
         self.directory = directory
         self.controllers: list[Child] = []
         self.groups: dict[int, list[Child]] = {}
+        self.hosts: list[Child] = []
 
     @property
     def controller_endpoints(self) -> list[str]:
@@ -95,6 +104,22 @@ class LocalCluster:
             extra += ["--controller", endpoint]
         self.groups[gid] = self._children(f"group-{gid}", "kv-group", count, extra)
 
+    def start_host(self, *options: str) -> Child:
+        """Start a further kv-host without TLS. It waits for a cluster unless the options contain a token."""
+        name, port = f"host-{len(self.hosts) + 1}", _free_port_range([host.endpoint for host in self.hosts])
+        arguments = ["kv-host", "--data", str(self.directory / name), "--port", str(port), "--insecure", *options]
+        self.hosts.append(Child(name, f"tcp:127.0.0.1:{port}", arguments))
+        self.spawn(self.hosts[-1])
+        return self.hosts[-1]
+
+    def start_node(self, name: str) -> Child:
+        """Start a kv-node with the directory of this name."""
+        [port] = free_ports(1)
+        arguments = ["kv-node", "--data", str(self.directory / name), "--listen", f"tcp:{port}:interface=127.0.0.1"]
+        self.controllers.append(Child(name, f"tcp:127.0.0.1:{port}", arguments))
+        self.spawn(self.controllers[-1])
+        return self.controllers[-1]
+
     def spawn(self, child: Child) -> None:
         """Start a server, or start it again."""
         with open(self.directory / f"{child.name}.log", "ab") as log, open(os.devnull, "rb") as nothing:
@@ -105,7 +130,7 @@ class LocalCluster:
 
     async def stop(self) -> None:
         """Stop all servers with SIGTERM, and with SIGKILL after STOP_SECONDS."""
-        children = [child for group in [self.controllers, *self.groups.values()] for child in group]
+        children = [child for group in [self.hosts, self.controllers, *self.groups.values()] for child in group]
         for child in children:
             child.kill(signal.SIGTERM)
 
@@ -149,6 +174,17 @@ def free_ports(count: int) -> list[int]:
     finally:
         for each in listening:
             each.close()
+
+
+def _free_port_range(taken: Sequence[str]) -> int:
+    """Return the first of HOST_PORTS free ports of loopback. Hosts at the ``taken`` endpoints may not listen yet."""
+    for first in secrets.SystemRandom().sample(UNUSED_PORTS, len(UNUSED_PORTS)):
+        with suppress(OSError):
+            for port in range(first, first + HOST_PORTS):
+                socket.create_server(("127.0.0.1", port)).close()
+            if f"tcp:127.0.0.1:{first}" not in taken:
+                return first
+    raise CommandRefused(f"no {HOST_PORTS} ports in a row are free on 127.0.0.1")
 
 
 def _leave_in_time_wait(listening: socket.socket) -> None:

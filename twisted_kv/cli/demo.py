@@ -1,36 +1,41 @@
-"""The demo: starts a cluster on loopback, kills a leader, moves shards, and reads every acknowledged value back.
+"""The demo: grows a cluster of hosts on loopback, kills one of them, and reads every acknowledged value back.
 
 The values are texts that ship with Python.
 """
 
 from __future__ import annotations
 
+import secrets
 import shutil
 import signal
 import tempfile
 import time
-from collections.abc import Callable, Mapping
-from itertools import count
+from collections.abc import Awaitable, Callable, Mapping
 from pathlib import Path
 from typing import Any
 
 from twisted.internet.defer import CancelledError, Deferred, ensureDeferred
 from twisted.internet.task import deferLater
 
-from twisted_kv.admin.local_cluster import Child, LocalCluster
+from twisted_kv.admin.local_cluster import MIXED, Child, LocalCluster
 from twisted_kv.admin.waiting import wait_for_all
-from twisted_kv.cluster_status.query import member_status, query_all
+from twisted_kv.cluster_status.number_ranges import counted
 from twisted_kv.errors import CommandRefused, KVError
-from twisted_kv.state_machine.configuration import shard_of
-from twisted_kv.state_machine.members import PAIR
+from twisted_kv.hosts.host_admin import HostAdmin
+from twisted_kv.hosts.host_directory import HostDirectory, InitRequest
+from twisted_kv.hosts.messages import REPLACE_SECONDS_MIN, HostSummary, Overview
+from twisted_kv.hosts.tokens import VALID_SECONDS_DEFAULT
+from twisted_kv.state_machine.hosts import PlacementSettings
+from twisted_kv.state_machine.members import CONTROLLERS
 from twisted_kv.transport.network import PBNetwork
 
-CONTROLLERS = 3
+HOSTS_MIN = 3
+PLACES = ("--servers", "2")
 PARAGRAPH_CHARACTERS_MIN = 200
-STEP_SECONDS_MAX = 60.0
-POLL_SECONDS = 0.1
+STEP_SECONDS_MAX = 180.0
+POLL_SECONDS = 0.2
+WRITE_PAUSE_SECONDS = 0.02
 CALLS_IN_FLIGHT_MAX = 256
-MOVING_KEYS = 1000
 
 
 async def demo(
@@ -49,18 +54,18 @@ async def demo(
 
     Args:
         keep: leave the cluster running until this is cancelled.
-        consensus: as for ``LocalCluster``.
+        consensus: "raft", "paxos", or "mixed": Raft for the controllers and the first group, Paxos for the others.
         replicas: servers of each group.
     Raises:
         CommandRefused: a value was not read back, or the cluster did not work as expected.
     """
     began = time.monotonic()
     directory = Path(tempfile.mkdtemp(prefix="twisted-kv-demo-"))
-    cluster = LocalCluster(reactor, directory, consensus)
+    cluster = LocalCluster(reactor, directory)
     network = PBNetwork(reactor)
     keep_logs = True
     try:
-        tour = Demo(reactor, cluster, network, make_clerk, make_admin, write_line, bar, replicas)
+        tour = Demo(reactor, cluster, network, make_clerk, make_admin, write_line, bar, replicas, consensus)
         try:
             await tour.run(python_texts())
         except KVError as error:
@@ -69,8 +74,9 @@ async def demo(
         write_line(f"every value was read back; the demo took {time.monotonic() - began:.1f} s")
         if keep:
             write_line("the cluster runs until Ctrl-C; to use it in another terminal:")
-            write_line(f"    export TWISTED_KV_CONTROLLERS={','.join(cluster.controller_endpoints)}")
-            write_line("    twisted-kv status")
+            endpoints = ",".join([host.endpoint for host in cluster.hosts if host.running])
+            write_line(f"    export TWISTED_KV_CONTROLLERS={endpoints}")
+            write_line("    twisted-kv host list")
             await Deferred()
     except (CancelledError, BrokenPipeError):
         keep_logs = False
@@ -99,8 +105,8 @@ class Demo:
     """One run of the demo.
 
     Args:
-        network: sends status requests to the servers.
-        make_clerk, make_admin: create a Clerk and a ControllerClerk for the endpoints of the controllers.
+        network: sends the requests about hosts.
+        make_clerk, make_admin: create a Clerk and a ControllerClerk for the endpoints of hosts.
         write_line: writes a line.
         bar: a context manager that shows progress, called with title and total.
         replicas: servers of each group.
@@ -116,8 +122,10 @@ class Demo:
         write_line: Callable[[str], None],
         bar: Callable[[str, int], Any],
         replicas: int = 3,
+        consensus: str = "raft",
     ) -> None:
         self._replicas = replicas
+        self._consensus = consensus
         self._reactor = reactor
         self._cluster = cluster
         self._network = network
@@ -126,7 +134,6 @@ class Demo:
         self._make_clerk = make_clerk
         self._make_admin = make_admin
         self._written: dict[str, str] = {}
-        self._slowest_seconds = 0.0
 
     async def run(self, texts: Mapping[str, str]) -> None:
         """Run all steps.
@@ -134,23 +141,23 @@ class Demo:
         Raises:
             CommandRefused: a value was not read back, or the cluster did not work as expected.
         """
-        servers = f"{CONTROLLERS} controllers and 2 groups of {self._replicas}"
-        await self._run_step(f"starting {servers}, each its own twistd process", self._start())
-        clerk = self._make_clerk(self._cluster.controller_endpoints)
-        admin = self._make_admin(self._cluster.controller_endpoints)
+        await self._run_step("starting one host, and founding a cluster on it", self._found())
+        first = [self._cluster.hosts[0].endpoint]
+        clerk, controllers = self._make_clerk(first), self._make_admin(first)
+        admin = HostAdmin(controllers, self._network, self._reactor, STEP_SECONDS_MAX)
+        further = max(HOSTS_MIN, self._replicas) - 1
         try:
-            await self._run_step("joining groups 100 and 101", self._join(admin, 100, 101))
             await self._run_step(f"loading {len(texts)} texts that ship with Python", self._load(clerk, texts))
-            await self._run_step("reading all of them back", self._read_back(clerk))
-            await self._run_step("killing the leader of group 100 (SIGKILL)", self._kill_leader(clerk))
-            if self._replicas == PAIR:
-                await self._run_step("group 100 is degraded; waiting for its second server", self._wait_for_pair())
-            await self._run_step("starting and joining group 102 while writing", self._add_group(clerk, admin))
-            await self._run_step("removing group 101 while writing", self._remove_group(clerk, admin))
-            await self._run_step("reading everything back again", self._read_back(clerk))
+            title = f"starting {further} more hosts, each by one command with a token"
+            await self._run_step(title, self._write_during(clerk, self._grow(admin, further)))
+            title = "killing a host with all its servers (SIGKILL)"
+            await self._run_step(title, self._write_during(clerk, self._kill(admin, clerk)))
+            title = f"starting a new host; the cluster replaces a host that is silent for {REPLACE_SECONDS_MIN} s"
+            await self._run_step(title, self._write_during(clerk, self._grow(admin, 1)))
+            await self._run_step("reading everything back", self._read_back(clerk))
         finally:
             await clerk.close()
-            await admin.close()
+            await controllers.close()
 
     async def _run_step(self, title: str, work: Any) -> None:
         self._write_line(f"{title} …")
@@ -160,20 +167,59 @@ class Demo:
 
     # ── the steps ──────────────────────────────────────────────────────────────────────────────────
 
-    async def _start(self) -> str:
-        self._cluster.start_controllers(CONTROLLERS)
-        self._cluster.start_group(100, self._replicas)
-        self._cluster.start_group(101, self._replicas)
-        leader, _ = await self._wait_for_leader(self._cluster.controllers, "controller")
-        await self._wait_for_leader(self._cluster.groups[100], "group")
-        await self._wait_for_leader(self._cluster.groups[101], "group")
-        return f"{CONTROLLERS + 2 * self._replicas} processes are running; {leader.name} leads the controllers"
+    async def _found(self) -> str:
+        """Do what ``twisted-kv host init`` does."""
+        if self._consensus == MIXED:
+            # All new groups of a cluster use one algorithm, but a kv-node that it takes over keeps its own.
+            node = self._cluster.start_node("host-1")
+            await self._wait_until_serving(node)
+            node.kill(signal.SIGTERM)
+            await node.gone()
+        consensus = "paxos" if self._consensus == MIXED else self._consensus
+        settings = PlacementSettings(replicas=self._replicas, replace_seconds=REPLACE_SECONDS_MIN, consensus=consensus)
+        directory = HostDirectory(self._cluster.directory / "host-1")
+        directory.path.mkdir(mode=0o700, exist_ok=True)
+        directory.request_init(InitRequest(settings, "demo"))
+        host = self._cluster.start_host(*PLACES)
+        await self._wait_until_serving(host)
+        return f"{host.name} serves at {host.endpoint}"
 
-    async def _join(self, admin: Any, *gids: int) -> str:
-        configuration = await admin.join({gid: self._cluster.endpoints(gid) for gid in gids})
-        await self._wait_until_applied(configuration)
-        counts = ", ".join(f"{configuration.shards.count(gid)} to group {gid}" for gid in configuration.groups)
-        return f"configuration {configuration.num}: {len(configuration.shards)} shards, {counts}"
+    async def _wait_until_serving(self, child: Child) -> None:
+        clerk = self._make_clerk([child.endpoint])
+        try:
+            await clerk.put("tour/first", "hello", timeout=STEP_SECONDS_MAX)
+        finally:
+            await clerk.close()
+
+    async def _grow(self, admin: HostAdmin, hosts: int) -> str:
+        token = await admin.make_token(secrets.token_urlsafe(), VALID_SECONDS_DEFAULT, b"")
+        new = [self._cluster.start_host(*PLACES, "--join", token.text) for _ in range(hosts)]
+        running = {child.endpoint for child in self._cluster.hosts if child.running}
+
+        def is_complete(overview: Overview) -> bool:
+            """Each running host has servers, all of them vote, and a killed host has none left."""
+            used = {host.endpoint for host in overview.hosts if _names(host)}
+            roles = {server.role for host in overview.hosts for server in host.servers}
+            return used == running and roles <= {"leader", "voter", "deleted"} and overview.hosts_survived > 0
+
+        overview = await self._wait_until("all servers are in place", admin, is_complete)
+        placed = {host.endpoint: _names(host) for host in overview.hosts}
+        return "\n    ".join([f"{child.name} runs {placed[child.endpoint]}" for child in new])
+
+    async def _kill(self, admin: HostAdmin, clerk: Any) -> str:
+        def leading(overview: Overview) -> list[HostSummary]:
+            return [
+                host
+                for host in overview.hosts
+                if any(server.role == "leader" and server.gid != CONTROLLERS for server in host.servers)
+            ]
+
+        host = leading(await self._wait_until("a group has a leader", admin, leading))[-1]
+        [child] = [child for child in self._cluster.hosts if child.endpoint == host.endpoint]
+        child.kill(signal.SIGKILL)
+        await child.gone()
+        await self._read_back(clerk)
+        return f"{child.name} ran {_names(host)}; the other hosts serve all keys"
 
     async def _load(self, clerk: Any, texts: Mapping[str, str]) -> str:
         items = list(texts.items())
@@ -200,120 +246,42 @@ class Demo:
             )
         return f"all {len(keys)} values are as they were written"
 
-    async def _kill_leader(self, clerk: Any) -> str:
-        members = self._cluster.groups[100]
-        leader, _ = await self._wait_for_leader(members, "group")
-        shards = (await clerk.configuration()).shards
-        keys = (f"tour/killed/{number}" for number in count())
-        key = next(key for key in keys if shards[shard_of(key, len(shards))] == 100)
-        await self._put(clerk, key, "before")
-        leader.kill(signal.SIGKILL)
-        began = time.monotonic()
-        await self._put(clerk, key, "after")
-        pause = time.monotonic() - began
-        await leader.gone()
-        successor, _ = await self._wait_for_leader([child for child in members if child is not leader], "group")
-        self._cluster.spawn(leader)
-        return f"{successor.name} leads after {leader.name} was killed; the next write took {pause:.2f} s"
+    async def _write_during(self, clerk: Any, step: Awaitable[str]) -> str:
+        """Write until a step is complete; return its result, and a line about the writes."""
+        durations: list[float] = []
+        is_complete = False
 
-    async def _wait_for_pair(self) -> str:
-        async def check() -> bool:
-            _, status = await self._wait_for_leader(self._cluster.groups[100], "group")
-            return not status.get("alone")
+        async def write() -> None:
+            while not (is_complete and durations):
+                number, began = len(self._written), time.monotonic()
+                key, value = f"tour/{number}", f"written as number {number}"
+                await clerk.put(key, value, timeout=STEP_SECONDS_MAX)
+                durations.append(time.monotonic() - began)
+                self._written[key] = value
+                await deferLater(self._reactor, WRITE_PAUSE_SECONDS)
 
-        await self._wait_until("group 100 has two voters", check)
-        return "it was started again, has caught up, and votes"
-
-    async def _add_group(self, clerk: Any, admin: Any) -> str:
-        self._cluster.start_group(102, self._replicas)
-        await self._wait_for_leader(self._cluster.groups[102], "group")
-        before = (await clerk.configuration()).shards
-        return await self._write_during(clerk, before, admin.join({102: self._cluster.endpoints(102)}))
-
-    async def _remove_group(self, clerk: Any, admin: Any) -> str:
-        before = (await clerk.configuration()).shards
-        result = await self._write_during(clerk, before, admin.leave([101]))
-        await self._wait_until("group 101 holds nothing more", self._is_empty, 101)
-        return f"{result}; group 101 holds nothing more"
-
-    async def _write_during(self, clerk: Any, before: tuple[int, ...], change: Deferred[Any]) -> str:
-        """Write until a change of the configuration is complete."""
-        self._slowest_seconds = 0.0
-        writing = [True]
-        writer = ensureDeferred(self._write_until_stopped(clerk, writing))
+        writer = ensureDeferred(write())
         try:
-            configuration = await change
-            await self._wait_until_applied(configuration)
+            result = await step
+        except BaseException:
+            writer.addErrback(lambda _: None).cancel()
+            raise
         finally:
-            writing[0] = False
-            written = await writer
-        moved = sum(old != new for old, new in zip(before, configuration.shards, strict=True))
-        return f"{moved} shards moved; {written} writes meanwhile, the slowest took {self._slowest_seconds:.2f} s"
+            is_complete = True
+        await writer
+        return f"{result}\n    {counted(len(durations), 'write')} meanwhile, the slowest took {max(durations):.2f} s"
 
-    async def _write_until_stopped(self, clerk: Any, writing: list[bool]) -> int:
-        for number in count():
-            if not writing[0]:
-                break
-            await self._put(clerk, f"tour/moving/{number % MOVING_KEYS}", f"written as number {number}")
-        return number
-
-    async def _put(self, clerk: Any, key: str, value: str) -> None:
-        began = time.monotonic()
-        await clerk.put(key, value)
-        self._slowest_seconds = max(self._slowest_seconds, time.monotonic() - began)
-        self._written[key] = value
-
-    # ── status ─────────────────────────────────────────────────────────────────────────────────────
-
-    async def _wait_for_leader(self, children: list[Child], kind: str) -> tuple[Child, Mapping[str, Any]]:
-        """Wait until one of these servers leads; return it and its status."""
-        found: list[tuple[Child, Mapping[str, Any]]] = []
-
-        async def check() -> bool:
-            for child, status in await self._query_status(children, kind):
-                if status["role"] == "leader":
-                    found.append((child, status))
-            return bool(found)
-
-        await self._wait_until(f"{children[0].name.rsplit('-', 1)[0]} has a leader", check)
-        # If two claim to lead, the one with the higher term does.
-        return max(found, key=lambda each: int(each[1]["term"]))
-
-    async def _wait_until_applied(self, configuration: Any) -> None:
-        """Wait until the groups of a configuration serve their shards, and no shard moves."""
-
-        async def check() -> bool:
-            for gid in configuration.groups:
-                statuses = [status for _, status in await self._query_status(self._cluster.groups[gid], "group")]
-                leading = [status for status in statuses if status["role"] == "leader"]
-                owned = configuration.shards.count(gid)
-                if not any(status["shards"] == owned and not status["migrations"] for status in leading):
-                    return False
-            return True
-
-        await self._wait_until(f"configuration {configuration.num} is applied", check)
-
-    async def _is_empty(self, gid: int) -> bool:
-        statuses = [status for _, status in await self._query_status(self._cluster.groups[gid], "group")]
-        return any(
-            status["role"] == "leader" and not (status["shards"] or status["migrations"] or status["keys"])
-            for status in statuses
-        )
-
-    async def _query_status(self, children: list[Child], kind: str) -> list[tuple[Child, Mapping[str, Any]]]:
-        answers = await query_all(self._network, [child.endpoint for child in children if child.running], "status")
-        return [
-            (child, member_status(answers[child.endpoint], kind))
-            for child in children
-            if isinstance(answers.get(child.endpoint), dict)
-        ]
-
-    async def _wait_until(self, condition: str, check: Callable[..., Any], *args: Any) -> None:
+    async def _wait_until(self, condition: str, admin: HostAdmin, holds: Callable[[Overview], object]) -> Overview:
         deadline = time.monotonic() + STEP_SECONDS_MAX
-        while not await check(*args):
+        while not holds(overview := await admin.overview()):
             if time.monotonic() > deadline:
                 raise CommandRefused(
                     f"timed out after {STEP_SECONDS_MAX:.0f} s, waiting until {condition}; "
                     f"the logs are in {self._cluster.directory}"
                 )
             await deferLater(self._reactor, POLL_SECONDS)
+        return overview
+
+
+def _names(host: HostSummary) -> str:
+    return ", ".join([server.name for server in host.servers if server.role != "deleted"])

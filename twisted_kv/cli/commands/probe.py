@@ -43,9 +43,7 @@ def probe_command(options: ConnectionOptions, endpoint: str | None, serving: boo
     if endpoint is not None:
         parse_endpoint(endpoint)
     elif options.data is None:
-        raise click.UsageError(
-            "Missing argument 'ENDPOINT': name a server, or give --data for a host."
-        )
+        raise click.UsageError("Missing argument 'ENDPOINT': name a server, or give --data for a host.")
     elif (directory := HostDirectory(Path(expand_home(options.data)))).is_in_use and directory.load() is None:
         return _report(options, {"host": {"role": "waiting"}}, serving)
 

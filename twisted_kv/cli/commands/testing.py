@@ -39,7 +39,7 @@ TESTS = cli.add_section("Tests")
     type=click.Choice(["raft", "paxos", MIXED]),
     default="raft",
     show_default=True,
-    help="Consensus algorithm; mixed: Raft for one group, Paxos for all others.",
+    help="Consensus algorithm; mixed: Raft for the controllers and one group, Paxos for the other groups.",
 )
 @click.option(
     "--replicas", type=IntegerRange(2, 5), default=3, show_default=True, help="Servers of each group, 2 to 5."
@@ -47,8 +47,8 @@ TESTS = cli.add_section("Tests")
 def demo(keep: bool, consensus: str, replicas: int) -> int:
     """Start a cluster on this machine and show what it can do.
 
-    Runs three controllers and two groups, each server as a twistd process. Loads texts, kills a leader, moves
-    shards while writing, and reads everything back.
+    Founds a cluster on one host, loads texts, and adds further hosts. Then it kills a host, which the cluster replaces
+    by itself, and reads everything back. A client writes all the time.
 
     \b
     twisted-kv demo

@@ -1,0 +1,62 @@
+"""The console of a real cluster of hosts with TLS, in a real browser."""
+
+from __future__ import annotations
+
+from pathlib import Path
+from typing import Any
+
+import pytest
+from real_hosts import LIMIT_SECONDS, RealHosts
+
+pytestmark = [pytest.mark.console, pytest.mark.process]
+
+MARKUP = "<img src=x onerror=alert(1)>"
+
+
+@pytest.mark.may_log("409")
+def test_one_console_shows_and_changes_the_whole_cluster(console: Any, tmp_path: Path) -> None:
+    with RealHosts(tmp_path) as hosts:
+        token = hosts.found("--replicas", 2, "--replace-after", -1)
+        # This host runs no member of a group.
+        hosts.start(2, "--join", token, "--zone", "b", "--web", f"tcp:9100:interface={hosts.address(2)}", servers=0)
+        hosts.start(3, "--join", token)
+        hosts.settle(1, 2, 3)
+        hosts.kv("put", MARKUP, "value")
+        password = hosts.kv("user", "set", "root", "--admin", "--new-secret").split()[-1]
+        page = console(f"https://{hosts.address(2)}:9100/console/", ignore_https_errors=True)
+        page.set_default_timeout(1000 * LIMIT_SECONDS)
+
+        def row(number: int) -> Any:
+            return page.locator(".host").filter(has_text=hosts.address(number))
+
+        # Nobody was watching when the host joined.
+        page.wait_for_selector(f'#history li:has-text("{hosts.address(3)} has joined")')
+        assert row(2).locator("td").all_inner_texts()[:4] == [hosts.address(2), "b", "active", "0"]
+        assert "group-1-" in row(3).inner_text()
+        assert page.locator(".host button:visible").count() == 0
+
+        page.locator("#enter").click()
+        page.locator("#name").fill("root")
+        page.locator("#secret").fill(password)
+        page.locator("#login-do").click()
+        page.get_by_role("button", name="Show keys").click()
+        page.locator("#keys").get_by_text(MARKUP).wait_for()
+        assert page.locator("main img").count() == 0
+        assert page.locator(".group").count() == 2 and page.locator(".group button:visible").count() == 0
+
+        row(3).get_by_role("button").click()
+        page.locator("#plan-do").click()
+        page.wait_for_selector('#plan-wrong:has-text("cannot be removed")')
+        page.keyboard.press("Escape")
+
+        hosts.kill(3)
+        page.wait_for_selector(f'#troubles li:has-text("host {hosts.address(3)} is silent")')
+        hosts.start(4, "--join", token)
+        row(4).wait_for()
+        page.screenshot(path=tmp_path / "silent.png", full_page=True)
+        row(3).get_by_role("button").click()
+        page.locator("#plan-do").click()
+        row(3).wait_for(state="detached")
+        page.wait_for_selector(f'#history li:has-text("let {hosts.address(3)} leave")')
+        assert len(hosts.settle(1, 2, 4)[4]) == 2
+        assert "root" in hosts.kv("audit", "--last", 1)
