@@ -14,7 +14,7 @@ from pathlib import Path
 from tempfile import TemporaryDirectory
 from typing import Any
 
-sys.path[:0] = [str(Path(__file__).resolve().parent.parent / name) for name in ("console", "hosts")]
+sys.path.insert(0, str(Path(__file__).resolve().parent.parent / "hosts"))
 
 from browser import missing, opened
 from real_hosts import RealHosts

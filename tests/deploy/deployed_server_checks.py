@@ -3,17 +3,18 @@
 from __future__ import annotations
 
 import re
-from collections.abc import Iterable, Mapping, Sequence
+from collections.abc import Mapping, Sequence
 from pathlib import Path
 from typing import Any
 
-from twisted_kv.server import controller, group, node
+import yaml
+
+from twisted_kv.server import host, node
 from twisted_kv.server_settings import Settings
-from twisted_kv.transport.endpoints import split_list
 
 DEPLOY = Path(__file__).resolve().parents[2] / "docs" / "deploy"
-OPTIONS: Mapping[str, Any] = {"kv-controller": controller.Options, "kv-group": group.Options, "kv-node": node.Options}
-SECRET = re.compile(r"secret|passw|token|credential|private.?key|api.?key", re.IGNORECASE)
+OPTIONS: Mapping[str, Any] = {"kv-host": host.Options, "kv-node": node.Options}
+SECRET = re.compile(r"kv1-|passw|credential|private.?key|api.?key|stringData|--join[= ]", re.IGNORECASE)
 
 
 def settings_of(arguments: Sequence[str]) -> Settings:
@@ -24,45 +25,21 @@ def settings_of(arguments: Sequence[str]) -> Settings:
     return found
 
 
-def port_of(settings: Settings) -> str:
-    """Return the port that a server binds on all interfaces."""
-    matched = re.fullmatch(r"tcp:(\d+)", settings.listen)
-    assert matched, settings.listen
-    return matched[1]
+def compose_services() -> dict[str, dict[str, Any]]:
+    """Return name → service of the compose file."""
+    return dict(yaml.safe_load((DEPLOY / "container" / "compose.yaml").read_text())["services"])
 
 
-def check_peers(servers: Mapping[str, Settings]) -> None:
-    """Check that there are three controllers and groups of three, and that each has the right peers and controllers.
-
-    Args:
-        servers: host name → settings.
-    """
-    endpoints = {name: f"tcp:{name}:{port_of(settings)}" for name, settings in servers.items()}
-    groups: dict[int, dict[int, str]] = {}
-    for name, settings in servers.items():
-        members = groups.setdefault(settings.gid, {})
-        assert settings.node not in members, f"{name} is a second node {settings.node}"
-        members[settings.node] = endpoints[name]
-    for name, settings in servers.items():
-        assert dict(settings.peers) == dict(sorted(groups[settings.gid].items())), name
-        assert settings.insecure, f"{name} binds all interfaces"
-        if settings.gid:
-            assert list(settings.controllers) == [groups[0][number] for number in sorted(groups[0])], name
-    assert {gid: sorted(members) for gid, members in groups.items()} == {gid: [1, 2, 3] for gid in groups}
-    assert len(groups) == 3
-
-
-def check_join(arguments: Iterable[str], controllers: str, servers: Mapping[str, Settings]) -> None:
-    """Check that the join has every group with all of its members, and uses the controllers."""
-    found = dict(argument.split("=", 1) for argument in arguments if re.match(r"\d+=", argument))
-    wanted: dict[str, list[str]] = {}
-    for name, settings in servers.items():
-        wanted.setdefault(str(settings.gid), []).append(f"tcp:{name}:{port_of(settings)}")
-    assert split_list(controllers) == wanted.pop("0")
-    assert {gid: split_list(text) for gid, text in found.items()} == wanted
+def pod_arguments(container: Mapping[str, Any], pod: str, namespace: str) -> list[str]:
+    """Return the arguments of a container, with the variables replaced as Kubernetes does it."""
+    fields = {"metadata.name": pod, "metadata.namespace": namespace}
+    values = {
+        each["name"]: each.get("value") or fields[each["valueFrom"]["fieldRef"]["fieldPath"]]
+        for each in container["env"]
+    }
+    return [re.sub(r"\$\((\w+)\)", lambda found: values[found[1]], text) for text in container["args"]]
 
 
 def check_no_secrets(text: str) -> None:
-    """Check that the text contains no secrets, and no places for them."""
-    lines = [line for line in text.splitlines() if "automountServiceAccountToken: false" not in line]
-    assert not [line for line in lines if SECRET.search(line)]
+    """Check that the text contains no token and no other secret."""
+    assert not [line for line in text.splitlines() if SECRET.search(line)]

@@ -11,7 +11,7 @@ from typing import Any
 
 import pytest
 import yaml
-from deployed_server_checks import DEPLOY, check_join, check_no_secrets, check_peers, port_of, settings_of
+from deployed_server_checks import DEPLOY, check_no_secrets, compose_services, settings_of
 
 from twisted_kv.cli.all_commands import cli
 from twisted_kv.cli.commands.probe import probe_command
@@ -40,14 +40,6 @@ def instructions() -> list[tuple[str, str]]:
 def last(word: str) -> str:
     """Return the arguments of the last instruction of a kind, which is the one that counts."""
     return [rest for found, rest in instructions() if found == word][-1]
-
-
-def services() -> dict[str, dict[str, Any]]:
-    return dict(yaml.safe_load(COMPOSE.read_text())["services"])
-
-
-def servers() -> dict[str, dict[str, Any]]:
-    return {name: service for name, service in services().items() if "entrypoint" not in service}
 
 
 def test_the_image_has_only_the_result_of_the_build() -> None:
@@ -118,23 +110,22 @@ def test_downloads_are_not_kept() -> None:
             assert not re.search(r"\b(curl|wget|sudo)\b|apt-get", rest)
 
 
-def test_the_servers_have_the_right_peers() -> None:
-    check_peers({name: settings_of(service["command"]) for name, service in servers().items()})
-
-
-def test_each_server_has_its_own_volume_and_health_check() -> None:
-    declared = yaml.safe_load(COMPOSE.read_text())["volumes"]
-    for name, service in servers().items():
+def test_each_host_has_its_own_name_and_volume_and_all_share_the_token() -> None:
+    for name, service in compose_services().items():
         settings = settings_of(service["command"])
-        assert service["volumes"] == [f"{name}:{settings.data.parent}"]
-        assert name in declared
-        assert service["environment"]["PROBED"] == f"tcp:127.0.0.1:{port_of(settings)}"
-    assert declared.keys() == servers().keys()
+        assert (settings.address, settings.insecure) == (name, False)
+        assert settings.join_file is not None
+        assert service["volumes"] == [f"{name}:{settings.data.parent}", f"token:{settings.join_file.parent}"]
+        # A new volume gets the owner of the directory in the image.
+        assert f" {settings.join_file.parent}" in last("RUN")
+        assert service["environment"]["TWISTED_KV_DATA"] == str(settings.data)
+        probe(*service["healthcheck"]["test"][2:])
+    assert yaml.safe_load(COMPOSE.read_text())["volumes"].keys() == {*compose_services(), "token"}
 
 
 def test_services_have_no_privileges_and_no_open_ports() -> None:
     networks = yaml.safe_load(COMPOSE.read_text())["networks"]
-    for name, service in services().items():
+    for name, service in compose_services().items():
         assert not service.keys() & {"privileged", "ports", "network_mode", "pid", "ipc", "user"}, name
         assert [networks[network]["internal"] for network in service["networks"]] == [True]
         assert (service["read_only"], service["cap_drop"], service["ulimits"]["core"]) == (True, ["ALL"], 0)
@@ -144,23 +135,17 @@ def test_services_have_no_privileges_and_no_open_ports() -> None:
 
 def test_the_image_is_built_once() -> None:
     """Building one name twice at the same time fails."""
-    assert {(service["image"], service["pull_policy"]) for service in services().values()} == {("twisted-kv", "never")}
-    [build] = [service["build"] for service in servers().values() if "build" in service]
+    assert {(service["image"], service["pull_policy"]) for service in compose_services().values()} == {
+        ("twisted-kv", "never")
+    }
+    [build] = [service["build"] for service in compose_services().values() if "build" in service]
     assert (COMPOSE.parent / build["context"]).resolve() == ROOT
     assert (ROOT / build["dockerfile"]).samefile(FILE)
 
 
 def test_the_image_has_what_tls_and_web_need() -> None:
     [installed] = [rest for word, rest in instructions() if word == "RUN" and "pip install" in rest]
-    assert "'.[tls,metrics]'" in installed
-
-
-def test_the_join_has_all_groups() -> None:
-    join = services()["join"]
-    all_settings = {name: settings_of(service["command"]) for name, service in servers().items()}
-    check_join(join["command"], join["environment"]["TWISTED_KV_CONTROLLERS"], all_settings)
-    assert sorted(join["depends_on"]) == sorted(servers())
-    assert join["restart"] == "on-failure"
+    assert "'.[tls,metrics,redis]'" in installed
 
 
 def test_docker_compose_accepts_the_file() -> None:

@@ -1,4 +1,4 @@
-"""The files, units and commands in docs/deploy.md exist."""
+"""The files, units and commands in docs/deploy.md and docs/by-hand.md exist."""
 
 from __future__ import annotations
 
@@ -14,7 +14,9 @@ ROOT = DEPLOY.parents[1]
 DOCUMENT = (ROOT / "docs" / "deploy.md").read_text()
 LINES = [
     line
-    for block in re.findall(r"^```sh\n(.*?)^```$", DOCUMENT, re.DOTALL | re.MULTILINE)
+    for block in re.findall(
+        r"^```sh\n(.*?)^```$", DOCUMENT + (ROOT / "docs" / "by-hand.md").read_text(), re.DOTALL | re.MULTILINE
+    )
     for line in block.splitlines()
     if line.strip()
 ]
@@ -32,10 +34,8 @@ def test_files_units_and_commands_exist(line: str) -> None:
             assert list(ROOT.glob(word)), word
         if unit := re.fullmatch(r"(kv-\w+@)[\w-]+", word):
             assert (DEPLOY / "systemd" / f"{unit[1]}.service").exists(), word
-    if words[0] == "twisted-kv":
-        assert words[1] in cli.commands
-    if "compose" in words and "run" in words:
-        assert words[words.index("kv") + 1] in cli.commands
+    for command in re.findall(r"(?:^|[ '])twisted-kv ([a-z]+)", line):
+        assert command in cli.commands
 
 
 def test_every_directory_is_in_the_document() -> None:

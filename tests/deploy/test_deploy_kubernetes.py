@@ -1,4 +1,4 @@
-"""The StatefulSets in docs/deploy/kubernetes, checked without a cluster."""
+"""The StatefulSet in docs/deploy/kubernetes, checked without a cluster."""
 
 from __future__ import annotations
 
@@ -8,7 +8,7 @@ from typing import Any
 
 import pytest
 import yaml
-from deployed_server_checks import DEPLOY, check_join, check_no_secrets, check_peers, port_of, settings_of
+from deployed_server_checks import DEPLOY, check_no_secrets, pod_arguments, settings_of
 
 from twisted_kv._version import __version__
 from twisted_kv.server.twistd_service import STOP_SECONDS
@@ -40,15 +40,8 @@ def ports(workload: dict[str, Any]) -> dict[str, int]:
     return {port["name"]: port["containerPort"] for port in container(workload)["ports"]}
 
 
-def servers() -> dict[str, Settings]:
-    """Return host name of each pod → settings of its server."""
-    found = {}
-    for name, workload in SETS.items():
-        first, count = workload["spec"]["ordinals"]["start"], workload["spec"]["replicas"]
-        for ordinal in range(first, first + count):
-            arguments = [text.replace("$(NODE)", str(ordinal)) for text in container(workload)["args"]]
-            found[f"{name}-{ordinal}.{workload['spec']['serviceName']}"] = settings_of(arguments)
-    return found
+def settings_in(workload: dict[str, Any]) -> Settings:
+    return settings_of(pod_arguments(container(workload), "kv-host-0", "shop"))
 
 
 @pytest.fixture(params=SETS)
@@ -64,23 +57,21 @@ def test_every_file_is_in_the_kustomization() -> None:
 def test_the_image_has_this_version() -> None:
     [image] = KUSTOMIZATION["images"]
     assert image["newTag"] == __version__
-    assert {container(found)["image"] for found in [*SETS.values(), *of_kind("Job").values()]} == {image["name"]}
+    assert {container(found)["image"] for found in SETS.values()} == {image["name"]}
 
 
-def test_the_servers_have_the_right_peers() -> None:
-    check_peers(servers())
+def test_the_address_of_a_host_is_the_name_of_its_pod(workload: dict[str, Any]) -> None:
+    assert settings_in(workload).address == f"kv-host-0.{workload['spec']['serviceName']}.shop.svc"
 
 
-def test_the_join_has_all_groups() -> None:
-    job = container(of_kind("Job")["kv-join"])
-    [controllers] = [variable["value"] for variable in job["env"] if variable["name"] == "TWISTED_KV_CONTROLLERS"]
-    check_join(job["args"], controllers, servers())
-
-
-def test_the_node_number_is_the_index_of_the_pod(workload: dict[str, Any]) -> None:
-    [variable] = container(workload)["env"]
-    assert variable["name"] == "NODE"
-    assert variable["valueFrom"]["fieldRef"]["fieldPath"] == "metadata.labels['apps.kubernetes.io/pod-index']"
+def test_pods_start_before_the_token_exists(workload: dict[str, Any]) -> None:
+    """Only a running host can make it. A mount with ``subPath`` would never get it."""
+    file = settings_in(workload).join_file
+    assert file is not None
+    [mount] = [mount for mount in container(workload)["volumeMounts"] if mount["mountPath"] == str(file.parent)]
+    [volume] = [each for each in workload["spec"]["template"]["spec"]["volumes"] if each["name"] == mount["name"]]
+    assert volume["secret"]["optional"] and "subPath" not in mount
+    assert f"{volume['secret']['secretName']} --from-file={file.name}=" in (DEPLOY.parent / "deploy.md").read_text()
 
 
 def test_peers_find_each_other_before_they_are_ready(workload: dict[str, Any]) -> None:
@@ -114,26 +105,23 @@ def test_probes_use_http(workload: dict[str, Any]) -> None:
     found = container(workload)
     paths = {"startup": "/livez", "liveness": "/livez", "readiness": "/readyz"}
     assert {name: found[f"{name}Probe"]["httpGet"] for name in paths} == {
-        name: {"path": path, "port": "web"} for name, path in paths.items()
+        name: {"path": path, "port": "web", "scheme": "HTTPS"} for name, path in paths.items()
     }
     for path in paths.values():
         assert path.encode() in INDEX
-    assert settings_of([text.replace("$(NODE)", "1") for text in found["args"]]).web == f"tcp:{ports(workload)['web']}"
+    assert settings_in(workload).web == f"tcp:{ports(workload)['web']}"
 
 
 def test_data_is_on_a_persistent_volume(workload: dict[str, Any]) -> None:
     found = container(workload)
     [claim] = workload["spec"]["volumeClaimTemplates"]
     [mount] = [mount for mount in found["volumeMounts"] if mount["name"] == claim["metadata"]["name"]]
-    [data] = {settings.data for name, settings in servers().items() if name.endswith(workload["metadata"]["name"])}
-    assert str(data.parent) == mount["mountPath"]
+    assert str(settings_in(workload).data.parent) == mount["mountPath"]
     assert claim["spec"]["accessModes"] == ["ReadWriteOnce"]
     assert workload["spec"]["template"]["spec"]["terminationGracePeriodSeconds"] > STOP_SECONDS
 
 
-@pytest.mark.parametrize("name", [*SETS, *of_kind("Job")])
-def test_pods_have_few_rights(name: str) -> None:
-    workload = {**SETS, **of_kind("Job")}[name]
+def test_pods_have_few_rights(workload: dict[str, Any]) -> None:
     pod = workload["spec"]["template"]["spec"]
     assert pod["securityContext"]["runAsNonRoot"] is True
     assert pod["securityContext"]["runAsUser"] > 0
@@ -144,16 +132,6 @@ def test_pods_have_few_rights(name: str) -> None:
     assert (allowed["allowPrivilegeEscalation"], allowed["readOnlyRootFilesystem"]) == (False, True)
     assert allowed["capabilities"] == {"drop": ["ALL"]}
     assert "memory" in container(workload)["resources"]["limits"]
-
-
-def test_the_network_policy() -> None:
-    [policy] = of_kind("NetworkPolicy").values()
-    label = policy["spec"]["podSelector"]["matchLabels"]
-    for workload in SETS.values():
-        assert workload["spec"]["template"]["metadata"]["labels"].items() >= label.items()
-    [rule] = policy["spec"]["ingress"]
-    assert {str(port["port"]) for port in rule["ports"]} == {port_of(settings) for settings in servers().values()}
-    assert rule["from"][0]["podSelector"]["matchLabels"] == label
 
 
 def test_there_are_no_secrets() -> None:

@@ -43,10 +43,12 @@ def service(request: pytest.FixtureRequest) -> Path:
 
 
 def test_each_service_has_a_unit() -> None:
-    assert [unit.name for unit in SERVICES] == ["kv-controller@.service", "kv-group@.service", "kv-node@.service"]
+    assert [unit.name for unit in SERVICES] == [
+        f"kv-{name}.service" for name in ("controller@", "group@", "host", "node@")
+    ]
 
 
-def test_the_units_differ_only_in_their_names(service: Path) -> None:
+def test_the_units_of_servers_differ_only_in_their_names() -> None:
     """A correction in one must be made in all."""
 
     def common(unit: Path) -> str:
@@ -54,20 +56,30 @@ def test_the_units_differ_only_in_their_names(service: Path) -> None:
         text = re.sub(r"^Description=.*$", "", unit.read_text(), flags=re.MULTILINE)
         return text.replace(kind, "kv-X")
 
-    assert common(service) == common(SERVICES[0])
+    assert len({common(unit) for unit in UNITS.glob("*@.service")}) == 1
+
+
+def test_the_unit_of_a_host_has_the_sandbox_of_the_others() -> None:
+    host, group = (sections(UNITS / name)["Service"] for name in ("kv-host.service", "kv-group@.service"))
+    different = {key for key in {*host, *group} if host.get(key) != group.get(key)}
+    assert different == {"ExecStart", "StateDirectory", "WorkingDirectory", "KillMode", "OOMPolicy", "ProcSubset"}
 
 
 def test_the_settings_of_a_unit(service: Path) -> None:
     """No root, a umask, no core dumps, which would contain values; and the options that twistd needs."""
     settings = {key: values[-1] for key, values in sections(service)["Service"].items()}
-    kind = service.name.split("@")[0]
+    kind, is_template, _ = service.stem.partition("@")
+    name = "%i" if is_template else "host"
     program, *arguments = settings["ExecStart"].split()
     assert program.endswith("/twistd")
-    assert arguments == ["--nodaemon", "--pidfile=", kind, "--config", "/etc/twisted-kv/%i.toml"]
+    own = ["--config", f"/etc/twisted-kv/{name}.toml"]
+    if not is_template:
+        own = ["--data", "/var/lib/twisted-kv/host", *own, "--join-file", "/etc/twisted-kv/token"]
+    assert arguments == ["--nodaemon", "--pidfile=", kind, *own]
     assert (settings["Type"], settings["NotifyAccess"], settings["Restart"]) == ("notify", "main", "on-failure")
     assert settings["User"] == settings["Group"] == "twisted-kv"
     assert (settings["UMask"], settings["LimitCORE"], settings["StateDirectoryMode"]) == ("0077", "0", "0700")
-    assert settings["StateDirectory"] == "twisted-kv/%i"
+    assert settings["StateDirectory"] == f"twisted-kv/{name}"
     assert (settings["ProtectSystem"], settings["NoNewPrivileges"], settings["CapabilityBoundingSet"]) == (
         "strict",
         "yes",
@@ -88,7 +100,7 @@ def test_the_socket_has_the_name_in_its_example() -> None:
 def copy_units(directory: Path) -> list[str]:
     """Write copies of the units with the twistd of this interpreter, since systemd checks that the program exists."""
     program = twistd()[0]
-    for unit in UNITS.glob("*@.*"):
+    for unit in UNITS.glob("kv-*"):
         (directory / unit.name).write_text(unit.read_text().replace("/opt/twisted-kv/bin/twistd", program))
     return sorted(str(path) for path in directory.iterdir())
 

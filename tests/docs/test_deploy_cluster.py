@@ -1,4 +1,4 @@
-"""Runs the commands of "A cluster on three hosts" in docs/deploy.md, with three directories in place of the hosts."""
+"""Runs the commands of "A cluster on three hosts" in docs/by-hand.md, with three directories in place of the hosts."""
 
 from __future__ import annotations
 
@@ -10,7 +10,7 @@ from pathlib import Path
 import pytest
 from page_runner import DOCS, run_blocks, shell_blocks, with_free_ports, working_directory
 
-PAGE = (DOCS / "deploy.md").read_text()
+PAGE = (DOCS / "by-hand.md").read_text()
 HOSTS = ("alpha", "beta", "gamma")
 STAND_INS = """
 scp() { cp -rp "$2" "home-${3%:*}"; }

@@ -79,7 +79,8 @@ class TemporaryCertificate:
         end = now + datetime.timedelta(days=VALID_DAYS)
         builder = x509.CertificateBuilder(name, name, key.public_key(), x509.random_serial_number(), now, end)
         pem = builder.sign(key, hashes.SHA256()).public_bytes(_PEM) + private_pem(key)
-        wrapped: IStreamServerEndpoint = wrapServerTLS(ssl.PrivateCertificate.loadPEM(pem).options(), endpoint)
+        options = ssl.PrivateCertificate.loadPEM(pem).options()  # type: ignore[no-untyped-call]
+        wrapped: IStreamServerEndpoint = wrapServerTLS(options, endpoint)
         return wrapped
 
 

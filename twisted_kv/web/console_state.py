@@ -80,14 +80,14 @@ def placement_part(overview: Overview, report: ClusterReport) -> Parts:
     A group with a member on no host is left to the administrators.
     """
     hosted = {server.endpoint for host in overview.hosts for server in host.servers}
-    endpoints = {"controller": leader_of(report.controller).peers.values(), **report.config.groups}
+    groups = [("controller", [*leader_of(report.controller).peers.values()]), *report.config.groups.items()]
     return {
         "is_current": True,
         "hosts": msgspec.to_builtins([host for host in overview.hosts if host.state != "removed"]),
         "steps": msgspec.to_builtins(overview.steps),
         "history": [{"at": event.at, "text": event.text} for event in reversed(overview.history)],
         "survives": overview.survival_text,
-        "hosted_groups": [name for name, listed in endpoints.items() if {*listed} - {""} <= hosted],
+        "hosted_groups": [name for name, listed in groups if {*listed} - {""} <= hosted],
     }
 
 

@@ -1,16 +1,14 @@
-# A cluster on one machine: three controllers and two groups of three, each server in its own container and volume.
-#     docker compose -f docs/deploy/container/compose.yaml up --build --detach
-#     docker compose -f docs/deploy/container/compose.yaml run --rm kv status
-# The servers use --insecure, so their network has no access to the outside, and no port is published.
+# A cluster of three hosts on one machine, each in its own container and volume. docs/deploy.md has the commands.
+# The network has no access to the outside, and no port is published.
 name: twisted-kv
 
-x-server: &server
+x-host: &host
   image: twisted-kv
-  # Only controller-1 builds the image: parallel builds would compete for its name.
+  # Only host-1 builds the image: parallel builds would compete for its name.
   pull_policy: never
-  networks: [servers]
+  networks: [hosts]
   restart: unless-stopped
-  # A server hands over leadership and closes its files within ten seconds.
+  # A host hands over leadership and closes its files within ten seconds.
   stop_grace_period: 15s
   read_only: true
   tmpfs: [/tmp]
@@ -18,212 +16,38 @@ x-server: &server
   security_opt: ["no-new-privileges:true"]
   # A core dump would contain keys and values.
   ulimits: {core: 0, nofile: 65536}
+  environment:
+    TWISTED_KV_DATA: /var/lib/twisted-kv/host
+  healthcheck:
+    test: [CMD, twisted-kv, --timeout=5, probe]
 
 services:
 
-  controller-1:
-    <<: *server
+  host-1:
+    <<: *host
     build:
       context: ../../..
       dockerfile: docs/deploy/container/Containerfile
-    environment:
-      PROBED: tcp:127.0.0.1:7001
-    volumes:
-      - controller-1:/var/lib/twisted-kv
-    command:
-      - kv-controller
-      - --node=1
-      - --data=/var/lib/twisted-kv/data
-      - --listen=tcp:7001
-      - --insecure
-      - --peer=1=tcp:controller-1:7001
-      - --peer=2=tcp:controller-2:7001
-      - --peer=3=tcp:controller-3:7001
+    volumes: ["host-1:/var/lib/twisted-kv", "token:/run/twisted-kv"]
+    command: [kv-host, --address=host-1, --servers=1, --data=/var/lib/twisted-kv/host, --join-file=/run/twisted-kv/token]
 
-  controller-2:
-    <<: *server
-    environment:
-      PROBED: tcp:127.0.0.1:7001
-    volumes:
-      - controller-2:/var/lib/twisted-kv
-    command:
-      - kv-controller
-      - --node=2
-      - --data=/var/lib/twisted-kv/data
-      - --listen=tcp:7001
-      - --insecure
-      - --peer=1=tcp:controller-1:7001
-      - --peer=2=tcp:controller-2:7001
-      - --peer=3=tcp:controller-3:7001
+  host-2:
+    <<: *host
+    volumes: ["host-2:/var/lib/twisted-kv", "token:/run/twisted-kv"]
+    command: [kv-host, --address=host-2, --servers=1, --data=/var/lib/twisted-kv/host, --join-file=/run/twisted-kv/token]
 
-  controller-3:
-    <<: *server
-    environment:
-      PROBED: tcp:127.0.0.1:7001
-    volumes:
-      - controller-3:/var/lib/twisted-kv
-    command:
-      - kv-controller
-      - --node=3
-      - --data=/var/lib/twisted-kv/data
-      - --listen=tcp:7001
-      - --insecure
-      - --peer=1=tcp:controller-1:7001
-      - --peer=2=tcp:controller-2:7001
-      - --peer=3=tcp:controller-3:7001
-
-  group-100-1:
-    <<: *server
-    environment:
-      PROBED: tcp:127.0.0.1:7101
-    volumes:
-      - group-100-1:/var/lib/twisted-kv
-    command:
-      - kv-group
-      - --gid=100
-      - --node=1
-      - --data=/var/lib/twisted-kv/data
-      - --listen=tcp:7101
-      - --insecure
-      - --peer=1=tcp:group-100-1:7101
-      - --peer=2=tcp:group-100-2:7101
-      - --peer=3=tcp:group-100-3:7101
-      - --controller=tcp:controller-1:7001
-      - --controller=tcp:controller-2:7001
-      - --controller=tcp:controller-3:7001
-
-  group-100-2:
-    <<: *server
-    environment:
-      PROBED: tcp:127.0.0.1:7101
-    volumes:
-      - group-100-2:/var/lib/twisted-kv
-    command:
-      - kv-group
-      - --gid=100
-      - --node=2
-      - --data=/var/lib/twisted-kv/data
-      - --listen=tcp:7101
-      - --insecure
-      - --peer=1=tcp:group-100-1:7101
-      - --peer=2=tcp:group-100-2:7101
-      - --peer=3=tcp:group-100-3:7101
-      - --controller=tcp:controller-1:7001
-      - --controller=tcp:controller-2:7001
-      - --controller=tcp:controller-3:7001
-
-  group-100-3:
-    <<: *server
-    environment:
-      PROBED: tcp:127.0.0.1:7101
-    volumes:
-      - group-100-3:/var/lib/twisted-kv
-    command:
-      - kv-group
-      - --gid=100
-      - --node=3
-      - --data=/var/lib/twisted-kv/data
-      - --listen=tcp:7101
-      - --insecure
-      - --peer=1=tcp:group-100-1:7101
-      - --peer=2=tcp:group-100-2:7101
-      - --peer=3=tcp:group-100-3:7101
-      - --controller=tcp:controller-1:7001
-      - --controller=tcp:controller-2:7001
-      - --controller=tcp:controller-3:7001
-
-  group-101-1:
-    <<: *server
-    environment:
-      PROBED: tcp:127.0.0.1:7101
-    volumes:
-      - group-101-1:/var/lib/twisted-kv
-    command:
-      - kv-group
-      - --gid=101
-      - --node=1
-      - --data=/var/lib/twisted-kv/data
-      - --listen=tcp:7101
-      - --insecure
-      - --peer=1=tcp:group-101-1:7101
-      - --peer=2=tcp:group-101-2:7101
-      - --peer=3=tcp:group-101-3:7101
-      - --controller=tcp:controller-1:7001
-      - --controller=tcp:controller-2:7001
-      - --controller=tcp:controller-3:7001
-
-  group-101-2:
-    <<: *server
-    environment:
-      PROBED: tcp:127.0.0.1:7101
-    volumes:
-      - group-101-2:/var/lib/twisted-kv
-    command:
-      - kv-group
-      - --gid=101
-      - --node=2
-      - --data=/var/lib/twisted-kv/data
-      - --listen=tcp:7101
-      - --insecure
-      - --peer=1=tcp:group-101-1:7101
-      - --peer=2=tcp:group-101-2:7101
-      - --peer=3=tcp:group-101-3:7101
-      - --controller=tcp:controller-1:7001
-      - --controller=tcp:controller-2:7001
-      - --controller=tcp:controller-3:7001
-
-  group-101-3:
-    <<: *server
-    environment:
-      PROBED: tcp:127.0.0.1:7101
-    volumes:
-      - group-101-3:/var/lib/twisted-kv
-    command:
-      - kv-group
-      - --gid=101
-      - --node=3
-      - --data=/var/lib/twisted-kv/data
-      - --listen=tcp:7101
-      - --insecure
-      - --peer=1=tcp:group-101-1:7101
-      - --peer=2=tcp:group-101-2:7101
-      - --peer=3=tcp:group-101-3:7101
-      - --controller=tcp:controller-1:7001
-      - --controller=tcp:controller-2:7001
-      - --controller=tcp:controller-3:7001
-
-  # Runs at every start: an identical join changes nothing.
-  join:
-    <<: *server
-    entrypoint: [twisted-kv]
-    command: [--timeout, "120", join, "100=tcp:group-100-1:7101,tcp:group-100-2:7101,tcp:group-100-3:7101", "101=tcp:group-101-1:7101,tcp:group-101-2:7101,tcp:group-101-3:7101"]
-    environment: &client
-      TWISTED_KV_CONTROLLERS: tcp:controller-1:7001,tcp:controller-2:7001,tcp:controller-3:7001
-    restart: on-failure
-    healthcheck: {disable: true}
-    depends_on: [controller-1, controller-2, controller-3, group-100-1, group-100-2, group-100-3, group-101-1, group-101-2, group-101-3]
-
-  # The command, inside the network: docker compose run --rm kv put greeting hello
-  kv:
-    <<: *server
-    entrypoint: [twisted-kv]
-    command: [status]
-    environment: *client
-    restart: "no"
-    healthcheck: {disable: true}
-    profiles: [tools]
+  host-3:
+    <<: *host
+    volumes: ["host-3:/var/lib/twisted-kv", "token:/run/twisted-kv"]
+    command: [kv-host, --address=host-3, --servers=1, --data=/var/lib/twisted-kv/host, --join-file=/run/twisted-kv/token]
 
 networks:
-  servers:
+  hosts:
     internal: true
 
 volumes:
-  controller-1:
-  controller-2:
-  controller-3:
-  group-100-1:
-  group-100-2:
-  group-100-3:
-  group-101-1:
-  group-101-2:
-  group-101-3:
+  host-1:
+  host-2:
+  host-3:
+  # All hosts wait until it has a token.
+  token:

@@ -1,57 +1,54 @@
-# The controllers: which group serves which shard.
+# A cluster of hosts. docs/deploy.md has the commands that found it.
 apiVersion: v1
 kind: Service
 metadata:
-  name: kv-controller
+  name: kv-host
   labels:
-    app.kubernetes.io/name: kv-controller
+    app.kubernetes.io/name: kv-host
     app.kubernetes.io/part-of: twisted-kv
 spec:
   clusterIP: None
-  # Peers must find each other before they are ready.
+  # Hosts must find each other before they are ready.
   publishNotReadyAddresses: true
   selector:
-    app.kubernetes.io/name: kv-controller
+    app.kubernetes.io/name: kv-host
   ports:
     - name: kv
-      port: 7001
+      port: 7000
       targetPort: kv
 ---
 apiVersion: policy/v1
 kind: PodDisruptionBudget
 metadata:
-  name: kv-controller
+  name: kv-host
   labels:
-    app.kubernetes.io/name: kv-controller
+    app.kubernetes.io/name: kv-host
     app.kubernetes.io/part-of: twisted-kv
 spec:
   maxUnavailable: 1
   selector:
     matchLabels:
-      app.kubernetes.io/name: kv-controller
+      app.kubernetes.io/name: kv-host
 ---
 apiVersion: apps/v1
 kind: StatefulSet
 metadata:
-  name: kv-controller
+  name: kv-host
   labels:
-    app.kubernetes.io/name: kv-controller
+    app.kubernetes.io/name: kv-host
     app.kubernetes.io/part-of: twisted-kv
 spec:
-  serviceName: kv-controller
+  serviceName: kv-host
   replicas: 3
-  # Must stay 3: a new member needs a higher number than any before, and another option (docs/deploy.md).
-  ordinals:
-    start: 1
-  # A group forms only when all its members are up, so they must start at the same time.
+  # A new host is not ready before it has joined, and a restarted one not before a majority runs.
   podManagementPolicy: Parallel
   selector:
     matchLabels:
-      app.kubernetes.io/name: kv-controller
+      app.kubernetes.io/name: kv-host
   template:
     metadata:
       labels:
-        app.kubernetes.io/name: kv-controller
+        app.kubernetes.io/name: kv-host
         app.kubernetes.io/part-of: twisted-kv
     spec:
       automountServiceAccountToken: false
@@ -67,39 +64,40 @@ spec:
           type: RuntimeDefault
       affinity:
         podAntiAffinity:
-          # A node must not hold two members of a group.
+          # A node must not hold two hosts.
           requiredDuringSchedulingIgnoredDuringExecution:
             - topologyKey: kubernetes.io/hostname
               labelSelector:
                 matchLabels:
-                  app.kubernetes.io/name: kv-controller
+                  app.kubernetes.io/name: kv-host
       containers:
         - name: server
           image: twisted-kv
           imagePullPolicy: IfNotPresent
           args:
-            - kv-controller
-            - --node=$(NODE)
-            - --data=/var/lib/twisted-kv/data
-            - --listen=tcp:7001
-            - --insecure
+            - kv-host
+            - --data=/var/lib/twisted-kv/host
+            - --address=$(POD).kv-host.$(NAMESPACE).svc
+            - --servers=1
+            - --join-file=/run/twisted-kv/token
             - --web=tcp:9100
-            - --peer=1=tcp:kv-controller-1.kv-controller:7001
-            - --peer=2=tcp:kv-controller-2.kv-controller:7001
-            - --peer=3=tcp:kv-controller-3.kv-controller:7001
           env:
-            - name: NODE
+            - name: TWISTED_KV_DATA
+              value: /var/lib/twisted-kv/host
+            - name: POD
               valueFrom:
-                fieldRef:
-                  fieldPath: metadata.labels['apps.kubernetes.io/pod-index']
+                fieldRef: {fieldPath: metadata.name}
+            - name: NAMESPACE
+              valueFrom:
+                fieldRef: {fieldPath: metadata.namespace}
           ports:
             - name: kv
-              containerPort: 7001
+              containerPort: 7000
             - name: web
               containerPort: 9100
-          # Alive: the server answers. Ready: it has caught up with its leader, and a rolling restart may go on.
+          # Alive: the host answers. Ready: all its servers have caught up, and a rolling restart may go on.
           startupProbe:
-            httpGet: &alive {path: /livez, port: web}
+            httpGet: &alive {path: /livez, port: web, scheme: HTTPS}
             periodSeconds: 5
             timeoutSeconds: 5
             failureThreshold: 60
@@ -109,13 +107,13 @@ spec:
             timeoutSeconds: 10
             failureThreshold: 3
           readinessProbe:
-            httpGet: {path: /readyz, port: web}
+            httpGet: {path: /readyz, port: web, scheme: HTTPS}
             periodSeconds: 10
             timeoutSeconds: 5
           resources:
-            requests: {cpu: 250m, memory: 256Mi}
+            requests: {cpu: "1", memory: 512Mi}
             # Each member holds all keys and values of its group in memory.
-            limits: {memory: 1Gi}
+            limits: {memory: 2Gi}
           securityContext:
             allowPrivilegeEscalation: false
             readOnlyRootFilesystem: true
@@ -126,9 +124,15 @@ spec:
               mountPath: /var/lib/twisted-kv
             - name: tmp
               mountPath: /tmp
+            - name: token
+              mountPath: /run/twisted-kv
+              readOnly: true
       volumes:
         - name: tmp
           emptyDir: {}
+        # The hosts start without the Secret, and join when it appears.
+        - name: token
+          secret: {secretName: kv-token, optional: true}
   volumeClaimTemplates:
     - metadata:
         name: data
