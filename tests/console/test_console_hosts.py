@@ -60,3 +60,4 @@ def test_one_console_shows_and_changes_the_whole_cluster(console: Any, tmp_path:
         page.wait_for_selector(f'#history li:has-text("let {hosts.address(3)} leave")')
         assert len(hosts.settle(1, 2, 4)[4]) == 2
         assert "root" in hosts.kv("audit", "--last", 1)
+        page.close()  # before its host ends
