@@ -14,7 +14,7 @@ from placement_model import ModelCluster
 from twisted_kv.placement import rules
 from twisted_kv.placement.balance import ShardLoad
 from twisted_kv.placement.layout import Action
-from twisted_kv.state_machine.controller_commands import Join
+from twisted_kv.state_machine.controller_commands import Join, Readdress
 from twisted_kv.state_machine.members import GroupMember, formed_members
 
 GB = 10**9
@@ -79,6 +79,22 @@ def test_a_full_cluster_heals_beyond_its_places_and_then_merges_groups():
     assert [*cluster.counts().values()] == [3] * 3 and len(cluster.configuration.groups) == 3
     cluster.bring_back("h0002")
     assert cluster.settle() == [] and [*cluster.counts().values()] == [3] * 4
+
+
+def test_a_group_that_has_left_stays_until_the_others_have_its_shards():
+    cluster = cluster_of(3, places=2)
+    cluster.commit(*[replace(row, places=1) for row in cluster.rows.values()])
+    assert cluster.advance() and cluster.taken == {Action.LEAVE: 1}
+    assert texts(cluster.steps()[1]) == [("wait", "shards move, to reach configuration 2")]
+    assert cluster.settle() == [] and [*cluster.counts().values()] == [1, 1, 1]
+
+
+def test_the_former_address_of_a_server_that_was_taken_over_is_dropped():
+    cluster = cluster_of(1)
+    cluster.members[1] = cluster.members[1].with_learner(GroupMember(9, "x", "tcp:manual:1")).with_voter(9)
+    for listed, wanted in ((("tcp:old:1", "tcp:manual:1"), ("tcp:manual:1",)), (("tcp:proxy:1",), ("tcp:proxy:1",))):
+        cluster.commit(change=Readdress(1, listed))
+        assert cluster.settle() == [] and cluster.configuration.groups[1] == (*wanted, "tcp:h0001:7002")
 
 
 def test_a_dead_voter_is_removed_before_its_successor_votes():

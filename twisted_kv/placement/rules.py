@@ -167,8 +167,9 @@ class _Repair:
         if entry is None:
             return None
         wanted = [self._servers[node].endpoint for node in state.members.endpoints if node in self._servers]
-        if self._occupancy.is_manual(self._gid):
-            wanted = [*dict.fromkeys([*entry.endpoints, *wanted])]
+        manual = [at for node, at in state.members.endpoints.items() if node not in self._servers]
+        # Clients may reach members on no host through proxies. Then it is unknown which entries are outdated.
+        wanted = [*dict.fromkeys([*(manual if {*manual} <= {*entry.endpoints} else entry.endpoints), *wanted])]
         if {*wanted} == {*entry.endpoints}:
             return None
         text = f"list the present servers of {self._name} in the configuration"

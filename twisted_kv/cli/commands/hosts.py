@@ -51,9 +51,9 @@ def host() -> None:
 
     \b
     twistd -n kv-host --data /var/lib/kv --address 10.0.0.1
-    twisted-kv --data /var/lib/kv host init
+    twisted-kv host init --data /var/lib/kv
     twistd -n kv-host --data /var/lib/kv --address 10.0.0.2 --join TOKEN
-    twisted-kv --data /var/lib/kv host list
+    twisted-kv host list
     """
 
 
@@ -116,7 +116,7 @@ def init_cluster(
     host takes them over with their data.
 
     \b
-    twisted-kv --data /var/lib/kv host init
+    twisted-kv host init --data /var/lib/kv
     """
     if options.data is None:
         raise click.UsageError("Missing option '--data': name the directory of the host on this machine.")
@@ -185,7 +185,7 @@ def token_command(options: ConnectionOptions, seconds: float) -> int:
     Keep it as secret as a password: a host can read all data.
 
     \b
-    twisted-kv --data /var/lib/kv host token
+    twisted-kv host token --data /var/lib/kv
     """
 
     async def work(admin: HostAdmin) -> int:
@@ -215,7 +215,7 @@ def list_hosts(options: ConnectionOptions, waits: bool, history: bool) -> int:
     A * marks a leader. Exits with 1 if something needs an administrator.
 
     \b
-    twisted-kv --data /var/lib/kv host list --wait
+    twisted-kv host list --wait
     """
 
     async def work(admin: HostAdmin) -> int:
@@ -247,7 +247,7 @@ def remove_host(options: ConnectionOptions, names: tuple[str, ...], cancel: bool
     interrupted. It is refused if the data of the host would have no place.
 
     \b
-    twisted-kv --data /var/lib/kv host remove 10.0.0.2
+    twisted-kv host remove 10.0.0.2
     """
 
     async def work(admin: HostAdmin) -> int:
@@ -288,8 +288,8 @@ def set_command(options: ConnectionOptions, **given: int | None) -> int:
     """Change the settings of the cluster, and show them.
 
     \b
-    twisted-kv --data /var/lib/kv host set --replicas 5
-    twisted-kv --data /var/lib/kv host set --replace-after -1     # during maintenance
+    twisted-kv host set --replicas 5
+    twisted-kv host set --replace-after -1     # during maintenance
     """
 
     async def work(admin: HostAdmin) -> int:
