@@ -76,3 +76,11 @@ def test_during_an_upgrade_it_works_shard_by_shard(server: SimulatedRedis, monke
     monkeypatch.undo()
     server.cluster.pass_time(11)
     assert client.ask(f"RENAME {a} {b}") == "OK"
+
+
+def test_a_poll_of_empty_keys_needs_no_transaction(server: SimulatedRedis) -> None:
+    (a, b), client = keys_of_groups(server), server.connect()
+    clerk, verbs = server.store_of("")._clerk, []
+    call = clerk._network.call
+    clerk._network.call = lambda endpoint, verb, *rest: verbs.append(verb) or call(endpoint, verb, *rest)
+    assert client.ask(f"BRPOP {a} {b} 0.001") == "no array" and "kv_read" in verbs and "kv_write" not in verbs

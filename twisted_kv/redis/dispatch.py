@@ -27,6 +27,7 @@ from twisted_kv.redis.requests import LIMITS, Request
 from twisted_kv.redis.state import Multi, RedisClient
 from twisted_kv.redis.store import RedisStore
 from twisted_kv.redis.string_commands import put_all
+from twisted_kv.redis.view import View
 
 COMMANDS: Final[Mapping[bytes, Command]] = {**DATA_COMMANDS, **scripts.COMMANDS}
 """Those that run on a view."""
@@ -84,13 +85,25 @@ async def _execute_blocking(client: RedisClient, store: RedisStore, job: QueuedC
         raise CancelledError
     client.is_blocked = True
     try:
-        (reply,) = replies = await store.execute([job])
+        (reply,) = replies = await store.execute([QueuedCommand(_try_before_waiting, (job,), job.keys)])
         if type(reply) is not Blocked:
             return replies
         client.waiter = waiter = client.listener.shared.waiters.add(store, reply)
         return await waiter.done
     finally:
         client.is_blocked, client.waiter = False, None
+
+
+def _try_before_waiting(view: View, job: QueuedCommand) -> Reply:
+    """Keys that are found empty need not be of one moment, since a waiter reads them again.
+
+    Otherwise each poll of keys in several groups would be a two-phase commit.
+    """
+    used = {**view.used}
+    reply = job.reply(view)
+    if type(reply) is Blocked:
+        view.used = used
+    return reply
 
 
 def _take_gets(client: RedisClient, requests: deque[Request]) -> list[str]:

@@ -27,13 +27,13 @@ class NeedsThread(Exception):
     """A command is too long for the reactor. As with NotRead, it has not changed the view yet."""
 
 
-class _Work(threading.local):
+class _Allowance(threading.local):
     """How many members the running command can still handle; only ``run_all`` and ``try_all`` limit it."""
 
     left = math.inf
 
 
-_work: Final = _Work()
+_work: Final = _Allowance()
 
 
 def spend(members: int) -> None:

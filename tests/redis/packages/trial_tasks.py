@@ -3,6 +3,7 @@
 import os
 import sys
 import time
+from concurrent.futures import ThreadPoolExecutor
 
 from celery import Celery
 
@@ -20,16 +21,18 @@ def record(number):
         file.write(f"{number}\n")
 
 
+def send(number, not_before):
+    time.sleep(max(0.0, not_before - time.monotonic()))
+    while True:
+        try:
+            record.delay(number)
+            return number
+        except Exception:  # it was not accepted
+            time.sleep(0.1)
+
+
 if __name__ == "__main__":
-    count, seconds = int(sys.argv[1]), float(sys.argv[2])
-    for number in range(count):
-        began = time.monotonic()
-        while True:
-            try:
-                record.delay(number)
-                break
-            except Exception:  # it was not accepted
-                time.sleep(0.1)
-        sys.stdout.write(f"{number}\n")
-        sys.stdout.flush()
-        time.sleep(max(0.0, began + seconds / count - time.monotonic()))
+    count, seconds, began = int(sys.argv[1]), float(sys.argv[2]), time.monotonic()
+    with ThreadPoolExecutor(8) as senders:
+        for accepted in senders.map(send, range(count), [began + seconds * each / count for each in range(count)]):
+            print(accepted, flush=True)
