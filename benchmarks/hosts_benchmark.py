@@ -104,7 +104,8 @@ def command(replicas: int, idle: float, out: Path | None) -> int:
         hot = [shard for shard, gid in enumerate(owners) if gid == owners[0]][:HOT_SHARDS]
         values, (endpoints, credentials) = dict.fromkeys(keys_in(hot, len(owners)), "x"), read_access(hosts.data)
         with Clerk(endpoints, credentials=credentials, timeout=TIMEOUT_SECONDS) as clerk:
-            begun, shares = time.monotonic(), []
+            begun = time.monotonic()
+            shares: list[float] = []
             # Until the share has stayed the same for longer than the cluster waits before an exchange.
             while len(shares) < 5 or max(shares[-5:]) - min(shares[-5:]) > 0.05 or shares[-1] == shares[0]:
                 if time.monotonic() > begun + SECONDS_MAX:
