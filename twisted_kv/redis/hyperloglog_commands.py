@@ -81,7 +81,9 @@ def _registers(view: View, key: str) -> bytes:
     if encoding == b"HYLL\0":
         registers = base64.b64encode(body[::-1]).translate(_FROM_DIGITS)[::-1] if len(body) % 3 == 0 else b""
     elif encoding == b"HYLL\1" and len(body) <= REGISTERS:  # runs of equal registers
-        registers = b"".join(map(_expand_run, _RUN.findall(body)))
+        runs = [*map(_parse_run, _RUN.findall(body))]
+        is_whole = sum([length for _, length in runs]) == REGISTERS
+        registers = b"".join([bytes([value]) * length for value, length in runs]) if is_whole else b""
     else:
         raise RedisError(_NOT_VALID)
     if len(registers) != REGISTERS:
@@ -89,10 +91,9 @@ def _registers(view: View, key: str) -> bytes:
     return registers
 
 
-def _expand_run(run: bytes) -> bytes:
-    if run[0] & 0x80:
-        return bytes([(run[0] >> 2 & 31) + 1]) * ((run[0] & 3) + 1)
-    return bytes(int.from_bytes(run) % REGISTERS + 1)
+def _parse_run(run: bytes) -> tuple[int, int]:
+    """Return the value of some registers, and their number."""
+    return ((run[0] >> 2 & 31) + 1, (run[0] & 3) + 1) if run[0] & 0x80 else (0, int.from_bytes(run) % REGISTERS + 1)
 
 
 def _store(view: View, key: str, registers: bytes) -> None:

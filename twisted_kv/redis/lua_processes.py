@@ -49,6 +49,10 @@ class ScriptStopped(RedisError):
     """A script has not ended by itself."""
 
 
+def _out_of_memory() -> ScriptStopped:
+    return ScriptStopped(f"the script has needed more than {SCRIPT_MEMORY_BYTES_MAX} bytes of memory")
+
+
 class LoadedScripts:
     """The texts of scripts, by user and SHA-1. The one that was used least recently is dropped if they are too many."""
 
@@ -123,6 +127,8 @@ class _Process:
                 received += (part := self._socket.recv(256 * 1024))
                 if not part:
                     raise ConnectionResetError
+                if int.from_bytes(received[:4]) > SCRIPT_MEMORY_BYTES_MAX:  # a command can repeat one long string
+                    raise _out_of_memory()
         except OSError:
             raise ScriptStopped(self.stop_reason or "the process for Lua has ended during the script") from None
         answer: list[Any] = msgspec.msgpack.decode(memoryview(received)[4:])
@@ -205,7 +211,7 @@ class LuaProcesses:
                 if failure is None and (waited := time.monotonic() - began) > WAITED_SECONDS_MIN:
                     deadline = min(deadline + waited, last_deadline)
             if answer[0] == "memory":
-                raise ScriptStopped(f"the script has needed more than {SCRIPT_MEMORY_BYTES_MAX} bytes of memory")
+                raise _out_of_memory()
             reply: bytes = answer[1]
             return reply
 

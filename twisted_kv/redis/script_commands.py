@@ -134,6 +134,7 @@ async def _run(
     inner, changes, message_count = replace(client), {**view.changes}, len(view.messages)
 
     async def call(request: Request, protocol: int) -> bytes:
+        view.count_bytes(sum(map(len, request)))
         try:
             reply = await _call(inner, view, request)
         except RedisError as error:

@@ -121,7 +121,7 @@ class View:
         if item is not None:
             if kind and item.kind != kind:
                 raise RedisError(WRONG_TYPE)
-            self._count(len(item.value))
+            self.count_bytes(len(item.value))
         return item
 
     def string(self, key: str) -> Item | None:
@@ -148,12 +148,12 @@ class View:
 
     def put(self, key: str, value: bytes, deadline: int = 0) -> None:
         """Store a string; delete the key if the deadline has passed."""
-        self._count(len(value))
+        self.count_bytes(len(value))
         self.changes[key] = None if deadline and deadline < self.now else Item(value, deadline)
 
     def store(self, key: str, item: Item) -> None:
         """Store a value of any kind."""
-        self._count(len(item.value))
+        self.count_bytes(len(item.value))
         self.changes[key] = item
         if item.roots:
             self.filled[key] = None
@@ -178,9 +178,10 @@ class View:
             del pages[: len(read)]
             for key, (node, size) in read.items():
                 self._pages[key] = node
-                self._count(size)
+                self.count_bytes(size)
 
-    def _count(self, size: int) -> None:
+    def count_bytes(self, size: int) -> None:
+        """Raise ValueTooLarge if the commands have handled too much."""
         self._handled_bytes += size
         if self._handled_bytes > HANDLED_BYTES_MAX:
             raise ValueTooLarge(f"the values that are read and written have more than {HANDLED_BYTES_MAX} bytes")
