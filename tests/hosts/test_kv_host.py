@@ -45,6 +45,11 @@ def test_one_host_serves_an_application_and_restarts_with_only_its_directory(hos
     password = json.loads(next(line for line in file.read_text().splitlines() if line.startswith("secret"))[9:])
     with redis.Redis(hosts.address(1), username="app", password=password, ssl=True, ssl_ca_certs=str(file)) as client:
         assert client.incr("visits") == 1
+        assert client.eval("return redis.call('rpush', 'jobs', unpack(ARGV))", 0, *range(200)) == 200
+        with client.pubsub() as subscriber:
+            subscriber.subscribe("news")
+            assert subscriber.get_message(timeout=120)["type"] == "subscribe" and client.publish("news", "a") == 1
+        assert client.blpop("none", 0.2) is None and client.dbsize() == 2
     assert hosts.server_pids(1).keys() == {"controller-1", "group-1-1"}
     hosts.kill(1)
     hosts.restart(1)
