@@ -14,6 +14,7 @@ from twisted_kv.simulation.world.world import World
 from twisted_kv.state_machine.commands import GROUP_COMMANDS, Done, Expired, Operation, Write, WrongGroup
 from twisted_kv.state_machine.configuration import empty_configuration
 from twisted_kv.state_machine.controller_commands import CONTROLLER_COMMANDS, AdminCommand, Configured, Join
+from twisted_kv.state_machine.group.shard_group import GroupMachine
 from twisted_kv.state_machine.move_commands import Drop, Install, PullAnswer, PullRows
 from twisted_kv.state_machine.rows import BEGINNING, Cursor, Row
 from twisted_kv.transport.protocol import PEER_HELLO, PEER_ROWS, ROWS_ANSWER, RowsAnswer
@@ -21,6 +22,7 @@ from twisted_kv.transport.protocol import PEER_HELLO, PEER_ROWS, ROWS_ANSWER, Ro
 
 class Machine:
     configuration = empty_configuration(4)
+    spanning = GroupMachine(100).spanning
 
     def status(self):
         return {"migrations": 0}

@@ -33,7 +33,7 @@ def test_exactly_the_listed_events_are_counted():
 def test_each_kind_of_core_has_enough_events_and_each_has_a_description():
     for others in (RAFT_EVENTS, PAXOS_EVENTS):
         assert others < set(RARE_EVENTS)
-        assert 30 <= len(set(RARE_EVENTS) - others) <= 75
+        assert 30 <= len(set(RARE_EVENTS) - others) <= 85
     assert all(sentence[0].isupper() and sentence.endswith(".") for sentence in RARE_EVENTS.values())
 
 

@@ -202,8 +202,10 @@ class RunClients:
             yield TransferClient(self._context(f"payer-{number}", number + 1), self.transactions)
             yield RandomStepsClient(self._context(f"stepper-{number}", number + 2), self.transactions, self._keys)
         controllers = partial(self._cluster.endpoints, CONTROLLERS)
-        on_backup = partial(self._world.reach, "backup during transactions")
-        yield BackupClient(self._context("backup"), self.transactions, controllers, self._cluster.path, on_backup)
+        yield BackupClient(self._context("backup"), self.transactions, controllers, self._cluster.path, self._on_backup)
+
+    def _on_backup(self) -> None:
+        self._world.reach("backup during transactions")
 
     def _context(self, name: str, number: int = 0) -> ClientContext:
         """Return the context of a client that makes its own Clerks. The number selects its timeout."""
