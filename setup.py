@@ -25,9 +25,9 @@ COMPILED = {
         "acceptor ballots dispatch election learner node progress promise proposer roles slots state"
     ),
     "twisted_kv/consensus/raft": "dispatch election log node progress replication roles snapshots state transfer",
-    "twisted_kv/redis": (
-        "command_queue commands commits connection dispatch key_reader replies requests shard_reads store view"
-    ),
+    "twisted_kv/redis": "connection dispatch replies requests",
+    "twisted_kv/redis/commands": "table",
+    "twisted_kv/redis/execution": "command_queue commits key_reader shard_reads store view",
     "twisted_kv/replica": "stats",
     "twisted_kv/replica/handlers": "base group_handlers load_shedding",
     "twisted_kv/replica/log": "log_writer peer_messages pending ready_loop",
@@ -91,7 +91,7 @@ setup(
     package_data={
         "twisted_kv": ["py.typed"],
         "twisted_kv.web": ["console/*", "ready/*"],
-        "twisted_kv.redis": ["*.lua"],
+        "twisted_kv.redis.lua": ["*.lua"],
     },
     ext_modules=extensions() if IS_REQUESTED else [],
     cmdclass={"build_ext": OptionalBuild},

@@ -19,7 +19,7 @@ from redis.retry import Retry
 
 from twisted_kv.admin.local_cluster import free_ports, twistd
 from twisted_kv.redis.dispatch import COMMANDS, OTHER_COMMANDS
-from twisted_kv.redis.view import KEYS_MAX
+from twisted_kv.redis.execution.view import KEYS_MAX
 
 DOCS = Path(__file__).resolve().parents[2] / "docs"
 PAGE = (DOCS / "redis.md").read_text()

@@ -16,18 +16,18 @@ from fuzz_values import mutate, one_of, up_to
 
 from twisted_kv.errors import BadRequest
 from twisted_kv.redis.access import Login
-from twisted_kv.redis.commands import make_job, unknown_command
-from twisted_kv.redis.commits import ViewChanges
+from twisted_kv.redis.commands.known_scripts import SCRIPTS
+from twisted_kv.redis.commands.table import make_job, unknown_command
 from twisted_kv.redis.cursors import Cursors
 from twisted_kv.redis.dispatch import COMMANDS
-from twisted_kv.redis.jobs import without_waiting
-from twisted_kv.redis.known_scripts import SCRIPTS
+from twisted_kv.redis.execution.commits import ViewChanges
+from twisted_kv.redis.execution.jobs import without_waiting
+from twisted_kv.redis.execution.stored_keys import Item
+from twisted_kv.redis.execution.view import View
 from twisted_kv.redis.patterns import Pattern
 from twisted_kv.redis.replies import RedisError, encode, translated
 from twisted_kv.redis.requests import HIREDIS, ProtocolError, RequestParser
 from twisted_kv.redis.state import RedisClient
-from twisted_kv.redis.stored_keys import Item
-from twisted_kv.redis.view import View
 
 NOW = 1_800_000_000_000
 STRINGS = {"a": Item(b"1"), "b": Item(b"\xff", NOW + 5000), "c": Item(b"1e999", 2**63 - 1)}

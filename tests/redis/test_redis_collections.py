@@ -8,8 +8,9 @@ import pytest
 from simulated_redis import Connection, SimulatedRedis
 from twisted.internet.defer import ensureDeferred, gatherResults
 
-from twisted_kv.redis import containers, jobs, pages, sweeper
-from twisted_kv.redis.stored_keys import PAGE_MARK
+from twisted_kv.redis.commands import containers
+from twisted_kv.redis.execution import jobs, pages, sweeper
+from twisted_kv.redis.execution.stored_keys import PAGE_MARK
 
 pytestmark = pytest.mark.usefixtures("small_nodes")
 MEMBERS = [b"%03d" % number for number in range(40)]

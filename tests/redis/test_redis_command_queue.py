@@ -9,7 +9,7 @@ import pytest
 from simulated_redis import SHARDS, Connection, SimulatedRedis
 from twisted.internet.defer import ensureDeferred, gatherResults, succeed
 
-from twisted_kv.redis.jobs import QueuedCommand
+from twisted_kv.redis.execution.jobs import QueuedCommand
 from twisted_kv.state_machine.configuration import shard_of
 from twisted_kv.testing import SimulatedCluster
 

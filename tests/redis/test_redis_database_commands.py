@@ -4,7 +4,7 @@ import pytest
 from simulated_redis import Connection, SimulatedRedis
 
 from twisted_kv.redis import cursors
-from twisted_kv.redis.stored_keys import FIRST_LINE_LENGTH_MAX, Item
+from twisted_kv.redis.execution.stored_keys import FIRST_LINE_LENGTH_MAX, Item
 
 KEYS = [b"key:%04d" % number for number in range(1000)]
 
@@ -60,7 +60,8 @@ def test_keys_are_listed_without_their_values(server: SimulatedRedis, monkeypatc
     client, lengths = server.connect(1), []
     client.ask(["SET", "large", "x" * 10_000, "EX", 100])
     monkeypatch.setattr(
-        "twisted_kv.redis.key_reader.from_stored", lambda _, value, is_cut: lengths.append(len(value)) or Item(b"")
+        "twisted_kv.redis.execution.key_reader.from_stored",
+        lambda _, value, is_cut: lengths.append(len(value)) or Item(b""),
     )
     assert client.ask("SCAN 00") == [b"0", [b"large"]] and lengths == [FIRST_LINE_LENGTH_MAX]
     assert client.ask("INFO keyspace") == b"# Keyspace\r\ndb1:keys=1\r\n"

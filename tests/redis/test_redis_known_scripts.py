@@ -8,8 +8,8 @@ import pytest
 from redis.lock import Lock
 from simulated_redis import Connection, SimulatedRedis
 
-from twisted_kv.redis import known_scripts as scripts
-from twisted_kv.redis import script_commands
+from twisted_kv.redis.commands import known_scripts as scripts
+from twisted_kv.redis.commands import script_commands
 
 DIGESTS = {script.run: digest for digest, script in scripts.SCRIPTS.items()}
 

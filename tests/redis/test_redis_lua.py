@@ -10,7 +10,7 @@ import pytest
 from simulated_redis import Connection, SimulatedRedis
 from twisted.internet.defer import ensureDeferred, gatherResults
 
-from twisted_kv.redis import lua_processes
+from twisted_kv.redis.lua import processes as lua_processes
 
 pytestmark = pytest.mark.process
 

@@ -3,7 +3,7 @@ from __future__ import annotations
 import pytest
 from simulated_redis import SimulatedRedis
 
-from twisted_kv.redis.view import KEYS_MAX
+from twisted_kv.redis.execution.view import KEYS_MAX
 
 
 @pytest.mark.parametrize(("database", "count"), [(0, 20), (1, 2 * KEYS_MAX + 1)])

@@ -4,8 +4,8 @@ import pytest
 from simulated_redis import Connection, SimulatedRedis
 
 from twisted_kv.redis import dispatch
+from twisted_kv.redis.execution.view import KEYS_MAX
 from twisted_kv.redis.requests import RequestLimits
-from twisted_kv.redis.view import KEYS_MAX
 
 ABORTED = "-EXECABORT Transaction discarded because of previous errors."
 

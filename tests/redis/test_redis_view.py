@@ -3,10 +3,10 @@ from __future__ import annotations
 import pytest
 
 from twisted_kv.errors import BadRequest, ValueTooLarge
-from twisted_kv.redis.commits import CHANGES_MAX, Commit
-from twisted_kv.redis.stored_keys import Item
-from twisted_kv.redis.tree import NotRead
-from twisted_kv.redis.view import HANDLED_BYTES_MAX, KEYS_MAX, View
+from twisted_kv.redis.execution.commits import CHANGES_MAX, Commit
+from twisted_kv.redis.execution.stored_keys import Item
+from twisted_kv.redis.execution.tree import NotRead
+from twisted_kv.redis.execution.view import HANDLED_BYTES_MAX, KEYS_MAX, View
 from twisted_kv.state_machine.keys.key_table import KeyTable
 from twisted_kv.state_machine.keys.transaction_checks import check_transaction
 from twisted_kv.state_machine.keys.transaction_execution import execute_transaction

@@ -5,7 +5,7 @@ from typing import Any
 import pytest
 from simulated_redis import Connection, SimulatedRedis
 
-from twisted_kv.redis import waiters
+from twisted_kv.redis.execution import waiters
 
 
 def block(server: SimulatedRedis, request: str) -> Connection:

@@ -22,7 +22,7 @@ from zope.interface import implementer
 from twisted_kv.constants import CONNECTIONS_DEFAULT_MIN, MIB
 from twisted_kv.errors import KVError
 from twisted_kv.redis.dispatch import execute_next
-from twisted_kv.redis.key_reader import TURN_SECONDS
+from twisted_kv.redis.execution.key_reader import TURN_SECONDS
 from twisted_kv.redis.replies import RedisError, Reply, encode
 from twisted_kv.redis.requests import ProtocolError, Request, RequestParser
 from twisted_kv.redis.state import RedisClient, RedisListener

@@ -15,19 +15,19 @@ from typing import Final
 
 from twisted.internet.defer import CancelledError
 
-from twisted_kv.redis import channel_commands as channels
-from twisted_kv.redis import connection_commands as connection
-from twisted_kv.redis import database_commands as database
-from twisted_kv.redis import script_commands as scripts
-from twisted_kv.redis import transaction_commands as transaction
-from twisted_kv.redis.commands import DATA_COMMANDS, NESTED_COMMANDS, check_arity, make_job, unknown_command
-from twisted_kv.redis.jobs import Blocked, Command, QueuedCommand
+from twisted_kv.redis.commands import channel_commands as channels
+from twisted_kv.redis.commands import connection_commands as connection
+from twisted_kv.redis.commands import database_commands as database
+from twisted_kv.redis.commands import script_commands as scripts
+from twisted_kv.redis.commands import transaction_commands as transaction
+from twisted_kv.redis.commands.string_commands import put_all
+from twisted_kv.redis.commands.table import DATA_COMMANDS, NESTED_COMMANDS, check_arity, make_job, unknown_command
+from twisted_kv.redis.execution.jobs import Blocked, Command, QueuedCommand
+from twisted_kv.redis.execution.store import RedisStore
+from twisted_kv.redis.execution.view import View
 from twisted_kv.redis.replies import OK, RedisError, Reply, shown, translated, wrong_arity
 from twisted_kv.redis.requests import LIMITS, Request
 from twisted_kv.redis.state import Multi, RedisClient
-from twisted_kv.redis.store import RedisStore
-from twisted_kv.redis.string_commands import put_all
-from twisted_kv.redis.view import View
 
 COMMANDS: Final[Mapping[bytes, Command]] = {**DATA_COMMANDS, **scripts.COMMANDS}
 """Those that run on a view."""
@@ -270,4 +270,4 @@ OTHER_COMMANDS: Final[Mapping[bytes, tuple[Callable[..., Reply], int]]] = {
     b"flushdb": (database.flushdb, -1),
     b"flushall": (database.flushall, -1),
 }
-"""Name → function of the client and the arguments, which can be async, and the arity (redis/commands)."""
+"""Name → function of the client and the arguments, which can be async, and the arity (redis/commands/table)."""

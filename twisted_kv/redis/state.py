@@ -11,13 +11,13 @@ from twisted.internet.interfaces import IReactorTime
 
 from twisted_kv.redis.access import Login, RedisAccess
 from twisted_kv.redis.cursors import Cursors
-from twisted_kv.redis.jobs import QueuedCommand
-from twisted_kv.redis.lua_processes import LoadedScripts, LuaProcesses
+from twisted_kv.redis.execution.jobs import QueuedCommand
+from twisted_kv.redis.execution.shared import SharedParts
+from twisted_kv.redis.execution.store import RedisStore
+from twisted_kv.redis.execution.stored_keys import PREFIXES
+from twisted_kv.redis.execution.waiters import Waiter
+from twisted_kv.redis.lua.processes import LoadedScripts, LuaProcesses
 from twisted_kv.redis.replies import Reply
-from twisted_kv.redis.shared import SharedParts
-from twisted_kv.redis.store import RedisStore
-from twisted_kv.redis.stored_keys import PREFIXES
-from twisted_kv.redis.waiters import Waiter
 
 
 @dataclass
@@ -72,13 +72,13 @@ class RedisClient:
 
     Attributes:
         peer, host: the addresses of the client and of the server (Twisted's IAddress).
-        push, cut: as in ISubscriber (redis/channels).
+        push, cut: as in ISubscriber (redis/execution/channels).
         certified: the login that it has without a secret.
         login: None: it must authenticate.
         protocol: the version of RESP.
         names: its name, and those of its library.
         watched: stored key → revision at WATCH.
-        subscriptions: kind (redis/channels) → channels or patterns.
+        subscriptions: kind (redis/execution/channels) → channels or patterns.
         is_blocked: whether a blocking command is under way.
         waiter: of that command, if it has found nothing.
         replies_to_skip: as CLIENT REPLY has asked; can be infinite.

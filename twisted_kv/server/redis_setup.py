@@ -28,8 +28,8 @@ from twisted_kv.transport.network import PBNetwork
 
 if TYPE_CHECKING:
     from twisted_kv.redis.connection import RedisFactory
+    from twisted_kv.redis.execution.store import RedisStore
     from twisted_kv.redis.state import RedisListener
-    from twisted_kv.redis.store import RedisStore
 
 
 class RedisSetup:
@@ -91,9 +91,9 @@ class RedisSetup:
 
     async def _listen(self, endpoint: str) -> None:
         from twisted_kv.redis.access import RedisAccess
-        from twisted_kv.redis.background import ListenerTasks
         from twisted_kv.redis.connection import RedisFactory
-        from twisted_kv.redis.shared import SharedParts
+        from twisted_kv.redis.execution.background import ListenerTasks
+        from twisted_kv.redis.execution.shared import SharedParts
         from twisted_kv.redis.state import RedisListener
 
         reactor = self._reactor
@@ -129,7 +129,7 @@ class RedisSetup:
         return store
 
     def _make_store(self, caller: str) -> RedisStore:
-        from twisted_kv.redis.store import RedisStore
+        from twisted_kv.redis.execution.store import RedisStore
 
         assert self.listener is not None
         return RedisStore(self._make_clerk(caller), self.listener.shared)

@@ -1,0 +1,189 @@
+"""The commands on the bits of strings (https://redis.io/docs/latest/commands/?group=bitmap)."""
+
+from __future__ import annotations
+
+import re
+from collections.abc import Sequence
+from functools import partial, reduce
+from operator import and_, or_, xor
+from typing import Final, NamedTuple
+
+from twisted_kv.redis.arguments import integer
+from twisted_kv.redis.commands.string_commands import get, overwrite, slice_of
+from twisted_kv.redis.execution.jobs import Command, spend
+from twisted_kv.redis.execution.stored_keys import Item
+from twisted_kv.redis.execution.view import View
+from twisted_kv.redis.replies import SYNTAX, RedisError, Reply
+
+_BIT_OFFSET: Final = "ERR bit offset is not an integer or out of range"
+_BITS_MAX: Final = 2**32
+_OPERATORS: Final = {b"AND": and_, b"OR": or_, b"XOR": xor, b"NOT": xor}
+_FIELD_TYPE: Final = re.compile(rb"i(?:[1-9]|[1-5][0-9]|6[0-4])|u(?:[1-9]|[1-5][0-9]|6[0-3])")
+
+
+class _Field(NamedTuple):
+    """Some bits of a string, as a number."""
+
+    offset: int
+    width: int = 1
+    is_signed: bool = False
+
+    @property
+    def lowest(self) -> int:
+        return -(1 << self.width - 1) if self.is_signed else 0
+
+    def wrap(self, number: int) -> int:
+        return (number - self.lowest) % (1 << self.width) + self.lowest
+
+    def read(self, value: bytes) -> int:
+        number, shift, _ = self._surroundings(value)
+        return self.wrap(number >> shift)
+
+    def write(self, view: View, key: str, new: int) -> None:
+        old = view.string(key) or Item(b"")
+        number, shift, length = self._surroundings(old.value)
+        changed = number ^ ((number >> shift ^ new) % (1 << self.width) << shift)
+        if changed != number or self.offset // 8 + length > len(old.value):
+            overwrite(view, key, old, self.offset // 8, changed.to_bytes(length))
+
+    def _surroundings(self, value: bytes) -> tuple[int, int, int]:
+        """Return the bytes that contain it as a number, how many bits follow it there, and the number of the bytes."""
+        start, stop = self.offset // 8, (self.offset + self.width + 7) // 8
+        return (
+            int.from_bytes(value[start:stop].ljust(stop - start, b"\0")),
+            -(self.offset + self.width) % 8,
+            stop - start,
+        )
+
+
+def getbit(view: View, key: str, offset: bytes) -> int:
+    """GETBIT key offset"""
+    return _Field(_offset(offset)).read(get(view, key) or b"")
+
+
+def setbit(view: View, key: str, offset: bytes, wanted: bytes) -> Reply:
+    """SETBIT key offset 0|1"""
+    field = _Field(_offset(offset))
+    if wanted not in (b"0", b"1"):
+        raise RedisError("ERR bit is not an integer or out of range")
+    old = field.read(get(view, key) or b"")
+    field.write(view, key, int(wanted))
+    return old
+
+
+def bitcount(view: View, key: str, *words: bytes) -> int:
+    """BITCOUNT key [first last [BYTE | BIT]]"""
+    value = get(view, key)
+    if value is None:
+        return 0
+    if len(words) not in (0, 2, 3):
+        raise RedisError(SYNTAX)
+    return _bits_in(value, words)[0].bit_count()
+
+
+def bitpos(view: View, key: str, wanted: bytes, *words: bytes) -> Reply:
+    """BITPOS key 0|1 [first [last [BYTE | BIT]]]"""
+    if (bit := integer(wanted)) not in (0, 1):
+        raise RedisError("ERR The bit argument must be 1 or 0.")
+    value = get(view, key)
+    if value is None:
+        return -bit
+    if len(words) > 3:
+        raise RedisError(SYNTAX)
+    bits, start, stop = _bits_in(value, words)
+    found = bits if bit else bits ^ (1 << stop - start) - 1
+    # Without a last position, zeros follow the value.
+    return stop - found.bit_length() if found or (not bit and len(words) < 2 and start < stop) else -1
+
+
+def bitop(view: View, name: bytes, destination: str, *keys: str) -> Reply:
+    """BITOP AND|OR|XOR|NOT destination key…"""
+    if name.upper() not in _OPERATORS:
+        raise RedisError(SYNTAX)
+    if name.upper() == b"NOT" and len(keys) > 1:
+        raise RedisError("ERR BITOP NOT must be called with a single source key.")
+    view.require(keys)
+    values = [get(view, key) or b"" for key in keys]
+    spend(sum(map(len, values)) // 4096)
+    length = max(map(len, values))
+    values += [b"\xff" * length] if name.upper() == b"NOT" else []
+    result = reduce(_OPERATORS[name.upper()], [int.from_bytes(value, "little") for value in values])
+    view.put(destination, result.to_bytes(length, "little")) if length else view.delete(destination)
+    return length
+
+
+def bitfield(only_reads: bool, view: View, key: str, *words: bytes) -> Reply:
+    """BITFIELD and BITFIELD_RO key [GET type offset | SET or INCRBY type offset number | OVERFLOW WRAP|SAT|FAIL]…"""
+    steps = _field_steps(words)
+    writing = [field for name, field, _, _ in steps if name != b"GET"]
+    if writing and only_reads:
+        raise RedisError("ERR BITFIELD_RO only supports the GET subcommand")
+    value = get(view, key) or b""
+    if writing:  # the value gets its length at once, so that no later step is refused
+        last = max(writing, key=lambda field: field.offset + field.width)
+        last.write(view, key, last.read(value))
+    replies: list[Reply] = []
+    for name, field, number, overflow in steps:
+        old = field.read(get(view, key) or b"")
+        new = old + number if name == b"INCRBY" else number if field.is_signed else number % 2**64
+        if name == b"GET" or (overflow == b"FAIL" and new != field.wrap(new)):
+            replies.append(old if name == b"GET" else None)
+            continue
+        new = field.wrap(new) if overflow != b"SAT" else max(field.lowest, min(new, field.wrap(field.lowest - 1)))
+        field.write(view, key, new)
+        replies.append(old if name == b"SET" else new)
+    return replies
+
+
+def _field_steps(words: Sequence[bytes]) -> list[tuple[bytes, _Field, int, bytes]]:
+    steps, overflow, place = [], b"WRAP", 0
+    while place < len(words):
+        name = words[place].upper()
+        length = {b"OVERFLOW": 2, b"GET": 3, b"SET": 4, b"INCRBY": 4}.get(name, len(words) + 1)
+        given, place = words[place + 1 : place + length], place + length
+        if place > len(words):
+            raise RedisError(SYNTAX)
+        if name == b"OVERFLOW":
+            if (overflow := given[0].upper()) not in (b"WRAP", b"SAT", b"FAIL"):
+                raise RedisError("ERR Invalid OVERFLOW type specified")
+            continue
+        if not _FIELD_TYPE.fullmatch(given[0]):
+            raise RedisError(
+                "ERR Invalid bitfield type. Use something like i16 u8. Note that u64 is not supported but i64 is."
+            )
+        width = int(given[0][1:])
+        offset = _offset(given[1][1:], width) if given[1].startswith(b"#") else _offset(given[1])
+        steps.append(
+            (name, _Field(offset, width, given[0][:1] == b"i"), integer(given[2]) if given[2:] else 0, overflow)
+        )
+    return steps
+
+
+def _offset(word: bytes, unit: int = 1) -> int:
+    offset = unit * integer(word, _BIT_OFFSET)
+    if not 0 <= offset < _BITS_MAX:
+        raise RedisError(_BIT_OFFSET)
+    return offset
+
+
+def _bits_in(value: bytes, words: Sequence[bytes]) -> tuple[int, int, int]:
+    """Return the bits of the range [first [last [BYTE | BIT]]] as a number, and its start and its stop in bits."""
+    first, last = [*map(integer, words[:2]), *(0, -1)[len(words) :]]
+    unit = {b"BYTE": 8, b"BIT": 1}.get(words[2].upper() if words[2:] else b"BYTE")
+    if unit is None:
+        raise RedisError(SYNTAX)
+    bits = 8 * len(value)
+    start, stop, _ = slice_of(first, last, bits // unit).indices(bits // unit)
+    start, stop = start * unit, max(start, stop) * unit
+    return int.from_bytes(value) >> bits - stop & (1 << stop - start) - 1, start, stop
+
+
+COMMANDS: Final[dict[bytes, Command]] = {
+    b"getbit": Command(getbit, 3),
+    b"setbit": Command(setbit, 4),
+    b"bitcount": Command(bitcount, -2),
+    b"bitpos": Command(bitpos, -3),
+    b"bitop": Command(bitop, -4, slice(1, None, 1)),
+    b"bitfield": Command(partial(bitfield, False), -2),
+    b"bitfield_ro": Command(partial(bitfield, True), -2),
+}

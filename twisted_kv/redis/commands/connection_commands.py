@@ -1,0 +1,169 @@
+"""The commands about the connection and the server, which clients send when they connect."""
+
+from __future__ import annotations
+
+import secrets
+from collections.abc import Callable, Mapping
+from typing import Final
+
+from twisted_kv._version import __version__
+from twisted_kv.redis.access import DEFAULT_USER
+from twisted_kv.redis.arguments import integer
+from twisted_kv.redis.commands import client_commands
+from twisted_kv.redis.commands.key_commands import database_of
+from twisted_kv.redis.execution.stored_keys import DATABASES, PREFIXES
+from twisted_kv.redis.patterns import Pattern
+from twisted_kv.redis.replies import OK, SYNTAX, RedisError, Reply, Text, shown
+from twisted_kv.redis.state import RedisClient
+from twisted_kv.transport.rate_limit import client_network
+
+VERSION: Final = "7.0.15"
+"""The version of Redis whose commands these are: clients choose commands by it."""
+SLOTS: Final = 16_384
+PATTERNS_MAX: Final = 16
+SETTINGS: Final = {
+    b"appendfsync": b"always",
+    b"appendonly": b"yes",
+    b"databases": b"%d" % DATABASES,
+    b"maxmemory": b"0",
+    b"maxmemory-policy": b"noeviction",
+    b"save": b"",
+}
+"""Settings of Redis that describe this store."""
+
+_NO_SECRET: Final = (
+    "ERR AUTH <password> called without any password configured for the default user. "
+    "Are you sure your configuration is correct?"
+)
+"""redis-py compares all of it."""
+
+
+async def hello(client: RedisClient, *words: bytes) -> Reply:
+    """HELLO [version [AUTH user secret] [SETNAME name]]"""
+    protocol = integer(words[0], "ERR Protocol version is not an integer or out of range") if words else client.protocol
+    if protocol not in (2, 3):
+        raise RedisError("NOPROTO unsupported protocol version")
+    options: dict[bytes, tuple[bytes, ...]] = {}
+    place = 1
+    while place < len(words):
+        length = {b"AUTH": 3, b"SETNAME": 2}.get(words[place].upper(), len(words))
+        if place + length > len(words):
+            raise RedisError(f"ERR Syntax error in HELLO option '{shown(words[place])}'")
+        options[words[place].upper()] = words[place + 1 : place + length]
+        place += length
+    if b"AUTH" in options:
+        await auth(client, *options[b"AUTH"])
+    if client.login is None:
+        raise client.listener.access.refuse_unknown()
+    if b"SETNAME" in options:
+        client_commands.set_name(client, *options[b"SETNAME"])
+    client.protocol = protocol
+    facts = {b"server": b"redis", b"version": VERSION.encode(), b"proto": protocol, b"id": client.id}
+    return facts | {b"mode": b"standalone", b"role": b"master", b"modules": []}
+
+
+async def auth(client: RedisClient, *words: bytes) -> Reply:
+    """AUTH [user] secret"""
+    access = client.listener.access
+    if len(words) > 2:
+        raise RedisError(SYNTAX)
+    if len(words) == 1 and not access.is_enabled:
+        raise RedisError(_NO_SECRET)
+    name, secret = (DEFAULT_USER, *words)[-2:]
+    client.login = await access.authenticate(client_network(client.peer), name, secret)
+    return OK
+
+
+def select(client: RedisClient, number: bytes) -> Reply:
+    """SELECT number"""
+    client.database = database_of(number)
+    return OK
+
+
+def quit_(client: RedisClient, *_: bytes) -> Reply:
+    """QUIT"""
+    client.is_leaving = True
+    return OK
+
+
+def reset(client: RedisClient) -> Reply:
+    """RESET"""
+    client.login, client.database, client.protocol = client.certified, 0, 2
+    client.multi, client.watched = None, {}
+    client.replies_to_skip, client.is_cut_last = 0, False
+    client.unsubscribe_all()
+    client.names.pop(b"name", None)
+    return "RESET"
+
+
+def who_am_i(client: RedisClient) -> Reply:
+    """ACL WHOAMI"""
+    return client.caller.partition(":")[2].encode() or DEFAULT_USER
+
+
+def make_password(client: RedisClient, *words: bytes) -> Reply:
+    """ACL GENPASS [bits]"""
+    bits = integer(b" ".join(words)) if words else 256
+    if not 0 < bits <= 4096:
+        raise RedisError("ERR a password has 1 to 4096 bits")
+    return secrets.token_hex(512)[: (bits + 3) // 4].encode()
+
+
+def get_settings(client: RedisClient, *texts: bytes) -> Reply:
+    """CONFIG GET pattern…"""
+    if len(texts) > PATTERNS_MAX:
+        raise RedisError(f"ERR at most {PATTERNS_MAX} patterns")
+    patterns = [Pattern(text.lower()) for text in texts]
+    return {name: value for name, value in SETTINGS.items() if any(pattern.matches(name) for pattern in patterns)}
+
+
+async def info(client: RedisClient, *sections: bytes) -> Reply:
+    """INFO [section…]"""
+    listener = client.listener
+    facts: Mapping[str, Mapping[str, object]] = {
+        "Server": {
+            "redis_version": VERSION,
+            "twisted_kv_version": __version__,
+            "redis_mode": "standalone",
+            "arch_bits": 64,
+        },
+        "Clients": {"connected_clients": len(listener.clients), "blocked_clients": listener.shared.waiters.count},
+        "Memory": {"maxmemory": 0, "maxmemory_policy": "noeviction", "number_of_cached_scripts": len(listener.scripts)},
+        "Persistence": {"loading": 0},
+        "Stats": {"total_connections_received": listener.accepted, "total_commands_processed": listener.commands},
+        "Replication": {"role": "master", "connected_slaves": 0},
+        "Cluster": {"cluster_enabled": 0},
+    }
+    wanted = {shown(section).title() for section in sections}
+    texts = [
+        _section(title, fields)
+        for title, fields in facts.items()
+        if not wanted or wanted & {title, "All", "Default", "Everything"}
+    ]
+    # Clients send INFO without sections when they connect. That is answered without the groups.
+    if wanted & {"Keyspace", "All", "Everything"}:
+        with client.using_store() as store:
+            counts = [await store.count(prefix) for prefix in PREFIXES]
+        texts.append(
+            _section("Keyspace", {f"db{number}": f"keys={count}" for number, count in enumerate(counts) if count})
+        )
+    return Text("\r\n".join(texts).encode())
+
+
+def _section(title: str, fields: Mapping[str, object]) -> str:
+    return f"# {title}\r\n" + "".join([f"{name}:{value}\r\n" for name, value in fields.items()])
+
+
+def slots(client: RedisClient) -> Reply:
+    """CLUSTER SLOTS: this server has all of them, since it serves every key."""
+    return [[0, SLOTS - 1, [*client_commands.host_and_port(client.host), b"0" * 40]]]
+
+
+SUBCOMMANDS: Final[Mapping[bytes, Mapping[bytes, tuple[Callable[..., Reply], int]]]] = {
+    b"client": client_commands.SUBCOMMANDS,
+    b"acl": {b"whoami": (who_am_i, 2), b"genpass": (make_password, -2)},
+    b"config": {b"get": (get_settings, -3)},
+    b"cluster": {b"slots": (slots, 2)},
+    b"function": {b"flush": (lambda client, *_: OK, -2)},
+}
+"""Command → subcommand → function of the client and the arguments, and the arity (redis/commands/table)."""

@@ -1,0 +1,198 @@
+"""What the commands on hashes, lists, sets, sorted sets and streams have in common."""
+
+from __future__ import annotations
+
+import random
+from collections.abc import Callable, Iterable, Sequence
+from functools import partial
+from itertools import chain
+from typing import Final, TypeVar
+
+from twisted_kv.redis.arguments import INTEGER_MAX, at_least, integer, timeout_of
+from twisted_kv.redis.cursors import scan_options
+from twisted_kv.redis.execution.jobs import Blocked, first_of, spend, without_waiting
+from twisted_kv.redis.execution.stored_keys import Item, name_of
+from twisted_kv.redis.execution.tree import EMPTY, Tree, each
+from twisted_kv.redis.execution.view import View
+from twisted_kv.redis.replies import SYNTAX, RedisError, Reply
+from twisted_kv.redis.state import RedisClient
+from twisted_kv.state_machine.operations import size_of
+
+MEMBERS_MAX = 100_000
+"""That one command reads or writes."""
+KEY_BYTES_MAX: Final = 2000
+"""Of the stored key of a collection. The key of a page contains it twice."""
+CURSOR_BYTES_MAX: Final = 4096
+
+T = TypeVar("T")
+Entries = tuple[list[bytes], list[bytes]]
+"""Keys, and their values."""
+
+
+def check_count(count: int) -> None:
+    """Count the members that a command is about to handle; raise a RedisError if they are too many."""
+    if count > MEMBERS_MAX:
+        raise RedisError(f"ERR a command can handle {MEMBERS_MAX} members, and this one has {count}; use several")
+    spend(max(0, count))
+
+
+class Container:
+    """The collection at a key; an absent key has an empty one. Raises a RedisError if the key has another type.
+
+    Args:
+        is_new: whether it replaces the value of the key, whatever that is.
+
+    Attributes:
+        item: the value of the key; None if it is absent.
+        tree: its members. To change it does not change the view before ``save``.
+    """
+
+    def __init__(self, view: View, key: str, kind: str, is_new: bool = False) -> None:
+        self._view = view
+        self._key = key
+        self._kind = kind
+        self.item = None if is_new else view.get(key, kind)
+        self.tree = self.open_tree(0)
+
+    def __len__(self) -> int:
+        return len(self.tree)
+
+    def open_tree(self, number: int) -> Tree:
+        """Return one of its trees, as the view has it."""
+        root = self.item.roots[number] if self.item is not None and number < len(self.item.roots) else EMPTY
+        return Tree(root, partial(self._view.page, "" if self.item is None else self.item.pages))
+
+    def save(self, *other_trees: Tree, counters: bytes = b"") -> None:
+        """Store it in the view. The key is deleted if it has neither members nor counters."""
+        old = self.item or Item(b"")
+        if not self.tree and not counters:
+            self._view.delete(self._key)
+        elif self.item is None and size_of(self._key) > KEY_BYTES_MAX:
+            raise RedisError(f"ERR the key of a {self._kind} has at most {KEY_BYTES_MAX} bytes, with its prefix")
+        else:
+            roots = (self.tree.root, *[tree.root for tree in other_trees])
+            self._view.store(self._key, Item(counters, old.deadline, self._kind, roots, old.pages))
+
+    def get_all(self, members: Sequence[bytes]) -> list[bytes | None]:
+        """Return the value of each member; None for an absent one."""
+        check_count(len(members))
+        return each(self.tree.get, members)
+
+    def remove(self, members: Sequence[bytes]) -> int:
+        """Remove members of a hash or a set, and save it; return how many it had."""
+        values = zip(members, self.get_all(members), strict=True)
+        present = dict.fromkeys([member for member, value in values if value is not None])
+        if present:
+            self.tree = self.tree.update(present)
+            self.save()
+        return len(present)
+
+    def entries(self, start: int = 0, stop: int | None = None) -> Entries:
+        """Return the entries at some positions; by default all."""
+        return entries_of(self.tree, start, len(self) if stop is None else stop)
+
+    def sample(self, count: int) -> Entries:
+        """Return so many different entries at random, or all. A negative number allows repetitions."""
+        size = len(self)
+        if count >= size or not size:
+            return self.entries()
+        check_count(abs(count))
+        # The same choice when the command runs again. Otherwise it would need other pages each time.
+        chooser = random.Random(self._view.seed)
+        places = chooser.sample(range(size), count) if count >= 0 else chooser.choices(range(size), k=-count)
+        found = each(lambda place: self.tree.slice(place, place + 1), places)
+        self._view.seed = chooser.getrandbits(64)
+        return [keys[0] for keys, _ in found], [values[0] for _, values in found]
+
+
+def entries_of(tree: Tree, start: int, stop: int) -> Entries:
+    """Return the entries at some positions of a tree, unless they are too many."""
+    check_count(min(stop, len(tree)) - start)
+    return tree.slice(start, stop)
+
+
+def flat(*columns: Iterable[T]) -> list[T]:
+    """Return the items of lists in turn.
+
+    >>> flat("ab", "12")
+    ['a', '1', 'b', '2']
+    """
+    return [*chain.from_iterable(zip(*columns, strict=True))]
+
+
+def count_to_sample(words: Sequence[bytes], option: bytes) -> int:
+    """Return the number in the arguments ``count [option]`` of a command for random members."""
+    count = integer(words[0])
+    if count < -INTEGER_MAX:
+        raise RedisError(f"ERR value is out of range, value must between {-INTEGER_MAX} and {INTEGER_MAX}")
+    if [*map(bytes.upper, words[1:])] not in ([], [option]):
+        raise RedisError(SYNTAX)
+    if words[1:] and abs(count) > INTEGER_MAX // 2:
+        raise RedisError("ERR value is out of range")
+    return count
+
+
+def scan(
+    kind: str,
+    show: Callable[[bytes], bytes] | None,
+    client: RedisClient,
+    view: View,
+    name: bytes,
+    cursor: bytes,
+    *words: bytes,
+) -> Reply:
+    """HSCAN, SSCAN and ZSCAN key cursor [MATCH pattern] [COUNT number]. ``show`` makes the reply for a value."""
+    key = client.key(name)
+    owner, cursors = (client.caller, key), client.listener.cursors
+    position, container = cursors.position(owner, cursor), Container(view, key, kind)
+    if not container:
+        return [b"0", []]
+    options = scan_options(words)
+    start = container.tree.rank(position or b"")
+    members, values = container.entries(start, start + min(options.size + 1, MEMBERS_MAX))
+    position = None
+    if start + len(members) < len(container):
+        # A member that is cut returns some others twice, which a scan may do; but it must get on.
+        last = members.pop()
+        position = last[:CURSOR_BYTES_MAX] if last[:CURSOR_BYTES_MAX] > members[0] else last
+    found = [pair for pair in zip(members, values, strict=False) if options.pattern.matches(pair[0])]
+    words_found = [word for member, value in found for word in ((member, show(value)) if show else (member,))]
+    return [cursors.cursor(owner, position), words_found]
+
+
+def counted_keys(client: RedisClient, words: Sequence[bytes], too_many: str = SYNTAX) -> tuple[list[str], list[bytes]]:
+    """Return the stored keys in the arguments ``count key… option…``, and the options."""
+    count = at_least(1, words[0], "ERR numkeys should be greater than 0")
+    if count >= len(words):
+        raise RedisError(too_many)
+    return [client.key(word) for word in words[1 : count + 1]], [*words[count + 1 :]]
+
+
+def pop_from_first(
+    kind: str,
+    ends: tuple[bytes, bytes],
+    pop: Callable[[View, str, bool, int], Reply],
+    can_block: bool,
+    client: RedisClient,
+    view: View,
+    *words: bytes,
+) -> Reply:
+    """LMPOP, ZMPOP, BLMPOP and BZMPOP [timeout] count key… end [COUNT number]
+
+    Args:
+        ends: the words for the first and for the last members.
+        pop: function of a view, a key, whether the last members are taken, and their number.
+    """
+    keys, options = counted_keys(client, words[can_block:])
+    if not options or options[0].upper() not in ends:
+        raise RedisError(SYNTAX)
+    has_count = len(options) > 2 and options[1].upper() == b"COUNT"
+    count = at_least(1, options[2], "ERR count should be greater than 0") if has_count else 1
+    if len(options) != (3 if has_count else 1):
+        raise RedisError(SYNTAX)
+
+    def take(view: View, key: str) -> Reply:
+        return [name_of(key), pop(view, key, options[0].upper() == ends[1], count)]
+
+    reply = first_of(view, Blocked(keys, kind, take, timeout_of(words[0]) if can_block else 0))
+    return reply if can_block else without_waiting(reply)

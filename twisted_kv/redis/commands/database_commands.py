@@ -1,0 +1,119 @@
+"""The commands on all keys of a database. They read page by page, so they are not atomic."""
+
+from __future__ import annotations
+
+import secrets
+from collections.abc import AsyncIterator, Callable, Sequence
+from functools import partial
+from typing import Final
+
+from twisted_kv.errors import NotAuthorized
+from twisted_kv.redis.cursors import scan_options
+from twisted_kv.redis.execution.jobs import Command, QueuedCommand
+from twisted_kv.redis.execution.stored_keys import PREFIXES, name_of
+from twisted_kv.redis.execution.view import KEYS_MAX, View
+from twisted_kv.redis.patterns import Pattern
+from twisted_kv.redis.replies import OK, SYNTAX, RedisError, Reply
+from twisted_kv.redis.state import RedisClient
+from twisted_kv.state_machine.users import missing_right_text
+
+
+async def keys(client: RedisClient, text: bytes) -> list[bytes]:
+    """KEYS pattern"""
+    pattern, found = Pattern(text), list[bytes]()
+    async for page in _read_pages(client, client.key(pattern.prefix)):
+        found += filter(pattern.matches, map(name_of, page))
+    return found
+
+
+async def scan(client: RedisClient, cursor: bytes, *words: bytes) -> Reply:
+    """SCAN cursor [MATCH pattern] [COUNT number] [TYPE type]"""
+    cursors, owner = client.listener.cursors, (client.caller, client.database)
+    position, (pattern, count, wanted) = cursors.position(owner, cursor), scan_options(words, takes_type=True)
+    with client.using_store() as store:
+        page, position = await store.scan(client.key(pattern.prefix), position, count)
+    names = [name_of(key) for key, kind in page.items() if wanted in (None, kind)]
+    return [cursors.cursor(owner, position), [*filter(pattern.matches, names)]]
+
+
+async def dbsize(client: RedisClient) -> Reply:
+    """DBSIZE"""
+    with client.using_store() as store:
+        return await store.count(client.prefix)
+
+
+async def randomkey(client: RedisClient) -> Reply:
+    """RANDOMKEY: one of the first page."""
+    async for page in _read_pages(client, client.prefix):
+        if page:
+            return name_of(secrets.choice(page))
+    return None
+
+
+async def flushdb(client: RedisClient, *words: bytes) -> Reply:
+    """FLUSHDB [ASYNC | SYNC]"""
+    return await _flush(client, [client.prefix], words)
+
+
+async def flushall(client: RedisClient, *words: bytes) -> Reply:
+    """FLUSHALL [ASYNC | SYNC]"""
+    return await _flush(client, [*PREFIXES], words)
+
+
+async def _flush(client: RedisClient, prefixes: list[str], words: Sequence[bytes], view: View | None = None) -> Reply:
+    if [*map(bytes.upper, words)] not in ([], [b"ASYNC"], [b"SYNC"]):
+        raise RedisError(SYNTAX)
+    # Keys that the user may not read would be left without an error.
+    if not all(map(client.may_read, prefixes)):
+        raise NotAuthorized(missing_right_text(client.caller, "read all keys that would be deleted"))
+    for prefix in prefixes:
+        async for page in _read_pages(client, prefix, with_expired=True):
+            if view is not None:
+                view.changes.update(dict.fromkeys(page))
+                continue
+            with client.using_store() as store:
+                for reply in await store.execute([QueuedCommand(View.delete, (key,), (key,)) for key in page]):
+                    if reply is not None:
+                        raise reply
+        if view is not None:
+            view.changes.update(dict.fromkeys([key for key in view.changes if key.startswith(prefix)]))
+    return OK
+
+
+async def _read_pages(client: RedisClient, prefix: str, with_expired: bool = False) -> AsyncIterator[list[str]]:
+    """Yield all keys with a prefix, at most KEYS_MAX at a time."""
+    start: str | None = ""
+    while start is not None:
+        with client.using_store() as store:
+            kinds, start = await store.scan(prefix, start, KEYS_MAX, with_expired)
+        yield [*kinds]
+
+
+# ── within a MULTI or a script: the stored keys, with the changes of the transaction so far ────────
+
+
+async def _keys_in(client: RedisClient, view: View, text: bytes = b"*") -> list[bytes]:
+    changed = {name_of(key): item for key, item in view.changes.items() if key.startswith(client.prefix)}
+    stored, matches = await keys(client, text), Pattern(text).matches
+    return [name for name in stored if name not in changed] + [
+        name for name in changed if changed[name] and matches(name)
+    ]
+
+
+async def _from_keys_in(function: Callable[[list[bytes]], Reply], client: RedisClient, view: View) -> Reply:
+    return function(await _keys_in(client, view))
+
+
+async def _scan_in(client: RedisClient, view: View, *words: bytes) -> Reply:
+    cursor, names = await scan(client, *words)
+    return [cursor, [name for name in names if view.changes.get(client.key(name), True)]]
+
+
+NESTED_COMMANDS: Final[dict[bytes, Command]] = {
+    b"keys": Command(_keys_in, 2, None),
+    b"scan": Command(_scan_in, -2, None),
+    b"dbsize": Command(partial(_from_keys_in, len), 1, None),
+    b"randomkey": Command(partial(_from_keys_in, lambda names: secrets.choice(names or [None])), 1, None),
+    b"flushdb": Command(lambda client, view, *words: _flush(client, [client.prefix], words, view), -1, None),
+    b"flushall": Command(lambda client, view, *words: _flush(client, [*PREFIXES], words, view), -1, None),
+}

@@ -1,0 +1,192 @@
+"""EVAL, EVALSHA and SCRIPT (https://redis.io/docs/latest/develop/programmability/eval-intro/).
+
+A script runs in another process (redis/lua/processes), and its commands run here on the view of its job. So it is
+atomic as a MULTI is, and it runs again after a conflict.
+"""
+
+from __future__ import annotations
+
+import hashlib
+import re
+from collections.abc import Callable, Mapping, Sequence
+from dataclasses import replace
+from functools import partial
+from typing import Final
+
+from twisted_kv.constants import MIB
+from twisted_kv.redis.arguments import integer
+from twisted_kv.redis.commands.connection_commands import info, select
+from twisted_kv.redis.commands.known_scripts import SCRIPTS
+from twisted_kv.redis.commands.table import NESTED_COMMANDS, make_job, unknown_command
+from twisted_kv.redis.execution.jobs import Blocked, Command, run_all
+from twisted_kv.redis.execution.view import View
+from twisted_kv.redis.lua.processes import HAS_LUA, ScriptStopped
+from twisted_kv.redis.replies import OK, Encoded, RedisError, Reply, Shaped, encode, shown
+from twisted_kv.redis.requests import Request
+from twisted_kv.redis.state import RedisClient
+
+SCRIPT_BYTES_MAX: Final = 1 * MIB
+NO_LUA: Final = "ERR this script needs Lua, which the server lacks: pip install 'twisted-kv[redis]'"
+
+_SHEBANG: Final = re.compile(rb"#!(.*)")
+_FLAGS: Final = {b"no-writes", b"allow-oom", b"allow-stale", b"no-cluster", b"allow-cross-slot-keys"}
+_NOT_IN_SCRIPTS: Final = frozenset(
+    b"auth client cluster command config discard eval eval_ro evalsha evalsha_ro exec function hello multi psubscribe "
+    b"punsubscribe quit reset script ssubscribe subscribe sunsubscribe unsubscribe unwatch watch".split()
+)
+
+
+def evaluate(
+    has_text: bool, only_reads: bool, client: RedisClient, view: View, script: bytes, number: bytes, *words: bytes
+) -> Reply:
+    """EVAL, EVALSHA, EVAL_RO and EVALSHA_RO script count key… argument…"""
+    count, digest = integer(number), _digest_of(script) if has_text else script.lower()
+    if count > len(words):
+        raise RedisError("ERR Number of keys can't be greater than number of args")
+    if count < 0:
+        raise RedisError("ERR Number of keys can't be negative")
+    keys = [client.key(word) for word in words[:count]]
+    view.require(keys)
+    known, text = SCRIPTS.get(digest), script if has_text else client.listener.scripts.get(client.caller, digest)
+    if known is not None and (count, len(words) - count) == known[1:] and not only_reads:
+        return known.run(view, *keys, *words[count:])
+    if text is None:
+        raise RedisError("NOSCRIPT No matching script. Please use EVAL.")
+    return _run(client, view, digest, text, words[:count], words[count:], only_reads)
+
+
+async def load(client: RedisClient, text: bytes) -> Reply:
+    """SCRIPT LOAD text"""
+    digest = _digest_of(text)
+    if digest in SCRIPTS:
+        client.listener.scripts.add(client.caller, digest, text)
+    else:
+        await _compile(client, digest, text)
+    return digest
+
+
+def exists(client: RedisClient, *digests: bytes) -> Reply:
+    """SCRIPT EXISTS digest…"""
+    loaded = client.listener.scripts
+    return [int(each in SCRIPTS or loaded.get(client.caller, each) is not None) for each in map(bytes.lower, digests)]
+
+
+def flush(client: RedisClient, *words: bytes) -> Reply:
+    """SCRIPT FLUSH [ASYNC | SYNC]"""
+    if [*map(bytes.upper, words)] not in ([], [b"ASYNC"], [b"SYNC"]):
+        raise RedisError("ERR SCRIPT FLUSH only support SYNC|ASYNC option")
+    client.listener.scripts.flush(client.caller)
+    return OK
+
+
+def kill(client: RedisClient) -> Reply:
+    """SCRIPT KILL"""
+    if not client.listener.lua.kill(client.caller):
+        raise RedisError("NOTBUSY No scripts in execution right now.")
+    return OK
+
+
+def _digest_of(text: bytes) -> bytes:
+    return hashlib.sha1(text, usedforsecurity=False).hexdigest().encode()
+
+
+async def _compile(client: RedisClient, digest: bytes, text: bytes) -> None:
+    """Check a script that is not loaded yet, and load it."""
+    if client.listener.scripts.get(client.caller, digest) is not None:
+        return
+    if not HAS_LUA:
+        raise RedisError(NO_LUA)
+    if len(text) > SCRIPT_BYTES_MAX:
+        raise RedisError(f"ERR the script has {len(text)} bytes, the limit is {SCRIPT_BYTES_MAX}")
+    _flags_of(text)
+    await client.listener.lua.compile(client.caller, digest, text)
+    client.listener.scripts.add(client.caller, digest, text)
+
+
+def _flags_of(text: bytes) -> set[bytes]:
+    """Return the flags in a first line such as ``#!lua flags=no-writes``."""
+    shebang = _SHEBANG.match(text)
+    if shebang is None:
+        return set()
+    engine, *options = shebang[1].split() or [b""]
+    if engine != b"lua":
+        raise RedisError(f"ERR Unexpected engine in script shebang: #!{shown(engine)}")
+    for option in options:
+        if not option.startswith(b"flags="):
+            raise RedisError(f"ERR Unknown lua shebang option: {shown(option)}")
+    flags = {flag for option in options for flag in option.removeprefix(b"flags=").split(b",") if flag}
+    if flags - _FLAGS:
+        raise RedisError(f"ERR Unexpected flag in script shebang: {shown(min(flags - _FLAGS))}")
+    return flags
+
+
+async def _run(
+    client: RedisClient,
+    view: View,
+    digest: bytes,
+    text: bytes,
+    keys: Sequence[bytes],
+    arguments: Sequence[bytes],
+    only_reads: bool,
+) -> Reply:
+    await _compile(client, digest, text)
+    only_reads = only_reads or b"no-writes" in _flags_of(text)
+    inner, changes, message_count = replace(client), {**view.changes}, len(view.messages)
+
+    async def call(request: Request, protocol: int) -> bytes:
+        view.count_bytes(sum(map(len, request)))
+        try:
+            reply = await _call(inner, view, request)
+        except RedisError as error:
+            reply = error
+        if only_reads and view.changes != changes:
+            view.changes, reply = {**changes}, RedisError("ERR Write commands are not allowed from read-only scripts.")
+        if view.has_used_thread and type(reply) in (list, dict, Shaped):
+            encoded: bytes = await view.source.run_in_thread(partial(encode, reply, protocol))
+            return encoded
+        return encode(reply, protocol)
+
+    try:
+        lua = client.listener.lua
+        return Encoded(await lua.run(client.caller, digest, text, keys, arguments, client.protocol, call))
+    except ScriptStopped as stopped:
+        view.changes = changes
+        del view.messages[message_count:]
+        return RedisError(f"ERR {stopped}; it has changed nothing")
+
+
+async def _call(client: RedisClient, view: View, request: Request) -> Reply:
+    """Return the reply to a command of a script."""
+    name = request[0].lower()
+    command = NESTED_COMMANDS.get(name)
+    if name == b"select" and len(request) == 2:
+        return select(client, request[1])
+    if name == b"info":
+        return await info(client, *request[1:])
+    if name in _NOT_IN_SCRIPTS or (command is not None and command.can_block and name != b"xread"):
+        return RedisError("ERR This Redis command is not allowed from script")
+    if command is None:
+        return RedisError(f"ERR Unknown Redis command called from script: {str(unknown_command(request))[4:]}")
+    if len(request) != command.arity and not 0 < -command.arity <= len(request):
+        return RedisError("ERR Wrong number of args calling Redis command from script")
+    (reply,) = await run_all(view, [make_job(command, request, client)])
+    return (
+        RedisError("ERR xread command is not allowed with BLOCK option from scripts")
+        if type(reply) is Blocked
+        else reply
+    )
+
+
+COMMANDS: Final[dict[bytes, Command]] = {
+    b"eval": Command(partial(evaluate, True, False), -3, None),
+    b"eval_ro": Command(partial(evaluate, True, True), -3, None),
+    b"evalsha": Command(partial(evaluate, False, False), -3, None),
+    b"evalsha_ro": Command(partial(evaluate, False, True), -3, None),
+}
+SUBCOMMANDS: Final[Mapping[bytes, tuple[Callable[..., Reply], int]]] = {
+    b"load": (load, 3),
+    b"exists": (exists, -3),
+    b"flush": (flush, -2),
+    b"kill": (kill, 2),
+}
+"""Of SCRIPT."""

@@ -1,0 +1,110 @@
+"""SORT (https://redis.io/docs/latest/commands/sort/)."""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from functools import partial
+from typing import Any, Final, NamedTuple
+
+from twisted_kv.constants import KEY_BYTES_MAX
+from twisted_kv.redis.arguments import double, integer
+from twisted_kv.redis.commands.containers import Container, check_count
+from twisted_kv.redis.commands.hash_commands import HASH, hget
+from twisted_kv.redis.commands.key_commands import type_
+from twisted_kv.redis.commands.list_commands import LIST
+from twisted_kv.redis.commands.set_commands import SET
+from twisted_kv.redis.commands.sorted_set_commands import ZSET, SortedSet
+from twisted_kv.redis.commands.string_commands import get
+from twisted_kv.redis.execution.jobs import Command
+from twisted_kv.redis.execution.stored_keys import STRING
+from twisted_kv.redis.execution.tree import each
+from twisted_kv.redis.execution.view import View
+from twisted_kv.redis.replies import SYNTAX, RedisError, Reply
+from twisted_kv.redis.state import RedisClient
+from twisted_kv.state_machine.operations import size_of
+
+
+class _SortOptions(NamedTuple):
+    by: bytes = b"#"
+    gets: tuple[bytes, ...] = ()
+    offset: int = 0
+    limit: int = -1
+    is_descending: bool = False
+    is_alpha: bool = False
+    destination: bytes | None = None
+
+
+def sort(may_store: bool, client: RedisClient, view: View, name: bytes, *words: bytes) -> Reply:
+    """SORT and SORT_RO key [BY pattern] [LIMIT offset count] [GET pattern]… [ASC | DESC] [ALPHA] [STORE key]"""
+    options, key = _parse(words, may_store), client.key(name)
+    kind = type_(view, key)
+    if kind == ZSET:
+        zset = SortedSet(view, key)
+        members = [member for member, _ in zset.between(0, len(zset))]
+    else:
+        members = Container(view, key, SET if kind == SET else LIST).entries()[kind != SET]
+    if options.by:
+        # Two sorts of plain values. One of pairs would keep the reactor waiting for the interpreter's lock.
+        members = sorted(members)
+        members = sorted(members, key=_ranks(client, view, options, members).__getitem__)
+    start = max(0, options.offset)
+    members = members[:: -1 if options.is_descending else 1][
+        start : None if options.limit < 0 else start + options.limit
+    ]
+    check_count(len(members) * len(options.gets))
+    wanted = [(pattern, member) for member in members for pattern in options.gets or (b"#",)]
+    values = each(lambda pair: _look_up(client, view, *pair), wanted)
+    if options.destination is None:
+        return values
+    result = Container(view, client.key(options.destination), LIST, is_new=True)
+    result.tree = result.tree.splice(0, 0, [value or b"" for value in values])
+    result.save()
+    return len(values)
+
+
+def _ranks(client: RedisClient, view: View, options: _SortOptions, members: Sequence[bytes]) -> dict[bytes, Any]:
+    weights = zip(members, each(partial(_look_up, client, view, options.by), members), strict=True)
+    if options.is_alpha:
+        return {member: b"" if weight is None else b"." + weight for member, weight in weights}
+    error = "ERR One or more scores can't be converted into double"
+    return {member: double(weight or b"0", error) for member, weight in weights}
+
+
+def _parse(words: Sequence[bytes], may_store: bool) -> _SortOptions:
+    options, place = _SortOptions(), 0
+    while place < len(words):
+        name, rest = words[place].upper(), words[place + 1 : place + 3]
+        if name in (b"ASC", b"DESC"):
+            options = options._replace(is_descending=name == b"DESC")
+        elif name == b"ALPHA":
+            options = options._replace(is_alpha=True)
+        elif name == b"LIMIT" and len(rest) == 2:
+            options, place = options._replace(offset=integer(rest[0]), limit=integer(rest[1])), place + 2
+        elif name == b"BY" and rest:  # without a star, nothing is sorted
+            options, place = options._replace(by=rest[0] if b"*" in rest[0] else b""), place + 1
+        elif name == b"GET" and rest:
+            options, place = options._replace(gets=(*options.gets, rest[0])), place + 1
+        elif name == b"STORE" and rest and may_store:
+            options, place = options._replace(destination=rest[0]), place + 1
+        else:
+            raise RedisError(SYNTAX)
+        place += 1
+    return options
+
+
+def _look_up(client: RedisClient, view: View, pattern: bytes, member: bytes) -> bytes | None:
+    """Return the value of ``key*`` or ``key*->field``, with the member in place of the star; ``#`` is the member."""
+    before, star, after = pattern.partition(b"*")
+    if not star:
+        return member if pattern == b"#" else None
+    end, _, field = after.partition(b"->")
+    key = client.key(before + member + (end if field else after))
+    if size_of(key) > KEY_BYTES_MAX or type_(view, key) != (HASH if field else STRING):
+        return None
+    return hget(view, key, field) if field else get(view, key)
+
+
+COMMANDS: Final[dict[bytes, Command]] = {
+    b"sort": Command(partial(sort, True), -2, None),
+    b"sort_ro": Command(partial(sort, False), -2, None),
+}

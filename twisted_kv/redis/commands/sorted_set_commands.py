@@ -1,0 +1,395 @@
+"""The commands on sorted sets (https://redis.io/docs/latest/commands/?group=sorted-set).
+
+A sorted set is two trees. One has the members with their scores. The keys of the other one are score and member. A
+score is stored as eight bytes that have the order of the numbers.
+"""
+
+from __future__ import annotations
+
+import math
+import struct
+from collections.abc import Callable, Mapping, Sequence
+from functools import partial
+from typing import Any, Final
+
+from twisted_kv.redis.arguments import NOT_POSITIVE, at_least, double, integer, positions, timeout_of
+from twisted_kv.redis.commands import set_commands as sets
+from twisted_kv.redis.commands.containers import Container, count_to_sample, entries_of, pop_from_first, scan
+from twisted_kv.redis.commands.key_commands import type_
+from twisted_kv.redis.execution.jobs import ALL_BUT_LAST, TWO_KEYS, Blocked, Command, first_of
+from twisted_kv.redis.execution.stored_keys import name_of
+from twisted_kv.redis.execution.tree import each
+from twisted_kv.redis.execution.view import View
+from twisted_kv.redis.replies import SYNTAX, RedisError, Reply, Shaped
+from twisted_kv.redis.state import RedisClient
+
+ZSET: Final = "zset"
+RANK: Final = b"BYRANK"
+SCORE: Final = b"BYSCORE"
+LEX: Final = b"BYLEX"
+
+_DOUBLE: Final = struct.Struct(">d")
+_SIGN: Final = 1 << 63
+_ALL_BITS: Final = (1 << 64) - 1
+_AGGREGATES: Final[Mapping[bytes, Callable[[float, float], float]]] = {
+    b"SUM": lambda one, other: _or_zero(one + other),
+    b"MIN": min,
+    b"MAX": max,
+}
+
+Scored = list[tuple[bytes, float]]
+"""Members with their scores."""
+Bounds = Callable[["SortedSet"], tuple[int, int]]
+"""Returns the start and the stop of a range in a sorted set."""
+
+
+def pack(score: float) -> bytes:
+    """Return the stored form of a score.
+
+    >>> pack(-math.inf) < pack(-1.5) < pack(-0.0) == pack(0.0) < pack(1e-9), unpack(pack(-1.5))
+    (True, -1.5)
+    """
+    bits = int.from_bytes(_DOUBLE.pack(score + 0.0))
+    return (bits ^ (_ALL_BITS if bits & _SIGN else _SIGN)).to_bytes(8)
+
+
+def unpack(stored: bytes) -> float:
+    """Return the score with which some bytes begin."""
+    bits = int.from_bytes(stored[:8])
+    score: float = _DOUBLE.unpack((bits ^ (_SIGN if bits & _SIGN else _ALL_BITS)).to_bytes(8))[0]
+    return score
+
+
+class SortedSet(Container):
+    """The sorted set at a key.
+
+    Attributes:
+        order: the tree whose keys are score and member.
+    """
+
+    def __init__(self, view: View, key: str, is_new: bool = False) -> None:
+        super().__init__(view, key, ZSET, is_new)
+        self.order = self.open_tree(1)
+
+    def scores(self, members: Sequence[bytes]) -> list[float | None]:
+        """Return the score of each member; None for an absent one."""
+        return [None if stored is None else unpack(stored) for stored in self.get_all(members)]
+
+    def between(self, start: int, stop: int) -> Scored:
+        """Return the members at some positions."""
+        return [(key[8:], unpack(key)) for key in entries_of(self.order, start, stop)[0]]
+
+    def change(self, scores: Mapping[bytes, float | None]) -> None:
+        """Give members these scores, and save the set. None removes a member."""
+        members = {member: None if score is None else pack(score) for member, score in scores.items()}
+        old = zip(members, self.get_all([*members]), strict=True)
+        order: dict[bytes, bytes | None] = {stored + member: None for member, stored in old if stored is not None}
+        order.update({stored + member: b"" for member, stored in members.items() if stored is not None})
+        self.tree, self.order = each(lambda pair: pair[0].update(pair[1]), [(self.tree, members), (self.order, order)])
+        self.save(self.order)
+
+
+def zadd(view: View, key: str, *words: bytes) -> Reply:
+    """ZADD key [NX | XX] [GT | LT] [CH] [INCR] score member…"""
+    options: set[bytes] = set()
+    first = 0
+    while first < len(words) and words[first].upper() in (b"NX", b"XX", b"GT", b"LT", b"CH", b"INCR"):
+        options.add(words[first].upper())
+        first += 1
+    if first == len(words) or (len(words) - first) % 2:
+        raise RedisError(SYNTAX)
+    if {b"NX", b"XX"} <= options:
+        raise RedisError("ERR XX and NX options at the same time are not compatible")
+    if len(options & {b"NX", b"GT", b"LT"}) > 1:
+        raise RedisError("ERR GT, LT, and/or NX options at the same time are not compatible")
+    if b"INCR" in options and len(words) - first > 2:
+        raise RedisError("ERR INCR option supports a single increment-element pair")
+    return add(view, key, [*zip(words[first + 1 :: 2], map(double, words[first::2]), strict=True)], options)
+
+
+def add(view: View, key: str, given: Scored, options: set[bytes]) -> Reply:
+    """ZADD, with the arguments parsed."""
+    zset, members = SortedSet(view, key), [member for member, _ in given]
+    present = dict(zip(members, zset.scores(members), strict=True))
+    changes: dict[bytes, float | None] = {}
+    count, result = 0, None
+    for member, score in given:
+        old = present[member]
+        if (b"XX" if old is None else b"NX") in options:
+            continue
+        if old is not None:
+            score += old if b"INCR" in options else 0
+            if math.isnan(score):
+                raise RedisError("ERR resulting score is not a number (NaN)")
+            if (b"GT" in options and score <= old) or (b"LT" in options and score >= old):
+                continue
+        result = score
+        if score != old:
+            count += old is None or b"CH" in options
+            present[member] = changes[member] = score
+    if changes:
+        zset.change(changes)
+    return result if b"INCR" in options else count
+
+
+def zrem(view: View, key: str, *members: bytes) -> Reply:
+    """ZREM key member…"""
+    zset = SortedSet(view, key)
+    return _remove(zset, [member for member, score in zip(members, zset.get_all(members), strict=True) if score])
+
+
+def zrank(is_reverse: bool, view: View, key: str, member: bytes) -> Reply:
+    """ZRANK and ZREVRANK key member"""
+    zset = SortedSet(view, key)
+    stored = zset.tree.get(member)
+    if stored is None:
+        return None
+    rank = zset.order.rank(stored + member)
+    return len(zset) - 1 - rank if is_reverse else rank
+
+
+def zrandmember(view: View, key: str, *words: bytes) -> Reply:
+    """ZRANDMEMBER key [count [WITHSCORES]]"""
+    count = count_to_sample(words, b"WITHSCORES") if words else 1
+    members, scores = SortedSet(view, key).sample(count)
+    if not words:
+        return members[0] if members else None
+    return _reply([*zip(members, map(unpack, scores), strict=True)], len(words) > 1)
+
+
+# ── ranges ─────────────────────────────────────────────────────────────────────────────────────────
+
+
+def count_range(by: bytes, view: View, key: str, lowest: bytes, highest: bytes) -> Reply:
+    """ZCOUNT and ZLEXCOUNT key lowest highest"""
+    start, stop = _bounds(by, lowest, highest)(SortedSet(view, key))
+    return stop - start
+
+
+def remove_range(by: bytes, view: View, key: str, lowest: bytes, highest: bytes) -> Reply:
+    """ZREMRANGEBYRANK, ZREMRANGEBYSCORE and ZREMRANGEBYLEX key lowest highest"""
+    bounds, zset = _bounds(by, lowest, highest), SortedSet(view, key)
+    return _remove(zset, [member for member, _ in zset.between(*bounds(zset))])
+
+
+def zrange(fixed: tuple[bytes, bool] | None, view: View, key: str, *words: bytes) -> Reply:
+    """ZRANGE key first last [BYSCORE | BYLEX] [REV] [LIMIT offset count] [WITHSCORES], and its older forms.
+
+    Args:
+        fixed: of an older form, the kind of its range and whether it is reversed.
+    """
+    return _reply(*_select(fixed, view, key, words, allows_scores=True))
+
+
+def zrangestore(view: View, destination: str, key: str, *words: bytes) -> Reply:
+    """ZRANGESTORE destination key first last [BYSCORE | BYLEX] [REV] [LIMIT offset count]"""
+    return store(view, destination, _select(None, view, key, words, allows_scores=False)[0])
+
+
+def store(view: View, destination: str, scored: Scored) -> int:
+    """Replace a key by a sorted set; return its size."""
+    SortedSet(view, destination, is_new=True).change(dict(scored))
+    return len(scored)
+
+
+def _select(
+    fixed: tuple[bytes, bool] | None, view: View, key: str, words: Sequence[bytes], allows_scores: bool
+) -> tuple[Scored, bool]:
+    """Return the members of a range, and whether their scores are wanted."""
+    by, is_reverse = fixed or (RANK, False)
+    offset, count, has_scores, place = 0, -1, False, 2
+    while place < len(words):
+        option = words[place].upper()
+        if option == b"WITHSCORES" and allows_scores:
+            has_scores = True
+        elif option == b"LIMIT" and place + 2 < len(words):
+            offset, count, place = integer(words[place + 1]), integer(words[place + 2]), place + 2
+        elif option == b"REV" and not fixed and not is_reverse:
+            is_reverse = True
+        elif option in (SCORE, LEX) and not fixed and by == RANK:
+            by = option
+        else:
+            raise RedisError(SYNTAX)
+        place += 1
+    if by == RANK and count != -1:
+        raise RedisError("ERR syntax error, LIMIT is only supported in combination with either BYSCORE or BYLEX")
+    if by == LEX and has_scores:
+        raise RedisError("ERR syntax error, WITHSCORES not supported in combination with BYLEX")
+    bounds = _bounds(by, *(words[1::-1] if is_reverse and by != RANK else words[:2]))
+    zset = SortedSet(view, key)
+    start, stop = bounds(zset)
+    if by == RANK:
+        start, stop = (len(zset) - stop, len(zset) - start) if is_reverse else (start, stop)
+    elif offset < 0:
+        stop = start
+    elif is_reverse:
+        start, stop = start if count < 0 else max(start, stop - offset - count), stop - offset
+    else:
+        start, stop = start + offset, stop if count < 0 else min(stop, start + offset + count)
+    return zset.between(start, stop)[:: -1 if is_reverse else 1], has_scores
+
+
+def _bounds(by: bytes, lowest: bytes, highest: bytes) -> Bounds:
+    if by == RANK:
+        first, last = integer(lowest), integer(highest)
+        return lambda zset: positions(first, last, len(zset))
+    key_at = _key_at_score if by == SCORE else _key_at_member
+    keys = key_at(lowest, False), key_at(highest, True)
+
+    def find(zset: SortedSet) -> tuple[int, int]:
+        # A range of members is defined only if all scores are equal. Then both trees have the same order.
+        tree = zset.order if by == SCORE else zset.tree
+        start, stop = each(lambda key: len(zset) if key is None else tree.rank(key), keys)
+        return start, max(start, stop)
+
+    return find
+
+
+def _key_at_score(word: bytes, is_highest: bool) -> bytes | None:
+    """Return the lowest key that is within a range of scores, or after it."""
+    stored = pack(double(word.removeprefix(b"(") or b"0", "ERR min or max is not a float"))
+    return (int.from_bytes(stored) + (is_highest != word.startswith(b"("))).to_bytes(8)
+
+
+def _key_at_member(word: bytes, is_highest: bool) -> bytes | None:
+    """Return the lowest member that is within a range, or after it; None: it is above all."""
+    if word in (b"-", b"+"):
+        return b"" if word == b"-" else None
+    if word[:1] not in (b"(", b"["):
+        raise RedisError("ERR min or max not valid string range item")
+    return word[1:] + (b"\0" if is_highest != word.startswith(b"(") else b"")
+
+
+# ── pops ───────────────────────────────────────────────────────────────────────────────────────────
+
+
+def zpop(is_highest: bool, view: View, key: str, *words: bytes) -> Reply:
+    """ZPOPMIN and ZPOPMAX key [count]"""
+    if len(words) > 1:
+        raise RedisError(SYNTAX)
+    popped = _pop(view, key, is_highest, at_least(0, words[0], NOT_POSITIVE) if words else 1)
+    return Shaped("pairs", [word for pair in popped for word in pair]) if words else popped[0] if popped else []
+
+
+def blocking_pop(is_highest: bool, view: View, *words: Any) -> Reply:
+    """BZPOPMIN and BZPOPMAX key… timeout"""
+
+    def take(view: View, key: str) -> Reply:
+        return [name_of(key), *_pop(view, key, is_highest, 1)[0]]
+
+    return first_of(view, Blocked(words[:-1], ZSET, take, timeout_of(words[-1])))
+
+
+def _pop(view: View, key: str, is_highest: bool, count: int) -> list[list[Reply]]:
+    zset = SortedSet(view, key)
+    scored = zset.between(max(0, len(zset) - count), len(zset))[::-1] if is_highest else zset.between(0, count)
+    _remove(zset, [member for member, _ in scored])
+    return [[*pair] for pair in scored]
+
+
+def _remove(zset: SortedSet, members: Sequence[bytes]) -> int:
+    size = len(zset)
+    if members:
+        zset.change(dict.fromkeys(members))
+    return size - len(zset)
+
+
+# ── several keys ───────────────────────────────────────────────────────────────────────────────────
+
+
+def combine(name: str, client: RedisClient, view: View, *words: bytes) -> Reply:
+    """ZUNION, ZINTER and ZDIFF, each also with STORE and a destination first, and ZINTERCARD.
+
+    The arguments are: count key… [WEIGHTS weight…] [AGGREGATE SUM | MIN | MAX] [WITHSCORES] [LIMIT number]
+    """
+    stores = name.endswith("store")
+    count, rest = integer(words[stores]), words[stores + 1 :]
+    if count < 1:
+        raise RedisError(f"ERR at least 1 input key is needed for '{name}' command")
+    if count > len(rest):
+        raise RedisError(SYNTAX)
+    keys = [client.key(word) for word in rest[:count]]
+    view.require(keys)
+    inputs = [Container(view, key, sets.SET if type_(view, key) == sets.SET else ZSET) for key in keys]
+    if name == "zintercard":
+        limit, size = sets.limit_in(rest[count:]), len(sets.intersection(inputs))
+        return min(size, limit or size)
+    weights, aggregate, has_scores = _combination_options(name, count, rest[count:])
+    combination = sets.union if "union" in name else sets.intersection if "inter" in name else sets.difference
+    members = combination(inputs)
+    scores: dict[bytes, float] = {}
+    # The smallest first, as in Redis: the order matters for rounding and for infinities.
+    for container, weight in sorted(zip(inputs, weights, strict=True), key=lambda pair: len(pair[0])):
+        found = container.entries() if combination is sets.union else (members, container.get_all(members))
+        for member, stored in zip(*found, strict=True):
+            if stored is not None:
+                score = _or_zero(weight * (unpack(stored) if stored else 1.0))
+                scores[member] = aggregate(scores[member], score) if member in scores else score
+    if stores:
+        return store(view, client.key(words[0]), [*scores.items()])
+    return _reply([(member, scores[member]) for member in sorted(sorted(scores), key=scores.__getitem__)], has_scores)
+
+
+def _combination_options(
+    name: str, count: int, words: Sequence[bytes]
+) -> tuple[list[float], Callable[[float, float], float], bool]:
+    weights, aggregate, has_scores, place = [1.0] * count, _AGGREGATES[b"SUM"], False, 0
+    while place < len(words):
+        option, rest = words[place].upper(), words[place + 1 :]
+        if option == b"WEIGHTS" and "diff" not in name and len(rest) >= count:
+            weights, place = [double(word, "ERR weight value is not a float") for word in rest[:count]], place + count
+        elif option == b"AGGREGATE" and "diff" not in name and rest and rest[0].upper() in _AGGREGATES:
+            aggregate, place = _AGGREGATES[rest[0].upper()], place + 1
+        elif option == b"WITHSCORES" and not name.endswith("store"):
+            has_scores = True
+        else:
+            raise RedisError(SYNTAX)
+        place += 1
+    return weights, aggregate, has_scores
+
+
+def _or_zero(score: float) -> float:
+    return 0.0 if math.isnan(score) else score
+
+
+def _reply(scored: Scored, has_scores: bool) -> Reply:
+    return Shaped("pairs", [word for pair in scored for word in pair]) if has_scores else [name for name, _ in scored]
+
+
+COMMANDS: Final[dict[bytes, Command]] = {
+    b"zadd": Command(zadd, -4),
+    b"zincrby": Command(lambda view, key, *words: zadd(view, key, b"INCR", *words), 4),
+    b"zrem": Command(zrem, -3),
+    b"zcard": Command(lambda view, key: len(SortedSet(view, key)), 2),
+    b"zscore": Command(lambda view, key, member: SortedSet(view, key).scores([member])[0], 3),
+    b"zmscore": Command(lambda view, key, *members: SortedSet(view, key).scores(members), -3),
+    b"zrank": Command(partial(zrank, False), 3),
+    b"zrevrank": Command(partial(zrank, True), 3),
+    b"zrandmember": Command(zrandmember, -2),
+    b"zscan": Command(partial(scan, ZSET, lambda stored: b"%.17g" % unpack(stored)), -3, None),
+    b"zcount": Command(partial(count_range, SCORE), 4),
+    b"zlexcount": Command(partial(count_range, LEX), 4),
+    b"zremrangebyrank": Command(partial(remove_range, RANK), 4),
+    b"zremrangebyscore": Command(partial(remove_range, SCORE), 4),
+    b"zremrangebylex": Command(partial(remove_range, LEX), 4),
+    b"zrange": Command(partial(zrange, None), -4),
+    b"zrevrange": Command(partial(zrange, (RANK, True)), -4),
+    b"zrangebyscore": Command(partial(zrange, (SCORE, False)), -4),
+    b"zrevrangebyscore": Command(partial(zrange, (SCORE, True)), -4),
+    b"zrangebylex": Command(partial(zrange, (LEX, False)), -4),
+    b"zrevrangebylex": Command(partial(zrange, (LEX, True)), -4),
+    b"zrangestore": Command(zrangestore, -5, TWO_KEYS),
+    b"zpopmin": Command(partial(zpop, False), -2),
+    b"zpopmax": Command(partial(zpop, True), -2),
+    b"zmpop": Command(partial(pop_from_first, ZSET, (b"MIN", b"MAX"), _pop, False), -4, None),
+    b"bzpopmin": Command(partial(blocking_pop, False), -3, ALL_BUT_LAST, can_block=True),
+    b"bzpopmax": Command(partial(blocking_pop, True), -3, ALL_BUT_LAST, can_block=True),
+    b"bzmpop": Command(partial(pop_from_first, ZSET, (b"MIN", b"MAX"), _pop, True), -5, None, can_block=True),
+    **{
+        name.encode(): Command(partial(combine, name), -3, None) for name in ("zunion", "zinter", "zdiff", "zintercard")
+    },
+    **{
+        name.encode(): Command(partial(combine, name), -4, None)
+        for name in ("zunionstore", "zinterstore", "zdiffstore")
+    },
+}

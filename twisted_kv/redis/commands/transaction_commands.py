@@ -1,0 +1,86 @@
+"""MULTI, EXEC and WATCH (https://redis.io/docs/latest/develop/using-commands/transactions/).
+
+The queued commands become one job, so they are atomic. WATCH reads the revisions of its keys, and this job compares
+them.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Mapping, Sequence
+from dataclasses import replace
+
+from twisted_kv.redis.commands.key_commands import delete
+from twisted_kv.redis.execution.jobs import QueuedCommand, run_all, try_all, without_waiting
+from twisted_kv.redis.execution.tree import NotRead
+from twisted_kv.redis.execution.view import KEYS_MAX, View
+from twisted_kv.redis.replies import NO_ARRAY, OK, RedisError, Reply
+from twisted_kv.redis.state import Multi, RedisClient
+
+
+def multi(client: RedisClient) -> Reply:
+    """MULTI"""
+    if client.multi is not None:
+        raise RedisError("ERR MULTI calls can not be nested")
+    client.multi = Multi(replace(client))
+    return OK
+
+
+def discard(client: RedisClient) -> Reply:
+    """DISCARD"""
+    if client.multi is None:
+        raise RedisError("ERR DISCARD without MULTI")
+    client.multi, client.watched = None, {}
+    return OK
+
+
+async def exec_(client: RedisClient) -> Reply:
+    """EXEC"""
+    queued, watched = client.multi, client.watched
+    if queued is None:
+        raise RedisError("ERR EXEC without MULTI")
+    discard(client)
+    if queued.is_refused:
+        raise RedisError("EXECABORT Transaction discarded because of previous errors.")
+    keys = {*watched, *[key for job in queued.jobs for key in job.keys]}
+    with client.using_store() as store:
+        # Divided, as one DEL of these keys is: django-redis deletes all keys of a pattern so.
+        if len(keys) > KEYS_MAX and not watched and all(job.run is delete for job in queued.jobs):
+            replies = await store.execute(queued.jobs)
+            return next((reply for reply in replies if isinstance(reply, Exception)), replies)
+        (reply,) = await store.execute([QueuedCommand(_begin, (watched, queued.jobs), [*keys] or [client.prefix])])
+    if type(reply) is list:
+        client.database = queued.client.database
+    return reply
+
+
+async def watch(client: RedisClient, *keys: bytes) -> Reply:
+    """WATCH key…"""
+    if client.multi is not None:
+        raise RedisError("ERR WATCH inside MULTI is not allowed")
+    new = [*{*map(client.key, keys)} - client.watched.keys()]
+    if len(client.watched) + len(new) > KEYS_MAX:
+        raise RedisError(f"ERR a connection can watch {KEYS_MAX} keys")
+    if new:
+        with client.using_store() as store:
+            client.watched |= await store.read_revisions(new)
+    return OK
+
+
+def unwatch(client: RedisClient) -> Reply:
+    """UNWATCH"""
+    client.watched = {}
+    return OK
+
+
+def _begin(view: View, watched: Mapping[str, int], jobs: Sequence[QueuedCommand]) -> Reply:
+    if view.is_trial or not view.found:
+        # NotRead lets the queue add what its other jobs need, so that one read serves them all.
+        try_all(view.trial(), jobs)
+    view.require(watched)
+    if view.must_load:
+        raise NotRead
+    return _run(view, jobs) if {key: view.revision(key) for key in watched} == watched else NO_ARRAY
+
+
+async def _run(view: View, jobs: Sequence[QueuedCommand]) -> Reply:
+    return [*map(without_waiting, await run_all(view, jobs))]

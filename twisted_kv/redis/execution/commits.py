@@ -1,0 +1,158 @@
+"""Turns the changes of a view into a transaction of the store."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping, Sequence
+from typing import Any, Final
+
+import msgspec
+from twisted.internet.defer import Deferred
+
+from twisted_kv.client.clerk import Clerk
+from twisted_kv.constants import VALUE_BYTES_CEILING
+from twisted_kv.errors import BadRequest, ValueTooLarge
+from twisted_kv.redis.execution.channels import MESSAGE_TTL_MS, rows_of_messages
+from twisted_kv.redis.execution.pages import PageCache, PageChanges
+from twisted_kv.redis.execution.stored_keys import Item, to_stored
+from twisted_kv.redis.execution.tree import TreeNode, each
+from twisted_kv.redis.execution.view import View
+from twisted_kv.state_machine.key_shards import shards_of
+from twisted_kv.state_machine.keys.leases import TTL_MS_MAX
+from twisted_kv.state_machine.transactions import (
+    LEVEL_0_STEPS_MAX,
+    SPANNING_BYTES_MAX,
+    STEPS_MAX,
+    TRANSACT,
+    TRANSACT_SPANNING,
+    TRANSACTION_RESULTS,
+    TRANSACTIONS,
+    Condition,
+    Step,
+    Transaction,
+)
+
+CHANGES_MAX: Final = LEVEL_0_STEPS_MAX * LEVEL_0_STEPS_MAX
+"""Keys and pages that a transaction within one shard can change."""
+
+
+class Commit:
+    """A transaction that executes some steps if some keys still have their revisions.
+
+    Attributes:
+        is_spanning: whether it has keys of several shards.
+
+    Raises:
+        BadRequest: it has too many steps, or is too large.
+    """
+
+    def __init__(self, revisions: Mapping[str, int], steps: Sequence[Step], shard_count: int) -> None:
+        keys = [*revisions, *[step.key for step in steps]]
+        self._key, self._depth, self._has_conditions = keys[0], 0, bool(revisions)
+        self.is_spanning = len({*shards_of(keys, shard_count)}) > 1
+        if not revisions and len(steps) == 1 and steps[0].verb == "p" and not steps[0].ttl_ms:  # faster
+            self._verb, self._argument = "p", steps[0].argument
+            return
+        limits = (STEPS_MAX, SPANNING_BYTES_MAX) if self.is_spanning else (CHANGES_MAX, VALUE_BYTES_CEILING)
+        what = "a transaction over several shards" if self.is_spanning else "a transaction"
+        if len(steps) > limits[0]:
+            raise BadRequest(f"this would change {len(steps)} keys and pages; {what} can change {limits[0]}")
+        conditions = tuple([Condition(key, "revision", "=", revision) for key, revision in revisions.items()])
+        transaction = Transaction(conditions, tuple(steps)) if self.is_spanning else self._nest(conditions, steps)
+        self._verb = TRANSACT_SPANNING if self.is_spanning else TRANSACT
+        self._argument = encoded = TRANSACTIONS.encode(transaction)
+        if len(encoded) > limits[1]:
+            raise ValueTooLarge(f"this would write {len(encoded)} bytes; {what} can write {limits[1]}")
+
+    def send(self, clerk: Clerk) -> Deferred[bool]:
+        """Fires with whether all keys had their revisions. The Clerk can withdraw this Deferred."""
+        return clerk._begin(self._verb, self._key, self._argument, None, None).addCallback(self._has_succeeded)
+
+    def _has_succeeded(self, encoded: Any) -> bool:
+        if not self._has_conditions:
+            return True
+        result = TRANSACTION_RESULTS.decode(encoded)
+        succeeded = result.succeeded
+        results: Any = result.results
+        for _ in range(self._depth):
+            if succeeded:
+                succeeded, results, _ = results[0]  # a TransactionResult, as a list
+        return succeeded
+
+    def _nest(self, conditions: tuple[Condition, ...], steps: Sequence[Step]) -> Transaction:
+        """Return a transaction of short lists, which servers of every version accept."""
+        size = LEVEL_0_STEPS_MAX
+        if len(steps) > size:
+            parts = [tuple(steps[first : first + size]) for first in range(0, len(steps), size)]
+            steps = [Step(TRANSACT, "", steps=Transaction((), part)) for part in parts]
+        transaction = Transaction(conditions[:size], tuple(steps))
+        for first in range(size, len(conditions), size):
+            transaction = Transaction(conditions[first : first + size], (Step(TRANSACT, "", steps=transaction),))
+            self._depth += 1
+        return transaction
+
+
+class ViewChanges:
+    """The steps that write the changes of a view. Raises NotRead if pages must be read to find them.
+
+    Args:
+        sender: identifies this listener in published messages.
+
+    Attributes:
+        size: about how many bytes the steps have.
+        paged: keys that get a new generation of pages.
+        abandoned: keys that leave a generation of pages behind.
+    """
+
+    def __init__(self, view: View, sender: bytes) -> None:
+        self._view = view
+        self._written: list[tuple[str, TreeNode, int]] = []
+        self._deleted: list[str] = []
+        self.steps: list[Step] = []
+        self.size = 0
+        self.paged: list[str] = []
+        self.abandoned: list[str] = []
+        each(self._add_key, view.changes)
+        if view.messages:
+            for key, data in rows_of_messages(view.messages, sender).items():
+                self._put(key, data, MESSAGE_TTL_MS)
+
+    def update(self, cache: PageCache) -> None:
+        """Bring the cache up to date; the steps were executed."""
+        for key in self._deleted:
+            cache.remove(key)
+        for key, node, size in self._written:
+            cache.add(key, node, size)
+
+    def _add_key(self, key: str) -> None:
+        view = self._view
+        item: Item | None = view.changes[key]
+        old = view.found[key][1] if key in view.used else None
+        if item is not None and item.roots:
+            item = self._add_pages(key, PageChanges(view, key, old, item), old)
+        elif old is not None and old.pages:
+            self.abandoned.append(key)
+        if item is not None:
+            ttl_ms = item.deadline and item.deadline - view.now + 1
+            self._put(key, to_stored(key, item), ttl_ms if ttl_ms <= TTL_MS_MAX else 0)
+        elif old is not None or key not in view.used:
+            self.steps.append(Step("d", key))
+
+    def _add_pages(self, key: str, pages: PageChanges, old: Item | None) -> Item:
+        for page, node in pages.written.items():
+            data = msgspec.msgpack.encode(node)
+            self._put(page, data, 0)
+            self._written.append((page, node, len(data)))
+        self.steps += [Step("d", page) for page in pages.deleted]
+        self._deleted += pages.deleted
+        if pages.is_copy and pages.written:
+            self.paged.append(key)
+        if pages.is_copy and old is not None and old.pages:
+            self.abandoned.append(key)
+        return pages.item
+
+    def _put(self, key: str, value: str | bytes, ttl_ms: int) -> None:
+        self.size += len(key) + len(value)
+        if isinstance(value, str):
+            self.steps.append(Step("p", key, value, None, ttl_ms))
+        else:
+            self.steps.append(Step("p", key, None, value, ttl_ms))

@@ -1,0 +1,167 @@
+"""Commands as functions of a view, and the loop that runs several of them and reads what they need."""
+
+from __future__ import annotations
+
+import math
+import threading
+from collections.abc import Callable, Sequence
+from functools import partial
+from types import CoroutineType
+from typing import Any, Final, NamedTuple
+
+from twisted_kv.redis.execution.tree import NotRead
+from twisted_kv.redis.execution.view import View
+from twisted_kv.redis.replies import NO_ARRAY, RedisError, Reply
+
+NO_KEY: Final = slice(0, 0, 1)
+ONE_KEY: Final = slice(0, 1, 1)
+TWO_KEYS: Final = slice(0, 2, 1)
+ALL_KEYS: Final = slice(0, None, 1)
+ALL_BUT_LAST: Final = slice(0, -1, 1)
+PAIRS: Final = slice(0, None, 2)
+WORK_MAX = 2000
+"""A command that handles more members runs in a thread, so that the reactor can send heartbeats meanwhile."""
+
+
+class NeedsThread(Exception):
+    """A command is too long for the reactor. As with NotRead, it has not changed the view yet."""
+
+
+class _Allowance(threading.local):
+    """How many members the running command can still handle; only ``run_all`` and ``try_all`` limit it."""
+
+    left = math.inf
+
+
+_work: Final = _Allowance()
+
+
+def spend(members: int) -> None:
+    """Count the work that a command is about to do."""
+    _work.left -= members
+    if _work.left < 0:
+        raise NeedsThread
+
+
+class Command(NamedTuple):
+    """A command.
+
+    Attributes:
+        run: function of a view and the arguments.
+        arity: the number of words, with the name; negative: at least so many.
+        keys: which arguments are keys; ``run`` gets them in their stored form. None: ``run`` finds the keys itself, and
+            takes the client before the view.
+        can_block: whether its reply can be Blocked.
+    """
+
+    run: Callable[..., Reply]
+    arity: int
+    keys: slice | None = ONE_KEY
+    can_block: bool = False
+
+
+class Blocked(NamedTuple):
+    """The reply of a blocking command that has found nothing.
+
+    Attributes:
+        kind: the type for which it waits at these keys.
+        take: function of a view and a key that has this type; returns the reply, or None if there is still nothing.
+        seconds: its timeout; 0: none.
+        in_multi: its reply within a MULTI, where no command waits.
+    """
+
+    keys: Sequence[str]
+    kind: str
+    take: Callable[[View, str], Reply]
+    seconds: float
+    in_multi: Reply = NO_ARRAY
+
+
+class QueuedCommand:
+    """A command that is executed atomically: ``run(view, *arguments)`` returns its reply, or a coroutine for it.
+
+    It can run several times, so it may change nothing but the view.
+
+    Attributes:
+        keys: those that it probably uses, which select its queue; none: it needs no store.
+    """
+
+    __slots__ = ("arguments", "keys", "run")
+
+    def __init__(self, run: Callable[..., Reply], arguments: Sequence[Any], keys: Sequence[str] = ()) -> None:
+        self.run = run
+        self.arguments = arguments
+        self.keys = keys
+
+    def reply(self, view: View) -> Reply:
+        """Run it; a RedisError is returned."""
+        try:
+            return self.run(view, *self.arguments)
+        except RedisError as error:
+            return error.with_traceback(None)
+
+
+def first_of(view: View, blocked: Blocked) -> Reply:
+    """Return the reply of a blocking command from the first of its keys that exists; ``blocked`` if none does."""
+    view.require(blocked.keys)
+    key = next((key for key in blocked.keys if view.get(key, blocked.kind) is not None), None)
+    return blocked if key is None else blocked.take(view, key)
+
+
+def without_waiting(reply: Reply) -> Reply:
+    """Return the reply of a command that may not block."""
+    return reply.in_multi if type(reply) is Blocked else reply
+
+
+def try_all(trial: View, jobs: Sequence[QueuedCommand]) -> None:
+    """Run jobs on a trial view, so that one read gets what all of them need first."""
+    for job in jobs:
+        try:
+            reply = _reply_soon(job, trial)
+        except (NotRead, NeedsThread):
+            continue
+        if type(reply) is CoroutineType:
+            reply.close()
+
+
+async def run_all(
+    view: View, jobs: Sequence[QueuedCommand], on_filled: Callable[[View], Any] | None = None
+) -> list[Reply]:
+    """Return the replies of jobs. ``on_filled`` is awaited after each job that has stored a collection."""
+    replies: list[Reply] = []
+    while len(replies) < len(jobs):
+        try:
+            try:
+                reply = _reply_soon(jobs[len(replies)], view)
+            except NeedsThread:
+                view.has_used_thread = True
+                reply = await view.source.run_in_thread(partial(jobs[len(replies)].reply, view))
+        except NotRead:
+            if len(jobs) > len(replies) + 1:
+                try_all(view.trial(), jobs[len(replies) + 1 :])
+            await view.load()
+            continue
+        if type(reply) is CoroutineType:
+            try:
+                reply = await reply
+            except RedisError as error:
+                reply = error.with_traceback(None)
+        replies.append(reply)
+        if view.filled and on_filled is not None:
+            await on_filled(view)
+        if view.used and view.source.is_turn_over():
+            await view.source.next_turn()
+    return replies
+
+
+def _reply_soon(job: QueuedCommand, view: View) -> Reply:
+    _work.left = WORK_MAX
+    try:
+        return job.reply(view)
+    finally:
+        _work.left = math.inf
+
+
+async def run_one(view: View, run: Callable[..., Reply], *arguments: Any) -> Reply:
+    """Return ``run(view, *arguments)``, or its RedisError."""
+    return (await run_all(view, [QueuedCommand(run, arguments)]))[0]

@@ -1,0 +1,149 @@
+"""Reads keys and pages with the rights of one user.
+
+A key whose deadline has passed is deleted before any command sees it, on the condition that it is unchanged. Otherwise
+another server could still extend its deadline after this one has replied that it is absent.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Sequence
+from typing import Any, Final
+
+from msgspec.structs import replace
+from twisted.internet.defer import Deferred, DeferredList
+from twisted.internet.task import deferLater
+
+from twisted_kv.client.calls.key_scans import KeyScan
+from twisted_kv.client.clerk import Clerk
+from twisted_kv.constants import CALL_TIMEOUT_SECONDS
+from twisted_kv.entry import Entry
+from twisted_kv.errors import OutcomeUnknown, Unavailable
+from twisted_kv.redis.execution.background import ListenerTasks
+from twisted_kv.redis.execution.commits import Commit
+from twisted_kv.redis.execution.pages import NODES, PageCache
+from twisted_kv.redis.execution.shard_reads import ShardReads
+from twisted_kv.redis.execution.stored_keys import FIRST_LINE_LENGTH_MAX, PAGE_MARK, from_stored, values_of
+from twisted_kv.redis.execution.tree import TreeNode
+from twisted_kv.redis.execution.view import KEYS_MAX, Found, Pages
+from twisted_kv.state_machine.key_ranges import end_of_prefix
+from twisted_kv.state_machine.key_shards import shards_of
+from twisted_kv.state_machine.transactions import Step
+
+PAGES_PER_READ: Final = 128
+TURN_SECONDS: Final = 0.02
+"""Commands that need not wait for the store let the reactor run after so long."""
+
+
+class PageDeleted(Exception):
+    """A page is gone, so its collection has changed since it was read."""
+
+
+class KeyReader:
+    """An IViewSource. Methods raise the errors of a Clerk."""
+
+    def __init__(self, clerk: Clerk, background: ListenerTasks, cache: PageCache) -> None:
+        self._clerk = clerk
+        self._background = background
+        self._clock = clock = background.clock
+        self._cache = cache
+        self._values = ShardReads(clerk, clock, reads_entries=False)
+        self._entries = ShardReads(clerk, clock, reads_entries=True)
+        self._turn_began = 0.0
+
+    def flush(self) -> None:
+        """Send the reads that wait."""
+        self._values.flush()
+        self._entries.flush()
+
+    async def count_shards(self) -> int:
+        """Return the number of shards of the cluster."""
+        return await self._clerk.count_shards(self._clock.seconds() + CALL_TIMEOUT_SECONDS)
+
+    async def read_strings(self, keys: Sequence[str], now: int) -> list[bytes | None] | None:
+        """Return the values of keys at one moment, faster than ``read_keys``; None if that must be used."""
+        stored, is_snapshot = await self._values.read(keys, shards_of(keys, await self.count_shards()))
+        return values_of(stored, now) if stored is not None and is_snapshot else None
+
+    async def read_keys(self, keys: Sequence[str], now: int) -> tuple[Found, bool]:
+        shard_count = await self.count_shards()
+        shards = shards_of(keys, shard_count)
+        while True:
+            fields, is_snapshot = await self._entries.read(keys, shards)
+            if fields is None:
+                entries = await _gather([self._clerk.entry(key) for key in keys])
+            else:
+                entries = [each and Entry(*each) for each in fields]
+            found: Found = {}
+            expired: dict[int, dict[str, int]] = {}
+            for key, shard, entry in zip(keys, shards, entries, strict=True):
+                item = None if entry is None else from_stored(key, entry.value)
+                found[key] = 0 if entry is None else entry.revision, item
+                if item is not None and item.has_expired(now):
+                    expired.setdefault(shard, {})[key] = entry.revision
+            if not expired:
+                self._turn_began = self._clock.seconds()
+                return found, len(keys) == 1 or (fields is not None and is_snapshot)
+            await self._delete_if_unchanged([*expired.values()], shard_count)
+
+    async def read_pages(self, keys: Sequence[str]) -> Pages:
+        keys = keys[:PAGES_PER_READ]
+        stored, _ = await self._values.read(keys, shards_of(keys, await self.count_shards()))
+        if stored is None:
+            stored = await _gather([self._clerk.get(key, None) for key in keys])
+        pages: Pages = {}
+        for key, data in zip(keys, stored, strict=True):
+            if data is not None:
+                pages[key] = NODES.decode(data), len(data)
+                self._cache.add(key, *pages[key])
+        if len(pages) < len(keys):
+            raise PageDeleted
+        self._turn_began = self._clock.seconds()
+        return pages
+
+    def cached_page(self, key: str) -> tuple[TreeNode, int] | None:
+        return self._cache.get(key)
+
+    def is_turn_over(self) -> bool:
+        return self._clock.seconds() - self._turn_began > TURN_SECONDS
+
+    async def next_turn(self) -> None:
+        await deferLater(self._clock, 0)
+        self._turn_began = self._clock.seconds()
+
+    async def run_in_thread(self, work: Callable[[], Any]) -> Any:
+        return await self._background.run_in_thread(work)
+
+    async def scan(self, prefix: str, start: str | None, count: int, now: int) -> tuple[dict[str, str], str | None]:
+        """Return up to ``count`` keys with a prefix, each with its kind, and the next ``start``; None: this is the end.
+
+        Keys that have expired at ``now`` are deleted and left out.
+        """
+        request = KeyScan("items", prefix, start, None, False, count).request
+        if request is None:
+            return {}, None
+        page = await self._clerk._read_page(replace(request, length_max=FIRST_LINE_LENGTH_MAX))
+        stored = zip(page.keys, page.values, strict=True)
+        items = {key: from_stored(key, value, is_cut=True) for key, value in stored if PAGE_MARK not in key}
+        expired = [key for key, item in items.items() if item.has_expired(now)]
+        for first in range(0, len(expired), KEYS_MAX):
+            found, _ = await self.read_keys(expired[first : first + KEYS_MAX], now)
+            for key in [key for key, (revision, _) in found.items() if not revision]:
+                del items[key]
+        start = None if page.rest is None else page.rest[0]
+        if start is not None and PAGE_MARK in start:
+            start = end_of_prefix(start[: start.index(PAGE_MARK) + 1])
+        return {key: item.kind for key, item in items.items()}, start
+
+    async def _delete_if_unchanged(self, by_shard: list[dict[str, int]], shard_count: int) -> None:
+        """The server does this, since the user may have only the right to read."""
+        commits = [Commit(revisions, [Step("d", key) for key in revisions], shard_count) for revisions in by_shard]
+        try:
+            await _gather([commit.send(self._background.clerk()) for commit in commits])
+        except OutcomeUnknown as error:
+            raise Unavailable(f"an expired key could not be deleted: {error.text}") from None
+
+
+async def _gather(calls: list[Deferred[Any]]) -> list[Any]:
+    """Return all results, or raise the first error, when all calls have ended."""
+    ended: Any = await DeferredList(calls, consumeErrors=True)
+    return [result if succeeded else result.raiseException() for succeeded, result in ended]

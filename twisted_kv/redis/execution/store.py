@@ -1,0 +1,227 @@
+"""Executes the commands of one user through a Clerk.
+
+There is a queue for each group, and one for commands whose keys are in several groups. The commands that a client sends
+together go into the same queue, so they keep their order.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterable, Sequence
+from functools import partial
+from itertools import chain
+from typing import Any, Final
+
+from twisted.internet.defer import Deferred
+from twisted.internet.interfaces import IDelayedCall
+
+from twisted_kv.client.clerk import Clerk
+from twisted_kv.constants import CALL_TIMEOUT_SECONDS, MIB
+from twisted_kv.redis.commands import key_commands, string_commands
+from twisted_kv.redis.execution.command_queue import CommandQueue, Queued, Replies
+from twisted_kv.redis.execution.jobs import QueuedCommand
+from twisted_kv.redis.execution.key_reader import KeyReader
+from twisted_kv.redis.execution.shared import SharedParts
+from twisted_kv.redis.execution.view import KEYS_MAX, View
+from twisted_kv.redis.replies import OK, RedisError, Reply
+from twisted_kv.state_machine.key_shards import shards_of
+from twisted_kv.state_machine.transactions import OLD_SERVERS
+
+CONTENDED_SECONDS: Final = 5.0
+BY_SHARD_SECONDS: Final = 10.0
+MSET_BYTES_MAX: Final = 3 * MIB
+"""A larger MSET is divided, since it would not fit into a transaction over several shards."""
+
+
+class RedisStore:
+    """The keys, in their stored form. Methods raise the errors of a Clerk.
+
+    Attributes:
+        user_count: connections that are using it; it must not be closed meanwhile.
+    """
+
+    def __init__(self, clerk: Clerk, shared: SharedParts) -> None:
+        self._clerk = clerk
+        self._shared = shared
+        self._clock = shared.background.clock
+        self._now = shared.background.now
+        self._reader = KeyReader(clerk, shared.background, shared.pages)
+        self._queues: dict[object, CommandQueue] = {}
+        self._ready: list[CommandQueue] = []
+        self._timer: IDelayedCall | None = None
+        self._shards = 0
+        self._contended: set[str] = set()
+        self._contended_until = self._by_shard_until = 0.0
+        self.user_count = 0
+
+    def close(self) -> Deferred[None]:
+        """End all calls."""
+        closed = self._clerk.close()
+        while self._timer is not None:
+            self._timer.cancel()
+            self._start_queues()
+        self._reader.flush()
+        return closed
+
+    async def get_all(self, keys: Sequence[str]) -> list[Reply]:
+        """Return the replies to a GET of each key of a database, as ``execute`` but faster."""
+        values = await self._reader.read_strings(keys, self._now())
+        return values or await self.execute([QueuedCommand(string_commands.get, (key,), (key,)) for key in keys])
+
+    async def execute(self, jobs: Sequence[QueuedCommand]) -> list[Reply]:
+        """Return the replies to some jobs, as in ``Replies``. They are executed in their order.
+
+        If this is cancelled, the jobs are not executed, unless they may have reached a leader already.
+        """
+        if not jobs:
+            return []
+        queue: CommandQueue | None = None
+        if any(job.keys for job in jobs):
+            self._shards = await self._reader.count_shards()
+            queue = self._queue_for(jobs)
+        replies = Replies(len(jobs), self._clock.seconds() + CALL_TIMEOUT_SECONDS, self.withdraw_cancelled)
+        for place, job in enumerate(jobs):
+            self._route(job, replies, place, queue)
+        return await replies.done
+
+    async def read_revisions(self, keys: Sequence[str]) -> dict[str, int]:
+        """Return key → revision, 0 for an absent key; of at most KEYS_MAX keys."""
+        found, _ = await self._reader.read_keys(keys, self._now())
+        return {key: revision for key, (revision, _) in found.items()}
+
+    async def count(self, prefix: str) -> int:
+        """Return the number of keys with a prefix, including those that have just expired."""
+        if not await self._shared.sweeper.has_keys(prefix):
+            return await self._clerk.count(prefix)
+        start: str | None = ""
+        count = 0
+        while start is not None:  # pages must not be counted
+            keys, start = await self.scan(prefix, start, KEYS_MAX, with_expired=True)
+            count += len(keys)
+        return count
+
+    async def scan(
+        self, prefix: str, start: str | None, count: int, with_expired: bool = False
+    ) -> tuple[dict[str, str], str | None]:
+        """As ``KeyReader.scan``."""
+        return await self._reader.scan(prefix, start, count, 0 if with_expired else self._now())
+
+    # Called by queues and waiters.
+
+    def withdraw_cancelled(self) -> None:
+        for queue in [*self._queues.values()]:
+            queue.withdraw_cancelled()
+
+    def start_soon(self, queue: CommandQueue) -> None:
+        """Start a queue when the reactor has read its connections once more.
+
+        Clients that have just got replies send their next commands meanwhile. Otherwise they would alternate with the
+        others for ever, and each transaction would have half of the commands.
+        """
+        self._ready.append(queue)
+        if self._timer is None:
+            self._timer = self._clock.callLater(0, self._after_turn)
+
+    def on_conflict(self, keys: Sequence[str]) -> None:
+        """A transaction over several groups is slower than those of one group, and would lose against them again.
+
+        So all commands on its keys share its queue for a while.
+        """
+        if self._group_of(keys) is None:
+            self._contended.update(keys)
+            self._contended_until = self._clock.seconds() + CONTENDED_SECONDS
+
+    def on_old_servers(self, queue: CommandQueue, jobs: Iterable[Queued]) -> bool:
+        """Until all servers are upgraded, each shard has its own queue."""
+        if any(each is queue and type(name) is int for name, each in self._queues.items()):
+            return False
+        self._by_shard_until = self._clock.seconds() + BY_SHARD_SECONDS
+        for job, replies, place in jobs:
+            self._route(job, replies, place, None)
+        return True
+
+    def _after_turn(self) -> None:
+        self._timer = self._clock.callLater(0, self._start_queues)
+
+    def _start_queues(self) -> None:
+        ready, self._ready, self._timer = self._ready, [], None
+        for queue in ready:
+            queue.start()
+
+    def _queue_for(self, jobs: Sequence[QueuedCommand]) -> CommandQueue | None:
+        """Return the queue for jobs that keep their order; None: each goes to that of its shard."""
+        now = self._clock.seconds()
+        if now < self._by_shard_until:
+            return None
+        if self._contended and (now > self._contended_until or len(self._contended) > 10 * KEYS_MAX):
+            self._contended.clear()
+        if len(self._clerk.leaders_of(range(self._shards))) == 1:
+            return self._queue_of(None)
+        keys = [key for job in jobs for key in job.keys]
+        return self._queue_of(self._group_of(keys) if self._contended.isdisjoint(keys) else None)
+
+    def _group_of(self, keys: Sequence[str]) -> object:
+        """Return what stands for the group of some keys; None if they have several."""
+        groups = {self._clerk.leader_of(shard) for shard in {*shards_of(keys, self._shards)}}
+        return groups.pop() if len(groups) == 1 else None
+
+    def _queue_of(self, name: object) -> CommandQueue:
+        queue = self._queues.get(name)
+        if queue is None:
+            queue = self._queues[name] = CommandQueue(self, self._clerk, self._reader, self._shared)
+        return queue
+
+    def _route(self, job: QueuedCommand, replies: Replies, place: int, queue: CommandQueue | None) -> None:
+        if not job.keys:
+            replies.set(place, job.reply(View(self._reader, self._now())))
+        elif len(job.keys) > 1 and job.run in _COMBINATIONS and self._must_divide(job, queue is None):
+            self._divide(job, replies, place, queue)
+        elif queue is not None:
+            queue.add(job, replies, place)
+        elif len(shards := {*shards_of(job.keys, self._shards)}) == 1:
+            self._queue_of(shards.pop()).add(job, replies, place)
+        else:
+            replies.set(place, RedisError(f"CROSSSLOT Keys in request don't hash to the same slot, and {OLD_SERVERS}"))
+
+    def _must_divide(self, job: QueuedCommand, is_by_shard: bool) -> bool:
+        if job.run is string_commands.mset and len(job.arguments) % 2:
+            return False
+        if is_by_shard or (job.run is string_commands.mset and sum(map(len, job.arguments)) > MSET_BYTES_MAX):
+            return len(job.keys) > KEYS_MAX or len({*shards_of(job.keys, self._shards)}) > 1
+        return len(job.keys) > KEYS_MAX
+
+    def _divide(self, job: QueuedCommand, replies: Replies, place: int, queue: CommandQueue | None) -> None:
+        """Execute MGET, MSET, DEL or EXISTS in parts, each within one shard."""
+        width = 2 if job.run is string_commands.mset else 1
+        by_shard: dict[int, list[Any]] = {}
+        # Each value is read once, however often it is requested.
+        keys = [*dict.fromkeys(job.keys)] if job.run is string_commands.mget else job.keys
+        for number, shard in enumerate(shards_of(keys, self._shards)):
+            by_shard.setdefault(shard, []).extend((keys[number], job.arguments[width * number + width - 1])[:width])
+        size = width * KEYS_MAX
+        lists = [words[first : first + size] for words in by_shard.values() for first in range(0, len(words), size)]
+        parts = [QueuedCommand(job.run, words, words[::width]) for words in lists]
+        of_parts = Replies(len(parts), replies.deadline, self.withdraw_cancelled, replies)
+        of_parts.done.addCallback(_combine, job, parts).addCallback(partial(replies.set, place))
+        for number, part in enumerate(parts):
+            self._route(part, of_parts, number, queue)
+
+
+def _combine(replies: list[Reply], job: QueuedCommand, parts: Sequence[QueuedCommand]) -> Reply:
+    errors = [reply for reply in replies if isinstance(reply, Exception)]
+    if errors:
+        return min(errors, key=lambda error: isinstance(error, RedisError))
+    return _COMBINATIONS[job.run](replies, job, parts)
+
+
+def _in_order(replies: list[Reply], job: QueuedCommand, parts: Sequence[QueuedCommand]) -> Reply:
+    values = dict(zip(chain(*[part.keys for part in parts]), chain(*replies), strict=True))
+    return [values[key] for key in job.keys]
+
+
+_COMBINATIONS: dict[Callable[..., Reply], Callable[[list[Reply], QueuedCommand, Sequence[QueuedCommand]], Reply]] = {
+    string_commands.mget: _in_order,
+    string_commands.mset: lambda *_: OK,
+    key_commands.delete: lambda counts, *_: sum(counts),
+    key_commands.exists: lambda counts, *_: sum(counts),
+}
+"""Command that can be divided → function that makes its reply from those of the parts."""

@@ -1,0 +1,129 @@
+"""The stored form of Redis' keys and values.
+
+A key is the prefix of its database, and its bytes decoded by Latin-1. From database 1 on the prefix is a tag, so all
+keys of a database are in one shard. Those of database 0 are spread over all shards.
+
+A value is text if it is valid UTF-8, else bytes. The store deletes a key up to a second after its time to live, and
+knows the remaining time only roughly, whereas Redis' clients count on milliseconds. So the value of a key that expires
+begins with a line that has its deadline. A command that finds a key after its deadline deletes it before it treats it
+as absent (redis/execution/key_reader).
+
+The value of a collection begins with this line too, which then also names its type. The roots of its trees follow
+(``tree``). Each other node is a *page*: a key that begins with the key of the collection, so that the same rights
+apply, and that has a tag, so that it is in the same shard. The pages of one collection share a random *generation*.
+"""
+
+from __future__ import annotations
+
+import re
+from collections.abc import Sequence
+from typing import Final
+
+import msgspec
+
+from twisted_kv.redis.execution.tree import TreeNode
+from twisted_kv.state_machine.key_shards import has_whole_tag
+from twisted_kv.state_machine.rows import Value
+
+DATABASES: Final = 16
+PREFIXES: Final = ("redis:", *[f"{{redis:{number}}}" for number in range(1, DATABASES)])
+"""By the number of the database."""
+
+PAGE_MARK: Final = "\uffff"
+"""Follows the key of a collection in the keys of its pages. Latin-1 has no such character."""
+STRING: Final = "string"
+
+_MARK: Final = b"\0expires="
+_FIRST_LINE: Final = re.compile(_MARK + rb"([0-9]{1,19})(?: (hash|list|set|zset|stream))?\n")
+FIRST_LINE_LENGTH_MAX: Final = len(_MARK) + 27
+_COLLECTIONS: Final = msgspec.msgpack.Decoder(tuple[bytes, tuple[TreeNode, ...], str])
+
+
+class Item(msgspec.Struct, frozen=True, gc=False):
+    """A value of any type.
+
+    Attributes:
+        value: of a string; a stream has its counters here.
+        deadline: when it expires, in ms since 1970; 0: never.
+        kind: the reply to TYPE.
+        roots: of the trees of a collection.
+        pages: the prefix of the keys of its pages, with the generation; "": none is stored.
+    """
+
+    value: bytes
+    deadline: int = 0
+    kind: str = STRING
+    roots: tuple[TreeNode, ...] = ()
+    pages: str = ""
+
+    def has_expired(self, now: int) -> bool:
+        """Return whether its deadline has passed."""
+        return 0 < self.deadline < now
+
+
+def prefix_of_pages(key: str) -> str:
+    r"""Return the prefix of the pages of all generations of a key.
+
+    A few keys with stray braces get their pages in other shards. Their transactions are slower, but as correct.
+
+    >>> prefix_of_pages("redis:a"), prefix_of_pages("{redis:1}a")
+    ('redis:a\uffff{redis:a}', '{redis:1}a\uffff')
+    """
+    return key + PAGE_MARK if has_whole_tag(key) else f"{key}{PAGE_MARK}{{{key}}}"
+
+
+def to_stored(key: str, item: Item) -> Value:
+    r"""Return the stored form of a value.
+
+    >>> to_stored("k", Item(b"a")), to_stored("k", Item(b"\xff", 1700000000000))
+    ('a', b'\x00expires=1700000000000\n\xff')
+    """
+    value = item.value
+    if item.roots:
+        body = msgspec.msgpack.encode((value, item.roots, item.pages.removeprefix(prefix_of_pages(key))))
+        return b"%b%d %b\n%b" % (_MARK, item.deadline, item.kind.encode(), body)
+    if item.deadline or value.startswith(_MARK):
+        value = b"%b%d\n%b" % (_MARK, item.deadline, value)
+    try:
+        return value.decode()
+    except UnicodeDecodeError:
+        return value
+
+
+def from_stored(key: str, stored: Value, is_cut: bool = False) -> Item:
+    """Return a stored value. If it is cut after its first line, only its deadline and its kind are right."""
+    value = stored.encode() if isinstance(stored, str) else stored
+    line = _FIRST_LINE.match(value)
+    if line is None:
+        return Item(value)
+    if line[2] is None or is_cut:
+        return Item(value[line.end() :], int(line[1]), STRING if line[2] is None else line[2].decode())
+    try:
+        counters, roots, generation = _COLLECTIONS.decode(value[line.end() :])
+    except msgspec.DecodeError:  # a Clerk has put this
+        return Item(value)
+    return Item(counters, int(line[1]), line[2].decode(), roots, generation and prefix_of_pages(key) + generation)
+
+
+def values_of(found: Sequence[Value | None], now: int) -> list[bytes | None] | None:
+    """Return the values of ``from_stored``, faster, with None for absent keys; or None unless all are strings."""
+    values: list[bytes | None] = []
+    for stored in found:
+        if stored is None:
+            values.append(None)
+        elif type(stored) is str and stored[:1] != "\0":
+            values.append(stored.encode())
+        elif (item := from_stored("", stored, is_cut=True)).has_expired(now) or item.kind != STRING:
+            return None
+        else:
+            values.append(item.value)
+    return values
+
+
+def name_of(stored: str) -> bytes:
+    """Return a key without the prefix of its database. One that only a Clerk can have put is returned in UTF-8."""
+    key = stored[stored.index("}") + 1 :] if stored[0] == "{" else stored[len(PREFIXES[0]) :]
+    try:
+        return key.encode("latin-1")
+    except UnicodeEncodeError:
+        return key.encode()

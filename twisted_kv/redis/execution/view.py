@@ -1,0 +1,187 @@
+"""The keys on which commands run: those that were read, and the changes that the commands have made.
+
+A view records which keys the commands have used. Its changes are written by a transaction, on the condition that these
+keys still have the revisions that were read (optimistic concurrency control). Pages need no condition: a page never
+changes, and every change of a collection changes its key.
+"""
+
+from __future__ import annotations
+
+import random
+from collections.abc import Callable, Iterable, Sequence
+from typing import Any, Final, Protocol
+
+from twisted_kv.constants import MIB
+from twisted_kv.errors import BadRequest, ValueTooLarge
+from twisted_kv.redis.execution.stored_keys import STRING, Item
+from twisted_kv.redis.execution.tree import NotRead, TreeNode
+from twisted_kv.redis.replies import WRONG_TYPE, RedisError
+
+KEYS_MAX: Final = 896
+"""Keys that are read for one transaction; each is a condition."""
+HANDLED_BYTES_MAX: Final = 128 * MIB
+"""Of all values and pages that the commands get and put; it limits their time and memory."""
+CHANGED: Final = -1
+"""In place of the revision of a key that a command has changed."""
+
+Found = dict[str, tuple[int, Item | None]]
+"""Stored key → its revision (0: absent) and its value (None: absent)."""
+Pages = dict[str, tuple[TreeNode, int]]
+"""Key of a page → its node and its stored size."""
+Message = tuple[str, bytes, bytes]
+"""The kind of a channel (redis/execution/channels), its name, and what is published."""
+
+
+class IViewSource(Protocol):
+    """Reads for a view (redis/execution/key_reader)."""
+
+    async def read_keys(self, keys: Sequence[str], now: int) -> tuple[Found, bool]:
+        """Return keys, none of which has expired at this time, and whether they are of one moment."""
+
+    async def read_pages(self, keys: Sequence[str]) -> Pages:
+        """Return at least the first of these pages."""
+
+    def cached_page(self, key: str) -> tuple[TreeNode, int] | None:
+        """Return a page if it need not be read."""
+
+    def is_turn_over(self) -> bool:
+        """Return whether commands have run for so long that the reactor must get a turn."""
+
+    async def next_turn(self) -> None:
+        """Give the reactor a turn."""
+
+    async def run_in_thread(self, work: Callable[[], Any]) -> Any:
+        """Return the result of a function."""
+
+
+class View:
+    """Keys at one time. To use a key or a page that was not read raises NotRead; ``load`` then reads it.
+
+    So a command must not change the view before it has read all that it needs.
+
+    Attributes:
+        now: the one time of all commands, in ms since 1970. No key that was read has expired at this time.
+        found: the keys that were read.
+        used: key → revision, of those on whose stored state the commands depend.
+        changes: key → new value; None: deleted.
+        messages: what the commands have published.
+        filled: keys that have got a collection, for which clients may wait.
+        served: the waiting clients that get a reply if the changes are written (redis/execution/waiters).
+        seed: for the next random choice of a command.
+        is_snapshot: whether all keys were read at one moment.
+        has_used_thread: whether some command was too long for the reactor.
+        is_trial: whether commands run on it only to learn what they need.
+    """
+
+    def __init__(self, source: IViewSource, now: int) -> None:
+        self.source = source
+        self.now = now
+        self.found: Found = {}
+        self.used: dict[str, int] = {}
+        self.changes: dict[str, Item | None] = {}
+        self.messages: list[Message] = []
+        self.filled: dict[str, None] = {}
+        self.served: list[Any] = []
+        self.seed = random.getrandbits(64)
+        self.is_snapshot = True
+        self.is_trial = self.has_used_thread = False
+        self._pages: dict[str, TreeNode] = {}
+        self._wanted_keys: dict[str, None] = {}
+        self._wanted_pages: dict[str, None] = {}
+        self._handled_bytes = 0
+
+    @property
+    def must_load(self) -> bool:
+        """Whether commands have missed keys or pages."""
+        return bool(self._wanted_keys or self._wanted_pages)
+
+    def trial(self) -> View:
+        """Return a copy whose changes are dropped. What its commands need is read by the next ``load`` of this view."""
+        copy = View(self.source, self.now)
+        copy.found, copy.changes, copy.seed, copy.is_trial = self.found, {**self.changes}, self.seed, True
+        copy._pages, copy._wanted_keys, copy._wanted_pages = self._pages, self._wanted_keys, self._wanted_pages
+        return copy
+
+    def require(self, keys: Iterable[str]) -> None:
+        """Raise NotRead unless all of these keys can be used."""
+        missing = [key for key in keys if key not in self.found and key not in self.changes]
+        if missing:
+            self._wanted_keys.update(dict.fromkeys(missing))
+            raise NotRead
+
+    def get(self, key: str, kind: str = "") -> Item | None:
+        """Return the value of a key; None if it is absent. Raises a RedisError if it is not of the given kind."""
+        if key in self.changes:
+            item = self.changes[key]
+        else:
+            if key not in self.found:
+                self._wanted_keys[key] = None
+                raise NotRead
+            self.used[key], item = self.found[key]
+        if item is not None:
+            if kind and item.kind != kind:
+                raise RedisError(WRONG_TYPE)
+            self.count_bytes(len(item.value))
+        return item
+
+    def string(self, key: str) -> Item | None:
+        """Return the value of a key that must be a string."""
+        return self.get(key, STRING)
+
+    def revision(self, key: str) -> int:
+        """Return the revision of a key, 0 if it is absent, or CHANGED."""
+        if key in self.changes:
+            return CHANGED
+        return 0 if self.get(key) is None else self.used[key]
+
+    def page(self, prefix: str, number: int) -> TreeNode:
+        """Return a page of a collection."""
+        key = f"{prefix}{number:x}"
+        node = self._pages.get(key)
+        if node is None:
+            cached = self.source.cached_page(key)
+            if cached is None:
+                self._wanted_pages[key] = None
+                raise NotRead
+            node = self._pages[key] = cached[0]
+        return node
+
+    def put(self, key: str, value: bytes, deadline: int = 0) -> None:
+        """Store a string; delete the key if the deadline has passed."""
+        self.count_bytes(len(value))
+        self.changes[key] = None if deadline and deadline < self.now else Item(value, deadline)
+
+    def store(self, key: str, item: Item) -> None:
+        """Store a value of any kind."""
+        self.count_bytes(len(item.value))
+        self.changes[key] = item
+        if item.roots:
+            self.filled[key] = None
+
+    def delete(self, key: str) -> None:
+        """Delete a key."""
+        self.changes[key] = None
+
+    async def load(self) -> None:
+        """Read the keys and pages that commands have missed. Raises BadRequest if they are too many or too large."""
+        keys, pages = [*self._wanted_keys], [*self._wanted_pages]
+        self._wanted_keys.clear()
+        self._wanted_pages.clear()
+        if len(self.found) + len(keys) > KEYS_MAX:
+            raise BadRequest(f"a command, a MULTI or a script can read at most {KEYS_MAX} keys")
+        if keys:
+            found, is_snapshot = await self.source.read_keys(keys, self.now)
+            self.is_snapshot = is_snapshot and not self.found
+            self.found.update(found)
+        while pages:
+            read = await self.source.read_pages(pages)
+            del pages[: len(read)]
+            for key, (node, size) in read.items():
+                self._pages[key] = node
+                self.count_bytes(size)
+
+    def count_bytes(self, size: int) -> None:
+        """Raise ValueTooLarge if the commands have handled too much."""
+        self._handled_bytes += size
+        if self._handled_bytes > HANDLED_BYTES_MAX:
+            raise ValueTooLarge(f"the values that are read and written have more than {HANDLED_BYTES_MAX} bytes")

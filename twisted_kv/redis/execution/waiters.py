@@ -1,0 +1,280 @@
+"""The clients that wait in a blocking command, and the order in which they are served.
+
+A command that fills a key serves the clients that wait for it at the same listener, in its own transaction. A watch of
+the key reports what other listeners write. Each listener also announces since when its clients wait, and leaves one
+member for each client that has waited longer elsewhere. An announcement only delays a pop, so a lost or stale one
+harms the order but no data.
+"""
+
+from __future__ import annotations
+
+import secrets
+from bisect import bisect_left
+from collections.abc import Callable, Iterable, Sequence
+from contextlib import suppress
+from typing import Any, Final, Protocol
+
+import msgspec
+from twisted.internet.defer import Deferred
+from twisted.internet.interfaces import IDelayedCall
+
+from twisted_kv.client.coordination.live_dict import LiveDict
+from twisted_kv.client.coordination.shard_changes import next_changes
+from twisted_kv.constants import CALL_TIMEOUT_SECONDS, WATCH_HELD_SECONDS
+from twisted_kv.errors import KVError
+from twisted_kv.redis.execution.background import RETRY_SECONDS, ListenerTasks
+from twisted_kv.redis.execution.jobs import Blocked, QueuedCommand, run_one
+from twisted_kv.redis.execution.view import View
+from twisted_kv.redis.replies import NO_ARRAY, RedisError, Reply
+from twisted_kv.state_machine.commands import FROM_NOW_ON, ShardPosition
+from twisted_kv.state_machine.key_shards import shard_of
+
+PREFIX: Final = "{redis:waiting}"
+TICK_SECONDS: Final = 0.05
+RENEWAL_MS: Final = 1000
+ANNOUNCEMENT_MS: Final = 3000
+"""An announcement counts for so long. The clients of a server that has died delay the others for this time."""
+ANNOUNCED_MAX: Final = 32
+"""Of the clients that wait for one key."""
+KEYS_MAX: Final = 2000
+"""For which the clients of a listener wait. Each has a request at its leader."""
+SERVED_MAX: Final = 64
+"""By one transaction."""
+
+_Arrivals = dict[str, list[int]]
+"""Type and key → since when clients wait for it, in ms since 1970, ascending."""
+_ANNOUNCEMENTS: Final = msgspec.msgpack.Decoder(tuple[int, _Arrivals])
+
+
+class IUserStore(Protocol):
+    """The store of a user (redis/execution/store)."""
+
+    async def execute(self, jobs: Sequence[QueuedCommand]) -> list[Reply]:
+        """Return the replies to some jobs."""
+
+    def withdraw_cancelled(self) -> None:
+        """Take back the writes for clients that have gone, if that is still possible."""
+
+
+class Waiter:
+    """A client that waits.
+
+    Attributes:
+        reply: what it gets if the transaction that is under way succeeds; None: no transaction serves it.
+        is_overdue: whether its timeout has passed.
+        is_gone: whether it waits no longer.
+        done: fires with a list of its reply, as ``RedisStore.execute``; it can be cancelled.
+    """
+
+    def __init__(
+        self, store: IUserStore, blocked: Blocked, arrival: int, on_cancelled: Callable[[Waiter], None]
+    ) -> None:
+        self.store = store
+        self.blocked = blocked
+        self.arrival = arrival
+        self.reply: Reply = None
+        self.is_overdue = self.is_gone = False
+        self.timeout: IDelayedCall | None = None
+        self.done: Deferred[list[Reply]] = Deferred(lambda _: on_cancelled(self))
+
+
+class Waiters:
+    """The waiters of a listener.
+
+    Attributes:
+        by_key: the waiters of each key, in the order of their arrival.
+        count: their number.
+    """
+
+    def __init__(self, background: ListenerTasks) -> None:
+        self._background = background
+        self._name = PREFIX + secrets.token_hex(8)
+        self._watched: set[str] = set()
+        self._waking: set[tuple[IUserStore, str]] = set()
+        self._held: set[str] = set()
+        self._announcements: LiveDict | None = None
+        self._seen: dict[str, Any] = {}
+        self._elsewhere: list[tuple[int, _Arrivals]] = []
+        self._is_ticking = self._has_changed = False
+        self._announced_at = 0
+        self.by_key: dict[str, dict[Waiter, None]] = {}
+        self.count = 0
+
+    def add(self, store: IUserStore, blocked: Blocked) -> Waiter:
+        """Return the waiter for a command that has found nothing."""
+        if len(self.by_key) + len({*blocked.keys} - self.by_key.keys()) > KEYS_MAX:
+            raise RedisError(f"ERR the clients of a server can wait for at most {KEYS_MAX} keys")
+        waiter = Waiter(store, blocked, self._background.now(), self._on_cancelled)
+        if blocked.seconds:
+            waiter.timeout = self._background.clock.callLater(blocked.seconds, self._on_timeout, waiter)
+        self.count += 1
+        self._has_changed = True
+        for key in dict.fromkeys(blocked.keys):
+            self.by_key.setdefault(key, {})[waiter] = None
+            if key in self._watched:
+                self._wake([key])  # it may have been filled since the command has read it
+            else:
+                self._watched.add(key)
+                self._background.start(self._watch, key)
+        if not self._is_ticking:
+            self._is_ticking = True
+            self._background.start(self._tick)
+            self._background.start(self._announce)
+        return waiter
+
+    def interrupt(self, waiter: Waiter, reply: Reply) -> bool:
+        """End a wait with a reply, unless a transaction is serving it; return whether it has ended."""
+        if waiter.reply is None:
+            self._end(waiter, reply)
+        return waiter.is_gone
+
+    async def serve(self, store: IUserStore, view: View) -> None:
+        """Let the waiters of a store take from the keys that were filled, also from those that they fill themselves."""
+        while view.filled:
+            key = next(iter(view.filled))
+            del view.filled[key]
+            if key in self.by_key:
+                await self._serve_key(store, view, key)
+
+    def settle(self, served: Sequence[Waiter], has_succeeded: bool, error: Exception | None = None) -> None:
+        """End a transaction that has served waiters. ``error``: its outcome is unknown."""
+        for waiter in served:
+            if has_succeeded or error is not None:
+                self._end(waiter, error or waiter.reply)
+            else:
+                self._held.update(waiter.blocked.keys)
+                self._release(waiter)
+
+    async def _serve_key(self, store: IUserStore, view: View, key: str) -> None:
+        ahead = 0
+        for waiter in [*self.by_key[key]]:
+            item, kind = await run_one(view, View.get, key), waiter.blocked.kind
+            if item is None:
+                return
+            if waiter.is_gone or item.kind != kind or waiter in view.served:
+                continue
+            is_first = kind == "stream" or item.roots[0].size > ahead + self._count_elsewhere(key, waiter)
+            if waiter.store is not store or waiter.reply is not None or not is_first or len(view.served) >= SERVED_MAX:
+                ahead += 1
+                self._held.add(key)
+                continue
+            waiter.reply = NO_ARRAY  # no other transaction may serve it while this one reads
+            view.served.append(waiter)
+            waiter.reply = await run_one(view, waiter.blocked.take, key)
+            if waiter.reply is None:
+                self._release(view.served.pop())
+
+    def _count_elsewhere(self, key: str, waiter: Waiter) -> int:
+        """Return how many clients of other listeners have waited longer."""
+        name, oldest = f"{waiter.blocked.kind} {key}", self._background.now() - ANNOUNCEMENT_MS
+        return sum([bisect_left(each.get(name, ()), waiter.arrival) for at, each in self._elsewhere if at > oldest])
+
+    def _release(self, waiter: Waiter) -> None:
+        waiter.reply = None
+        if waiter.is_overdue:
+            self._end(waiter, NO_ARRAY)
+
+    def _on_timeout(self, waiter: Waiter) -> None:
+        waiter.is_overdue, waiter.timeout = True, None
+        self.interrupt(waiter, NO_ARRAY)
+
+    def _on_cancelled(self, waiter: Waiter) -> None:
+        self._remove(waiter)
+        if waiter.reply is not None:
+            waiter.store.withdraw_cancelled()
+
+    def _end(self, waiter: Waiter, reply: Reply) -> None:
+        if not waiter.is_gone:
+            self._remove(waiter)
+            waiter.done.callback([reply])
+
+    def _remove(self, waiter: Waiter) -> None:
+        waiter.is_gone = self._has_changed = True
+        self.count -= 1
+        if waiter.timeout is not None:
+            waiter.timeout.cancel()
+        for key in {*waiter.blocked.keys}:
+            del self.by_key[key][waiter]
+            if not self.by_key[key]:
+                del self.by_key[key]
+
+    def _wake(self, keys: Iterable[str]) -> None:
+        """Read keys, and serve their waiters."""
+        for key in keys:
+            for store in dict.fromkeys([waiter.store for waiter in self.by_key.get(key, ())]):
+                if (store, key) not in self._waking:
+                    self._waking.add((store, key))
+                    self._background.start(self._read_for, store, key)
+
+    async def _read_for(self, store: IUserStore, key: str) -> None:
+        def serve(view: View) -> Reply:
+            self._waking.discard((store, key))  # a later change needs another read
+            view.get(key)
+            view.filled[key] = None
+            return self.serve(store, view)
+
+        (error,) = await store.execute([QueuedCommand(serve, (), (key,))])
+        if error is not None:
+            self._waking.discard((store, key))
+            first = next(
+                (each for each in self.by_key.get(key, ()) if each.store is store and each.reply is None), None
+            )
+            if first is not None and type(error) is RedisError and not str(error).startswith("TRYAGAIN"):
+                self._end(first, error)
+            else:
+                await self._background.sleep(RETRY_SECONDS)
+            self._held.add(key)
+
+    async def _watch(self, key: str) -> None:
+        clerk, clock = self._background.clerk(), self._background.clock
+        position: ShardPosition | None = None
+        seconds = 1.0  # short at first, since the request stays after the waiters have gone
+        while key in self.by_key:
+            shard = shard_of(key, await clerk.count_shards(clock.seconds() + CALL_TIMEOUT_SECONDS))
+            asked = position or ShardPosition(shard, FROM_NOW_ON)
+            page = await next_changes(clerk, clock, (key, key + "\0"), [asked], seconds=seconds)
+            if position is None or any(change.new for change in page.changes):
+                self._wake([key])
+            position = None if page.lost else page.positions[0]
+            seconds = min(2 * seconds, WATCH_HELD_SECONDS)
+        self._watched.remove(key)
+
+    async def _tick(self) -> None:
+        """While clients wait: follow the announcements, and try again the keys whose members were left for others."""
+        while self._is_ticking:
+            await self._background.sleep(TICK_SECONDS)
+            held, self._held = self._held, set()
+            self._read_announcements()
+            self._wake(held)
+
+    def _read_announcements(self) -> None:
+        if self._announcements is None:
+            self._announcements = self._background.clerk().live_dict(PREFIX)
+        with suppress(KVError, msgspec.DecodeError, TypeError):  # they are not read yet, or a Clerk has put one
+            present = self._announcements.copy()
+            present.pop(self._name, None)
+            if present != self._seen:
+                self._seen, self._elsewhere = present, [_ANNOUNCEMENTS.decode(data) for data in present.values()]
+
+    async def _announce(self) -> None:
+        clerk = self._background.clerk()
+        while self.by_key or self._has_changed:
+            await self._background.sleep(TICK_SECONDS)
+            now = self._background.now()
+            if self._has_changed or abs(now - self._announced_at) > RENEWAL_MS:
+                self._has_changed = False
+                if arrivals := self._arrivals():
+                    self._announced_at = now
+                    await clerk.put(self._name, msgspec.msgpack.encode((now, arrivals)), ttl=ANNOUNCEMENT_MS / 1000)
+                elif self._announced_at:
+                    self._announced_at = 0
+                    await clerk.delete(self._name)
+        self._is_ticking = False
+
+    def _arrivals(self) -> _Arrivals:
+        arrivals: _Arrivals = {}
+        for key, waiters in self.by_key.items():
+            for waiter in [*waiters][:ANNOUNCED_MAX]:
+                if waiter.blocked.kind != "stream":
+                    arrivals.setdefault(f"{waiter.blocked.kind} {key}", []).append(waiter.arrival)
+        return arrivals
