@@ -8,6 +8,7 @@ import pytest
 from simulated_redis import SHARDS, Connection, SimulatedRedis
 from twisted.internet.defer import ensureDeferred, gatherResults
 
+from twisted_kv.redis import dispatch
 from twisted_kv.replica.handlers import group_handlers
 from twisted_kv.state_machine.key_shards import shard_of
 
@@ -84,3 +85,14 @@ def test_a_poll_of_empty_keys_needs_no_transaction(server: SimulatedRedis) -> No
     call = clerk._network.call
     clerk._network.call = lambda endpoint, verb, *rest: verbs.append(verb) or call(endpoint, verb, *rest)
     assert client.ask(f"BRPOP {a} {b} 0.001") == "no array" and "kv_read" in verbs and "kv_write" not in verbs
+
+
+def test_pushes_do_not_starve_a_pop_of_keys_in_several_groups(server: SimulatedRedis) -> None:
+    """Celery waits for four keys, and uses only the first."""
+    a, b = keys_of_groups(server)
+    pusher, popper = server.connect(), server.connect()
+    pusher.ask(f"LPUSH {a} 1")
+    pusher.send(*[f"LPUSH {a} 1"] * 20 * dispatch.TOGETHER_MAX)
+    popping = ensureDeferred(repeat(popper, [[f"BRPOP {a} {b} 0"]] * 20))
+    assert 20 * dispatch.TOGETHER_MAX - pusher.replies()[-1] >= 12, "so many pops have succeeded meanwhile"
+    server.cluster.run(popping)

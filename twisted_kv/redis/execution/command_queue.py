@@ -83,7 +83,7 @@ class IQueueOwner(IUserStore, Protocol):
     def start_soon(self, queue: CommandQueue) -> None:
         """Jobs wait; ``start`` must follow."""
 
-    def on_conflict(self, keys: Sequence[str]) -> None:
+    def on_conflict(self, queue: CommandQueue, keys: Sequence[str]) -> None:
         """A transaction with these keys has failed, because one of them was changed."""
 
     def on_old_servers(self, queue: CommandQueue, jobs: Iterable[Queued]) -> bool:
@@ -160,7 +160,7 @@ class CommandQueue:
             while (results := await self._attempt(known)) is None:
                 self._shared.waiters.settle(self._view.served, has_succeeded=False)
                 self._view.served, self._streak_keys, known = [], set(), [*self._view.used]
-                self._store.on_conflict(known)
+                self._store.on_conflict(self, known)
                 if self._clock.seconds() >= deadline:
                     raise Unavailable("others changed these keys all the time")
         except Exception as error:

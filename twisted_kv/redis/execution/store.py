@@ -121,12 +121,12 @@ class RedisStore:
         if self._timer is None:
             self._timer = self._clock.callLater(0, self._after_turn)
 
-    def on_conflict(self, keys: Sequence[str]) -> None:
-        """A transaction over several groups is slower than those of one group, and would lose against them again.
+    def on_conflict(self, queue: CommandQueue, keys: Sequence[str]) -> None:
+        """The queue for several groups is slower than that of one group, and would lose against it again.
 
-        So all commands on its keys share its queue for a while.
+        So all commands on these keys share the slower queue for a while.
         """
-        if self._group_of(keys) is None:
+        if queue is self._queues.get(None) or self._group_of(keys) is None:
             self._contended.update(keys)
             self._contended_until = self._clock.seconds() + CONTENDED_SECONDS
 
