@@ -59,7 +59,7 @@ DIFFERENT = {
 """Reason → pattern for the names of the tests that can fail because of it."""
 TYPES = ("string", "incr", "hash", "list", "set", "zset", "stream")
 UNITS = (*[f"type/{name}" for name in TYPES], "expire", "keyspace", "scan", "multi", "protocol", "scripting", "pubsub")
-SKIPPED = "/script timeout|OOM|use-memory|queueing commands #2|^MULTI with "
+SKIPPED = "/script timeout|OOM|use-memory|queueing commands #2|Blocking commands|^MULTI with "
 """Tests of Redis that send refused commands, and would then leave their connection in MULTI for all later tests."""
 IGNORE_ENCODINGS = """
     if {[regexp {^config (get|set) (save|(hash|list|set|zset|stream|hll)-\\S+)} $args -> verb name]} {

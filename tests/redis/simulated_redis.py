@@ -15,8 +15,8 @@ from twisted_kv.redis.access import Login, RedisAccess
 from twisted_kv.redis.connection import RedisFactory
 from twisted_kv.redis.execution.background import ListenerTasks
 from twisted_kv.redis.execution.shared import SharedParts
-from twisted_kv.redis.execution.store import RedisStore
 from twisted_kv.redis.state import RedisListener
+from twisted_kv.redis.store import RedisStore
 from twisted_kv.state_machine.users import User, Users
 from twisted_kv.testing import SimulatedCluster
 

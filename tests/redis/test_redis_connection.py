@@ -7,7 +7,7 @@ from simulated_redis import Connection, SimulatedRedis
 from twisted.logger import capturedLogs
 
 from twisted_kv.redis import connection
-from twisted_kv.redis.execution.store import RedisStore
+from twisted_kv.redis.store import RedisStore
 
 
 def test_a_protocol_error_ends_the_connection(client: Connection) -> None:

@@ -23,11 +23,11 @@ from twisted_kv.redis.commands import transaction_commands as transaction
 from twisted_kv.redis.commands.string_commands import put_all
 from twisted_kv.redis.commands.table import DATA_COMMANDS, NESTED_COMMANDS, check_arity, make_job, unknown_command
 from twisted_kv.redis.execution.jobs import Blocked, Command, QueuedCommand
-from twisted_kv.redis.execution.store import RedisStore
 from twisted_kv.redis.execution.view import View
 from twisted_kv.redis.replies import OK, RedisError, Reply, shown, translated, wrong_arity
 from twisted_kv.redis.requests import LIMITS, Request
 from twisted_kv.redis.state import Multi, RedisClient
+from twisted_kv.redis.store import RedisStore
 
 COMMANDS: Final[Mapping[bytes, Command]] = {**DATA_COMMANDS, **scripts.COMMANDS}
 """Those that run on a view."""

@@ -13,11 +13,11 @@ from twisted_kv.redis.access import Login, RedisAccess
 from twisted_kv.redis.cursors import Cursors
 from twisted_kv.redis.execution.jobs import QueuedCommand
 from twisted_kv.redis.execution.shared import SharedParts
-from twisted_kv.redis.execution.store import RedisStore
 from twisted_kv.redis.execution.stored_keys import PREFIXES
 from twisted_kv.redis.execution.waiters import Waiter
 from twisted_kv.redis.lua.processes import LoadedScripts, LuaProcesses
 from twisted_kv.redis.replies import Reply
+from twisted_kv.redis.store import RedisStore
 
 
 @dataclass

@@ -28,8 +28,8 @@ from twisted_kv.transport.network import PBNetwork
 
 if TYPE_CHECKING:
     from twisted_kv.redis.connection import RedisFactory
-    from twisted_kv.redis.execution.store import RedisStore
     from twisted_kv.redis.state import RedisListener
+    from twisted_kv.redis.store import RedisStore
 
 
 class RedisSetup:
@@ -129,7 +129,7 @@ class RedisSetup:
         return store
 
     def _make_store(self, caller: str) -> RedisStore:
-        from twisted_kv.redis.execution.store import RedisStore
+        from twisted_kv.redis.store import RedisStore
 
         assert self.listener is not None
         return RedisStore(self._make_clerk(caller), self.listener.shared)

@@ -78,7 +78,7 @@ Queued = tuple[QueuedCommand, Replies, int]
 
 
 class IQueueOwner(IUserStore, Protocol):
-    """The store of a user (redis/execution/store)."""
+    """The store of a user (redis/store)."""
 
     def start_soon(self, queue: CommandQueue) -> None:
         """Jobs wait; ``start`` must follow."""

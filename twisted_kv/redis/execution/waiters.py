@@ -47,7 +47,7 @@ _ANNOUNCEMENTS: Final = msgspec.msgpack.Decoder(tuple[int, _Arrivals])
 
 
 class IUserStore(Protocol):
-    """The store of a user (redis/execution/store)."""
+    """The store of a user (redis/store)."""
 
     async def execute(self, jobs: Sequence[QueuedCommand]) -> list[Reply]:
         """Return the replies to some jobs."""
