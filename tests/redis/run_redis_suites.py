@@ -109,7 +109,7 @@ SUITES = {
         6, ("limits==5.8.0", "django-redis==7.0.0", "flask-session==0.8.0"), (str(HERE / "libraries" / "in_use.py"),)
     ),
 }
-OWN, OWN_PASSED_MIN = "runtest", 210
+OWN, OWN_PASSED_MIN = "runtest", 700
 
 
 class Cluster(LocalCluster):
