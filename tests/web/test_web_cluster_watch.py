@@ -8,7 +8,10 @@ from example_reports import controller, healthy, member
 from twisted.internet.defer import Deferred, fail, succeed
 from twisted.internet.task import Clock
 
+from twisted_kv.errors import Unavailable
+from twisted_kv.hosts.messages import HostSummary, Overview, ServerSummary
 from twisted_kv.interfaces import NotSent
+from twisted_kv.state_machine.hosts import HostEvent, PlacementSettings
 from twisted_kv.web.cluster_watch import SAMPLE_SECONDS, TICK_SECONDS, ClusterWatch
 
 
@@ -49,7 +52,7 @@ class Browser:
 
 
 class Env:
-    def __init__(self) -> None:
+    def __init__(self, overview: Any = None) -> None:
         self.clock = Clock()
         self.network = Network()
         self.controllers = ["tcp:c:1"]
@@ -59,6 +62,7 @@ class Env:
             self.clock,
             lambda: 1000 + self.clock.seconds(),
             lambda: {"names": ["me"]},
+            overview,
         )
         self.browser = Browser()
 
@@ -201,3 +205,21 @@ def test_ticks_are_sent_while_a_query_takes_long(env: Env) -> None:
     env.watch.add(env.browser)
     env.clock.pump([TICK_SECONDS] * 3)
     assert (env.browser.ticks, env.browser.events) == (3, [])
+
+
+def test_a_host_sends_the_placement_and_keeps_it_while_the_controllers_do_not_answer() -> None:
+    """A group that has a member on no host can still be changed by hand."""
+    (hosted, endpoints), (_, others) = healthy()["config"]["groups"].items()
+    servers = tuple([ServerSummary("", 0, 0, at, "voter") for at in ("tcp:c:1", *endpoints, others[0])])
+    hosts = [HostSummary(state, "", "", "", 1, state, 0, 0, 0, servers) for state in ("active", "removed")]
+    history = (HostEvent(1.0, "older"), HostEvent(2.0, "newer"))
+    answers = [Overview("", PlacementSettings(), tuple(hosts), (), 1, None, history)]
+    env = Env(lambda: succeed(answers.pop()) if answers else fail(Unavailable("no majority")))
+    env.watch.add(env.browser)
+    placement = env.browser.events[-1]["placement"]
+    assert (placement["is_current"], placement["hosted_groups"]) == (True, ["controller", hosted])
+    assert [host["name"] for host in placement["hosts"]] == ["active"]
+    assert [event["text"] for event in placement["history"]] == ["newer", "older"]
+    env.wait_for_samples()
+    assert env.browser.events[-1]["placement"] == placement | {"is_current": False}
+    env.watch.close()

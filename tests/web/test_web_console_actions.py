@@ -3,14 +3,17 @@ from __future__ import annotations
 from typing import Any
 
 import pytest
+import pytest_twisted
 from controller_machine import JOIN_1, JOIN_2, SHARDS, Controller
 from msgspec.structs import replace
 from twisted.internet.defer import Deferred, ensureDeferred, succeed
 
 from twisted_kv.cluster_status.report import NO_REPORT, Outage
 from twisted_kv.errors import BadRequest, NoSuchGroup, WrongType
+from twisted_kv.hosts.messages import HostSummary, Overview, ServerSummary
 from twisted_kv.state_machine.configuration import Configuration
 from twisted_kv.state_machine.controller_commands import Leave, Move
+from twisted_kv.state_machine.hosts import PlacementSettings
 from twisted_kv.state_machine.members import MembersReport, ServerChange, ServerProgress, formed_members, report_of
 from twisted_kv.web.console_actions import list_servers, make_change, parse_change, plan
 
@@ -163,3 +166,32 @@ def test_a_plan_that_the_controller_would_refuse(clerk: Clerk) -> None:
 def test_invalid_changes(change: dict[str, Any], error: type[Exception]) -> None:
     with pytest.raises(error):
         parse_change(change)
+
+
+def host_functions(calls: list[tuple[str, str]]) -> Any:
+    server = ServerSummary("group-1-2", 1, 2, "tls:b:7002", "voter")
+    host = HostSummary("b", "1f", "tls:b:7000", "", 1, "active", 0, 0, 0, (server,))
+    overview = Overview("", PlacementSettings(), (host,), (), 1, None, ())
+    changes = {name: lambda id, name=name: succeed(calls.append((name, id))) for name in ("remove_host", "keep_host")}
+    return {"hosts": lambda: succeed(overview), **changes}
+
+
+@pytest_twisted.ensureDeferred
+@pytest.mark.parametrize(("kind", "text"), [("remove_host", "other hosts: group-1-2"), ("keep_host", "b stays")])
+async def test_a_host_is_removed_or_kept_only_after_the_plan(kind: str, text: str) -> None:
+    calls: list[tuple[str, str]] = []
+    planned = await plan(host_functions(calls), {"kind": kind, "host": "1f"}, NO_REPORT)
+    assert text in planned["lines"][0] and not calls
+    await make_change(host_functions(calls), {"kind": kind, "host": "1f", "configuration": planned["configuration"]})
+    assert calls == [(kind, "1f")]
+
+
+@pytest_twisted.ensureDeferred
+async def test_wrong_removals_of_hosts_are_refused() -> None:
+    with pytest.raises(BadRequest, match="no longer in the cluster"):
+        await plan(host_functions([]), {"kind": "remove_host", "host": "2e"}, NO_REPORT)
+    with pytest.raises(BadRequest, match="only the console of a host"):
+        await plan({}, {"kind": "remove_host", "host": "1f"}, NO_REPORT)
+    for host in (None, 1, "", "a" * 10_000):
+        with pytest.raises(WrongType, match="by its id"):
+            await plan(host_functions([]), {"kind": "remove_host", "host": host}, NO_REPORT)

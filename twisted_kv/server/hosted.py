@@ -106,8 +106,9 @@ def main(command: str) -> None:
 
     def send(line: str) -> None:
         """The notifier calls this every second, and when the server stops."""
-        checks = monitor.checks() if service.running else []
-        problem = next((check.problem for check in checks if check.problem), "" if checks else "it is stopping")
+        problem = "it is stopping"
+        if not line.startswith("STOPPING"):
+            problem = next((check.problem for check in monitor.checks() if check.problem), "")
         reports.write(f"{PROBLEM_PREFIX}{one_line(problem)}\n{line}\n")
 
     def pass_on(event: LogEvent) -> None:

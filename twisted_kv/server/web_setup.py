@@ -70,7 +70,6 @@ class WebSetup:
         self._network = network
         self.refusal_counters = RefusalCounters()
         self._clients: list[IClosable] = []
-        self._host_clerk: ControllerClerk | None = None
         self._web_server: WebServer | None = (
             None if endpoint is None else make_web_server(endpoint, reactor, network.security)
         )
@@ -116,24 +115,35 @@ class WebSetup:
         """Connect the web server with a host."""
         if self._web_server is None:
             return
-        reactor, network = self._reactor, self._network
+        reactor, network, address = self._reactor, self._network, supervisor.record.row.address
 
         def controllers() -> tuple[str, ...]:
-            return supervisor.controllers
+            """A client that is idle while all controllers are replaced finds the new ones through this host."""
+            return (*supervisor.controllers, address.endpoint())
 
         def cluster() -> str:
             return supervisor.record.assignment.cluster
 
-        def servers() -> dict[str, str]:
-            return children.problems(supervisor.record.row)
+        def host_functions(caller: str) -> Mapping[str, Callable[..., Any]]:
+            admin = HostAdmin(clerk, network, reactor, HOST_CHANGE_SECONDS, caller)
+            return {
+                "hosts": lambda: ensureDeferred(admin.overview()),
+                "remove_host": lambda id: ensureDeferred(admin.remove(id)),
+                "keep_host": lambda id: ensureDeferred(admin.keep(id)),
+            }
 
-        self._host_clerk = clerk = controller_clerk(controllers(), reactor, network, "", cluster)
+        clerk = controller_clerk(controllers(), reactor, network, "", cluster)
         self._clients.append(clerk)
-        overview = HostAdmin(clerk, network, reactor, OVERVIEW_SECONDS).overview
-        name = supervisor.record.row.address.name
-        host = HostView(name, controllers, lambda: supervisor.problem, servers, children.metrics, overview)
+        host = HostView(
+            address.name,
+            lambda: supervisor.controllers,
+            lambda: supervisor.problem,
+            lambda: children.problems(supervisor.record.row),
+            children.metrics,
+            HostAdmin(clerk, network, reactor, OVERVIEW_SECONDS).overview,
+        )
         view = ServerView((), self._port, network, reactor_lag, self.refusal_counters, redis, host)
-        self._open_console(view, controllers, cluster, lambda: supervisor.users)
+        self._open_console(view, controllers, cluster, lambda: supervisor.users, host_functions)
 
     def _open_console(
         self,
@@ -141,11 +151,12 @@ class WebSetup:
         controllers: Callable[[], tuple[str, ...]],
         cluster: Callable[[], str],
         users: Callable[[], Users],
+        host_functions: Callable[[str], Mapping[str, Callable[..., Any]]] = lambda caller: {},
     ) -> None:
         """Give the web server its view, and the clients that act for the users of the console.
 
         On a server without TLS, everybody who can connect through loopback may see keys and make changes; with TLS,
-        users. Controllers may act for an administrator, members of groups may read keys for a user, and hosts may both.
+        users. Controllers may act for an administrator, members of groups may read keys for a user, and hosts do both.
         """
         if self._web_server is None:
             return
@@ -163,8 +174,7 @@ class WebSetup:
         self._clients += (changes, administrators, readers)
 
         def names(caller: str) -> Mapping[str, Callable[..., Any]]:
-            own = {} if self._host_clerk is None else self._host_functions(self._host_clerk, caller)
-            return {**administrators.names(caller), **own}
+            return {**administrators.names(caller), **host_functions(caller)}
 
         kinds = {member.kind for member in view.members} or {"controller", "group"}
         security: Any = network.security
@@ -174,14 +184,6 @@ class WebSetup:
         shows_keys = is_open or (label is not None and "group" in kinds)
         access = ConsoleAccess(is_open, label, users, is_open or "controller" in kinds, shows_keys)
         self._web_server.set_view(view, access, names, readers.names)
-
-    def _host_functions(self, clerk: ControllerClerk, caller: str) -> Mapping[str, Callable[..., Any]]:
-        admin = HostAdmin(clerk, self._network, self._reactor, HOST_CHANGE_SECONDS, caller)
-        return {
-            "hosts": lambda: ensureDeferred(admin.overview()),
-            "remove_host": lambda id: ensureDeferred(admin.remove(id)),
-            "keep_host": lambda id: ensureDeferred(admin.keep(id)),
-        }
 
     def with_timing(self, member: Member) -> IMember:
         """Return the member of a group with handlers that record slow requests, if a console can show them."""
