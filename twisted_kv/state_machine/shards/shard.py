@@ -138,9 +138,8 @@ class Shard:
         value = operation.value
         if self._change_log is not None or self._hash_job is not None or len(value) > PUT_VALUE_MAX:  # type: ignore[arg-type]
             return False
-        if (self.keys.locks.rows and operation.key in self.keys.locks.locked) or not self.sessions.record_put(
-            operation
-        ):
+        locks = self.keys.locks
+        if (locks.rows and operation.key in locks.locked) or not self.sessions.record_put(operation):
             return False
         self.writes += 1
         self.keys.change(operation.key, value)
