@@ -18,7 +18,8 @@ from twisted_kv.state_machine.controller.config_controller import ControllerMach
 from twisted_kv.state_machine.group.shard_group import GroupMachine
 from twisted_kv.transport.protocol import KV_READ
 from twisted_kv.transport.tls import Identity
-from twisted_kv.web.server import controllers_of, other_servers
+from twisted_kv.web.monitor import other_servers
+from twisted_kv.web.server import controllers_of
 
 LISTEN = "tcp:0:interface=127.0.0.1"
 PEERS = MappingProxyType({1: "tcp:a:1", 2: "tcp:b:1"})
@@ -28,13 +29,11 @@ class FakeWebServer:
     def __init__(self) -> None:
         self.shown: list[Any] = []
 
-    def set_members(
-        self, views: Any, links: Any, stalls: Any, guard: Any, keys: Any, names: Any, readers: Any, redis: Any
-    ) -> None:
-        self.shown = list(views)
+    def set_view(self, server: Any, keys: Any, names: Any, readers: Any) -> None:
+        self.server, self.shown = server, list(server.members)
         self.keys, self.names, self.readers = keys, names, readers
 
-    def listen(self, port: Any) -> Deferred[None]:
+    def listen(self) -> Deferred[None]:
         return succeed(None)
 
     def close(self) -> Deferred[None]:
@@ -90,12 +89,12 @@ def test_a_controller_that_joins_follows_the_members(tmp_path: Path) -> None:
     member = Member(ControllerMachine(), {})
     setup.set_members(None, (Settings("controller", tmp_path, LISTEN, 4, joins=True), member))  # type: ignore[arg-type]
     [view] = web.shown
-    assert controllers_of([view]) == []
+    assert controllers_of(web.server) == []
     with pytest.raises(Unavailable, match="waits until it is added"):
         web.names("user:root")
     member.peers |= {1: "tcp:a:1", 4: "tcp:d:1"}
     assert web.names("user:root").keys() == {"query", "move", "leave", "servers", "change_servers"}
-    assert (controllers_of([view]), other_servers([view])) == (["tcp:a:1", "tcp:d:1"], {"tcp:a:1"})
+    assert (controllers_of(web.server), other_servers([view])) == (["tcp:a:1", "tcp:d:1"], {"tcp:a:1"})
     assert setup.close().called
 
 

@@ -89,6 +89,8 @@ class WebSetup:
         placement: Callable[[], Overview | None] = lambda: None,
     ) -> None:
         """Connect the web server or the monitor with the members; their directories are open."""
+        if self._web_server is None and self._monitor is None:
+            return
         views = [
             MemberView(
                 "group" if settings.gid else "controller",

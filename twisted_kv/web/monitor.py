@@ -28,7 +28,7 @@ class ServerMonitor:
     def start(self, view: ServerView) -> None:
         """Add the parts of the server, whose directories are open, and begin to probe its peers."""
         self.view = view
-        self._probes = Probes(partial(_other_servers, view.members), view.network, self._clock)
+        self._probes = Probes(partial(other_servers, view.members), view.network, self._clock)
 
     def close(self) -> None:
         """Stop probing."""
@@ -44,6 +44,6 @@ class ServerMonitor:
         return run_checks(self.view, self._probes)
 
 
-def _other_servers(members: Sequence[MemberView]) -> set[str]:
+def other_servers(members: Sequence[MemberView]) -> set[str]:
     """Return the endpoints of the peers of all members, and of their controllers."""
     return {endpoint for view in members for endpoint in (*view.peers.values(), *view.controllers)}
