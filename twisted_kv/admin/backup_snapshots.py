@@ -35,8 +35,8 @@ from twisted_kv.transport.protocol import (
 
 T = TypeVar("T")
 
-SNAPSHOT_SECONDS: Final = 60.0
-"""Timeout of a snapshot: the group may first have to write a checkpoint of all its data."""
+SNAPSHOT_SECONDS = 60.0
+"""Timeout of a snapshot: the group may first have to write a checkpoint of all its data. Simulations shorten it."""
 PAUSE_REQUEST_SECONDS: Final = 5.0
 RETRY_SECONDS: Final = 0.2
 ATTEMPTS_MIN: Final = 3

@@ -103,6 +103,7 @@ class Cluster(ReplaceableMembers):
         self._copies = DirectoryCopies()
         self._start_count = 0
         self.path = path
+        self.shards = options.shards
         for gid, count in {CONTROLLERS: options.controllers, **options.groups}.items():
             self._add_group(gid, count)
         self._rivals = options.rivals

@@ -15,6 +15,7 @@ from unittest.mock import patch
 import msgspec
 from twisted.internet.defer import Deferred
 
+from twisted_kv.admin import backup_snapshots
 from twisted_kv.consensus.settings import CoreSettings
 from twisted_kv.constants import (
     ELECTION_TICKS,
@@ -94,6 +95,8 @@ class Knobs(msgspec.Struct, frozen=True):
     def patched(self) -> Iterator[None]:
         """Patch the limits that are no arguments, for the duration of a run."""
         with ExitStack() as stack:
+            # A backup whose request is lost must end within the time that a run gives its last calls.
+            stack.enter_context(patch.object(backup_snapshots, "SNAPSHOT_SECONDS", 5.0))
             stack.enter_context(patch.object(shard, "SESSIONS_MAX", self.sessions_max))
             stack.enter_context(patch.object(shard, "RESULTS_MAX", self.results_max))
             stack.enter_context(patch.object(sessions, "RESULT_INLINE_BYTES", self.inline_bytes))

@@ -179,7 +179,7 @@ class GroupRecoverer(Operator):
         return off
 
     def _record_loss(self, lost: LostWrites) -> None:
-        shards = len(self._cluster.newest_configuration().shards)
+        shards = self._cluster.shards  # all controllers may be down
         self._history.lose(
             lambda key: shard_of_key(key, shards) in lost.shards,
             lambda call: shard_of_key(call.key, shards) in lost.received or (call.key, call.argument) in lost.writes,
