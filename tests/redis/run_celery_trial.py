@@ -25,7 +25,7 @@ from resp_client import SocketClient
 from run_redis_packages import environment, install
 from run_redis_suites import GIDS, START_SECONDS, Cluster, flush, report
 from twisted.internet.defer import ensureDeferred
-from twisted.internet.task import deferLater, react
+from twisted.internet.task import LoopingCall, deferLater, react
 from twisted.internet.threads import deferToThread
 
 from twisted_kv import ControllerClerk
@@ -139,9 +139,19 @@ async def run_trial(reactor: Any, broker: Any, python: Path, folder: Path, tasks
     executed_file.touch()
     variables = environment(0) | {"BROKER_URL": broker.url, "EXECUTED_FILE": str(executed_file)}
     with ExitStack() as stack:
-        for number in range(WORKERS):
-            command = [python, "-m", "celery", "-A", "trial_tasks", "worker", "-c", "1", "-n", f"worker{number}"]
-            start(stack, command, packages, variables, folder / f"worker{number}.log")
+        workers: dict[int, Any] = {}
+        starts: list[int] = []
+
+        def start_workers() -> None:
+            """As a supervisor would: a worker exits if its Redis has become a replica."""
+            for number in [each for each in range(WORKERS) if each not in workers or workers[each].poll() is not None]:
+                command = [python, "-m", "celery", "-A", "trial_tasks", "worker", "-c", "1", "-n", f"worker{number}"]
+                workers[number] = start(stack, command, packages, variables, folder / f"worker{number}.log")
+                starts.append(number)
+
+        supervisor = LoopingCall(start_workers)
+        supervisor.start(0.5)
+        stack.callback(supervisor.stop)
         sender = start(stack, [python, "trial_tasks.py", str(tasks), str(seconds)], packages, variables, accepted_file)
         for number in range(KILLS):
             while min(len(file.read_text().split()) for file in (accepted_file, executed_file)) < (
@@ -161,6 +171,7 @@ async def run_trial(reactor: Any, broker: Any, python: Path, folder: Path, tasks
                 progress, progress_at = len(accepted) + len(executed), time.monotonic()
     lost, repeated = len(accepted - executed.keys()), executed.total() - len(executed)
     report(f"{len(accepted)} of {tasks} tasks were accepted; {lost} were lost, and {repeated} executed again")
+    report(f"workers have exited {len(starts) - WORKERS} times")
     return len(accepted) == tasks and not lost
 
 
