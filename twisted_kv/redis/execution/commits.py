@@ -111,7 +111,13 @@ class ViewChanges:
         self.size = 0
         self.paged: list[str] = []
         self.abandoned: list[str] = []
-        each(self._add_key, view.changes)
+        others = []
+        for key, item in view.changes.items():
+            if item is None or item.roots or item.deadline or key in view.used:
+                others.append(key)
+            else:  # as ``_add_key``, faster: most writes are a plain SET
+                self._put(key, to_stored(key, item), 0)
+        each(self._add_key, others)
         if view.messages:
             for key, data in rows_of_messages(view.messages, sender).items():
                 self._put(key, data, MESSAGE_TTL_MS)
