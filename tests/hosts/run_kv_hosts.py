@@ -82,6 +82,7 @@ def run_trial(hosts: RealHosts, network: hosts_network.Network) -> None:
         assert sorted(path.name for path in hosts.data(1).iterdir()) == ["host.json", "lock"]
     with step("a host returns with an empty disk", 2, 3, 4, 5):
         hosts.kill(2)
+        token = hosts.kv("host", "token").splitlines()[-1]  # the first one names only the host that was removed
         hosts.wipe(2)
         hosts.start(2, "--join", token, servers=PLACES)
         happens("has returned with an empty directory")

@@ -266,8 +266,10 @@ async def fetch_authority(reactor: Any, gateway: str, fingerprint: bytes) -> byt
     """
     reader = _ChainReader()
     endpoint = wrapClientTLS(ssl.CertificateOptions(), client_endpoint(reactor, "tcp" + gateway.removeprefix("tls")))
+    factory = Factory.forProtocol(lambda: reader)
+    factory.noisy = False
     try:
-        await endpoint.connect(Factory.forProtocol(lambda: reader)).addTimeout(CONNECT_SECONDS, reactor)
+        await endpoint.connect(factory).addTimeout(CONNECT_SECONDS, reactor)
         chain = await reader.chain.addTimeout(CONNECT_SECONDS, reactor)
     except Exception as error:
         raise Unavailable(f"the host at {gateway} does not answer: {error}") from None

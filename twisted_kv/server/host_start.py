@@ -195,7 +195,10 @@ class HostStart:
             if not has_warned:
                 has_warned = True
                 self.log.warn(
-                    "This host cannot join yet, and keeps trying: {error}", event="join_waits", error=refusals[0].text
+                    "This host cannot join yet, and keeps trying: {error}. If the hosts that the token names have been "
+                    "removed, make a new token with twisted-kv host token",
+                    event="join_waits",
+                    error=refusals[0].text.rstrip("."),
                 )
             await deferLater(self._reactor, RETRY_SECONDS)
 
