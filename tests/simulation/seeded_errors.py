@@ -208,7 +208,8 @@ def forwarded(error, answer):
         return asked.addErrback(lambda failure: ANSWERS.encode(answer))
 
     results = []
-    forwards.wrap_handlers({CTL_CHANGE: change})[CTL_CHANGE](b"x").addCallback(results.append)
+    handlers = forwards.wrap_handlers({CTL_CHANGE: change, FORWARDED + CTL_CHANGE: change})
+    handlers[CTL_CHANGE](b"x").addCallback(results.append)
     assert results == [ANSWERS.encode(answer)]
     return found, lost
 

@@ -201,6 +201,8 @@ class SimulatedMachine:
         self._cluster.hub.listen(self.address.endpoint(), process, gateway.handlers)
         await supervisor.run(network, call_leader, lambda: succeed(None))
         self._world.trace.record_notable(self.name, "was removed")
+        if self.children:
+            self._cluster.checker.add_violation(PLACEMENT, f"{self.name} was removed with {sorted(self.children)}")
         self.is_gone = True
         self.stop_all()
 
