@@ -196,6 +196,15 @@ def test_a_host_whose_data_would_have_no_place_is_not_removed():
     assert cluster_of(1).remove_host("h0001") == "it is the last host"
 
 
+def test_a_leaving_host_is_removed_only_after_it_has_handed_over_its_servers():
+    cluster = cluster_of(4)
+    name = cluster.hosts_of(1)[0]
+    assert cluster.remove_host(name) == ""
+    while cluster.rows[name].state != "removed":
+        assert cluster.advance()
+    assert not cluster.rows[name].needed_servers
+
+
 def test_two_hosts_cannot_leave_for_the_same_free_host():
     cluster = cluster_of(4)
     first, second, _ = cluster.hosts_of(1)
