@@ -25,6 +25,7 @@ from twisted_kv.cli.commands.replicas import write_report
 from twisted_kv.consensus.types import Entry, HardState, Ready
 from twisted_kv.errors import CommandRefused
 from twisted_kv.state_machine.commands import GROUP_COMMANDS, Operation, Write
+from twisted_kv.state_machine.commit_commands import CommitSteps, LockPart
 from twisted_kv.state_machine.controller_commands import CONTROLLER_COMMANDS, OpenAdminSession
 from twisted_kv.state_machine.group.old_commands import OLD_MARK, OldCursor, OldInstall
 from twisted_kv.state_machine.move_commands import Install
@@ -157,6 +158,13 @@ def test_every_operation_can_be_decoded() -> None:
     decoded = decode_command(GROUP_COMMANDS.encode(write))["operations"]
     names = {verb: operation["verb"] for verb, operation in zip(verbs, decoded, strict=True)}
     assert names == names | {"p": "put", "h": "puthash", "t": "transact", "l": "lease"}
+
+
+def test_the_steps_of_a_commit_have_values_only_on_request() -> None:
+    command = GROUP_COMMANDS.encode(CommitSteps((LockPart((1, 2, 3), b"secret", "app"),)))
+    step = {"step": "lockpart", "id": (1, 2, 3), "caller": "app"}
+    assert decode_command(command) == {"kind": "commitsteps", "steps": [step | {"part_bytes": 6}]}
+    assert decode_command(command, with_values=True)["steps"] == [step | {"part": "c2VjcmV0"}]
 
 
 def test_a_chunk_of_a_moving_shard_has_no_values() -> None:

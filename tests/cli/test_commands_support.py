@@ -15,7 +15,8 @@ from twisted.internet.defer import Deferred, succeed
 from twisted_kv.admin.debug_bundle import CONFIGURATIONS_MAX
 from twisted_kv.cluster_status import collector
 from twisted_kv.cluster_status.report import ClusterReport, from_plain
-from twisted_kv.errors import Unavailable
+from twisted_kv.errors import BadRequest, Unavailable
+from twisted_kv.hosts.host_admin import HostAdmin
 from twisted_kv.state_machine.configuration import Configuration
 
 
@@ -24,7 +25,11 @@ def status_report(monkeypatch: pytest.MonkeyPatch) -> None:
     async def look(self: Any) -> ClusterReport:
         return from_plain(ClusterReport, {"controller": [], "groups": {}, "config": {}, "unreachable": ["tcp:c:1"]})
 
+    async def overview(self: Any) -> None:
+        raise BadRequest("a controller of an older version does not know the request")
+
     monkeypatch.setattr(collector.StatusCollector, "collect", look)
+    monkeypatch.setattr(HostAdmin, "overview", overview)
 
 
 def file_of(path: Path, name: str) -> bytes:

@@ -33,6 +33,8 @@ class FakeParts:
 
     def getHost(self) -> None: ...
 
+    def overview(self) -> None: ...
+
     def start(self) -> Deferred[None]:
         return succeed(None)
 

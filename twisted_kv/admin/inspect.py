@@ -24,6 +24,7 @@ from twisted_kv.codec import Codec, Malformed
 from twisted_kv.consensus.types import Entry, Position
 from twisted_kv.errors import CommandRefused, StartRefused
 from twisted_kv.state_machine.commands import GROUP_COMMANDS, Write
+from twisted_kv.state_machine.commit_commands import CommitStep, CommitSteps
 from twisted_kv.state_machine.configuration import Configuration
 from twisted_kv.state_machine.controller.config_controller import CLUSTER_SPACE, CONFIGURATION_SPACE
 from twisted_kv.state_machine.controller_commands import CONTROLLER_COMMANDS
@@ -33,7 +34,7 @@ from twisted_kv.state_machine.keys.expiry import EXPIRY_SPACE, ExpiryTable
 from twisted_kv.state_machine.keys.key_table import KEY_SPACE
 from twisted_kv.state_machine.keys.leases import CHANGE_LEASE, LEASE_CHANGES
 from twisted_kv.state_machine.keys.records import numbers_of, value_in
-from twisted_kv.state_machine.operations import OPERATION_NAMES, size_of
+from twisted_kv.state_machine.operations import OPERATION_NAMES, TRANSACT_SPANNING, size_of
 from twisted_kv.state_machine.rows import MACHINE_SHARD, Row, RowKey
 from twisted_kv.state_machine.sessions import COUNTER_ROW, describe_row
 from twisted_kv.state_machine.shards.migration import COPY_ROWS
@@ -64,6 +65,7 @@ CHECK_SECONDS_MAX: Final = 120.0
 _ENTRIES: Codec[Entry] = Codec(Entry)
 _VERB_NAMES: Final = {verb: name.replace("_", "") for verb, name in OPERATION_NAMES.items()} | {
     TRANSACT: "transact",
+    TRANSACT_SPANNING: "transactspanning",
     CHANGE_LEASE: "lease",
 }
 Report = dict[str, Any]
@@ -268,6 +270,8 @@ def decode_command(encoded: bytes, with_values: bool = False) -> dict[str, Any]:
     kind = _COMMANDS[command.__struct_config__.tag]
     if isinstance(command, Write):
         return {"kind": kind, "operations": [_operation(each, with_values) for each in command.operations]}
+    if isinstance(command, CommitSteps):
+        return {"kind": kind, "steps": [_commit_step(each, with_values) for each in command.steps]}
     fields = msgspec.structs.asdict(command)
     if "runs" in fields:
         fields["rows"] = len(fields.get("rows", ())) + sum(run.row_count for run in fields.pop("runs"))
@@ -278,12 +282,23 @@ def _operation(operation: Any, with_values: bool) -> dict[str, Any]:
     fields = msgspec.structs.asdict(operation)
     value = fields.pop("value")
     if with_values:
-        codecs: dict[str, Codec[Any]] = {TRANSACT: TRANSACTIONS, CHANGE_LEASE: LEASE_CHANGES}
+        codecs: dict[str, Codec[Any]] = {
+            TRANSACT: TRANSACTIONS,
+            TRANSACT_SPANNING: TRANSACTIONS,
+            CHANGE_LEASE: LEASE_CHANGES,
+        }
         codec = codecs.get(operation.verb)
         decoded = value if codec is None else codec.decode(value)
         return {**fields, "verb": _VERB_NAMES[operation.verb], "value": msgspec.to_builtins(decoded)}
     size = len(value.encode() if isinstance(value, str) else value or b"")
     return {**fields, "verb": _VERB_NAMES[operation.verb], "value_bytes": size}
+
+
+def _commit_step(step: CommitStep, with_values: bool) -> dict[str, Any]:
+    fields: dict[str, Any] = {"step": type(step).__name__.lower(), **msgspec.structs.asdict(step)}
+    for name in () if with_values else fields.keys() & {"part", "result"}:
+        fields[f"{name}_bytes"] = len(fields.pop(name))
+    return dict(msgspec.to_builtins(fields))
 
 
 def json_safe(value: Any) -> Any:

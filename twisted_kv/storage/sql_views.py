@@ -32,11 +32,13 @@ _COMMANDS: Final = {
     "m": "setmembers",
     "h": "keephistory",
     "v": "raiserevisions",
+    "t": "commitsteps",
     "F": "found",
     "E": "enroll",
     "A": "administer",
     "C": "claim",
     "V": "end epoch",
+    "H": "changehosts",
 }
 
 
