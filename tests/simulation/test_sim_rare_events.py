@@ -10,7 +10,14 @@ from twisted_kv.simulation.runner import many_runs
 from twisted_kv.simulation.runner.single_run import run_seed
 from twisted_kv.simulation.world import rare_events
 from twisted_kv.simulation.world.disk import InjectedError
-from twisted_kv.simulation.world.rare_events import LIKELY_PLANS, MISTAKE_EVENTS, PAXOS_EVENTS, RAFT_EVENTS, RARE_EVENTS
+from twisted_kv.simulation.world.rare_events import (
+    COUNTED_EVENTS,
+    LIKELY_PLANS,
+    PAXOS_EVENTS,
+    RAFT_EVENTS,
+    RARE_EVENTS,
+    TRANSACTION_EVENTS,
+)
 
 PACKAGE = Path(rare_events.__file__).parent.parent
 
@@ -27,18 +34,27 @@ def reached_names():
 
 
 def test_exactly_the_listed_events_are_counted():
-    assert set(reached_names()) == {*RARE_EVENTS, *MISTAKE_EVENTS}
+    assert set(reached_names()) == COUNTED_EVENTS
 
 
 def test_each_kind_of_core_has_enough_events_and_each_has_a_description():
     for others in (RAFT_EVENTS, PAXOS_EVENTS):
         assert others < set(RARE_EVENTS)
-        assert 30 <= len(set(RARE_EVENTS) - others) <= 85
+        assert 30 <= len(set(RARE_EVENTS) - others) <= 75
     assert all(sentence[0].isupper() and sentence.endswith(".") for sentence in RARE_EVENTS.values())
 
 
 def test_the_likely_plans_exist():
     assert set(LIKELY_PLANS) <= set(RARE_EVENTS) and set(LIKELY_PLANS.values()) <= set(many_runs.PLANS)
+
+
+@pytest.mark.long
+def test_the_plan_of_transactions_reaches_its_events():
+    missing = set(TRANSACTION_EVENTS)
+    for seed in range(30):
+        if missing:
+            missing -= set(run_seed(seed, PLANS["transactions"]).reached)
+    assert not missing
 
 
 @pytest.mark.long

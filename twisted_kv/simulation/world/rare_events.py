@@ -113,12 +113,8 @@ RARE_EVENTS: Final[Mapping[str, str]] = {
     "restart with users": "A member loaded its table of users at a restart.",
     "snapshot with users": "A member got a table of users with a snapshot.",
     # ── transactions over several groups ───────────────────────────────────────────────────────────
-    "write met a lock": "A write was not executed, because a transaction had locked its key.",
-    "transaction aborted": "A transaction was aborted, because a group did not vote in time.",
-    "lock moved with its shard": "A shard arrived at its new group with a lock.",
     "transaction moved with its home": "A shard arrived at its new group with a transaction that had not ended.",
     "lock taken after the decision": "A delayed request locked keys for a transaction that was decided already.",
-    "backup during transactions": "A backup was completed while clients made transactions over several groups.",
     # ── groups of two, and spares ──────────────────────────────────────────────────────────────────
     "server goes on alone": "The controllers let one server of two end an epoch without the other one.",
     "both servers left an epoch": "Both servers of two asked to go on alone, and the second one was refused.",
@@ -146,6 +142,16 @@ MISTAKE_EVENTS: Final[Mapping[str, str]] = {
 }
 """Counted too, but demanded by a test for each (tests/simulation/test_sim_mistake_workload.py)."""
 
+TRANSACTION_EVENTS: Final[Mapping[str, str]] = {
+    "write met a lock": "A write was not executed, because a transaction had locked its key.",
+    "transaction aborted": "A transaction was aborted, because a group did not vote in time.",
+    "lock moved with its shard": "A shard arrived at its new group with a lock.",
+    "backup during transactions": "A backup was completed while clients made transactions over several groups.",
+}
+"""Counted too. They are not rare in the plan "transactions", and a test demands them of it."""
+
+COUNTED_EVENTS: Final = frozenset({*RARE_EVENTS, *MISTAKE_EVENTS, *TRANSACTION_EVENTS})
+
 LIKELY_PLANS: Final[Mapping[str, str]] = {
     "leader with a hung disk": "clocks",
     "leader with a full disk": "disks",
@@ -169,12 +175,8 @@ LIKELY_PLANS: Final[Mapping[str, str]] = {
     "session of another caller refused": "rights",
     "restart with users": "rights",
     "snapshot with users": "rights",
-    "write met a lock": "transactions",
-    "transaction aborted": "transactions",
-    "lock moved with its shard": "transactions",
     "transaction moved with its home": "transactions",
     "lock taken after the decision": "transactions",
-    "backup during transactions": "transactions",
     "group readdressed": "members",
     "another group of the gid": "rivals",
     "server goes on alone": "pairs",

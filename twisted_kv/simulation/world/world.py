@@ -13,7 +13,7 @@ from random import Random
 from typing import Final, NamedTuple, TypeVar
 
 from twisted_kv.simulation.world.clock import HostClock, VirtualClock
-from twisted_kv.simulation.world.rare_events import MISTAKE_EVENTS, RARE_EVENTS
+from twisted_kv.simulation.world.rare_events import COUNTED_EVENTS
 
 EVENTS_KEPT: Final = 4000
 _HASHED_LINES: Final = 500
@@ -45,7 +45,7 @@ class World:
 
     def reach(self, name: str) -> None:
         """Count a rare event that has certainly happened. ``name`` is listed in ``rare_events``."""
-        assert name in RARE_EVENTS or name in MISTAKE_EVENTS, f"{name!r} is not listed in RARE"
+        assert name in COUNTED_EVENTS, f"{name!r} is not listed in RARE"
         self.reached[name] = self.reached.get(name, 0) + 1
 
     def random_for(self, actor: str) -> Random:
