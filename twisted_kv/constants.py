@@ -53,7 +53,7 @@ CONNECTIONS_DEFAULT_MAX: Final = 10_000
 TICK_SECONDS: Final = 0.05
 HEARTBEAT_TICKS: Final = 2
 ELECTION_TICKS: Final = 8
-# A spare gets the place of a voter that is silent for so long: longer than a machine needs to restart.
+# A host, or a voter with a spare, is replaced when it is silent for so long: longer than a machine needs to restart.
 REPLACE_SECONDS_DEFAULT: Final = 300
 
 HOST_PORT_DEFAULT: Final = 7000
