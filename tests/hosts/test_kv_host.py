@@ -75,6 +75,9 @@ def test_a_host_that_is_refused_says_what_to_do_and_changes_nothing(hosts, tmp_p
     with socket.create_server((hosts.address(2), 7002)):
         hosts.start(2, "--join", text)
         assert f"cannot listen on port 7002 of {hosts.address(2)} (Address already in use)" in hosts.refusal(2)
+    with socket.create_server((hosts.address(2), 6379)):
+        hosts.start(2, "--join", text, "--redis", f"tcp:6379:interface={hosts.address(2)}")
+        assert "cannot listen on --redis" in hosts.refusal(2) and files_in(hosts.data(2)) == ["lock"]
     assert "it is the last host" in hosts.kv("host", "remove", hosts.address(1), status=1)
     assert "belongs to a cluster already" in hosts.kv("host", "init", status=1)
     assert len(hosts.overview()["hosts"]) == 1

@@ -15,7 +15,10 @@ from pathlib import Path
 from typing import TYPE_CHECKING, Any, Final
 
 from msgspec.structs import replace
+from twisted.internet.defer import maybeDeferred
 from twisted.internet.endpoints import quoteStringArgument
+from twisted.internet.error import CannotListenError
+from twisted.internet.protocol import Factory, Protocol
 from twisted.internet.task import deferLater
 from twisted.logger import Logger
 
@@ -29,7 +32,7 @@ from twisted_kv.server_settings import Settings
 from twisted_kv.state_machine.hosts import HostAddress, HostRow
 from twisted_kv.state_machine.members import CONTROLLERS
 from twisted_kv.storage.text_files import read_text
-from twisted_kv.transport.endpoints import TLS_MISSING, loopback_only
+from twisted_kv.transport.endpoints import TLS_MISSING, loopback_only, server_endpoint
 
 if TYPE_CHECKING:  # it needs the extra tls
     from twisted_kv.hosts.certificates import HostCertificates
@@ -59,13 +62,15 @@ class HostStart:
         if stored is not None:
             return self._resume(stored, token), token
         self._check(self._new_record(self._may_use_tls() and not (token and not token.fingerprint)))
+        await self._check_further_ports()
         if token is None:
-            self.log.info(
+            text = (
                 "This host belongs to no cluster. Found one with `twisted-kv --data {path} host init`, or start the "
-                "host with --join and a token of an existing one",
-                event="host_waits",
-                path=str(self._directory.path),
+                "host with --join and a token of an existing one"
             )
+            if (file := self._settings.join_file) is not None:
+                text = "--join-file {file} is missing or empty, so the host waits for a token there. " + text
+            self.log.info(text, event="host_waits", path=str(self._directory.path), file=file and str(file))
         while token is None and (request := self._directory.take_init_request()) is None:
             await deferLater(self._reactor, POLL_SECONDS)
             token = self._read_token()
@@ -195,8 +200,8 @@ class HostStart:
             if not has_warned:
                 has_warned = True
                 self.log.warn(
-                    "This host cannot join yet, and keeps trying: {error}. If the hosts that the token names have been "
-                    "removed, make a new token with twisted-kv host token",
+                    "This host cannot join yet, and keeps trying: {error}. If the hosts that the token names are dead "
+                    "or removed, make a new token with twisted-kv host token",
                     event="join_waits",
                     error=refusals[0].text.rstrip("."),
                 )
@@ -244,6 +249,18 @@ class HostStart:
         except (OSError, ValueError) as error:
             reason = error.strerror if isinstance(error, OSError) else error
             raise StartRefused(f"{'--join' if file is None else f'--join-file {file}'}: {reason}") from None
+
+    async def _check_further_ports(self) -> None:
+        """These are opened only after the host has joined, which it must not do if it cannot run."""
+        factory = Factory.forProtocol(Protocol)
+        factory.noisy = False
+        for name, endpoint in (("etcd", self._settings.etcd), ("redis", self._settings.redis)):
+            if endpoint is not None:
+                try:
+                    port = await server_endpoint(self._reactor, endpoint).listen(factory)
+                except (CannotListenError, ValueError) as error:
+                    raise StartRefused(f"cannot listen on --{name} {endpoint}: {error}") from None
+                await maybeDeferred(port.stopListening)
 
     def _check(self, record: HostRecord, before: HostAddress | None = None) -> None:
         """Check that the host may listen, and that it finds its ports free unless it has had them ``before``."""

@@ -32,6 +32,7 @@ from twisted_kv.hosts.messages import REPLICAS_MAX, HostSummary, Overview, check
 from twisted_kv.hosts.tokens import VALID_SECONDS_DEFAULT
 from twisted_kv.placement.layout import Action
 from twisted_kv.state_machine.hosts import PlacementSettings
+from twisted_kv.state_machine.members import CONTROLLERS
 from twisted_kv.state_machine.users import NAME_PATTERN
 from twisted_kv.storage.home_paths import expand_home
 
@@ -230,6 +231,11 @@ def list_hosts(options: ConnectionOptions, waits: bool, history: bool) -> int:
             shown = [each for each in overview.hosts if each.state != "removed"]
             render.write_table(["host", "zone", "state", "places", "free MB", "servers"], [*map(_cells, shown)])
             _write_steps(overview)
+            if overview.is_at_rest and (idle := [each.name for each in shown if _is_in_reserve(each)]):
+                render.write_line(
+                    f"In reserve for a failure: {', '.join(idle)}. The cluster makes a further group when "
+                    f"{overview.settings.replicas} places are free."
+                )
             render.write_line(overview.survival_text)
         return _status_of(overview)
 
@@ -344,6 +350,11 @@ def _with_admin(options: ConnectionOptions, work: Callable[[HostAdmin], Awaitabl
 
 def _status_of(overview: Overview) -> int:
     return ExitStatus.NO if any(step.action is Action.BLOCKED for step in overview.steps) else ExitStatus.DONE
+
+
+def _is_in_reserve(host: HostSummary) -> bool:
+    has_members = any(each.gid != CONTROLLERS for each in host.servers)
+    return host.state == "active" and host.places > 0 and not host.silent_seconds and not has_members
 
 
 def _cells(host: HostSummary) -> list[str]:

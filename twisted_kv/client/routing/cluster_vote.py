@@ -67,7 +67,8 @@ async def find_cluster(network: INetwork, endpoints: Sequence[str]) -> str:
                 "or stop the wrong one"
             )
         log.warn(
-            "Only {count} of {given} given controllers answered for cluster {cluster}: check that it is yours",
+            "Only {count} of {given} given controllers answered for cluster {cluster}: check that it is yours. If the "
+            "others were removed, correct the list of addresses",
             event="cluster_unconfirmed",
             count=in_order.count(found),
             given=len(endpoints),
