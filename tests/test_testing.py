@@ -52,7 +52,7 @@ def test_the_fixture_in_the_document_starts_a_store(tmp_path: Path) -> None:
     environment.pop("PYTEST_ADDOPTS", None)
     command.append("test_page.py")
     ended = subprocess.run(command, cwd=tmp_path, env=environment, capture_output=True, text=True, check=False)
-    assert "2 passed" in ended.stdout, ended.stdout + ended.stderr
+    assert "3 passed" in ended.stdout, ended.stdout + ended.stderr
 
 
 def test_every_public_name_is_in_the_reference() -> None:
@@ -84,6 +84,10 @@ def test_every_call_of_a_clerk_is_recorded(shared: SimulatedCluster) -> None:
 
 def arguments_for(call: Callable[..., Any], key: str) -> dict[str, Any]:
     """Return arguments with which a call of a Clerk changes this key, if it changes any."""
+
+    async def put_in_transaction(tx: Any) -> None:
+        tx.put(key, "6")
+
     by_type = {
         "str": key,
         "str | None": None,
@@ -96,6 +100,7 @@ def arguments_for(call: Callable[..., Any], key: str) -> dict[str, Any]:
         "Mapping[str, Value]": {key: "5"},
         "Iterable[str]": [key],
         "Sequence[str]": [key],
+        "TxFunction[T]": put_in_transaction,
     }
     parameters = list(signature(call).parameters.values())[1:]
     needed = [
@@ -123,7 +128,7 @@ def test_every_call_that_writes_is_recorded_or_its_key_left_out() -> None:
                 assert key in history.unjudged or len([call for call in history.calls if call.key == key]) == 2, name
             run(clerk.get(key))
         history.check()
-    assert writing >= {*OPERATION_NAMES.values(), "update", "transact"}
+    assert writing >= {*OPERATION_NAMES.values(), "update", "transact", "transaction"}
 
 
 def test_a_refused_call_raises_and_is_not_recorded(shared: SimulatedCluster) -> None:

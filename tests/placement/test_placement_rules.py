@@ -205,6 +205,15 @@ def test_a_leaving_host_is_removed_only_after_it_has_handed_over_its_servers():
     assert not cluster.rows[name].needed_servers
 
 
+def test_a_group_of_two_with_a_silent_voter_keeps_serving_when_it_is_to_get_a_third():
+    cluster = cluster_of(5, replicas=2)
+    gid = next(iter(cluster.configuration.groups))
+    cluster.silent.add(cluster.hosts_of(gid)[0])
+    cluster.set(replicas=3)
+    while cluster.advance():
+        assert gid in cluster.layout().groups
+
+
 def test_two_hosts_cannot_leave_for_the_same_free_host():
     cluster = cluster_of(4)
     first, second, _ = cluster.hosts_of(1)

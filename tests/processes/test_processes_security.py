@@ -228,7 +228,7 @@ async def test_invalid_server_certificates_are_refused(harness, logged_errors):
     async def refusal_for(credentials, name, folder, expected):
         security = load_security(harness.by_certificate(name, folder))
         network = PBNetwork(harness.reactor, security=security)
-        login = challenge if "secret away" in expected else lambda *arguments: received.append(arguments)
+        login = challenge if "too low" in expected else lambda *arguments: received.append(arguments)
         names = {LOGIN: login, PROVE: lambda *arguments: received.append(arguments)}
         handlers = {protocol.CTL_QUERY: lambda body: received.append(body)}
         listening = await network.listen("tcp:0:interface=127.0.0.1", handlers, names)

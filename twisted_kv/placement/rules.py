@@ -189,6 +189,9 @@ class _Repair:
         replicas = self._layout.header.settings.replicas
         if self._gid == CONTROLLERS or (replicas == PAIR) == (state.members.replicas == PAIR):
             return None
+        # Without that value, one of two voters is no majority.
+        if replicas != PAIR and not state.members.incarnations.keys() <= state.answering:
+            return None
         return self._step(Action.SET_REPLICAS, f"set the number of replicas of {self._name} to {replicas}")
 
     def _admit(self, state: ObservedGroup) -> PlacementStep | None:

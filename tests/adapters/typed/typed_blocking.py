@@ -31,7 +31,7 @@ def pay(tx: Tx) -> int:
 
 def transfer(clerk: Clerk) -> None:
     count: int = clerk.transaction(pay, timeout=2.0)
-    text: str = clerk.transaction(pay)  # type: ignore[arg-type]
+    text: str = clerk.transaction(pay)  # type: ignore[assignment]
     print(count, text, clerk.get_many(["ann"], atomic=True))
 
 

@@ -30,7 +30,7 @@ async def pay(tx: Tx) -> int:
 
 async def transfer(clerk: Clerk) -> None:
     count: int = await clerk.transaction(pay, timeout=2.0)
-    text: str = await clerk.transaction(pay)  # type: ignore[assignment]
+    text: str = await clerk.transaction(pay)  # type: ignore[arg-type]
     print(count, text, await clerk.get_many(["ann"], atomic=True))
 
 
