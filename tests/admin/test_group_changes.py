@@ -75,9 +75,9 @@ def test_only_voters_count_for_the_majority() -> None:
 
 
 def test_a_spare_does_not_stand_for_the_address_of_a_voter() -> None:
-    first, second, spare = [Iam(100, node, "X", voters=((1, "a"), (2, "b"))) for node in (1, 2, 3)]
+    first, spare = [Iam(100, node, "X", voters=((1, "a"), (2, "b"))) for node in (1, 3)]
     ended: list[Any] = []
-    ensureDeferred(complete_endpoints(Admin([first, spare], [second]), ["a", "c"], "X")).addBoth(ended.append)
+    ensureDeferred(complete_endpoints(Admin([first, spare]), ["a", "c"], "X")).addBoth(ended.append)
     assert ended == [["a", "c", "b"]]
 
 
@@ -260,12 +260,12 @@ def test_a_group_without_a_configuration_reaches_no_controller(answers: list[lis
 
 @pytest.mark.parametrize(
     ("given", "joins"),
-    [("ab", "abc"), ("a", "abc"), ("abc", "abc"), ("pqr", "pqr"), ("ad", "adbc")],
-    ids=["one forgotten", "only one", "all", "proxies", "one that is off"],
+    [("ab", "abc"), ("a", "abc"), ("abc", "abc"), ("pqr", "pqr"), ("ad", "adbc"), ("a", "abcd")],
+    ids=["one forgotten", "only one", "all", "proxies", "one that is off", "a forgotten one that still starts"],
 )
 def test_servers_that_were_forgotten_join_too(given: str, joins: str) -> None:
     """Without their addresses, clients could not find them as leaders."""
-    voters = ((1, "a"), (2, "b"), (3, "c"), (4, "d"))[: 3 + ("d" in given)]
+    voters = ((1, "a"), (2, "b"), (3, "c"), (4, "d"))[: 3 + ("d" in joins)]
     nodes = {"a": 1, "b": 2, "c": 3, "p": 1, "q": 2, "r": 3}
 
     class Servers:

@@ -358,7 +358,7 @@ async def verify_endpoints(
 
 
 async def complete_endpoints(admin: ControllerClerk, endpoints: Sequence[str], identity: str) -> list[str]:
-    """Return the endpoints of a group with those of its other servers that answer there: a client must find each one.
+    """Return the endpoints of a group with those of its other voters, also silent ones: a client must find each one.
 
     Args:
         endpoints: some of them, as given; they are complete if they are as many as its voters, without spares.
@@ -368,11 +368,9 @@ async def complete_endpoints(admin: ControllerClerk, endpoints: Sequence[str], i
     members = [server for server in known.values() if server is not None and server.identity == identity]
     voters = max([server.voters for server in members], key=len, default=())
     found = {server.node for server in members}
-    missing = [endpoint for node, endpoint in voters if node not in found and endpoint not in endpoints]
-    if len(endpoints) - len(found - dict(voters).keys()) >= len(voters) or not missing:
-        return [*endpoints]
-    others = await admin.probe(missing, timeout=QUERY_SECONDS)
-    return [*endpoints, *[at for at, server in others.items() if server is not None and server.identity == identity]]
+    missing = [endpoint for node, endpoint in voters if node not in found and endpoint not in ("", *endpoints)]
+    is_complete = len(endpoints) - len(found - dict(voters).keys()) >= len(voters)
+    return [*endpoints] if is_complete else [*endpoints, *missing]
 
 
 async def find_unavailable(admin: ControllerClerk, gids: Sequence[int], timeout: float) -> list[int]:
