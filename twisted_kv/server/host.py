@@ -27,7 +27,7 @@ from twisted_kv.server.common_setup import CommonSetup, make_service
 from twisted_kv.server.factory import Failed, controller_clerk, fresh_random, key_clerk
 from twisted_kv.server.host_start import HostStart, listen_endpoint
 from twisted_kv.server.options import ServiceOptions, flags_of, parameters_of
-from twisted_kv.server.reactor_lag import ReactorLag
+from twisted_kv.server.reactor_lag import HOST_PROBE_SECONDS, ReactorLag
 from twisted_kv.server.script_api import controller_functions, group_functions
 from twisted_kv.server.server import ListeningServer, ServerParts, close_in_order
 from twisted_kv.server.twistd_service import ServerService
@@ -191,7 +191,7 @@ class HostServer:
         clerks = ClientCache(
             lambda caller: key_clerk(controllers(), reactor, network, caller, cluster), group_functions
         )
-        lag = ReactorLag(reactor)
+        lag = ReactorLag(reactor, HOST_PROBE_SECONDS)
         for listener in (setup.etcd, setup.redis):
             listener.connect(network, controllers, lambda: supervisor.users, cluster)
         setup.web.set_host(lag, supervisor, self._children, setup.redis.listener)

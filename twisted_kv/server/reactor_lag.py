@@ -1,6 +1,6 @@
 """Measures for how long the reactor is blocked: meanwhile the server neither answers nor sends heartbeats.
 
-A timer is due every PROBE_SECONDS; its delay is the lag. Shorter blocks are not noticed.
+A timer is due at short intervals; its delay is the lag. Blocks that are shorter than an interval may not be noticed.
 """
 
 from __future__ import annotations
@@ -14,6 +14,8 @@ from twisted.internet.interfaces import IReactorTime
 from twisted.logger import Logger
 
 PROBE_SECONDS: Final = 0.02
+HOST_PROBE_SECONDS: Final = 0.1
+"""A host sends no heartbeats, and the timer would take most of its processor time while it is idle."""
 RECENT_SECONDS: Final = 60.0
 WARN_SECONDS: Final = 0.25
 """A lag of this length is logged: a longer one may cause an election."""
@@ -28,8 +30,9 @@ class ReactorLag:
 
     log = Logger()
 
-    def __init__(self, clock: IReactorTime) -> None:
+    def __init__(self, clock: IReactorTime, probe_seconds: float = PROBE_SECONDS) -> None:
         self._clock = clock
+        self._probe_seconds = probe_seconds
         self.longest = 0.0
         # (time, lag) of those without a longer one after them: the first is the longest of the last minute.
         self._recent: deque[tuple[float, float]] = deque()
@@ -57,8 +60,8 @@ class ReactorLag:
         return lambda: {**status(), **self.status()}
 
     def _schedule(self) -> None:
-        self._due = self._clock.seconds() + PROBE_SECONDS
-        self._probe = self._clock.callLater(PROBE_SECONDS, self._measure)
+        self._due = self._clock.seconds() + self._probe_seconds
+        self._probe = self._clock.callLater(self._probe_seconds, self._measure)
 
     def _measure(self) -> None:
         now = self._clock.seconds()
