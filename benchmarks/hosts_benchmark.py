@@ -89,8 +89,7 @@ def command(replicas: int, idle: float, out: Path | None) -> int:
         token = hosts.run("host", "init", f"--replicas={replicas}", f"--balance-after={BALANCE_SECONDS}")["token"]
         for number in range(2, HOSTS + 1):
             hosts.start(number, f"--join={token}")
-        while len(hosts.run("host", "list", "--wait")["hosts"]) < HOSTS:
-            workspace.children.check()
+        hosts.run("host", "list", f"--hosts={HOSTS}")
         rows.append(("from the first start until all servers are in place, s", f"{time.monotonic() - begun:.0f}"))
 
         pids = workspace.children.pids().values()

@@ -24,6 +24,8 @@ from twisted_kv.hosts.messages import (
     ENROLL_REQUESTS,
     Assignment,
     EnrollRequest,
+    HostSummary,
+    Overview,
     ReportAnswer,
     ServerReport,
     SupervisorReport,
@@ -32,7 +34,7 @@ from twisted_kv.hosts.processes import free_memory
 from twisted_kv.hosts.tokens import JoinToken, parse_token
 from twisted_kv.server import host_start
 from twisted_kv.server_settings import BadSettings, settings_from
-from twisted_kv.state_machine.hosts import HostAddress, HostRow
+from twisted_kv.state_machine.hosts import HostAddress, HostRow, PlacementSettings
 from twisted_kv.transport.broker import UNAUTHENTICATED
 from twisted_kv.transport.tls import identity_of
 
@@ -146,3 +148,13 @@ def test_the_limit_of_a_container_counts_as_its_memory(tmp_path):
     for limit, free in (("max", 4_096_000), ("8000", 7000)):
         (tmp_path / "memory.max").write_text(f"{limit}\n")
         assert free_memory(tmp_path / "meminfo", tmp_path) == free
+
+
+@pytest.mark.parametrize(
+    ("zones", "survives_zone", "warns"),
+    [("abc", True, True), ("aabc", True, False), ("abcd", True, False), ("abb", False, False), ("   ", None, False)],
+)
+def test_removing_the_last_host_of_one_of_three_zones_is_warned_of(zones, survives_zone, warns):
+    hosts = [HostSummary("", str(id), "", zone.strip(), 1, "active", 0, 0, 0, ()) for id, zone in enumerate(zones)]
+    overview = Overview("", PlacementSettings(), tuple(hosts), (), 1, survives_zone, ())
+    assert ("no longer survive the failure of a whole zone" in overview.zone_warning({"0"})) == warns

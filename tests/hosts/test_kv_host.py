@@ -101,8 +101,9 @@ def test_a_host_that_is_refused_says_what_to_do_and_changes_nothing(hosts, tmp_p
 
 @pytest.mark.long
 def test_one_address_changes_and_then_all(hosts):
-    hosts.found(count=4)
-    assert f"In reserve for a failure: {hosts.subnet}." in hosts.kv("host", "list", "--wait")
+    token = hosts.found(count=3)
+    hosts.start(4, "--join", token)
+    assert f"In reserve for a failure: {hosts.subnet}." in hosts.kv("host", "list", "--hosts", 4)
     writers = Writers(hosts.credentials())
     hosts.kill(2, signum=signal.SIGTERM)
     hosts.data(2).rename(hosts.data(5))
@@ -197,7 +198,7 @@ def test_a_cluster_that_was_laid_out_by_hand_is_taken_over_while_it_serves(hosts
             )
     admin = ["-c", ",".join(controllers), "--timeout=60", f"--tls-ca={certs}/ca.pem", f"--tls-cert={certs}/admin-a.pem"]
     admin.append(f"--tls-key={certs}/admin-a.key")
-    hosts.run(*admin, "join", "100=" + ",".join(f"tls:{hosts.address(n)}:7601" for n in numbers))
+    hosts.run(*admin, "join", f"100=tls:{hosts.address(1)}:7601")
     hosts.run(*admin, "user", "set", "app", "--reads=", "--writes=", "--out", tmp_path / "app.toml")
     writers, token = Writers(tmp_path / "app.toml"), ""
     for number in numbers:

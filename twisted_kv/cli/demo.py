@@ -200,7 +200,7 @@ class Demo:
             """Each running host has servers, all of them vote, and a killed host has none left."""
             used = {host.endpoint for host in overview.hosts if _names(host)}
             roles = {server.role for host in overview.hosts for server in host.servers}
-            return used == running and roles <= {"leader", "voter", "deleted"} and overview.hosts_survived > 0
+            return used == running and roles <= {"leader", "voter", "unneeded"} and overview.hosts_survived > 0
 
         overview = await self._wait_until("all servers are in place", admin, is_complete)
         placed = {host.endpoint: _names(host) for host in overview.hosts}
@@ -284,4 +284,4 @@ class Demo:
 
 
 def _names(host: HostSummary) -> str:
-    return ", ".join([server.name for server in host.servers if server.role != "deleted"])
+    return ", ".join([server.name for server in host.servers if server.role != "unneeded"])

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import hashlib
+from collections.abc import Collection
 from typing import Any, Final, Literal, TypeVar
 
 import msgspec
@@ -22,6 +23,8 @@ SILENT_SECONDS: Final = 6
 REPLACE_SECONDS_MIN: Final = 10
 """In a partition the hosts fall silent at different moments. None must be replaced before all have."""
 REPLICAS_MAX: Final = 7
+ZONES_MIN: Final = 3
+"""Of two zones, one has at least half of the voters."""
 
 
 class ServerReport(Struct, frozen=True, array_like=True):
@@ -126,7 +129,7 @@ class HostsRequest(Struct, frozen=True, array_like=True):
 
 
 class ServerSummary(Struct, frozen=True):
-    """A server, for people. ``role``: leader, voter, learner, new, deleted, or unknown if its group has no leader."""
+    """A server, for people. ``role``: leader, voter, learner, new, unneeded, or unknown if its group has no leader."""
 
     name: str
     gid: int
@@ -180,6 +183,19 @@ class Overview(Struct, frozen=True):
     def is_at_rest(self) -> bool:
         """Whether nothing is in progress. Something may still be blocked."""
         return all(step.action in (Action.BLOCKED, Action.NOTE) for step in self.steps)
+
+    def count_hosts(self) -> int:
+        """Return the number of hosts that answer and are not leaving."""
+        return sum(host.state == "active" and not host.silent_seconds for host in self.hosts)
+
+    def zone_warning(self, leaving: Collection[str]) -> str:
+        """Return a warning if the cluster survives the loss of a zone only with the hosts of these ids; else ""."""
+        zones = {host.zone or host.id for host in self.hosts if host.state == "active" and host.id not in leaving}
+        if not self.survives_zone or len(zones) >= ZONES_MIN:
+            return ""
+        return (
+            f"Fewer than {ZONES_MIN} zones remain, so the cluster will no longer survive the failure of a whole zone."
+        )
 
     @property
     def survival_text(self) -> str:

@@ -35,7 +35,7 @@ def summarize_host(
 
 def _role(server: ServerRow, state: ObservedGroup | None) -> str:
     if server.stage == "deletes":
-        return "deleted"
+        return "unneeded"
     if state is None:
         return "unknown"
     if server.node in state.members.incarnations:

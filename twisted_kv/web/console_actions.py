@@ -64,11 +64,12 @@ async def _plan_removal(names: ControllerFunctions, change: HostRemoval) -> dict
     host = next((each for each in overview.hosts if each.id == change.id and each.state != "removed"), None)
     if host is None:
         raise BadRequest("this host is no longer in the cluster")
-    servers = ", ".join([server.name for server in host.servers if server.role != "deleted"]) or "none"
+    servers = ", ".join([server.name for server in host.servers if server.role != "unneeded"]) or "none"
     lines = [
         f"The servers of {host.name} are replaced on other hosts: {servers}.",
         "The host then deletes its data and its keys, and exits. It may be switched off when it has left the list.",
         "The removal is refused if the data would have no place.",
+        *filter(None, [overview.zone_warning({host.id})]),
     ]
     kept = [f"{host.name} stays in the cluster, and gets its share of the servers again."]
     return {"configuration": 0, "changes": True, "lines": kept if change.cancels else lines}

@@ -60,31 +60,15 @@ def host() -> None:
 
 def placement_options(function: Callable[..., Any]) -> Callable[..., Any]:
     """Add the options that ``host init`` and ``host set`` share."""
-    for option in (
-        click.option(
-            "--balance-after",
-            "balance_seconds",
-            type=IntegerRange(-1),
-            metavar="SECONDS",
-            help=f"Exchange shards when the load has been uneven for so long; -1: never "
-            f"(at first {_DEFAULTS.balance_seconds}).",
-        ),
-        click.option(
-            "--replace-after",
-            "replace_seconds",
-            type=IntegerRange(-1),
-            metavar="SECONDS",
-            help=f"Replace the servers of a host that is silent for so long; -1: never "
-            f"(at first {_DEFAULTS.replace_seconds}).",
-        ),
-        click.option(
-            "--replicas",
-            type=IntegerRange(1, REPLICAS_MAX),
-            help=f"Number of hosts that keep a copy of each key (at first {_DEFAULTS.replicas}).",
-        ),
+    for verb, purpose in (
+        ("balance", "Exchange shards when the load has been uneven"),
+        ("replace", "Replace the servers of a host that is silent"),
     ):
-        function = option(function)
-    return function
+        name = f"{verb}_seconds"
+        text = f"{purpose} for so long; -1: never (at first {getattr(_DEFAULTS, name)})."
+        function = click.option(f"--{verb}-after", name, type=IntegerRange(-1), metavar="SECONDS", help=text)(function)
+    text = f"Number of hosts that keep a copy of each key (at first {_DEFAULTS.replicas})."
+    return click.option("--replicas", type=IntegerRange(1, REPLICAS_MAX), help=text)(function)
 
 
 @host.command("init")
@@ -208,19 +192,26 @@ async def _make_token(admin: HostAdmin, options: ConnectionOptions, seconds: flo
 
 @host.command("list")
 @click.option("--wait", "waits", is_flag=True, help="Show the progress until everything is in place, then the list.")
+@click.option(
+    "--hosts", "count", type=IntegerRange(1), metavar="N", help="As --wait, and also wait until N hosts have joined."
+)
 @click.option("--history", is_flag=True, help="Show the last changes too.")
 @pass_connection_options
-def list_hosts(options: ConnectionOptions, waits: bool, history: bool) -> int:
+def list_hosts(options: ConnectionOptions, waits: bool, count: int | None, history: bool) -> int:
     """Show the hosts, their servers, and what is being moved and why.
 
     A * marks a leader. Exits with 1 if something needs an administrator.
 
     \b
     twisted-kv host list --wait
+    twisted-kv host list --hosts 3
     """
 
+    def has_ended(overview: Overview) -> bool:
+        return not (waits or count) or (overview.is_at_rest and overview.count_hosts() >= (count or 0))
+
     async def work(admin: HostAdmin) -> int:
-        overview = await admin.wait(lambda overview: overview.is_at_rest or not waits, _Progress().show)
+        overview = await admin.wait(has_ended, _Progress(count or 0).show)
         if options.as_json:
             render.write_json(msgspec.to_builtins(overview) | {"at_rest": overview.is_at_rest})
         elif not overview.hosts:
@@ -257,12 +248,15 @@ def remove_host(options: ConnectionOptions, names: tuple[str, ...], cancel: bool
     """
 
     async def work(admin: HostAdmin) -> int:
+        name, named = ", ".join(names), set[str]()
         for each_name in names:
             before = await (admin.keep(each_name) if cancel else admin.remove(each_name))
-            if not cancel:  # a later one may be refused
-                write_error(f"{each_name} is leaving")
-        name = ", ".join(names)
-        named = {each.id for each in before.hosts for n in names if is_named(n, each.id, each.name, each.endpoint)}
+            for each in [each for each in before.hosts if is_named(each_name, each.id, each.name, each.endpoint)]:
+                named.add(each.id)
+                if not cancel:  # a later one may be refused
+                    write_error(f"{each_name} {'is leaving' if each.state == 'leaving' else 'was removed before'}")
+        if not cancel and (warning := before.zone_warning(named)):
+            write_error(f"{warning} To keep the host, repeat this command with --cancel.")
 
         def is_removed(overview: Overview) -> bool:
             hosts = [each for each in overview.hosts if each.id in named]
@@ -368,7 +362,7 @@ def _cells(host: HostSummary) -> list[str]:
 def _lines_of(overview: Overview) -> list[str]:
     """Return why servers do not run, and what is being done."""
     titles = {Action.WAIT: "waiting", Action.BLOCKED: "blocked", Action.NOTE: "note"}
-    servers = [(host, each) for host in overview.hosts for each in host.servers if each.role != "deleted"]
+    servers = [(host, each) for host in overview.hosts for each in host.servers if each.role != "unneeded"]
     return [f"{each.name} on {host.name} does not run: {each.error}" for host, each in servers if each.error] + [
         f"{titles.get(step.action, 'next')}: {step.text}{step.error and f' ({step.error})'}" for step in overview.steps
     ]
@@ -380,9 +374,14 @@ def _write_steps(overview: Overview) -> None:
 
 
 class _Progress:
-    """Writes to standard error what has happened, and what is waited for if that takes a while."""
+    """Writes to standard error what has happened, and what is waited for if that takes a while.
 
-    def __init__(self) -> None:
+    Args:
+        hosts_min: the number of hosts that is waited for.
+    """
+
+    def __init__(self, hosts_min: int = 0) -> None:
+        self._hosts_min = hosts_min
         self._events: set[Any] | None = None
         self._lines: list[str] = []
         self._written_at = time.monotonic()
@@ -392,6 +391,10 @@ class _Progress:
         lines = [] if seen is None else [event.text for event in overview.history if event not in seen]
         if not lines and time.monotonic() - self._written_at >= PROGRESS_SECONDS:
             before, self._lines = self._lines, _lines_of(overview)
+            if overview.count_hosts() < self._hosts_min:
+                self._lines.append(
+                    f"waiting: {overview.count_hosts()} of {self._hosts_min} hosts have joined and answer"
+                )
             lines = [line for line in self._lines if line not in before]
         for line in lines:
             self._written_at = time.monotonic()

@@ -65,8 +65,9 @@ class Admission:
         parts = self._parts
         if parts.joins:
             _log.info(
-                "This server waits until it is added to its group with twisted-kv member add. If it has only lost its "
-                "disk, the leader adds it by itself, provided that the others are a majority",
+                "This server waits until it is added to its group with twisted-kv member add. On a host, the "
+                "controllers add it. If it has only lost its disk, the leader adds it by itself, provided that the "
+                "others are a majority",
                 event="joining",
                 **parts.log_fields,
             )

@@ -360,7 +360,7 @@ class HostsRun:
         return (
             all(step.action is Action.NOTE for step in overview.steps)
             and {host.name for host in answering} == {machine.address.name for machine in self._running()}
-            and all(server.role != "deleted" for host in answering for server in host.servers)
+            and all(server.role != "unneeded" for host in answering for server in host.servers)
             and all(self._has_all_voters(server.gid) for host in answering for server in host.servers)
         )
 

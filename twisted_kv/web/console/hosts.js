@@ -38,7 +38,7 @@ export function troubles(hosts, placement) {
 }
 
 function failing(host) {
-  return host.servers.filter((server) => server.error && server.role !== "deleted");
+  return host.servers.filter((server) => server.error && server.role !== "unneeded");
 }
 
 function showAddresses(hosts) {
@@ -96,7 +96,7 @@ function updateRow(row, host) {
 
 function makeServer({ name, role, error }) {
   const text = role === "voter" ? name : role === "leader" ? `★ ${name}` : `${name} (${role})`;
-  const isFailing = error && role !== "deleted";
+  const isFailing = error && role !== "unneeded";
   return h("span", { class: isFailing ? "server wrong" : "server", title: role }, isFailing ? `${text}: ${error}` : text);
 }
 
