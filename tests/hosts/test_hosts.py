@@ -62,8 +62,9 @@ def test_a_killed_test_leaves_nothing_behind() -> None:
     assert machine_network() == before
 
 
-def test_hosts_arrange_themselves_through_all_faults_of_machines() -> None:
-    command = [sys.executable, str(RUN.with_name("run_kv_hosts.py"))]
+@pytest.mark.parametrize("program", ["run_kv_hosts.py", "run_named_hosts.py"])
+def test_hosts_arrange_themselves_and_lose_no_write(program: str) -> None:
+    command = [sys.executable, str(RUN.with_name(program))]
     result = subprocess.run(command, capture_output=True, text=True, timeout=1500, check=False)
     assert result.returncode == 0, result.stdout + result.stderr
     assert "acknowledged writes are there" in result.stdout
