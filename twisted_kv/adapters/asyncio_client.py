@@ -126,22 +126,14 @@ _await: Callable[[Clerk, Callable[[], Deferred[Any]]], Awaitable[Any]] = as_coro
 class Tx(optimistic.TransactionWrites):
     """What the function of ``Clerk.transaction`` reads and writes with. Reads see its earlier writes."""
 
-    def __init__(self, clerk: Clerk, attempts: optimistic.Attempts) -> None:
-        super().__init__()
-        self._clerk = clerk
-        self._attempts = attempts
-
     @copied_from(optimistic.Tx.get)
     async def get(self, key: str, default: Any = "") -> Any:
         return (await self.get_many([key])).get(key, default)
 
     @copied_from(optimistic.Tx.get_many)
     async def get_many(self, keys: Iterable[str]) -> dict[str, Any]:
-        values: dict[str, Any] = await _await(self._clerk, partial(self._attempts.read, self, keys))
+        values: dict[str, Any] = await self._read(keys)
         return values
-
-    async def _end(self, commits: bool) -> bool:
-        return bool(await _await(self._clerk, partial(self._attempts.end, self, commits)))
 
 
 TxFunction = Callable[[Tx], Awaitable[T]]
@@ -189,7 +181,7 @@ class Clerk(AsyncioClient[twisted_kv.Clerk]):
     @copied_from(twisted_kv.Clerk.transaction)
     async def transaction(self, function: TxFunction[T], *, timeout: float | None = None) -> T:
         attempts = self._open_client().wrapped._begin_attempts(function, timeout)
-        result: T = await optimistic.run_attempts(partial(Tx, self, attempts), function, Tx._end)
+        result: T = await optimistic.run_attempts(partial(Tx, attempts, partial(_await, self)), function)
         return result
 
     @copied_from(twisted_kv.Clerk.watch, "Watch")

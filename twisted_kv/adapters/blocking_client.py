@@ -275,22 +275,14 @@ def as_lock(method: Callable[Concatenate[C_co, P], locks.Lock], kind: type[L]) -
 class Tx(optimistic.TransactionWrites):
     """What the function of ``Clerk.transaction`` reads and writes with. Reads see its earlier writes."""
 
-    def __init__(self, clerk: Clerk, attempts: optimistic.Attempts) -> None:
-        super().__init__()
-        self._clerk = clerk
-        self._attempts = attempts
-
     @copied_from(optimistic.Tx.get)
     def get(self, key: str, default: Any = "") -> Any:
         return self.get_many([key]).get(key, default)
 
     @copied_from(optimistic.Tx.get_many)
     def get_many(self, keys: Iterable[str]) -> dict[str, Any]:
-        listed = optimistic.listed_keys(keys)
-        return self._clerk._call(lambda _: self._attempts.read(self, listed))
-
-    def _end(self, commits: bool) -> bool:
-        return self._clerk._call(lambda _: self._attempts.end(self, commits))
+        values: dict[str, Any] = self._read(optimistic.listed_keys(keys))
+        return values
 
 
 TxFunction = Callable[[Tx], T]
@@ -405,7 +397,7 @@ class Clerk(BlockingClient[twisted_kv.Clerk]):
     def transaction(self, function: TxFunction[T], *, timeout: float | None = None) -> T:
         attempts = self._call(lambda wrapped: succeed(wrapped._begin_attempts(function, timeout)))
         while True:
-            attempt = Tx(self, attempts)
+            attempt = Tx(attempts, lambda call: self._call(lambda _: call()))
             try:
                 result = function(attempt)
             except Exception:

@@ -52,7 +52,7 @@ class BulkCalls(KeyCalls):
 
     async def _transaction(self, function: Callable[[Tx], Any], timeout: float | None) -> Any:
         attempts = self._begin_attempts(function, timeout)
-        return await run_attempts(lambda: Tx(attempts), function, attempts.end)
+        return await run_attempts(lambda: Tx(attempts), function)
 
     def _begin_attempts(self, function: object, timeout: float | None) -> Attempts:
         check_function(function)

@@ -8,7 +8,8 @@ from __future__ import annotations
 
 from collections.abc import Awaitable, Callable, Iterable, Sequence
 from inspect import isawaitable
-from typing import Any, Final, Protocol, TypeVar
+from operator import call
+from typing import Any, Final, Protocol, TypeVar, cast
 
 from twisted.internet.defer import CancelledError, Deferred, ensureDeferred
 
@@ -56,9 +57,15 @@ class AttemptCalls(Protocol):
 
 
 class TransactionWrites:
-    """The writes of a transaction. They are collected, and executed together when its function has returned."""
+    """The writes of a transaction. They are collected, and executed together when its function has returned.
 
-    def __init__(self) -> None:
+    Args:
+        run: calls a function in the Clerk's reactor, and returns the result of its Deferred as this kind of Clerk does.
+    """
+
+    def __init__(self, attempts: Attempts, run: Callable[[Callable[[], Deferred[Any]]], Any] = call) -> None:
+        self._attempts = attempts
+        self._run = run
         self._steps: list[AnyStep | Enqueue] = []
         self._entries: dict[str, Entry | None] = {}
         self._has_ended = False
@@ -84,6 +91,15 @@ class TransactionWrites:
     def enqueue(self, queue: str, value: Value) -> None:
         """Add a job to the queue of this name."""
         self._add(Enqueue(queue, value))
+
+    def _read(self, keys: Iterable[str]) -> Any:
+        """Return the values of the keys that exist, through ``run``. Each key is fetched once."""
+        return self._run(lambda: ensureDeferred(self._attempts.read(self, keys)))
+
+    def _end(self, commits: bool) -> Any:
+        """End this attempt, with its writes or without. Return through ``run`` whether it was valid."""
+        self._has_ended = True
+        return self._run(lambda: ensureDeferred(self._attempts.end(self, self._steps if commits else ())))
 
     def _add(self, step: AnyStep | Enqueue) -> None:
         self._check_running()
@@ -118,20 +134,8 @@ class Attempts:
     def _left(self) -> float:
         return self._clerk._seconds_until(self._deadline)
 
-    def read(self, attempt: TransactionWrites, keys: Iterable[str]) -> Deferred[dict[str, Any]]:
-        """Fire with the values of the keys that exist. Each key is fetched once in an attempt."""
-        return ensureDeferred(self._read(attempt, keys))
-
-    def end(self, attempt: TransactionWrites, commits: bool) -> Deferred[bool]:
-        """End an attempt, with its writes or without. Fires with False, after a pause, if it must be repeated.
-
-        An attempt without writes is validated too: its result or its exception may come from values that never
-        existed together.
-        """
-        attempt._has_ended = True
-        return ensureDeferred(self._end(attempt, attempt._steps if commits else ()))
-
-    async def _read(self, attempt: TransactionWrites, given: Iterable[str]) -> dict[str, Any]:
+    async def read(self, attempt: TransactionWrites, given: Iterable[str]) -> dict[str, Any]:
+        """Return the values of the keys that exist, as this attempt sees them."""
         attempt._check_running()
         keys = listed_keys(given)
         if new := [key for key in keys if key not in attempt._entries]:
@@ -139,7 +143,12 @@ class Attempts:
             attempt._entries = await self._clerk._read_entries(new, self._left) | attempt._entries
         return {key: value for key in keys if (value := attempt._value_of(key)) is not None}
 
-    async def _end(self, attempt: TransactionWrites, steps: Sequence[AnyStep | Enqueue]) -> bool:
+    async def end(self, attempt: TransactionWrites, steps: Sequence[AnyStep | Enqueue]) -> bool:
+        """Commit the steps of an attempt. Return False, after a pause, if it must be repeated.
+
+        An attempt without writes is validated too: its result or its exception may come from values that never
+        existed together.
+        """
         when = [Is(key, revision=0 if entry is None else entry.revision) for key, entry in attempt._entries.items()]
         if steps:
             is_valid = bool(await self._clerk.transact(when, steps, timeout=self._left))
@@ -163,26 +172,20 @@ class Attempts:
 class Tx(TransactionWrites):
     """What the function of ``Clerk.transaction`` reads and writes with. Reads see its earlier writes."""
 
-    def __init__(self, attempts: Attempts) -> None:
-        super().__init__()
-        self._attempts = attempts
-
     def get(self, key: str, default: Any = "") -> Deferred[Any]:
         """Read a value; ``default`` if the key is absent."""
         return self.get_many([key]).addCallback(lambda values: values.get(key, default))
 
     def get_many(self, keys: Iterable[str]) -> Deferred[dict[str, Any]]:
         """Read many keys at once. Fires with a dict of those that exist."""
-        return self._attempts.read(self, keys)
+        return cast("Deferred[dict[str, Any]]", self._read(keys))
 
 
 TxFunction = Callable[[Tx], Awaitable[T]]
 
 
-async def run_attempts(
-    make: Callable[[], Any], function: Callable[[Any], Any], end: Callable[[Any, bool], Awaitable[bool]]
-) -> Any:
-    """Run a function with one new attempt after the other, until one is valid. ``end``: as ``Attempts.end``."""
+async def run_attempts(make: Callable[[], TransactionWrites], function: Callable[[Any], Any]) -> Any:
+    """Run a function with one new attempt after the other, until one is valid."""
     while True:
         attempt = make()
         try:
@@ -192,10 +195,10 @@ async def run_attempts(
         except CancelledError:
             raise
         except Exception:
-            if await end(attempt, False):
+            if await attempt._end(commits=False):
                 raise
         else:
-            if await end(attempt, True):
+            if await attempt._end(commits=True):
                 return result
 
 
