@@ -18,6 +18,7 @@ from process_harness import TIMEOUT_SECONDS, NodeHarness, ProcessHarness, proces
 from twisted.internet.defer import ensureDeferred, gatherResults
 
 from twisted_kv import Unavailable
+from twisted_kv.state_machine.key_shards import shard_of
 
 SECONDS = float(os.environ.get("TRANSFER_SECONDS", "15"))
 GIDS = (100, 101, 102)
@@ -104,6 +105,26 @@ class Trial:
 def total_of(balances):
     assert balances.keys() == {*ACCOUNTS}
     return sum(map(int, balances.values()))
+
+
+@process_test
+async def test_a_plain_script_makes_transactions_over_two_groups(tmp_path):
+    async with ProcessHarness(tmp_path, members=1, gids=GIDS[:2]) as harness:
+        await harness.join(*GIDS[:2])
+        await harness.clerk.put_many(dict.fromkeys(ACCOUNTS, "100"), atomic=True, timeout=TIMEOUT_SECONDS)
+        owners = (await harness.clerk.configuration()).shards
+        ann, bob = {owners[shard_of(key, len(owners))]: key for key in ACCOUNTS}.values()
+        transfer = {
+            "when": [{"key": ann, "value": "100"}],
+            "then": [{"increment": ann, "by": -5}, {"increment": bob, "by": 5}],
+            "otherwise": [{"get": ann}, {"get": bob}],
+        }
+        refused = {"then": [{"put": ann, "value": "0"}, {"append": bob, "value": b"bytes"}]}
+        calls = [("transact", each) for each in (transfer, refused, transfer)]
+        done, error, repeated = await harness.call(harness.cluster.groups[100][0], *calls)
+        assert done == {"succeeded": True, "results": [95, 105], "revision": 0}
+        assert b"WrongType" in error.remoteType and bob in str(error)
+        assert not repeated["succeeded"] and [entry["value"] for entry in repeated["results"]] == ["95", "105"]
 
 
 @pytest.mark.long

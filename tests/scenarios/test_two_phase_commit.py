@@ -6,27 +6,35 @@ from contextlib import contextmanager
 from functools import partial
 from itertools import count
 from random import Random
+from types import SimpleNamespace
 
 import pytest
-from twisted.internet.defer import gatherResults
+from msgspec.structs import replace
+from twisted.internet.defer import DeferredList, fail, gatherResults
 
 from twisted_kv import Append, Delete, Enqueue, Get, Increment, Is, Put, testing
 from twisted_kv.admin.backup import Backup
 from twisted_kv.admin.backup_directory import ArchiveWriter, open_archive
+from twisted_kv.constants import UNKNOWN_NAME
 from twisted_kv.errors import BadRequest, Conflict, KVError, OutcomeUnknown, Unavailable, ValueTooLarge, WrongType
+from twisted_kv.interfaces import LostAnswer
+from twisted_kv.replica.handlers import backup_pauses
 from twisted_kv.simulation.cluster.cluster import ClusterOptions
 from twisted_kv.simulation.nemesis.random_limits import Knobs
 from twisted_kv.state_machine.commit_commands import COMMIT_STEPS, AskHome, CommitSteps
 from twisted_kv.state_machine.key_shards import shard_of
+from twisted_kv.state_machine.move_commands import PULLS
 from twisted_kv.state_machine.transactions import STEPS_MAX
 from twisted_kv.testing import SimulatedCluster
 from twisted_kv.transport.protocol import (
     ADM_CUT,
+    ADM_PAUSE,
     ANSWERS,
     KV_WAIT,
     SHARD_ASK,
     SHARD_FINISH,
     SHARD_LOCK,
+    SHARD_PULL,
     Outcomes,
 )
 
@@ -212,17 +220,50 @@ def test_a_session_that_is_lost_after_undecided_means_an_unknown_outcome(monkeyp
         assert bank.balances() == [9, 11, 10]
 
 
-def test_a_group_that_is_down_keeps_other_keys_locked_for_two_seconds_at_most(bank):
-    bank.cluster.kill(*bank.cluster.groups[102])
-    steps = [Increment(key) for key in bank.accounts]
-    doomed, other = bank.clerk.transact((), steps, timeout=6.0), bank.cluster.clerk()
-    doomed.addErrback(lambda failure: failure.trap(KVError))
-    while not doomed.called:
-        bank.cluster.run(gatherResults([other.increment(key, 0, timeout=2.0) for key in (bank.ann, bank.bob)]))
-    bank.cluster.pass_time(2.0)
-    assert not bank.is_locked(100) and not bank.is_locked(101)
+@pytest.mark.parametrize(("fault", "down", "home"), [("kill", 102, 100), ("pause", 102, 101), ("pause", 101, 102)])
+def test_a_group_that_is_down_keeps_other_keys_locked_for_two_seconds_at_most(bank, fault, down, home):
+    getattr(bank.cluster, fault)(*bank.cluster.groups[down])
+    accounts = dict(zip(bank.cluster.groups, bank.accounts, strict=True))
+    steps = [Increment(accounts[home]), *[Increment(key) for gid, key in accounts.items() if gid != home]]
+    del accounts[down]
+    doomed, other = [bank.clerk.transact((), steps, timeout=6.0) for _ in range(3)], bank.cluster.clerk()
+    ended = DeferredList(doomed, consumeErrors=True)
+    bank.wait_until(lambda: bank.is_locked(100))
+    while not ended.called:
+        bank.cluster.run(gatherResults([other.increment(key, 0, timeout=2.0) for key in accounts.values()]))
+    for _ in range(2):  # a transaction that was queued can still take its locks
+        held = {lock for gid in accounts for lock in bank.state_of(gid).locks()}
+        bank.cluster.pass_time(2.0)
+        assert not any(lock in held for gid in accounts for lock in bank.state_of(gid).locks())
+    assert not any(map(bank.is_locked, accounts))
     bank.cluster.heal()
     assert bank.balances() == [10, 10, 10]
+
+
+def test_a_transaction_without_any_vote_is_aborted(bank):
+    bank.cluster.kill(*bank.cluster.groups[100])
+    with pytest.raises(KVError):
+        bank.cluster.run(bank.transfer(bank.bob, bank.ann, timeout=0.5))
+    bank.cluster.pass_time(2.0)
+    assert not bank.state_of(101).homed()
+
+
+def test_a_shard_with_a_lock_is_served_while_it_waits_for_a_group_of_level_0(bank):
+    """If it were frozen, its lock could not be finished, and so it could not move before that group is upgraded."""
+    send = bank.cluster._open_cluster.hub.send_request
+
+    def send_at_level_0(request):
+        if request.verb == SHARD_PULL:
+            request.body = PULLS.encode(replace(PULLS.decode(request.body), level=0))
+        send(request)
+
+    bank.cluster._open_cluster.hub.send_request = send_at_level_0
+    bank.withheld |= {SHARD_FINISH, SHARD_ASK}
+    bank.cluster.run(bank.transfer(bank.ann, bank.bob))
+    bank.cluster.run(bank.cluster.controller_clerk().move(shard_of(bank.bob, SHARDS), 102))
+    bank.cluster.pass_time(2.0)
+    bank.deliver()
+    assert bank.cluster.run(bank.clerk.get(bank.bob)) == "11" and bank.balances() == [9, 11, 10]
 
 
 # ── contention ─────────────────────────────────────────────────────────────────────────────────────
@@ -316,12 +357,12 @@ def test_a_function_does_not_run_again_after_an_unknown_outcome(bank):
 # ── backups ────────────────────────────────────────────────────────────────────────────────────────
 
 
-def start_backup(bank, path):
+def start_backup(bank, path, wrap=lambda network: network):
     """Start a backup; fire with its balances."""
 
     async def take():
         there = bank.cluster._open_cluster
-        network = there.hub.at(bank.cluster._world.host("administrator"))
+        network = wrap(there.hub.at(bank.cluster._world.host("administrator")))
         arguments = (bank.cluster.clock, Random(1), there.endpoints(0), ArchiveWriter(path / "b"), 30.0)
         await Backup(network, *arguments, lambda _: None).take(lambda: "2026-01-01T00:00:00Z")
         archive = open_archive(path / "b")
@@ -350,6 +391,43 @@ def test_a_backup_waits_for_a_transaction_that_is_half_finished(bank, tmp_path):
     assert bank.cluster.run(backup) == [9, 11, 10]
 
 
+@pytest.mark.parametrize("refusals", [1, 2])
+def test_a_server_that_is_starting_is_not_taken_for_one_without_locks(bank, tmp_path, refusals):
+    """Like a server of the former release, it does not know the request for a pause."""
+    [starting], refused = bank.cluster.endpoints[101], []
+
+    def call(network, endpoint, verb, *arguments):
+        if (endpoint, verb) != (starting, ADM_PAUSE) or len(refused) == refusals:
+            return network.call(endpoint, verb, *arguments)
+        refused.append(verb)
+        return fail(BadRequest(f"{UNKNOWN_NAME} {verb}"))
+
+    bank.withheld |= {SHARD_FINISH, SHARD_ASK}
+    bank.cluster.run(bank.transfer(bank.ann, bank.bob))
+    backup = start_backup(bank, tmp_path, lambda network: SimpleNamespace(call=partial(call, network)))
+    bank.cluster.pass_time(1.0)
+    bank.deliver()
+    assert bank.cluster.run(backup) == [9, 11, 10] and len(refused) == refusals
+
+
+def test_a_lost_request_for_a_snapshot_is_repeated_soon(bank, tmp_path):
+    backup = backup_with_one_snapshot(bank, tmp_path)
+    bank.withheld.clear()
+    assert bank.cluster.run(backup, timeout=6.0) == [10, 10, 10]
+
+
+def test_snapshots_may_take_longer_than_a_pause_if_nothing_is_locked(bank, tmp_path):
+    def call(network, endpoint, verb, body, seconds):
+        answer = network.call(endpoint, verb, body, seconds)
+        if verb == ADM_CUT:  # the checkpoint takes 40 s each time
+            answer.addCallback(lambda cut: bank.cluster.sleep(min(seconds, 40.0)).addCallback(lambda _: cut))
+            answer.addCallback(lambda cut: cut if seconds > 40.0 else fail(LostAnswer()))
+        return answer
+
+    backup = start_backup(bank, tmp_path, lambda network: SimpleNamespace(call=partial(call, network)))
+    assert bank.cluster.run(backup, timeout=70.0) == [10, 10, 10]
+
+
 def test_transactions_wait_for_the_snapshots_of_a_backup_and_plain_calls_do_not(bank, tmp_path):
     backup = backup_with_one_snapshot(bank, tmp_path)
     transfer = bank.transfer(bank.ann, bank.bob)
@@ -359,7 +437,8 @@ def test_transactions_wait_for_the_snapshots_of_a_backup_and_plain_calls_do_not(
     assert bank.cluster.run(backup) == [10, 10, 11] and bank.cluster.run(transfer)
 
 
-def test_a_backup_is_repeated_if_a_pause_has_not_lasted(bank, tmp_path):
+def test_a_backup_is_repeated_if_a_pause_has_not_lasted(bank, tmp_path, monkeypatch):
+    monkeypatch.setattr(backup_pauses, "PAUSE_SECONDS", 1.0)
     backup = backup_with_one_snapshot(bank, tmp_path)
     bank.cluster.run(bank.transfer(bank.ann, bank.bob, timeout=20.0))
     bank.cluster.pass_time(0.2)

@@ -5,7 +5,8 @@ The home is shard 0 in group 1, with the key ANN. BOB is in shard 1 in group 2.
 
 from __future__ import annotations
 
-from itertools import product
+from functools import partial
+from itertools import count, product
 from typing import get_args
 
 import pytest
@@ -32,6 +33,7 @@ from twisted_kv.state_machine.commands import (
 )
 from twisted_kv.state_machine.commit_commands import (
     ABORTED,
+    VOTES,
     AskHome,
     Begun,
     CommitStep,
@@ -43,7 +45,9 @@ from twisted_kv.state_machine.commit_commands import (
     LockPart,
 )
 from twisted_kv.state_machine.group import spanning_transactions
+from twisted_kv.state_machine.key_shards import shard_of
 from twisted_kv.state_machine.keys.leases import CHANGE_LEASE, LEASE_CHANGES, LeaseChange
+from twisted_kv.state_machine.keys.transaction_checks import check_spanning
 from twisted_kv.state_machine.move_commands import PullRows
 from twisted_kv.state_machine.rows import BEGINNING
 from twisted_kv.state_machine.transactions import TRANSACT_SPANNING, TRANSACTIONS, Condition, Step, Transaction
@@ -148,6 +152,23 @@ def test_one_group_executes_a_transaction_as_one_entry(store):
     assert store.home.get(ANN) == store.home.get(BOB) == Done("v+")
 
 
+def test_a_decision_finishes_the_locks_of_its_group_and_names_the_others(store):
+    store.begin()
+    store.at_home(LockPart(ID, TRANSACTIONS.encode(TO_BOTH.select({ANN})), ""))
+    [own] = store.home.machine.spanning.locks()
+    store.at_home(Decide(ID, ((own.shard, own.token), (1, 7)), "then", b"result"))
+    assert store.home.get(ANN) == Done("v+") and store.row == Decided(((1, 7),), "then")
+
+
+def test_a_leader_votes_only_while_it_has_the_lock(store):
+    vote = partial(store.other.machine.spanning.vote, LockPart(ID, TRANSACTIONS.encode(TO_BOB), ""), TO_BOB, [1])
+    assert vote() is None
+    store.lock()
+    assert VOTES.decode(vote().value).tokens == store.tokens
+    store.finish()
+    assert vote() is None
+
+
 def test_a_refused_step_leaves_all_shards_unchanged(store):
     store.assign(1, 1)
     assert store.begin(Transaction((), (Step("a", ANN, "+"), Step("a", BOB, None, b"bytes")))).error == "WrongType"
@@ -244,6 +265,22 @@ def test_the_key_of_a_condition_can_be_read_but_not_written(store):
     store.lock(Transaction((Condition(absent, "revision", "=", 0),)))
     assert store.other.get(absent) == Done(None)
     assert store.other.write(put(absent, "", 2)) == (LOCKED,)
+
+
+def test_the_lock_of_a_range_covers_keys_that_do_not_exist(store):
+    absent = key_in(1, 2, 1)
+    store.lock(Transaction((), (Step("g", BOB, end=BOB + "~"),)))
+    inside = next(key for number in count() if shard_of(key := f"{BOB}{number}", 2) == 1)
+    assert store.other.write(put(inside, "", 2), put(absent, "", 3)) == (LOCKED, Done())
+
+
+def test_a_range_needs_a_tag():
+    """Otherwise it would be locked only in the shard of its first key."""
+
+    def check(start, end):
+        return check_spanning(TRANSACTIONS.encode(Transaction((), (Step("g", start, end=end),))), 100, 2)
+
+    assert check("{a}/1", "{a}/2") is None and "different shards" in check("{a}/1", "{b}/2").text
 
 
 def test_a_transaction_in_one_entry_waits_for_locks(store):

@@ -5,10 +5,10 @@ The leaders pause new locks and the copying of shards until all snapshots exist 
 
 from __future__ import annotations
 
-from collections.abc import Awaitable, Callable, Mapping, Sequence
+from collections.abc import Sequence
 from contextlib import suppress
 from random import Random
-from typing import Any, Final, TypeVar
+from typing import Any, Final, NamedTuple, TypeVar
 
 from twisted.internet.defer import ensureDeferred
 from twisted.internet.task import deferLater
@@ -35,12 +35,13 @@ from twisted_kv.transport.protocol import (
 
 T = TypeVar("T")
 
+REQUEST_SECONDS: Final = 5.0
 SNAPSHOT_SECONDS = 60.0
-"""Timeout of a snapshot: the group may first have to write a checkpoint of all its data. Simulations shorten it."""
-PAUSE_REQUEST_SECONDS: Final = 5.0
+"""The timeout of a snapshot grows to this after each one that was too short: the group may first have to write a
+checkpoint of all its data. Simulations shorten it."""
 RETRY_SECONDS: Final = 0.2
 ATTEMPTS_MIN: Final = 3
-"""The first checkpoint can take longer than a pause lasts; the next ones have little to write."""
+"""So many attempts are needed to reach SNAPSHOT_SECONDS."""
 
 
 class GroupUnreadable(Exception):
@@ -63,6 +64,7 @@ class GroupSnapshots:
         self._random = random
         self._cluster = cluster
         self._seconds = seconds
+        self._snapshot_seconds = REQUEST_SECONDS
         self.failures: dict[GroupEntry, str] = {}
 
     async def take(self, members: Sequence[GroupEntry]) -> dict[GroupEntry, tuple[str, Cut]]:
@@ -73,103 +75,100 @@ class GroupSnapshots:
         self.failures = {}
         deadline, attempts = self._clock.seconds() + self._seconds, 0
         while True:
-            members = [member for member in members if member not in self.failures]
-            leaders = await self._of_each(members, self._find_leader)
+            # In the order in which transactions lock the groups, so that those that have begun can end.
+            members = sorted([member for member in members if member not in self.failures], key=lambda each: each.gid)
+            found = await wait_for_all([ensureDeferred(self._find_leader(member)) for member in members])
             try:
-                return await self._take_together(leaders)
+                return await self._take_together([group for group in found if group is not None])
             except _Interrupted as interrupted:
                 attempts += 1
                 if attempts >= ATTEMPTS_MIN and self._clock.seconds() >= deadline:
-                    self.failures[interrupted.member] = interrupted.reason
+                    self.failures[interrupted.member] = str(interrupted)
                     return {}
             await deferLater(self._clock, RETRY_SECONDS)
 
-    async def _of_each(
-        self, members: Sequence[GroupEntry], ask: Callable[[GroupEntry], Awaitable[T]]
-    ) -> dict[GroupEntry, T]:
-        """Ask all groups at once; return the results of those that have not failed."""
-        results: dict[GroupEntry, T] = {}
+    async def _find_leader(self, member: GroupEntry) -> _PausedGroup | None:
+        """Ask the servers of a group until one leads, or may be too old for pauses; None: the group has failed."""
+        deadline = self._clock.seconds() + self._seconds
+        # Each has its own number: a group that has left and joined again is listed twice.
+        number = 1 + self._random.getrandbits(62)
+        while True:
+            failures, old = [], []
+            for endpoint in member.endpoints:
+                group = _PausedGroup(member, number, [endpoint])
+                try:
+                    if await self._pause(group, ends=True) is not None:
+                        return group
+                    old.append(endpoint)
+                except _Interrupted as failed:
+                    failures.append(str(failed))
+            if old:
+                return _PausedGroup(member, number, old)
+            if self._clock.seconds() >= deadline:
+                self.failures[member] = ", ".join(failures)
+                return None
+            await deferLater(self._clock, RETRY_SECONDS)
 
-        async def ask_one(member: GroupEntry) -> None:
-            try:
-                results[member] = await ask(member)
-            except GroupUnreadable as failed:
-                self.failures[member] = str(failed)
-
-        await wait_for_all([ensureDeferred(ask_one(member)) for member in members])
-        return results
-
-    async def _find_leader(self, member: GroupEntry) -> str | None:
-        """Return the endpoint of the leader; None if a server is too old for pauses, and so the group for locks."""
-        body = PAUSE_REQUESTS.encode(PauseRequest(member.gid, 0, True, self._cluster))
+    async def _take_together(self, groups: Sequence[_PausedGroup]) -> dict[GroupEntry, tuple[str, Cut]]:
+        before = []
         try:
-            return (await self._ask_leader(member, ADM_PAUSE, body, PAUSE_REQUEST_SECONDS, Done))[0]
-        except _UnknownRequest:
-            return None
-
-    async def _take_together(self, leaders: Mapping[GroupEntry, str | None]) -> dict[GroupEntry, tuple[str, Cut]]:
-        paused: dict[GroupEntry, tuple[str, int]] = {}
-        try:
-            # In the order in which transactions lock the groups, so that those that have begun can end.
-            for member, endpoint in sorted(leaders.items(), key=lambda leader: leader[0].gid):
-                if endpoint is not None:
-                    # Each has its own number: a group that has left and joined again is listed twice.
-                    paused[member] = (endpoint, 1 + self._random.getrandbits(62))
-                    if not await self._pause(member, *paused[member], ends=False):
-                        raise _Interrupted(member, "a transaction keeps keys locked; see twisted-kv status")
-            cuts = await wait_for_all([ensureDeferred(self._cut(*leader)) for leader in leaders.items()])
+            for group in groups:
+                before.append(await self._pause(group, ends=False))
+                if before[-1] is False:
+                    raise _Interrupted(group.member, "a transaction keeps keys locked; see twisted-kv status")
+            cuts = await wait_for_all([ensureDeferred(self._cut(group)) for group in groups])
         except _Interrupted:
             with suppress(_Interrupted):
-                await self._end_pauses(paused)
+                await self._end_pauses(groups[: len(before) + 1])
             raise
-        await self._end_pauses(paused)
-        return dict(zip(leaders, cuts, strict=True))
+        for group, first, last in zip(groups, before, await self._end_pauses(groups), strict=True):
+            if first != last:
+                raise _Interrupted(group.member, "the snapshots took too long, or a shard arrived meanwhile")
+        return {group.member: (group.endpoints[0], cut) for group, cut in zip(groups, cuts, strict=True)}
 
-    async def _end_pauses(self, paused: Mapping[GroupEntry, tuple[str, int]]) -> None:
-        ends = [ensureDeferred(self._pause(member, *pause, ends=True)) for member, pause in paused.items()]
-        for member, has_lasted in zip(paused, await wait_for_all(ends), strict=True):
-            if not has_lasted:
-                raise _Interrupted(member, "the snapshots took too long, or a shard arrived meanwhile")
+    async def _end_pauses(self, groups: Sequence[_PausedGroup]) -> Sequence[Any]:
+        return await wait_for_all([ensureDeferred(self._pause(group, ends=True)) for group in groups])
 
-    async def _pause(self, member: GroupEntry, endpoint: str, number: int, ends: bool) -> bool:
-        body = PAUSE_REQUESTS.encode(PauseRequest(member.gid, number, ends, self._cluster))
-        return bool((await self._ask_again(member, endpoint, ADM_PAUSE, body, PAUSE_REQUEST_SECONDS, Done)).value)
+    async def _pause(self, group: _PausedGroup, ends: bool) -> Any:
+        """Return the answer to a PauseRequest; None if the server does not know that request.
 
-    async def _cut(self, member: GroupEntry, endpoint: str | None) -> tuple[str, Cut]:
-        body = CUT_REQUEST.encode(CutRequest(member.gid, self._cluster))
-        if endpoint is not None:
-            return endpoint, await self._ask_again(member, endpoint, ADM_CUT, body, SNAPSHOT_SECONDS, Cut)
+        Such a server is too old for locks, or it is starting. It counts as old only if it then takes the snapshot, and
+        still does not know the request.
+        """
+        body = PAUSE_REQUESTS.encode(PauseRequest(group.member.gid, group.number, ends, self._cluster))
         try:
-            return await self._ask_leader(member, ADM_CUT, body, SNAPSHOT_SECONDS, Cut)
+            return (await ask_server(self._network, group.endpoints[0], ADM_PAUSE, body, REQUEST_SECONDS, Done)).value
         except GroupUnreadable as failed:
-            raise _Interrupted(member, str(failed)) from None
+            if UNKNOWN_NAME in str(failed):
+                return None
+            raise _Interrupted(group.member, str(failed)) from None
 
-    async def _ask_again(
-        self, member: GroupEntry, endpoint: str, verb: str, body: bytes, seconds: float, kind: type[T]
-    ) -> T:
-        """Ask the server that was found as the leader."""
-        try:
-            return await ask_server(self._network, endpoint, verb, body, seconds, kind)
-        except GroupUnreadable as failed:
-            raise _Interrupted(member, str(failed)) from None
-
-    async def _ask_leader(
-        self, member: GroupEntry, verb: str, body: bytes, seconds: float, kind: type[T]
-    ) -> tuple[str, T]:
-        """Ask the servers of a group until one has an answer of this kind; return its endpoint, and that."""
-        deadline = self._clock.seconds() + self._seconds
+    async def _cut(self, group: _PausedGroup) -> Cut:
+        """Return the snapshot of a group. The first of its endpoints is then that of the server that has it."""
+        body = CUT_REQUEST.encode(CutRequest(group.member.gid, self._cluster))
         while True:
-            failures = []
-            for endpoint in member.endpoints:
-                try:
-                    return endpoint, await ask_server(self._network, endpoint, verb, body, seconds, kind)
-                except GroupUnreadable as failed:
-                    if verb == ADM_PAUSE and UNKNOWN_NAME in str(failed):
-                        raise _UnknownRequest from None
-                    failures.append(str(failed))
-            if self._clock.seconds() >= deadline:
-                raise GroupUnreadable(", ".join(failures))
-            await deferLater(self._clock, RETRY_SECONDS)
+            began, seconds = self._clock.seconds(), min(self._snapshot_seconds, SNAPSHOT_SECONDS)
+            try:
+                return await ask_server(self._network, group.endpoints[0], ADM_CUT, body, seconds, Cut)
+            except GroupUnreadable as failed:
+                if self._clock.seconds() - began > seconds / 2:
+                    self._snapshot_seconds = 4 * seconds
+                if len(group.endpoints) == 1:
+                    raise _Interrupted(group.member, str(failed)) from None
+                del group.endpoints[0]
+
+
+class _PausedGroup(NamedTuple):
+    """A group in one attempt.
+
+    Attributes:
+        number: of its pause.
+        endpoints: of its leader, or of all its servers that do not know pauses.
+    """
+
+    member: GroupEntry
+    number: int
+    endpoints: list[str]
 
 
 class _Interrupted(Exception):
@@ -178,11 +177,6 @@ class _Interrupted(Exception):
     def __init__(self, member: GroupEntry, reason: str) -> None:
         super().__init__(reason)
         self.member = member
-        self.reason = reason
-
-
-class _UnknownRequest(Exception):
-    """The server runs a version that does not know the request."""
 
 
 async def ask_server(network: INetwork, endpoint: str, verb: str, body: bytes, seconds: float, kind: type[T]) -> T:

@@ -35,11 +35,16 @@ class Install(msgspec.Struct, frozen=True, array_like=True, tag="i"):
     total_bytes: int
 
 
-class Freeze(msgspec.Struct, frozen=True, array_like=True, tag="f"):
-    """Stop serving a copy: HANDING becomes LEAVING."""
+class Freeze(msgspec.Struct, frozen=True, array_like=True, tag="f", omit_defaults=True):
+    """Stop serving a copy: HANDING becomes LEAVING.
+
+    ``spares_transactions``: the command is ignored while the copy has a lock or is the home of a transaction. A
+    destination of level 0 cannot take those rows, and nothing could delete them from a frozen copy.
+    """
 
     shard: int
     num: int
+    spares_transactions: bool = False
 
 
 class Drop(msgspec.Struct, frozen=True, array_like=True, tag="d"):

@@ -364,8 +364,8 @@ class IndexRequest(msgspec.Struct, frozen=True, array_like=True):
 class PauseRequest(msgspec.Struct, frozen=True, array_like=True):
     """Request of a backup to the leader: take no new locks and copy no shards, or end that pause (``ends``).
 
-    The answer is Done(whether no lock is left). At the end it is Done(whether that has been so all the time since, and
-    no shard has arrived). ``number``: random, and the same in both requests.
+    The answer is Done((term, locks taken, shards arrived)); at the beginning it is Done(False) if a lock is left.
+    ``number``: random, and the same in both requests.
     """
 
     gid: int

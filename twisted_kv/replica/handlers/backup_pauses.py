@@ -1,14 +1,15 @@
 """Pauses in which a leader takes no new locks and copies no shards, so that a backup contains no half transaction.
 
-If all groups are paused and have no locks, every transaction is complete or absent in all of them. That stays true
-until a lock is taken or a shard arrives. A pause is only in the leader's memory, so its end reports whether it lasted.
+Once every group has been without locks, each transaction is complete or absent in all of them. That stays true until a
+lock is taken or a shard arrives. The leader counts these events, and the backup compares the counts before and after
+its snapshots. A pause only makes it likely that they are equal, so it need not be logged.
 """
 
 from __future__ import annotations
 
 from collections.abc import Callable, Iterator, Mapping
 from contextlib import contextmanager
-from typing import Any, Final, NamedTuple
+from typing import Any, Final
 
 from twisted.internet.defer import Deferred, ensureDeferred
 
@@ -24,18 +25,6 @@ PAUSE_SECONDS: Final = 10.0
 """A pause ends by itself after this time, in case its backup was killed."""
 DRAIN_SECONDS: Final = 3.0
 """Long enough for a transaction to be aborted and its locks to be released."""
-
-
-class _Pause(NamedTuple):
-    """A pause in one term of this leader.
-
-    Attributes:
-        arrivals: how many shards had arrived when no lock was left; None before that moment.
-    """
-
-    term: int
-    until: float
-    arrivals: int | None = None
 
 
 class BackupPauses(Handlers):
@@ -60,7 +49,7 @@ class BackupPauses(Handlers):
         self._machine = machine
         self._long_polls = long_polls
         self._is_locking = is_locking
-        self._pauses: dict[int, _Pause] = {}
+        self._ends: dict[int, float] = {}
         self._copying = 0
 
     @property
@@ -70,7 +59,10 @@ class BackupPauses(Handlers):
 
     def is_paused(self) -> bool:
         """Return whether no lock may be taken, and no shard be copied."""
-        return bool(self._pauses and self._present())
+        if self._ends:
+            now = self._long_polls.clock.seconds()
+            self._ends = {number: end for number, end in self._ends.items() if now < end}
+        return bool(self._ends)
 
     @contextmanager
     def copying(self) -> Iterator[None]:
@@ -80,48 +72,42 @@ class BackupPauses(Handlers):
             yield
         finally:
             self._copying -= 1
-            if self._pauses:
+            if self._ends:
                 self._long_polls.check()
 
     def pause(self, body: bytes) -> Deferred[Any]:
         """Handle ADM_PAUSE."""
         request = PAUSE_REQUESTS.decode(body)
         wrong = self._wrong_server(self._gid, request.gid) or self._wrong_cluster(request.cluster)
+        if not wrong and request.ends:
+            self._end(request.number)
         if refused := wrong or self._refer_to_leader():
             return refused
-        if not request.ends:
-            return ensureDeferred(self._begin(request.number))
-        pause = self._end(request.number)
-        return self._answer(Done(pause is not None and pause.arrivals == self._machine.arrivals))
+        return self._counts(self._term()) if request.ends else ensureDeferred(self._begin(request.number))
 
     async def _begin(self, number: int) -> Any:
-        pause = _Pause(self._term(), self._long_polls.clock.seconds() + PAUSE_SECONDS)
-        self._present()[number] = pause
+        term, self._ends[number] = self._term(), self._long_polls.clock.seconds() + PAUSE_SECONDS
         # The log of a new leader can contain locks that it has not applied yet.
         confirmed = await self._read(Read(()), unchanged)
         if confirmed == ():
             await self._long_polls.wait_until(lambda: self._is_drained() and not self._copying, DRAIN_SECONDS)
-            if self._is_drained() and number in self._present():
-                self._pauses[number] = pause._replace(arrivals=self._machine.arrivals)
-                return Done(True)
+            if self._is_drained():
+                return await self._counts(term)
         self._end(number)
         return confirmed or Done(False)
 
-    def _end(self, number: int) -> _Pause | None:
-        pause = self._present().pop(number, None)
+    def _end(self, number: int) -> None:
+        self._ends.pop(number, None)
         self._long_polls.check()
-        return pause
 
     def _is_drained(self) -> bool:
         return not self._is_locking() and not self._machine.spanning.has_locks
 
-    def _present(self) -> dict[int, _Pause]:
-        """Return the pauses, after deleting those that are over. In another term, other leaders may have locked."""
-        now, term = self._long_polls.clock.seconds(), self._term()
-        self._pauses = {key: pause for key, pause in self._pauses.items() if pause.term == term and now < pause.until}
-        return self._pauses
+    def _counts(self, term: int) -> Deferred[Any]:
+        """Answer with the counts. They are comparable only within a term: a follower can skip entries by a snapshot."""
+        return self._answer(Done((term, self._machine.spanning.locked, self._machine.arrivals)))
 
     def _term(self) -> int:
-        """Return the term in which this member leads; -1 if it does not."""
         replica = self._replica()
-        return replica.standing.term if replica is not None and replica.is_leader else -1
+        assert replica is not None
+        return replica.standing.term

@@ -42,6 +42,7 @@ from twisted_kv.state_machine.commands import (
     decode_write,
 )
 from twisted_kv.state_machine.configuration import Configuration, shard_of
+from twisted_kv.state_machine.feature_level import SPANNING_LEVEL
 from twisted_kv.state_machine.group.group_state import Controllers
 from twisted_kv.state_machine.keys.transaction_checks import check_request, check_spanning, check_transaction
 from twisted_kv.state_machine.move_commands import (
@@ -291,8 +292,9 @@ class GroupHandlers(Handlers):
                 await deferLater(self._clock, 0)
             elif answer.state == "handing" and not frozen:
                 frozen = True
+                freeze = Freeze(query.shard, query.num, query.level < SPANNING_LEVEL <= self._machine.level)
                 try:
-                    await replica.submit(GROUP_COMMANDS.encode(Freeze(query.shard, query.num)))
+                    await replica.submit(GROUP_COMMANDS.encode(freeze))
                 except (NotLeader, Overloaded) as error:
                     return self._refusal(error, replica)
                 except (LeadershipLost, Overwritten):

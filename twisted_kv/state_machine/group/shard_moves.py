@@ -204,7 +204,9 @@ class ShardMoves:
         copy = self._shard_table.find(command.shard, command.num)
         if copy is None:
             return IGNORED
-        self._apply_event(copy, Frozen())
+        keys = copy.contents.keys
+        if not (command.spares_transactions and (keys.locks.rows or keys.homed.rows)):
+            self._apply_event(copy, Frozen())
         return APPLIED if isinstance(copy.state, Leaving) else IGNORED
 
     def drop(self, command: Drop) -> Done | Refused:

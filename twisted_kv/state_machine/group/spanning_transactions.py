@@ -41,8 +41,8 @@ from twisted_kv.state_machine.shards.shard import TOO_MANY_RESULTS, Shard
 from twisted_kv.state_machine.shards.shard_table import ShardTable
 from twisted_kv.state_machine.transactions import TRANSACTIONS, Transaction
 
-OPEN_MAX: Final = 256
-"""Open transactions of one home."""
+OPEN_MAX = 256
+"""Open transactions of one home. Tests lower it."""
 
 _DONE: Final = Done()
 _TOO_MANY_OPEN: Final = Refused("Overloaded", f"{OPEN_MAX} transactions of this shard wait for other groups")
@@ -56,6 +56,7 @@ class SpanningTransactions:
 
     Attributes:
         begun, decided, aborted: transactions over several groups since this object was created; not part of the state.
+        locked: locks that were taken, likewise.
     """
 
     def __init__(self, shard_table: ShardTable, group_state: GroupState, wrong_group: Callable[[int], WrongGroup]):
@@ -69,7 +70,7 @@ class SpanningTransactions:
             Forget: self._forget,
             AskHome: self.answer,
         }
-        self.begun = self.decided = self.aborted = 0
+        self.begun = self.decided = self.aborted = self.locked = 0
 
     # ── requests of clients ────────────────────────────────────────────────────────────────────────
 
@@ -154,6 +155,7 @@ class SpanningTransactions:
             locks.append((keys, LockedPart(keys.revision, encoded, step.caller, _leases_of(keys, footprint))))
         for keys, lock in locks:
             keys.locks.set(step.id, lock)
+        self.locked += len(locks)
         return _DONE
 
     def vote(self, step: LockPart, part: Transaction, shards: Iterable[int]) -> Outcome | None:
