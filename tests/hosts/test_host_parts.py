@@ -10,14 +10,14 @@ from cryptography import x509
 from hypothesis import given
 from hypothesis import strategies as st
 from msgspec.structs import replace
-from twisted.internet.defer import ensureDeferred
+from twisted.internet.defer import ensureDeferred, fail, succeed
 from twisted.internet.task import Clock
 
 from twisted_kv.admin.certs import utc_now
 from twisted_kv.client_environment import CredentialsFile, find_controllers, find_credentials, read_credentials_file
 from twisted_kv.constants import PLACES_MAX
 from twisted_kv.credentials import load_security
-from twisted_kv.errors import BadRequest, StartRefused
+from twisted_kv.errors import BadRequest, StartRefused, Unavailable
 from twisted_kv.hosts.certificates import HostCertificates
 from twisted_kv.hosts.host_directory import HostDirectory
 from twisted_kv.hosts.messages import (
@@ -31,11 +31,13 @@ from twisted_kv.hosts.messages import (
     SupervisorReport,
 )
 from twisted_kv.hosts.processes import free_memory
+from twisted_kv.hosts.supervisor import RETRY_SECONDS, HostRecord, ProcessState, Supervisor
 from twisted_kv.hosts.tokens import JoinToken, parse_token
 from twisted_kv.server import host_start
 from twisted_kv.server_settings import BadSettings, settings_from
 from twisted_kv.state_machine.hosts import HostAddress, HostRow, PlacementSettings
 from twisted_kv.transport.broker import UNAUTHENTICATED
+from twisted_kv.transport.protocol import IAM, Iam
 from twisted_kv.transport.tls import identity_of
 
 TOKEN = JoinToken(("tls:10.0.0.1:7000",), "0123456789ab", bytes(32), "secret")
@@ -158,3 +160,23 @@ def test_removing_the_last_host_of_one_of_three_zones_is_warned_of(zones, surviv
     hosts = [HostSummary("", str(id), "", zone.strip(), 1, "active", 0, 0, 0, ()) for id, zone in enumerate(zones)]
     overview = Overview("", PlacementSettings(), tuple(hosts), (), 1, survives_zone, ())
     assert ("no longer survive the failure of a whole zone" in overview.zone_warning({"0"})) == warns
+
+
+def test_a_host_learns_from_its_own_controller_where_the_leader_has_moved():
+    """After all addresses have changed, the others contact this host, and it has nobody else to ask."""
+    moved, asked, clock = "tls:10.9.9.2:7001", [], Clock()
+
+    def call_leader(endpoints, *_):
+        asked.append(endpoints)
+        return fail(Unavailable("none of them leads"))
+
+    def answer_who(endpoint, *_):
+        assert endpoint == FIRST.address.endpoint(FIRST.servers[0].slot)
+        return succeed(IAM.encode(Iam(0, 1, "x", "c", voters=((1, "tls:old:7001"), (2, moved)))))
+
+    record = HostRecord("", Assignment("c", FIRST, {0: {1: "tls:old:7001", 2: "tls:former:7001"}}))
+    servers = SimpleNamespace(run=lambda *_: None, state=lambda _: ProcessState(True), free_bytes=lambda: (0, 0))
+    supervisor = Supervisor(record, lambda _: None, servers, None, clock)
+    ensureDeferred(supervisor.run(SimpleNamespace(call=answer_who), call_leader, lambda: succeed(None)))
+    clock.advance(RETRY_SECONDS)
+    assert asked == [("tls:10.0.0.1:7001", "tls:former:7001"), ("tls:10.0.0.1:7001", moved)]

@@ -268,14 +268,21 @@ class Supervisor:
         await deferLater(self._clock, RETRY_SECONDS)
 
     async def _ask_contacts(self, network: INetwork, contacts: Sequence[str]) -> None:
-        """Learn new addresses of the controllers while they have no leader that could tell them."""
-        for contact in contacts:
+        """Learn new addresses of the controllers, since their leader cannot be reached to tell them.
+
+        The controller of this host is asked too: the other controllers connect to it from their new addresses.
+        """
+        row, found = self.record.row, dict[int, str]()
+        own = [row.address.endpoint(server.slot) for server in row.needed_servers if server.gid == CONTROLLERS]
+        for contact in (*own, *contacts):
             with suppress(NotSent, LostAnswer, Malformed):
                 known = IAM.decode(await network.call(contact, WHO, WHO_REQUEST.encode(Who()), ENROLL_SECONDS))
-                assignment = self.record.assignment
-                if known.gid == CONTROLLERS and known.cluster == assignment.cluster:
-                    peers = assignment.peers | {CONTROLLERS: assignment.peers.get(CONTROLLERS, {}) | dict(known.voters)}
-                    self._replace_record(replace(self.record, assignment=replace(assignment, peers=peers)))
+                if known.gid == CONTROLLERS and known.cluster == self.record.assignment.cluster:
+                    found |= {node: endpoint for node, endpoint in known.voters if endpoint}
+        if found:
+            assignment = self.record.assignment
+            peers = assignment.peers | {CONTROLLERS: assignment.peers.get(CONTROLLERS, {}) | found}
+            self._replace_record(replace(self.record, assignment=replace(assignment, peers=peers)))
 
     def _store(self, assignment: Assignment) -> None:
         if self._warning_seconds != WARNING_SECONDS:
