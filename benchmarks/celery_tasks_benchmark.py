@@ -11,7 +11,7 @@ from typing import Final
 import click
 
 from benchmarks.child_processes import STOP_SECONDS, Failed
-from benchmarks.measurement import Results, Workspace, run_measurement
+from benchmarks.measurement import Results, Workspace, out_option, run_measurement
 from benchmarks.peers.measured_system import python
 from benchmarks.redis_clients_benchmark import Sample, System, cpu_seconds, start_systems, tables
 
@@ -38,7 +38,7 @@ def run_tasks(workspace: Workspace, system: System, count: int) -> Sample:
 @click.option("--rounds", default=3, type=click.IntRange(1))
 @click.option("--tasks", default=1000, type=click.IntRange(1), help="Number of tasks in each measurement.")
 @click.option("--processes", default=4, type=click.IntRange(1), help="Processes of the worker.")
-@click.option("--out", type=click.Path(file_okay=False, path_type=Path), help="Results; default: a new directory.")
+@out_option
 def command(rounds: int, tasks: int, processes: int, out: Path | None) -> int:
     """Measure how many tasks Celery completes in a second; it needs Celery, and the programs of Redis in PATH.
 

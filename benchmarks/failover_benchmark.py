@@ -18,7 +18,7 @@ import click
 from benchmarks.child_processes import Children, Failed
 from benchmarks.command_line import list_of
 from benchmarks.load_task_and_outcome import TIMEOUT_SECONDS, Outcome, Task
-from benchmarks.measurement import Results, Workspace, run_measurement
+from benchmarks.measurement import Results, Workspace, out_option, run_measurement
 from benchmarks.outages import Outage, Summary, outage_of
 from benchmarks.peers.etcd import Etcd
 from benchmarks.peers.measured_system import Missing, Replicated
@@ -221,7 +221,7 @@ def description(plan: Plan) -> str:
 @click.option("--period", default=5.0, type=click.FloatRange(2 * DOWN_SECONDS), help="Seconds between two signals.")
 @click.option("--clients", default=16, type=click.IntRange(1), help="Closed loops of puts.")
 @click.option("--value", default=256, type=click.IntRange(1), help="Bytes of a value.")
-@click.option("--out", type=click.Path(file_okay=False, path_type=Path), help="Results; default: a new directory.")
+@out_option
 def command(
     peers: list[str],
     signal_name: str,

@@ -16,7 +16,7 @@ import click
 
 from benchmarks.cpu_quota import Quotas
 from benchmarks.idle_controllers import Idle, idle, idle_table
-from benchmarks.measurement import Results, Workspace, run_measurement
+from benchmarks.measurement import Results, Workspace, out_option, run_measurement
 from benchmarks.our_cluster import Cluster
 from benchmarks.overload_benchmark import KEYS, FloodPlan, fill, run_load
 from benchmarks.report import Table
@@ -129,7 +129,7 @@ def numbers(_: click.Context, __: click.Parameter, text: str) -> list[int]:
 @click.option("--warmup", default=4.0, type=click.FloatRange(0), help="Seconds before each measurement.")
 @click.option("--seconds", default=10.0, type=click.FloatRange(1), help="Duration of each measurement.")
 @click.option("--value", default=256, type=click.IntRange(1), help="Bytes of a value.")
-@click.option("--out", type=click.Path(file_okay=False, path_type=Path), help="Results; default: a new directory.")
+@out_option
 def command(
     groups: list[int],
     idle_groups: list[int],

@@ -16,7 +16,7 @@ import click
 from benchmarks.child_processes import Failed
 from benchmarks.load_task_and_outcome import TIMEOUT_SECONDS
 from benchmarks.machine import cpu_seconds_of
-from benchmarks.measurement import Results, Workspace, run_measurement
+from benchmarks.measurement import Results, Workspace, out_option, run_measurement
 from benchmarks.peers.measured_system import python
 from benchmarks.report import Table
 from twisted_kv.admin.local_cluster import twistd
@@ -75,7 +75,7 @@ def keys_in(shards: Sequence[int], number_of_shards: int) -> list[str]:
 @click.command(context_settings={"help_option_names": ["-h", "--help"], "show_default": True})
 @click.option("--replicas", default=3, type=click.IntRange(1, HOSTS))
 @click.option("--idle", default=15.0, type=click.FloatRange(1), help="Seconds for which the supervisors are measured.")
-@click.option("--out", type=click.Path(file_okay=False, path_type=Path), help="Results; default: a new directory.")
+@out_option
 def command(replicas: int, idle: float, out: Path | None) -> int:
     """Measure a cluster of four hosts with TLS; it needs Linux and the extra tls.
 

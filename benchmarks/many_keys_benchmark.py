@@ -15,7 +15,7 @@ import click
 from benchmarks.child_processes import Children, Failed
 from benchmarks.load_task_and_outcome import TIMEOUT_SECONDS, Task
 from benchmarks.machine import bytes_on_disk, memory_bytes_of
-from benchmarks.measurement import Results, Workspace, run_measurement
+from benchmarks.measurement import Results, Workspace, out_option, run_measurement
 from benchmarks.peers.measured_system import python
 from benchmarks.peers.ours import Ours
 from benchmarks.report import Table
@@ -169,7 +169,7 @@ def _longest_pause_ms(statuses: list[Status]) -> float:
 @click.command(context_settings={"help_option_names": ["-h", "--help"], "show_default": True})
 @click.option("--keys", default=1_000_000, type=click.IntRange(10), help="Number of keys.")
 @click.option("--value", default=256, type=click.IntRange(2), help="Bytes of a value.")
-@click.option("--out", type=click.Path(file_okay=False, path_type=Path), help="Results; default: a new directory.")
+@out_option
 def command(keys: int, value: int, out: Path | None) -> int:
     """Measure a group with many keys: memory, disk space, restarts, and the copy to a new member.
 

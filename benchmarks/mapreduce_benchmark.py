@@ -17,7 +17,7 @@ import click
 from benchmarks.child_processes import Failed
 from benchmarks.load_task_and_outcome import TIMEOUT_SECONDS
 from benchmarks.machine import cpu_seconds_of
-from benchmarks.measurement import Results, Workspace, run_measurement
+from benchmarks.measurement import Results, Workspace, out_option, run_measurement
 from benchmarks.peers.measured_system import python
 from benchmarks.report import Table
 from twisted_kv.admin.local_cluster import free_ports, twistd
@@ -74,7 +74,7 @@ def table(samples: Sequence[Sample]) -> Table:
 @click.command(context_settings={"help_option_names": ["-h", "--help"], "show_default": True})
 @click.option("--rounds", default=3, type=click.IntRange(1))
 @click.option("--texts", default=1000, type=click.IntRange(1), help="Number of texts, of about 100 kB each.")
-@click.option("--out", type=click.Path(file_okay=False, path_type=Path), help="Results; default: a new directory.")
+@out_option
 def command(rounds: int, texts: int, out: Path | None) -> int:
     """Measure a word count, and check that all programs have the same result; it needs the extra mapreduce.
 

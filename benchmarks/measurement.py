@@ -18,6 +18,10 @@ from benchmarks.machine import describe_machine
 from benchmarks.our_cluster import version
 from benchmarks.report import Table
 
+out_option = click.option(
+    "--out", type=click.Path(file_okay=False, path_type=Path), help="Results; default: a new directory."
+)
+
 
 @dataclass(frozen=True)
 class Workspace:

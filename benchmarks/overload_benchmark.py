@@ -20,7 +20,7 @@ from benchmarks.cpu_quota import Quotas
 from benchmarks.load_task_and_outcome import TIMEOUT_SECONDS, Task
 from benchmarks.loads.flood import OverloadTask
 from benchmarks.machine import cpu_seconds_of
-from benchmarks.measurement import Results, Workspace, run_measurement
+from benchmarks.measurement import Results, Workspace, out_option, run_measurement
 from benchmarks.our_cluster import Cluster
 from benchmarks.peers.measured_system import python
 from benchmarks.report import Table
@@ -249,7 +249,7 @@ def multiples(_: click.Context, __: click.Parameter, text: str) -> tuple[float, 
 @click.option("--warmup", default=5.0, type=click.FloatRange(0), help="Seconds before each measurement.")
 @click.option("--seconds", default=15.0, type=click.FloatRange(0, min_open=True), help="Duration of each measurement.")
 @click.option("--value", default=256, type=click.IntRange(1), help="Bytes of a value.")
-@click.option("--out", type=click.Path(file_okay=False, path_type=Path), help="Results; default: a new directory.")
+@out_option
 def command(
     times: tuple[float, ...],
     share: float,

@@ -16,7 +16,7 @@ import click
 from benchmarks.child_processes import Failed
 from benchmarks.load_task_and_outcome import TIMEOUT_SECONDS
 from benchmarks.machine import cpu_seconds_of
-from benchmarks.measurement import Results, Workspace, run_measurement
+from benchmarks.measurement import Results, Workspace, out_option, run_measurement
 from benchmarks.our_cluster import Cluster
 from benchmarks.peers.measured_system import Missing
 from benchmarks.peers.redis import Redis
@@ -149,7 +149,7 @@ def tables(samples: Sequence[Sample]) -> list[Table]:
 @click.option("--seconds", default=0.8, type=click.FloatRange(0), help="Approximate duration of each measurement.")
 @click.option("--keys", default=20_000, type=click.IntRange(1), help="Number of keys, which are chosen at random.")
 @click.option("--value", default=256, type=click.IntRange(1), help="Bytes of a value.")
-@click.option("--out", type=click.Path(file_okay=False, path_type=Path), help="Results; default: a new directory.")
+@out_option
 def command(rounds: int, seconds: float, keys: int, value: int, out: Path | None) -> int:
     """Measure GET and SET with redis-benchmark; it needs the programs of Redis in PATH.
 

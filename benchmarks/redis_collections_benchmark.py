@@ -11,7 +11,7 @@ from typing import Any, Final
 import click
 import redis
 
-from benchmarks.measurement import Results, Workspace, run_measurement
+from benchmarks.measurement import Results, Workspace, out_option, run_measurement
 from benchmarks.redis_clients_benchmark import Sample, System, run_benchmark, start_systems
 from benchmarks.report import Table
 
@@ -49,7 +49,7 @@ def tables(samples: dict[tuple[str, str], list[tuple[Sample, Sample]]], large: i
 @click.option("--rounds", default=3, type=click.IntRange(1))
 @click.option("--members", default=1_000_000, type=click.IntRange(SMALL + 1), help="Size of the large collections.")
 @click.option("--commands", default=200, type=click.IntRange(1), help="In a measurement with one connection.")
-@click.option("--out", type=click.Path(file_okay=False, path_type=Path), help="Results; default: a new directory.")
+@out_option
 def command(rounds: int, members: int, commands: int, out: Path | None) -> int:
     """Measure commands on one member with redis-benchmark; it needs the programs of Redis in PATH.
 

@@ -18,7 +18,7 @@ import click
 from benchmarks.child_processes import Failed
 from benchmarks.load_task_and_outcome import TIMEOUT_SECONDS
 from benchmarks.loads.shard_move import Move
-from benchmarks.measurement import Results, Workspace, run_measurement
+from benchmarks.measurement import Results, Workspace, out_option, run_measurement
 from benchmarks.our_cluster import Cluster
 from benchmarks.peers.measured_system import python
 from benchmarks.report import Table
@@ -176,7 +176,7 @@ def _p99(moved: Any, stream: str) -> str:
 )
 @click.option("--quiet", default=10.0, type=click.FloatRange(1), help="Seconds of load before and after the move.")
 @click.option("--saturation", default=5.0, type=click.FloatRange(1), help="Seconds for measuring the highest rate.")
-@click.option("--out", type=click.Path(file_okay=False, path_type=Path), help="Results; default: a new directory.")
+@out_option
 def command(
     kills: tuple[str, ...], keys: int, value: int, share: float, quiet: float, saturation: float, out: Path | None
 ) -> int:

@@ -17,7 +17,7 @@ import click
 from benchmarks.child_processes import Failed
 from benchmarks.load_task_and_outcome import TIMEOUT_SECONDS
 from benchmarks.loads.transfers import ONE_SHARD, PLACEMENTS, TransferSample, TransferTask
-from benchmarks.measurement import Results, Workspace, run_measurement
+from benchmarks.measurement import Results, Workspace, out_option, run_measurement
 from benchmarks.our_cluster import Cluster
 from benchmarks.peers.measured_system import python
 from benchmarks.report import Table
@@ -50,7 +50,7 @@ def table(samples: Sequence[TransferSample]) -> Table:
 @click.option("--rounds", default=5, type=click.IntRange(1))
 @click.option("--callers", default=64, type=click.IntRange(1), help="Callers of one Clerk, in a closed loop.")
 @click.option("--seconds", default=3.0, type=click.FloatRange(0.1), help="Duration of each turn.")
-@click.option("--out", type=click.Path(file_okay=False, path_type=Path), help="Results; default: a new directory.")
+@out_option
 def command(rounds: int, callers: int, seconds: float, out: Path | None) -> int:
     """Measure transfers between two keys: in one shard, in one group, and in two groups.
 
