@@ -49,6 +49,10 @@ OUTBOX_BYTES_MAX: Final = 32 * MIB
 CONNECTIONS_DEFAULT_MIN: Final = 800
 CONNECTIONS_DEFAULT_MAX: Final = 10_000
 
+# Large collections of Redis consist of several keys (redis/execution/stored_keys), which a restore writes in order.
+REDIS_PAGE_MARK: Final = "\uffff"
+REDIS_REGISTER: Final = "{redis:paged}"
+
 # Consensus cores count time in ticks.
 TICK_SECONDS: Final = 0.05
 HEARTBEAT_TICKS: Final = 2

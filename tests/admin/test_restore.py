@@ -24,6 +24,7 @@ from twisted_kv.admin.import_formats import parse_line
 from twisted_kv.admin.restore import RestoreCounts, following_revision, raise_revisions, restore
 from twisted_kv.cli.all_commands import cli
 from twisted_kv.cli.command_runner import call_interruptibly
+from twisted_kv.constants import REDIS_PAGE_MARK, REDIS_REGISTER
 from twisted_kv.errors import CommandRefused, Unavailable
 from twisted_kv.state_machine.commands import Scanned
 from twisted_kv.state_machine.configuration import GroupEntry, empty_configuration, next_configuration, shard_of
@@ -270,6 +271,19 @@ def test_locks_are_free_and_times_to_live_go_on_after_a_restore(tmp_path: Path) 
         new.pass_time(40)
         assert new.run(other.get("limit/ann", None)) is None
         assert new.run(other.get("setting", None)) == "blue"
+
+
+def test_a_collection_of_redis_is_written_before_its_pages_and_its_entry_in_the_register(tmp_path: Path) -> None:
+    """A listener that sweeps during the restore would otherwise delete the pages, or forget them."""
+    names = [f"redis:{number}" for number in range(10)]
+    stages = [names, [name + REDIS_PAGE_MARK for name in names], [REDIS_REGISTER + name for name in names]]
+    with SimulatedCluster(groups=1, members=1, controllers=1, shards=4) as old:
+        old.run(old.clerk().put_many({key: "" for keys in reversed(stages) for key in keys}))
+        archive = take_backup(old, tmp_path / "b")
+    with SimulatedCluster(groups=1, members=1, controllers=1, shards=1) as new:
+        clerk = restore_into(new, archive, datetime(2026, 1, 1, tzinfo=UTC))
+        revisions = [each for keys in stages for each in sorted(new.run(clerk.entry(key)).revision for key in keys)]
+    assert revisions == sorted(revisions)
 
 
 def test_the_tokens_of_locks_never_go_back(tmp_path: Path) -> None:

@@ -11,6 +11,7 @@ from __future__ import annotations
 from collections.abc import Awaitable, Callable, Iterator
 from dataclasses import dataclass
 from datetime import datetime, timedelta
+from functools import partial
 from operator import call
 from random import Random
 from typing import Any, Final, Literal
@@ -26,7 +27,7 @@ from twisted_kv.admin.waiting import wait_for_all
 from twisted_kv.client.clerk import Clerk
 from twisted_kv.client.controller_clerk import ControllerClerk
 from twisted_kv.client.routing.leader_pool import LeaderPool
-from twisted_kv.constants import UNKNOWN_NAME
+from twisted_kv.constants import REDIS_PAGE_MARK, REDIS_REGISTER, UNKNOWN_NAME
 from twisted_kv.errors import BadRequest, CommandRefused, KVError, Unavailable
 from twisted_kv.interfaces import INetwork
 from twisted_kv.state_machine.configuration import Configuration
@@ -37,6 +38,7 @@ from twisted_kv.state_machine.transactions import OLD_SERVERS
 from twisted_kv.transport.protocol import ADM_REVISIONS
 
 RETRY_SECONDS: Final = 0.2
+_STAGES: Final = 3
 LEVEL_SECONDS: Final = 3.0
 """New controllers need a moment to raise their feature level."""
 RestoreMode = Literal["empty", "merge", "overwrite"]
@@ -140,6 +142,15 @@ def _count_keys(archive: Archive, there: dict[str, int], value_bytes_max: int) -
     return found
 
 
+def _stage_of(key: str) -> int:
+    """Return when a key is written.
+
+    A listener for Redis deletes the pages of a collection if it finds them before their key, and the entry in its
+    register if it finds that before the pages. So the keys come first, then the pages, then the register.
+    """
+    return 2 if key.startswith(REDIS_REGISTER) else int(REDIS_PAGE_MARK in key)
+
+
 class _KeyWriter:
     """Writes the keys, while it reads the files for the second time."""
 
@@ -161,18 +172,28 @@ class _KeyWriter:
         self._timeout = timeout
         self._on_progress = on_progress
         self._processed = 0
+        self._stages = {0}
 
     async def run(self, run_read: RunRead) -> None:
-        items = (item for facts in self._archive.manifest.shards for item in self._archive.read_shard(facts))
         try:
-            while batch := run_read(lambda: self._next_batch(items)):
-                await self._put(batch)
-                self._on_progress(self._processed)
+            for stage in range(_STAGES):
+                items = self._read(stage)
+                while stage in self._stages and (batch := run_read(partial(self._next_batch, items))):
+                    await self._put(batch)
+                    self._on_progress(self._processed)
         except DamagedBackup as damaged:  # all files could be read before
             raise CommandRefused(
                 f"{damaged.path} cannot be read again ({damaged.reason}): {self._describe_rest()}"
             ) from None
         self._on_progress(self._processed)
+
+    def _read(self, stage: int) -> Iterator[StoredKey]:
+        """Yield the keys of a stage, and note which other stages have keys."""
+        for facts in self._archive.manifest.shards:
+            for stored in self._archive.read_shard(facts):
+                self._stages.add(own := _stage_of(stored.key))
+                if own == stage:
+                    yield stored
 
     def _next_batch(self, items: Iterator[StoredKey]) -> list[StoredKey]:
         """Read the next keys that have to be written; none at the end."""
