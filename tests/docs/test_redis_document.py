@@ -134,14 +134,16 @@ def test_users_log_in_over_tls(tmp_path: Path) -> None:
         administrator = connect(port, **tls, ssl_certfile=f"{alice}.pem", ssl_keyfile=f"{alice}.key")
         assert administrator.set("other", bytes(2_000_000)) and administrator.get("other") == bytes(2_000_000)
         secret = run(block_with("user set"))
-        site = connect(port, **tls, db=1, username="site", password=secret)
+        site = connect(port, **tls, username="site", password=secret)
         assert site.ping()
         for _ in range(20 * SECONDS_MAX):  # until the group has the new user
             if site.pipeline(transaction=False).incr("n").execute(raise_on_error=False) == [1]:
                 break
-        assert run("twisted-kv get '{redis:1}n'") == "1"
+        assert run("twisted-kv get redis:n") == "1"
+        (tmp_path / "publish.py").write_text(block_with("rediss:").replace("6379", str(port)))
+        assert run(f"PASSWORD={secret} {sys.executable} publish.py") == "0"
         with pytest.raises(redis.exceptions.NoPermissionError):
-            connect(port, **tls, username="site", password=secret).get("other")
+            connect(port, **tls, db=1, username="site", password=secret).get("other")
         for options in ({}, {"username": "site", "password": "wrong"}):
             with pytest.raises(redis.AuthenticationError):
                 redis.Redis("127.0.0.1", port, socket_timeout=SECONDS_MAX, retry=None, **tls, **options).get("other")

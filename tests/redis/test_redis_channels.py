@@ -4,6 +4,7 @@ import pytest
 from simulated_redis import Connection, SimulatedRedis
 
 from twisted_kv.redis import connection
+from twisted_kv.redis.execution import channels
 
 
 @pytest.mark.parametrize("publisher", [0, 1])
@@ -26,6 +27,17 @@ def test_messages_reach_all_listeners_once_and_in_order(listeners: list[Simulate
         [b"message", b"a", b"6"],
     ]
     assert listeners[0].stored_keys() == ["redis:k"]
+
+
+def test_own_messages_do_not_each_cost_a_request(
+    server: SimulatedRedis, client: Connection, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(channels, "PAUSE_SECONDS", 60)
+    subscriber, asked, ask = server.connect(), [], channels.next_changes
+    subscriber.ask("SUBSCRIBE a")
+    monkeypatch.setattr(channels, "next_changes", lambda *arguments: asked.append(1) or ask(*arguments))
+    assert [client.ask("PUBLISH a 1") for _ in range(5)] == [1] * 5
+    assert len(subscriber.received()) == 5 and not asked
 
 
 def test_a_transaction_that_fails_publishes_nothing(server: SimulatedRedis, client: Connection) -> None:

@@ -4,14 +4,18 @@ from simulated_redis import Connection, SimulatedRedis
 
 
 def test_a_user_lists_unblocks_and_ends_only_own_connections(server: SimulatedRedis, client: Connection) -> None:
-    blocked, stranger = server.connect(), server.log_in("bob", (), ())
+    blocked, other_user = server.connect(), server.log_in("bob", (), ())
     id_ = blocked.ask("CLIENT ID")
     blocked.send("BLPOP a 0", "BLPOP a 0")
     assert blocked.received() == [] and b" flags=b " in client.ask(f"CLIENT LIST ID {id_}")
-    stranger.check((f"CLIENT UNBLOCK {id_}", 0), ("CLIENT KILL TYPE normal", 0), ("ACL WHOAMI", b"bob"))
+    other_user.check((f"CLIENT UNBLOCK {id_}", 0), ("CLIENT KILL TYPE normal", 0), ("ACL WHOAMI", b"bob"))
     assert client.ask(f"CLIENT UNBLOCK {id_} ERROR") == 1 and blocked.received()[0].startswith("-UNBLOCKED")
     assert client.ask("CLIENT KILL TYPE normal") == 1 and not blocked.transport.connected
-    assert stranger.transport.connected and not server.shared.waiters.count
+    assert other_user.transport.connected and not server.shared.waiters.count
+
+
+def test_wait_returns_at_once(client: Connection) -> None:
+    client.check(("WAIT 1 0", 0), ("WAIT all 0", "-ERR value is not an integer or out of range"))
 
 
 def test_replies_can_be_left_out(client: Connection) -> None:

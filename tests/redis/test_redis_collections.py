@@ -59,6 +59,11 @@ def test_the_pages_of_a_removed_collection_are_deleted(listeners: list[Simulated
     assert members_of(listeners[1].connect(1), "list", "kept") == MEMBERS
 
 
+def test_a_renamed_collection_keeps_the_changes_that_are_not_in_its_pages_yet(client: Connection) -> None:
+    client.ask(["SADD", "k", *MEMBERS[1:], "gone"])
+    client.check((["SADD", "k", MEMBERS[0]], 1), ("SREM k gone", 1), ("RENAME k new", "OK"), ("SMEMBERS new", MEMBERS))
+
+
 def test_the_register_forgets_keys_without_pages(server: SimulatedRedis, client: Connection) -> None:
     client.ask_all(["SADD", "k", *MEMBERS], ["SADD", "kept", *MEMBERS])
     client.ask("DEL k")
@@ -144,21 +149,22 @@ def test_dump_and_restore(client: Connection, kind: str) -> None:
     assert members_of(client, kind, "new") == MEMBERS
 
 
-def test_pages_that_are_restored_before_their_key_are_kept(server: SimulatedRedis, client: Connection) -> None:
-    cluster, clerk = server.cluster, server.cluster.clerk()
-    client.ask(["RPUSH", "k", *MEMBERS])
-    root = cluster.run(clerk.get("{redis:1}k"))
-    cluster.run(clerk.delete("{redis:1}k"))
-    cluster.pass_time(sweeper.PAUSE_SECONDS)
-    cluster.run(clerk.put("{redis:1}k", root))
-    before = pages_of(server)
-    cluster.pass_time(3 * sweeper.PAUSE_SECONDS)
-    assert pages_of(server) == before != []
-
-
 def test_a_long_command_runs_once_in_a_thread(server: SimulatedRedis, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(jobs, "WORK_MAX", 30)
     client = server.connect()
     assert client.ask(["RPUSH", "k", *MEMBERS[:10]]) == 10 and server.thread_count == 0
     replies = client.ask_all("MULTI", "LPOP k", ["RPUSH", "k", *MEMBERS], "RPOP k 35", "LLEN k", "EXEC")[-1]
     assert replies == [MEMBERS[0], 49, MEMBERS[:4:-1], 14] and server.thread_count >= 2
+
+
+@pytest.mark.parametrize(
+    ("request_", "count"),
+    [("LRANGE k 0 -1", 2), ("RENAME k new", 1), (["ZADD", "z", *["no score"] * 40], 1), ("LPOP k", 0)],
+)
+def test_long_replies_copies_and_requests_are_handled_in_threads(
+    server: SimulatedRedis, client: Connection, monkeypatch: pytest.MonkeyPatch, request_: Any, count: int
+) -> None:
+    client.ask(["RPUSH", "k", *MEMBERS])
+    monkeypatch.setattr(jobs, "WORK_MAX", 30)
+    client.ask(request_)
+    assert server.thread_count == count

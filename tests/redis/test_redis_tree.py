@@ -24,14 +24,14 @@ class Stored:
     def __init__(self) -> None:
         self.item = Item(b"", 0, "list", (EMPTY,))
         self.pages: dict[str, TreeNode] = {}
-        self.loaded: set[int] = set()
+        self.loaded: set[bytes] = set()
 
     @property
     def tree(self) -> Tree:
         return Tree(self.item.roots[0], self._load)
 
     def save(self, tree: Tree) -> PageChanges:
-        view = View(SimpleNamespace(cached_page=lambda key: (self.pages[key], 0)), 0)
+        view = View(SimpleNamespace(cached_page=self.pages.get), 0)
         changes = PageChanges(view, KEY, self.item, Item(b"", 0, "list", (tree.root,), self.item.pages))
         assert not changes.written.keys() & self.pages.keys(), "a page never changes"
         for key in changes.deleted:
@@ -42,26 +42,35 @@ class Stored:
         return changes
 
     def check_that_no_page_is_left_over(self) -> None:
-        self.tree.slice(0, len(self.tree))
-        assert len(self.loaded) == len(self.pages)
+        nodes = [*self.item.roots]
+        for node in nodes:
+            references = node.values if node.height else []
+            assert all(len(reference) <= trees.PATCH_BYTES_MAX for reference in references)
+            nodes += [self._load(reference[: trees.NUMBER_BYTES]) for reference in references]
+        assert len(nodes) - 1 == len(self.pages)
 
-    def _load(self, number: int) -> TreeNode:
+    def _load(self, number: bytes) -> TreeNode:
         self.loaded.add(number)
-        return self.pages[f"{self.item.pages}{number:x}"]
+        return self.pages[self.item.pages + number.hex()]
 
 
-def test_keys(new_seed: int, monkeypatch: pytest.MonkeyPatch) -> None:
+@pytest.mark.parametrize("patch_bytes", [8, 40, 400])
+def test_keys(new_seed: int, monkeypatch: pytest.MonkeyPatch, patch_bytes: int) -> None:
+    monkeypatch.setattr(trees, "PATCH_BYTES_MAX", patch_bytes)
     monkeypatch.setattr(trees, "NODE_BYTES_MAX", 40)
     random, stored, twin = Random(new_seed), Stored(), {}
     keys = [bytes(random.choices(b"ab\0", k=random.choice([0, 2, 4, 6, 50]))) for _ in range(200)]
     for number in range(150):
         removed = random.choice([0.0, 0.5, 1.0])
-        chosen = random.sample(keys, random.choice([1, 3, 150]))
+        chosen = random.sample(keys, random.choice([1, 3, 3, 10, 150]))
         changes = {key: None if random.random() < removed else b"%d" % number for key in chosen}
         stored.save(stored.tree.update(changes))
         twin = {key: value for key, value in sorted((twin | changes).items()) if value is not None}
+        if number % 9 == 0:  # as a stream is trimmed
+            stored.save(stored.tree.splice(0, min(5, len(twin))))
+            twin = dict([*twin.items()][5:])
         stored.check_that_no_page_is_left_over()
-        assert stored.tree.slice(0, 999) == ([*twin], [*twin.values()])
+        assert (len(stored.tree), stored.tree.slice(0, 999)) == (len(twin), ([*twin], [*twin.values()]))
         for key in random.sample(keys, 5):
             assert (stored.tree.get(key), stored.tree.rank(key)) == (twin.get(key), sum(other < key for other in twin))
 
@@ -81,8 +90,15 @@ def test_positions(new_seed: int) -> None:
 def test_a_change_of_one_member_needs_one_path() -> None:
     stored = Stored()
     stored.save(stored.tree.update({b"%05d" % number: b"" for number in range(4096)}))
-    changed = stored.tree.update({b"02000": b"new"})
+    changed = stored.tree.update({b"02000": bytes(1000)})
     height = changed.root.height
     assert len(stored.loaded) == height <= math.log2(4096)
     changes = stored.save(changed)
     assert len(changes.written) == len(changes.deleted) == height
+
+
+def test_small_changes_share_the_writes_of_pages() -> None:
+    stored, keys = Stored(), [b"%05d" % number for number in range(4096)]
+    stored.save(stored.tree.update(dict.fromkeys(keys, b"")))
+    written = [len(stored.save(stored.tree.update({key: b"new"})).written) for key in Random(0).sample(keys, 300)]
+    assert 0 < sum(written) < 300 * stored.tree.root.height / 5

@@ -1,5 +1,7 @@
 from __future__ import annotations
 
+from types import SimpleNamespace
+
 import pytest
 
 from twisted_kv.errors import BadRequest, ValueTooLarge
@@ -25,7 +27,7 @@ def test_nothing_is_written_if_any_used_key_has_changed(count: int, changed: int
 
 
 def test_a_key_that_was_put_need_not_be_read() -> None:
-    view = View(None, 0)
+    view = View(SimpleNamespace(guess_key=lambda key, now: None), 0)
     view.put("a", b"1")
     assert view.get("a") == Item(b"1") and not view.must_load
     with pytest.raises(NotRead):

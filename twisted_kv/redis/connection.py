@@ -10,6 +10,7 @@ that wait for the store are cancelled when their client has given up.
 from __future__ import annotations
 
 from collections import deque
+from functools import partial
 from typing import Any, Final
 
 from twisted.internet.defer import CancelledError, Deferred, ensureDeferred
@@ -22,6 +23,7 @@ from zope.interface import implementer
 from twisted_kv.constants import CONNECTIONS_DEFAULT_MIN, MIB
 from twisted_kv.errors import KVError
 from twisted_kv.redis.dispatch import execute_next
+from twisted_kv.redis.execution.jobs import is_long
 from twisted_kv.redis.execution.key_reader import TURN_SECONDS
 from twisted_kv.redis.replies import RedisError, Reply, encode
 from twisted_kv.redis.requests import ProtocolError, Request, RequestParser
@@ -216,6 +218,8 @@ class RedisConnection(Protocol):
             elif _is_unknown(reply):
                 self._write(b"".join(parts))
                 raise reply
+            elif type(reply) is not str and type(reply) is not int and is_long(reply):
+                part = await self._listener.shared.background.run_in_thread(partial(encode, reply, protocol))
             else:
                 part = encode(reply, protocol)
             parts.append(part)

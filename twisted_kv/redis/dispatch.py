@@ -55,7 +55,7 @@ async def execute_next(client: RedisClient, requests: deque[Request]) -> list[Re
     try:
         command = COMMANDS.get(requests[0][0].lower())
         if command is None or client.login is None or client.multi is not None or _only_listens(client):
-            return await _execute_one(client, requests.popleft())
+            return await _execute_others(client, requests)
         with client.using_store() as store:
             if command.can_block:
                 return await _execute_blocking(client, store, make_job(command, requests.popleft(), client))
@@ -103,6 +103,7 @@ def _try_before_waiting(view: View, job: QueuedCommand) -> Reply:
     reply = job.reply(view)
     if type(reply) is Blocked:
         view.used = used
+        view.require_read(reply.keys)  # a wait could end before a wrong guess is noticed
     return reply
 
 
@@ -145,6 +146,18 @@ def _take_jobs(client: RedisClient, requests: deque[Request]) -> list[QueuedComm
 
 def _constant(reply: Reply) -> QueuedCommand:
     return QueuedCommand(lambda view: reply, ())
+
+
+async def _execute_others(client: RedisClient, requests: deque[Request]) -> list[Reply]:
+    """Execute one request. If it is part of a MULTI, go on up to EXEC, so that all replies share a packet."""
+    replies: list[Reply] = []
+    while True:
+        try:
+            replies += await _execute_one(client, requests.popleft())
+        except Exception as error:
+            replies.append(translated(error))
+        if client.multi is None or client.is_leaving or not requests:
+            return replies
 
 
 async def _execute_one(client: RedisClient, request: Request) -> list[Reply]:
@@ -255,6 +268,7 @@ OTHER_COMMANDS: Final[Mapping[bytes, tuple[Callable[..., Reply], int]]] = {
     b"info": (connection.info, -1),
     b"role": (lambda client: [b"master", 0, []], 1),
     b"lastsave": (lambda client: client.listener.shared.background.now() // 1000, 1),  # every write is saved
+    b"wait": (connection.wait, 3),
     b"command": (_describe_commands, -1),
     **{name: (partial(_run_subcommand, name), -2) for name in SUBCOMMANDS},
     **channels.SUBSCRIPTION_COMMANDS,

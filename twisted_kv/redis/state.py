@@ -14,6 +14,7 @@ from twisted_kv.redis.cursors import Cursors
 from twisted_kv.redis.execution.jobs import QueuedCommand
 from twisted_kv.redis.execution.shared import SharedParts
 from twisted_kv.redis.execution.stored_keys import PREFIXES
+from twisted_kv.redis.execution.view import Version
 from twisted_kv.redis.execution.waiters import Waiter
 from twisted_kv.redis.lua.processes import LoadedScripts, LuaProcesses
 from twisted_kv.redis.replies import Reply
@@ -99,7 +100,7 @@ class RedisClient:
     protocol: int = 2
     names: dict[bytes, bytes] = field(default_factory=dict)
     multi: Multi | None = None
-    watched: dict[str, int] = field(default_factory=dict)
+    watched: dict[str, Version] = field(default_factory=dict)
     subscriptions: dict[str, dict[bytes, None]] = field(default_factory=dict)
     is_blocked: bool = False
     waiter: Waiter | None = None

@@ -21,7 +21,7 @@ from twisted_kv.redis.execution.command_queue import CommandQueue, Queued, Repli
 from twisted_kv.redis.execution.jobs import QueuedCommand
 from twisted_kv.redis.execution.key_reader import KeyReader
 from twisted_kv.redis.execution.shared import SharedParts
-from twisted_kv.redis.execution.view import KEYS_MAX, View
+from twisted_kv.redis.execution.view import KEYS_MAX, Version, View
 from twisted_kv.redis.replies import OK, RedisError, Reply
 from twisted_kv.state_machine.key_shards import shards_of
 from twisted_kv.state_machine.transactions import OLD_SERVERS
@@ -44,7 +44,7 @@ class RedisStore:
         self._shared = shared
         self._clock = shared.background.clock
         self._now = shared.background.now
-        self._reader = KeyReader(clerk, shared.background, shared.pages)
+        self._reader = KeyReader(clerk, shared)
         self._queues: dict[object, CommandQueue] = {}
         self._ready: list[CommandQueue] = []
         self._timer: IDelayedCall | None = None
@@ -83,7 +83,7 @@ class RedisStore:
             self._route(job, replies, place, queue)
         return await replies.done
 
-    async def read_revisions(self, keys: Sequence[str]) -> dict[str, int]:
+    async def read_revisions(self, keys: Sequence[str]) -> dict[str, Version]:
         """Return key → revision, 0 for an absent key; of at most KEYS_MAX keys."""
         found, _ = await self._reader.read_keys(keys, self._now())
         return {key: revision for key, (revision, _) in found.items()}

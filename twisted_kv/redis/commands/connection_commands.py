@@ -96,6 +96,13 @@ def reset(client: RedisClient) -> Reply:
     return "RESET"
 
 
+def wait(client: RedisClient, replicas: bytes, timeout: bytes) -> Reply:
+    """WAIT replicas timeout: every write is on a majority already, and ROLE reports no replicas of Redis."""
+    integer(replicas)
+    integer(timeout, "ERR timeout is not an integer or out of range")
+    return 0
+
+
 def who_am_i(client: RedisClient) -> Reply:
     """ACL WHOAMI"""
     return client.caller.partition(":")[2].encode() or DEFAULT_USER

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import random
-from collections.abc import Callable, Iterable, Sequence
+from collections.abc import Callable, Iterable, Mapping, Sequence
 from functools import partial
 from itertools import chain
 from typing import Final, TypeVar
@@ -12,7 +12,7 @@ from twisted_kv.redis.arguments import INTEGER_MAX, at_least, integer, timeout_o
 from twisted_kv.redis.cursors import scan_options
 from twisted_kv.redis.execution.jobs import Blocked, first_of, spend, without_waiting
 from twisted_kv.redis.execution.stored_keys import Item, name_of
-from twisted_kv.redis.execution.tree import EMPTY, Tree, each
+from twisted_kv.redis.execution.tree import EMPTY, Tree, TreeNode, each
 from twisted_kv.redis.execution.view import View
 from twisted_kv.redis.replies import SYNTAX, RedisError, Reply
 from twisted_kv.redis.state import RedisClient
@@ -62,7 +62,11 @@ class Container:
         root = self.item.roots[number] if self.item is not None and number < len(self.item.roots) else EMPTY
         return Tree(root, partial(self._view.page, "" if self.item is None else self.item.pages))
 
-    def save(self, *other_trees: Tree, counters: bytes = b"") -> None:
+    def roots(self) -> tuple[TreeNode, ...]:
+        """Return the roots of its trees."""
+        return (self.tree.root,)
+
+    def save(self, counters: bytes = b"") -> None:
         """Store it in the view. The key is deleted if it has neither members nor counters."""
         old = self.item or Item(b"")
         if not self.tree and not counters:
@@ -70,22 +74,26 @@ class Container:
         elif self.item is None and size_of(self._key) > KEY_BYTES_MAX:
             raise RedisError(f"ERR the key of a {self._kind} has at most {KEY_BYTES_MAX} bytes, with its prefix")
         else:
-            roots = (self.tree.root, *[tree.root for tree in other_trees])
-            self._view.store(self._key, Item(counters, old.deadline, self._kind, roots, old.pages))
+            self._view.store(self._key, Item(counters, old.deadline, self._kind, self.roots(), old.pages))
 
     def get_all(self, members: Sequence[bytes]) -> list[bytes | None]:
         """Return the value of each member; None for an absent one."""
         check_count(len(members))
         return each(self.tree.get, members)
 
+    def update(self, changes: Mapping[bytes, bytes | None]) -> dict[bytes, bytes]:
+        """Give members these values, without ``save``; None removes one. Return the old values of those that it had."""
+        values = zip(changes, self.get_all([*changes]), strict=True)
+        old = {member: value for member, value in values if value is not None}
+        self.tree = self.tree.update(changes, old)
+        return old
+
     def remove(self, members: Sequence[bytes]) -> int:
-        """Remove members of a hash or a set, and save it; return how many it had."""
-        values = zip(members, self.get_all(members), strict=True)
-        present = dict.fromkeys([member for member, value in values if value is not None])
-        if present:
-            self.tree = self.tree.update(present)
+        """Remove members, and save it; return how many it had."""
+        count = len(self.update(dict.fromkeys(members)))
+        if count:
             self.save()
-        return len(present)
+        return count
 
     def entries(self, start: int = 0, stop: int | None = None) -> Entries:
         """Return the entries at some positions; by default all."""

@@ -72,10 +72,10 @@ def _store(view: View, key: str, kind: str, value: bytes, keys: list[bytes], val
         container.tree = container.tree.splice(0, 0, values)
         container.save()
     elif kind == "hash" or (kind == "set" and not any(values)):
-        container.tree = container.tree.update(entries)
+        container.update(entries)
         container.save()
     elif kind == STREAM and len(value) == COUNTERS_BYTES and all(_is_entry(value, *pair) for pair in entries.items()):
-        container.tree = container.tree.update(entries)
+        container.update(entries)
         container.save(counters=value)
     else:
         raise ValueError(kind)

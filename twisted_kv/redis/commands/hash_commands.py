@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-from collections.abc import Mapping
 from functools import partial
 from typing import Final
 
@@ -19,7 +18,10 @@ def hset(view: View, key: str, *words: bytes, name: str = "hset") -> int:
     """HSET key field value…"""
     if len(words) % 2:
         raise wrong_arity(name)
-    return _put(Container(view, key, HASH), dict(zip(words[::2], words[1::2], strict=True)))
+    fields, values = Container(view, key, HASH), dict(zip(words[::2], words[1::2], strict=True))
+    added = len(values) - len(fields.update(values))
+    fields.save()
+    return added
 
 
 def hmset(view: View, key: str, *words: bytes) -> Reply:
@@ -80,13 +82,6 @@ def hrandfield(view: View, key: str, *words: bytes) -> Reply:
     if not words:
         return fields[0] if fields else None
     return Shaped("pairs", flat(fields, values)) if words[1:] else fields
-
-
-def _put(fields: Container, values: Mapping[bytes, bytes]) -> int:
-    added = fields.get_all([*values]).count(None)
-    fields.tree = fields.tree.update(values)
-    fields.save()
-    return added
 
 
 COMMANDS: Final[dict[bytes, Command]] = {

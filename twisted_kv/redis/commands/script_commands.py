@@ -18,10 +18,10 @@ from twisted_kv.redis.arguments import integer
 from twisted_kv.redis.commands.connection_commands import info, select
 from twisted_kv.redis.commands.known_scripts import SCRIPTS
 from twisted_kv.redis.commands.table import NESTED_COMMANDS, make_job, unknown_command
-from twisted_kv.redis.execution.jobs import Blocked, Command, run_all
+from twisted_kv.redis.execution.jobs import Blocked, Command, is_long, run_all
 from twisted_kv.redis.execution.view import View
 from twisted_kv.redis.lua.processes import HAS_LUA, ScriptStopped
-from twisted_kv.redis.replies import OK, Encoded, RedisError, Reply, Shaped, encode, shown
+from twisted_kv.redis.replies import OK, Encoded, RedisError, Reply, encode, shown
 from twisted_kv.redis.requests import Request
 from twisted_kv.redis.state import RedisClient
 
@@ -141,7 +141,7 @@ async def _run(
             reply = error
         if only_reads and view.changes != changes:
             view.changes, reply = {**changes}, RedisError("ERR Write commands are not allowed from read-only scripts.")
-        if view.has_used_thread and type(reply) in (list, dict, Shaped):
+        if is_long(reply):
             encoded: bytes = await view.source.run_in_thread(partial(encode, reply, protocol))
             return encoded
         return encode(reply, protocol)

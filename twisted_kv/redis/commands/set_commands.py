@@ -23,10 +23,9 @@ Combination = Callable[[Sequence[Container]], list[bytes]]
 
 def sadd(view: View, key: str, *members: bytes) -> int:
     """SADD key member…"""
-    container = Container(view, key, SET)
-    added = container.get_all([*{*members}]).count(None)
+    container, values = Container(view, key, SET), dict.fromkeys(members, b"")
+    added = len(values) - len(container.update(values))
     if added:
-        container.tree = container.tree.update(dict.fromkeys(members, b""))
         container.save()
     return added
 
@@ -43,9 +42,8 @@ def smove(view: View, key: str, other: str, member: bytes) -> Reply:
     if not source:
         return 0
     view.get(other, SET)
-    is_present = source.tree.get(member) is not None
+    is_present = member in source.update({member: None})
     if is_present and other != key:
-        source.tree = source.tree.update({member: None})
         sadd(view, other, member)
         source.save()
     return int(is_present)
@@ -82,7 +80,7 @@ def combine(combination: Combination, view: View, *keys: str) -> Reply:
 def store(combination: Combination, view: View, destination: str, *keys: str) -> Reply:
     """SUNIONSTORE, SINTERSTORE and SDIFFSTORE destination key…"""
     members, result = combination(_open_all(view, keys)), Container(view, destination, SET, is_new=True)
-    result.tree = result.tree.update(dict.fromkeys(members, b""))
+    result.update(dict.fromkeys(members, b""))
     result.save()
     return len(members)
 

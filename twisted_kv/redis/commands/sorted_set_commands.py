@@ -18,7 +18,7 @@ from twisted_kv.redis.commands.containers import Container, count_to_sample, ent
 from twisted_kv.redis.commands.key_commands import type_
 from twisted_kv.redis.execution.jobs import ALL_BUT_LAST, TWO_KEYS, Blocked, Command, first_of
 from twisted_kv.redis.execution.stored_keys import name_of
-from twisted_kv.redis.execution.tree import each
+from twisted_kv.redis.execution.tree import TreeNode, each
 from twisted_kv.redis.execution.view import View
 from twisted_kv.redis.replies import SYNTAX, RedisError, Reply, Shaped
 from twisted_kv.redis.state import RedisClient
@@ -79,14 +79,20 @@ class SortedSet(Container):
         """Return the members at some positions."""
         return [(key[8:], unpack(key)) for key in entries_of(self.order, start, stop)[0]]
 
-    def change(self, scores: Mapping[bytes, float | None]) -> None:
-        """Give members these scores, and save the set. None removes a member."""
-        members = {member: None if score is None else pack(score) for member, score in scores.items()}
-        old = zip(members, self.get_all([*members]), strict=True)
-        order: dict[bytes, bytes | None] = {stored + member: None for member, stored in old if stored is not None}
-        order.update({stored + member: b"" for member, stored in members.items() if stored is not None})
-        self.tree, self.order = each(lambda pair: pair[0].update(pair[1]), [(self.tree, members), (self.order, order)])
-        self.save(self.order)
+    def update(self, changes: Mapping[bytes, bytes | None]) -> dict[bytes, bytes]:
+        old = super().update(changes)
+        removed = {stored + member: None for member, stored in old.items()}
+        added = {stored + member: b"" for member, stored in changes.items() if stored is not None}
+        self.order = self.order.update({**removed, **added}, removed)
+        return old
+
+    def roots(self) -> tuple[TreeNode, ...]:
+        return self.tree.root, self.order.root
+
+    def change(self, scores: Mapping[bytes, float]) -> None:
+        """Give members these scores, and save the set."""
+        self.update({member: pack(score) for member, score in scores.items()})
+        self.save()
 
 
 def zadd(view: View, key: str, *words: bytes) -> Reply:
@@ -111,7 +117,7 @@ def add(view: View, key: str, given: Scored, options: set[bytes]) -> Reply:
     """ZADD, with the arguments parsed."""
     zset, members = SortedSet(view, key), [member for member, _ in given]
     present = dict(zip(members, zset.scores(members), strict=True))
-    changes: dict[bytes, float | None] = {}
+    changes: dict[bytes, float] = {}
     count, result = 0, None
     for member, score in given:
         old = present[member]
@@ -134,8 +140,7 @@ def add(view: View, key: str, given: Scored, options: set[bytes]) -> Reply:
 
 def zrem(view: View, key: str, *members: bytes) -> Reply:
     """ZREM key member…"""
-    zset = SortedSet(view, key)
-    return _remove(zset, [member for member, score in zip(members, zset.get_all(members), strict=True) if score])
+    return SortedSet(view, key).remove(members)
 
 
 def zrank(is_reverse: bool, view: View, key: str, member: bytes) -> Reply:
@@ -169,7 +174,7 @@ def count_range(by: bytes, view: View, key: str, lowest: bytes, highest: bytes) 
 def remove_range(by: bytes, view: View, key: str, lowest: bytes, highest: bytes) -> Reply:
     """ZREMRANGEBYRANK, ZREMRANGEBYSCORE and ZREMRANGEBYLEX key lowest highest"""
     bounds, zset = _bounds(by, lowest, highest), SortedSet(view, key)
-    return _remove(zset, [member for member, _ in zset.between(*bounds(zset))])
+    return zset.remove([member for member, _ in zset.between(*bounds(zset))])
 
 
 def zrange(fixed: tuple[bytes, bool] | None, view: View, key: str, *words: bytes) -> Reply:
@@ -283,15 +288,8 @@ def blocking_pop(is_highest: bool, view: View, *words: Any) -> Reply:
 def _pop(view: View, key: str, is_highest: bool, count: int) -> list[list[Reply]]:
     zset = SortedSet(view, key)
     scored = zset.between(max(0, len(zset) - count), len(zset))[::-1] if is_highest else zset.between(0, count)
-    _remove(zset, [member for member, _ in scored])
+    zset.remove([member for member, _ in scored])
     return [[*pair] for pair in scored]
-
-
-def _remove(zset: SortedSet, members: Sequence[bytes]) -> int:
-    size = len(zset)
-    if members:
-        zset.change(dict.fromkeys(members))
-    return size - len(zset)
 
 
 # ── several keys ───────────────────────────────────────────────────────────────────────────────────

@@ -100,7 +100,7 @@ def xadd(view: View, key: str, *words: bytes) -> Reply:
         id_ = stream.last_id + 1
     if id_ <= stream.last_id:
         raise RedisError("ERR The ID specified in XADD is equal or smaller than the target stream top item")
-    stream.tree = stream.tree.update({_stored(id_): msgspec.msgpack.encode(fields)})
+    stream.tree = stream.tree.update({_stored(id_): msgspec.msgpack.encode(fields)}, present=())
     stream.last_id, stream.added = id_, stream.added + 1
     if trim is not None:
         trim.apply(stream)
@@ -125,10 +125,8 @@ def xdel(view: View, key: str, *words: bytes) -> Reply:
     stream = Stream(view, key)
     if stream.item is None:
         return 0
-    ids = [*{_stored(_id(word)) for word in words}]
-    present = [id_ for id_, fields in zip(ids, stream.get_all(ids), strict=True) if fields is not None]
+    present = stream.update({_stored(_id(word)): None for word in words})
     if present:
-        stream.tree = stream.tree.update(dict.fromkeys(present))
         stream.deleted_id = max(stream.deleted_id, int.from_bytes(max(present)))
         stream.store()
     return len(present)

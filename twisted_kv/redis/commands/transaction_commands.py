@@ -12,7 +12,7 @@ from dataclasses import replace
 from twisted_kv.redis.commands.key_commands import delete
 from twisted_kv.redis.execution.jobs import QueuedCommand, run_all, try_all, without_waiting
 from twisted_kv.redis.execution.tree import NotRead
-from twisted_kv.redis.execution.view import KEYS_MAX, View
+from twisted_kv.redis.execution.view import KEYS_MAX, Version, View
 from twisted_kv.redis.replies import NO_ARRAY, OK, RedisError, Reply
 from twisted_kv.redis.state import Multi, RedisClient
 
@@ -47,7 +47,9 @@ async def exec_(client: RedisClient) -> Reply:
         if len(keys) > KEYS_MAX and not watched and all(job.run is delete for job in queued.jobs):
             replies = await store.execute(queued.jobs)
             return next((reply for reply in replies if isinstance(reply, Exception)), replies)
-        (reply,) = await store.execute([QueuedCommand(_begin, (watched, queued.jobs), [*keys] or [client.prefix])])
+        (reply,) = await store.execute(
+            [QueuedCommand(_begin, (watched, queued.jobs, keys), [*keys] or [client.prefix])]
+        )
     if type(reply) is list:
         client.database = queued.client.database
     return reply
@@ -72,11 +74,11 @@ def unwatch(client: RedisClient) -> Reply:
     return OK
 
 
-def _begin(view: View, watched: Mapping[str, int], jobs: Sequence[QueuedCommand]) -> Reply:
-    if view.is_trial or not view.found:
+def _begin(view: View, watched: Mapping[str, Version], jobs: Sequence[QueuedCommand], keys: set[str]) -> Reply:
+    if view.is_trial or not (view.found or all(map(view.has, keys))):
         # NotRead lets the queue add what its other jobs need, so that one read serves them all.
         try_all(view.trial(), jobs)
-    view.require(watched)
+    view.require_read(watched)
     if view.must_load:
         raise NotRead
     return _run(view, jobs) if {key: view.revision(key) for key in watched} == watched else NO_ARRAY

@@ -25,6 +25,9 @@ from twisted_kv.state_machine.key_shards import shard_of
 
 PREFIX: Final = "{redis:channels}"
 MESSAGE_TTL_MS: Final = 1000
+PAUSE_SECONDS: Final = 0.03
+"""The watch pauses for so long when it has caught up and has found only messages of this listener. Otherwise each of
+them would cost a request."""
 PLAIN: Final = ""
 PATTERN: Final = "p"
 SHARDED: Final = "s"
@@ -133,7 +136,10 @@ class Channels:
             # A page can end within a transaction, whose keys are not in the order of its messages.
             changes = [*self._incomplete, *page.changes]
             self._incomplete = [change for change in changes if change.revision >= position.revision]
-            self.deliver(self._messages_in(changes[: len(changes) - len(self._incomplete)]))
+            messages = self._messages_in(changes[: len(changes) - len(self._incomplete)])
+            self.deliver(messages)
+            if not messages and any(change.new for change in changes) and position.revision > page.revisions[0]:
+                await self._background.sleep(PAUSE_SECONDS)
 
     def _messages_in(self, changes: Sequence[ShardChange]) -> list[Message]:
         numbered: list[tuple[int, int, Message]] = []

@@ -1,8 +1,8 @@
 """Executes commands of one user in their order, many at a time.
 
-The commands that have arrived, from all connections, run on one view. The keys that they need are read,
-and their changes are written by one transaction. If somebody else has changed one of these keys meanwhile, all of this
-is repeated. No reply is returned before the transaction has succeeded.
+The commands that have arrived, from all connections, run on one view. The keys that they need are read or
+guessed, and their changes are written by one transaction. If somebody else has changed one of these keys meanwhile, all
+of this is repeated. No reply is returned before the transaction has succeeded.
 """
 
 from __future__ import annotations
@@ -19,9 +19,9 @@ from twisted_kv.constants import CALL_TIMEOUT_SECONDS, ENTRY_BYTES_MAX
 from twisted_kv.errors import BadRequest, KVError, NotAuthorized, Unavailable, ValueTooLarge
 from twisted_kv.redis.execution.commits import Commit, ViewChanges
 from twisted_kv.redis.execution.jobs import QueuedCommand, run_all, run_one
-from twisted_kv.redis.execution.key_reader import KeyReader, PageDeleted
+from twisted_kv.redis.execution.key_reader import KeyReader
 from twisted_kv.redis.execution.shared import SharedParts
-from twisted_kv.redis.execution.view import KEYS_MAX, View
+from twisted_kv.redis.execution.view import KEYS_MAX, Outdated, View
 from twisted_kv.redis.execution.waiters import IUserStore
 from twisted_kv.redis.replies import Reply, translated
 from twisted_kv.state_machine.transactions import OLD_SERVERS
@@ -124,6 +124,7 @@ class CommandQueue:
             self._clock.callLater(self._paused_until - now, self.start)
         else:
             self._take_batch(now)
+            self._reader.begin_turn()
             ensureDeferred(self._execute(now + CALL_TIMEOUT_SECONDS))
 
     def withdraw_cancelled(self) -> None:
@@ -160,6 +161,7 @@ class CommandQueue:
             while (results := await self._attempt(known)) is None:
                 self._shared.waiters.settle(self._view.served, has_succeeded=False)
                 self._view.served, self._streak_keys, known = [], set(), [*self._view.used]
+                self._reader.guesses.forget([*known, *self._view.guessed])
                 self._store.on_conflict(self, known)
                 if self._clock.seconds() >= deadline:
                     raise Unavailable("others changed these keys all the time")
@@ -188,13 +190,14 @@ class CommandQueue:
                 await run_one(view, View.require, known)
             results = await run_all(view, [job for job, _, _ in self._batch], serve)
             changes: ViewChanges = await run_one(view, ViewChanges, shared.channels.sender)
-        except PageDeleted:
+            if view.guessed and not changes.steps:
+                await run_one(view, View.require_read, [*view.used])
+        except Outdated:
             return None
         if not changes.steps:
             return results if await self._is_unchanged(view) and not self._has_lost_clients() else None
         if not await self._write(view, changes):
             return None
-        changes.update(shared.pages)
         shared.sweeper.sweep_soon(changes.abandoned)
         self._count_streak(view, began)
         return results
@@ -220,9 +223,10 @@ class CommandQueue:
         commit = Commit(view.used, changes.steps, await self._reader.count_shards())
         if changes.paged:
             await self._shared.sweeper.register(changes.paged)
-        if self._has_lost_clients():
+        if self._has_lost_clients() or not await self._send(commit):
             return False
-        return await self._send(commit)
+        changes.remember(self._shared.pages, self._reader.guesses)
+        return True
 
     async def _send(self, commit: Commit) -> bool:
         self._committing = committing = commit.send(self._clerk)
@@ -246,9 +250,12 @@ class CommandQueue:
         is_refused = isinstance(error, (BadRequest, NotAuthorized))
         batch, later = self._batch, self._waiting
         self._shared.waiters.settle(served, False, error if is_unknown else None)
+        self._reader.guesses.forget(self._view.guessed)
         if isinstance(error, (Unavailable, CancelledError)) and has_lost_clients:
             # Nothing of the other jobs was written, so they are tried again without the cancelled ones.
             self._repeat_batch()
+        elif is_refused and self._view.guessed:
+            self._repeat_batch()  # the real values may be smaller than the guesses
         elif is_refused and len(batch) > 1:
             # Find the job that is refused, by halving.
             self._jobs_max = len(batch) // 2

@@ -11,11 +11,12 @@ from twisted.internet.defer import Deferred
 from twisted_kv.client.clerk import Clerk
 from twisted_kv.constants import VALUE_BYTES_CEILING
 from twisted_kv.errors import BadRequest, ValueTooLarge
+from twisted_kv.redis.execution.caches import Guesses, SizedCache
 from twisted_kv.redis.execution.channels import MESSAGE_TTL_MS, rows_of_messages
-from twisted_kv.redis.execution.pages import PageCache, PageChanges
+from twisted_kv.redis.execution.pages import PageChanges
 from twisted_kv.redis.execution.stored_keys import Item, to_stored
 from twisted_kv.redis.execution.tree import TreeNode, each
-from twisted_kv.redis.execution.view import View
+from twisted_kv.redis.execution.view import Version, View
 from twisted_kv.state_machine.key_shards import shards_of
 from twisted_kv.state_machine.keys.leases import TTL_MS_MAX
 from twisted_kv.state_machine.transactions import (
@@ -36,7 +37,7 @@ CHANGES_MAX: Final = LEVEL_0_STEPS_MAX * LEVEL_0_STEPS_MAX
 
 
 class Commit:
-    """A transaction that executes some steps if some keys still have their revisions.
+    """A transaction that executes some steps if some keys still have their versions.
 
     Attributes:
         is_spanning: whether it has keys of several shards.
@@ -45,18 +46,18 @@ class Commit:
         BadRequest: it has too many steps, or is too large.
     """
 
-    def __init__(self, revisions: Mapping[str, int], steps: Sequence[Step], shard_count: int) -> None:
-        keys = [*revisions, *[step.key for step in steps]]
-        self._key, self._depth, self._has_conditions = keys[0], 0, bool(revisions)
+    def __init__(self, versions: Mapping[str, Version], steps: Sequence[Step], shard_count: int) -> None:
+        keys = [*versions, *[step.key for step in steps]]
+        self._key, self._depth, self._has_conditions = keys[0], 0, bool(versions)
         self.is_spanning = len({*shards_of(keys, shard_count)}) > 1
-        if not revisions and len(steps) == 1 and steps[0].verb == "p" and not steps[0].ttl_ms:  # faster
+        if not versions and len(steps) == 1 and steps[0].verb == "p" and not steps[0].ttl_ms:  # faster
             self._verb, self._argument = "p", steps[0].argument
             return
         limits = (STEPS_MAX, SPANNING_BYTES_MAX) if self.is_spanning else (CHANGES_MAX, VALUE_BYTES_CEILING)
         what = "a transaction over several shards" if self.is_spanning else "a transaction"
         if len(steps) > limits[0]:
             raise BadRequest(f"this would change {len(steps)} keys and pages; {what} can change {limits[0]}")
-        conditions = tuple([Condition(key, "revision", "=", revision) for key, revision in revisions.items()])
+        conditions = tuple([_condition(key, version) for key, version in versions.items()])
         transaction = Transaction(conditions, tuple(steps)) if self.is_spanning else self._nest(conditions, steps)
         self._verb = TRANSACT_SPANNING if self.is_spanning else TRANSACT
         self._argument = encoded = TRANSACTIONS.encode(transaction)
@@ -64,7 +65,7 @@ class Commit:
             raise ValueTooLarge(f"this would write {len(encoded)} bytes; {what} can write {limits[1]}")
 
     def send(self, clerk: Clerk) -> Deferred[bool]:
-        """Fires with whether all keys had their revisions. The Clerk can withdraw this Deferred."""
+        """Fires with whether all keys had their versions. The Clerk can withdraw this Deferred."""
         return clerk._begin(self._verb, self._key, self._argument, None, None).addCallback(self._has_succeeded)
 
     def _has_succeeded(self, encoded: Any) -> bool:
@@ -91,6 +92,12 @@ class Commit:
         return transaction
 
 
+def _condition(key: str, version: Version) -> Condition:
+    if isinstance(version, bytes):
+        return Condition(key, "bytes", "=", data=version)
+    return Condition(key, "revision", "=", version)
+
+
 class ViewChanges:
     """The steps that write the changes of a view. Raises NotRead if pages must be read to find them.
 
@@ -107,6 +114,7 @@ class ViewChanges:
         self._view = view
         self._written: list[tuple[str, TreeNode, int]] = []
         self._deleted: list[str] = []
+        self._collections: dict[str, Item] = {}
         self.steps: list[Step] = []
         self.size = 0
         self.paged: list[str] = []
@@ -122,8 +130,9 @@ class ViewChanges:
             for key, data in rows_of_messages(view.messages, sender).items():
                 self._put(key, data, MESSAGE_TTL_MS)
 
-    def update(self, cache: PageCache) -> None:
-        """Bring the cache up to date; the steps were executed."""
+    def remember(self, cache: SizedCache[TreeNode], guesses: Guesses) -> None:
+        """Bring the caches up to date; the steps were executed."""
+        guesses.remember(self._view, {**self._view.changes, **self._collections} if self._view.found else {})
         for key in self._deleted:
             cache.remove(key)
         for key, node, size in self._written:
@@ -134,7 +143,7 @@ class ViewChanges:
         item: Item | None = view.changes[key]
         old = view.found[key][1] if key in view.used else None
         if item is not None and item.roots:
-            item = self._add_pages(key, PageChanges(view, key, old, item), old)
+            item = self._collections[key] = self._add_pages(key, PageChanges(view, key, old, item), old)
         elif old is not None and old.pages:
             self.abandoned.append(key)
         if item is not None:

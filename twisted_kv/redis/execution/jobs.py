@@ -4,14 +4,14 @@ from __future__ import annotations
 
 import math
 import threading
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Collection, Sequence
 from functools import partial
 from types import CoroutineType
 from typing import Any, Final, NamedTuple
 
 from twisted_kv.redis.execution.tree import NotRead
 from twisted_kv.redis.execution.view import View
-from twisted_kv.redis.replies import NO_ARRAY, RedisError, Reply
+from twisted_kv.redis.replies import NO_ARRAY, RedisError, Reply, Shaped
 
 NO_KEY: Final = slice(0, 0, 1)
 ONE_KEY: Final = slice(0, 1, 1)
@@ -113,6 +113,16 @@ def without_waiting(reply: Reply) -> Reply:
     return reply.in_multi if type(reply) is Blocked else reply
 
 
+def is_long(reply: Reply) -> bool:
+    """Return whether a reply must be encoded in a thread. It looks at one level of nested lists, as of EXEC."""
+    items = _items_of(reply)
+    return len(items) > WORK_MAX or sum([len(_items_of(item)) for item in items]) > 2 * WORK_MAX
+
+
+def _items_of(reply: Reply) -> Collection[Reply]:
+    return reply.items if type(reply) is Shaped else reply if type(reply) in (list, dict) else ()
+
+
 def try_all(trial: View, jobs: Sequence[QueuedCommand]) -> None:
     """Run jobs on a trial view, so that one read gets what all of them need first."""
     for job in jobs:
@@ -134,7 +144,6 @@ async def run_all(
             try:
                 reply = _reply_soon(jobs[len(replies)], view)
             except NeedsThread:
-                view.has_used_thread = True
                 reply = await view.source.run_in_thread(partial(jobs[len(replies)].reply, view))
         except NotRead:
             if len(jobs) > len(replies) + 1:
@@ -155,6 +164,8 @@ async def run_all(
 
 
 def _reply_soon(job: QueuedCommand, view: View) -> Reply:
+    if len(job.arguments) > WORK_MAX:
+        raise NeedsThread
     _work.left = WORK_MAX
     try:
         return job.reply(view)

@@ -18,13 +18,14 @@ from twisted_kv.client.clerk import Clerk
 from twisted_kv.constants import CALL_TIMEOUT_SECONDS
 from twisted_kv.entry import Entry
 from twisted_kv.errors import OutcomeUnknown, Unavailable
-from twisted_kv.redis.execution.background import ListenerTasks
+from twisted_kv.redis.execution.caches import Guesses
 from twisted_kv.redis.execution.commits import Commit
-from twisted_kv.redis.execution.pages import NODES, PageCache
+from twisted_kv.redis.execution.pages import NODES
 from twisted_kv.redis.execution.shard_reads import ShardReads
-from twisted_kv.redis.execution.stored_keys import FIRST_LINE_LENGTH_MAX, PAGE_MARK, from_stored, values_of
+from twisted_kv.redis.execution.shared import SharedParts
+from twisted_kv.redis.execution.stored_keys import FIRST_LINE_LENGTH_MAX, PAGE_MARK, Item, from_stored, values_of
 from twisted_kv.redis.execution.tree import TreeNode
-from twisted_kv.redis.execution.view import KEYS_MAX, Found, Pages
+from twisted_kv.redis.execution.view import KEYS_MAX, Found, Outdated, Pages, Version
 from twisted_kv.state_machine.key_ranges import end_of_prefix
 from twisted_kv.state_machine.key_shards import shards_of
 from twisted_kv.state_machine.transactions import Step
@@ -34,21 +35,18 @@ TURN_SECONDS: Final = 0.02
 """Commands that need not wait for the store let the reactor run after so long."""
 
 
-class PageDeleted(Exception):
-    """A page is gone, so its collection has changed since it was read."""
-
-
 class KeyReader:
     """An IViewSource. Methods raise the errors of a Clerk."""
 
-    def __init__(self, clerk: Clerk, background: ListenerTasks, cache: PageCache) -> None:
+    def __init__(self, clerk: Clerk, shared: SharedParts) -> None:
         self._clerk = clerk
-        self._background = background
-        self._clock = clock = background.clock
-        self._cache = cache
+        self._background = shared.background
+        self._clock = clock = shared.background.clock
+        self._cache = shared.pages
         self._values = ShardReads(clerk, clock, reads_entries=False)
         self._entries = ShardReads(clerk, clock, reads_entries=True)
         self._turn_began = 0.0
+        self.guesses = Guesses(shared.keys, clerk.caller)
 
     def flush(self) -> None:
         """Send the reads that wait."""
@@ -81,7 +79,7 @@ class KeyReader:
                 if item is not None and item.has_expired(now):
                     expired.setdefault(shard, {})[key] = entry.revision
             if not expired:
-                self._turn_began = self._clock.seconds()
+                self.begin_turn()
                 return found, len(keys) == 1 or (fields is not None and is_snapshot)
             await self._delete_if_unchanged([*expired.values()], shard_count)
 
@@ -96,19 +94,30 @@ class KeyReader:
                 pages[key] = NODES.decode(data), len(data)
                 self._cache.add(key, *pages[key])
         if len(pages) < len(keys):
-            raise PageDeleted
-        self._turn_began = self._clock.seconds()
+            raise Outdated
+        self.begin_turn()
         return pages
 
-    def cached_page(self, key: str) -> tuple[TreeNode, int] | None:
+    def guess_key(self, key: str, now: int) -> tuple[Version, Item | None] | None:
+        state = self.guesses.get(key)
+        if state is None or state.value is None:
+            return None if state is None else (0, None)
+        item = from_stored(key, state.value)
+        return None if item.has_expired(now) else (state.value, item)
+
+    def cached_page(self, key: str) -> TreeNode | None:
         return self._cache.get(key)
+
+    def begin_turn(self) -> None:
+        """The reactor has just had a turn."""
+        self._turn_began = self._clock.seconds()
 
     def is_turn_over(self) -> bool:
         return self._clock.seconds() - self._turn_began > TURN_SECONDS
 
     async def next_turn(self) -> None:
         await deferLater(self._clock, 0)
-        self._turn_began = self._clock.seconds()
+        self.begin_turn()
 
     async def run_in_thread(self, work: Callable[[], Any]) -> Any:
         return await self._background.run_in_thread(work)

@@ -3,9 +3,10 @@
 from __future__ import annotations
 
 from twisted_kv.redis.execution.background import ListenerTasks
+from twisted_kv.redis.execution.caches import KEY_BYTES_MAX, PAGE_BYTES_MAX, KeyState, SizedCache
 from twisted_kv.redis.execution.channels import Channels
-from twisted_kv.redis.execution.pages import PageCache
 from twisted_kv.redis.execution.sweeper import Sweeper
+from twisted_kv.redis.execution.tree import TreeNode
 from twisted_kv.redis.execution.waiters import Waiters
 
 
@@ -14,7 +15,8 @@ class SharedParts:
 
     def __init__(self, background: ListenerTasks) -> None:
         self.background = background
-        self.pages = PageCache()
+        self.pages = SizedCache[TreeNode](PAGE_BYTES_MAX)  # a user reaches a page only through its key
+        self.keys = SizedCache[KeyState](KEY_BYTES_MAX)
         self.sweeper = Sweeper(background)
         self.channels = Channels(background)
         self.waiters = Waiters(background)

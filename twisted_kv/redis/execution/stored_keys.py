@@ -21,6 +21,7 @@ from typing import Final
 
 import msgspec
 
+from twisted_kv.constants import REDIS_PAGE_MARK
 from twisted_kv.redis.execution.tree import TreeNode
 from twisted_kv.state_machine.key_shards import has_whole_tag
 from twisted_kv.state_machine.rows import Value
@@ -29,7 +30,7 @@ DATABASES: Final = 16
 PREFIXES: Final = ("redis:", *[f"{{redis:{number}}}" for number in range(1, DATABASES)])
 """By the number of the database."""
 
-PAGE_MARK: Final = "\uffff"
+PAGE_MARK: Final = REDIS_PAGE_MARK
 """Follows the key of a collection in the keys of its pages. Latin-1 has no such character."""
 STRING: Final = "string"
 

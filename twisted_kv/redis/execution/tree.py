@@ -3,12 +3,16 @@
 All collections of Redis are such trees. An entry is found by its key or by its position, in O(log n). A list uses only
 positions. A node is removed when it is empty, and never merged with its neighbour, so a change reads only the nodes on
 its path (Johnson and Shasha, "B-trees with inserts and deletes: why free-at-empty is better than merge-at-half", 1993).
+
+A small change by key does not rewrite the pages on its path. It is kept as a *patch* in the reference to the first of
+them, and moves down a level when that patch is full. So one write of a page serves several changes (Brodal and
+Fagerberg, "Lower bounds for external memory dictionaries", 2003).
 """
 
 from __future__ import annotations
 
 from bisect import bisect_left, bisect_right
-from collections.abc import Callable, Iterable, Mapping, Sequence
+from collections.abc import Callable, Container, Iterable, Mapping, Sequence
 from itertools import accumulate, pairwise
 from typing import Any, Final, TypeVar
 
@@ -19,6 +23,13 @@ from twisted_kv.constants import KIB
 ENTRIES_MAX = 64
 NODE_BYTES_MAX = 8 * KIB
 """A node with more entries or bytes is split. No constants: tests make them small."""
+PATCH_BYTES_MAX = 200
+"""Of a reference that is stored. Until then it can be four times as long, so that few commands must read a page."""
+NUMBER_BYTES: Final = 8
+
+_Patch = dict[bytes, tuple[bytes | None, bool]]
+"""Key → its new value (None: it is removed), and whether it was present."""
+_PATCHES: Final = msgspec.msgpack.Decoder(_Patch)
 
 T = TypeVar("T")
 R = TypeVar("R")
@@ -47,8 +58,9 @@ class TreeNode(msgspec.Struct, frozen=True, array_like=True, gc=False):
     Attributes:
         height: 0 for a leaf.
         keys: in a leaf those of the entries, else a lower bound of each child; that of the first child is ignored.
-        values: in a leaf those of the entries, else the children: each is a TreeNode, or the number of a stored page.
-        counts: the number of entries below each child.
+        values: in a leaf those of the entries, else the children. A child is a TreeNode, or a *reference*: the number
+            of a stored page, followed by its encoded patch if it has one.
+        counts: the number of entries below each child, with its patch.
     """
 
     height: int
@@ -78,7 +90,7 @@ class Tree:
 
     __slots__ = ("_load", "root")
 
-    def __init__(self, root: TreeNode, load: Callable[[int], TreeNode]) -> None:
+    def __init__(self, root: TreeNode, load: Callable[[bytes], TreeNode]) -> None:
         self.root = root
         self._load = load
 
@@ -89,7 +101,10 @@ class Tree:
         """Return the value of a key; None if it is absent."""
         node = self.root
         while node.height:
-            node = self._child(node, bisect_right(node.keys, key, 1) - 1)
+            child = node.values[bisect_right(node.keys, key, 1) - 1]
+            if type(child) is bytes and key in child and key in (patch := _patch_of(child)):
+                return patch[key][0]
+            node = self._load(child[:NUMBER_BYTES]) if type(child) is bytes else child
         place = bisect_left(node.keys, key)
         return node.values[place] if place < len(node.keys) and node.keys[place] == key else None
 
@@ -118,52 +133,80 @@ class Tree:
             collect(self.root, start, stop)
         return keys, values
 
-    def update(self, changes: Mapping[bytes, bytes | None]) -> Tree:
-        """Return the tree with these values for these keys; None removes a key."""
-        return self._with_root(self._update(self.root, sorted(changes), changes))
+    def update(self, changes: Mapping[bytes, bytes | None], present: Container[bytes] | None = None) -> Tree:
+        """Return the tree with these values for these keys; None removes a key.
+
+        Args:
+            present: those of the keys that it has now; None: they are looked up.
+        """
+        if present is None:
+            present = {key for key, old in zip(changes, each(self.get, changes), strict=True) if old is not None}
+        patch = {key: (value, key in present) for key, value in changes.items()}
+        return self._with_root(self._update(self.root, patch))
 
     def splice(self, start: int, stop: int, values: Sequence[bytes] = ()) -> Tree:
         """Return the tree with other values in place of those at some positions. They have empty keys."""
         return self._with_root(self._splice(self.root, start, stop, values))
 
-    def _child(self, node: TreeNode, place: int) -> TreeNode:
-        child: TreeNode | int = node.values[place]
-        return self._load(child) if isinstance(child, int) else child
+    def flush(self) -> Tree:
+        """Return the tree without patches that are too long to be stored."""
+        return self._with_root(self._flush(self.root))
 
-    def _update(self, node: TreeNode, keys: list[bytes], changes: Mapping[bytes, bytes | None]) -> TreeNode:
-        if node.height:
-            by_child: dict[int, list[bytes]] = {}
-            for key in keys:
-                by_child.setdefault(bisect_right(node.keys, key, 1) - 1, []).append(key)
-            changed = each(lambda place: self._update(self._child(node, place), by_child[place], changes), by_child)
-            return _with_children(node, [*by_child], changed)
-        new_keys, new_values = [*node.keys], [*node.values]
-        for key in keys:
-            place, value = bisect_left(new_keys, key), changes[key]
-            end = place + (place < len(new_keys) and new_keys[place] == key)
-            new_keys[place:end], new_values[place:end] = ((), ()) if value is None else ((key,), (value,))
-        return TreeNode(0, new_keys, new_values, [])
+    def _child(self, node: TreeNode, place: int) -> TreeNode:
+        child: TreeNode | bytes = node.values[place]
+        if isinstance(child, TreeNode):
+            return child
+        page = self._load(child[:NUMBER_BYTES])
+        return self._update(page, _patch_of(child)) if len(child) > NUMBER_BYTES else page
+
+    def _update(self, node: TreeNode, patch: _Patch) -> TreeNode:
+        if not node.height:
+            keys, values = [*node.keys], [*node.values]
+            for key in sorted(patch):
+                place, (value, is_present) = bisect_left(keys, key), patch[key]
+                end = place + is_present
+                keys[place:end], values[place:end] = ((), ()) if value is None else ((key,), (value,))
+            return TreeNode(0, keys, values, [])
+        by_child: dict[int, _Patch] = {}
+        values, counts, opened = [*node.values], [*node.counts], []
+        for key, change in patch.items():
+            place = bisect_right(node.keys, key, 1) - 1
+            by_child.setdefault(place, {})[key] = change
+            counts[place] += (change[0] is not None) - change[1]
+        for place, own in by_child.items():
+            patched = _with_patch(values[place], own) if type(values[place]) is bytes and counts[place] else None
+            if patched is not None and len(patched) <= 4 * PATCH_BYTES_MAX:
+                values[place] = patched
+            else:
+                opened.append(place)
+        changed = TreeNode(node.height, node.keys, values, counts)
+        return _with_children(changed, opened, lambda place: self._update(self._child(node, place), by_child[place]))
+
+    def _flush(self, node: TreeNode) -> TreeNode:
+        children = enumerate(node.values if node.height else ())
+        places = [place for place, child in children if type(child) is not bytes or len(child) > PATCH_BYTES_MAX]
+        return _with_children(node, places, lambda place: self._flush(self._child(node, place)))
 
     def _splice(self, node: TreeNode, start: int, stop: int, values: Sequence[bytes]) -> TreeNode:
         if not node.height:
             keys = [*node.keys[:start], *[b""] * len(values), *node.keys[stop:]]
             return TreeNode(0, keys, [*node.values[:start], *values, *node.values[stop:]], [])
-        parts = _overlaps(node, start, stop)
+        parts = {place: (first, end) for place, first, end in _overlaps(node, start, stop)}
+        first_place = min(parts)
 
-        def change(part: tuple[int, int, int]) -> TreeNode:
-            place, first, end = part
-            added = values if part is parts[0] else ()
+        def change(place: int) -> TreeNode:
+            (first, end), added = parts[place], values if place == first_place else ()
             if end - first == node.counts[place] and not added:
                 return EMPTY
             return self._splice(self._child(node, place), first, end, added)
 
-        return _with_children(node, [place for place, _, _ in parts], each(change, parts))
+        return _with_children(node, [*parts], change)
 
     def _with_root(self, root: TreeNode) -> Tree:
         while root.height and len(root.keys) < 2:
             root = self._child(root, 0) if root.keys else EMPTY
         while _is_too_large(root):
-            root = _with_children(TreeNode(root.height + 1, [b""], [0], [0]), [0], [root])
+            root = _with_children(TreeNode(root.height + 1, [b""], [root], [0]), [0], [root].__getitem__)
         return Tree(root, self._load)
 
 
@@ -178,10 +221,25 @@ def _overlaps(node: TreeNode, start: int, stop: int) -> list[tuple[int, int, int
     ]
 
 
-def _with_children(node: TreeNode, places: list[int], children: list[TreeNode]) -> TreeNode:
-    """Return a node with other children at some ascending places. Large ones are split, and empty ones are left out."""
+def _patch_of(reference: bytes) -> _Patch:
+    return _PATCHES.decode(reference[NUMBER_BYTES:]) if len(reference) > NUMBER_BYTES else {}
+
+
+def _with_patch(reference: bytes, later: _Patch) -> bytes:
+    """Return a reference with further changes."""
+    patch = _patch_of(reference)
+    for key, change in later.items():
+        patch[key] = change[0], patch.get(key, change)[1]
+    return reference[:NUMBER_BYTES] + msgspec.msgpack.encode(patch)
+
+
+def _with_children(node: TreeNode, places: list[int], child_at: Callable[[int], TreeNode]) -> TreeNode:
+    """Return a node with other children at some places. Large ones are split, and empty ones are left out."""
+    if not places:
+        return node
+    places = sorted(places, reverse=True)
     keys, values, counts = [*node.keys], [*node.values], [*node.counts]
-    for place, child in zip(reversed(places), reversed(children), strict=True):
+    for place, child in zip(places, each(child_at, places), strict=True):
         parts = _split(child) if child.keys else []
         keys[place : place + 1] = [keys[place], *[_bound(*pair) for pair in pairwise(parts)]][: len(parts)]
         values[place : place + 1] = parts

@@ -1,8 +1,8 @@
 """The keys on which commands run: those that were read, and the changes that the commands have made.
 
 A view records which keys the commands have used. Its changes are written by a transaction, on the condition that these
-keys still have the revisions that were read (optimistic concurrency control). Pages need no condition: a page never
-changes, and every change of a collection changes its key.
+keys still have their versions (optimistic concurrency control). Pages need no condition: a page never changes,
+and every change of a collection changes its key.
 """
 
 from __future__ import annotations
@@ -24,12 +24,18 @@ HANDLED_BYTES_MAX: Final = 128 * MIB
 CHANGED: Final = -1
 """In place of the revision of a key that a command has changed."""
 
-Found = dict[str, tuple[int, Item | None]]
-"""Stored key → its revision (0: absent) and its value (None: absent)."""
+Version = int | bytes
+"""The revision of a key, 0 if it is absent. A guess has no revision, so its version is its stored value."""
+Found = dict[str, tuple[Version, Item | None]]
+"""Stored key → its version and its value (None: absent)."""
 Pages = dict[str, tuple[TreeNode, int]]
 """Key of a page → its node and its stored size."""
 Message = tuple[str, bytes, bytes]
 """The kind of a channel (redis/execution/channels), its name, and what is published."""
+
+
+class Outdated(Exception):
+    """A page is gone or a guess was wrong, so the commands must run on a new view."""
 
 
 class IViewSource(Protocol):
@@ -41,7 +47,10 @@ class IViewSource(Protocol):
     async def read_pages(self, keys: Sequence[str]) -> Pages:
         """Return at least the first of these pages."""
 
-    def cached_page(self, key: str) -> tuple[TreeNode, int] | None:
+    def guess_key(self, key: str, now: int) -> tuple[Version, Item | None] | None:
+        """Return a key as in Found, if it is probably still so (redis/execution/caches)."""
+
+    def cached_page(self, key: str) -> TreeNode | None:
         """Return a page if it need not be read."""
 
     def is_turn_over(self) -> bool:
@@ -61,15 +70,15 @@ class View:
 
     Attributes:
         now: the one time of all commands, in ms since 1970. No key that was read has expired at this time.
-        found: the keys that were read.
-        used: key → revision, of those on whose stored state the commands depend.
+        found: the keys that were read or guessed.
+        guessed: those that were guessed, and can be outdated.
+        used: key → version, of those on whose stored state the commands depend.
         changes: key → new value; None: deleted.
         messages: what the commands have published.
         filled: keys that have got a collection, for which clients may wait.
         served: the waiting clients that get a reply if the changes are written (redis/execution/waiters).
         seed: for the next random choice of a command.
-        is_snapshot: whether all keys were read at one moment.
-        has_used_thread: whether some command was too long for the reactor.
+        is_snapshot: whether all keys that were read are of one moment.
         is_trial: whether commands run on it only to learn what they need.
     """
 
@@ -77,14 +86,15 @@ class View:
         self.source = source
         self.now = now
         self.found: Found = {}
-        self.used: dict[str, int] = {}
+        self.guessed: set[str] = set()
+        self.used: dict[str, Version] = {}
         self.changes: dict[str, Item | None] = {}
         self.messages: list[Message] = []
         self.filled: dict[str, None] = {}
         self.served: list[Any] = []
         self.seed = random.getrandbits(64)
         self.is_snapshot = True
-        self.is_trial = self.has_used_thread = False
+        self.is_trial = False
         self._pages: dict[str, TreeNode] = {}
         self._wanted_keys: dict[str, None] = {}
         self._wanted_pages: dict[str, None] = {}
@@ -99,12 +109,29 @@ class View:
         """Return a copy whose changes are dropped. What its commands need is read by the next ``load`` of this view."""
         copy = View(self.source, self.now)
         copy.found, copy.changes, copy.seed, copy.is_trial = self.found, {**self.changes}, self.seed, True
+        copy.guessed = self.guessed
         copy._pages, copy._wanted_keys, copy._wanted_pages = self._pages, self._wanted_keys, self._wanted_pages
         return copy
 
     def require(self, keys: Iterable[str]) -> None:
         """Raise NotRead unless all of these keys can be used."""
-        missing = [key for key in keys if key not in self.found and key not in self.changes]
+        self.require_read([key for key in keys if not self.has(key)])
+
+    def has(self, key: str) -> bool:
+        """Return whether a key can be used without a read."""
+        if key in self.found or key in self.changes:
+            return True
+        if key in self._wanted_keys or len(self.found) >= KEYS_MAX:
+            return False
+        guess = self.source.guess_key(key, self.now)
+        if guess is not None:
+            self.found[key] = guess
+            self.guessed.add(key)
+        return guess is not None
+
+    def require_read(self, keys: Iterable[str]) -> None:
+        """As ``require``, but a guess is not enough."""
+        missing = [key for key in keys if key in self.guessed or not (key in self.found or key in self.changes)]
         if missing:
             self._wanted_keys.update(dict.fromkeys(missing))
             raise NotRead
@@ -114,7 +141,7 @@ class View:
         if key in self.changes:
             item = self.changes[key]
         else:
-            if key not in self.found:
+            if not self.has(key):
                 self._wanted_keys[key] = None
                 raise NotRead
             self.used[key], item = self.found[key]
@@ -128,22 +155,20 @@ class View:
         """Return the value of a key that must be a string."""
         return self.get(key, STRING)
 
-    def revision(self, key: str) -> int:
-        """Return the revision of a key, 0 if it is absent, or CHANGED."""
+    def revision(self, key: str) -> Version:
+        """Return the revision of a key, 0 if it is absent, or CHANGED. ``require_read`` must come first."""
         if key in self.changes:
             return CHANGED
         return 0 if self.get(key) is None else self.used[key]
 
-    def page(self, prefix: str, number: int) -> TreeNode:
+    def page(self, prefix: str, number: bytes) -> TreeNode:
         """Return a page of a collection."""
-        key = f"{prefix}{number:x}"
-        node = self._pages.get(key)
+        key = prefix + number.hex()
+        node = self._pages.get(key) or self.source.cached_page(key)
         if node is None:
-            cached = self.source.cached_page(key)
-            if cached is None:
-                self._wanted_pages[key] = None
-                raise NotRead
-            node = self._pages[key] = cached[0]
+            self._wanted_pages[key] = None
+            raise NotRead
+        self._pages[key] = node
         return node
 
     def put(self, key: str, value: bytes, deadline: int = 0) -> None:
@@ -167,11 +192,16 @@ class View:
         keys, pages = [*self._wanted_keys], [*self._wanted_pages]
         self._wanted_keys.clear()
         self._wanted_pages.clear()
-        if len(self.found) + len(keys) > KEYS_MAX:
+        if len({*self.found, *keys}) > KEYS_MAX:
             raise BadRequest(f"a command, a MULTI or a script can read at most {KEYS_MAX} keys")
         if keys:
             found, is_snapshot = await self.source.read_keys(keys, self.now)
-            self.is_snapshot = is_snapshot and not self.found
+            self.is_snapshot = is_snapshot and len(self.found) == len(self.guessed)
+            for key in self.used.keys() & found.keys():
+                if found[key][1] != self.found[key][1]:
+                    raise Outdated
+                self.used[key] = found[key][0]
+            self.guessed.difference_update(found)
             self.found.update(found)
         while pages:
             read = await self.source.read_pages(pages)

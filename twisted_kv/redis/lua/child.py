@@ -21,6 +21,8 @@ from twisted_kv.redis.lua.libraries import Libraries
 
 MEMORY_FACTOR: Final = 16
 """The whole process may have so many times the memory of Lua, since the libraries make copies in Python."""
+RECURSION_MAX: Final = 4000
+"""cjson allows 1,000 levels, and each takes a few calls."""
 
 
 class _Parent:
@@ -58,6 +60,7 @@ def main(memory_bytes: int) -> None:
     signal.signal(signal.SIGPROF, signal.SIG_DFL)
     with suppress(ValueError, OSError):  # not every system can limit it
         resource.setrlimit(resource.RLIMIT_AS, (MEMORY_FACTOR * max(memory_bytes, 1 << 25),) * 2)
+    sys.setrecursionlimit(RECURSION_MAX)
     listener = _Parent()
     lua = LuaRuntime(
         encoding=None,

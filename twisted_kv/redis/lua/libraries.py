@@ -114,6 +114,8 @@ class Libraries:
                 values.append(self._to_lua(unpacker.unpack(), None, _JSON_SETTINGS["decode_max_depth"]))
             except msgpack.OutOfData:
                 raise ValueError("Missing bytes in input.") from None
+            except msgpack.FormatError:
+                raise ValueError("Bad data format in input.") from None
         rest = offset + unpacker.tell()
         return rest if rest < len(data) else -1, *values
 
