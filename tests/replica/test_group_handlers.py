@@ -167,7 +167,7 @@ def test_only_the_leader_answers_for_a_shard_that_is_not_frozen(group, replica):
     assert replica.submitted == []
     replica.held = PullAnswer("handing")
     group["shard_pull"](PULL)
-    assert GROUP_COMMANDS.decode(replica.submitted[0]) == Freeze(3, 4)
+    assert GROUP_COMMANDS.decode(replica.submitted[0]) == Freeze(3, 4, spares_transactions=True)
 
 
 def test_a_large_shard_is_sorted_over_several_turns(replica):
