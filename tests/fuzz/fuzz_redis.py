@@ -14,6 +14,7 @@ from fuzz_servers import Finding
 from fuzz_targets import Target, Verdict
 from fuzz_values import mutate, one_of, up_to
 
+from twisted_kv.constants import VALUE_BYTES_DEFAULT
 from twisted_kv.errors import BadRequest
 from twisted_kv.redis.access import Login
 from twisted_kv.redis.commands.known_scripts import SCRIPTS
@@ -116,7 +117,7 @@ class _AllKeys(dict[str, Any]):
 
 
 def _make_view(items: dict[str, Any]) -> View:
-    view = View(None, NOW)
+    view = View(SimpleNamespace(value_bytes_max=lambda: VALUE_BYTES_DEFAULT), NOW)
     view.found = _AllKeys({key: (2, item) for key, item in items.items()})
     return view
 

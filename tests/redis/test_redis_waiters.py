@@ -5,6 +5,7 @@ from typing import Any
 import pytest
 from simulated_redis import Connection, SimulatedRedis
 
+from twisted_kv.constants import KIB, VALUE_BYTES_DEFAULT
 from twisted_kv.redis.execution import waiters
 
 
@@ -32,6 +33,16 @@ def test_a_write_at_any_listener_ends_the_wait(
     client = block(listeners[0], request_)
     listeners[writer].connect().ask(write)
     assert client.received(0.2) == [reply]
+
+
+def test_a_waiting_client_gets_no_member_that_it_could_not_store(listeners: list[SimulatedRedis]) -> None:
+    """Celery records each task in a hash, with a few more bytes, and its worker ends if that fails."""
+    worker, writer = block(listeners[0], "BRPOP jobs 0"), listeners[0].connect()
+    largest = bytes(VALUE_BYTES_DEFAULT - 2 * KIB)
+    assert writer.ask(["LPUSH", "jobs", largest + b"!"]).startswith("-ERR the member has 2095105 bytes")
+    assert worker.received() == []
+    assert writer.ask(["LPUSH", "jobs", largest]) == 1 and worker.received() == [[b"jobs", largest]]
+    assert worker.ask(["HSET", "unacked", "a", bytes(3000), "b", largest + bytes(KIB), "c", bytes(3000)]) == 3
 
 
 def test_clients_are_served_in_the_order_of_their_arrival_at_all_listeners(listeners: list[SimulatedRedis]) -> None:

@@ -29,6 +29,10 @@ def push(is_right: bool, view: View, key: str, *values: bytes) -> int:
     """LPUSH and RPUSH key value…"""
     check_count(len(values))
     members = Container(view, key, LIST)
+    # A waiting client takes a member before the store can refuse it. The margin lets Celery record a task in a hash.
+    size, limit = max(map(len, values)), view.source.value_bytes_max() * 1023 // 1024
+    if size > limit:
+        raise RedisError(f"ERR the member has {size} bytes, the limit for a list is {limit}")
     _add(members, is_right, values)
     members.save()
     return len(members)

@@ -128,8 +128,10 @@ def try_all(trial: View, jobs: Sequence[QueuedCommand]) -> None:
     for job in jobs:
         try:
             reply = _reply_soon(job, trial)
-        except (NotRead, NeedsThread):
+        except NotRead:
             continue
+        except NeedsThread:
+            return  # it may write many keys, which later jobs then need not read
         if type(reply) is CoroutineType:
             reply.close()
 

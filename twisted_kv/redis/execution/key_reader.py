@@ -108,6 +108,9 @@ class KeyReader:
     def cached_page(self, key: str) -> TreeNode | None:
         return self._cache.get(key)
 
+    def value_bytes_max(self) -> int:
+        return self._clerk._value_bytes_max
+
     def begin_turn(self) -> None:
         """The reactor has just had a turn."""
         self._turn_began = self._clock.seconds()

@@ -53,6 +53,9 @@ class IViewSource(Protocol):
     def cached_page(self, key: str) -> TreeNode | None:
         """Return a page if it need not be read."""
 
+    def value_bytes_max(self) -> int:
+        """Return the limit of the cluster for a value. It is known after the first read."""
+
     def is_turn_over(self) -> bool:
         """Return whether commands have run for so long that the reactor must get a turn."""
 

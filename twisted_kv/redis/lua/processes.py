@@ -29,7 +29,8 @@ from twisted_kv.redis.replies import RedisError
 from twisted_kv.redis.requests import Request
 
 HAS_LUA = find_spec("lupa") is not None
-SCRIPT_SECONDS_MAX = 5.0
+SCRIPT_SECONDS_MAX = 4.0
+"""After 5 s, redis-py would send the script again and never get the error."""
 SCRIPT_MEMORY_BYTES_MAX = 64 * MIB
 START_SECONDS_MAX: Final = 30.0
 PROCESSES_MAX: Final = 8
