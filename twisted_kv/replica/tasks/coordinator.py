@@ -92,7 +92,6 @@ class Coordinator:
         self._running: dict[tuple[Any, Any], Deferred[None]] = {}
         self._votings: dict[TransactionId, _Voting] = {}
         self._locks: dict[AskHome, _SeenLock] = {}
-        self._events_seen = 0
         self._next: IDelayedCall | None = None
 
     def start(self) -> None:
@@ -108,10 +107,10 @@ class Coordinator:
 
     def poke(self) -> None:
         """The state has changed: continue the transactions that were begun or decided."""
-        events = self._spanning.begun + self._spanning.decided
-        if events != self._events_seen and self._next is not None and self._is_leader():
-            self._events_seen = events
-            self._continue_transactions()
+        if changed := self._spanning.changed:
+            self._spanning.changed = []
+            if self._next is not None and self._is_leader():
+                self._continue(changed)
 
     def oldest_lock(self) -> dict[str, Any] | None:
         """Describe the lock that this leader has known longest; None if there is none.
@@ -135,7 +134,7 @@ class Coordinator:
         if not self._is_leader():
             self._cancel()
             return
-        self._continue_transactions()
+        self._continue([id_ for id_, _ in self._spanning.homed()])
         now = self._clock.seconds()
         for id_, voting in [*self._votings.items()]:
             if now >= voting.abort_at and self._is_open(id_):
@@ -148,9 +147,10 @@ class Coordinator:
             if now - seen.since >= ASK_AFTER_SECONDS:
                 self._run(self._resolve, lock, seen)
 
-    def _continue_transactions(self) -> None:
-        for id_, row in self._spanning.homed():
-            self._run(self._collect_votes if type(row) is Begun else self._finish, id_, row)
+    def _continue(self, ids: list[TransactionId]) -> None:
+        for id_ in ids:
+            if (row := self._spanning.row_of(id_)) is not None:
+                self._run(self._collect_votes if type(row) is Begun else self._finish, id_, row)
 
     def _run(self, work: Callable[[Any, Any], Coroutine[Any, Any, None]], subject: Any, argument: Any) -> None:
         """Start some work on a transaction or a lock, unless it runs."""

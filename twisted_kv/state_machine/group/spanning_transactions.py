@@ -55,8 +55,9 @@ class SpanningTransactions:
         wrong_group: returns the outcome for a shard that is not served here.
 
     Attributes:
-        begun, decided, aborted: transactions over several groups since this object was created; not part of the state.
+        begun, aborted: transactions over several groups since this object was created; not part of the state.
         locked: locks that were taken, likewise.
+        changed: the transactions that were begun or decided since the coordinator has emptied this list.
     """
 
     def __init__(self, shard_table: ShardTable, group_state: GroupState, wrong_group: Callable[[int], WrongGroup]):
@@ -70,7 +71,8 @@ class SpanningTransactions:
             Forget: self._forget,
             AskHome: self.answer,
         }
-        self.begun = self.decided = self.aborted = self.locked = 0
+        self.begun = self.aborted = self.locked = 0
+        self.changed: list[TransactionId] = []
 
     # ── requests of clients ────────────────────────────────────────────────────────────────────────
 
@@ -99,6 +101,7 @@ class SpanningTransactions:
             assert isinstance(operation.value, bytes)
             home.keys.homed.set(id_, Begun(operation.value, caller, digest))
             self.begun += 1
+            self.changed.append(id_)
             return UNDECIDED
         if _is_blocked(transaction, tables):
             return LOCKED
@@ -184,7 +187,7 @@ class SpanningTransactions:
         home.sessions.record_if_awaited(step.id[1], step.id[2], row.digest, step.refusal or Done(step.result))
         left = self._finish_served(step.id, step.tokens, step.branch)
         home.keys.homed.set(step.id, Decided(left, step.branch) if left else None)
-        self.decided += 1
+        self.changed.append(step.id)
         self.aborted += step.refusal is not None and step.refusal.error == ABORTED
         return Done(True)
 
@@ -260,8 +263,7 @@ class SpanningTransactions:
 
     def homed(self) -> list[tuple[TransactionId, Begun | Decided]]:
         """Return the transactions whose home is served here, with their rows."""
-        tables = [copy.contents.keys.homed.rows for copy in self._shard_table.serving.values()]
-        return [item for rows in tables if rows for item in rows.items()]
+        return [item for copy in self._shard_table.serving.values() for item in copy.contents.keys.homed.rows.items()]
 
     def locks(self) -> Iterator[AskHome]:
         """Yield the locks in the served shards."""
