@@ -233,3 +233,11 @@ def test_shards_that_a_status_does_not_list() -> None:
         "nothing is pending among the shards that are listed",
         "group 2 has 44 more moving shards, which its status does not list",
     ]
+
+
+def test_an_old_lock_is_pending() -> None:
+    lock = {"shard": 7, "seconds": 13.0, "home": 3, "home_gid": 1, "waits_for": "home"}
+    assert explain({2: [member(oldest_lock=lock)]}, GAINED)[2:] == [
+        "a transaction has locked keys of group 2 (shard 7) for 13 s, and waits for an answer of group 1 (shard 3)"
+    ]
+    assert explain({2: [member(oldest_lock=lock | {"seconds": 0.1})]}, GAINED)[2:] == ["nothing is pending"]

@@ -14,12 +14,14 @@ from typing import Any, Final
 
 from twisted_kv.cluster_status.migration_progress import format_progress
 from twisted_kv.cluster_status.number_ranges import format_ranges
+from twisted_kv.cluster_status.problems import LOCK_SECONDS_MAX, old_lock_text
 from twisted_kv.cluster_status.report import (
     MOVING,
     NO_MEMBER,
     ArrivingShard,
     ClusterReport,
     MemberStatus,
+    OldestLock,
     from_plain,
     representative_member,
 )
@@ -133,7 +135,8 @@ def explain_shard(shard: int, num: int | None, past: Sequence[Ownership], report
     Returns:
         ``owner`` and ``configuration``: the last known ones; ``quorum``: whether a quorum answered; ``find_owners``:
         gid, since, until, endpoints; ``copies``: phase of the shard in each group; ``groups``: progress of each group
-        that is involved; ``untold``: gid → number of moving shards that its status does not list.
+        that is involved; ``untold``: gid → number of moving shards that its status does not list; ``oldest_lock``: of
+        the owner, in any of its shards, if it is older than usual.
     """
     config = report.config
     present = config.shards[shard] if shard < len(config.shards) else None
@@ -153,6 +156,7 @@ def explain_shard(shard: int, num: int | None, past: Sequence[Ownership], report
         copies = [*_serving_copy(present, since, newest, representatives.get(present, NO_MEMBER), copies), *copies]
     concerned = {present, *(copy["gid"] for copy in copies), *(copy["with"] for copy in copies)}
     concerned |= {owner.gid for owner in past[:1]}
+    lock = representatives.get(present or NO_GROUP, NO_MEMBER).oldest_lock
     return {
         "shard": shard,
         "owner": present,
@@ -164,6 +168,7 @@ def explain_shard(shard: int, num: int | None, past: Sequence[Ownership], report
             str(gid): _group_progress(representatives.get(gid, NO_MEMBER), newest)
             for gid in sorted(concerned - {None, NO_GROUP})
         },
+        "oldest_lock": lock.raw if lock is not None and lock.seconds >= LOCK_SECONDS_MAX else None,
         "untold": {str(gid): member.pending_untold for gid, member in representatives.items() if member.pending_untold},
         "unreachable": list(report.unreachable),
     }
@@ -203,7 +208,9 @@ def explanation_lines(found: Mapping[str, Any]) -> list[str]:
     for gid, group in found["groups"].items():
         lines += _group_lines(gid, group, found["configuration"])
     settled = all(copy["phase"] in ("serving", "parked") for copy in found["copies"])
-    if found["quorum"] and settled and all(map(_is_settled, found["groups"].values())):
+    if found["oldest_lock"]:
+        lines.append(old_lock_text(found["owner"], from_plain(OldestLock, found["oldest_lock"])))
+    elif found["quorum"] and settled and all(map(_is_settled, found["groups"].values())):
         lines.append("nothing is pending" + (" among the shards that are listed" if found["untold"] else ""))
     lines += [
         f"group {gid} has {count} more moving shards, which its status does not list"

@@ -166,7 +166,7 @@ def _of_service(report: ClusterReport) -> Iterator[Problem]:
     for gid, members in report.groups.items():
         lock = leader_of(members).oldest_lock
         if lock is not None and lock.seconds >= LOCK_SECONDS_MAX:
-            yield Problem(ProblemKind.OLD_LOCK, Severity.DEGRADED, _old_lock_text(gid, lock), gid)
+            yield Problem(ProblemKind.OLD_LOCK, Severity.DEGRADED, old_lock_text(gid, lock), gid)
 
 
 def _of_redundancy(report: ClusterReport) -> Iterator[Problem]:
@@ -264,7 +264,8 @@ def _gone_shards_text(gid: int, shards: Sequence[int]) -> str:
     return f"group {gid} waits for {named}, which {whose}: {advice}"
 
 
-def _old_lock_text(gid: int, lock: OldestLock) -> str:
+def old_lock_text(gid: int, lock: OldestLock) -> str:
+    """Return the message for the oldest lock of a group."""
     home = f"group {lock.home_gid} (shard {lock.home})" if lock.home_gid else f"shard {lock.home}, which has no group"
     reason = f"waits for an answer of {home}" if lock.waits_for == "home" else f"waits for the decision of {home}"
     return f"a transaction has locked keys of group {gid} (shard {lock.shard}) for {lock.seconds:.0f} s, and {reason}"
