@@ -3,10 +3,11 @@
 from __future__ import annotations
 
 import asyncio
+import time
 
 import pytest
 
-from twisted_kv import WrongType, blocking
+from twisted_kv import Unavailable, WrongType, blocking
 from twisted_kv.asyncio import Clerk
 
 
@@ -76,3 +77,32 @@ def test_the_clerk_for_threads_refuses_a_coroutine_function(node: str) -> None:
 
     with blocking.Clerk([node]) as clerk, pytest.raises(WrongType):
         clerk.transaction(never_awaited)
+
+
+def test_a_generator_function_is_refused(node: str) -> None:
+    def never_run(tx):
+        yield tx.get("g/key")
+
+    with blocking.Clerk([node]) as clerk, pytest.raises(WrongType, match="contains yield"):
+        clerk.transaction(never_run)
+
+
+def test_a_function_that_outlasts_the_timeout_writes_nothing(node: str) -> None:
+    def slow(tx):
+        tx.put("s/key", "")
+        time.sleep(0.02)
+
+    with blocking.Clerk([node]) as clerk:
+        with pytest.raises(Unavailable, match="time of its function"):
+            clerk.transaction(slow, timeout=0.01)
+        assert not clerk.exists("s/key")
+
+
+def test_the_jobs_of_a_transaction_keep_their_order(node: str) -> None:
+    values = [*"abcdefgh"]
+    with blocking.Clerk([node]) as clerk:
+        clerk.transaction(lambda tx: [tx.enqueue("ordered", value) for value in values])
+        queue = clerk.queue("ordered")
+        for value in values:
+            with queue.next() as job:
+                assert job.value == value

@@ -56,7 +56,7 @@ class BulkCalls(KeyCalls):
 
     def _begin_attempts(self, function: object, timeout: float | None) -> Attempts:
         check_function(function)
-        return Attempts(self, deadline_after(self._clock, timeout, self.timeout))
+        return Attempts(self, self._clock, deadline_after(self._clock, timeout, self.timeout))
 
     def _read_entries(self, keys: Sequence[str], timeout: float) -> Deferred[dict[str, Entry | None]]:
         return self._for_each(keys, lambda key: self.entry(key, timeout=timeout))

@@ -267,15 +267,18 @@ class KeyCalls(ShardCalls):
         except TypeError:
             return fail(WrongType("conditions and steps must be given as lists"))
         try:
-            first, second = ([part for step in steps for part in self._parts_of(step)] for steps in (then, otherwise))
+            first, second = self._without_jobs(then), self._without_jobs(otherwise)
         except KVError as error:
             return fail(error)
         done = self._transact(when, first, second, timeout)
         has_jobs = len(first) + len(second) > len(then) + len(otherwise)
         return done.addCallback(_one_result_per_step, then, otherwise) if has_jobs else done
 
-    def _parts_of(self, step: AnyStep | Enqueue) -> Sequence[AnyStep]:
-        return steps_to_add(step, self._random.getrandbits) if isinstance(step, Enqueue) else (step,)
+    def _without_jobs(self, steps: Sequence[AnyStep | Enqueue]) -> list[AnyStep]:
+        """Replace each Enqueue by its steps. Jobs of one age are taken in the order of their names."""
+        numbers = iter(sorted([self._random.getrandbits(64) for step in steps if isinstance(step, Enqueue)]))
+        parts = [steps_to_add(step, next(numbers)) if isinstance(step, Enqueue) else (step,) for step in steps]
+        return [part for some in parts for part in some]
 
     def put_hash(self, key: str, value: Value, *, timeout: float | None = None) -> Deferred[Any]:
         """Replace a value by a hash of the old value and the argument, so that a chain of calls can be checked.

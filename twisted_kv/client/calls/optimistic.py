@@ -7,11 +7,12 @@ conflict. The clients for asyncio and threads run the function themselves, and u
 from __future__ import annotations
 
 from collections.abc import Awaitable, Callable, Iterable, Sequence
-from inspect import isawaitable
+from inspect import isasyncgenfunction, isawaitable, isgeneratorfunction
 from operator import call
 from typing import Any, Final, Protocol, TypeVar, cast
 
 from twisted.internet.defer import CancelledError, Deferred, ensureDeferred
+from twisted.internet.interfaces import IReactorTime
 
 from twisted_kv.client.calls.leases import AnyLease
 from twisted_kv.client.calls.transactions import (
@@ -27,7 +28,7 @@ from twisted_kv.client.calls.transactions import (
 )
 from twisted_kv.constants import VALUE_BYTES_CEILING
 from twisted_kv.entry import Entry
-from twisted_kv.errors import BadRequest, Conflict, WrongType, by_name
+from twisted_kv.errors import BadRequest, Conflict, Unavailable, WrongType, by_name
 from twisted_kv.state_machine.commands import Refused
 from twisted_kv.state_machine.operations import OPERATIONS
 from twisted_kv.state_machine.quoting import quote
@@ -42,8 +43,6 @@ PAUSE_SECONDS_MAX: Final = 0.25
 
 class AttemptCalls(Protocol):
     """What the attempts need of the Clerk."""
-
-    def _seconds_until(self, deadline: float) -> float: ...
 
     def _read_entries(self, keys: Sequence[str], timeout: float) -> Deferred[dict[str, Entry | None]]: ...
 
@@ -124,15 +123,24 @@ class TransactionWrites:
 class Attempts:
     """The attempts of one call of ``transaction``, until its deadline."""
 
-    def __init__(self, clerk: AttemptCalls, deadline: float) -> None:
+    def __init__(self, clerk: AttemptCalls, clock: IReactorTime, deadline: float) -> None:
         self._clerk = clerk
+        self._clock = clock
         self._deadline = deadline
         self._count = 0
         self._left_at_start = self._left
 
     @property
     def _left(self) -> float:
-        return self._clerk._seconds_until(self._deadline)
+        return self._deadline - self._clock.seconds()
+
+    def _timeout(self) -> float:
+        """Return the timeout for the next request; raise Unavailable if no time is left."""
+        if (left := self._left) <= 0:
+            raise Unavailable(
+                "the timeout of the transaction has passed; nothing was written. The time of its function counts too"
+            )
+        return left
 
     async def read(self, attempt: TransactionWrites, given: Iterable[str]) -> dict[str, Any]:
         """Return the values of the keys that exist, as this attempt sees them."""
@@ -140,7 +148,7 @@ class Attempts:
         keys = listed_keys(given)
         if new := [key for key in keys if key not in attempt._entries]:
             # Another read of the same key may have returned meanwhile.
-            attempt._entries = await self._clerk._read_entries(new, self._left) | attempt._entries
+            attempt._entries = await self._clerk._read_entries(new, self._timeout()) | attempt._entries
         return {key: value for key in keys if (value := attempt._value_of(key)) is not None}
 
     async def end(self, attempt: TransactionWrites, steps: Sequence[AnyStep | Enqueue]) -> bool:
@@ -151,9 +159,9 @@ class Attempts:
         """
         when = [Is(key, revision=0 if entry is None else entry.revision) for key, entry in attempt._entries.items()]
         if steps:
-            is_valid = bool(await self._clerk.transact(when, steps, timeout=self._left))
+            is_valid = bool(await self._clerk.transact(when, steps, timeout=self._timeout()))
         else:
-            is_valid = len(when) < 2 or await self._clerk._still_hold(when, self._left)
+            is_valid = len(when) < 2 or await self._clerk._still_hold(when, self._timeout())
         if is_valid:
             return True
         self._count += 1
@@ -206,6 +214,8 @@ def check_function(function: object) -> None:
     """Raise WrongType unless this can be the function of a transaction."""
     if not callable(function):
         raise WrongType(f"transaction takes a function, not {type(function).__name__}: it may have to call it again")
+    if isgeneratorfunction(function) or isasyncgenfunction(function):
+        raise WrongType("the function of a transaction contains yield, so a call would not run it; use await")
 
 
 def listed_keys(keys: Iterable[str]) -> list[str]:

@@ -120,6 +120,10 @@ AnyStep = Put | Append | Delete | Increment | Get
 """A step on one key."""
 
 _VERBS: Final[dict[type, str]] = {Put: "p", Append: "a", Delete: "d", Increment: "i", Get: "g"}
+_TOO_MANY_PARTS: Final = (
+    f"a transaction can have at most {STEPS_MAX} conditions and as many steps. "
+    f"So it can read {STEPS_MAX} keys and write {STEPS_MAX}; a job counts as two steps"
+)
 
 
 def encode_transaction(
@@ -149,7 +153,7 @@ def encode_transaction(
             except KVError as error:
                 raise type(error)(f"{name}[{number}]: {error.text}" if several else error.text) from None
             if len(converted) > STEPS_MAX:
-                raise BadRequest(f"a transaction can have at most {STEPS_MAX} conditions and as many steps")
+                raise BadRequest(_TOO_MANY_PARTS)
         lists.append(tuple(converted))
     transaction = Transaction(*lists)
     for part in transaction.parts():
@@ -243,13 +247,13 @@ def _result(step: AnyStep, result: Any) -> Any:
     return int(result) if isinstance(step, Increment) else result
 
 
-def steps_to_add(job: Enqueue, draw_number: Callable[[int], int]) -> tuple[Put, Put]:
-    """Return the steps that add a job to its queue.
+def steps_to_add(job: Enqueue, number: int) -> tuple[Put, Put]:
+    """Return the steps that add a job to its queue. ``number``: 64 random bits, which name the job.
 
     Raises:
         WrongType, BadRequest: the name of the queue is invalid.
     """
-    prefix, name = queue_prefix("queue", job.queue), f"{draw_number(64):016x}"
+    prefix, name = queue_prefix("queue", job.queue), f"{number:016x}"
     return Put(f"{prefix}value/{name}", job.value), Put(f"{prefix}waiting/{name}", "0")
 
 

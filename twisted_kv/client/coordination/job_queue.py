@@ -179,7 +179,7 @@ class JobQueue:
         if id == "":
             return fail(BadRequest("the id of a job is empty: all such jobs would count as one"))
         ids = [] if id is None else [self._key("id", id)]
-        steps = [*steps_to_add(Enqueue(self._name, value), self._draw_number)]
+        steps = [*steps_to_add(Enqueue(self._name, value), self._draw_number(64))]
         steps += [Put(key, "", ttl=ID_SECONDS) for key in ids]
         added = self._routes.transact([Is(key, exists=False) for key in ids], steps, timeout=timeout)
         return added.addCallback(lambda _: None)
