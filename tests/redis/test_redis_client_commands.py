@@ -22,3 +22,4 @@ def test_replies_can_be_left_out(client: Connection) -> None:
     assert client.ask_all("CLIENT REPLY SKIP", "INCR a", "INCR a") == [2]
     assert client.ask_all("CLIENT REPLY OFF", "INCR a", "CLIENT REPLY SKIP", "INCR a", "INCR a") == []
     assert client.ask_all("CLIENT REPLY ON", "GET a") == ["OK", b"5"]
+    assert client.ask_all("CLIENT REPLY OFF", "SUBSCRIBE news") == [[b"subscribe", b"news", 1]]

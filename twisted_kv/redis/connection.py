@@ -25,7 +25,7 @@ from twisted_kv.errors import KVError
 from twisted_kv.redis.dispatch import execute_next
 from twisted_kv.redis.execution.jobs import is_long
 from twisted_kv.redis.execution.key_reader import TURN_SECONDS
-from twisted_kv.redis.replies import RedisError, Reply, encode
+from twisted_kv.redis.replies import RedisError, Reply, Shaped, encode
 from twisted_kv.redis.requests import ProtocolError, Request, RequestParser
 from twisted_kv.redis.state import RedisClient, RedisListener
 from twisted_kv.transport.early_write import writer
@@ -206,7 +206,10 @@ class RedisConnection(Protocol):
             self._active_at = listener.clock.seconds()
             if client.replies_to_skip and not any(map(_is_unknown, replies)):
                 skipped = int(min(len(replies), client.replies_to_skip))
-                replies, client.replies_to_skip = replies[skipped:], client.replies_to_skip - skipped
+                client.replies_to_skip -= skipped
+                # The confirmations of subscriptions count as messages, which are always sent.
+                pushed = [reply for reply in replies[:skipped] if type(reply) is Shaped and reply.shape == "several"]
+                replies = pushed + replies[skipped:]
             await self._send(replies)
 
     async def _send(self, replies: list[Reply]) -> None:
