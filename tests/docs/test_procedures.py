@@ -332,5 +332,5 @@ def test_the_controllers_are_recovered(tmp_path: Path) -> None:
     with working_directory(tmp_path) as directory:
         *_, recovered, value = run_blocks(script.split("\0"), directory)
     assert "Lost: nodes 1, 2 of the controllers." in recovered
-    assert "configuration 1, 1 groups" in recovered and "which the controllers have lost" not in recovered
+    assert "configuration 1, 1 group," in recovered and "which the controllers have lost" not in recovered
     assert value.endswith("Ada\n")

@@ -280,8 +280,8 @@ PLAIN = [
 SEALED = Codec(object)
 EXTREMES = (-(1 << 63), -1, (1 << 63) - 1, (1 << 64) - 1)
 VERBS = sorted(verb for name, verb in vars(protocol).items() if name.isupper() and isinstance(verb, str))
-REFUSED_BY_ERROR = (protocol.PEER_STEP, protocol.WHO_WAITS, protocol.ADM_EVENTS)
-"""Verbs that refuse a body by an error instead of an answer."""
+REFUSED_BY_ERROR = (protocol.PEER_STEP, protocol.WHO_WAITS, protocol.ADM_EVENTS, protocol.HOST_ENROLL)
+"""Verbs that refuse a body by an error instead of an answer. Only a host serves the last one."""
 
 
 def bodies():
@@ -352,7 +352,7 @@ async def test_invalid_input_does_no_harm(tmp_path):
                 refused = isinstance(answer, pb.RemoteError) and answer.remoteType == b"twisted_kv.errors.BadRequest"
                 assert (
                     refused if verb in REFUSED_BY_ERROR and not isinstance(answer, bytes) else isinstance(answer, bytes)
-                )
+                ), (verb, answer)
             await still_served()
         wrong = [(verb, *arguments) for verb in VERBS for arguments in ((), (1,), ("k",), (b"", b""), (None,), ([],))]
         for answer in await harness.call(harness.node, *wrong):

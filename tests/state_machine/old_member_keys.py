@@ -9,12 +9,15 @@ from twisted_kv.state_machine.commands import Read
 
 CLUSTER, SHARDS, GIDS = "cluster-a", 2, (1, 2, 3)
 KEYS = tuple(f"k{number}" for number in range(14))
+NEW_DEFAULTS = ", is_locked=False, shard=-1"
+"""Fields that WrongGroup lacks in the old versions."""
 
 
 def read_keys(machine: Any, with_revisions: bool) -> list[str]:
     """Return what a group answers for each key, and the revisions of its shards."""
     answers = machine.query(Read(KEYS, entries=with_revisions))
-    return [*map(repr, answers), repr(with_revisions and machine.revisions(range(SHARDS)))]
+    texts = [repr(answer).replace(NEW_DEFAULTS, "") for answer in answers]
+    return [*texts, repr(with_revisions and machine.revisions(range(SHARDS)))]
 
 
 def as_text(values: Mapping[str, Any]) -> list[str]:
