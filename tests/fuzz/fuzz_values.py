@@ -77,8 +77,8 @@ class Values:
             inspect.EnumType: lambda kind, depth: one_of(random, list(kind.cls)),
             inspect.UnionType: lambda kind, depth: self._drawn(one_of(random, kind.types), depth),
             inspect.StructType: self._struct,
-            inspect.VarTupleType: lambda kind, depth: tuple(self._several(kind.item_type, depth)),
-            inspect.ListType: lambda kind, depth: self._several(kind.item_type, depth),
+            inspect.VarTupleType: lambda kind, depth: tuple(self._several(kind, depth)),
+            inspect.ListType: self._several,
             inspect.TupleType: lambda kind, depth: tuple([self._drawn(item, depth) for item in kind.item_types]),
             inspect.DictType: lambda kind, depth: {
                 self._drawn(kind.key_type, depth): self._drawn(kind.value_type, depth) for _ in range(up_to(random, 3))
@@ -136,7 +136,8 @@ class Values:
         return kind.cls(*[self._drawn(field.type, depth + 1) for field in kind.fields])
 
     def _several(self, kind: Any, depth: int) -> list[Any]:
-        return [self._drawn(kind, depth) for _ in range(up_to(self.random, 5 if depth < 3 else 1))]
+        count = max(up_to(self.random, 5 if depth < 3 else 1), (kind.min_length or 0) if self._valid else 0)
+        return [self._drawn(kind.item_type, depth) for _ in range(count)]
 
 
 _inspected = cache(inspect.type_info)
