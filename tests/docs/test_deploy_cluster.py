@@ -57,7 +57,8 @@ sed -i -e '/^insecure/r options' -e '/^insecure/d' cluster.toml
     with working_directory(tmp_path) as directory:
         *_, joined = run_blocks(script.split("\0"), directory)
         modes = {path.stat().st_mode & 0o777 for path in directory.glob("etc-*/twisted-kv/*")}
-    assert joined.count("leader") == 3 + 1 and joined.count(" yes\n") == 9 and "unreachable" not in joined
+    assert joined.count(" leader") == 3 + 1 and joined.count(" yes\n") == 9 and "unreachable" not in joined
+    assert joined.count("(leader)") == 3, "the list of the hosts shows each leader again"
     found = re.findall(r"^group 10[01]: 64 shards .* at (.*)$", joined, re.MULTILINE)
     assert [endpoints.count("127.0.0.") for endpoints in found] == [3, 3]
     assert modes == {0o640 if os.geteuid() == 0 else 0o600}

@@ -114,7 +114,8 @@ def test_the_memory_of_a_script_is_limited(client: Connection) -> None:
     assert run(client, "local function f() return 1 + f() end f()").startswith("-ERR user_script:1: stack overflow")
     large = "local s = string.rep('a', 1e7) "
     assert run(client, f"{large} redis.call('rpush', 'a', s, s, s, s, s, s, s)") == refusal
-    assert "have more than 134217728 bytes" in run(client, f"{large} while true do redis.call('rpush', 'a', s) end")
+    endless = "local s = string.rep('a', 2e6) while true do redis.call('rpush', 'a', s) end"
+    assert "have more than 134217728 bytes" in run(client, endless)
     assert client.ask("EXISTS a") == 0
 
 
