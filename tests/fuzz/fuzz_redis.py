@@ -6,6 +6,7 @@ command returns a reply that can be encoded, and changes nothing if that is an e
 
 from __future__ import annotations
 
+from contextlib import suppress
 from random import Random
 from types import CoroutineType, SimpleNamespace
 from typing import Any
@@ -24,7 +25,8 @@ from twisted_kv.redis.dispatch import COMMANDS
 from twisted_kv.redis.execution.commits import ViewChanges
 from twisted_kv.redis.execution.jobs import without_waiting
 from twisted_kv.redis.execution.stored_keys import Item
-from twisted_kv.redis.execution.view import View
+from twisted_kv.redis.execution.tree import NotRead
+from twisted_kv.redis.execution.view import Found, View
 from twisted_kv.redis.patterns import Pattern
 from twisted_kv.redis.replies import RedisError, encode, translated
 from twisted_kv.redis.requests import HIREDIS, ProtocolError, RequestParser
@@ -106,26 +108,38 @@ def _parse(data: bytes, module: Any, step: int) -> tuple[list[list[bytes]], str]
     return requests, ""
 
 
-class _AllKeys(dict[str, Any]):
-    """The keys of a view that never has to read."""
+class _Source:
+    """The source of a view: these keys, and no other."""
 
-    def __contains__(self, key: object) -> bool:
-        return True
+    def __init__(self, items: dict[str, Any]) -> None:
+        self._items = items
 
-    def __missing__(self, key: str) -> tuple[int, None]:
-        return 0, None
+    async def read_keys(self, keys: list[str], now: int) -> tuple[Found, bool]:
+        return {key: (2, self._items[key]) if key in self._items else (0, None) for key in keys}, True
+
+    def guess_key(self, key: str, now: int) -> None:
+        return None
+
+    def value_bytes_max(self) -> int:
+        return VALUE_BYTES_DEFAULT
 
 
-def _make_view(items: dict[str, Any]) -> View:
-    view = View(SimpleNamespace(value_bytes_max=lambda: VALUE_BYTES_DEFAULT), NOW)
-    view.found = _AllKeys({key: (2, item) for key, item in items.items()})
-    return view
+def _reply(request: list[bytes], view: View) -> Any:
+    job, before = make_job(COMMANDS[request[0].lower()], request, CLIENT), {**view.changes}
+    while True:
+        try:
+            return job.reply(view)
+        except NotRead:
+            if view.changes != before:
+                raise Finding(f"{request!r} changes {view.changes} before it has read its keys") from None
+        with suppress(StopIteration):
+            view.load().send(None)
 
 
 def _make_items() -> dict[str, Any]:
-    view = _make_view({})
+    view = View(_Source({}), NOW)
     for request in map(bytes.split, COLLECTIONS):
-        make_job(COMMANDS[request[0].lower()], request, CLIENT).reply(view)
+        _reply(request, view)
     return {f"redis:{key}": item for key, item in STRINGS.items()} | view.changes
 
 
@@ -136,9 +150,9 @@ ITEMS = _make_items()
 
 
 def _execute(request: list[bytes]) -> None:
-    view, command = _make_view(ITEMS), COMMANDS.get(request[0].lower())
+    view = View(_Source(ITEMS), NOW)
     try:
-        reply = unknown_command(request) if command is None else make_job(command, request, CLIENT).reply(view)
+        reply = _reply(request, view) if request[0].lower() in COMMANDS else unknown_command(request)
         Pattern(request[-1]).matches(request[0])
     except (RedisError, BadRequest) as error:
         encode(translated(error), 2)
