@@ -23,6 +23,7 @@ import tempfile
 import time
 from collections.abc import Collection, Sequence
 from pathlib import Path
+from random import Random
 from typing import Any, NamedTuple
 from xml.etree import ElementTree
 
@@ -54,11 +55,17 @@ DIFFERENT = {
     "the number of commands": "test_command(_count)?$",
     "a value above 2 MiB": "test_large_responses|Very big payload",
     "a write must take less than 0.1 s": "test_interrupted_command",
+    "the order of the fields in a small hash": "Hash ziplist of various encodings",
     "the internal nodes of a stream": "XDEL fuzz test|XTRIM with MAXLEN option basic|(XADD|XTRIM) with LIMIT",
 }
 """Reason → pattern for the names of the tests that can fail because of it."""
-TYPES = ("string", "incr", "hash", "list", "set", "zset", "stream")
-UNITS = (*[f"type/{name}" for name in TYPES], "expire", "keyspace", "scan", "multi", "protocol", "scripting", "pubsub")
+PARTS = (
+    {"type/zset": 270, "multi": 24},
+    {"type/hash": 70, "type/set": 94, "expire": 56, "protocol": 19},
+    {"type/list": 219, "type/string": 70, "type/stream": 54, "type/incr": 23},
+    {"scan": 17, "keyspace": 33, "scripting": 92, "pubsub": 15},
+)
+"""Unit of Redis' own suite → the number of its tests that pass here. Each part takes up to ten minutes."""
 SKIPPED = "/script timeout|OOM|use-memory|queueing commands #2|Blocking commands|^MULTI with "
 """Tests of Redis that send refused commands, and would then leave their connection in MULTI for all later tests."""
 IGNORE_ENCODINGS = """
@@ -109,7 +116,7 @@ SUITES = {
         6, ("limits==5.8.0", "django-redis==7.0.0", "flask-session==0.8.0"), (str(HERE / "libraries" / "in_use.py"),)
     ),
 }
-OWN, OWN_PASSED_MIN = "runtest", 700
+OWN = "runtest"
 
 
 class Cluster(LocalCluster):
@@ -301,15 +308,17 @@ def report(text: str) -> None:
     sys.stdout.flush()
 
 
-async def check(servers: Cluster | Original, name: str, port: int, directory: Path, source: Path) -> bool:
+async def check(servers: Cluster | Original, name: str, port: int, directory: Path, options: Any) -> bool:
     """Run a suite; print its result, and return whether it is the expected one."""
+    parts = PARTS if options.seed is None else [Random(options.seed).choice(PARTS)]
+    units = {unit: count for part in parts for unit, count in part.items()}
 
     def run(failed: dict[str, str]) -> Results:
         """Run all tests, or at least those that have failed."""
         if name != OWN:
             return run_pytest(directory, SUITES[name], port, failed)
-        units = [unit for unit in UNITS if any(text.startswith(f"unit/{unit}.") for text in failed.values())]
-        return run_own(source, port, units or UNITS, [SKIPPED] if isinstance(servers, Cluster) else [])
+        again = [unit for unit in units if any(text.startswith(f"unit/{unit}.") for text in failed.values())]
+        return run_own(options.source, port, again or [*units], [SKIPPED] if isinstance(servers, Cluster) else [])
 
     await deferToThread(flush, port)
     began, kills = time.monotonic(), servers.kills
@@ -333,7 +342,9 @@ async def check(servers: Cluster | Original, name: str, port: int, directory: Pa
         return True
     for test, failure in failed.items():
         report(f"── {test}\n{failure[-1000:]}")
-    is_expected = not failed and kills > 0 and passed >= (OWN_PASSED_MIN if name == OWN else SUITES[name].passed_min)
+    is_expected = (
+        not failed and kills > 0 and passed >= (sum(units.values()) if name == OWN else SUITES[name].passed_min)
+    )
     report(f"{name}: {'ok' if is_expected else 'FAILED'}: {facts}")
     return is_expected
 
@@ -343,6 +354,7 @@ def main() -> None:
     parser.add_argument("names", nargs="*", help=f"of {', '.join(SUITES)}, {OWN} (default: all)")
     parser.add_argument("--suites", type=Path, help="directory for the downloaded suites (default: a temporary one)")
     parser.add_argument("--source", type=Path, help="source of Redis, with its program runtest")
+    parser.add_argument("--seed", type=int, help=f"run only the part of {OWN} that this seed selects")
     parser.add_argument("--original", action="store_true", help="run the suites against Redis")
     options = parser.parse_args()
     names = options.names or [*SUITES, *([OWN] if options.source else [])]
@@ -356,7 +368,7 @@ def main() -> None:
             servers = (Original if options.original else Cluster)(reactor, Path(folder), port)
             try:
                 await servers.start()
-                passed = [await check(servers, name, port, directory, options.source) for name in names]
+                passed = [await check(servers, name, port, directory, options) for name in names]
             finally:
                 await servers.stop()
         if not all(passed):
