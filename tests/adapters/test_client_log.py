@@ -4,6 +4,8 @@ from __future__ import annotations
 
 from collections.abc import Callable
 
+import pytest
+
 CONNECTS = "[('INFO', 'link_up'), ('INFO', 'configuration_known'), ('INFO', 'link_down')]\n"
 
 ASYNCIO = """
@@ -101,3 +103,41 @@ clerk.close()
 print([found.get() for _ in range(3)])
 """
     assert run(program, node) == CONNECTS
+
+
+SLOW_HANDLER = """
+import logging, sys, threading
+from twisted_kv.blocking import Clerk
+
+class Records(logging.Handler):
+    def createLock(self):
+        self.lock = None  # otherwise logging itself would wait for this handler at the end
+
+    def handle(self, record):
+        may_go_on.wait()
+        print(record.event, flush=True)
+
+may_go_on = threading.Event()
+logging.basicConfig(level=logging.INFO, handlers=[Records()])
+clerk = Clerk(sys.argv[1])
+clerk.put("k", "v")
+"""
+
+
+@pytest.mark.parametrize(("ending", "last"), [("clerk.close()", ["link_down"]), ("", [])])
+def test_records_are_handled_before_the_program_ends(
+    node: str, run: Callable[..., str], ending: str, last: list[str]
+) -> None:
+    """The handler gets its turn only after the program has begun to end."""
+    program = f"""
+{ending}
+late = threading.Timer(0.3, may_go_on.set)
+late.daemon = True
+late.start()
+"""
+    assert run(SLOW_HANDLER + program, node).split() == ["link_up", "configuration_known", *last]
+
+
+def test_a_handler_that_hangs_does_not_keep_the_program_alive(node: str, run: Callable[..., str]) -> None:
+    program = "from twisted_kv.adapters import background_loop\nbackground_loop.LOG_SECONDS_MAX = 0.01"
+    assert run(SLOW_HANDLER + program, node) == ""

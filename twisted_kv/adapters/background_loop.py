@@ -18,12 +18,15 @@ from collections.abc import Callable
 from contextlib import suppress
 from functools import partial
 from queue import SimpleQueue
-from typing import Protocol
+from typing import Final, Protocol
 from weakref import WeakSet
 
 from twisted.logger import Logger
 
 from twisted_kv.adapters import client_log
+
+LOG_SECONDS_MAX: Final = 5.0
+"""How long the end of the process waits for the handlers of log records."""
 
 
 class LoopUser(Protocol):
@@ -54,25 +57,27 @@ class _Worker:
 
     def __init__(self, name: str) -> None:
         self._name = name
-        self._functions: SimpleQueue[Callable[[], object] | None] | None = None
+        self._functions: SimpleQueue[Callable[[], object] | None] = SimpleQueue()
+        self._thread: threading.Thread | None = None
 
     def run(self, function: Callable[[], object]) -> None:
         """Run a function after all earlier ones."""
-        if self._functions is None:
-            self._functions = SimpleQueue()
-            threading.Thread(target=_run_all, args=(self._functions,), name=self._name, daemon=True).start()
+        if self._thread is None:
+            thread = threading.Thread(target=self._run_all, name=self._name, daemon=True)
+            thread.start()
+            self._thread = thread
         self._functions.put(function)
 
-    def end(self) -> None:
-        """End the thread after the last function."""
-        if self._functions is not None:
+    def end(self, wait_seconds: float = 0.0) -> None:
+        """End the thread after the last function, and wait at most so long for that."""
+        if self._thread is not None:
             self._functions.put(None)
+            self._thread.join(wait_seconds)
 
-
-def _run_all(functions: SimpleQueue[Callable[[], object] | None]) -> None:
-    while (function := functions.get()) is not None:
-        function()
-        del function  # it refers to a client that may be dropped now
+    def _run_all(self) -> None:
+        while (function := self._functions.get()) is not None:
+            function()
+            del function  # it refers to a client that may be dropped now
 
 
 class LoopThread:
@@ -93,6 +98,7 @@ class LoopThread:
         self._wake.has_begun = True
         # A program can wait for a result while it handles a log record, so these are two threads.
         self._results, self._log_records = _Worker("twisted-kv results"), _Worker("twisted-kv log")
+        _log_workers.add(self._log_records)
         self._loop = asyncio.new_event_loop()
         client_log.add_loop(self._loop, self._log_records.run)
         self._thread = threading.Thread(target=self._run, name="twisted-kv", daemon=True)
@@ -175,6 +181,8 @@ class LoopThread:
 
 _shared: LoopThread | None = None
 _lock = threading.RLock()
+_log_workers: WeakSet[_Worker] = WeakSet()
+"""Includes the workers of loops that have ended: ``close`` cannot wait for them, since a log handler may call it."""
 
 
 def acquire(client: LoopUser) -> LoopThread:
@@ -201,9 +209,12 @@ def release(client: LoopUser, thread: LoopThread) -> None:
 
 
 def _on_exit() -> None:
-    """Finish what was begun after Ctrl-C: others would wait for a lock or a job until its time to live is over."""
+    """Finish the work of the daemon threads, which Python stops wherever they are."""
+    # After Ctrl-C, others would wait for a lock or a job until its time to live is over.
     for client in [] if _shared is None else [*_shared._users]:
         client._finish_revocations()
+    for worker in [*_log_workers]:
+        worker.end(LOG_SECONDS_MAX)
 
 
 def _on_fork() -> None:
