@@ -80,10 +80,20 @@ def test_invalid_parts(when: Any, then: Any, error: type[Exception]) -> None:
 @pytest.mark.parametrize(
     ("parts", "text"),
     [
-        (([], [Put("a", "1"), Put("b", None)], []), "then[1]: a value is text or bytes, not NoneType"),
-        (([Is("a", revision=1.0)], [Delete("a")], [Get("a"), Get("b")]), "when[0]: 1.0 is not a whole number"),  # type: ignore[arg-type]
+        (([], [Put("a", "1"), Put("b", None)], []), "then[1] for the key 'b': a value is text or bytes, not NoneType"),
+        (
+            ([Is("a", revision=1.0)], [Delete("a")], [Get("a"), Get("b")]),
+            "when[0] for the key 'a': 1.0 is not a whole number",
+        ),  # type: ignore[arg-type]
         (([], [Get("a")], [Get("a"), Get("")]), "otherwise[1]: the key is empty; 1 to 4096 bytes are allowed"),
-        (([], [Delete("a"), Put("a", "x" * 101)], []), "then[1]: the value has 101 bytes, the limit is 100"),
+        (
+            ([], [Delete("a"), Put("a", "x" * 101)], []),
+            "then[1] for the key 'a': the value has 101 bytes, the limit is 100",
+        ),
+        (
+            ([], [Delete("a"), None], []),
+            "then[1]: a step must be a Put, Append, Delete, Increment, Get or Enqueue, not NoneType",
+        ),
         (([], [Put("a", "1", ttl=-1)], []), "a time to live must be above 0 and at most 100 years"),
     ],
 )

@@ -151,7 +151,8 @@ def encode_transaction(
                         raise by_name(refused.error, refused.text)
                     converted.append(part)
             except KVError as error:
-                raise type(error)(f"{name}[{number}]: {error.text}" if several else error.text) from None
+                place = f"{name}[{number}]{_about_key(each)}: " if several else ""
+                raise type(error)(place + error.text) from None
             if len(converted) > STEPS_MAX:
                 raise BadRequest(_TOO_MANY_PARTS)
         lists.append(tuple(converted))
@@ -164,6 +165,12 @@ def encode_transaction(
         check_size(len(encoded))
         return part.key, transaction, encoded
     raise BadRequest("a transaction needs at least one condition or step")
+
+
+def _about_key(part: object) -> str:
+    """Return the words that name a valid key: callers of ``put_many`` and ``transaction`` do not know the numbers."""
+    key: Any = getattr(part, "key", None)
+    return f" for the key {key!r}" if check_key(key) is None else ""
 
 
 def check_size(size: int) -> None:
