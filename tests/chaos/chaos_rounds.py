@@ -216,7 +216,7 @@ class ChaosRun:
         result.failed, result.unknown = history.failed_count, history.unknown_count
         result.ok = result.calls - result.unknown - len(history.open)
         violations = await deferToThread(lambda: [*check_history(history, final), *self._record.violations()])
-        violations += [*sorted(self._status.violations_seen), *(f"logged: by a Clerk: {each}" for each in self._logged)]
+        violations += [*self._logged, *sorted(self._status.violations_seen)]
         result.violations = violations + result.violations
         self._status.violations_seen.clear()
         self._logged.clear()
@@ -319,14 +319,18 @@ class ChaosRun:
                 failure.raiseException()
 
     async def _wait_for(self, problem: Callable[[], str]) -> None:
-        deadline = self._reactor.seconds() + RECOVERY_SECONDS_MAX
+        began = self._reactor.seconds()
         while True:
             await self._status.poll()
             why = problem()
             if not why:
                 return
-            if self._reactor.seconds() > deadline:
-                raise NotRecovered(f"after {RECOVERY_SECONDS_MAX:.0f} s without faults: {why}")
+            waited = self._reactor.seconds() - began
+            if waited > STEP_SECONDS:
+                # After a violation the round has failed anyway, and the cluster may never recover.
+                self._logged.extend(await deferToThread(list, self._record.violations()))
+                if self._logged or waited > RECOVERY_SECONDS_MAX:
+                    raise NotRecovered(f"after {waited:.0f} s without faults: {why}")
             await deferLater(self._reactor, POLL_SECONDS)
 
     def _sleep(self, seconds: float) -> Deferred[None]:
@@ -336,7 +340,7 @@ class ChaosRun:
         """Collect failures logged by the Clerks in this process; each is a bug."""
         failure = event.get("log_failure")
         if failure is not None:
-            self._logged.append(failure.getTraceback())
+            self._logged.append(f"logged: by a Clerk: {failure.getTraceback()}")
 
     def _keep_evidence(self, result: Round, history: CallHistory, started: float) -> None:
         self._keep = True
