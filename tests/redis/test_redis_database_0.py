@@ -79,6 +79,24 @@ def test_during_an_upgrade_it_works_shard_by_shard(server: SimulatedRedis, monke
     assert client.ask(f"RENAME {a} {b}") == "OK"
 
 
+@pytest.mark.pure
+def test_an_unknown_outcome_during_an_upgrade_closes_the_connection(
+    server: SimulatedRedis, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """The first attempt gets no answer, and the later ones are refused. TRYAGAIN would promise that none succeeds."""
+    (a, b), client, cluster = keys_of_groups(server), server.connect(), server.cluster
+    client.ask(f"MSET {a} 0 {b} 0")
+    members = [*cluster.groups[100], *cluster.groups[101]]
+    cluster.pause(*members)
+    client.send(f"MSET {a} 1 {b} 1")
+    cluster.pass_time(0.5)
+    check = group_handlers.check_request
+    monkeypatch.setattr(group_handlers, "check_request", lambda *arguments: check(*arguments[:3], 0))
+    cluster.kill(*members)
+    cluster.restart(*members)
+    assert client.replies() == [] and not client.transport.connected
+
+
 def test_a_poll_of_empty_keys_needs_no_transaction(server: SimulatedRedis) -> None:
     (a, b), client = keys_of_groups(server), server.connect()
     clerk, verbs = server.store_of("")._clerk, []

@@ -269,7 +269,7 @@ class CommandQueue:
         else:
             self._waiting = deque()
             self._end_batch()
-            if OLD_SERVERS not in str(error) or not self._store.on_old_servers(self, [*batch, *later]):
+            if is_unknown or OLD_SERVERS not in str(error) or not self._store.on_old_servers(self, [*batch, *later]):
                 # A write with an unknown outcome could take effect after later commands of its connection.
                 _fail(batch, error)
                 _fail(later, Unavailable("an earlier command has failed"))
