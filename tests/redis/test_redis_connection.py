@@ -92,6 +92,12 @@ def test_a_client_that_closes_its_sending_half_gets_its_replies(client: Connecti
     assert client.replies() == ["OK", b"1"] and not client.transport.connected
 
 
+def test_an_xread_that_cannot_wait_does_not_end_the_commands_of_such_a_client(client: Connection) -> None:
+    client.send("XREAD STREAMS events 0", "INCR a", "XREAD COUNT 1 STREAMS events 0", "INCR a")
+    client.protocol.readConnectionLost()
+    assert client.replies() == ["no array", 1, "no array", 2]
+
+
 @pytest.mark.parametrize("patience", [0.0, 0.3, 5.0])
 @pytest.mark.parametrize(
     ("database", "command"), [(1, "INCR a"), (1, "SET a 1"), (1, "MULTI,SET a 1,EXEC"), (0, "MSET a 1 b 1 c 1 d 1")]

@@ -57,7 +57,7 @@ async def execute_next(client: RedisClient, requests: deque[Request]) -> list[Re
         if command is None or client.login is None or client.multi is not None or _only_listens(client):
             return await _execute_others(client, requests)
         with client.using_store() as store:
-            if command.can_block:
+            if command.can_block and not _is_plain_xread(requests[0]):
                 return await _execute_blocking(client, store, make_job(command, requests.popleft(), client))
             if keys := _take_gets(client, requests):
                 return await store.get_all(keys)
@@ -78,6 +78,10 @@ async def execute_next(client: RedisClient, requests: deque[Request]) -> list[Re
 def _only_listens(client: RedisClient) -> bool:
     """Return whether a client has subscriptions, and could not tell their messages from other replies."""
     return bool(client.subscriptions) and client.protocol == 2
+
+
+def _is_plain_xread(request: Request) -> bool:
+    return request[0].lower() == b"xread" and b"block" not in map(bytes.lower, request)
 
 
 async def _execute_blocking(client: RedisClient, store: RedisStore, job: QueuedCommand) -> list[Reply]:
