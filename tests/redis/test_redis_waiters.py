@@ -6,6 +6,7 @@ import pytest
 from simulated_redis import Connection, SimulatedRedis
 
 from twisted_kv.constants import KIB, VALUE_BYTES_DEFAULT
+from twisted_kv.redis.connection import AHEAD_BYTES
 from twisted_kv.redis.execution import waiters
 
 
@@ -83,6 +84,16 @@ def test_nothing_is_popped_for_a_client_that_has_gone(server: SimulatedRedis, en
     writer.send("RPUSH a 1")
     gone.protocol.readConnectionLost() if end == "half" else gone.transport.loseConnection()
     assert writer.replies() == [1] and writer.ask("LLEN a") == 1 and not server.shared.waiters.by_key
+
+
+@pytest.mark.parametrize("is_before", [True, False])
+def test_the_connection_of_a_waiting_client_is_read(client: Connection, is_before: bool) -> None:
+    """Otherwise the server would not notice that the client has gone, and would pop a member for it."""
+    large = ["SET", "large", bytes(AHEAD_BYTES)]
+    client.send("SET a 1")
+    client.send(*([large, "BLPOP jobs 0"] if is_before else ["BLPOP jobs 0", large]))
+    assert client.transport.producerState == "paused"
+    assert client.received() == ["OK"] * (1 + is_before) and client.transport.producerState == "producing"
 
 
 def test_a_pop_that_waits_for_a_leader_is_taken_back(server: SimulatedRedis, monkeypatch: pytest.MonkeyPatch) -> None:

@@ -76,7 +76,7 @@ class RedisConnection(Protocol):
         listener, transport = self._listener, self.transport
         listener.accepted += 1
         addresses = transport.getPeer(), transport.getHost()
-        self.client = RedisClient(listener, listener.accepted, *addresses, self._push, self.cut)
+        self.client = RedisClient(listener, listener.accepted, *addresses, self._push, self.cut, self._update_reading)
         self.client.login = self.client.certified = listener.access.first_login(None)
         self._write = writer(transport)
         if hasattr(self.client.peer, "port"):
@@ -258,14 +258,19 @@ class RedisConnection(Protocol):
         self.size = size
         if self._is_lost or client.is_leaving:
             return
-        is_reading = not self._is_serving or self._writable is not None or self._parser.size < AHEAD_BYTES
-        if is_reading != self._is_reading:
-            self._is_reading = is_reading
-            (self.transport.resumeProducing if is_reading else self.transport.pauseProducing)()
+        self._update_reading()
         if client.login is None and size > UNAUTHENTICATED_BYTES_MAX:
             self.cut()
         elif self._connections.waiting_bytes > WAITING_BYTES_MAX:
             self._connections.cut_largest()
+
+    def _update_reading(self) -> None:
+        """The connection of a waiter is always read. Otherwise a member could be popped for a client that has gone."""
+        waits_for_store = self._is_serving and self._writable is None and self.client.waiter is None
+        is_reading = not waits_for_store or self._parser.size < AHEAD_BYTES
+        if is_reading != self._is_reading:
+            self._is_reading = is_reading
+            (self.transport.resumeProducing if is_reading else self.transport.pauseProducing)()
 
 
 def _is_unknown(reply: Reply) -> bool:

@@ -93,6 +93,7 @@ async def _execute_blocking(client: RedisClient, store: RedisStore, job: QueuedC
         if type(reply) is not Blocked:
             return replies
         client.waiter = waiter = client.listener.shared.waiters.add(store, reply)
+        client.on_waiting()
         return await waiter.done
     finally:
         client.is_blocked, client.waiter = False, None

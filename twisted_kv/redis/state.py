@@ -74,6 +74,7 @@ class RedisClient:
     Attributes:
         peer, host: the addresses of the client and of the server (Twisted's IAddress).
         push, cut: as in ISubscriber (redis/execution/channels).
+        on_waiting: called when it has got a waiter.
         certified: the login that it has without a secret.
         login: None: it must authenticate.
         protocol: the version of RESP.
@@ -94,6 +95,7 @@ class RedisClient:
     host: object
     push: Callable[[Reply], None]
     cut: Callable[[], None]
+    on_waiting: Callable[[], None] = lambda: None
     certified: Login | None = None
     login: Login | None = None
     database: int = 0
