@@ -4,10 +4,13 @@ from typing import Any
 
 import pytest
 from simulated_redis import Connection, SimulatedRedis
+from twisted.internet.defer import ensureDeferred
 
 from twisted_kv.constants import KIB, VALUE_BYTES_DEFAULT
 from twisted_kv.redis.connection import AHEAD_BYTES
 from twisted_kv.redis.execution import waiters
+from twisted_kv.redis.execution.jobs import QueuedCommand, run_one
+from twisted_kv.redis.execution.view import View
 
 
 def block(server: SimulatedRedis, request: str) -> Connection:
@@ -112,6 +115,22 @@ def test_a_pop_that_waits_for_a_leader_is_taken_back(server: SimulatedRedis, mon
     gone.transport.loseConnection()
     cluster.restart(*cluster.dead)
     assert writer.replies() == [2] and writer.ask("LLEN a") == 2
+
+
+def test_a_push_is_noticed_while_a_slow_script_holds_an_older_value(listeners: list[SimulatedRedis]) -> None:
+    """The read for the waiters shares a view with the script, which has found the list empty."""
+    server, key = listeners[0], "redis:jobs"
+
+    async def script(view: View) -> None:
+        await run_one(view, View.get, key)
+        await server.cluster.sleep(2)
+
+    client = block(server, "BLPOP jobs 0")
+    ensureDeferred(server.store_of("").execute([QueuedCommand(script, (), [key])]))
+    server.shared.waiters._wake([key])
+    server.cluster.pass_time(0.5)
+    listeners[1].connect().ask("RPUSH jobs 1")
+    assert client.received(3) == [[b"jobs", b"1"]]
 
 
 def test_a_wait_outlasts_a_restart_and_a_move(listeners: list[SimulatedRedis]) -> None:

@@ -202,7 +202,9 @@ class Waiters:
         """Read keys, and serve their waiters."""
         for key in keys:
             for store in dict.fromkeys([waiter.store for waiter in self.by_key.get(key, ())]):
-                if (store, key) not in self._waking:
+                if (store, key) in self._waking:
+                    self._held.add(key)  # an earlier job on the same view may have read the key already
+                else:
                     self._waking.add((store, key))
                     self._background.start(self._read_for, store, key)
 
