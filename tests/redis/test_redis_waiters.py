@@ -151,6 +151,15 @@ def test_a_waiter_without_rights_harms_no_write(server: SimulatedRedis) -> None:
     assert waiter.received()[0].startswith("-NOPERM") and writer.ask("LLEN own") == 1
 
 
+def test_a_waiter_does_not_get_the_refusal_of_another(server: SimulatedRedis) -> None:
+    allowed, refused, writer = [server.log_in("bob", ("{redis:1}",), ("{redis:1}own",)) for _ in range(3)]
+    for client, request in ((allowed, "BLPOP own 0"), (refused, "BLMOVE own other LEFT LEFT 0")):
+        client.send(request)
+        assert client.received() == []
+    assert writer.ask("RPUSH own 1 2") == 2
+    assert allowed.received() == [[b"own", b"1"]] and refused.received()[0].startswith("-NOPERM")
+
+
 def test_the_keys_are_limited(server: SimulatedRedis, client: Connection) -> None:
     server.shared.waiters.by_key.update(dict.fromkeys(map(str, range(waiters.KEYS_MAX)), {}))  # noqa: RUF024
     assert client.ask("BLPOP a 0") == "-ERR the clients of a server can wait for at most 2000 keys"

@@ -128,13 +128,13 @@ class Waiters:
             self._end(waiter, reply)
         return waiter.is_gone
 
-    async def serve(self, store: IUserStore, view: View) -> None:
+    async def serve(self, store: IUserStore, view: View, served_max: int = SERVED_MAX) -> None:
         """Let the waiters of a store take from the keys that were filled, also from those that they fill themselves."""
         while view.filled:
             key = next(iter(view.filled))
             del view.filled[key]
             if key in self.by_key:
-                await self._serve_key(store, view, key)
+                await self._serve_key(store, view, key, served_max)
 
     def settle(self, served: Sequence[Waiter], has_succeeded: bool, error: Exception | None = None) -> None:
         """End a transaction that has served waiters. ``error``: its outcome is unknown."""
@@ -145,7 +145,7 @@ class Waiters:
                 self._held.update(waiter.blocked.keys)
                 self._release(waiter)
 
-    async def _serve_key(self, store: IUserStore, view: View, key: str) -> None:
+    async def _serve_key(self, store: IUserStore, view: View, key: str, served_max: int) -> None:
         ahead = 0
         for waiter in [*self.by_key[key]]:
             item, kind = await run_one(view, View.get, key), waiter.blocked.kind
@@ -154,7 +154,7 @@ class Waiters:
             if waiter.is_gone or item.kind != kind or waiter in view.served:
                 continue
             is_first = kind == "stream" or item.roots[0].size > ahead + self._count_elsewhere(key, waiter)
-            if waiter.store is not store or waiter.reply is not None or not is_first or len(view.served) >= SERVED_MAX:
+            if waiter.store is not store or waiter.reply is not None or not is_first or len(view.served) >= served_max:
                 ahead += 1
                 self._held.add(key)
                 continue
@@ -208,12 +208,12 @@ class Waiters:
                     self._waking.add((store, key))
                     self._background.start(self._read_for, store, key)
 
-    async def _read_for(self, store: IUserStore, key: str) -> None:
+    async def _read_for(self, store: IUserStore, key: str, served_max: int = SERVED_MAX) -> None:
         def serve(view: View) -> Reply:
             self._waking.discard((store, key))  # a later change needs another read
             view.get(key)
             view.filled[key] = None
-            return self.serve(store, view)
+            return self.serve(store, view, served_max)
 
         (error,) = await store.execute([QueuedCommand(serve, (), (key,))])
         if error is not None:
@@ -221,10 +221,12 @@ class Waiters:
             first = next(
                 (each for each in self.by_key.get(key, ()) if each.store is store and each.reply is None), None
             )
-            if first is not None and type(error) is RedisError and not str(error).startswith("TRYAGAIN"):
-                self._end(first, error)
-            else:
+            if first is None or type(error) is not RedisError or str(error).startswith("TRYAGAIN"):
                 await self._background.sleep(RETRY_SECONDS)
+            elif served_max > 1:  # the refusal may concern another waiter, or the size of all together
+                await self._read_for(store, key, 1)
+            else:
+                self._end(first, error)
             self._held.add(key)
 
     async def _watch(self, key: str) -> None:
