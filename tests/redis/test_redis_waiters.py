@@ -89,6 +89,13 @@ def test_nothing_is_popped_for_a_client_that_has_gone(server: SimulatedRedis, en
     assert writer.replies() == [1] and writer.ask("LLEN a") == 1 and not server.shared.waiters.by_key
 
 
+def test_nothing_is_popped_for_a_client_that_has_gone_without_reading(server: SimulatedRedis) -> None:
+    gone, writer = block(server, "BLPOP a 0"), server.connect()
+    gone.protocol.pauseProducing()
+    gone.protocol.readConnectionLost()
+    assert writer.ask("RPUSH a 1") == 1 and writer.ask("LLEN a") == 1
+
+
 @pytest.mark.parametrize("is_before", [True, False])
 def test_the_connection_of_a_waiting_client_is_read(client: Connection, is_before: bool) -> None:
     """Otherwise the server would not notice that the client has gone, and would pop a member for it."""

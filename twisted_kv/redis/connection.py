@@ -108,7 +108,8 @@ class RedisConnection(Protocol):
     def _cancel_after(self, seconds: float) -> None:
         """Cancel the commands if the store has let them wait for so long; else look again later."""
         clock, self._giving_up = self._listener.clock, None
-        if self._writable is not None or clock.seconds() - self._active_at < seconds:
+        waits_for_client = self._writable is not None and not self.client.is_blocked
+        if waits_for_client or clock.seconds() - self._active_at < seconds:
             self._giving_up = clock.callLater(GIVEN_UP_SECONDS, self._cancel_after, UNATTENDED_SECONDS)
         elif self._serving is not None:
             self._serving.cancel()
