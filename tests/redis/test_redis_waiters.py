@@ -4,9 +4,13 @@ from typing import Any
 
 import pytest
 from simulated_redis import Connection, SimulatedRedis
+from twisted.internet.defer import ensureDeferred
 
 from twisted_kv.constants import KIB, VALUE_BYTES_DEFAULT
+from twisted_kv.redis.connection import AHEAD_BYTES
 from twisted_kv.redis.execution import waiters
+from twisted_kv.redis.execution.jobs import QueuedCommand, run_one
+from twisted_kv.redis.execution.view import View
 
 
 def block(server: SimulatedRedis, request: str) -> Connection:
@@ -85,6 +89,23 @@ def test_nothing_is_popped_for_a_client_that_has_gone(server: SimulatedRedis, en
     assert writer.replies() == [1] and writer.ask("LLEN a") == 1 and not server.shared.waiters.by_key
 
 
+def test_nothing_is_popped_for_a_client_that_has_gone_without_reading(server: SimulatedRedis) -> None:
+    gone, writer = block(server, "BLPOP a 0"), server.connect()
+    gone.protocol.pauseProducing()
+    gone.protocol.readConnectionLost()
+    assert writer.ask("RPUSH a 1") == 1 and writer.ask("LLEN a") == 1
+
+
+@pytest.mark.parametrize("is_before", [True, False])
+def test_the_connection_of_a_waiting_client_is_read(client: Connection, is_before: bool) -> None:
+    """Otherwise the server would not notice that the client has gone, and would pop a member for it."""
+    large = ["SET", "large", bytes(AHEAD_BYTES)]
+    client.send("SET a 1")
+    client.send(*([large, "BLPOP jobs 0"] if is_before else ["BLPOP jobs 0", large]))
+    assert client.transport.producerState == "paused"
+    assert client.received() == ["OK"] * (1 + is_before) and client.transport.producerState == "producing"
+
+
 def test_a_pop_that_waits_for_a_leader_is_taken_back(server: SimulatedRedis, monkeypatch: pytest.MonkeyPatch) -> None:
     cluster, gone, writer = server.cluster, block(server, "BLPOP a 0"), server.connect()
     writer.ask("DEL b")
@@ -103,6 +124,22 @@ def test_a_pop_that_waits_for_a_leader_is_taken_back(server: SimulatedRedis, mon
     assert writer.replies() == [2] and writer.ask("LLEN a") == 2
 
 
+def test_a_push_is_noticed_while_a_slow_script_holds_an_older_value(listeners: list[SimulatedRedis]) -> None:
+    """The read for the waiters shares a view with the script, which has found the list empty."""
+    server, key = listeners[0], "redis:jobs"
+
+    async def script(view: View) -> None:
+        await run_one(view, View.get, key)
+        await server.cluster.sleep(2)
+
+    client = block(server, "BLPOP jobs 0")
+    ensureDeferred(server.store_of("").execute([QueuedCommand(script, (), [key])]))
+    server.shared.waiters._wake([key])
+    server.cluster.pass_time(0.5)
+    listeners[1].connect().ask("RPUSH jobs 1")
+    assert client.received(3) == [[b"jobs", b"1"]]
+
+
 def test_a_wait_outlasts_a_restart_and_a_move(listeners: list[SimulatedRedis]) -> None:
     cluster, client = listeners[0].cluster, block(listeners[0], "BLPOP a b c d 0")
     cluster.kill(*cluster.groups[100], *cluster.groups[101])
@@ -119,6 +156,15 @@ def test_a_waiter_without_rights_harms_no_write(server: SimulatedRedis) -> None:
     waiter.send("BLMOVE own other LEFT LEFT 0")
     assert waiter.received() == [] and writer.ask("RPUSH own 1") == 1
     assert waiter.received()[0].startswith("-NOPERM") and writer.ask("LLEN own") == 1
+
+
+def test_a_waiter_does_not_get_the_refusal_of_another(server: SimulatedRedis) -> None:
+    allowed, refused, writer = [server.log_in("bob", ("{redis:1}",), ("{redis:1}own",)) for _ in range(3)]
+    for client, request in ((allowed, "BLPOP own 0"), (refused, "BLMOVE own other LEFT LEFT 0")):
+        client.send(request)
+        assert client.received() == []
+    assert writer.ask("RPUSH own 1 2") == 2
+    assert allowed.received() == [[b"own", b"1"]] and refused.received()[0].startswith("-NOPERM")
 
 
 def test_the_keys_are_limited(server: SimulatedRedis, client: Connection) -> None:
