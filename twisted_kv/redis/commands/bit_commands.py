@@ -9,7 +9,7 @@ from operator import and_, or_, xor
 from typing import Final, NamedTuple
 
 from twisted_kv.redis.arguments import integer
-from twisted_kv.redis.commands.string_commands import get, overwrite, slice_of
+from twisted_kv.redis.commands.string_commands import check_length, get, slice_of
 from twisted_kv.redis.execution.jobs import Command, spend
 from twisted_kv.redis.execution.stored_keys import Item
 from twisted_kv.redis.execution.view import View
@@ -35,25 +35,30 @@ class _Field(NamedTuple):
     def wrap(self, number: int) -> int:
         return (number - self.lowest) % (1 << self.width) + self.lowest
 
-    def read(self, value: bytes) -> int:
-        number, shift, _ = self._surroundings(value)
+    def read(self, value: bytes | bytearray) -> int:
+        number, shift, _, _ = self._surroundings(value)
         return self.wrap(number >> shift)
 
-    def write(self, view: View, key: str, new: int) -> None:
-        old = view.string(key) or Item(b"")
-        number, shift, length = self._surroundings(old.value)
-        changed = number ^ ((number >> shift ^ new) % (1 << self.width) << shift)
-        if changed != number or self.offset // 8 + length > len(old.value):
-            overwrite(view, key, old, self.offset // 8, changed.to_bytes(length))
+    def write(self, value: bytearray, new: int) -> None:
+        """Change it in a value, which grows if it is too short."""
+        number, shift, start, stop = self._surroundings(value)
+        check_length(stop)
+        value += bytes(max(0, stop - len(value)))
+        value[start:stop] = (number ^ ((number >> shift ^ new) % (1 << self.width) << shift)).to_bytes(stop - start)
 
-    def _surroundings(self, value: bytes) -> tuple[int, int, int]:
-        """Return the bytes that contain it as a number, how many bits follow it there, and the number of the bytes."""
+    def _surroundings(self, value: bytes | bytearray) -> tuple[int, int, int, int]:
+        """Return the bytes that contain it as a number, how many bits follow it there, and their start and stop."""
         start, stop = self.offset // 8, (self.offset + self.width + 7) // 8
         return (
             int.from_bytes(value[start:stop].ljust(stop - start, b"\0")),
             -(self.offset + self.width) % 8,
-            stop - start,
+            start,
+            stop,
         )
+
+
+_Step = tuple[bytes, _Field, int, bytes]
+"""GET, SET or INCRBY, its field, its number, and what happens at an overflow."""
 
 
 def getbit(view: View, key: str, offset: bytes) -> int:
@@ -66,9 +71,7 @@ def setbit(view: View, key: str, offset: bytes, wanted: bytes) -> Reply:
     field = _Field(_offset(offset))
     if wanted not in (b"0", b"1"):
         raise RedisError("ERR bit is not an integer or out of range")
-    old = field.read(get(view, key) or b"")
-    field.write(view, key, int(wanted))
-    return old
+    return _run_steps(view, key, [(b"SET", field, int(wanted), b"WRAP")])[0]
 
 
 def bitcount(view: View, key: str, *words: bytes) -> int:
@@ -115,27 +118,33 @@ def bitop(view: View, name: bytes, destination: str, *keys: str) -> Reply:
 def bitfield(only_reads: bool, view: View, key: str, *words: bytes) -> Reply:
     """BITFIELD and BITFIELD_RO key [GET type offset | SET or INCRBY type offset number | OVERFLOW WRAP|SAT|FAIL]…"""
     steps = _field_steps(words)
-    writing = [field for name, field, _, _ in steps if name != b"GET"]
-    if writing and only_reads:
+    if only_reads and any(step[0] != b"GET" for step in steps):
         raise RedisError("ERR BITFIELD_RO only supports the GET subcommand")
-    value = get(view, key) or b""
-    if writing:  # the value gets its length at once, so that no later step is refused
-        last = max(writing, key=lambda field: field.offset + field.width)
-        last.write(view, key, last.read(value))
+    return _run_steps(view, key, steps)
+
+
+def _run_steps(view: View, key: str, steps: Sequence[_Step]) -> list[Reply]:
+    item = view.string(key) or Item(b"")
+    value = bytearray(item.value)
     replies: list[Reply] = []
     for name, field, number, overflow in steps:
-        old = field.read(get(view, key) or b"")
+        old = field.read(value)
         new = old + number if name == b"INCRBY" else number if field.is_signed else number % 2**64
-        if name == b"GET" or (overflow == b"FAIL" and new != field.wrap(new)):
-            replies.append(old if name == b"GET" else None)
-            continue
-        new = field.wrap(new) if overflow != b"SAT" else max(field.lowest, min(new, field.wrap(field.lowest - 1)))
-        field.write(view, key, new)
-        replies.append(old if name == b"SET" else new)
+        if name == b"GET":
+            replies.append(old)
+        elif overflow == b"FAIL" and new != field.wrap(new):
+            field.write(value, old)  # the value grows all the same
+            replies.append(None)
+        else:
+            new = field.wrap(new) if overflow != b"SAT" else max(field.lowest, min(new, field.wrap(field.lowest - 1)))
+            field.write(value, new)
+            replies.append(old if name == b"SET" else new)
+    if value != item.value:
+        view.put(key, bytes(value), item.deadline)
     return replies
 
 
-def _field_steps(words: Sequence[bytes]) -> list[tuple[bytes, _Field, int, bytes]]:
+def _field_steps(words: Sequence[bytes]) -> list[_Step]:
     steps, overflow, place = [], b"WRAP", 0
     while place < len(words):
         name = words[place].upper()

@@ -156,7 +156,12 @@ def setrange(view: View, key: str, offset: bytes, value: bytes) -> Reply:
     if start < 0:
         raise RedisError("ERR offset is out of range")
     old = view.string(key) or _EMPTY
-    return overwrite(view, key, old, start, value) if value else len(old.value)
+    if not value:
+        return len(old.value)
+    check_length(start + len(value))
+    new = old.value[:start].ljust(start, b"\0") + value + old.value[start + len(value) :]
+    view.put(key, new, old.deadline)
+    return len(new)
 
 
 def lcs(view: View, key: str, other: str, *words: bytes) -> Reply:
@@ -206,13 +211,10 @@ def _common_runs(first: bytes, second: bytes) -> list[tuple[int, int, int]]:
     return runs
 
 
-def overwrite(view: View, key: str, old: Item, start: int, part: bytes) -> int:
-    """Replace a part of a value; return its new length."""
-    if start + len(part) > VALUE_BYTES_CEILING:
+def check_length(length: int) -> None:
+    """Raise a RedisError if no cluster can store a string of this length."""
+    if length > VALUE_BYTES_CEILING:
         raise RedisError("ERR string exceeds maximum allowed size (proto-max-bulk-len)")
-    value = old.value[:start].ljust(start, b"\0") + part + old.value[start + len(part) :]
-    view.put(key, value, old.deadline)
-    return len(value)
 
 
 def slice_of(first: int, last: int, length: int) -> slice:
