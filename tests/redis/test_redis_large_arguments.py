@@ -2,10 +2,21 @@
 
 from __future__ import annotations
 
+import time
+from typing import Any
+
 import pytest
 from simulated_redis import Connection
 
 from twisted_kv.redis.execution import view
+
+
+def cost_of(client: Connection, *requests: list[Any]) -> float:
+    """Return seconds of the processor. Tests only compare two costs, which does not depend on the machine."""
+    began = time.process_time()
+    replies = client.ask_all(*requests)
+    assert not [reply for reply in replies if isinstance(reply, str)]
+    return time.process_time() - began
 
 
 def test_bitfield_reads_and_writes_its_value_once(client: Connection, monkeypatch: pytest.MonkeyPatch) -> None:
@@ -13,3 +24,9 @@ def test_bitfield_reads_and_writes_its_value_once(client: Connection, monkeypatc
     monkeypatch.setattr(view, "HANDLED_BYTES_MAX", 10_000)
     assert client.ask(["BITFIELD", "k", *["INCRBY", "u8", 4, 1] * 20]) == [*range(1, 21)]
     assert client.ask(["BITFIELD_RO", "k", *["GET", "u8", 4] * 20]) == [20] * 20
+
+
+def test_bitop_copies_a_long_value_only_once(client: Connection) -> None:
+    client.ask(["SET", "long", b"\xff" * 1_000_000])
+    last, first = ["BITOP", "OR", "k", *["none"] * 9000, "long"], ["BITOP", "OR", "k", "long", *["none"] * 9000]
+    assert cost_of(client, first) < 4 * cost_of(client, last)

@@ -106,9 +106,9 @@ def bitop(view: View, name: bytes, destination: str, *keys: str) -> Reply:
     if name.upper() == b"NOT" and len(keys) > 1:
         raise RedisError("ERR BITOP NOT must be called with a single source key.")
     view.require(keys)
-    values = [get(view, key) or b"" for key in keys]
+    values = sorted([get(view, key) or b"" for key in keys], key=len)  # each step copies the longest value so far
     spend(sum(map(len, values)) // 4096)
-    length = max(map(len, values))
+    length = len(values[-1])
     values += [b"\xff" * length] if name.upper() == b"NOT" else []
     result = reduce(_OPERATORS[name.upper()], [int.from_bytes(value, "little") for value in values])
     view.put(destination, result.to_bytes(length, "little")) if length else view.delete(destination)
