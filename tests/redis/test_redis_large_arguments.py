@@ -30,3 +30,9 @@ def test_bitop_copies_a_long_value_only_once(client: Connection) -> None:
     client.ask(["SET", "long", b"\xff" * 1_000_000])
     last, first = ["BITOP", "OR", "k", *["none"] * 9000, "long"], ["BITOP", "OR", "k", "long", *["none"] * 9000]
     assert cost_of(client, first) < 4 * cost_of(client, last)
+
+
+def test_a_hyperloglog_that_is_named_again_is_read_once(client: Connection, monkeypatch: pytest.MonkeyPatch) -> None:
+    client.ask_all(*[["PFADD", number, number] for number in range(20)])
+    monkeypatch.setattr(view, "HANDLED_BYTES_MAX", 1_000_000)
+    assert client.ask(["PFCOUNT", *[*range(20)] * 5]) == 20

@@ -20,6 +20,8 @@ from twisted_kv.redis.replies import OK, RedisError, Reply
 
 INDEX_BITS: Final = 14
 REGISTERS: Final = 1 << INDEX_BITS
+MERGED_AT_ONCE: Final = 16
+"""A merge holds the interpreter's lock until it ends, so the reactor waits for it also if it runs in a thread."""
 
 _HEADER_BYTES: Final = 16
 _DENSE_HEADER: Final = b"HYLL" + bytes(11) + b"\x80"
@@ -68,8 +70,10 @@ def pfmerge(view: View, *keys: str) -> Reply:
 def _merged(view: View, keys: Sequence[str]) -> bytes:
     spend(100 * len(keys))
     view.require(keys)
-    first, *others = [_registers(view, key) for key in keys]
-    return bytes(map(max, first, *others)) if others else first
+    merged, *others = [_registers(view, key) for key in dict.fromkeys(keys)]
+    for first in range(0, len(others), MERGED_AT_ONCE):
+        merged = bytes(map(max, merged, *others[first : first + MERGED_AT_ONCE]))
+    return merged
 
 
 def _registers(view: View, key: str) -> bytes:
