@@ -36,3 +36,17 @@ def test_a_hyperloglog_that_is_named_again_is_read_once(client: Connection, monk
     client.ask_all(*[["PFADD", number, number] for number in range(20)])
     monkeypatch.setattr(view, "HANDLED_BYTES_MAX", 1_000_000)
     assert client.ask(["PFCOUNT", *[*range(20)] * 5]) == 20
+
+
+@pytest.mark.parametrize(
+    ("start", "option", "end"),
+    [
+        ("GEOADD k", "CH", "1 1 a"),
+        ("GEOSEARCH k FROMLONLAT 1 1 BYRADIUS 1 km", "ASC", ""),
+        ("ZUNION 1 k", "WITHSCORES", ""),
+        ("SORT k", "GET #", ""),
+    ],
+)
+def test_options_are_parsed_in_linear_time(client: Connection, start: str, option: str, end: str) -> None:
+    few, many = [[*start.split(), *option.split() * count, *end.split()] for count in (500, 30_000)]
+    assert cost_of(client, many) < 4 * cost_of(client, *[few] * 60)

@@ -14,7 +14,7 @@ from typing import Final
 
 from twisted_kv.redis.arguments import NOT_FLOAT, double, integer
 from twisted_kv.redis.commands.containers import check_count
-from twisted_kv.redis.commands.sorted_set_commands import Scored, SortedSet, add, pack, store
+from twisted_kv.redis.commands.sorted_set_commands import Scored, SortedSet, add, leading_options, pack, store
 from twisted_kv.redis.execution.jobs import Command
 from twisted_kv.redis.execution.tree import each
 from twisted_kv.redis.execution.view import View
@@ -36,9 +36,7 @@ Place = tuple[float, float]
 
 def geoadd(view: View, key: str, *words: bytes) -> Reply:
     """GEOADD key [NX | XX] [CH] longitude latitude member…"""
-    options: set[bytes] = set()
-    while words and words[0].upper() in (b"NX", b"XX", b"CH"):
-        options, words = options | {words[0].upper()}, words[1:]
+    options, words = leading_options(words, (b"NX", b"XX", b"CH"))
     if not words or len(words) % 3 or {b"NX", b"XX"} <= options:
         raise RedisError(SYNTAX)
     scores = [float(_hash(_place(*words[at : at + 2]))) for at in range(0, len(words), 3)]
@@ -99,8 +97,9 @@ def georadius(origin: bytes, may_store: bool, client: RedisClient, view: View, n
 
 
 def _parse(words: Sequence[bytes], search: _Search, storing_options: Sequence[bytes]) -> _Search:
-    while words:
-        name, rest, used = words[0].upper(), words[1:], 0
+    place = 0
+    while place < len(words):
+        name, rest, used = words[place].upper(), words[place + 1 : place + 4], 0
         if name in storing_options and rest:
             search.destination, search.flags, used = rest[0], search.flags - {b"STOREDIST"} | {name}, 1
         elif name in _FLAGS or (name == b"STOREDIST" and search.destination is not None):
@@ -124,7 +123,7 @@ def _parse(words: Sequence[bytes], search: _Search, storing_options: Sequence[by
             search.size = [size * search.unit for size in sizes]
         else:
             raise RedisError(SYNTAX)
-        words = rest[used:]
+        place += 1 + used
     if search.destination is not None and any(flag.startswith(b"WITH") for flag in search.flags):
         raise RedisError("ERR STORE is not compatible with WITHDIST, WITHHASH and WITHCOORD options")
     if search.center is None or not search.size:

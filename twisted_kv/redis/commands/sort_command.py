@@ -26,7 +26,7 @@ from twisted_kv.state_machine.operations import size_of
 
 class _SortOptions(NamedTuple):
     by: bytes = b"#"
-    gets: tuple[bytes, ...] = ()
+    gets: Sequence[bytes] = ()
     offset: int = 0
     limit: int = -1
     is_descending: bool = False
@@ -71,7 +71,7 @@ def _ranks(client: RedisClient, view: View, options: _SortOptions, members: Sequ
 
 
 def _parse(words: Sequence[bytes], may_store: bool) -> _SortOptions:
-    options, place = _SortOptions(), 0
+    options, gets, place = _SortOptions(), [], 0
     while place < len(words):
         name, rest = words[place].upper(), words[place + 1 : place + 3]
         if name in (b"ASC", b"DESC"):
@@ -83,13 +83,14 @@ def _parse(words: Sequence[bytes], may_store: bool) -> _SortOptions:
         elif name == b"BY" and rest:  # without a star, nothing is sorted
             options, place = options._replace(by=rest[0] if b"*" in rest[0] else b""), place + 1
         elif name == b"GET" and rest:
-            options, place = options._replace(gets=(*options.gets, rest[0])), place + 1
+            gets.append(rest[0])
+            place += 1
         elif name == b"STORE" and rest and may_store:
             options, place = options._replace(destination=rest[0]), place + 1
         else:
             raise RedisError(SYNTAX)
         place += 1
-    return options
+    return options._replace(gets=gets)
 
 
 def _look_up(client: RedisClient, view: View, pattern: bytes, member: bytes) -> bytes | None:

@@ -97,20 +97,24 @@ class SortedSet(Container):
 
 def zadd(view: View, key: str, *words: bytes) -> Reply:
     """ZADD key [NX | XX] [GT | LT] [CH] [INCR] score member…"""
-    options: set[bytes] = set()
-    first = 0
-    while first < len(words) and words[first].upper() in (b"NX", b"XX", b"GT", b"LT", b"CH", b"INCR"):
-        options.add(words[first].upper())
-        first += 1
-    if first == len(words) or (len(words) - first) % 2:
+    options, words = leading_options(words, (b"NX", b"XX", b"GT", b"LT", b"CH", b"INCR"))
+    if not words or len(words) % 2:
         raise RedisError(SYNTAX)
     if {b"NX", b"XX"} <= options:
         raise RedisError("ERR XX and NX options at the same time are not compatible")
     if len(options & {b"NX", b"GT", b"LT"}) > 1:
         raise RedisError("ERR GT, LT, and/or NX options at the same time are not compatible")
-    if b"INCR" in options and len(words) - first > 2:
+    if b"INCR" in options and len(words) > 2:
         raise RedisError("ERR INCR option supports a single increment-element pair")
-    return add(view, key, [*zip(words[first + 1 :: 2], map(double, words[first::2]), strict=True)], options)
+    return add(view, key, [*zip(words[1::2], map(double, words[::2]), strict=True)], options)
+
+
+def leading_options(words: tuple[bytes, ...], known: Sequence[bytes]) -> tuple[set[bytes], tuple[bytes, ...]]:
+    """Return the options with which some arguments begin, and the other arguments."""
+    count = 0
+    while count < len(words) and words[count].upper() in known:
+        count += 1
+    return {*map(bytes.upper, words[:count])}, words[count:]
 
 
 def add(view: View, key: str, given: Scored, options: set[bytes]) -> Reply:
@@ -333,9 +337,10 @@ def _combination_options(
 ) -> tuple[list[float], Callable[[float, float], float], bool]:
     weights, aggregate, has_scores, place = [1.0] * count, _AGGREGATES[b"SUM"], False, 0
     while place < len(words):
-        option, rest = words[place].upper(), words[place + 1 :]
-        if option == b"WEIGHTS" and "diff" not in name and len(rest) >= count:
-            weights, place = [double(word, "ERR weight value is not a float") for word in rest[:count]], place + count
+        option = words[place].upper()
+        rest = words[place + 1 : place + 1 + (count if option == b"WEIGHTS" else 1)]
+        if option == b"WEIGHTS" and "diff" not in name and len(rest) == count:
+            weights, place = [double(word, "ERR weight value is not a float") for word in rest], place + count
         elif option == b"AGGREGATE" and "diff" not in name and rest and rest[0].upper() in _AGGREGATES:
             aggregate, place = _AGGREGATES[rest[0].upper()], place + 1
         elif option == b"WITHSCORES" and not name.endswith("store"):
