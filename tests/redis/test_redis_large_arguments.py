@@ -50,3 +50,16 @@ def test_a_hyperloglog_that_is_named_again_is_read_once(client: Connection, monk
 def test_options_are_parsed_in_linear_time(client: Connection, start: str, option: str, end: str) -> None:
     few, many = [[*start.split(), *option.split() * count, *end.split()] for count in (500, 30_000)]
     assert cost_of(client, many) < 4 * cost_of(client, *[few] * 60)
+
+
+def test_sort_copies_no_long_pattern_for_each_member(client: Connection) -> None:
+    client.ask_all(["RPUSH", "one", 1], ["RPUSH", "many", *range(1000)])
+    pattern = "x" * 4_000_000 + "*"
+    assert cost_of(client, ["SORT", "many", "BY", pattern]) < 10 * cost_of(client, ["SORT", "one", "BY", pattern])
+
+
+def test_sort_counts_the_bytes_that_it_stores(client: Connection, monkeypatch: pytest.MonkeyPatch) -> None:
+    client.ask(["RPUSH", "k", "x" * 1000])
+    monkeypatch.setattr(view, "HANDLED_BYTES_MAX", 10_000)
+    assert "more than 10000 bytes" in str(client.ask(["SORT", "k", "ALPHA", *["GET", "#"] * 11, "STORE", "new"]))
+    assert client.ask("EXISTS new") == 0

@@ -2,8 +2,9 @@
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 from functools import partial
+from itertools import product
 from typing import Any, Final, NamedTuple
 
 from twisted_kv.constants import KEY_BYTES_MAX
@@ -52,18 +53,20 @@ def sort(may_store: bool, client: RedisClient, view: View, name: bytes, *words: 
         start : None if options.limit < 0 else start + options.limit
     ]
     check_count(len(members) * len(options.gets))
-    wanted = [(pattern, member) for member in members for pattern in options.gets or (b"#",)]
-    values = each(lambda pair: _look_up(client, view, *pair), wanted)
+    finders = [_finder(client, view, pattern) for pattern in options.gets or (b"#",)]
+    values = each(lambda pair: pair[1](pair[0]), product(members, finders))
     if options.destination is None:
         return values
+    stored = [value or b"" for value in values]
+    view.count_bytes(sum(map(len, stored)))  # GET can repeat a large member, and each page gets a copy
     result = Container(view, client.key(options.destination), LIST, is_new=True)
-    result.tree = result.tree.splice(0, 0, [value or b"" for value in values])
+    result.tree = result.tree.splice(0, 0, stored)
     result.save()
     return len(values)
 
 
 def _ranks(client: RedisClient, view: View, options: _SortOptions, members: Sequence[bytes]) -> dict[bytes, Any]:
-    weights = zip(members, each(partial(_look_up, client, view, options.by), members), strict=True)
+    weights = zip(members, each(_finder(client, view, options.by), members), strict=True)
     if options.is_alpha:
         return {member: b"" if weight is None else b"." + weight for member, weight in weights}
     error = "ERR One or more scores can't be converted into double"
@@ -93,16 +96,20 @@ def _parse(words: Sequence[bytes], may_store: bool) -> _SortOptions:
     return options._replace(gets=gets)
 
 
-def _look_up(client: RedisClient, view: View, pattern: bytes, member: bytes) -> bytes | None:
-    """Return the value of ``key*`` or ``key*->field``, with the member in place of the star; ``#`` is the member."""
+def _finder(client: RedisClient, view: View, pattern: bytes) -> Callable[[bytes], bytes | None]:
+    """Return a function that reads ``key*`` or ``key*->field``, with a member as the star; ``#`` is the member."""
     before, star, after = pattern.partition(b"*")
-    if not star:
-        return member if pattern == b"#" else None
     end, _, field = after.partition(b"->")
-    key = client.key(before + member + (end if field else after))
-    if size_of(key) > KEY_BYTES_MAX or type_(view, key) != (HASH if field else STRING):
-        return None
-    return hget(view, key, field) if field else get(view, key)
+
+    def find(member: bytes) -> bytes | None:
+        if not star or len(pattern) - len(field) + len(member) > KEY_BYTES_MAX:
+            return member if pattern == b"#" else None
+        key = client.key(before + member + (end if field else after))
+        if size_of(key) > KEY_BYTES_MAX or type_(view, key) != (HASH if field else STRING):
+            return None
+        return hget(view, key, field) if field else get(view, key)
+
+    return find
 
 
 COMMANDS: Final[dict[bytes, Command]] = {
