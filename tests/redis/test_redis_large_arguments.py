@@ -8,6 +8,7 @@ from typing import Any
 import pytest
 from simulated_redis import Connection
 
+from twisted_kv.redis.commands import containers, stream_commands
 from twisted_kv.redis.execution import view
 
 
@@ -63,3 +64,15 @@ def test_sort_counts_the_bytes_that_it_stores(client: Connection, monkeypatch: p
     monkeypatch.setattr(view, "HANDLED_BYTES_MAX", 10_000)
     assert "more than 10000 bytes" in str(client.ask(["SORT", "k", "ALPHA", *["GET", "#"] * 11, "STORE", "new"]))
     assert client.ask("EXISTS new") == 0
+
+
+@pytest.mark.parametrize(
+    ("module", "limit", "value"), [(containers, "MEMBERS_MAX", 2), (stream_commands, "REPLY_BYTES_MAX", 15)]
+)
+def test_the_limits_of_xread_apply_to_all_its_streams_together(
+    client: Connection, monkeypatch: pytest.MonkeyPatch, module: Any, limit: str, value: int
+) -> None:
+    client.ask("XADD k 1 a 1")
+    monkeypatch.setattr(module, limit, value, raising=False)
+    assert client.ask("XREAD STREAMS k k 0 0") == [[b"k", [[b"1-0", [b"a", b"1"]]]]] * 2
+    assert str(client.ask("XREAD STREAMS k k k 0 0 0")).startswith("-ERR")

@@ -13,12 +13,23 @@ from typing import Final, NamedTuple
 import msgspec
 
 from twisted_kv.redis.arguments import at_least, integer
-from twisted_kv.redis.commands.containers import Container
+from twisted_kv.redis.commands.containers import Container, check_count
 from twisted_kv.redis.execution.jobs import Blocked, Command
 from twisted_kv.redis.execution.stored_keys import name_of
 from twisted_kv.redis.execution.tree import each
 from twisted_kv.redis.execution.view import View
-from twisted_kv.redis.replies import NO_ARRAY, NO_SUCH_KEY, OK, SYNTAX, RedisError, Reply, Shaped, shown, wrong_arity
+from twisted_kv.redis.replies import (
+    NO_ARRAY,
+    NO_SUCH_KEY,
+    OK,
+    REPLY_BYTES_MAX,
+    SYNTAX,
+    RedisError,
+    Reply,
+    Shaped,
+    shown,
+    wrong_arity,
+)
 from twisted_kv.redis.state import RedisClient
 
 STREAM: Final = "stream"
@@ -57,8 +68,7 @@ class Stream(Container):
 
     def between(self, start: int, stop: int) -> list[Reply]:
         """Return the entries at some positions, as they are replied."""
-        found = zip(*self.entries(start, stop), strict=True)
-        return [[_text(int.from_bytes(key)), FIELDS.decode(fields)] for key, fields in found]
+        return _replied(*self.entries(start, stop))
 
 
 class _Trim(NamedTuple):
@@ -175,12 +185,19 @@ def xread(client: RedisClient, view: View, *words: bytes) -> Reply:
 
     def read(view: View, only: str | None = None) -> Reply:
         found: list[Reply] = []
+        entry_count = size = 0
         for key, id_ in after:
             if only in (None, key):
                 stream = Stream(view, key)
                 start = stream.rank(id_ + 1)
-                if start < len(stream):
-                    found += [name_of(key), stream.between(start, start + count if count else len(stream))]
+                if start == len(stream):
+                    continue
+                ids, values = stream.entries(start, start + count if count else len(stream))
+                entry_count, size = entry_count + len(ids), size + sum(map(len, values))
+                check_count(entry_count)
+                if size > REPLY_BYTES_MAX:
+                    raise RedisError(f"ERR the reply has more than {REPLY_BYTES_MAX} bytes")
+                found += [name_of(key), _replied(ids, values)]
         return Shaped("keyed", found) if found else None
 
     return read(view) or (NO_ARRAY if milliseconds is None else Blocked(keys, STREAM, read, milliseconds / 1000))
@@ -282,6 +299,10 @@ def _end_of_range(word: bytes, is_highest: bool) -> int:
     if not 0 <= id_ <= _ID_MAX:
         raise RedisError(f"ERR invalid {'end' if is_highest else 'start'} ID for the interval")
     return id_
+
+
+def _replied(ids: Sequence[bytes], values: Sequence[bytes]) -> list[Reply]:
+    return [[_text(int.from_bytes(id_)), FIELDS.decode(fields)] for id_, fields in zip(ids, values, strict=True)]
 
 
 def _stored(id_: int) -> bytes:
