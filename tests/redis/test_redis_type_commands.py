@@ -59,6 +59,7 @@ TRANSCRIPTS = {
     "streams": [
         ("XADD x 5-* a 1", b"5-0"),
         ("XADD x 5 a 1", "-ERR The ID specified in XADD is equal or smaller than the target stream top item"),
+        ("XADD x 6-1-* a 1", "-ERR Invalid stream ID specified as stream command argument"),
         ("XADD x * b 2", b"%d-0" % NOW),
         ("XADD x MAXLEN 2 * c 3", b"%d-1" % NOW),
         ("XREVRANGE x + - COUNT 1", [[b"%d-1" % NOW, words("c 3")]]),

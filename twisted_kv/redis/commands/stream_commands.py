@@ -93,7 +93,7 @@ def xadd(view: View, key: str, *words: bytes) -> Reply:
     """XADD key [NOMKSTREAM] [MAXLEN | MINID [= | ~] threshold [LIMIT count]] id field value…"""
     trim, may_create, place = _trim_options(words, is_xadd=True)
     given = words[place] if place < len(words) else b"*"
-    id_ = None if given == b"*" else _id(given.removesuffix(b"-*"))
+    id_ = None if given == b"*" else _id(given[:-1] + b"0" if given.endswith(b"-*") else given)
     fields = words[place + 1 :]
     if not fields or len(fields) % 2:
         raise wrong_arity("xadd")
