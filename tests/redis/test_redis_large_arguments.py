@@ -10,6 +10,7 @@ from simulated_redis import Connection
 
 from twisted_kv.redis.commands import containers, stream_commands
 from twisted_kv.redis.execution import view
+from twisted_kv.redis.execution.tree import Tree
 
 
 def cost_of(client: Connection, *requests: list[Any]) -> float:
@@ -76,3 +77,28 @@ def test_the_limits_of_xread_apply_to_all_its_streams_together(
     monkeypatch.setattr(module, limit, value, raising=False)
     assert client.ask("XREAD STREAMS k k 0 0") == [[b"k", [[b"1-0", [b"a", b"1"]]]]] * 2
     assert str(client.ask("XREAD STREAMS k k k 0 0 0")).startswith("-ERR")
+
+
+@pytest.mark.parametrize(
+    ("request_", "size"),
+    [
+        ("SINTER" + " k" * 20, 50),
+        ("SDIFF k" + " other" * 20, 50),
+        ("SDIFF k " + " ".join(map(str, range(20))), 30),
+        ("ZDIFF 21 k " + " ".join(map(str, range(20))), 30),
+    ],
+)
+def test_sets_are_combined_with_no_more_lookups_than_they_have_members(
+    client: Connection, monkeypatch: pytest.MonkeyPatch, request_: str, size: int
+) -> None:
+    client.ask_all(["SADD", "k", *range(50)], ["SADD", "other", *range(50, 100)], *[["SADD", n, n] for n in range(20)])
+    lookups, get = [], Tree.get
+    monkeypatch.setattr(Tree, "get", lambda tree, key: lookups.append(key) or get(tree, key))
+    assert len(client.ask(request_)) == size and len(lookups) <= 120
+
+
+def test_zinter_counts_the_members_of_a_repeated_key(client: Connection, monkeypatch: pytest.MonkeyPatch) -> None:
+    client.ask("ZADD k 1 a 2 b")
+    monkeypatch.setattr(containers, "MEMBERS_MAX", 4)
+    assert client.ask("ZINTER 3 k k k WITHSCORES") == [b"a", b"3", b"b", b"6"]
+    assert str(client.ask("ZINTER 4 k k k k")).startswith("-ERR a command can handle 4 members")

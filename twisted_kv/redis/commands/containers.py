@@ -43,13 +43,14 @@ class Container:
         is_new: whether it replaces the value of the key, whatever that is.
 
     Attributes:
+        key: in its stored form.
         item: the value of the key; None if it is absent.
         tree: its members. To change it does not change the view before ``save``.
     """
 
     def __init__(self, view: View, key: str, kind: str, is_new: bool = False) -> None:
         self._view = view
-        self._key = key
+        self.key = key
         self._kind = kind
         self.item = None if is_new else view.get(key, kind)
         self.tree = self.open_tree(0)
@@ -70,11 +71,11 @@ class Container:
         """Store it in the view. The key is deleted if it has neither members nor counters."""
         old = self.item or Item(b"")
         if not self.tree and not counters:
-            self._view.delete(self._key)
-        elif self.item is None and size_of(self._key) > KEY_BYTES_MAX:
+            self._view.delete(self.key)
+        elif self.item is None and size_of(self.key) > KEY_BYTES_MAX:
             raise RedisError(f"ERR the key of a {self._kind} has at most {KEY_BYTES_MAX} bytes, with its prefix")
         else:
-            self._view.store(self._key, Item(counters, old.deadline, self._kind, self.roots(), old.pages))
+            self._view.store(self.key, Item(counters, old.deadline, self._kind, self.roots(), old.pages))
 
     def get_all(self, members: Sequence[bytes]) -> list[bytes | None]:
         """Return the value of each member; None for an absent one."""

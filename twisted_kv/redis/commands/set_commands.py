@@ -112,19 +112,27 @@ def union(containers: Sequence[Container]) -> list[bytes]:
 def intersection(containers: Sequence[Container]) -> list[bytes]:
     """Return the members that all of the collections have."""
     smallest, *others = sorted(containers, key=len)
-    return _filter(smallest.entries()[0], others, True)
+    members = smallest.entries()[0]
+    for container in _distinct(others):
+        members = _present(members, container)
+    return members
 
 
 def difference(containers: Sequence[Container]) -> list[bytes]:
     """Return the members that only the first of the collections has."""
-    return _filter(containers[0].entries()[0], containers[1:], False)
+    members = dict.fromkeys(containers[0].entries()[0])
+    for container in _distinct(containers[1:]):
+        for member in container.entries()[0] if len(container) < len(members) else _present([*members], container):
+            members.pop(member, None)
+    return [*members]
 
 
-def _filter(members: list[bytes], containers: Iterable[Container], keeps_present: bool) -> list[bytes]:
-    for container in containers:
-        values = zip(members, container.get_all(members), strict=True)
-        members = [member for member, value in values if (value is not None) == keeps_present]
-    return members
+def _distinct(containers: Iterable[Container]) -> Iterable[Container]:
+    return {container.key: container for container in containers}.values()
+
+
+def _present(members: list[bytes], container: Container) -> list[bytes]:
+    return [member for member, value in zip(members, container.get_all(members), strict=True) if value is not None]
 
 
 def _open_all(view: View, keys: Sequence[str]) -> list[Container]:

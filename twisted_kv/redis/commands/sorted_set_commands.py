@@ -14,7 +14,14 @@ from typing import Any, Final
 
 from twisted_kv.redis.arguments import NOT_POSITIVE, at_least, double, integer, positions, timeout_of
 from twisted_kv.redis.commands import set_commands as sets
-from twisted_kv.redis.commands.containers import Container, count_to_sample, entries_of, pop_from_first, scan
+from twisted_kv.redis.commands.containers import (
+    Container,
+    check_count,
+    count_to_sample,
+    entries_of,
+    pop_from_first,
+    scan,
+)
 from twisted_kv.redis.commands.key_commands import type_
 from twisted_kv.redis.execution.jobs import ALL_BUT_LAST, TWO_KEYS, Blocked, Command, first_of
 from twisted_kv.redis.execution.stored_keys import name_of
@@ -319,6 +326,10 @@ def combine(name: str, client: RedisClient, view: View, *words: bytes) -> Reply:
     weights, aggregate, has_scores = _combination_options(name, count, rest[count:])
     combination = sets.union if "union" in name else sets.intersection if "inter" in name else sets.difference
     members = combination(inputs)
+    if combination is sets.difference:
+        inputs, weights = inputs[:1], weights[:1]
+    elif combination is sets.intersection:
+        check_count(len(members) * (count - len({*keys})))  # a key that is named again adds its scores again
     scores: dict[bytes, float] = {}
     # The smallest first, as in Redis: the order matters for rounding and for infinities.
     for container, weight in sorted(zip(inputs, weights, strict=True), key=lambda pair: len(pair[0])):
