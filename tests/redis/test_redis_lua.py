@@ -149,3 +149,12 @@ def test_a_process_is_kept_after_a_refusal_and_replaced_after_its_death(server: 
     process._child.kill()
     process._child.wait()
     assert run(user, "return 1") == 1
+
+
+def test_a_scan_returns_the_keys_that_the_transaction_has_written(client: Connection) -> None:
+    client.ask("MSET kept 1 gone 1 replaced 1")
+    script = """redis.call('del', 'gone', 'replaced') redis.call('sadd', 'replaced', 1) redis.call('set', 'new', 1)
+        local keys = redis.call('scan', 0, unpack(ARGV))[2] table.sort(keys) return keys"""
+    assert run(client, script, "TYPE", "string") == [b"kept", b"new"]
+    assert run(client, script) == [b"kept", b"new", b"replaced"]
+    assert client.ask_all("MULTI", "MSET a 1 b 1", "SCAN 0 MATCH a", "EXEC")[-1] == ["OK", [b"0", [b"a"]]]

@@ -10,7 +10,7 @@ from typing import Final
 from twisted_kv.errors import NotAuthorized
 from twisted_kv.redis.cursors import scan_options
 from twisted_kv.redis.execution.jobs import Command, QueuedCommand
-from twisted_kv.redis.execution.stored_keys import PREFIXES, name_of
+from twisted_kv.redis.execution.stored_keys import PREFIXES, Item, name_of
 from twisted_kv.redis.execution.view import KEYS_MAX, View
 from twisted_kv.redis.patterns import Pattern
 from twisted_kv.redis.replies import OK, SYNTAX, RedisError, Reply
@@ -92,8 +92,12 @@ async def _read_pages(client: RedisClient, prefix: str, with_expired: bool = Fal
 # ── within a MULTI or a script: the stored keys, with the changes of the transaction so far ────────
 
 
+def _changes_in(client: RedisClient, view: View) -> dict[bytes, Item | None]:
+    return {name_of(key): item for key, item in view.changes.items() if key.startswith(client.prefix)}
+
+
 async def _keys_in(client: RedisClient, view: View, text: bytes = b"*") -> list[bytes]:
-    changed = {name_of(key): item for key, item in view.changes.items() if key.startswith(client.prefix)}
+    changed = _changes_in(client, view)
     stored, matches = await keys(client, text), Pattern(text).matches
     return [name for name in stored if name not in changed] + [
         name for name in changed if changed[name] and matches(name)
@@ -104,9 +108,15 @@ async def _from_keys_in(function: Callable[[list[bytes]], Reply], client: RedisC
     return function(await _keys_in(client, view))
 
 
-async def _scan_in(client: RedisClient, view: View, *words: bytes) -> Reply:
-    cursor, names = await scan(client, *words)
-    return [cursor, [name for name in names if view.changes.get(client.key(name), True)]]
+async def _scan_in(client: RedisClient, view: View, cursor: bytes, *words: bytes) -> Reply:
+    """The first page also has the keys that are not stored yet. A scan may return a key twice."""
+    following, names = await scan(client, cursor, *words)
+    pattern, _, wanted = scan_options(words, takes_type=True)
+    changed = _changes_in(client, view)
+    if not cursor.strip(b"0"):
+        names = [*dict.fromkeys([*names, *filter(pattern.matches, changed)])]
+    kept = {name for name, item in changed.items() if item is not None and wanted in (None, item.kind)}
+    return [following, [name for name in names if name in kept or name not in changed]]
 
 
 NESTED_COMMANDS: Final[dict[bytes, Command]] = {
