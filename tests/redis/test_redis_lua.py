@@ -151,6 +151,13 @@ def test_a_process_is_kept_after_a_refusal_and_replaced_after_its_death(server: 
     assert run(user, "return 1") == 1
 
 
+def test_a_read_only_script_publishes_nothing(server: SimulatedRedis, client: Connection) -> None:
+    subscriber = server.connect()
+    subscriber.ask("SUBSCRIBE news")
+    reply = client.ask(["EVAL_RO", "return redis.call('publish', 'news', 1)", 0])
+    assert "read-only" in str(reply) and subscriber.received() == []
+
+
 def test_a_scan_returns_the_keys_that_the_transaction_has_written(client: Connection) -> None:
     client.ask("MSET kept 1 gone 1 replaced 1")
     script = """redis.call('del', 'gone', 'replaced') redis.call('sadd', 'replaced', 1) redis.call('set', 'new', 1)

@@ -133,14 +133,19 @@ async def _run(
     only_reads = only_reads or b"no-writes" in _flags_of(text)
     inner, changes, message_count = replace(client), {**view.changes}, len(view.messages)
 
+    def undo() -> None:
+        view.changes = {**changes}
+        del view.messages[message_count:]
+
     async def call(request: Request, protocol: int) -> bytes:
         view.count_bytes(sum(map(len, request)))
         try:
             reply = await _call(inner, view, request)
         except RedisError as error:
             reply = error
-        if only_reads and view.changes != changes:
-            view.changes, reply = {**changes}, RedisError("ERR Write commands are not allowed from read-only scripts.")
+        if only_reads and (view.changes != changes or len(view.messages) > message_count):
+            undo()
+            reply = RedisError("ERR Write commands are not allowed from read-only scripts.")
         if is_long(reply):
             encoded: bytes = await view.source.run_in_thread(partial(encode, reply, protocol))
             return encoded
@@ -150,8 +155,7 @@ async def _run(
         lua = client.listener.lua
         return Encoded(await lua.run(client.caller, digest, text, keys, arguments, client.protocol, call))
     except ScriptStopped as stopped:
-        view.changes = changes
-        del view.messages[message_count:]
+        undo()
         return RedisError(f"ERR {stopped}; it has changed nothing")
 
 
