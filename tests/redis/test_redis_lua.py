@@ -165,3 +165,9 @@ def test_a_scan_returns_the_keys_that_the_transaction_has_written(client: Connec
     assert run(client, script, "TYPE", "string") == [b"kept", b"new"]
     assert run(client, script) == [b"kept", b"new", b"replaced"]
     assert client.ask_all("MULTI", "MSET a 1 b 1", "SCAN 0 MATCH a", "EXEC")[-1] == ["OK", [b"0", [b"a"]]]
+
+
+def test_earlier_scripts_leave_room_for_the_next(client: Connection, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(lua_processes, "SCRIPT_MEMORY_BYTES_MAX", 8_000_000)
+    for number in range(10, 60):
+        assert run(client, f"return #'{number}{'a' * 200_000}'") == 200_002

@@ -73,7 +73,7 @@ def main(memory_bytes: int) -> None:
     libraries = Libraries(lua)
     sandbox = files(__package__).joinpath("sandbox.lua").read_bytes()
     compile_, run = lua.execute(
-        sandbox, listener.call, lua.table_from(libraries.functions(), recursive=True), libraries.null
+        sandbox, listener.call, lua.table_from(libraries.functions(), recursive=True), libraries.null, memory_bytes
     )
     while True:
         verb, *words = listener.receive()

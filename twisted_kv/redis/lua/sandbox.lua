@@ -1,11 +1,13 @@
 -- The environment of scripts, and the conversion between RESP and Lua's values.
 -- Source: https://redis.io/docs/latest/develop/programmability/lua-api/
--- Arguments: the function that executes a command, the libraries of libraries.py, and the value of cjson.null.
+-- Arguments: the function that executes a command, the libraries of libraries.py, the value of cjson.null, and the
+-- limit for the memory of Lua.
 -- Returns the functions compile and run.
-local call_listener, libraries, null = ...
+local call_listener, libraries, null, memory_bytes = ...
 
 local DEPTH_MAX = 100
 local COMPILED_MAX = 500
+local COMPILED_BYTES_MAX = memory_bytes / 32 -- of their texts; compiled scripts take memory from the one that runs
 local READ_ONLY = "Attempt to modify a readonly table"
 local NO_MEMORY = "not enough memory"
 local concat, find, format, sub = table.concat, string.find, string.format, string.sub
@@ -206,13 +208,16 @@ function globals.pcall(...) return error_as_text(pcall(...)) end
 
 -- ── scripts ────────────────────────────────────────────────────────────────────────────────────────
 
-local compiled, compiled_count = {}, 0
+local compiled, compiled_count, compiled_bytes = {}, 0, 0
 
 -- Returns the error of a text, or "".
 local function compile(digest, text)
-    if compiled_count >= COMPILED_MAX then compiled, compiled_count = {}, 0 end
+    if compiled_count >= COMPILED_MAX or compiled_bytes > COMPILED_BYTES_MAX then
+        compiled, compiled_count, compiled_bytes = {}, 0, 0
+        collectgarbage() -- Lua 5.1 does not do so before it refuses memory
+    end
     local script, message = load_text((string.gsub(text, "^#![^\n]*", "")), "@user_script")
-    compiled[digest], compiled_count = script, compiled_count + 1
+    compiled[digest], compiled_count, compiled_bytes = script, compiled_count + 1, compiled_bytes + #text
     return message or ""
 end
 
