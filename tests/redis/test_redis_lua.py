@@ -171,3 +171,8 @@ def test_earlier_scripts_leave_room_for_the_next(client: Connection, monkeypatch
     monkeypatch.setattr(lua_processes, "SCRIPT_MEMORY_BYTES_MAX", 8_000_000)
     for number in range(10, 60):
         assert run(client, f"return #'{number}{'a' * 200_000}'") == 200_002
+
+
+def test_each_process_has_other_random_numbers(listeners: list[SimulatedRedis]) -> None:
+    script = "return {math.random(1e9), math.random(1e9)}"
+    assert run(listeners[0].connect(), script) != run(listeners[1].connect(), script)

@@ -7,6 +7,7 @@ attribute of a Python object can be read from Lua.
 from __future__ import annotations
 
 import resource
+import secrets
 import signal
 import socket
 import sys
@@ -70,6 +71,7 @@ def main(memory_bytes: int) -> None:
         attribute_filter=_refuse_attribute,
         max_memory=memory_bytes,
     )
+    lua.execute(b"math.randomseed(%d)" % secrets.randbits(31))
     libraries = Libraries(lua)
     sandbox = files(__package__).joinpath("sandbox.lua").read_bytes()
     compile_, run = lua.execute(
