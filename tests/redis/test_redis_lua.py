@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import errno
 import time
 from itertools import pairwise
 from typing import Any
@@ -176,3 +177,11 @@ def test_earlier_scripts_leave_room_for_the_next(client: Connection, monkeypatch
 def test_each_process_has_other_random_numbers(listeners: list[SimulatedRedis]) -> None:
     script = "return {math.random(1e9), math.random(1e9)}"
     assert run(listeners[0].connect(), script) != run(listeners[1].connect(), script)
+
+
+def test_a_script_is_refused_if_no_file_descriptor_is_left(client: Connection, monkeypatch: pytest.MonkeyPatch) -> None:
+    def refuse() -> None:
+        raise OSError(errno.EMFILE, "Too many open files")
+
+    monkeypatch.setattr(lua_processes.socket, "socketpair", refuse)
+    assert run(client, "return 1") == "-ERR the process for Lua could not be started (Too many open files)"

@@ -104,9 +104,9 @@ class _Process:
                 self._child = subprocess.Popen(
                     command, stdin=other.fileno(), stdout=DEVNULL, stderr=DEVNULL, env=variables
                 )
-            except OSError as error:
+            except OSError:
                 self._socket.close()
-                raise ScriptStopped(f"the process for Lua could not be started ({error.strerror})") from None
+                raise
         self._socket.setblocking(False)
         self._poll = select.poll()
 
@@ -240,7 +240,10 @@ class LuaProcesses:
     async def _use(self, caller: str, talk: Callable[[_Process, float], Awaitable[bytes]]) -> bytes:
         async with self._places:
             process = self._take_idle(caller)
-            is_new, process = process is None, process or _Process(caller, self._clock)
+            try:
+                is_new, process = process is None, process or _Process(caller, self._clock)
+            except OSError as error:
+                raise ScriptStopped(f"the process for Lua could not be started ({error.strerror})") from None
             self._busy.append(process)
             try:
                 if is_new:
