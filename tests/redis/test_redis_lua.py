@@ -112,6 +112,8 @@ def test_the_memory_of_a_script_is_limited(client: Connection) -> None:
     refusal = "-ERR the script has needed more than 67108864 bytes of memory; it has changed nothing"
     assert run(client, "redis.call('set', 'a', 1) local s = 'a' while true do s = s .. s end") == refusal
     assert run(client, "local t, s = {}, string.rep('a', 1e6) for i = 1, 99 do t[i] = s end return t") == refusal
+    grow = "coroutine.wrap(function() local s = 'a' while true do s = s .. s end end)()"
+    assert run(client, f"redis.call('set', 'a', 1) {grow}") == refusal
     assert run(client, "local function f() return 1 + f() end f()").startswith("-ERR user_script:1: stack overflow")
     large = "local s = string.rep('a', 1e7) "
     assert run(client, f"{large} redis.call('rpush', 'a', s, s, s, s, s, s, s)") == refusal

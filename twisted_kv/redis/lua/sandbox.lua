@@ -223,6 +223,7 @@ end
 
 -- Returns the text of an error, and the line of the script at which it was raised.
 local function describe(problem)
+    if type(problem) == "string" and sub(problem, -#NO_MEMORY) == NO_MEMORY then return NO_MEMORY end -- raised again
     local text = type(problem) == "table" and field(problem, "err", "string") or "ERR " .. tostring(problem)
     for level = 2, 20 do
         local frame = debug.getinfo(level, "Sl")
