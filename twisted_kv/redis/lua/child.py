@@ -75,7 +75,12 @@ def main(memory_bytes: int) -> None:
     libraries = Libraries(lua)
     sandbox = files(__package__).joinpath("sandbox.lua").read_bytes()
     compile_, run = lua.execute(
-        sandbox, listener.call, lua.table_from(libraries.functions(), recursive=True), libraries.null, memory_bytes
+        sandbox,
+        listener.call,
+        lua.table_from(libraries.functions(), recursive=True),
+        libraries.null,
+        memory_bytes,
+        lua.set_max_memory,
     )
     while True:
         verb, *words = listener.receive()

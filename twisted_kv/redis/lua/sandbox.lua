@@ -1,9 +1,9 @@
 -- The environment of scripts, and the conversion between RESP and Lua's values.
 -- Source: https://redis.io/docs/latest/develop/programmability/lua-api/
--- Arguments: the function that executes a command, the libraries of libraries.py, the value of cjson.null, and the
--- limit for the memory of Lua.
+-- Arguments: the function that executes a command, the libraries of libraries.py, the value of cjson.null, the
+-- limit for the memory of Lua, and the function that sets this limit.
 -- Returns the functions compile and run.
-local call_listener, libraries, null, memory_bytes = ...
+local call_listener, libraries, null, memory_bytes, limit_memory = ...
 
 local DEPTH_MAX = 100
 local COMPILED_MAX = 500
@@ -98,12 +98,20 @@ end
 -- ── the table "redis" ──────────────────────────────────────────────────────────────────────────────
 
 -- Calls a function of Python. Of its exception, a script sees only a text.
+-- Memory has no limit meanwhile. If Lua refused it, the error would skip the frames of Python, and the process would
+-- wait for its own interpreter lock for ever.
 local function results_of(succeeded, ...)
-    if not succeeded then error(string.match(tostring((...)), "[^\n]*"), 3) end
+    local problem = not succeeded and tostring((...))
+    limit_memory(memory_bytes)
+    if 1024 * gcinfo() > memory_bytes then error(NO_MEMORY, 0) end
+    if problem then error(string.match(problem, "[^\n]*"), 3) end
     return ...
 end
 local function wrap(python_function)
-    return function(...) return results_of(pcall(python_function, ...)) end
+    return function(...)
+        limit_memory(0)
+        return results_of(pcall(python_function, ...))
+    end
 end
 call_listener = wrap(call_listener)
 for _, library in pairs(libraries) do
