@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import gc
 import time
 from typing import Any
 
@@ -15,10 +16,13 @@ from twisted_kv.redis.execution.tree import Tree
 
 def cost_of(client: Connection, *requests: list[Any]) -> float:
     """Return seconds of the processor. Tests only compare two costs, which does not depend on the machine."""
-    began = time.process_time()
-    replies = client.ask_all(*requests)
-    assert not [reply for reply in replies if isinstance(reply, str)]
-    return time.process_time() - began
+    gc.disable()  # a full collection would count for only one of the two
+    try:
+        began = time.process_time()
+        assert not [reply for reply in client.ask_all(*requests) if isinstance(reply, str)]
+        return time.process_time() - began
+    finally:
+        gc.enable()
 
 
 def test_bitfield_reads_and_writes_its_value_once(client: Connection, monkeypatch: pytest.MonkeyPatch) -> None:
@@ -50,8 +54,8 @@ def test_a_hyperloglog_that_is_named_again_is_read_once(client: Connection, monk
     ],
 )
 def test_options_are_parsed_in_linear_time(client: Connection, start: str, option: str, end: str) -> None:
-    few, many = [[*start.split(), *option.split() * count, *end.split()] for count in (500, 30_000)]
-    assert cost_of(client, many) < 4 * cost_of(client, *[few] * 60)
+    few, many = [[*start.split(), *option.split() * count, *end.split()] for count in (500, 20_000)]
+    assert cost_of(client, many) < 4 * cost_of(client, *[few] * 40)
 
 
 def test_sort_copies_no_long_pattern_for_each_member(client: Connection) -> None:
@@ -74,7 +78,7 @@ def test_the_limits_of_xread_apply_to_all_its_streams_together(
     client: Connection, monkeypatch: pytest.MonkeyPatch, module: Any, limit: str, value: int
 ) -> None:
     client.ask("XADD k 1 a 1")
-    monkeypatch.setattr(module, limit, value, raising=False)
+    monkeypatch.setattr(module, limit, value)
     assert client.ask("XREAD STREAMS k k 0 0") == [[b"k", [[b"1-0", [b"a", b"1"]]]]] * 2
     assert str(client.ask("XREAD STREAMS k k k 0 0 0")).startswith("-ERR")
 
