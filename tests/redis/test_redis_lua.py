@@ -191,11 +191,13 @@ def test_a_script_is_refused_if_no_file_descriptor_is_left(client: Connection, m
 
 def test_memory_can_run_out_within_a_library(client: Connection, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(lua_processes, "SCRIPT_MEMORY_BYTES_MAX", 4_000_000)
+    monkeypatch.setattr(lua_processes, "SCRIPT_SECONDS_MAX", 60)
     client.ask(["SET", "large", "x" * 1_000_000])
     for script in (
         "local s = string.rep('a', 1e6) cmsgpack.pack(s, s, s, s, s)",
         "local t = {} for i = 1, 9 do t[i] = redis.call('getrange', 'large', i, -1) end",
         "cjson.decode('[' .. string.rep('[1],', 6e4) .. '1]')",
+        "local t, s = {}, string.rep('a', 1e6) for i = 1, 600 do t[i] = s end cmsgpack.pack(t)",
     ):
         reply = run(client, f"redis.call('set', 'a', 1) {script}")
         assert reply == "-ERR the script has needed more than 4000000 bytes of memory; it has changed nothing", script

@@ -81,6 +81,7 @@ def main(memory_bytes: int) -> None:
         libraries.null,
         memory_bytes,
         lua.set_max_memory,
+        lambda error: isinstance(error, MemoryError),
     )
     while True:
         verb, *words = listener.receive()

@@ -1,9 +1,9 @@
 -- The environment of scripts, and the conversion between RESP and Lua's values.
 -- Source: https://redis.io/docs/latest/develop/programmability/lua-api/
--- Arguments: the function that executes a command, the libraries of libraries.py, the value of cjson.null, the
--- limit for the memory of Lua, and the function that sets this limit.
+-- Arguments: the function that executes a command, the libraries of libraries.py, the value of cjson.null, the limit
+-- for the memory of Lua, the function that sets this limit, and one that recognises Python's MemoryError.
 -- Returns the functions compile and run.
-local call_listener, libraries, null, memory_bytes, limit_memory = ...
+local call_listener, libraries, null, memory_bytes, limit_memory, is_memory_error = ...
 
 local DEPTH_MAX = 100
 local COMPILED_MAX = 500
@@ -101,10 +101,9 @@ end
 -- Memory has no limit meanwhile. If Lua refused it, the error would skip the frames of Python, and the process would
 -- wait for its own interpreter lock for ever.
 local function results_of(succeeded, ...)
-    local problem = not succeeded and tostring((...))
-    limit_memory(memory_bytes)
-    if 1024 * gcinfo() > memory_bytes then error(NO_MEMORY, 0) end
-    if problem then error(string.match(problem, "[^\n]*"), 3) end
+    limit_memory(memory_bytes) -- first, so that no error leaves Lua without it
+    if 1024 * gcinfo() > memory_bytes or (not succeeded and is_memory_error((...))) then error(NO_MEMORY, 0) end
+    if not succeeded then error(string.match(tostring((...)), "[^\n]*"), 3) end
     return ...
 end
 local function wrap(python_function)
