@@ -201,3 +201,12 @@ def test_memory_can_run_out_within_a_library(client: Connection, monkeypatch: py
     ):
         reply = run(client, f"redis.call('set', 'a', 1) {script}")
         assert reply == "-ERR the script has needed more than 4000000 bytes of memory; it has changed nothing", script
+
+
+def test_no_library_calls_a_function_of_a_script(client: Connection) -> None:
+    """Python would pass it an object of its own, such as the slice in ``data[1:2]``."""
+    script = """local seen = {}
+        local text = setmetatable({}, {__index = function(_, key) seen[#seen + 1] = type(key) end})
+        pcall(struct.unpack, 'b', text) pcall(cmsgpack.unpack, text) pcall(cjson.decode, text) return seen"""
+    assert run(client, script) == []
+    assert run(client, "return cjson.decode(5)") == 5

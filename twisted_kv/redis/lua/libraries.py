@@ -101,11 +101,12 @@ class Libraries:
         return b"{%b}" % b",".join(pairs)
 
     def _decode_json(self, text: bytes) -> Any:
-        decoded = json.loads(text.decode(errors="surrogateescape"), parse_int=float, strict=False)
+        decoded = json.loads(_text(text).decode(errors="surrogateescape"), parse_int=float, strict=False)
         return self._to_lua(decoded, self.null, self._settings["decode_max_depth"])
 
     def _unpack(self, data: bytes, count: int, offset: int = 0) -> tuple[Any, ...]:
         """Return the offset of the rest, -1 if there is none, and so many values; 0: all."""
+        data = _text(data)
         unpacker = msgpack.Unpacker(raw=True, strict_map_key=False, max_buffer_size=len(data) + 1)
         unpacker.feed(data[offset:])
         values: list[Any] = []
@@ -146,6 +147,11 @@ def _sha1hex(*words: Any) -> bytes:
 
 
 def _text(value: Any) -> bytes:
+    """Return a string or a number as a string, and raise a TypeError for any other value.
+
+    Every argument that is indexed must pass through it. A table would hand the index, an object of Python, to its
+    metamethod.
+    """
     return value if type(value) is bytes else b"%.14g" % value
 
 
@@ -220,7 +226,7 @@ def _pack_struct(text: bytes, *values: Any) -> bytes:
 
 def _unpack_struct(text: bytes, data: bytes, position: int = 1) -> tuple[Any, ...]:
     values: list[Any] = []
-    start = position - 1
+    data, start = _text(data), position - 1
     for letter, size, order, alignment in _struct_fields(text):
         start += -start % alignment
         if letter == b"s":
