@@ -54,8 +54,8 @@ def test_a_hyperloglog_that_is_named_again_is_read_once(client: Connection, monk
     ],
 )
 def test_options_are_parsed_in_linear_time(client: Connection, start: str, option: str, end: str) -> None:
-    few, many = [[*start.split(), *option.split() * count, *end.split()] for count in (500, 20_000)]
-    assert cost_of(client, many) < 4 * cost_of(client, *[few] * 40)
+    few, many = [[*start.split(), *option.split() * count, *end.split()] for count in (500, 30_000)]
+    assert cost_of(client, many) < 4 * cost_of(client, *[few] * 60)
 
 
 def test_sort_copies_no_long_pattern_for_each_member(client: Connection) -> None:
