@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import errno
 import time
 from itertools import pairwise
 from typing import Any
@@ -111,6 +112,8 @@ def test_the_memory_of_a_script_is_limited(client: Connection) -> None:
     refusal = "-ERR the script has needed more than 67108864 bytes of memory; it has changed nothing"
     assert run(client, "redis.call('set', 'a', 1) local s = 'a' while true do s = s .. s end") == refusal
     assert run(client, "local t, s = {}, string.rep('a', 1e6) for i = 1, 99 do t[i] = s end return t") == refusal
+    grow = "coroutine.wrap(function() local s = 'a' while true do s = s .. s end end)()"
+    assert run(client, f"redis.call('set', 'a', 1) {grow}") == refusal
     assert run(client, "local function f() return 1 + f() end f()").startswith("-ERR user_script:1: stack overflow")
     large = "local s = string.rep('a', 1e7) "
     assert run(client, f"{large} redis.call('rpush', 'a', s, s, s, s, s, s, s)") == refusal
@@ -149,3 +152,61 @@ def test_a_process_is_kept_after_a_refusal_and_replaced_after_its_death(server: 
     process._child.kill()
     process._child.wait()
     assert run(user, "return 1") == 1
+
+
+def test_a_read_only_script_publishes_nothing(server: SimulatedRedis, client: Connection) -> None:
+    subscriber = server.connect()
+    subscriber.ask("SUBSCRIBE news")
+    reply = client.ask(["EVAL_RO", "return redis.call('publish', 'news', 1)", 0])
+    assert "read-only" in str(reply) and subscriber.received() == []
+
+
+def test_a_scan_returns_the_keys_that_the_transaction_has_written(client: Connection) -> None:
+    client.ask("MSET kept 1 gone 1 replaced 1")
+    script = """redis.call('del', 'gone', 'replaced') redis.call('sadd', 'replaced', 1) redis.call('set', 'new', 1)
+        local keys = redis.call('scan', 0, unpack(ARGV))[2] table.sort(keys) return keys"""
+    assert run(client, script, "TYPE", "string") == [b"kept", b"new"]
+    assert run(client, script) == [b"kept", b"new", b"replaced"]
+    assert client.ask_all("MULTI", "MSET a 1 b 1", "SCAN 0 MATCH a", "EXEC")[-1] == ["OK", [b"0", [b"a"]]]
+
+
+def test_earlier_scripts_leave_room_for_the_next(client: Connection, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(lua_processes, "SCRIPT_MEMORY_BYTES_MAX", 8_000_000)
+    for number in range(10, 60):
+        assert run(client, f"return #'{number}{'a' * 200_000}'") == 200_002
+
+
+def test_each_process_has_other_random_numbers(listeners: list[SimulatedRedis]) -> None:
+    script = "return {math.random(1e9), math.random(1e9)}"
+    assert run(listeners[0].connect(), script) != run(listeners[1].connect(), script)
+
+
+def test_a_script_is_refused_if_no_file_descriptor_is_left(client: Connection, monkeypatch: pytest.MonkeyPatch) -> None:
+    def refuse() -> None:
+        raise OSError(errno.EMFILE, "Too many open files")
+
+    monkeypatch.setattr(lua_processes.socket, "socketpair", refuse)
+    assert run(client, "return 1") == "-ERR the process for Lua could not be started (Too many open files)"
+
+
+def test_memory_can_run_out_within_a_library(client: Connection, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(lua_processes, "SCRIPT_MEMORY_BYTES_MAX", 4_000_000)
+    monkeypatch.setattr(lua_processes, "SCRIPT_SECONDS_MAX", 60)
+    client.ask(["SET", "large", "x" * 1_000_000])
+    for script in (
+        "local s = string.rep('a', 1e6) cmsgpack.pack(s, s, s, s, s)",
+        "local t = {} for i = 1, 9 do t[i] = redis.call('getrange', 'large', i, -1) end",
+        "cjson.decode('[' .. string.rep('[1],', 6e4) .. '1]')",
+        "local t, s = {}, string.rep('a', 1e6) for i = 1, 600 do t[i] = s end cmsgpack.pack(t)",
+    ):
+        reply = run(client, f"redis.call('set', 'a', 1) {script}")
+        assert reply == "-ERR the script has needed more than 4000000 bytes of memory; it has changed nothing", script
+
+
+def test_no_library_calls_a_function_of_a_script(client: Connection) -> None:
+    """Python would pass it an object of its own, such as the slice in ``data[1:2]``."""
+    script = """local seen = {}
+        local text = setmetatable({}, {__index = function(_, key) seen[#seen + 1] = type(key) end})
+        pcall(struct.unpack, 'b', text) pcall(cmsgpack.unpack, text) pcall(cjson.decode, text) return seen"""
+    assert run(client, script) == []
+    assert run(client, "return cjson.decode(5)") == 5

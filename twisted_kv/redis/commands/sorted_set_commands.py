@@ -14,7 +14,14 @@ from typing import Any, Final
 
 from twisted_kv.redis.arguments import NOT_POSITIVE, at_least, double, integer, positions, timeout_of
 from twisted_kv.redis.commands import set_commands as sets
-from twisted_kv.redis.commands.containers import Container, count_to_sample, entries_of, pop_from_first, scan
+from twisted_kv.redis.commands.containers import (
+    Container,
+    check_count,
+    count_to_sample,
+    entries_of,
+    pop_from_first,
+    scan,
+)
 from twisted_kv.redis.commands.key_commands import type_
 from twisted_kv.redis.execution.jobs import ALL_BUT_LAST, TWO_KEYS, Blocked, Command, first_of
 from twisted_kv.redis.execution.stored_keys import name_of
@@ -97,20 +104,24 @@ class SortedSet(Container):
 
 def zadd(view: View, key: str, *words: bytes) -> Reply:
     """ZADD key [NX | XX] [GT | LT] [CH] [INCR] score member…"""
-    options: set[bytes] = set()
-    first = 0
-    while first < len(words) and words[first].upper() in (b"NX", b"XX", b"GT", b"LT", b"CH", b"INCR"):
-        options.add(words[first].upper())
-        first += 1
-    if first == len(words) or (len(words) - first) % 2:
+    options, words = leading_options(words, (b"NX", b"XX", b"GT", b"LT", b"CH", b"INCR"))
+    if not words or len(words) % 2:
         raise RedisError(SYNTAX)
     if {b"NX", b"XX"} <= options:
         raise RedisError("ERR XX and NX options at the same time are not compatible")
     if len(options & {b"NX", b"GT", b"LT"}) > 1:
         raise RedisError("ERR GT, LT, and/or NX options at the same time are not compatible")
-    if b"INCR" in options and len(words) - first > 2:
+    if b"INCR" in options and len(words) > 2:
         raise RedisError("ERR INCR option supports a single increment-element pair")
-    return add(view, key, [*zip(words[first + 1 :: 2], map(double, words[first::2]), strict=True)], options)
+    return add(view, key, [*zip(words[1::2], map(double, words[::2]), strict=True)], options)
+
+
+def leading_options(words: tuple[bytes, ...], known: Sequence[bytes]) -> tuple[set[bytes], tuple[bytes, ...]]:
+    """Return the options with which some arguments begin, and the other arguments."""
+    count = 0
+    while count < len(words) and words[count].upper() in known:
+        count += 1
+    return {*map(bytes.upper, words[:count])}, words[count:]
 
 
 def add(view: View, key: str, given: Scored, options: set[bytes]) -> Reply:
@@ -315,6 +326,10 @@ def combine(name: str, client: RedisClient, view: View, *words: bytes) -> Reply:
     weights, aggregate, has_scores = _combination_options(name, count, rest[count:])
     combination = sets.union if "union" in name else sets.intersection if "inter" in name else sets.difference
     members = combination(inputs)
+    if combination is sets.difference:
+        inputs, weights = inputs[:1], weights[:1]
+    elif combination is sets.intersection:
+        check_count(len(members) * (count - len({*keys})))  # a key that is named again adds its scores again
     scores: dict[bytes, float] = {}
     # The smallest first, as in Redis: the order matters for rounding and for infinities.
     for container, weight in sorted(zip(inputs, weights, strict=True), key=lambda pair: len(pair[0])):
@@ -333,9 +348,10 @@ def _combination_options(
 ) -> tuple[list[float], Callable[[float, float], float], bool]:
     weights, aggregate, has_scores, place = [1.0] * count, _AGGREGATES[b"SUM"], False, 0
     while place < len(words):
-        option, rest = words[place].upper(), words[place + 1 :]
-        if option == b"WEIGHTS" and "diff" not in name and len(rest) >= count:
-            weights, place = [double(word, "ERR weight value is not a float") for word in rest[:count]], place + count
+        option = words[place].upper()
+        rest = words[place + 1 : place + 1 + (count if option == b"WEIGHTS" else 1)]
+        if option == b"WEIGHTS" and "diff" not in name and len(rest) == count:
+            weights, place = [double(word, "ERR weight value is not a float") for word in rest], place + count
         elif option == b"AGGREGATE" and "diff" not in name and rest and rest[0].upper() in _AGGREGATES:
             aggregate, place = _AGGREGATES[rest[0].upper()], place + 1
         elif option == b"WITHSCORES" and not name.endswith("store"):

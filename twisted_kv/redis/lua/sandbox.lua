@@ -1,11 +1,13 @@
 -- The environment of scripts, and the conversion between RESP and Lua's values.
 -- Source: https://redis.io/docs/latest/develop/programmability/lua-api/
--- Arguments: the function that executes a command, the libraries of libraries.py, and the value of cjson.null.
+-- Arguments: the function that executes a command, the libraries of libraries.py, the value of cjson.null, the limit
+-- for the memory of Lua, the function that sets this limit, and one that recognises Python's MemoryError.
 -- Returns the functions compile and run.
-local call_listener, libraries, null = ...
+local call_listener, libraries, null, memory_bytes, limit_memory, is_memory_error = ...
 
 local DEPTH_MAX = 100
 local COMPILED_MAX = 500
+local COMPILED_BYTES_MAX = memory_bytes / 32 -- of their texts; compiled scripts take memory from the one that runs
 local READ_ONLY = "Attempt to modify a readonly table"
 local NO_MEMORY = "not enough memory"
 local concat, find, format, sub = table.concat, string.find, string.format, string.sub
@@ -96,12 +98,19 @@ end
 -- ── the table "redis" ──────────────────────────────────────────────────────────────────────────────
 
 -- Calls a function of Python. Of its exception, a script sees only a text.
+-- Memory has no limit meanwhile. If Lua refused it, the error would skip the frames of Python, and the process would
+-- wait for its own interpreter lock for ever.
 local function results_of(succeeded, ...)
+    limit_memory(memory_bytes) -- first, so that no error leaves Lua without it
+    if 1024 * gcinfo() > memory_bytes or (not succeeded and is_memory_error((...))) then error(NO_MEMORY, 0) end
     if not succeeded then error(string.match(tostring((...)), "[^\n]*"), 3) end
     return ...
 end
 local function wrap(python_function)
-    return function(...) return results_of(pcall(python_function, ...)) end
+    return function(...)
+        limit_memory(0)
+        return results_of(pcall(python_function, ...))
+    end
 end
 call_listener = wrap(call_listener)
 for _, library in pairs(libraries) do
@@ -206,18 +215,22 @@ function globals.pcall(...) return error_as_text(pcall(...)) end
 
 -- ── scripts ────────────────────────────────────────────────────────────────────────────────────────
 
-local compiled, compiled_count = {}, 0
+local compiled, compiled_count, compiled_bytes = {}, 0, 0
 
 -- Returns the error of a text, or "".
 local function compile(digest, text)
-    if compiled_count >= COMPILED_MAX then compiled, compiled_count = {}, 0 end
+    if compiled_count >= COMPILED_MAX or compiled_bytes > COMPILED_BYTES_MAX then
+        compiled, compiled_count, compiled_bytes = {}, 0, 0
+        collectgarbage() -- Lua 5.1 does not do so before it refuses memory
+    end
     local script, message = load_text((string.gsub(text, "^#![^\n]*", "")), "@user_script")
-    compiled[digest], compiled_count = script, compiled_count + 1
+    compiled[digest], compiled_count, compiled_bytes = script, compiled_count + 1, compiled_bytes + #text
     return message or ""
 end
 
 -- Returns the text of an error, and the line of the script at which it was raised.
 local function describe(problem)
+    if type(problem) == "string" and sub(problem, -#NO_MEMORY) == NO_MEMORY then return NO_MEMORY end -- raised again
     local text = type(problem) == "table" and field(problem, "err", "string") or "ERR " .. tostring(problem)
     for level = 2, 20 do
         local frame = debug.getinfo(level, "Sl")
