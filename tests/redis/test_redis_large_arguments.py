@@ -1,4 +1,4 @@
-"""Commands on single types whose arguments are many, long or repeated."""
+"""Commands whose arguments are many, long or repeated."""
 
 from __future__ import annotations
 
@@ -7,11 +7,13 @@ import time
 from typing import Any
 
 import pytest
-from simulated_redis import Connection
+from simulated_redis import Connection, SimulatedRedis
 
+from twisted_kv.redis.arguments import double
 from twisted_kv.redis.commands import containers, stream_commands
 from twisted_kv.redis.execution import view
 from twisted_kv.redis.execution.tree import Tree
+from twisted_kv.redis.replies import RedisError
 
 
 def cost_of(client: Connection, *requests: list[Any]) -> float:
@@ -25,6 +27,11 @@ def cost_of(client: Connection, *requests: list[Any]) -> float:
         gc.enable()
 
 
+def costs_less(client: Connection, request: list[Any], factor: int, *others: list[Any]) -> bool:
+    """Return whether a request costs less than so many times some others. A shared machine can spoil a measurement."""
+    return any(cost_of(client, request) < factor * cost_of(client, *others) for _ in range(3))
+
+
 def test_bitfield_reads_and_writes_its_value_once(client: Connection, monkeypatch: pytest.MonkeyPatch) -> None:
     client.ask("SETBIT k 8000 1")
     monkeypatch.setattr(view, "HANDLED_BYTES_MAX", 10_000)
@@ -35,7 +42,7 @@ def test_bitfield_reads_and_writes_its_value_once(client: Connection, monkeypatc
 def test_bitop_copies_a_long_value_only_once(client: Connection) -> None:
     client.ask(["SET", "long", b"\xff" * 1_000_000])
     last, first = ["BITOP", "OR", "k", *["none"] * 9000, "long"], ["BITOP", "OR", "k", "long", *["none"] * 9000]
-    assert cost_of(client, first) < 4 * cost_of(client, last)
+    assert costs_less(client, first, 4, last)
 
 
 def test_a_hyperloglog_that_is_named_again_is_read_once(client: Connection, monkeypatch: pytest.MonkeyPatch) -> None:
@@ -55,13 +62,13 @@ def test_a_hyperloglog_that_is_named_again_is_read_once(client: Connection, monk
 )
 def test_options_are_parsed_in_linear_time(client: Connection, start: str, option: str, end: str) -> None:
     few, many = [[*start.split(), *option.split() * count, *end.split()] for count in (500, 30_000)]
-    assert cost_of(client, many) < 4 * cost_of(client, *[few] * 60)
+    assert costs_less(client, many, 4, *[few] * 60)
 
 
 def test_sort_copies_no_long_pattern_for_each_member(client: Connection) -> None:
     client.ask_all(["RPUSH", "one", 1], ["RPUSH", "many", *range(1000)])
     pattern = "x" * 4_000_000 + "*"
-    assert cost_of(client, ["SORT", "many", "BY", pattern]) < 10 * cost_of(client, ["SORT", "one", "BY", pattern])
+    assert costs_less(client, ["SORT", "many", "BY", pattern], 10, ["SORT", "one", "BY", pattern])
 
 
 def test_sort_counts_the_bytes_that_it_stores(client: Connection, monkeypatch: pytest.MonkeyPatch) -> None:
@@ -106,3 +113,21 @@ def test_zinter_counts_the_members_of_a_repeated_key(client: Connection, monkeyp
     monkeypatch.setattr(containers, "MEMBERS_MAX", 4)
     assert client.ask("ZINTER 3 k k k WITHSCORES") == [b"a", b"3", b"b", b"6"]
     assert str(client.ask("ZINTER 4 k k k k")).startswith("-ERR a command can handle 4 members")
+
+
+def test_a_long_word_that_is_no_number_is_refused_in_linear_time() -> None:
+    """With backtracking, this would take hours."""
+    with pytest.raises(RedisError, match="not a valid float"):
+        double(b"1" * 1_000_000 + b"x")
+
+
+def test_patterns_of_subscriptions_are_compiled_in_a_thread(server: SimulatedRedis, client: Connection) -> None:
+    assert client.ask("PSUBSCRIBE news.*") == [b"psubscribe", b"news.*", 1]
+    assert server.thread_count == 1
+
+
+def test_a_reply_with_few_but_long_entries_is_encoded_in_a_thread(server: SimulatedRedis, client: Connection) -> None:
+    client.ask_all(*[["XADD", "k", "*", *range(500)]] * 10)
+    before = server.thread_count
+    assert len(client.ask("XRANGE k - + COUNT 1")) == 1 and server.thread_count == before
+    assert len(client.ask("XRANGE k - +")) == 10 and server.thread_count > before

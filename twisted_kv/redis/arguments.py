@@ -16,7 +16,7 @@ NOT_FLOAT: Final = "ERR value is not a valid float"
 NOT_POSITIVE: Final = "ERR value is out of range, must be positive"
 
 _INTEGER: Final = re.compile(rb"0|-?[1-9][0-9]{0,18}")
-_DECIMAL: Final = re.compile(rb"[-+]?(?:[0-9]+\.?[0-9]*|\.[0-9]+)(?:[eE][-+]?0*[0-9]{1,3})?")
+_DECIMAL: Final = re.compile(rb"[-+]?(?:[0-9]++\.?[0-9]*+|\.[0-9]++)(?:[eE][-+]?0*[0-9]{1,3})?")
 _INFINITY: Final = re.compile(rb"[-+]?inf(?:inity)?", re.IGNORECASE)
 _DECIMAL_BYTES_MAX: Final = 1024
 _FLOAT_MAX: Final = 10**1000

@@ -30,19 +30,23 @@ def publish(kind: str, client: RedisClient, view: View, channel: bytes, content:
 
 async def subscribe(kind: str, client: RedisClient, *names: bytes) -> Reply:
     """SUBSCRIBE, PSUBSCRIBE and SSUBSCRIBE name…"""
-    channels = client.listener.shared.channels
+    shared = client.listener.shared
+    channels = shared.channels
     if max(map(len, names)) > KEY_BYTES_MAX:
         raise RedisError(f"ERR a channel or a pattern has at most {KEY_BYTES_MAX} bytes")
     if sum(map(len, client.subscriptions.values())) + len(names) > SUBSCRIPTIONS_MAX:
         raise RedisError(f"ERR a connection can have {SUBSCRIPTIONS_MAX} subscriptions")
     if kind == PATTERN and len(channels.subscribers[PATTERN]) + len(names) > PATTERNS_MAX:
         raise RedisError(f"ERR the clients of a server can subscribe to {PATTERNS_MAX} patterns")
-    if not all(client.may_read(key_of_channel(Pattern(name).prefix if kind == PATTERN else name)) for name in names):
+    patterns: dict[bytes, Pattern] = {}
+    if kind == PATTERN:
+        patterns = await shared.background.run_in_thread(lambda: {name: Pattern(name) for name in names})
+    if not all(client.may_read(key_of_channel(patterns[name].prefix if patterns else name)) for name in names):
         raise NotAuthorized(missing_right_text(client.caller, "read this channel"))
     await channels.listen()
     replies: list[Reply] = []
     for name in () if client.is_leaving else names:
-        channels.add(kind, name, client)
+        channels.add(kind, name, client, patterns.get(name))
         client.subscriptions.setdefault(kind, {})[name] = None
         replies.append(_confirmation(client, kind, "subscribe", name))
     return Shaped("several", replies)

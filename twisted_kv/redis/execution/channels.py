@@ -89,10 +89,10 @@ class Channels:
                 self._position = position
                 self._background.start(self._follow)
 
-    def add(self, kind: str, name: bytes, subscriber: ISubscriber) -> None:
-        """Add a subscription. Raises a RedisError for a pattern that is too long."""
-        if kind == PATTERN and name not in self._patterns:
-            self._patterns[name] = Pattern(name)
+    def add(self, kind: str, name: bytes, subscriber: ISubscriber, pattern: Pattern | None) -> None:
+        """Add a subscription; ``pattern`` is the compiled name if it is of the kind PATTERN."""
+        if pattern is not None:
+            self._patterns[name] = pattern
         self.subscribers[kind].setdefault(name, {})[subscriber] = None
 
     def remove(self, kind: str, name: bytes, subscriber: ISubscriber) -> None:

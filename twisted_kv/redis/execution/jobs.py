@@ -114,9 +114,11 @@ def without_waiting(reply: Reply) -> Reply:
 
 
 def is_long(reply: Reply) -> bool:
-    """Return whether a reply must be encoded in a thread. It looks at one level of nested lists, as of EXEC."""
-    items = _items_of(reply)
-    return len(items) > WORK_MAX or sum([len(_items_of(item)) for item in items]) > 2 * WORK_MAX
+    """Return whether a reply has so many items, at any depth, that it must be encoded in a thread."""
+    lists, count = [_items_of(reply)], 0
+    while lists and (count := count + sum(map(len, lists))) <= WORK_MAX:
+        lists = [inner for items in lists for item in items if type(item) is not bytes and (inner := _items_of(item))]
+    return count > WORK_MAX
 
 
 def _items_of(reply: Reply) -> Collection[Reply]:
