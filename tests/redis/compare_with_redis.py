@@ -197,6 +197,9 @@ class Connections:
             if request[0] == "WATCH":
                 # That an absent key was created and deleted again is noticed only by Redis.
                 requests += [["SETNX", key, 0] for key in request[1:]]
+            if request[0] == "DBSIZE":
+                # Redis counts an expired key until some command finds it.
+                requests.append(["SCAN", 0, "COUNT", 1000])
             is_end = request[0] == "EXEC" or request == ["DISCARD"]
             may_be_in_multi = request == ["MULTI"] or (may_be_in_multi and not is_end)
             requests.append(request)
