@@ -104,10 +104,12 @@ def test_a_refused_command_does_not_harm_others(client: Connection) -> None:
     assert replies[1].startswith("-ERR the value has 3000000 bytes") and replies[3].startswith("-ERR the key has")
 
 
-def test_a_key_that_is_too_long_for_the_register_does_not_harm_others(client: Connection) -> None:
+@pytest.mark.parametrize("length", [2001, 4086])
+@pytest.mark.parametrize("command", ["COPY", "RENAME"])
+def test_no_collection_gets_a_key_that_is_too_long(client: Connection, command: str, length: int) -> None:
     client.ask(["RPUSH", "large", *range(200)])
-    refused, counted = client.ask_all(["COPY", "large", "k" * 4086], "INCR n")
-    assert refused.startswith("-ERR the key has") and counted == 1
+    refused, left = client.ask_all([command, "large", "k" * length], "LLEN large")
+    assert refused.startswith("-ERR the key of a list has at most 2000 bytes") and left == 200
 
 
 def test_without_servers_a_command_fails_and_the_connection_stays(server: SimulatedRedis, client: Connection) -> None:

@@ -16,12 +16,9 @@ from twisted_kv.redis.execution.tree import EMPTY, Tree, TreeNode, each
 from twisted_kv.redis.execution.view import View
 from twisted_kv.redis.replies import SYNTAX, RedisError, Reply
 from twisted_kv.redis.state import RedisClient
-from twisted_kv.state_machine.operations import size_of
 
 MEMBERS_MAX = 100_000
 """That one command reads or writes."""
-KEY_BYTES_MAX: Final = 2000
-"""Of the stored key of a collection. The key of a page contains it twice."""
 CURSOR_BYTES_MAX: Final = 4096
 
 T = TypeVar("T")
@@ -72,8 +69,6 @@ class Container:
         old = self.item or Item(b"")
         if not self.tree and not counters:
             self._view.delete(self.key)
-        elif self.item is None and size_of(self.key) > KEY_BYTES_MAX:
-            raise RedisError(f"ERR the key of a {self._kind} has at most {KEY_BYTES_MAX} bytes, with its prefix")
         else:
             self._view.store(self.key, Item(counters, old.deadline, self._kind, self.roots(), old.pages))
 

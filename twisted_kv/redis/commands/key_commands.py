@@ -71,8 +71,8 @@ def rename(view: View, key: str, new: str) -> Reply:
     if item is None:
         raise RedisError(NO_SUCH_KEY)
     if new != key:
-        view.delete(key)
         view.store(new, item)
+        view.delete(key)
     return OK
 
 

@@ -12,7 +12,7 @@ from typing import Final
 
 from twisted_kv.client.calls.key_scans import KeyScan
 from twisted_kv.constants import REDIS_REGISTER
-from twisted_kv.errors import BadRequest, Conflict, KVError, Unavailable
+from twisted_kv.errors import Conflict, KVError, Unavailable
 from twisted_kv.redis.execution.background import ListenerTasks
 from twisted_kv.redis.execution.pages import GENERATION_LENGTH
 from twisted_kv.redis.execution.stored_keys import from_stored, prefix_of_pages
@@ -39,13 +39,11 @@ class Sweeper:
         background.start(self._sweep_register)
 
     async def register(self, keys: Iterable[str]) -> None:
-        """Enter keys in the register. Raises BadRequest if a key is too long, and Unavailable after other errors."""
+        """Enter keys in the register. Raises Unavailable if that is not certain."""
         now, clerk = self._background.now(), self._background.clerk()
         new = [key for key in keys if self._registered.get(key, 0) < now - ENTRY_MS_MIN // 4]
         try:
             await clerk.put_many({REGISTER + key: str(now) for key in new})
-        except BadRequest:
-            raise
         except KVError as error:
             raise Unavailable(f"a large collection could not be registered: {error.text}") from None
         self._registered.update(dict.fromkeys(new, now))

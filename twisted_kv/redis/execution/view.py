@@ -16,11 +16,14 @@ from twisted_kv.errors import BadRequest, ValueTooLarge
 from twisted_kv.redis.execution.stored_keys import STRING, Item
 from twisted_kv.redis.execution.tree import NotRead, TreeNode
 from twisted_kv.redis.replies import WRONG_TYPE, RedisError
+from twisted_kv.state_machine.operations import size_of
 
 KEYS_MAX: Final = 896
 """Keys that are read for one transaction; each is a condition."""
 HANDLED_BYTES_MAX: Final = 128 * MIB
 """Of all values and pages that the commands get and put; it limits their time and memory."""
+COLLECTION_KEY_BYTES_MAX: Final = 2000
+"""Of the stored key. The key of a page contains it twice."""
 CHANGED: Final = -1
 """In place of the revision of a key that a command has changed."""
 
@@ -181,6 +184,10 @@ class View:
 
     def store(self, key: str, item: Item) -> None:
         """Store a value of any kind."""
+        if item.roots and size_of(key) > COLLECTION_KEY_BYTES_MAX:
+            raise RedisError(
+                f"ERR the key of a {item.kind} has at most {COLLECTION_KEY_BYTES_MAX} bytes, with its prefix"
+            )
         self.count_bytes(len(item.value))
         self.changes[key] = item
         if item.roots:
