@@ -97,6 +97,19 @@ def test_the_former_address_of_a_server_that_was_taken_over_is_dropped():
         assert cluster.settle() == [] and cluster.configuration.groups[1] == (*wanted, "tcp:h0001:7002")
 
 
+@pytest.mark.parametrize(("replicas", "exchanged"), [(3, 1), (3, 3), (1, 1)])
+def test_hosts_of_two_groups_exchange_their_addresses(replicas, exchanged):
+    """The controllers refuse to list an address for one group while it is listed for another."""
+    cluster = cluster_of(2 * replicas, replicas=replicas)
+    for names in [*zip(cluster.hosts_of(1), cluster.hosts_of(2), strict=True)][:exchanged]:
+        first, second = (cluster.rows[name] for name in names)
+        cluster.commit(replace(first, address=second.address), replace(second, address=first.address))
+    assert cluster.settle() == []
+    for gid, listed in cluster.configuration.groups.items():
+        rows = [row for row in cluster.rows.values() if any(server.gid == gid for server in row.servers)]
+        assert {*listed} == {row.address.endpoint(2) for row in rows}
+
+
 def test_a_dead_voter_is_removed_before_its_successor_votes():
     cluster, actions = cluster_of(4), []
     cluster.lose(cluster.hosts_of(1)[1])

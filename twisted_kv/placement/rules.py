@@ -172,8 +172,16 @@ class _Repair:
         wanted = [*dict.fromkeys([*(manual if {*manual} <= {*entry.endpoints} else entry.endpoints), *wanted])]
         if {*wanted} == {*entry.endpoints}:
             return None
+        # No endpoint may be listed for two groups. So after hosts have exchanged their addresses, a group gives up its
+        # old endpoints before it gets the new ones. If none would be left, the port of one of its hosts stands in.
+        taken = {at: other.gid for other in configuration.members if other.gid != self._gid for at in other.endpoints}
+        stand_in = self._servers[min(self._servers)].host.row.address.endpoint()
+        free = [at for at in wanted if at not in taken] or [stand_in]
+        if {*free} == {*entry.endpoints}:
+            at = next(at for at in wanted if at in taken)
+            return self._step(Action.WAIT, f"{self._name} needs {at}, which is still listed for group {taken[at]}")
         text = f"list the present servers of {self._name} in the configuration"
-        return PlacementStep(Action.READDRESS, text, self._gid, endpoints=tuple(wanted))
+        return PlacementStep(Action.READDRESS, text, self._gid, endpoints=tuple(free))
 
     def _delete_unused(self, state: ObservedGroup) -> PlacementStep | None:
         """Delete a server that was removed, since its number is never used again, or that must not be added."""
