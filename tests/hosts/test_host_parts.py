@@ -129,6 +129,19 @@ def test_without_the_extra_a_host_refuses_any_address_but_loopback(tmp_path, mon
     assert failure.check(StartRefused) and "pip install 'twisted-kv[tls]'; give --insecure" in failure.value.text
 
 
+@pytest.fixture
+def free_ports(monkeypatch):
+    monkeypatch.setattr(host_start.socket, "create_server", lambda *_, **__: SimpleNamespace(close=lambda: None))
+
+
+@pytest.mark.usefixtures("free_ports")
+def test_a_name_that_tls_cannot_verify_is_refused(tmp_path):
+    """The servers of all other hosts would refuse to start with this name among their peers."""
+    [failure] = start_of(tmp_path, address="kv_2")
+    assert failure.check(StartRefused) and "--address kv_2 cannot be used" in failure.value.text
+    assert start_of(tmp_path, address="kv_2", insecure=True) == []
+
+
 @pytest.mark.parametrize(
     ("address", "message"),
     [("0.0.0.0", "others cannot connect"), ("kv1:7000", "the port is set by --port"), ("10.0.0.256", "neither an IP")],

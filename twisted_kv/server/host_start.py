@@ -32,7 +32,7 @@ from twisted_kv.server_settings import Settings
 from twisted_kv.state_machine.hosts import HostAddress, HostRow
 from twisted_kv.state_machine.members import CONTROLLERS
 from twisted_kv.storage.text_files import read_text
-from twisted_kv.transport.endpoints import TLS_MISSING, loopback_only, server_endpoint
+from twisted_kv.transport.endpoints import TLS_MISSING, check_endpoint, loopback_only, server_endpoint
 
 if TYPE_CHECKING:  # it needs the extra tls
     from twisted_kv.hosts.certificates import HostCertificates
@@ -266,6 +266,12 @@ class HostStart:
         """Check that the host may listen, and that it finds its ports free unless it has had them ``before``."""
         settings, address = self._settings, record.row.address
         is_new = address != before
+        try:
+            check_endpoint(address.endpoint())
+        except ValueError as error:  # TLS allows fewer names than DNS, for example none with an underscore
+            raise StartRefused(
+                f"--address {address.host} cannot be used ({error}): give another name, or an IP address"
+            ) from None
         if address.scheme == "tcp":
             listeners = {"web": settings.web, "etcd": settings.etcd, "redis": settings.redis}
             exposed = [f"--{name} {at}" for name, at in listeners.items() if at is not None and not loopback_only(at)]
