@@ -193,3 +193,11 @@ def test_a_host_learns_from_its_own_controller_where_the_leader_has_moved():
     ensureDeferred(supervisor.run(SimpleNamespace(call=answer_who), call_leader, lambda: succeed(None)))
     clock.advance(RETRY_SECONDS)
     assert asked == [("tls:10.0.0.1:7001", "tls:former:7001"), ("tls:10.0.0.1:7001", moved)]
+
+
+@pytest.mark.usefixtures("free_ports")
+def test_a_host_cannot_join_through_itself(tmp_path):
+    """The first host has lost its disk, and is started with the token of host init."""
+    token = JoinToken(("tcp:127.0.0.1:7000",), "0123456789ab", b"", "secret")
+    [failure] = start_of(tmp_path, join=token.text)
+    assert failure.check(StartRefused) and "the token names no other host" in failure.value.text

@@ -177,6 +177,10 @@ class HostStart:
         record = self._with_found(record, self._found[0].cluster if self._found else "")
         self._check(record)
         host = record.row.address.host
+        if {*token.gateways} == {record.row.address.endpoint()}:
+            raise StartRefused(
+                "the token names no other host than this one: make a new one with twisted-kv host token on another host"
+            )
         if _is_loopback(host) and not all(_is_loopback(at.rpartition(":")[0][4:].strip("[]")) for at in token.gateways):
             raise StartRefused(f"the other hosts cannot reach this one at {host}: give its address with --address")
         if (certificates := self.certificates_of(record)) is not None:
