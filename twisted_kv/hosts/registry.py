@@ -175,7 +175,8 @@ class HostRegistry(Handlers):
         """Return the row whose place a host wants: its own at another address, or that of another id at its address."""
         if row is not None:
             return None if row.address == report.address else row
-        return next((each for each in self._machine.hosts.hosts.values() if each.address == report.address), None)
+        rows = [each for each in self._machine.hosts.hosts.values() if each.address == report.address]
+        return min(rows, key=lambda each: each.state == "removed", default=None)
 
     def _is_silent(self, predecessor: HostRow, report: SupervisorReport) -> bool:
         """Return whether the host of a row has stopped; False if that is not known yet.
@@ -285,10 +286,15 @@ class HostRegistry(Handlers):
         return HostsChange(header, (replace(row, state="leaving"),)), f"let {name} leave"
 
     def _find_host(self, name: str) -> HostRow:
-        rows = sorted(self._machine.hosts.hosts.values(), key=lambda row: row.state == "removed")
-        for row in rows:
-            if is_named(name, row.id, row.address.name, row.address.endpoint()):
-                return row
+        rows = self._machine.hosts.hosts.values()
+        named = [row for row in rows if is_named(name, row.id, row.address.name, row.address.endpoint())]
+        present = [row for row in named if row.state != "removed"]
+        if len(present) > 1:  # a host has moved to the address of a dead one
+            hosts = [host for host in self._observer.layout().hosts if host.row in present]
+            ids = ", ".join([f"{host.row.id} ({'answers' if host.answers else 'silent'})" for host in hosts])
+            raise BadRequest(f"several hosts have the address {name}, so name one by its id: {ids}")
+        if named:
+            return (present or named)[0]
         names = sorted([row.address.name for row in rows if row.state != "removed"])
         known = ", ".join(names[:GATEWAYS_MAX]) + (", …" if len(names) > GATEWAYS_MAX else "")
         raise BadRequest(f"there is no host {name!r}; the hosts are {known}")
