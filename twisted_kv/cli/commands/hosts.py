@@ -258,24 +258,29 @@ def remove_host(options: ConnectionOptions, names: tuple[str, ...], cancel: bool
         if not cancel and (warning := before.zone_warning(named)):
             write_error(f"{warning} To keep the host, repeat this command with --cancel.")
 
-        def is_removed(overview: Overview) -> bool:
-            hosts = [each for each in overview.hosts if each.id in named]
-            return all(each.state == "removed" and (each.silent_seconds or not each.servers) for each in hosts)
+        def hosts_in(overview: Overview, state: str) -> list[HostSummary]:
+            return [each for each in overview.hosts if each.id in named and each.state == state]
 
         def has_ended(overview: Overview) -> bool:
-            return is_removed(overview) or (overview.is_at_rest and _status_of(overview) == ExitStatus.NO)
+            if hosts_in(overview, "leaving"):
+                return overview.is_at_rest and _status_of(overview) == ExitStatus.NO
+            return all(each.silent_seconds or not each.servers for each in hosts_in(overview, "removed"))
 
         overview = before if cancel else await admin.wait(has_ended, _Progress().show)
+        kept, leaving = hosts_in(overview, "active"), hosts_in(overview, "leaving")
         if options.as_json:
-            render.write_json({"hosts": names, "removed": is_removed(overview)})
+            render.write_json({"hosts": names, "removed": not (kept or leaving)})
         elif cancel:
             render.write_line(f"Kept in the cluster: {name}")
-        elif is_removed(overview):
+        elif not (kept or leaving):
             render.write_line(f"Removed, and safe to switch off: {name}")
-        if cancel or is_removed(overview):
+        if cancel or not (kept or leaving):
             return ExitStatus.DONE
-        blocked = "; ".join([step.text for step in overview.steps if step.action is Action.BLOCKED])
-        write_error(f"the removal of {name} continues as soon as this is resolved: {blocked}")
+        if kept:
+            write_error(f"the removal of {', '.join([each.name for each in kept])} was cancelled")
+        if leaving:
+            blocked = "; ".join([step.text for step in overview.steps if step.action is Action.BLOCKED])
+            write_error(f"the removal of {name} continues as soon as this is resolved: {blocked}")
         return ExitStatus.NO
 
     return _with_admin(options, work)
