@@ -57,3 +57,10 @@ def test_the_end_of_a_removal(monkeypatch, overviews, status, text):
     monkeypatch.setattr(hosts, "_with_admin", lambda _, work: ensureDeferred(run(work)).result)
     result = CliRunner().invoke(cli, ["host", "remove", "kv2"], standalone_mode=False)
     assert result.return_value == status and text in result.output
+
+
+@pytest.mark.parametrize("option", ["--replace-after", "--balance-after"])
+def test_a_time_that_no_message_can_carry_is_refused(option):
+    """The host would store it before it sends it, and then fail at each start."""
+    result = CliRunner().invoke(cli, ["host", "init", option, "9" * 20])
+    assert result.exit_code == ExitStatus.UNPARSED and "is out of range" in result.output

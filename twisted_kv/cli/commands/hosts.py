@@ -41,6 +41,8 @@ INIT_SECONDS: Final = 60.0
 """The default timeout of ``host init``, during which several processes start."""
 POLL_SECONDS: Final = 0.05
 PROGRESS_SECONDS: Final = 2.0
+AFTER_SECONDS_MAX: Final = 2**64 - 1
+"""The largest integer that a message can carry."""
 _DEFAULTS: Final = PlacementSettings()
 
 HOSTS = cli.add_section("Hosts")
@@ -66,7 +68,8 @@ def placement_options(function: Callable[..., Any]) -> Callable[..., Any]:
     ):
         name = f"{verb}_seconds"
         text = f"{purpose} for so long; -1: never (at first {getattr(_DEFAULTS, name)})."
-        function = click.option(f"--{verb}-after", name, type=IntegerRange(-1), metavar="SECONDS", help=text)(function)
+        seconds = IntegerRange(-1, AFTER_SECONDS_MAX)
+        function = click.option(f"--{verb}-after", name, type=seconds, metavar="SECONDS", help=text)(function)
     text = f"Number of hosts that keep a copy of each key (at first {_DEFAULTS.replicas})."
     return click.option("--replicas", type=IntegerRange(1, REPLICAS_MAX), help=text)(function)
 
