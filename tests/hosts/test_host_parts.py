@@ -10,6 +10,7 @@ from cryptography import x509
 from hypothesis import given
 from hypothesis import strategies as st
 from msgspec.structs import replace
+from twisted.internet import endpoints as twisted_endpoints
 from twisted.internet.defer import ensureDeferred, fail, succeed
 from twisted.internet.task import Clock
 
@@ -132,6 +133,14 @@ def test_without_the_extra_a_host_refuses_any_address_but_loopback(tmp_path, mon
 @pytest.fixture
 def free_ports(monkeypatch):
     monkeypatch.setattr(host_start.socket, "create_server", lambda *_, **__: SimpleNamespace(close=lambda: None))
+
+
+@pytest.mark.usefixtures("free_ports")
+def test_without_the_extra_the_token_of_a_cluster_with_tls_is_not_called_damaged(tmp_path, monkeypatch):
+    monkeypatch.setattr(host_start, "_has_tls", lambda: False)
+    monkeypatch.delattr(twisted_endpoints, "optionsForClientTLS")  # as Twisted is without pyOpenSSL
+    [failure] = start_of(tmp_path, join=replace(TOKEN, gateways=("tls:127.0.0.2:7000",)).text)
+    assert failure.check(StartRefused) and failure.value.text.startswith("this cluster uses TLS. TLS needs pyOpenSSL")
 
 
 @pytest.mark.usefixtures("free_ports")

@@ -140,8 +140,8 @@ class HostStart:
         if self._settings.insecure and stored.row.address.scheme == "tls":
             raise StartRefused("the cluster of this host uses TLS, which cannot be turned off: leave out --insecure")
         record = self._with_found(self._with_options(stored), cluster)
-        self._check(record, stored.row.address)
         certificates = self.certificates_of(record)
+        self._check(record, stored.row.address)
         if record != stored:
             self.save(record)
         if certificates is not None:
@@ -175,6 +175,7 @@ class HostStart:
                     f"({token.cluster}…): move that directory away, or use a token of its cluster"
                 )
         record = self._with_found(record, self._found[0].cluster if self._found else "")
+        certificates = self.certificates_of(record)
         self._check(record)
         host = record.row.address.host
         if {*token.gateways} == {record.row.address.endpoint()}:
@@ -183,7 +184,7 @@ class HostStart:
             )
         if _is_loopback(host) and not all(_is_loopback(at.rpartition(":")[0][4:].strip("[]")) for at in token.gateways):
             raise StartRefused(f"the other hosts cannot reach this one at {host}: give its address with --address")
-        if (certificates := self.certificates_of(record)) is not None:
+        if certificates is not None:
             certificates.trust(await self._fetch_authority(token))
         self._joins = True
         return record
