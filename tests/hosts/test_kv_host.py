@@ -102,6 +102,8 @@ def test_a_host_that_is_refused_says_what_to_do_and_changes_nothing(hosts, tmp_p
 @pytest.mark.long
 def test_one_address_changes_and_then_all(hosts):
     token = hosts.found(count=3)
+    # A slow restart must not move servers: the host that the others contact has to keep its controller.
+    hosts.kv("host", "set", "--replace-after", -1)
     hosts.start(4, "--join", token)
     assert f"In reserve for a failure: {hosts.subnet}." in hosts.kv("host", "list", "--hosts", 4)
     writers = Writers(hosts.credentials())
@@ -111,7 +113,6 @@ def test_one_address_changes_and_then_all(hosts):
     placed = hosts.settle(1, 3, 4, 5)
     writers.check()
     hosts.kv("put", "a", "1")
-    hosts.kv("host", "set", "--replace-after", -1)
     hosts.kill(1, 3, 4, 5, signum=signal.SIGTERM)
     hosts.subnet = RealHosts(hosts.path).subnet
     hosts.start(1)
