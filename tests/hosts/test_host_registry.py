@@ -26,9 +26,10 @@ from twisted_kv.state_machine.commands import Done
 from twisted_kv.state_machine.controller.config_controller import ControllerMachine
 from twisted_kv.state_machine.controller_commands import CONTROLLER_COMMANDS, CreateCluster
 from twisted_kv.state_machine.hosts import HostAddress, HostRow, HostsChange, HostsHeader
-from twisted_kv.transport.protocol import ADM_HOSTS, ANSWERS, HOST_REPORT
+from twisted_kv.transport.protocol import ADM_HOSTS, ANSWERS, HOST_REPORT, Busy
 
 ADDRESS = HostAddress("tcp", "kv2", 7000)
+OTHER = replace(ADDRESS, host="kv3")
 
 
 class Leader(HostRegistry):
@@ -39,23 +40,28 @@ class Leader(HostRegistry):
         self.machine.apply(0, CONTROLLER_COMMANDS.encode(CreateCluster("c", 4, 100)))
         self.machine.hosts.apply(HostsChange(HostsHeader(tokens=((hash_of("t"), 1e9),)), rows))
         member = SimpleNamespace(parts=SimpleNamespace(node=1, clock=clock), stats=None, cluster="c")
-        super().__init__(member, self.machine, ClusterObserver(self.machine, dict, None, clock), clock.seconds)
+        self.clock, self.observer, self.is_outrun = clock, ClusterObserver(self.machine, dict, None, clock), False
+        super().__init__(member, self.machine, self.observer, clock.seconds)
         clock.advance(SILENT_SECONDS)
 
     async def confirm(self):
         return None
 
     async def commit(self, command):
+        if self.is_outrun:  # by another change of the table
+            return self._try_again()
         assert self.machine.apply(0, CONTROLLER_COMMANDS.encode(command)) == Done(True)
+        return None
 
     def remove(self, host):
         answer = self.handlers[ADM_HOSTS](HOSTS_REQUESTS.encode(HostsRequest("remove", host)))
         return {each.id: each.state for each in from_answer(ANSWERS.decode(answer.result), Overview).hosts}
 
-    def join(self, id, address):
+    def report(self, id, address):
+        """Return the row for the host; None if it has to try again."""
         report = SupervisorReport(id, "secret", address, "", 1, 0, (), token="t")
-        answer = self.handlers[HOST_REPORT](HOST_REPORTS.encode(report))
-        return from_answer(ANSWERS.decode(answer.result), ReportAnswer).assignment.row
+        answer = ANSWERS.decode(self.handlers[HOST_REPORT](HOST_REPORTS.encode(report)).result)
+        return None if isinstance(answer, Busy) else from_answer(answer, ReportAnswer).assignment.row
 
 
 def test_an_address_that_two_hosts_have_had_removes_neither():
@@ -67,7 +73,7 @@ def test_an_address_that_two_hosts_have_had_removes_neither():
 
 
 def test_an_address_means_the_host_that_was_not_removed():
-    other = HostRow("c", "", replace(ADDRESS, host="kv3"))
+    other = HostRow("c", "", OTHER)
     leader = Leader(HostRow("a", "", ADDRESS, state="removed"), HostRow("b", "", ADDRESS), other)
     assert leader.remove("kv2") == {"a": "removed", "b": "leaving", "c": "active"}
     assert leader.remove("a")["a"] == "removed"
@@ -76,5 +82,36 @@ def test_an_address_means_the_host_that_was_not_removed():
 def test_a_host_with_a_lost_disk_gets_its_servers_back_at_the_address_of_a_removed_host():
     moved = HostRow("b", "", ADDRESS).with_server(1, 2, "raft")
     leader = Leader(HostRow("a", "", ADDRESS, state="removed"), moved)
-    assert leader.join("c", ADDRESS).servers == moved.servers
+    assert leader.report("c", ADDRESS).servers == moved.servers
     assert "b" not in leader.machine.hosts.hosts
+
+
+@pytest.fixture
+def moving():
+    """A leader that has just heard host "a" at one address, and then at another one."""
+    leader = Leader(HostRow("a", hash_of("secret"), ADDRESS))
+    assert leader.report("a", ADDRESS) is not None and leader.report("a", OTHER) is None
+    return leader
+
+
+def test_a_clone_is_refused_while_the_original_reports(moving):
+    moving.clock.advance(2)
+    moving.report("a", ADDRESS)
+    with pytest.raises(BadRequest, match="a host with the same id runs at kv2"):
+        moving.report("a", OTHER)
+
+
+def test_a_host_whose_move_has_to_be_repeated_is_no_clone_of_itself(moving):
+    moving.clock.advance(SILENT_SECONDS)
+    moving.is_outrun = True
+    assert moving.report("a", OTHER) is None
+    moving.is_outrun = False
+    assert moving.report("a", OTHER).address == OTHER
+
+
+def test_a_host_that_moves_during_a_pause_of_the_leader_is_no_clone(moving):
+    moving.clock.advance(SILENT_SECONDS + 1)
+    moving.observer.note_leadership()
+    assert moving.report("a", OTHER) is None
+    moving.clock.advance(SILENT_SECONDS)
+    assert moving.report("a", OTHER).address == OTHER

@@ -95,9 +95,13 @@ class ClusterObserver:
         self.reports[report.id] = report
         self._heard_at[report.id] = self._clock.seconds()
 
+    def reported_at(self, id: str) -> float:
+        """Return when a host has last reported to this controller; -inf if it never has."""
+        return self._heard_at.get(id, -inf)
+
     def heard_at(self, id: str) -> float:
         """Return when a host has last reported, or else since when it could have."""
-        return max(self._heard_at.get(id, -inf), self._listening_since)
+        return max(self.reported_at(id), self._listening_since)
 
     def _count_anew(self) -> None:
         self._counting_since = self._clock.seconds()
@@ -111,7 +115,7 @@ class ClusterObserver:
         )
 
     def _host_state(self, row: HostRow) -> HostState:
-        report, heard_at = self.reports.get(row.id), self._heard_at.get(row.id, -inf)
+        report, heard_at = self.reports.get(row.id), self.reported_at(row.id)
         answers = self._clock.seconds() - heard_at < SILENT_SECONDS
         if report is None or not answers:
             return HostState(row, False, self._is_overdue(heard_at), 0, 0, frozenset())

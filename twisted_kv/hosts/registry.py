@@ -138,8 +138,10 @@ class HostRegistry(Handlers):
         if predecessor is not None and not self._is_silent(predecessor, report):
             return self._try_again(1.0)
         change, text = self._change_for(report, row, predecessor)
-        # A host that has just joined is not silent.
-        self._observer.add_report(report)
+        # A host that has just joined is not silent. One that moves is heard only from its next report on: if the change
+        # has to be repeated, this report would show that a host with its id still runs.
+        if row is None or predecessor is None:
+            self._observer.add_report(report)
         if change is not None and (refusal := await self.commit(self.command(change, text))):
             return refusal
 
@@ -189,7 +191,8 @@ class HostRegistry(Handlers):
         if predecessor.state == "removed" or now - heard_at >= SILENT_SECONDS:
             return True
         # The last report of a host that has stopped can still be on its way.
-        if heard_at > self._claims.setdefault((report.id, report.address.endpoint()), now) + 1:
+        claimed_at = self._claims.setdefault((report.id, report.address.endpoint()), now)
+        if self._observer.reported_at(predecessor.id) > claimed_at + 1:
             shared = "id" if predecessor.id == report.id else "address"
             raise BadRequest(f"a host with the same {shared} runs at {predecessor.address.name}. {CLONE_ADVICE}")
         return False
