@@ -10,6 +10,7 @@ from cryptography import x509
 from hypothesis import given
 from hypothesis import strategies as st
 from msgspec.structs import replace
+from twisted.internet import endpoints as twisted_endpoints
 from twisted.internet.defer import ensureDeferred, fail, succeed
 from twisted.internet.task import Clock
 
@@ -129,6 +130,27 @@ def test_without_the_extra_a_host_refuses_any_address_but_loopback(tmp_path, mon
     assert failure.check(StartRefused) and "pip install 'twisted-kv[tls]'; give --insecure" in failure.value.text
 
 
+@pytest.fixture
+def free_ports(monkeypatch):
+    monkeypatch.setattr(host_start.socket, "create_server", lambda *_, **__: SimpleNamespace(close=lambda: None))
+
+
+@pytest.mark.usefixtures("free_ports")
+def test_without_the_extra_the_token_of_a_cluster_with_tls_is_not_called_damaged(tmp_path, monkeypatch):
+    monkeypatch.setattr(host_start, "_has_tls", lambda: False)
+    monkeypatch.delattr(twisted_endpoints, "optionsForClientTLS")  # as Twisted is without pyOpenSSL
+    [failure] = start_of(tmp_path, join=replace(TOKEN, gateways=("tls:127.0.0.2:7000",)).text)
+    assert failure.check(StartRefused) and failure.value.text.startswith("this cluster uses TLS. TLS needs pyOpenSSL")
+
+
+@pytest.mark.usefixtures("free_ports")
+def test_a_name_that_tls_cannot_verify_is_refused(tmp_path):
+    """The servers of all other hosts would refuse to start with this name among their peers."""
+    [failure] = start_of(tmp_path, address="kv_2")
+    assert failure.check(StartRefused) and "--address kv_2 cannot be used" in failure.value.text
+    assert start_of(tmp_path, address="kv_2", insecure=True) == []
+
+
 @pytest.mark.parametrize(
     ("address", "message"),
     [("0.0.0.0", "others cannot connect"), ("kv1:7000", "the port is set by --port"), ("10.0.0.256", "neither an IP")],
@@ -180,3 +202,11 @@ def test_a_host_learns_from_its_own_controller_where_the_leader_has_moved():
     ensureDeferred(supervisor.run(SimpleNamespace(call=answer_who), call_leader, lambda: succeed(None)))
     clock.advance(RETRY_SECONDS)
     assert asked == [("tls:10.0.0.1:7001", "tls:former:7001"), ("tls:10.0.0.1:7001", moved)]
+
+
+@pytest.mark.usefixtures("free_ports")
+def test_a_host_cannot_join_through_itself(tmp_path):
+    """The first host has lost its disk, and is started with the token of host init."""
+    token = JoinToken(("tcp:127.0.0.1:7000",), "0123456789ab", b"", "secret")
+    [failure] = start_of(tmp_path, join=token.text)
+    assert failure.check(StartRefused) and "the token names no other host" in failure.value.text

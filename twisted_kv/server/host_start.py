@@ -32,7 +32,7 @@ from twisted_kv.server_settings import Settings
 from twisted_kv.state_machine.hosts import HostAddress, HostRow
 from twisted_kv.state_machine.members import CONTROLLERS
 from twisted_kv.storage.text_files import read_text
-from twisted_kv.transport.endpoints import TLS_MISSING, loopback_only, server_endpoint
+from twisted_kv.transport.endpoints import TLS_MISSING, check_endpoint, loopback_only, server_endpoint
 
 if TYPE_CHECKING:  # it needs the extra tls
     from twisted_kv.hosts.certificates import HostCertificates
@@ -140,8 +140,8 @@ class HostStart:
         if self._settings.insecure and stored.row.address.scheme == "tls":
             raise StartRefused("the cluster of this host uses TLS, which cannot be turned off: leave out --insecure")
         record = self._with_found(self._with_options(stored), cluster)
-        self._check(record, stored.row.address)
         certificates = self.certificates_of(record)
+        self._check(record, stored.row.address)
         if record != stored:
             self.save(record)
         if certificates is not None:
@@ -175,11 +175,16 @@ class HostStart:
                     f"({token.cluster}…): move that directory away, or use a token of its cluster"
                 )
         record = self._with_found(record, self._found[0].cluster if self._found else "")
+        certificates = self.certificates_of(record)
         self._check(record)
         host = record.row.address.host
+        if {*token.gateways} == {record.row.address.endpoint()}:
+            raise StartRefused(
+                "the token names no other host than this one: make a new one with twisted-kv host token on another host"
+            )
         if _is_loopback(host) and not all(_is_loopback(at.rpartition(":")[0][4:].strip("[]")) for at in token.gateways):
             raise StartRefused(f"the other hosts cannot reach this one at {host}: give its address with --address")
-        if (certificates := self.certificates_of(record)) is not None:
+        if certificates is not None:
             certificates.trust(await self._fetch_authority(token))
         self._joins = True
         return record
@@ -266,6 +271,12 @@ class HostStart:
         """Check that the host may listen, and that it finds its ports free unless it has had them ``before``."""
         settings, address = self._settings, record.row.address
         is_new = address != before
+        try:
+            check_endpoint(address.endpoint())
+        except ValueError as error:  # TLS allows fewer names than DNS, for example none with an underscore
+            raise StartRefused(
+                f"--address {address.host} cannot be used ({error}): give another name, or an IP address"
+            ) from None
         if address.scheme == "tcp":
             listeners = {"web": settings.web, "etcd": settings.etcd, "redis": settings.redis}
             exposed = [f"--{name} {at}" for name, at in listeners.items() if at is not None and not loopback_only(at)]
