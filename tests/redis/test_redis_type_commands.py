@@ -107,3 +107,19 @@ def test_transcript(client: Connection, name: str) -> None:
     for request, expected in TRANSCRIPTS[name]:
         reply = client.ask(request)
         assert reply == expected or request == "HELLO 3", request
+
+
+@pytest.mark.parametrize(
+    ("request_", "score"),
+    [
+        ("ZINTER 2 a b WEIGHTS 1 0", b"0"),
+        ("ZINTER 2 a b WEIGHTS 1 0 AGGREGATE MIN", b"3"),
+        ("ZINTER 1 b WEIGHTS 0", b"0"),
+        ("ZUNION 2 a b WEIGHTS 1 0", b"3"),
+    ],
+)
+def test_an_infinite_score_with_the_weight_0_counts_as_in_redis(
+    client: Connection, request_: str, score: bytes
+) -> None:
+    client.ask_all("ZADD a 3 m", "ZADD b inf m")
+    assert client.ask(f"{request_} WITHSCORES") == [b"m", score]

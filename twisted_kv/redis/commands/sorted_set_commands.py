@@ -336,8 +336,10 @@ def combine(name: str, client: RedisClient, view: View, *words: bytes) -> Reply:
         found = container.entries() if combination is sets.union else (members, container.get_all(members))
         for member, stored in zip(*found, strict=True):
             if stored is not None:
-                score = _or_zero(weight * (unpack(stored) if stored else 1.0))
-                scores[member] = aggregate(scores[member], score) if member in scores else score
+                score = weight * (unpack(stored) if stored else 1.0)
+                # 0 times infinity counts as 0, except in the later sets of an intersection: Redis aggregates it there.
+                score = _or_zero(score) if combination is sets.union else score
+                scores[member] = aggregate(scores[member], score) if member in scores else _or_zero(score)
     if stores:
         return store(view, client.key(words[0]), [*scores.items()])
     return _reply([(member, scores[member]) for member in sorted(sorted(scores), key=scores.__getitem__)], has_scores)
