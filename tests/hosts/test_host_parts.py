@@ -20,7 +20,7 @@ from twisted_kv.constants import PLACES_MAX
 from twisted_kv.credentials import load_security
 from twisted_kv.errors import BadRequest, StartRefused, Unavailable
 from twisted_kv.hosts.certificates import HostCertificates
-from twisted_kv.hosts.host_directory import HostDirectory
+from twisted_kv.hosts.host_directory import FoundReplica, HostDirectory, InitRequest
 from twisted_kv.hosts.messages import (
     ENROLL_REQUESTS,
     Assignment,
@@ -210,3 +210,13 @@ def test_a_host_cannot_join_through_itself(tmp_path):
     token = JoinToken(("tcp:127.0.0.1:7000",), "0123456789ab", b"", "secret")
     [failure] = start_of(tmp_path, join=token.text)
     assert failure.check(StartRefused) and "the token names no other host" in failure.value.text
+
+
+@pytest.mark.usefixtures("free_ports")
+def test_a_cluster_that_is_taken_over_keeps_its_number_of_shards(tmp_path, monkeypatch):
+    controller = FoundReplica(tmp_path / "controller", 0, 1, "raft", "0123456789ab")
+    monkeypatch.setattr(HostDirectory, "find_replicas", lambda *_: [controller])
+    HostDirectory(tmp_path).request_init(InitRequest(PlacementSettings(), "label", {"shards": 7}, ""))
+    [failure] = start_of(tmp_path)
+    assert failure.check(StartRefused) and "whose --shards cannot be changed" in failure.value.text
+    assert HostDirectory(tmp_path).load() is None

@@ -158,6 +158,11 @@ class HostStart:
                 f"{self._directory.path} contains servers of a cluster, but no controller: run host init on a machine "
                 "with a controller, and start this host with --join"
             )
+        elif request.options:
+            raise StartRefused(
+                f"{self._directory.path} contains servers of a cluster, whose --{min(request.options)} cannot be "
+                "changed: start the host again, and run host init without that option"
+            )
         record = replace(record, founding=request.settings)
         if (certificates := self.certificates_of(record)) is not None:
             certificates.found(record.row, request.label, Path(request.authority) if request.authority else None)
