@@ -265,7 +265,10 @@ class SimulatedMachine:
 
     def _on_stopped(self, id: ServerID, process: Host, failure: Failure) -> None:
         """A server that was removed waits for its deletion, as a real one does. No other may stop by itself."""
-        if not process.clock.stopped and failure.getErrorMessage() != REMOVED:
+        (gid, node), text = id, failure.getErrorMessage()
+        # With an empty directory, it learns of the removal when it asks to join.
+        is_refused = text.startswith(f"node {node} was removed") and self._cluster.record_of(gid).find(node) is None
+        if not (process.clock.stopped or text == REMOVED or is_refused):
             self._cluster.checker.report_stopped(f"{process.name} stopped by itself: {failure.getTraceback()}")
 
     def _kill(self, id: ServerID, is_power_cut: bool = False) -> None:

@@ -337,7 +337,7 @@ class HostsRun:
         return [each for each in self._running() if each.record is None or each.record.row.state == "active"]
 
     def _wait_for_rest(self) -> None:
-        """Wait until nothing is left to do. An operator adds machines if there are too few, but does nothing else."""
+        """Wait until nothing is left to do. An operator helps only if there are too few machines, or half are lost."""
         deadline, overview = self._world.clock.seconds() + REST_SECONDS, None
         admin = self._admin()
         while self._world.clock.seconds() < deadline:
@@ -346,6 +346,8 @@ class HostsRun:
             self._world.run_for(CHECK_SECONDS)
             try:
                 overview = self._await(admin.overview)
+                for name in self._lost_half(overview):
+                    self._await(partial(admin.remove, name))
             except KVError:
                 admin = self._admin()
                 continue
@@ -353,6 +355,13 @@ class HostsRun:
                 return
         steps = "no answer" if overview is None else "; ".join([f"{each.text} {each.error}" for each in overview.steps])
         raise RecoveryTimeout(checkers.SETTLES, f"no rest after {REST_SECONDS} s: {steps}")
+
+    def _lost_half(self, overview: Overview) -> list[str]:
+        """Return the hosts that are lost and not replaced, if they are so many that the cluster changes nothing."""
+        gone = {machine.address.name for machine in self.cluster.machines.values() if machine.is_gone}
+        active = [host for host in overview.hosts if host.state == "active" and host.name in gone]
+        lost = [host.name for host in active if {server.role for server in host.servers} != {"unneeded"}]
+        return lost if len(lost) >= len(self._staying()) else []
 
     def _is_at_rest(self, overview: Overview) -> bool:
         """The overview can be some seconds old, so it must also agree with the machines."""
