@@ -152,7 +152,7 @@ SOURCES = {
     "Size of all values and pages that it reads and writes": ("redis.execution.view.HANDLED_BYTES_MAX",),
     "Members of collections that one command reads or writes": ("redis.commands.containers.MEMBERS_MAX",),
     "Members of a list that one command searches": ("redis.commands.list_commands.SEARCHED_MAX",),
-    "Size of the key of a collection": ("redis.commands.containers.KEY_BYTES_MAX",),
+    "Size of the key of a collection": ("redis.execution.view.COLLECTION_KEY_BYTES_MAX",),
     "Keys for which the clients of one server wait": ("redis.execution.waiters.KEYS_MAX",),
     "Subscriptions of a connection, and patterns at one server": (
         "redis.commands.channel_commands.SUBSCRIPTIONS_MAX",

@@ -32,6 +32,7 @@ def costs_less(client: Connection, request: list[Any], factor: int, *others: lis
     return any(cost_of(client, request) < factor * cost_of(client, *others) for _ in range(3))
 
 
+@pytest.mark.pure
 def test_bitfield_reads_and_writes_its_value_once(client: Connection, monkeypatch: pytest.MonkeyPatch) -> None:
     client.ask("SETBIT k 8000 1")
     monkeypatch.setattr(view, "HANDLED_BYTES_MAX", 10_000)
@@ -45,6 +46,7 @@ def test_bitop_copies_a_long_value_only_once(client: Connection) -> None:
     assert costs_less(client, first, 4, last)
 
 
+@pytest.mark.pure
 def test_a_hyperloglog_that_is_named_again_is_read_once(client: Connection, monkeypatch: pytest.MonkeyPatch) -> None:
     client.ask_all(*[["PFADD", number, number] for number in range(20)])
     monkeypatch.setattr(view, "HANDLED_BYTES_MAX", 1_000_000)
@@ -71,6 +73,7 @@ def test_sort_copies_no_long_pattern_for_each_member(client: Connection) -> None
     assert costs_less(client, ["SORT", "many", "BY", pattern], 10, ["SORT", "one", "BY", pattern])
 
 
+@pytest.mark.pure
 def test_sort_counts_the_bytes_that_it_stores(client: Connection, monkeypatch: pytest.MonkeyPatch) -> None:
     client.ask(["RPUSH", "k", "x" * 1000])
     monkeypatch.setattr(view, "HANDLED_BYTES_MAX", 10_000)
