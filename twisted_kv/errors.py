@@ -5,6 +5,7 @@ Class names are part of the protocol: a server sends the name, and ``by_name`` r
 
 from __future__ import annotations
 
+import re
 from typing import ClassVar, Final
 
 from twisted_kv.entry import Entry
@@ -14,6 +15,7 @@ __all__ = [
     "Closed",
     "Conflict",
     "GroupExists",
+    "GroupFull",
     "KVError",
     "KeyTooLong",
     "LeaseLost",
@@ -76,6 +78,27 @@ class Closed(Unavailable):
     """The client or the watch was closed, so no call of it can succeed any more; this one did not take effect."""
 
     retryable = False
+
+
+FULL_TEXT: Final = (
+    "group {gid} is full: its data have reached what servers with a memory limit of {mib} MiB can hold. Delete keys, "
+    "add a group or a host, or give the servers more memory (--memory-max)"
+)
+"""It is stored in sessions, so it must never change."""
+_FULL: Final = re.compile(r"group (\d+) is full: ")
+
+
+class GroupFull(Unavailable):
+    """The write needs more memory than the group of its key has left, so it was not executed.
+
+    Reads and deletions still work. The same call succeeds when the group has room again.
+    """
+
+    @property
+    def gid(self) -> int:
+        """The number of the group."""
+        found = _FULL.match(self.text)
+        return int(found[1]) if found else 0
 
 
 class Overloaded(KVError):
@@ -167,6 +190,8 @@ def by_name(name: str, text: str) -> KVError:
     >>> by_name("KeyTooLong", "5000 bytes")
     KeyTooLong('5000 bytes')
     """
+    if name == "Unavailable" and _FULL.match(text):  # servers send the name that older clients know
+        return GroupFull(text)
     return _BY_NAME.get(name, KVError)(text)
 
 

@@ -184,6 +184,21 @@ class RaiseLevel(msgspec.Struct, frozen=True, array_like=True, tag="l"):
     version: str
 
 
+class SetFull(msgspec.Struct, frozen=True, array_like=True, tag="z"):
+    """Refuse growth from now on, or accept it again (state_machine/keys/growth). Result: Done(True).
+
+    Attributes:
+        gid, limit_bytes: the group and the memory limit of its servers, for the message; 0: the group has room.
+        has_reserve: whether locks and queues may still grow.
+        reserve_end_bytes: the estimated size of the data at which the leader ends the reserve.
+    """
+
+    gid: int = 0
+    limit_bytes: int = 0
+    has_reserve: bool = True
+    reserve_end_bytes: int = 0
+
+
 GroupCommand = (
     Write
     | Open
@@ -201,6 +216,7 @@ GroupCommand = (
     | SetMembers
     | RaiseLevel
     | CommitSteps
+    | SetFull
 )
 
 GROUP_COMMANDS: Codec[GroupCommand] = Codec(GroupCommand, COMMAND_BYTES_MAX)

@@ -108,7 +108,7 @@ class ClientRequests:
         """Execute the operations in order; those on shards of other groups are neither executed nor recorded."""
         configuration = self._group_state.applied.configuration
         shards, value_bytes_max = len(configuration.shards), configuration.value_bytes_max
-        serving, caller = self._shard_table.serving, command.caller
+        serving, caller, full = self._shard_table.serving, command.caller, self._group_state.full
         self.writes += len(command.operations)
         outcomes: list[Outcome] = []
         denied = 0
@@ -119,7 +119,7 @@ class ClientRequests:
                 # Not recorded in the session: the group that serves the shard must execute the retry.
                 outcomes.append(self._wrong_group(shard))
                 continue
-            if operation.verb == "p" and not caller and copy.contents.put_new(operation):
+            if operation.verb == "p" and not caller and full is None and copy.contents.put_new(operation):
                 outcomes.append(_DONE)
                 continue
             if operation.verb in TRANSACTION_VERBS:
@@ -130,7 +130,7 @@ class ClientRequests:
             if operation.verb == TRANSACT_SPANNING:
                 outcome = self.spanning.execute(operation, shard, refused, caller)
             else:
-                outcome = copy.contents.execute(operation, value_bytes_max, refused, caller)
+                outcome = copy.contents.execute(operation, value_bytes_max, refused, caller, full)
             denied += outcome is refused
             outcomes.append(outcome)
         if denied:

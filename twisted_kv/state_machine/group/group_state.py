@@ -12,8 +12,10 @@ from typing import Final
 
 import msgspec
 
+from twisted_kv.state_machine.commands import SetFull
 from twisted_kv.state_machine.configuration import Configuration, ShardOwner
 from twisted_kv.state_machine.feature_level import LEVEL_SPACE, LevelState
+from twisted_kv.state_machine.keys.growth import FullGroup
 from twisted_kv.state_machine.members import RECOVERIES_ROW, RECOVERIES_SPACE, Recoveries, parse_recoveries
 from twisted_kv.state_machine.rows import MACHINE_SHARD, Row, Value
 from twisted_kv.state_machine.users import Users
@@ -25,6 +27,7 @@ _CLOCK_SPACE: Final = "clock"
 _PENDING_DROPS_SPACE: Final = "owed"
 _USERS_SPACE: Final = "users"
 _CONTROLLERS_SPACE: Final = "controllers"
+_FULL_SPACE: Final = "full"
 
 
 class AppliedConfiguration(msgspec.Struct, frozen=True):
@@ -61,6 +64,7 @@ class GroupState:
         claimed_identity: that of the group when it had the claim of its gid, if it was recovered; else "".
         claimed_num: the configuration by which it then began to serve; 0: unknown.
         clock: how long the group has had a leader and keys that expire, in ms (state_machine/keys/expiry).
+        full: None while the group has room in its memory.
     """
 
     applied: AppliedConfiguration
@@ -71,6 +75,7 @@ class GroupState:
     claimed_identity: str
     claimed_num: int
     clock: int
+    full: FullGroup | None
     _pending_drops: dict[tuple[int, int], PendingDrop]
     _changed: dict[tuple[str, str], str | None]
 
@@ -132,6 +137,11 @@ class GroupState:
         self.clock = now
         self._changed[_CLOCK_SPACE, "current"] = str(now)
 
+    def set_full(self, state: SetFull) -> None:
+        """Store that the group is full, or has room again."""
+        self.full = FullGroup(state) if state.limit_bytes else None
+        self._changed[_FULL_SPACE, "current"] = _to_json(state) if state.limit_bytes else None
+
     def add_pending_drop(self, shard: int, num: int, drop: PendingDrop) -> None:
         """Add a pending drop of a copy, or replace it."""
         self._pending_drops[shard, num] = drop
@@ -152,6 +162,7 @@ class GroupState:
         self.claimed_identity = ""
         self.claimed_num = 0
         self.clock = 0
+        self.full = None
         self._pending_drops = {}
         self._changed = {}
 
@@ -182,6 +193,8 @@ class GroupState:
             self.controllers = msgspec.json.decode(value, type=Controllers)
         elif row.space == _CLOCK_SPACE:
             self.clock = int(value)
+        elif row.space == _FULL_SPACE:
+            self.full = FullGroup(msgspec.json.decode(value, type=SetFull))
         else:
             assert row.space == _CONFIGURATION_SPACE, f"a group has no space {row.space!r}"
             self.applied = msgspec.json.decode(value, type=AppliedConfiguration)
@@ -199,6 +212,8 @@ class GroupState:
             total = zlib.crc32(_to_json(self.controllers).encode(), total)
         if self.clock:
             total = zlib.crc32(str(self.clock).encode(), total)
+        if self.full is not None:
+            total = zlib.crc32(_to_json(self.full.state).encode(), total)
         if self.users.version:
             total = zlib.crc32(_to_json(self.users).encode(), total)
         for name, drop in sorted(self._pending_drops.items()):

@@ -32,6 +32,7 @@ from twisted_kv.state_machine.commands import (
     Refused,
     Scan,
     Scanned,
+    SetFull,
     SetMembers,
     Write,
     WrongGroup,
@@ -50,6 +51,7 @@ from twisted_kv.state_machine.move_commands import Drop, Dropped, Freeze, Instal
 from twisted_kv.state_machine.parted_dict import UnchangedRows
 from twisted_kv.state_machine.revisions import RaiseRevisions
 from twisted_kv.state_machine.rows import MACHINE_SHARD, Batch, ChangedRows, Changes, LoadedRows, Place
+from twisted_kv.state_machine.shards.memory_need import memory_need
 from twisted_kv.state_machine.shards.migration import Leaving
 from twisted_kv.state_machine.shards.shard_table import ContentHashes, HeldShard, ShardTable
 from twisted_kv.state_machine.shards.status import (
@@ -107,6 +109,7 @@ class GroupMachine:
             SetMembers: self._set_members,
             RaiseLevel: self._raise_level,
             CommitSteps: self.spanning.take_steps,
+            SetFull: self._set_full,
         }
         self._old_commands = OldGroupCommands(self._shard_table, self._group_state, self._moves, self._commands)
         self._queries: Mapping[type, Callable[[Any], Any]] = {
@@ -277,6 +280,16 @@ class GroupMachine:
         return self._group_state.users
 
     @property
+    def full(self) -> SetFull | None:
+        """The command that has made the group refuse growth; None while it has room."""
+        full = self._group_state.full
+        return None if full is None else full.state
+
+    def memory_need(self) -> int:
+        """Return an estimate of the memory that all copies need; it is no part of the replicated state."""
+        return sum([memory_need(copy.contents) for copy in self._shard_table])
+
+    @property
     def operations(self) -> Mapping[str, int]:
         """The numbers counted by ClientRequests since this object was created; not replicated."""
         return self._client_requests.operations
@@ -392,6 +405,10 @@ class GroupMachine:
         for copy in self._shard_table.serving.values():
             copy.contents.raise_revision(command.revision)
         return Done(sorted(self._shard_table.serving))
+
+    def _set_full(self, command: SetFull) -> Done:
+        self._group_state.set_full(command)
+        return APPLIED
 
     def _set_members(self, command: SetMembers) -> SetMembers:
         if command.members.recoveries.count > self.recoveries.count:

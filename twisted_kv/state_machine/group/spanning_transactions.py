@@ -18,6 +18,7 @@ from twisted_kv.state_machine.commit_commands import (
     AskHome,
     Begun,
     Branch,
+    BranchResults,
     CommitSteps,
     Decide,
     Decided,
@@ -106,6 +107,8 @@ class SpanningTransactions:
         if _is_blocked(transaction, tables):
             return LOCKED
         effect = execute_spanning(transaction, tables, self._value_bytes_max, caller)
+        if refusal := self._refuse_growth(transaction, effect, tables):
+            effect = Effect({}, {}, refusal)
         if type(effect.outcome) is Done and not home.sessions.has_room_for(id_[1], len(effect.outcome.value)):
             return TOO_MANY_RESULTS
         self._store(effect)
@@ -175,7 +178,22 @@ class SpanningTransactions:
             if lock is None:
                 return None
             tokens.append((shard, lock.token))
-        return Done(VOTES.encode(Vote(tuple(tokens), *try_part(part, tables, self._value_bytes_max, step.caller))))
+        holds, *results = try_part(part, tables, self._value_bytes_max, step.caller)
+        if self._group_state.full is not None:  # a part is refused now or never: a decided transaction must finish
+            for place, steps in enumerate((part.then, part.otherwise)):
+                branch = Transaction((), steps)
+                effect = execute_spanning(branch, tables, self._value_bytes_max, step.caller)
+                if refusal := self._refuse_growth(branch, effect, tables):
+                    results[place] = BranchResults((), refusal)
+        return Done(VOTES.encode(Vote(tuple(tokens), holds, *results)))
+
+    def _refuse_growth(
+        self, transaction: Transaction, effect: Effect, tables: Mapping[str, KeyTable]
+    ) -> Refused | None:
+        full = self._group_state.full
+        if full is None or not full.refuses_changes(transaction, effect.changed, lambda key: tables[key].record(key)):
+            return None
+        return full.refusal
 
     def _decide(self, step: Decide) -> Outcome:
         home = self._served(step.id[0])

@@ -15,6 +15,7 @@ from twisted_kv.constants import SESSION_RESULTS_MAX, SESSIONS_PER_SHARD_MAX
 from twisted_kv.state_machine.commands import LOCKED, Done, Expired, KeyRange, Operation, Outcome, Refused, Scanned
 from twisted_kv.state_machine.commit_commands import Branch, TransactionId
 from twisted_kv.state_machine.keys.footprints import footprint_of_write
+from twisted_kv.state_machine.keys.growth import FullGroup
 from twisted_kv.state_machine.keys.history import HISTORY_SPACE, row_name
 from twisted_kv.state_machine.keys.key_table import KEY_SPACE as KEY_SPACE
 from twisted_kv.state_machine.keys.key_table import NO_END, REVISION_ROW, REVISION_SPACE, KeyTable
@@ -146,7 +147,12 @@ class Shard:
         return True
 
     def execute(
-        self, operation: Operation, value_bytes_max: int, refused: Refused | None = None, caller: str = ""
+        self,
+        operation: Operation,
+        value_bytes_max: int,
+        refused: Refused | None = None,
+        caller: str = "",
+        full: FullGroup | None = None,
     ) -> Outcome:
         """Execute an operation once; a retry gets the outcome of the first attempt.
 
@@ -157,6 +163,7 @@ class Shard:
             refused: the refusal to return unless the operation was executed before, because the caller lacks the right.
             caller: the user who requests the operation. Sessions of other users count as unknown, since their numbers
                 can be guessed.
+            full: given while the group refuses growth.
         """
         sessions, session, sequence = self.sessions, operation.session, operation.sequence
         digest = request_digest(operation)
@@ -169,11 +176,11 @@ class Shard:
         if self.keys.locks.rows and self.keys.locks.blocks(footprint_of_write(operation)):
             return LOCKED
         if operation.verb == TRANSACT:
-            outcome = self._transact(operation, value_bytes_max, caller)
+            outcome = self._transact(operation, value_bytes_max, caller, full)
         elif operation.verb == CHANGE_LEASE:
-            outcome = self._change_lease(operation, caller)
+            outcome = self._change_lease(operation, caller, full)
         else:
-            outcome = self._change_key(operation, value_bytes_max)
+            outcome = self._change_key(operation, value_bytes_max, full)
         if outcome is not TOO_MANY_RESULTS:
             sessions.record(session, sequence, digest, outcome)
         return outcome
@@ -199,7 +206,7 @@ class Shard:
             due = [key for key in keys.keys_in(footprint) if keys.expiries.is_overdue(key)]
             self._expire(due, sorted([lease for lease in leases if keys.leases.is_overdue(lease)]))
 
-    def _change_key(self, operation: Operation, value_bytes_max: int) -> Outcome:
+    def _change_key(self, operation: Operation, value_bytes_max: int, full: FullGroup | None) -> Outcome:
         key, rules = operation.key, OPERATIONS[operation.verb]
         old = self.keys.get(key)
         if (
@@ -209,23 +216,29 @@ class Shard:
         ):
             return TOO_MANY_RESULTS
         new, outcome = rules.execute(old, operation.value, value_bytes_max)
+        if full is not None and full.refuses_value(old, new):
+            return full.refusal
         # Also an equal value is a change; whether it is the same object depends on the process.
         if new is not old or (new is not None and type(outcome) is Done):
             self._record_change(key, old, new)
             self.keys.change(key, new, keeps_ttl=not rules.ends_ttl)
         return outcome
 
-    def _transact(self, operation: Operation, value_bytes_max: int, caller: str) -> Outcome:
+    def _transact(self, operation: Operation, value_bytes_max: int, caller: str, full: FullGroup | None) -> Outcome:
         """Execute a transaction: all of its changes have one revision."""
         transaction = TRANSACTIONS.decode(operation.value)
         changed, ends, outcome = execute_transaction(transaction, self.keys, value_bytes_max, caller)
+        if full is not None and full.refuses_changes(transaction, changed, self.keys.record):
+            return full.refusal
         if type(outcome) is Done and not self.sessions.has_room_for(operation.session, len(outcome.value)):
             return TOO_MANY_RESULTS
         self.change_keys(changed, ends)
         return outcome
 
-    def _change_lease(self, operation: Operation, caller: str) -> Outcome:
+    def _change_lease(self, operation: Operation, caller: str, full: FullGroup | None) -> Outcome:
         change = LEASE_CHANGES.decode(operation.value)
+        if full is not None and not full.state.has_reserve and change.action == "grant":
+            return full.refusal
         outcome = change_lease(self.keys.leases, change, caller)
         if change.action == "revoke" and type(outcome) is Done:
             self._delete_keys(sorted(self.keys.expiries.keys_of(change.lease)))

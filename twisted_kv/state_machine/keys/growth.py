@@ -1,0 +1,79 @@
+"""Decides which writes a full group refuses (docs/memory.md).
+
+A write is refused if the keys that it names need more room afterwards. Locks and the bookkeeping of queues are left
+out of that sum while the group has a *reserve*, so that programs can still coordinate, and work off their jobs.
+
+All members must decide alike, so these rules belong to a feature level. Only the leader estimates real memory
+(replica/tasks/memory_watch).
+"""
+
+from __future__ import annotations
+
+import re
+from collections.abc import Callable, Mapping
+from typing import Final
+
+import msgspec
+
+from twisted_kv.errors import FULL_TEXT
+from twisted_kv.state_machine.commands import Refused, SetFull
+from twisted_kv.state_machine.keys.records import value_size
+from twisted_kv.state_machine.operations import size_of
+from twisted_kv.state_machine.rows import Value
+from twisted_kv.state_machine.transactions import Step, Transaction
+
+NEW_KEY_BYTES: Final = 256
+"""Counted for a key beside its name and its value."""
+_COORDINATION_KEY: Final = re.compile(r"(lock|semaphore|election|once)/\{|queue/\{[^{}]+\}/(?!value/)")
+"""By their names, so that the locks and the workers of older clients go on, too."""
+
+
+def from_reserve(step: Step) -> Step:
+    """Return a put that may use the reserve of a full group; other steps are returned unchanged.
+
+    The mark is the field ``lacks_values``, which older servers ignore in a put. A new field would change the stored
+    locks of transactions, which must be the same on older and newer members of a group.
+    """
+    return msgspec.structs.replace(step, lacks_values=True) if step.verb == "p" else step
+
+
+class FullGroup:
+    """The rules of a group that is full.
+
+    Attributes:
+        state: the command that has made it so.
+        refusal: the outcome of a write that needs more room. Older clients know its error; newer ones recognise the
+            text, and raise GroupFull.
+    """
+
+    def __init__(self, state: SetFull) -> None:
+        self.state = state
+        self.refusal = Refused("Unavailable", FULL_TEXT.format(gid=state.gid, mib=state.limit_bytes >> 20))
+
+    def refuses_value(self, old: Value | None, new: Value | None) -> bool:
+        """Return whether a key must not change from one value to another; None: there is no such key."""
+        return new is not None and (old is None or size_of(new) > size_of(old))
+
+    def refuses_changes(
+        self, transaction: Transaction, changed: Mapping[str, Value | None], record_of: Callable[[str], Value | None]
+    ) -> bool:
+        """Return whether a transaction must not make its changes. The deletion of a range makes no room for its puts.
+
+        Args:
+            changed: key → its new record; None: it is deleted.
+            record_of: returns the present record of a key.
+        """
+        counted = {
+            step.key
+            for step in transaction.parts()
+            if isinstance(step, Step) and step.key in changed and not self._uses_reserve(step)
+        }
+        return sum([_size(key, changed[key]) - _size(key, record_of(key)) for key in counted]) > 0
+
+    def _uses_reserve(self, step: Step) -> bool:
+        is_marked = step.verb == "p" and step.lacks_values
+        return self.state.has_reserve and (is_marked or _COORDINATION_KEY.match(step.key) is not None)
+
+
+def _size(key: str, record: Value | None) -> int:
+    return 0 if record is None else NEW_KEY_BYTES + size_of(key) + value_size(record)
