@@ -18,6 +18,7 @@ class FakeReplica:
     def __init__(self):
         self.standing = SoftState(Role.LEADER, 1, 2)
         self.is_leader = True
+        self.is_replaced = False
         self.level = 1
         self.members = Members()
         self.submitted = []

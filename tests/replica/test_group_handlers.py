@@ -154,6 +154,13 @@ def test_followers_serve_rows_of_a_frozen_shard(group, replica):
     assert decoded(group["shard_pull"](frozen)) == PullAnswer("rows", last=True)
 
 
+def test_no_rows_are_served_while_a_snapshot_is_loaded(group, replica):
+    """The destination would take a part of the shard for the whole."""
+    replica.is_leader, replica.is_replaced = False, True
+    replica.held = PullAnswer("rows", last=True)
+    assert isinstance(decoded(group["shard_pull"](PULLS.encode(PullRows(9, 4, BEGINNING, 1000, False)))), Busy)
+
+
 def test_only_the_leader_answers_for_a_shard_that_is_not_frozen(group, replica):
     """A follower may lag. The leader also freezes the shard when its new owner asks for it."""
     replica.is_leader = False

@@ -277,7 +277,7 @@ class GroupHandlers(Handlers):
         frozen = False
         while True:
             replica = self._replica()
-            if replica is None:
+            if replica is None or replica.is_replaced:  # a frozen shard may be loaded only in part
                 return Busy(self._node, NOT_READY_SECONDS)
             if not replica.is_leader and not self._machine.is_frozen(query.shard, query.num):
                 return NotLeading(self._node, replica.standing.leader)
