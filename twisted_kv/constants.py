@@ -28,7 +28,10 @@ CONNECTION_REFUSED: Final = "connection refused"
 ENTRY_BYTES_MAX: Final = 1 * MIB
 COMMAND_BYTES_MAX: Final = VALUE_BYTES_CEILING + 64 * KIB
 
-# Committed entries applied in one reactor turn: about this much, or one larger entry. More would block the reactor.
+OUTCOMES_CHARACTERS_MAX: Final = 4 * MIB
+"""Of the values in one answer, unless it has only one. A character may take four bytes on the wire."""
+
+# Committed entries that are applied before their answers are sent: about this much, or one larger entry.
 APPLY_BYTES_MAX: Final = 256 * KIB
 BEHIND_ENTRIES_MAX: Final = 1000
 """Entries that a ready member may still have to apply: those of a second or two."""

@@ -16,6 +16,7 @@ if TYPE_CHECKING:
     from twisted_kv.state_machine.parted_dict import UnchangedRows
     from twisted_kv.state_machine.rows import Batch, Changes, Place, Row, RowKey
     from twisted_kv.state_machine.runs import Run
+    from twisted_kv.state_machine.slices import Work
 
 __all__ = [
     "CallNotAuthorized",
@@ -104,6 +105,12 @@ class IConsensus(Protocol):
     def advance(self, ready: Ready) -> None:
         """Confirm that everything in this Ready was saved durably, sent and applied."""
 
+    def apply_later(self) -> None:
+        """Call before ``advance`` if the committed entries are not applied yet. Further Readys contain none."""
+
+    def finish_applying(self, index: int) -> None:
+        """Confirm after ``apply_later`` that the entries up to this index are applied."""
+
     def compact(self, index: int) -> None:
         """Delete the entries up to this applied index, which a checkpoint on disk covers."""
 
@@ -135,6 +142,12 @@ class IStateMachine(Protocol):
 
     def query(self, query: Any) -> Any:
         """Answer a query without any change of state, sessions included."""
+
+    def apply_in_slices(self, index: int, command: bytes) -> Work[Any]:
+        """As ``apply``. Until the work has ended, nothing else may change the state, query it or take its changes."""
+
+    def query_in_slices(self, query: Any) -> Work[Any]:
+        """As ``query``. Until the work has ended, nothing may change the state."""
 
     def tasks(self) -> Sequence[Any]:
         """Return the tasks for the leader, derived from the state alone; each is a frozen, hashable value."""

@@ -29,6 +29,7 @@ from twisted_kv.state_machine.commands import GROUP_COMMANDS, SCANS, AdoptUsers,
 from twisted_kv.state_machine.configuration import Configuration, GroupEntry, ShardOwner
 from twisted_kv.state_machine.controller_commands import ConfigurationAnswer
 from twisted_kv.state_machine.group.shard_group import GroupMachine
+from twisted_kv.state_machine.slices import Work, finish
 from twisted_kv.state_machine.users import User, Users
 from twisted_kv.transport.protocol import ANSWERS, CTL_QUERY, KV_SCAN
 
@@ -84,6 +85,15 @@ class OneGroup:
 
     def query(self, query: Any) -> Any:
         return self.machine.query(query)
+
+    def query_in_slices(self, query: Any) -> Work[Any]:
+        return self.machine.query_in_slices(query)
+
+    def run(self, work: Work[Any]) -> Deferred[Any]:
+        return succeed(finish(work))
+
+    def between_jobs(self) -> Deferred[bool]:
+        return succeed(True)
 
     # As a network.
 

@@ -12,6 +12,7 @@ from twisted_kv.redis.execution.view import HANDLED_BYTES_MAX, KEYS_MAX, View
 from twisted_kv.state_machine.keys.key_table import KeyTable
 from twisted_kv.state_machine.keys.transaction_checks import check_transaction
 from twisted_kv.state_machine.keys.transaction_execution import execute_transaction
+from twisted_kv.state_machine.slices import finish
 from twisted_kv.state_machine.transactions import TRANSACTIONS, Step
 
 
@@ -21,7 +22,7 @@ def test_nothing_is_written_if_any_used_key_has_changed(count: int, changed: int
     commit = Commit(dict.fromkeys(keys, 0), [Step("p", key, "new") for key in keys], 1)
     assert check_transaction("0", commit._argument, 100, 1, level=0) is None
     for succeeds in (True, False):
-        effect = execute_transaction(TRANSACTIONS.decode(commit._argument), table, 100)
+        effect = finish(execute_transaction(TRANSACTIONS.decode(commit._argument), table, 100))
         assert (commit._has_succeeded(effect.outcome.value), len(effect.changed)) == (succeeds, count * succeeds)
         table.change(str(changed), "other")
 

@@ -4,15 +4,33 @@ from twisted.internet.defer import Deferred, fail, succeed
 
 from twisted_kv.consensus.types import Role, SoftState
 from twisted_kv.interfaces import NotSent
+from twisted_kv.replica.log.pending import ReadAbandoned
 from twisted_kv.state_machine.commands import GROUP_COMMANDS, Operation, Write, WrongGroup
 from twisted_kv.state_machine.configuration import Configuration
 from twisted_kv.state_machine.group.group_state import Controllers
 from twisted_kv.state_machine.members import Members
 from twisted_kv.state_machine.move_commands import PullAnswer
+from twisted_kv.state_machine.slices import done as no_work
+from twisted_kv.state_machine.slices import finish
 from twisted_kv.transport.protocol import ANSWERS
 
 
-class FakeReplica:
+class WorksAtOnce:
+    """The work queue of a fake replica that has ``query``: it never pauses."""
+
+    is_replaced = False
+
+    def query_in_slices(self, query):
+        return no_work(self.query(query))
+
+    def run(self, work):
+        return fail(ReadAbandoned()) if self.is_replaced else succeed(finish(work))
+
+    def between_jobs(self):
+        return succeed(not self.is_replaced)
+
+
+class FakeReplica(WorksAtOnce):
     """Records commands, queries and calls to the leader; returns what the test has set."""
 
     def __init__(self):

@@ -9,6 +9,7 @@ from twisted.internet.task import Clock
 
 from twisted_kv.consensus.types import CoreStatus, NotLeader, Ready, Role, SoftState, Ticket
 from twisted_kv.interfaces import NotSent
+from twisted_kv.state_machine.slices import done
 
 LEADING = Ready(standing=SoftState(Role.LEADER, 1, 1))
 
@@ -52,6 +53,12 @@ class ScriptedCore:
     def advance(self, ready):
         self.advanced.append(ready)
 
+    def apply_later(self):
+        pass
+
+    def finish_applying(self, index):
+        pass
+
     def compact(self, index):
         self.compacted.append(index)
 
@@ -76,6 +83,12 @@ class RecordingMachine:
 
     def query(self, query):
         return (query, len(self.applied))
+
+    def apply_in_slices(self, index, command):
+        return done(self.apply(index, command))
+
+    def query_in_slices(self, query):
+        return done(self.query(query))
 
     def tasks(self):
         return ()
@@ -166,6 +179,9 @@ class RecordingListener:
     def free_disk_space(self):
         self.events.append(("free disk space", None))
         return succeed(None)
+
+    def between_jobs(self):
+        return succeed(True)
 
     def wait_for_members(self):
         return succeed(None)

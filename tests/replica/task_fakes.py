@@ -4,6 +4,7 @@ from functools import partial
 
 import msgspec
 from fake_parts import some_parts
+from handler_fakes import WorksAtOnce
 from twisted.internet.defer import Deferred, fail, succeed
 from twisted.internet.task import Clock
 
@@ -23,7 +24,7 @@ from twisted_kv.state_machine.move_commands import Install, PullAnswer
 from twisted_kv.state_machine.rows import Cursor
 
 
-class FakeLeader:
+class FakeLeader(WorksAtOnce):
     """A fake leader that records commands."""
 
     is_leader = True

@@ -8,6 +8,7 @@ from typing import Any
 
 import pytest
 from fake_parts import some_parts
+from handler_fakes import WorksAtOnce
 from twisted.internet.defer import Deferred, fail
 from twisted.internet.task import Clock, deferLater
 from twisted.logger import globalLogPublisher
@@ -30,7 +31,7 @@ SHARDS = 4
 SECONDS = 3600
 
 
-class FakeMember:
+class FakeMember(WorksAtOnce):
     """One member: a real state machine and a fake replica."""
 
     def __init__(self, group: Group, node: int, seconds: float) -> None:

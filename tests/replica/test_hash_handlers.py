@@ -5,6 +5,7 @@ from __future__ import annotations
 from typing import Any
 
 import pytest
+from handler_fakes import WorksAtOnce
 from replica_fakes import one_turn
 from twisted.internet.defer import Deferred
 from twisted.internet.task import Clock
@@ -12,12 +13,12 @@ from twisted.internet.task import Clock
 from twisted_kv.replica.handlers.hash_handlers import (
     COUNT_SECONDS,
     PACE_SECONDS,
-    SLICE_KEYS,
     WAIT_SECONDS,
     HashHandlers,
 )
 from twisted_kv.replica.handlers.long_poll import LongPolls
 from twisted_kv.state_machine.shards.content_hash import ContentHash
+from twisted_kv.state_machine.slices import SLICE_WORK
 from twisted_kv.transport.protocol import (
     ADM_DIGESTS,
     ANSWERS,
@@ -31,7 +32,7 @@ from twisted_kv.transport.protocol import (
 )
 
 
-class Contents:
+class Contents(WorksAtOnce):
     """Fake replica and state machine; the content hash is the index at which it was taken."""
 
     def __init__(self) -> None:
@@ -45,8 +46,8 @@ class Contents:
         self.is_hashed = True
         self.voter = True
 
-    def advance(self, keys_max: int) -> bool:
-        assert keys_max == SLICE_KEYS and not self.is_replaced
+    def advance(self, work_max: int) -> bool:
+        assert work_max == SLICE_WORK and not self.is_replaced
         self.slices -= 1
         self.clock.pump([self.seconds] if self.seconds else [])
         return self.slices <= 0

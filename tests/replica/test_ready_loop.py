@@ -31,12 +31,13 @@ from twisted_kv.consensus.types import (
     SnapshotSource,
     SoftState,
 )
-from twisted_kv.constants import APPLY_BYTES_MAX
 from twisted_kv.interfaces import SaveRefused
 from twisted_kv.replica.log.log_writer import STALL_SECONDS
 from twisted_kv.replica.log.pending import LeadershipLost, Overwritten, ReadAbandoned
 from twisted_kv.replica.log.ready_loop import Replica
+from twisted_kv.replica.log.work_queue import PAUSE_SECONDS
 from twisted_kv.replica.stats import Stats
+from twisted_kv.state_machine.slices import SLICE_WORK
 
 
 class Env:
@@ -340,12 +341,13 @@ def test_a_snapshot_request_is_passed_to_the_listener(env):
 
 def test_the_bytes_applied_in_one_turn_are_limited(env):
     """Otherwise many entries, as after a start, would block the reactor."""
-    large = APPLY_BYTES_MAX - 1
-    for index, size in enumerate((1, large, large, 1), 1):
-        env.core.readys.append(Ready(committed=(Entry(index, 1, (b"c" * size,)),)))
+    sizes = (1, SLICE_WORK // 2, SLICE_WORK // 2, SLICE_WORK // 2, SLICE_WORK // 2, 1)
+    entries = [Entry(index, 1, (b"c" * size,)) for index, size in enumerate(sizes, 1)]
+    env.core.readys.append(Ready(committed=tuple(entries)))
     env.replica.wake()
     applied = []
     for _ in range(3):
         one_turn(env.clock)
         applied.append(env.replica.applied)
-    assert applied == [2, 3, 4]
+        env.clock.rightNow += PAUSE_SECONDS
+    assert applied == [2, 4, 6]

@@ -5,13 +5,14 @@ from __future__ import annotations
 from collections.abc import Iterable
 
 import pytest
-from twisted.internet.defer import Deferred
+from twisted.internet.defer import Deferred, succeed
 from twisted.internet.task import Clock
 
 from twisted_kv.constants import WATCH_HELD_SECONDS
 from twisted_kv.replica.handlers import watch_handlers as watch_polls
 from twisted_kv.replica.handlers.watch_handlers import ANSWERS_PER_TURN, HISTORY_KEPT_SECONDS, WatchPolls
 from twisted_kv.state_machine.commands import ChangesPage, ReadChanges, ShardChange, ShardPosition
+from twisted_kv.state_machine.slices import done, finish
 
 
 class FakeGroup:
@@ -24,7 +25,13 @@ class FakeGroup:
         self.leads = True
         self.read: list[ShardPosition] = []
         self.stopped: list[tuple[int, ...]] = []
-        self.polls = WatchPolls(self, self.clock, self.answer, self.stopped.append)
+        self.polls = WatchPolls(
+            self,
+            self.clock,
+            lambda work: succeed(finish(work)),
+            lambda query: done(self.answer(query)),
+            self.stopped.append,
+        )
 
     def revisions(self, shards: Iterable[int]) -> tuple[int, ...]:
         return tuple([self.present[shard] for shard in shards])

@@ -13,6 +13,7 @@ from twisted_kv.state_machine.commands import Operation, Refused
 from twisted_kv.state_machine.keys.leases import LEASE_CHANGES, LeaseChange
 from twisted_kv.state_machine.operations import OPERATIONS
 from twisted_kv.state_machine.shards.shard import Shard
+from twisted_kv.state_machine.slices import finish
 from twisted_kv.state_machine.transactions import TRANSACTIONS, Condition, Step, Transaction
 
 LIMIT = 20
@@ -109,7 +110,7 @@ class Both:
         self.sequence += 1
         operation = operation_of(part, self.sequence)
         facts = operation.verb, operation.key, operation.value, self.sessions[caller], self.sequence, self.sequence
-        outcome = self.shard.execute(Operation(*facts), LIMIT, caller=caller)
+        outcome = finish(self.shard.execute(Operation(*facts), LIMIT, caller=caller))
         expected = self.model.execute(operation.verb, operation.key, operation.value, LIMIT, caller)
         if isinstance(expected, Refused):
             assert isinstance(outcome, Refused) and outcome.error == expected.error
@@ -118,7 +119,7 @@ class Both:
 
     def wait(self, milliseconds: int) -> None:
         self.now += milliseconds
-        self.shard.advance_clock(self.now)
+        finish(self.shard.advance_clock(self.now))
         self.model.advance_clock(self.now)
 
     def compare(self) -> None:

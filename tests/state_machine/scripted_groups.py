@@ -24,6 +24,7 @@ from twisted_kv.state_machine.leader_tasks import AskDrop, HandOver, NextConfigu
 from twisted_kv.state_machine.move_commands import Drop, Dropped, Freeze, Install, PullAnswer, PullRows
 from twisted_kv.state_machine.rows import BEGINNING, Cursor, Row
 from twisted_kv.state_machine.shards.shard import Shard
+from twisted_kv.state_machine.slices import finish
 from twisted_kv.state_machine.transactions import TRANSACTIONS, Step, Transaction
 
 CLUSTER = "cluster-a"
@@ -207,7 +208,9 @@ def filled(count: int) -> Shard:
     """Return a copy with ``count`` + 1 keys and with results of all kinds."""
     shard = opened()
     for number in range(1, count + 1):
-        shard.execute(Operation("p", f"é{number * 7 % count}", "v" * number, 1, number, number), VALUE_BYTES_MAX)
-    shard.execute(Operation("p", "bytes", b"\xff\x00", 1, count + 1, 1), VALUE_BYTES_MAX)
-    shard.execute(Operation("h", "bytes", "x", 1, count + 2, 1), VALUE_BYTES_MAX)
+        finish(
+            shard.execute(Operation("p", f"é{number * 7 % count}", "v" * number, 1, number, number), VALUE_BYTES_MAX)
+        )
+    finish(shard.execute(Operation("p", "bytes", b"\xff\x00", 1, count + 1, 1), VALUE_BYTES_MAX))
+    finish(shard.execute(Operation("h", "bytes", "x", 1, count + 2, 1), VALUE_BYTES_MAX))
     return shard

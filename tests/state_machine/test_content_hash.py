@@ -16,6 +16,7 @@ from twisted_kv.state_machine.keys.key_value_hash import MASK, hash_item
 from twisted_kv.state_machine.rows import Batch
 from twisted_kv.state_machine.shards.content_hash import IDLE_TICKS_MAX, REQUESTS_MAX, HashJob
 from twisted_kv.state_machine.shards.shard import Shard
+from twisted_kv.state_machine.slices import KEY_WORK
 
 pytestmark = pytest.mark.usefixtures("stored_in_parts")
 
@@ -40,7 +41,7 @@ def test_writes_update_a_hash_that_is_half_done(data: dict[str, Any], steps: lis
     count = HashJob(keys)
     for step in steps:
         if isinstance(step, int):
-            count.advance(step)
+            count.advance(step * 2 * KEY_WORK)
             continue
         written = {key: new for key, new in step.items() if new is not None or key in data}
         for key, new in written.items():
@@ -50,7 +51,7 @@ def test_writes_update_a_hash_that_is_half_done(data: dict[str, Any], steps: lis
         data = {key: value for key, value in (data | written).items() if value is not None}
         assert count.content in (None, expected_hash(data))
     while count.content is None:
-        assert count.advance(1) == 1 or count.content is not None
+        assert 0 < count.advance(1) < 3 * KEY_WORK or count.content is not None
     assert count.content == expected_hash(data)
 
 
@@ -74,7 +75,7 @@ class Group:
         self.apply(Write((Operation(verb, key, value, 1, self.sequences, self.sequences),)))
 
     def count(self) -> None:
-        while not self.machine.content_hashes.advance(3):
+        while not self.machine.content_hashes.advance(6 * KEY_WORK):
             pass
 
 

@@ -9,6 +9,7 @@ from twisted_kv.state_machine.keys.creation_order import RANGES_MAX
 from twisted_kv.state_machine.keys.key_table import KEY_SPACE, KeyTable
 from twisted_kv.state_machine.keys.transaction_checks import check_parts
 from twisted_kv.state_machine.keys.transaction_execution import execute_transaction
+from twisted_kv.state_machine.slices import finish
 from twisted_kv.state_machine.transactions import TRANSACTION_RESULTS, ByAge, Step, Transaction
 
 KEYS = st.sampled_from(["a", "b1", "b2", "b3", "c"])
@@ -48,7 +49,7 @@ def test_a_transaction_reads_by_age_also_what_it_has_changed() -> None:
     def read(*before: Step, **by_age: int) -> list[str]:
         step = Step("g", "a", end="z", by_age=ByAge(**by_age))
         assert check_parts(Transaction((), (*before, step)), 100) is None
-        done = execute_transaction(Transaction((), (*before, step)), table, 100).outcome
+        done = finish(execute_transaction(Transaction((), (*before, step)), table, 100)).outcome
         return [entry[0] for entry in TRANSACTION_RESULTS.decode(done.value).results[-1]]  # type: ignore[union-attr]
 
     assert read(keys_max=2) == ["b", "a"]

@@ -50,7 +50,7 @@ def test_the_order_is_that_of_the_present_keys(
 
 def test_a_step_sorts_a_limited_number_of_keys() -> None:
     """Keys that are added meanwhile take further steps."""
-    names = [f"{number:06}" for number in range(2 * RUN_KEYS + 2 * STEP_KEYS + 1)]
+    names = [f"{number:06}" for number in range(2 * RUN_KEYS + 8 * STEP_KEYS + 1)]
     random.Random(1).shuffle(names)
     present = set(names[: 2 * RUN_KEYS + 1])
     order = KeyOrder([present], present.__contains__)
@@ -62,7 +62,7 @@ def test_a_step_sorts_a_limited_number_of_keys() -> None:
     while not order.advance():
         sizes.append(len(order._sorted))
     sizes.append(len(order._sorted))
-    assert max(after - before for before, after in pairwise(sizes)) == STEP_KEYS
+    assert max(after - before for before, after in pairwise(sizes)) <= 4 * STEP_KEYS
     assert [*order.range("", None)] == sorted(names)
 
 

@@ -14,6 +14,7 @@ from twisted_kv.state_machine.keys import expiry, transaction_execution
 from twisted_kv.state_machine.keys.leases import LEASE_CHANGES, LEASE_MAX, LeaseChange, check_lease_change
 from twisted_kv.state_machine.keys.transaction_checks import check_request
 from twisted_kv.state_machine.shards.shard import Shard
+from twisted_kv.state_machine.slices import finish
 from twisted_kv.state_machine.transactions import TRANSACTION_RESULTS, TRANSACTIONS, Step, Transaction
 
 LIMIT = 100
@@ -136,7 +137,7 @@ def execute(shard: Shard, operation: Operation, caller: str = "") -> Any:
     """Execute an operation of a caller; return its result, or the name of the error."""
     session = shard.sessions.open(b"n" * 16, caller)
     facts = operation.verb, operation.key, operation.value, session, operation.sequence, operation.floor
-    outcome = shard.execute(Operation(*facts), LIMIT, caller=caller)
+    outcome = finish(shard.execute(Operation(*facts), LIMIT, caller=caller))
     if isinstance(outcome, Refused):
         return outcome.error
     assert isinstance(outcome, Done)

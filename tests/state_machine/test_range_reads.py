@@ -13,7 +13,7 @@ from hypothesis import strategies as st
 from twisted_kv.state_machine.commands import OtherRange, RangePage, ReadRange
 from twisted_kv.state_machine.configuration import shard_of
 from twisted_kv.state_machine.group.range_reads import PAGE_KEYS_MAX, read_range
-from twisted_kv.state_machine.keys.key_order import RUN_KEYS, STEP_KEYS
+from twisted_kv.state_machine.keys.key_order import RUN_KEYS
 from twisted_kv.state_machine.shards.migration import Serving
 from twisted_kv.state_machine.shards.shard_table import ShardTable
 
@@ -159,7 +159,7 @@ def test_a_page_waits_until_the_keys_are_sorted() -> None:
     while not (page := read_range(query, copies, SHARDS)).count:
         assert page == RangePage((), (), 0, ("0", None))
         empty += 1
-    assert page.keys == ("00000", "00001") and empty > RUN_KEYS // STEP_KEYS
+    assert page.keys == ("00000", "00001") and empty > 5
 
 
 def test_a_page_with_many_keys_that_are_not_visible_ends_early() -> None:

@@ -14,6 +14,7 @@ from twisted_kv.state_machine.keys.records import make_record
 from twisted_kv.state_machine.rows import BEGINNING, Row
 from twisted_kv.state_machine.shards.shard import KEY_SPACE, SESSION_SPACE, Shard
 from twisted_kv.state_machine.shards.shard_export import ShardExport
+from twisted_kv.state_machine.slices import finish
 
 LIMIT = 1000
 
@@ -39,27 +40,27 @@ def test_retries_in_any_order_change_nothing_scenario_13(script, repeats):
         Operation(verb, key, None if verb == "d" else value, 1, sequence, 1)
         for sequence, (verb, key, value) in enumerate(script, 1)
     ]
-    outcomes = [shard.execute(operation, LIMIT) for operation in operations]
+    outcomes = [finish(shard.execute(operation, LIMIT)) for operation in operations]
     after = dict(values_of(shard.keys).items())
     for position in repeats:
         if position < len(operations):
-            assert shard.execute(operations[position], LIMIT) == outcomes[position]
+            assert finish(shard.execute(operations[position], LIMIT)) == outcomes[position]
     assert values_of(shard.keys) == after
     assert shard.bytes == measured(shard)
 
 
 def test_unknown_sessions_and_late_sequences_are_refused_hazard_42():
     shard = opened()
-    assert shard.execute(Operation("p", "k", "v", 9, 1, 1), LIMIT) == Expired()
-    assert shard.execute(Operation("p", "k", "new", 1, 7, 7), LIMIT) == Done()
-    assert shard.execute(Operation("p", "k", "late", 1, 6, 6), LIMIT) == Expired()
+    assert finish(shard.execute(Operation("p", "k", "v", 9, 1, 1), LIMIT)) == Expired()
+    assert finish(shard.execute(Operation("p", "k", "new", 1, 7, 7), LIMIT)) == Done()
+    assert finish(shard.execute(Operation("p", "k", "late", 1, 6, 6), LIMIT)) == Expired()
     assert values_of(shard.keys) == {"k": "new"}
 
 
 def test_another_request_with_a_used_sequence_is_refused_hazard_42():
     shard = opened()
-    shard.execute(Operation("p", "k", "v", 1, 1, 1), LIMIT)
-    answer = shard.execute(Operation("p", "k", "w", 1, 1, 1), LIMIT)
+    finish(shard.execute(Operation("p", "k", "v", 1, 1, 1), LIMIT))
+    answer = finish(shard.execute(Operation("p", "k", "w", 1, 1, 1), LIMIT))
     assert isinstance(answer, Refused)
     assert values_of(shard.keys) == {"k": "v"}
 
@@ -67,11 +68,11 @@ def test_another_request_with_a_used_sequence_is_refused_hazard_42():
 def test_a_refused_operation_stays_refused():
     """Also if a retry would succeed now."""
     shard = opened()
-    shard.execute(Operation("p", "k", b"bytes", 1, 1, 1), LIMIT)
-    refused = shard.execute(Operation("a", "k", "text", 1, 2, 1), LIMIT)
+    finish(shard.execute(Operation("p", "k", b"bytes", 1, 1, 1), LIMIT))
+    refused = finish(shard.execute(Operation("a", "k", "text", 1, 2, 1), LIMIT))
     assert isinstance(refused, Refused) and refused.error == "WrongType"
-    shard.execute(Operation("d", "k", None, 1, 3, 1), LIMIT)
-    assert shard.execute(Operation("a", "k", "text", 1, 2, 1), LIMIT) == refused
+    finish(shard.execute(Operation("d", "k", None, 1, 3, 1), LIMIT))
+    assert finish(shard.execute(Operation("a", "k", "text", 1, 2, 1), LIMIT)) == refused
     assert values_of(shard.keys) == {}
 
 
@@ -80,21 +81,21 @@ def test_an_operation_is_refused_if_its_result_cannot_be_stored():
     shard = opened()
     half = SESSION_RESULT_BYTES_MAX // 2 + 1
     for sequence, key in ((1, "a"), (2, "b")):
-        shard.execute(Operation("p", key, "x" * half, 1, sequence, 1), half)
-    assert shard.execute(Operation("h", "a", "1", 1, 3, 1), half) == Done("x" * half)
-    refused = shard.execute(Operation("h", "b", "1", 1, 4, 1), half)
+        finish(shard.execute(Operation("p", key, "x" * half, 1, sequence, 1), half))
+    assert finish(shard.execute(Operation("h", "a", "1", 1, 3, 1), half)) == Done("x" * half)
+    refused = finish(shard.execute(Operation("h", "b", "1", 1, 4, 1), half))
     assert isinstance(refused, Refused) and refused.error == "Overloaded"
     assert values_of(shard.keys)["b"] == "x" * half
-    assert shard.execute(Operation("h", "b", "1", 1, 4, 4), half) == Done("x" * half)
+    assert finish(shard.execute(Operation("h", "b", "1", 1, 4, 4), half)) == Done("x" * half)
 
 
 def test_taken_changes_do_not_change_later():
     shard = opened()
-    shard.execute(Operation("p", "k", "1", 1, 1, 1), LIMIT)
-    shard.execute(Operation("p", "gone", "1", 1, 2, 1), LIMIT)
+    finish(shard.execute(Operation("p", "k", "1", 1, 1, 1), LIMIT))
+    finish(shard.execute(Operation("p", "gone", "1", 1, 2, 1), LIMIT))
     first = shard.take_changes()
-    shard.execute(Operation("a", "k", "2", 1, 3, 1), LIMIT)
-    shard.execute(Operation("d", "gone", None, 1, 4, 1), LIMIT)
+    finish(shard.execute(Operation("a", "k", "2", 1, 3, 1), LIMIT))
+    finish(shard.execute(Operation("d", "gone", None, 1, 4, 1), LIMIT))
     assert first[KEY_SPACE] == {"k": "2 2 1\n1", "gone": "3 3 1\n1"}
     second = shard.take_changes()
     assert second[KEY_SPACE]["k"] == "4 2 2\n12" and second[KEY_SPACE]["gone"] is None
@@ -141,7 +142,7 @@ def test_taking_changes_does_not_copy_them():
     """The cost must not depend on the number of changed keys."""
     shard = filled(5)
     shard.take_changes()
-    shard.execute(Operation("p", "k", "1", 1, 20, 20), LIMIT)
+    finish(shard.execute(Operation("p", "k", "1", 1, 20, 20), LIMIT))
     changed = shard.keys._changed_records
     assert shard.take_changes()[KEY_SPACE] is changed
 

@@ -18,6 +18,7 @@ from twisted_kv.state_machine.runs import decode_run, encode_batch
 from twisted_kv.state_machine.shards import shard_export
 from twisted_kv.state_machine.shards.shard import KEY_SPACE, Shard
 from twisted_kv.state_machine.shards.shard_export import RUN_KEYS, ShardExport
+from twisted_kv.state_machine.slices import finish
 from twisted_kv.state_machine.transactions import TRANSACTIONS, Step, Transaction
 
 pytestmark = pytest.mark.usefixtures("stored_in_parts")
@@ -61,7 +62,7 @@ def test_chunks_contain_everything_hazard_41(bytes_max, count):
         source.digest(),
     )
     retry = Operation("h", "bytes", "x", 1, count + 2, 1)
-    assert destination.execute(retry, LIMIT) == Done(b"\xff\x00"), "the stored result moves with the shard"
+    assert finish(destination.execute(retry, LIMIT)) == Done(b"\xff\x00"), "the stored result moves with the shard"
 
 
 @settings(max_examples=60)
@@ -82,7 +83,7 @@ def test_a_shard_that_is_written_to_is_copied_completely(bytes_max, writes):
             return
         sequence[0] += 1
         value = None if verb == "d" else "w" * (200 * number if verb == "p" else 1)
-        source.execute(Operation(verb, f"é{number}", value, 1, sequence[0], sequence[0] - 3), LIMIT)
+        finish(source.execute(Operation(verb, f"é{number}", value, 1, sequence[0], sequence[0] - 3), LIMIT))
 
     destination, _ = copied(source, bytes_max, write)
     assert not left or bytes_max >= 1
@@ -106,8 +107,8 @@ def test_a_cursor_is_valid_on_every_replica_of_the_source():
     rows, cursor, _ = first.chunk(BEGINNING, 60)
     destination = Shard()
     destination.install(rows)
-    source.execute(Operation("d", "é1", None, 1, 30, 1), LIMIT)
-    source.execute(Operation("p", "é8", "new", 1, 31, 1), LIMIT)
+    finish(source.execute(Operation("d", "é1", None, 1, 30, 1), LIMIT))
+    finish(source.execute(Operation("p", "é8", "new", 1, 31, 1), LIMIT))
     for space, named in sorted(source.take_changes().items()):
         for name, value in sorted(named.items()):
             if value is not None:
@@ -161,13 +162,13 @@ def test_an_export_continued_by_another_replica_is_complete():
     for copy in (source, behind, late):
         copy.track_changes()
     changes = [Operation("p", "é4", "new", 1, 30, 1), Operation("d", "é0", None, 1, 31, 1)]
-    source.execute(changes[0], LIMIT)
+    finish(source.execute(changes[0], LIMIT))
     cursor = BEGINNING
     for copy, bytes_max in ((source, 100), (behind, 90), (late, 10**6), (source, 10**6)):
         if copy is late:
-            source.execute(changes[1], LIMIT)
+            finish(source.execute(changes[1], LIMIT))
             for change in changes:
-                late.execute(change, LIMIT)
+                finish(late.execute(change, LIMIT))
         export = ShardExport(3, 5, copy)
         assert export.sort_some()
         batches, cursor, level = export.chunk(cursor, bytes_max)
@@ -233,17 +234,17 @@ def test_the_largest_changes_are_kept_in_memory_only() -> None:
     source.keep_history(True)
     session = source.sessions.open(b"n" * 16)
     for sequence, key in enumerate("ab", 1):
-        assert source.execute(Operation("p", key, key * 9 * MIB, session, sequence, 1), 9 * MIB) == Done()
+        assert finish(source.execute(Operation("p", key, key * 9 * MIB, session, sequence, 1), 9 * MIB)) == Done()
     known = source.keys.revision
     assert source.keys.history.keys_after(known - 1) == ["b"]
     deletion = TRANSACTIONS.encode(Transaction((), (Step("d", "a"), Step("d", "b"))))
-    assert isinstance(source.execute(Operation("t", "a", deletion, session, 3, 1), LIMIT), Done)
+    assert isinstance(finish(source.execute(Operation("t", "a", deletion, session, 3, 1), LIMIT)), Done)
     for shard in (source, moved_by_commands(source)):
         history, deleted = shard.keys.history, shard.keys.revision
         assert (
             history.keys_after(known) == (["a", "b"] if shard is source else None) and history.keys_after(deleted) == []
         )
-        shard.execute(Operation("p", "c", "", session, 4, 1), LIMIT)
+        finish(shard.execute(Operation("p", "c", "", session, 4, 1), LIMIT))
         assert history.keys_after(deleted) == ["c"]
 
 
@@ -255,9 +256,9 @@ def test_every_stored_result_fits_into_a_command() -> None:
     for name in names:
         source.keys.expiries.set(name, 1000)
     read = TRANSACTIONS.encode(Transaction((), (Step("g", "k", end="l"),)))
-    outcome = source.execute(Operation("t", "k", read, source.sessions.open(b"n" * 16), 1, 1), LIMIT)
+    outcome = finish(source.execute(Operation("t", "k", read, source.sessions.open(b"n" * 16), 1, 1), LIMIT))
     assert isinstance(outcome, Refused) and outcome.error == "ValueTooLarge"
-    assert moved_by_commands(source).execute(Operation("t", "k", read, 1, 1, 1), LIMIT) == outcome
+    assert finish(moved_by_commands(source).execute(Operation("t", "k", read, 1, 1, 1), LIMIT)) == outcome
 
 
 @pytest.mark.parametrize("count", [0, 1, 6, 7, 8, 50, 300])

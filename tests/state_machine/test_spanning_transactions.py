@@ -50,6 +50,7 @@ from twisted_kv.state_machine.keys.leases import CHANGE_LEASE, LEASE_CHANGES, Le
 from twisted_kv.state_machine.keys.transaction_checks import check_spanning
 from twisted_kv.state_machine.move_commands import PullRows
 from twisted_kv.state_machine.rows import BEGINNING
+from twisted_kv.state_machine.slices import finish
 from twisted_kv.state_machine.transactions import TRANSACT_SPANNING, TRANSACTIONS, Condition, Step, Transaction
 from twisted_kv.state_machine.users import User, Users
 
@@ -162,11 +163,11 @@ def test_a_decision_finishes_the_locks_of_its_group_and_names_the_others(store):
 
 def test_a_leader_votes_only_while_it_has_the_lock(store):
     vote = partial(store.other.machine.spanning.vote, LockPart(ID, TRANSACTIONS.encode(TO_BOB), ""), TO_BOB, [1])
-    assert vote() is None
+    assert finish(vote()) is None
     store.lock()
-    assert VOTES.decode(vote().value).tokens == store.tokens
+    assert VOTES.decode(finish(vote()).value).tokens == store.tokens
     store.finish()
-    assert vote() is None
+    assert finish(vote()) is None
 
 
 def test_a_refused_step_leaves_all_shards_unchanged(store):

@@ -2,16 +2,18 @@
 
 from __future__ import annotations
 
+from itertools import pairwise
 from typing import Any
 
 import pytest
 
 from twisted_kv.entry import Entry
 from twisted_kv.state_machine.commands import Done
-from twisted_kv.state_machine.keys.key_order import RUN_KEYS
+from twisted_kv.state_machine.keys.key_order import RUN_KEYS, STEP_KEYS
 from twisted_kv.state_machine.keys.key_table import KEY_SPACE, KeyTable
 from twisted_kv.state_machine.keys.transaction_checks import check_parts
 from twisted_kv.state_machine.keys.transaction_execution import execute_transaction
+from twisted_kv.state_machine.slices import finish
 from twisted_kv.state_machine.transactions import TRANSACTION_RESULTS, Condition, Step, Transaction
 
 
@@ -27,7 +29,7 @@ def table() -> KeyTable:
 def run(table: KeyTable, *steps: Step, when: tuple[Condition, ...] = ()) -> Any:
     transaction = Transaction(when, steps)
     assert check_parts(transaction, 100) is None
-    _, _, outcome = execute_transaction(transaction, table, 100)
+    _, _, outcome = finish(execute_transaction(transaction, table, 100))
     assert isinstance(outcome, Done)
     return TRANSACTION_RESULTS.decode(outcome.value)
 
@@ -47,18 +49,16 @@ def test_every_limit_of_a_read_can_be_executed(table: KeyTable, keys_max: int) -
     assert count == len(entries) == 4
 
 
-def test_a_range_of_many_keys_does_not_wait_until_all_are_sorted() -> None:
+def test_the_keys_of_a_range_are_sorted_in_slices() -> None:
     """Every replica executes the transaction. To sort a million keys takes longer than an election timeout."""
     names = [f"{number:05d}" for number in range(5 * RUN_KEYS)]
     table = KeyTable()
     table.load(KEY_SPACE, dict.fromkeys(reversed(names), "2 2 1\n"))
     read = Step("g", "00009", end="00012", keys_max=2)
-    first = run(table, read)
-    assert not table.order.advance(), "some keys are still to be sorted"
-    count, entries = first.results[0]
+    sizes = [len(table.order._sorted) for _ in execute_transaction(Transaction((), (read,)), table, 100)]
+    assert max(after - before for before, after in pairwise([0, *sizes])) <= STEP_KEYS and sizes[-1] == len(names)
+    count, entries = run(table, read).results[0]
     assert (count, [Entry(*entry).key for entry in entries]) == (3, ["00009", "00010"])
-    later = [run(table, read) for _ in range(5)]
-    assert table.order.advance() and later == [first] * 5
 
 
 def test_a_limited_read_sees_earlier_steps(table: KeyTable) -> None:

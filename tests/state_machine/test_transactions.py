@@ -12,6 +12,7 @@ from twisted_kv.state_machine.keys import transaction_execution
 from twisted_kv.state_machine.keys.key_table import KeyTable
 from twisted_kv.state_machine.keys.transaction_execution import execute_transaction
 from twisted_kv.state_machine.operations import fnv1a
+from twisted_kv.state_machine.slices import finish
 from twisted_kv.state_machine.transactions import (
     TRANSACTION_RESULTS,
     TRANSACTIONS,
@@ -36,10 +37,10 @@ def table() -> KeyTable:
 
 
 def run(table: KeyTable, transaction: Transaction) -> TransactionResult:
-    changed, ttls, outcome = execute_transaction(transaction, table, LIMIT)
+    changed, ttls, outcome = finish(execute_transaction(transaction, table, LIMIT))
     assert isinstance(outcome, Done)
     if changed:
-        table.store_all(changed, ttls)
+        finish(table.store_all(changed, ttls))
     return TRANSACTION_RESULTS.decode(outcome.value)
 
 
@@ -89,7 +90,7 @@ def test_all_changes_have_one_revision_and_later_steps_see_them(table: KeyTable)
 def test_a_refused_step_undoes_all(table: KeyTable) -> None:
     before = table.digest()
     for last, error in ((Step("a", "b", "text"), "WrongType"), (Step("a", "a", "x" * LIMIT), "ValueTooLarge")):
-        changed, _, outcome = execute_transaction(Transaction((), (Step("p", "a", "1"), last)), table, LIMIT)
+        changed, _, outcome = finish(execute_transaction(Transaction((), (Step("p", "a", "1"), last)), table, LIMIT))
         assert isinstance(outcome, Refused) and outcome.error == error and repr(last.key) in outcome.text
         assert not changed and table.digest() == before
 
@@ -98,7 +99,7 @@ def test_a_refusal_does_not_depend_on_the_version_of_python(table: KeyTable) -> 
     """It is stored in the session. The second character is not in the Unicode database of Python 3.11."""
     for character in ("\U0001f600", "\U0001fae8"):
         table.change(f"é{character}", "text")
-        outcome = execute_transaction(Transaction((), (Step("i", f"é{character}", "1"),)), table, LIMIT).outcome
+        outcome = finish(execute_transaction(Transaction((), (Step("i", f"é{character}", "1"),)), table, LIMIT)).outcome
         assert isinstance(outcome, Refused) and outcome.text.startswith(f"'é\\U{ord(character):08x}': ")
 
 
@@ -106,7 +107,9 @@ def test_a_refusal_does_not_depend_on_the_version_of_python(table: KeyTable) -> 
 def test_the_size_of_the_results_is_limited(table: KeyTable, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(transaction_execution, "VALUE_BYTES_CEILING", 20)
     table.change("large", "x" * 6)
-    one, two = (execute_transaction(Transaction((), (Step("g", "large"),) * count), table, LIMIT) for count in (1, 2))
+    one, two = (
+        finish(execute_transaction(Transaction((), (Step("g", "large"),) * count), table, LIMIT)) for count in (1, 2)
+    )
     assert isinstance(one.outcome, Done)
     assert isinstance(two.outcome, Refused) and two.outcome.error == "ValueTooLarge"
 
@@ -115,7 +118,7 @@ def test_the_size_of_the_results_is_limited(table: KeyTable, monkeypatch: pytest
 def test_the_names_of_keys_count_for_the_size_of_the_results(table: KeyTable, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(transaction_execution, "VALUE_BYTES_CEILING", 50)
     table.change("x" * 50, "")
-    outcome = execute_transaction(Transaction((), (Step("g", "x", end="y"),)), table, LIMIT).outcome
+    outcome = finish(execute_transaction(Transaction((), (Step("g", "x", end="y"),)), table, LIMIT)).outcome
     assert isinstance(outcome, Refused) and outcome.error == "ValueTooLarge"
 
 
@@ -165,8 +168,8 @@ def test_conditions_of_inner_transactions_are_checked_before_the_first_step(tabl
 def test_a_refused_inner_step_undoes_all(table: KeyTable) -> None:
     before = table.digest()
     inner = Transaction((), (Step("a", "b", "text"),))
-    changed, _, outcome = execute_transaction(
-        Transaction((), (Step("p", "a", ""), Step("t", "a", steps=inner))), table, LIMIT
+    changed, _, outcome = finish(
+        execute_transaction(Transaction((), (Step("p", "a", ""), Step("t", "a", steps=inner))), table, LIMIT)
     )
     assert isinstance(outcome, Refused) and not changed and table.digest() == before
 

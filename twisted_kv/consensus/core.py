@@ -41,6 +41,7 @@ class Core(Generic[S]):
         self._send_after_save = send_after_save
         self._reported: SoftState | None = None
         self._outstanding: Ready | None = None
+        self._is_applying = False
 
     # ── supplied by the algorithm ──────────────────────────────────────────────────────────────────
 
@@ -135,9 +136,16 @@ class Core(Generic[S]):
         self._outstanding = None
         if ready.hard_state is not None:
             self._saved = ready.hard_state
-        if ready.committed:
-            self._state.applied = max(self._state.applied, ready.committed[-1].index)
+        if ready.committed and not self._is_applying:
+            self.finish_applying(ready.committed[-1].index)
         self._on_saved(ready)
+
+    def apply_later(self) -> None:
+        self._is_applying = True
+
+    def finish_applying(self, index: int) -> None:
+        self._is_applying = False
+        self._state.applied = max(self._state.applied, index)
 
     def campaign_soon(self) -> None:
         """End the election timeout, so that this node campaigns at the next tick."""
@@ -196,6 +204,6 @@ class Core(Generic[S]):
 
     def _next_committed(self) -> tuple[Entry, ...]:
         state = self._state
-        if state.commit <= state.applied:
+        if state.commit <= state.applied or self._is_applying:
             return ()
         return self._get_entries(state.applied + 1, state.commit, state.settings.committed_bytes_max)

@@ -14,6 +14,7 @@ from twisted_kv.constants import KEY_BYTES_MAX
 from twisted_kv.state_machine.feature_level import SPANNING_LEVEL
 from twisted_kv.state_machine.outcomes import Done, Outcome, Refused
 from twisted_kv.state_machine.rows import Value
+from twisted_kv.state_machine.slices import Work, finish
 
 Result = tuple[Value | None, Outcome]
 """The new value (None: no key) and the outcome. A refusal returns the old value itself, not an equal one."""
@@ -23,6 +24,8 @@ _EXISTED: Final = Done(True)
 _DID_NOT_EXIST: Final = Done(False)
 _NUMBER_MAX: Final = 2**63 - 1
 _NUMBER_DIGITS_MAX: Final = 20
+_HASHED_AT_ONCE: Final = 4096
+_HASHED_BYTE_WORK: Final = 64
 
 
 def put(old: Value | None, argument: Value | None, value_bytes_max: int) -> Result:
@@ -56,7 +59,17 @@ def delete(old: Value | None, argument: Value | None, value_bytes_max: int) -> R
 
 def put_hash(old: Value | None, argument: Value | None, value_bytes_max: int) -> Result:
     """Store the FNV-1a hash of old value and argument, as decimal text. The outcome has the old value, or ""."""
-    return str(fnv1a(_to_bytes(argument), fnv1a(_to_bytes(old)))), Done("" if old is None else old)
+    return finish(_put_hash_in_slices(old, argument))
+
+
+def _put_hash_in_slices(old: Value | None, argument: Value | None) -> Work[Result]:
+    state = fnv1a(b"")
+    for octets in (_to_bytes(old), _to_bytes(argument)):
+        for start in range(0, len(octets), _HASHED_AT_ONCE):
+            some = octets[start : start + _HASHED_AT_ONCE]
+            state = fnv1a(some, state)
+            yield len(some) * _HASHED_BYTE_WORK
+    return str(state), Done("" if old is None else old)
 
 
 def increment(old: Value | None, argument: Value | None, value_bytes_max: int) -> Result:
@@ -89,6 +102,7 @@ class Rules(NamedTuple):
             "value" can be large, so it counts for the limit of stored results.
         ends_ttl: whether the key loses its time to live or lease.
         level: the feature level from which on a log may contain it (state_machine/feature_level).
+        in_slices: used in place of ``execute``, if that does much more with a value than to copy it.
     """
 
     execute: Callable[[Value | None, Value | None, int], Result]
@@ -96,13 +110,14 @@ class Rules(NamedTuple):
     reveals: Literal["value", "computed", "existence", "nothing"]
     ends_ttl: bool
     level: int
+    in_slices: Callable[[Value | None, Value | None], Work[Result]] | None = None
 
 
 OPERATIONS: Final[Mapping[str, Rules]] = {
     "p": Rules(put, argument="value", reveals="nothing", ends_ttl=True, level=0),
     "a": Rules(append, argument="value", reveals="nothing", ends_ttl=False, level=0),
     "d": Rules(delete, argument="nothing", reveals="existence", ends_ttl=True, level=0),
-    "h": Rules(put_hash, argument="value", reveals="value", ends_ttl=False, level=0),
+    "h": Rules(put_hash, argument="value", reveals="value", ends_ttl=False, level=0, in_slices=_put_hash_in_slices),
     "i": Rules(increment, argument="number", reveals="computed", ends_ttl=False, level=0),
 }
 """By verb."""

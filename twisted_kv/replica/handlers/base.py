@@ -13,7 +13,7 @@ from twisted.python.failure import Failure
 
 from twisted_kv.codec import Malformed
 from twisted_kv.consensus.types import CoreStatus, NotLeader, SoftState
-from twisted_kv.constants import MIB, VALUE_BYTES_CEILING, WIRE_BODY_BYTES_MAX
+from twisted_kv.constants import OUTCOMES_CHARACTERS_MAX, VALUE_BYTES_CEILING, WIRE_BODY_BYTES_MAX
 from twisted_kv.entry import Entry
 from twisted_kv.errors import Overloaded
 from twisted_kv.interfaces import Handler
@@ -23,6 +23,7 @@ from twisted_kv.replica.stats import Stats
 from twisted_kv.state_machine.commands import Done, Outcome, WrongGroup
 from twisted_kv.state_machine.configuration import is_other_cluster
 from twisted_kv.state_machine.members import Members
+from twisted_kv.state_machine.slices import Work
 from twisted_kv.state_machine.transactions import OLD_SERVERS
 from twisted_kv.subclassable import mypyc_attr
 from twisted_kv.transport.protocol import (
@@ -37,7 +38,6 @@ from twisted_kv.transport.protocol import (
 )
 
 NOT_READY_SECONDS: Final = 0.1
-OUTCOMES_CHARACTERS_MAX: Final = 4 * MIB  # a character may take four bytes on the wire
 
 assert 4 * OUTCOMES_CHARACTERS_MAX <= VALUE_BYTES_CEILING < WIRE_BODY_BYTES_MAX
 
@@ -78,6 +78,12 @@ class IRequestReplica(Protocol):
     def read_at(self, index: int, query: Any) -> Deferred[Any]: ...
 
     def query(self, query: Any) -> Any: ...
+
+    def query_in_slices(self, query: Any) -> Work[Any]: ...
+
+    def run(self, work: Work[Any]) -> Deferred[Any]: ...
+
+    def between_jobs(self) -> Deferred[bool]: ...
 
 
 @mypyc_attr(allow_interpreted_subclasses=True)
@@ -176,6 +182,13 @@ class Handlers:
         except NotLeader as error:
             return self._answer(self._refusal(error, replica))
         return done.addCallbacks(make_answer, self._on_failed, errbackArgs=(replica,))
+
+    def _run(self, work: Work[Any]) -> Deferred[Any]:
+        """Answer with the result of some work on the local state."""
+        replica = self._replica()
+        if replica is None:
+            return self._answer(Busy(self._node, NOT_READY_SECONDS))
+        return replica.run(work).addErrback(self._on_failed, replica)
 
     def _refusal(self, error: Exception, replica: IRequestReplica) -> Any:
         if isinstance(error, Overloaded):

@@ -260,9 +260,15 @@ class GroupHandlers(Handlers):
         return reads is not None and reads.can_read()
 
     async def _sort(self, shards: Iterable[int], may_read: Callable[[], bool] | None = None) -> None:
-        """Sort the keys of these shards in steps, as long as this member may read them; None: as the leader."""
+        """Sort the keys of these shards, as long as this member may read them; None: as the leader.
+
+        Each slice is a job of its own, so that entries are applied in between.
+        """
         may_read = may_read or self._is_leader
-        while may_read() and not self._machine.sort_some(shards):
+        replica = self._replica()
+        while replica is not None and may_read() and await replica.between_jobs():
+            if self._machine.sort_some(shards):
+                return
             await deferLater(self._clock, 0)
 
     def pull(self, body: bytes) -> Deferred[Any]:
@@ -277,7 +283,7 @@ class GroupHandlers(Handlers):
         frozen = False
         while True:
             replica = self._replica()
-            if replica is None or replica.is_replaced:  # a frozen shard may be loaded only in part
+            if replica is None or not await replica.between_jobs():  # a frozen shard may be loaded only in part
                 return Busy(self._node, NOT_READY_SECONDS)
             if not replica.is_leader and not self._machine.is_frozen(query.shard, query.num):
                 return NotLeading(self._node, replica.standing.leader)

@@ -19,6 +19,7 @@ from twisted_kv.replica.handlers.long_poll import LongPolls
 from twisted_kv.replica.stats import Stats
 from twisted_kv.state_machine.group.shard_group import GroupMachine
 from twisted_kv.state_machine.shards.content_hash import ContentHash
+from twisted_kv.state_machine.slices import SLICE_WORK
 from twisted_kv.transport.protocol import (
     ADM_DIGESTS,
     DIGESTS_REQUEST,
@@ -28,8 +29,6 @@ from twisted_kv.transport.protocol import (
     Digests,
 )
 
-SLICE_KEYS: Final = 2000
-"""Keys hashed per turn, which takes some milliseconds."""
 PACE_SECONDS: Final = 0.02
 """Pause between two slices when only peers wait, so that requests of clients have most of the processor."""
 COUNT_SECONDS: Final = 0.5
@@ -89,12 +88,13 @@ class HashHandlers(Handlers):
         if replica is None:
             return Busy(self._node, NOT_READY_SECONDS)
         deadline = self._clock.seconds() + COUNT_SECONDS
-        # While a snapshot is being installed, the state is incomplete.
-        while replica.is_replaced or not self._machine.content_hashes.advance(SLICE_KEYS):
-            over = replica.is_replaced or self._clock.seconds() >= deadline
-            if over or not await self._long_polls.wait_until(_never, pause):
-                return Digests(self._node, replica.applied, "counting")
-        return await self._as_of(replica, at) if at else self._now(replica)
+        # Each slice is a job of its own, so that entries are applied in between.
+        while await replica.between_jobs():
+            if self._machine.content_hashes.advance(SLICE_WORK):
+                return await self._as_of(replica, at) if at else self._now(replica)
+            if self._clock.seconds() >= deadline or not await self._long_polls.wait_until(_never, pause):
+                break
+        return Digests(self._node, replica.applied, "counting")
 
     def _now(self, replica: IRequestReplica) -> Digests:
         return self._answer_with(replica, replica.applied, self._machine.content_hashes.current())

@@ -14,6 +14,7 @@ from twisted.internet.interfaces import IDelayedCall, IReactorTime
 
 from twisted_kv.constants import HISTORY_BYTES_DEFAULT, HISTORY_SECONDS_DEFAULT
 from twisted_kv.state_machine.keys.history import History
+from twisted_kv.state_machine.slices import STEP_WORK, Work
 
 CHECK_SECONDS: Final = 0.5
 AGED_PER_CHECK: Final = 20_000
@@ -40,12 +41,18 @@ class HistoryTrimmer:
 
     Args:
         histories: returns shard → history, of the served shards that have one.
+        run: does work while no entry is applied, and no watch is read.
     """
 
     def __init__(
-        self, histories: Callable[[], Mapping[int, History]], clock: IReactorTime, limits: HistoryLimits
+        self,
+        histories: Callable[[], Mapping[int, History]],
+        run: Callable[[Work[None]], object],
+        clock: IReactorTime,
+        limits: HistoryLimits,
     ) -> None:
         self._histories = histories
+        self._run = run
         self._clock = clock
         self._limits = limits
         # A time, and shard → the revision that it had reached by then. The oldest come first.
@@ -55,16 +62,15 @@ class HistoryTrimmer:
 
     def check_soon(self) -> None:
         """To be called when the state has changed."""
-        if self._next is None:
-            self._next = self._clock.callLater(CHECK_SECONDS, self._check)
+        if self._next is None or not self._next.active():
+            self._next = self._clock.callLater(CHECK_SECONDS, self._run, self._check())
 
     def stop(self) -> None:
         """Stop checking."""
         if self._next is not None and self._next.active():
             self._next.cancel()
 
-    def _check(self) -> None:
-        self._next = None
+    def _check(self) -> Work[None]:
         now, histories = self._clock.seconds(), self._histories()
         # What came after the last check stays until the next one, so that its readers can begin.
         checked = self._samples[-1][1] if self._samples else {}
@@ -79,6 +85,7 @@ class HistoryTrimmer:
             history.reduce_to(share, checked.get(shard, 0))
             if history.forget_idle_ranges() or history.extra_bytes:
                 self.check_soon()
+            yield STEP_WORK
 
 
 def _share(sizes: Collection[int], total: int) -> int:

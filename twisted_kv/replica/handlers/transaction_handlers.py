@@ -44,6 +44,7 @@ from twisted_kv.state_machine.group.shard_group import GroupMachine
 from twisted_kv.state_machine.key_shards import shards_of
 from twisted_kv.state_machine.keys.footprints import Footprint, footprint_of, footprint_of_write
 from twisted_kv.state_machine.keys.transaction_checks import check_spanning
+from twisted_kv.state_machine.slices import Work
 from twisted_kv.state_machine.transactions import TRANSACTIONS
 from twisted_kv.transport.protocol import KV_WAIT, SHARD_ASK, SHARD_FINISH, SHARD_LOCK
 
@@ -163,11 +164,11 @@ class TransactionHandlers(Handlers):
         for step, call in zip(steps, calls, strict=True):
             call.locks_for = step.id
 
-        def answer(_: object = None) -> Any:
-            votes: list[Outcome] = [
-                spanning.vote(step, part, sorted(call.shards)) or LOCKED
-                for step, part, call in zip(steps, parts, calls, strict=True)
-            ]
+        def vote() -> Work[Any]:
+            votes: list[Outcome] = []
+            for step, part, call in zip(steps, parts, calls, strict=True):
+                outcome = yield from spanning.vote(step, part, sorted(call.shards))
+                votes.append(outcome or LOCKED)
             return self._outcomes(tuple(votes))
 
         def log() -> Deferred[Any]:
@@ -177,8 +178,8 @@ class TransactionHandlers(Handlers):
                 if call.is_admitted and spanning.needs_lock(step.id, call.shards)
             ]
             if needed:
-                return self._submit(GROUP_COMMANDS.encode(CommitSteps(tuple(needed))), answer)
-            return self._refer_to_leader() or self._answer(answer())
+                return self._submit(GROUP_COMMANDS.encode(CommitSteps(tuple(needed))), lambda _: self._run(vote()))
+            return self._refer_to_leader() or self._run(vote())
 
         return self._queue.run(calls, seconds, log)
 

@@ -8,17 +8,19 @@ begins with the first watch, and ends when nobody has watched the shard for a wh
 from __future__ import annotations
 
 from collections import deque
-from collections.abc import Callable, Iterable, Mapping, Sequence
+from collections.abc import Callable, Container, Iterable, Mapping, Sequence
 from typing import Any, Final
 
 from twisted.internet.defer import Deferred, ensureDeferred, succeed
 from twisted.internet.interfaces import IDelayedCall, IReactorTime
+from twisted.python.failure import Failure
 
 from twisted_kv.constants import WATCH_HELD_SECONDS
 from twisted_kv.interfaces import Handler
 from twisted_kv.replica.handlers.base import Handlers, IRequestReplica, unchanged
 from twisted_kv.replica.handlers.history_limits import DEFAULT_LIMITS, HistoryLimits, HistoryTrimmer
 from twisted_kv.replica.handlers.long_poll import LongPolls
+from twisted_kv.replica.log.pending import ReadAbandoned
 from twisted_kv.replica.stats import Stats
 from twisted_kv.state_machine.commands import (
     FROM_NOW_ON,
@@ -32,8 +34,8 @@ from twisted_kv.state_machine.commands import (
     ShardPosition,
 )
 from twisted_kv.state_machine.group.shard_group import GroupMachine
-from twisted_kv.state_machine.keys.history import History
 from twisted_kv.state_machine.keys.range_index import RangeIndex
+from twisted_kv.state_machine.slices import KEY_WORK, STEP_WORK, Work, done
 from twisted_kv.transport.protocol import KV_WATCH, NotLeading
 
 
@@ -57,8 +59,8 @@ class WatchHandlers(Handlers):
         super().__init__(node, replica, counts, lambda: machine.cluster)
         self._machine = machine
         self._stats = counts or Stats()
-        self._polls = WatchPolls(machine, clock, self._read_changes, self._stop_history)
-        self._trimmer = HistoryTrimmer(self._histories, clock, limits)
+        self._polls = WatchPolls(machine, clock, self._run_job, self._read_changes, self._stop_history)
+        self._trimmer = HistoryTrimmer(machine.shards_with_history, self._run_job, clock, limits)
         self._long_polls = long_polls
         long_polls.observe(self._on_change)
 
@@ -92,19 +94,16 @@ class WatchHandlers(Handlers):
         replica = self._replica()
         return NotLeading(self._node, 0 if replica is None else replica.standing.leader)
 
-    def _read_changes(self, query: ReadChanges) -> ChangesPage | None:
+    def _run_job(self, work: Work[Any]) -> Deferred[Any]:
         replica = self._replica()
-        if replica is None or not replica.is_leader or replica.is_replaced:
-            return None
-        page: ChangesPage = replica.query(query)
-        return page
+        return succeed(None) if replica is None else replica.run(work).addErrback(_ignore_abandoned)
+
+    def _read_changes(self, query: ReadChanges) -> Work[ChangesPage | None]:
+        replica = self._replica()
+        return done(None) if replica is None or not replica.is_leader else replica.query_in_slices(query)
 
     def _stop_history(self, shards: tuple[int, ...]) -> None:
         self._submit(GROUP_COMMANDS.encode(KeepHistory(shards, is_kept=False)), unchanged)
-
-    def _histories(self) -> Mapping[int, History]:
-        replica = self._replica()
-        return {} if replica is None or replica.is_replaced else self._machine.shards_with_history()
 
     def _on_change(self) -> None:
         if self._long_polls.is_closed:
@@ -127,18 +126,18 @@ the reactor."""
 
 
 class _Poll:
-    """A held request.
+    """A request.
 
     Attributes:
+        held: contains it, while it waits for changes.
         ahead: positions that this member has not reached: a former leader may have answered with later changes.
     """
 
-    def __init__(
-        self, query: ReadChanges, ahead: tuple[ShardPosition, ...], answer: Deferred[ChangesPage | None]
-    ) -> None:
+    def __init__(self, query: ReadChanges, answer: Deferred[ChangesPage | None]) -> None:
         self.query = query
-        self.ahead = ahead
         self.answer = answer
+        self.ahead: tuple[ShardPosition, ...] = ()
+        self.held: _Held | None = None
         self.timeout: IDelayedCall | None = None
 
     @property
@@ -170,6 +169,7 @@ class WatchPolls:
     """The held requests of one member.
 
     Args:
+        run: does work while no entry is applied; fires with None if that is impossible.
         read: answers a request from the applied state; None: this member does not lead.
         stop_history: called with shards that nobody watches any more.
     """
@@ -178,11 +178,13 @@ class WatchPolls:
         self,
         machine: GroupMachine,
         clock: IReactorTime,
-        read: Callable[[ReadChanges], ChangesPage | None],
+        run: Callable[[Work[Any]], Deferred[Any]],
+        read: Callable[[ReadChanges], Work[ChangesPage | None]],
         stop_history: Callable[[tuple[int, ...]], None],
     ) -> None:
         self._machine = machine
         self._clock = clock
+        self._run = run
         self._read = read
         self._stop_history = stop_history
         self._held: dict[tuple[int, ...], _Held] = {}
@@ -201,30 +203,43 @@ class WatchPolls:
 
     def wait(self, query: ReadChanges) -> Deferred[ChangesPage | None]:
         """Fire with the next changes, or without any when the time is over; None: this member does not lead."""
+        poll = _Poll(query, Deferred(lambda _: self._forget(poll)))
+
+        def answer(page: ChangesPage | None) -> None:
+            if poll.timeout is None and not poll.answer.called:  # it was never held
+                poll.answer.callback(page)
+
+        self._run(self._hold(poll)).addCallbacks(answer, poll.answer.errback)
+        return poll.answer
+
+    def _hold(self, poll: _Poll) -> Work[ChangesPage | None]:
+        """Hold a request, or return its answer."""
+        query = poll.query
         shards = tuple([position.shard for position in query.positions])
         self._watched_at.update(dict.fromkeys(shards, self._clock.seconds()))
-        page = self._read(query)
+        page = yield from self._read(query)
         if _has_news(page) or self._count >= HELD_MAX:
-            return succeed(page)
-        self._check_shards({shard: self._revisions[shard] for shard in shards if shard in self._revisions})
+            return page
+        yield from self._check_shards({shard: self._revisions[shard] for shard in shards if shard in self._revisions})
         self._clean_regularly()
+        if poll.answer.called:  # it was cancelled meanwhile
+            return None
         if shards not in self._held:
             self._held[shards] = _Held(shards)
             for shard in shards:
                 self._by_shard.setdefault(shard, {})[self._held[shards]] = None
             self._revisions.update(zip(shards, self._machine.revisions(shards), strict=True))
-        held = self._held[shards]
-        waiting: Deferred[ChangesPage | None] = Deferred(lambda _: self._forget(held, poll))
-        poll = _Poll(query, self._ahead(query.positions), waiting)
+        poll.held, poll.ahead = self._held[shards], self._ahead(query.positions)
         seconds = query.seconds if 0 < query.seconds < WATCH_HELD_SECONDS else WATCH_HELD_SECONDS
-        poll.timeout = self._clock.callLater(seconds, lambda: self._answer(held, poll, self._read_new(held, poll)))
-        held.add(poll)
+        poll.timeout = self._clock.callLater(seconds, self._answer_late, poll)
+        poll.held.add(poll)
         self._count += 1
-        return waiting
+        return None
 
     def check(self) -> None:
         """Answer those for whom there are changes. To be called when the state has changed."""
-        self._check_shards(self._revisions)
+        if self._revisions:
+            self._run(self._check_shards(self._revisions))
         self._clean_regularly()
 
     def release(self, at_once: bool = True) -> None:
@@ -234,7 +249,7 @@ class WatchPolls:
         """
         for held in list(self._held.values()):
             for poll in list(held.polls):
-                self._forget(held, poll)
+                self._forget(poll)
                 self._unsent.append((poll, None))
         if at_once and self._sending is not None:
             self._sending.cancel()
@@ -242,39 +257,56 @@ class WatchPolls:
         if self._sending is None:
             self._send(len(self._unsent) if at_once else ANSWERS_PER_TURN)
 
-    def _check_shards(self, known: Mapping[int, int]) -> None:
+    def _check_shards(self, known: Mapping[int, int]) -> Work[None]:
         """Answer those for whom there are changes in some shards, given as in ``_revisions``."""
         present = self._machine.revisions(known)
         if present != tuple(known.values()):
             revisions = zip(known.items(), present, strict=True)
-            self._check_changed({shard: revision for (shard, before), revision in revisions if revision != before})
+            yield from self._check_changed({shard: now for (shard, before), now in revisions if now != before})
 
-    def _check_changed(self, present: dict[int, int]) -> None:
+    def _check_changed(self, present: dict[int, int]) -> Work[None]:
         """Find the requests that the new changes concern. All others wait for what follows these changes.
 
         Args:
             present: shard → revision of those that have changed.
         """
-        keys = {shard: self._machine.changed_keys(shard, self._revisions[shard]) for shard in present}
-        answers: list[tuple[_Held, _Poll, ChangesPage | None]] = []
-        for held in dict.fromkeys(held for shard in keys for held in self._by_shard.get(shard, ())):
+        answers: list[tuple[_Poll, ChangesPage | None]] = []
+        for held in dict.fromkeys(held for shard in present for held in self._by_shard.get(shard, ())):
             pages: dict[tuple[object, ...], ChangesPage | None] = {}
-            for poll in _concerned(held, keys):
+            concerned = yield from self._concerned(held, present)
+            for poll in concerned:
+                yield KEY_WORK
                 asked = poll.ranges, poll.query.caller, poll.ahead
                 if asked not in pages:
-                    pages[asked] = self._read_new(held, poll)
+                    pages[asked] = yield from self._read_new(held, poll)
                 if _has_news(page := pages[asked]):
-                    answers.append((held, poll, page))
+                    answers.append((poll, page))
         for shard, revision in present.items():
             if shard in self._by_shard:
                 self._revisions[shard] = revision
             else:
                 del self._revisions[shard]
-        for held, poll, page in answers:
-            self._forget(held, poll)
+        for poll, page in answers:
+            self._forget(poll)
             self._unsent.append((poll, page))
+            yield STEP_WORK
         if self._sending is None:
             self._send(ANSWERS_PER_TURN)
+
+    def _concerned(self, held: _Held, changed: Container[int]) -> Work[Iterable[_Poll]]:
+        """Return the requests whose keys have changed in these shards, or may have changed."""
+        polls: dict[_Poll, None] = {}
+        for shard in held.shards:
+            keys = self._machine.changed_keys(shard, self._revisions[shard]) if shard in changed else ()
+            if keys is None:
+                return [*held.polls]
+            for key in keys:
+                if len(polls) >= len(held.polls) and polls.keys() >= held.polls.keys():
+                    return polls
+                found = dict.fromkeys(held.index.items_at(key))
+                polls.update(found)
+                yield KEY_WORK + len(found) * KEY_WORK // 8
+        return polls
 
     def _send(self, count_max: int) -> None:
         self._sending = None
@@ -285,7 +317,7 @@ class WatchPolls:
         if self._unsent:
             self._sending = self._clock.callLater(0, self._send, ANSWERS_PER_TURN)
 
-    def _read_new(self, held: _Held, poll: _Poll) -> ChangesPage | None:
+    def _read_new(self, held: _Held, poll: _Poll) -> Work[ChangesPage | None]:
         """Read what no request has got yet. So the history need not reach back to the request."""
         positions = {shard: ShardPosition(shard, self._revisions[shard] + 1) for shard in held.shards}
         positions |= {at.shard: at for at in self._ahead(poll.ahead)}
@@ -298,12 +330,22 @@ class WatchPolls:
         """Return those of the positions that this member has not reached."""
         return tuple([at for at in positions if (at.revision, at.key) > (self._revisions[at.shard] + 1, "")])
 
-    def _answer(self, held: _Held, poll: _Poll, page: ChangesPage | None) -> None:
-        self._forget(held, poll)
-        poll.answer.callback(page)
+    def _answer_late(self, poll: _Poll) -> None:
+        """The time of a request is over. It stays held until its job begins, so that it misses no change."""
 
-    def _forget(self, held: _Held, poll: _Poll) -> None:
-        if poll not in held.polls:
+        def read() -> Work[ChangesPage | None]:
+            return None if poll.held is None else (yield from self._read_new(poll.held, poll))
+
+        def answer(page: ChangesPage | None) -> None:
+            if poll.held is not None:
+                self._forget(poll)
+                poll.answer.callback(page)
+
+        self._run(read()).addCallback(answer)
+
+    def _forget(self, poll: _Poll) -> None:
+        held, poll.held = poll.held, None
+        if held is None:
             return
         self._count -= 1
         held.remove(poll)
@@ -331,12 +373,8 @@ class WatchPolls:
             self._stop_history(tuple(unused))
 
 
-def _concerned(held: _Held, keys: Mapping[int, Sequence[str] | None]) -> Iterable[_Poll]:
-    """Return the requests whose keys changed, or may have changed, given shard → changed keys."""
-    changed = [keys[shard] for shard in held.shards if shard in keys]
-    if None in changed:
-        return held.polls
-    return dict.fromkeys(poll for some in changed for key in some or () for poll in held.index.items_at(key))
+def _ignore_abandoned(failure: Failure) -> None:
+    failure.trap(ReadAbandoned)
 
 
 def _has_news(page: ChangesPage | None) -> bool:

@@ -227,6 +227,9 @@ class Checkpoints:
             for batches in slices(chain.from_iterable(unchanged)):
                 await run(partial(checkpoint.write, batches, unchanged=True))
                 await self._next_turn()
+            if not await self._replica.between_jobs():
+                self._stopped = True  # the replica has stopped, perhaps in the middle of an entry
+                raise CancelledError
             changes = self._unwritten = merge(self._unwritten, self._machine.take_changes())
             index, term = self._last
             for shard, num in changes.dropped:

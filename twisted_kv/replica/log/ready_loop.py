@@ -2,14 +2,17 @@
 
 The loop runs at most once per reactor turn, after all messages of that turn were stepped. So a turn costs one
 transaction, one append per peer and one answer per batch, however many commands arrived in it.
+
+Entries are applied, and reads answered, by a queue that may need many turns for them (work_queue). The loop goes on
+saving and sending meanwhile, so long work causes no election.
 """
 
 from __future__ import annotations
 
 from enum import Enum
-from typing import Any, Final
+from typing import Any, Final, TypeVar
 
-from twisted.internet.defer import Deferred, succeed
+from twisted.internet.defer import Deferred
 from twisted.internet.interfaces import IDelayedCall
 from twisted.internet.task import deferLater
 from twisted.logger import Logger
@@ -30,19 +33,25 @@ from twisted_kv.consensus.types import (
     SoftState,
     TransferLeadership,
 )
-from twisted_kv.constants import APPLY_BYTES_MAX, HEARTBEAT_TICKS, TICK_SECONDS
+from twisted_kv.constants import HEARTBEAT_TICKS, TICK_SECONDS
 from twisted_kv.errors import StartRefused
+from twisted_kv.fast_deferred import FastDeferred
 from twisted_kv.interfaces import IConsensus
 from twisted_kv.replica.log.log_writer import LogWriter
 from twisted_kv.replica.log.loop_interfaces import IMessenger, IReplicaListener
-from twisted_kv.replica.log.pending import PendingCommands, PendingReads
+from twisted_kv.replica.log.pending import PendingCommands, PendingReads, ReadAbandoned
+from twisted_kv.replica.log.work_queue import WorkQueue
 from twisted_kv.replica.member_parts import MemberParts
 from twisted_kv.state_machine.commands import Done, SetMembers
 from twisted_kv.state_machine.members import Members
+from twisted_kv.state_machine.slices import STEP_WORK, Work
+from twisted_kv.state_machine.slices import done as no_work
 
 _log: Final = Logger("twisted_kv.replica.ready_loop.Replica")
 TRANSFER_SECONDS_MAX = 2.0
 LAST_ENTRY_SECONDS = 0.4
+
+T = TypeVar("T")
 
 
 class Phase(Enum):
@@ -82,8 +91,10 @@ class Replica:
         self._next_run: IDelayedCall | None = None
         self._next_tick: IDelayedCall | None = None
         self._phase = Phase.RUNNING
-        # The one that is being saved or applied, and who waits for the end of that.
+        self._queue: WorkQueue = WorkQueue(parts.clock)
+        # The one that is being saved, whether entries are in the queue, and who waits for the end of both.
         self._ready: Ready | None = None
+        self._is_applying = False
         self._waiting_until_idle: list[Deferred[None]] = []
         # In any phase, a snapshot can replace the state machine.
         self._paused = False
@@ -177,6 +188,7 @@ class Replica:
         for call in (self._next_run, self._next_tick):
             if call is not None and call.active():
                 call.cancel()
+        self._queue.stop()
         self._fail_waiting()
 
     def _enter(self, phase: Phase) -> None:
@@ -231,17 +243,36 @@ class Replica:
         """
         if self._is_passive or self._paused:
             raise NotLeader
-        if self._applied >= index:
-            self._stats.reads += 1
-            return succeed(self._machine.query(query))
         token = self._reads.next_token()
         done = self._reads.add(token, query)
         self._reads.confirm(token, index)
+        self._answer_reads()
         return done
 
     def query(self, query: Any) -> Any:
-        """Answer from the local state, which may be old: for frozen shards and for status."""
+        """Answer from the local state, which may be old. The caller of a group's state machine is ``between_jobs``."""
         return self._machine.query(query)
+
+    def query_in_slices(self, query: Any) -> Work[Any]:
+        """Answer from the local state, as a part of the work for ``run``."""
+        return self._machine.query_in_slices(query)
+
+    def run(self, work: Work[T]) -> Deferred[T]:
+        """Do work on the local state, while no entry is applied.
+
+        Returns:
+            a Deferred with its result; fails with ReadAbandoned if the replica stops or its state is being replaced.
+        """
+        done: Deferred[T] = FastDeferred()
+        if self._paused:
+            done.errback(ReadAbandoned())
+        else:
+            self._queue.add(work, done)
+        return done
+
+    def between_jobs(self) -> Deferred[bool]:
+        """Fire with True at a moment at which the callbacks can use the local state; with False where ``run`` fails."""
+        return self.run(no_work(True)).addErrback(lambda _: False)
 
     def receive(self, body: bytes) -> None:
         """Process messages of a peer.
@@ -301,7 +332,8 @@ class Replica:
         """Stop this core when no ``Ready`` is being processed; ``start_epoch`` continues with another one."""
         # Not a pause: a snapshot may be complete meanwhile, and pauses the loop itself.
         await self._wait_until_idle()
-        self._end_epoch()
+        self._enter(Phase.BETWEEN_EPOCHS)
+        self._continue()
 
     async def leave_epoch(self) -> None:
         """As ``end_epoch``, but the next one may be long in coming: report that there is no leader."""
@@ -322,15 +354,20 @@ class Replica:
     # ── the loop ───────────────────────────────────────────────────────────────────────────────────
 
     def pause(self) -> Deferred[None]:
-        """Pause the loop, because the state is being replaced; fires when no ``Ready`` is being processed."""
+        """Pause the loop, because the state is being replaced; fires when nothing uses it any more."""
         assert not self._paused
         self._paused = True
-        return self._wait_until_idle()
+        return self._wait_until_idle().addCallback(self._wait_for_reads)
+
+    def _wait_for_reads(self, _: None) -> Deferred[None]:
+        ended: Deferred[None] = Deferred()
+        self._queue.add(no_work(None), ended)
+        return ended.addErrback(lambda _: Deferred())  # a stopped replica never becomes idle
 
     def _wait_until_idle(self) -> Deferred[None]:
         """Return a Deferred that fires when no ``Ready`` is being processed, and before the next one is."""
         idle: Deferred[None] = Deferred()
-        if self._ready is not None:
+        if self._ready is not None or self._is_applying:
             self._waiting_until_idle.append(idle)
         else:
             idle.callback(None)
@@ -343,20 +380,16 @@ class Replica:
         self.wake()
 
     def _run_loop(self) -> None:
-        enough = False
         try:
-            while self._takes_ready and not enough:
+            while self._takes_ready:
                 ready = self._core.ready()
                 if ready is None:
                     break
                 self._process(ready)
-                enough = _is_enough_for_a_turn(ready.committed)
         except Exception:
             self._fail(Failure())
         finally:
             self._next_run = None  # only now, so that nothing wakes the loop while it runs
-        if enough:
-            self.wake()
 
     def _process(self, ready: Ready) -> None:
         self._ready = ready
@@ -376,53 +409,82 @@ class Replica:
         if self.is_stopped:
             return
         self._messenger.send(ready.messages)
-        if ready.committed:
-            self._apply(ready.committed)
-            if self.has_epoch_ended:
-                self._core.advance(ready)
-                self._ready = None
-                self._end_epoch()
-                return
         for confirmed in ready.reads:
             self._reads.confirm(confirmed.token, confirmed.index)
-        for query, done in self._reads.take_ready(self._applied):
-            if not done.called:  # the answer to another one may have cancelled it
-                self._stats.reads += 1
-                done.callback(self._machine.query(query))
+        if ready.committed:
+            self._is_applying = True
+            self._core.apply_later()
+            self._queue.add(self._apply(ready.committed), FastDeferred())
+        elif ready.reads:
+            self._answer_reads()
+        if self._phase is Phase.STOPPED:
+            return
         self._core.advance(ready)
         self._ready = None
-        if ready.fetch is not None:
+        if ready.fetch is not None and not self.has_epoch_ended:
             self._listener.on_fetch_requested(ready.fetch)
-        self._report_idle()
+        self._continue()
+
+    def _continue(self) -> None:
+        """A ``Ready`` was saved, or its entries were applied."""
+        if self._ready is None and not self._is_applying:
+            if self.has_epoch_ended:
+                self._fail_waiting()
+            waiting, self._waiting_until_idle = self._waiting_until_idle, []
+            for idle in waiting:
+                idle.callback(None)
         self.wake()
 
-    def _report_idle(self) -> None:
-        waiting, self._waiting_until_idle = self._waiting_until_idle, []
-        for idle in waiting:
-            idle.callback(None)
+    def _answer_reads(self) -> None:
+        if self._phase is Phase.RUNNING:
+            for query, done in self._reads.take_ready(self._applied):
+                self._queue.add(self._answer(query, done), done)
 
-    def _apply(self, entries: tuple[Entry, ...]) -> None:
+    def _answer(self, query: Any, done: Deferred[Any]) -> Work[Any]:
+        if done.called:  # it was cancelled
+            return None
+        self._stats.reads += 1
+        yield STEP_WORK
+        try:
+            answer = yield from self._machine.query_in_slices(query)
+        except Exception:
+            self._fail(Failure())
+            return None
+        return answer
+
+    def _apply(self, entries: tuple[Entry, ...]) -> Work[None]:
         """Apply entries, then answer: after an exception none of them has been answered.
 
         What follows the end of an epoch is not applied: it belongs to a log that nobody continues.
         """
         begun, counts = self._clock.seconds(), self._stats
         settled = []
-        for entry in entries:
-            assert entry.index == self._applied + 1, "entries are applied without gaps"
-            replies = [self._machine.apply(entry.index, command) for command in entry.commands]
-            self._applied = entry.index
-            counts.applied += len(replies)
-            for place, reply in enumerate(replies):
-                if type(reply) is SetMembers:
-                    replies[place] = self._change_members(reply.members, entry)
-            settled.append((entry.index, entry.term, replies))
-            if self._phase is not Phase.RUNNING:
-                break
-        for index, term, replies in settled:
-            self._commands.settle(index, term, replies)
-        counts.applies.observe(self._clock.seconds() - begun)
-        self._listener.on_applied(entries[: len(settled)])
+        try:
+            for entry in entries:
+                assert entry.index == self._applied + 1, "entries are applied without gaps"
+                replies = []
+                for command in entry.commands:
+                    yield STEP_WORK + len(command)
+                    reply = yield from self._machine.apply_in_slices(entry.index, command)
+                    replies.append(reply)
+                self._applied = entry.index
+                counts.applied += len(replies)
+                for place, reply in enumerate(replies):
+                    if type(reply) is SetMembers:
+                        replies[place] = self._change_members(reply.members, entry)
+                settled.append((entry.index, entry.term, replies))
+                if self._phase is not Phase.RUNNING:
+                    break
+            self._core.finish_applying(entries[-1].index)
+            for index, term, replies in settled:
+                self._commands.settle(index, term, replies)
+            counts.applies.observe(self._clock.seconds() - begun)
+            self._listener.on_applied(entries[: len(settled)])
+            self._answer_reads()
+            self._is_applying = False
+            self._continue()
+        except Exception:
+            self._fail(Failure())
 
     def _change_members(self, proposed: Members, entry: Entry) -> Done:
         epoch = self.members.epoch
@@ -452,12 +514,6 @@ class Replica:
             has_all = all(peer.matched >= index for peer in self._core.status().peers if peer.active)
             if not has_all:
                 await deferLater(self._clock, LAST_ENTRY_SECONDS / 20)
-
-    def _end_epoch(self) -> None:
-        """Apply nothing more with this core."""
-        self._enter(Phase.BETWEEN_EPOCHS)
-        self._fail_waiting()
-        self._report_idle()
 
     # ── role, clock and errors ─────────────────────────────────────────────────────────────────────
 
@@ -500,8 +556,3 @@ class Replica:
             _log.failure("This replica stops", failure, event="replica_stopped", **self._log_fields)
         self.stop()
         self._listener.on_failed(failure)
-
-
-def _is_enough_for_a_turn(entries: tuple[Entry, ...]) -> bool:
-    """Whether these entries use up most of what may be applied in one reactor turn."""
-    return 2 * sum([len(command) for entry in entries for command in entry.commands]) >= APPLY_BYTES_MAX

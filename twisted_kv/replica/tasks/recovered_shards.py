@@ -112,7 +112,7 @@ class RecoveredShards:
         if not older:
             return self._with_new_numbers(task, PullAnswer("rows", (), task.cursor, True, True))
         rows = PullRows(task.shard, older, task.cursor, COPY_CHUNK_BYTES, True, level=FEATURE_LEVEL)
-        answer = self._machine.query(rows)
+        answer = self._machine.query(rows) if await self._replica.between_jobs() else None
         if not isinstance(answer, PullAnswer) or answer.state != "rows":
             raise NotReady
         return self._with_new_numbers(task, answer) if answer.last else answer

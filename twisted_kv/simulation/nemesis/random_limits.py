@@ -29,14 +29,16 @@ from twisted_kv.interfaces import INetwork
 from twisted_kv.replica.handlers import controller_handlers
 from twisted_kv.replica.handlers import watch_handlers as watch_polls
 from twisted_kv.replica.handlers.history_limits import DEFAULT_LIMITS, HistoryLimits
+from twisted_kv.replica.log import work_queue
 from twisted_kv.replica.tasks import reporter
 from twisted_kv.replica.tasks.consistency_check import NEVER
 from twisted_kv.simulation.world.world import between, one_of
-from twisted_kv.state_machine import sessions
+from twisted_kv.state_machine import large_dict, sessions
 from twisted_kv.state_machine.keys import history, key_table
 from twisted_kv.state_machine.move_commands import PULLS
 from twisted_kv.state_machine.sessions import RESULT_INLINE_BYTES
 from twisted_kv.state_machine.shards import shard
+from twisted_kv.state_machine.slices import SLICE_WORK, STEP_WORK
 from twisted_kv.storage import run_table
 from twisted_kv.transport import chunks
 from twisted_kv.transport.protocol import HELD_SECONDS, KV_WATCH, PEER_ROWS, ROWS_REQUEST, SHARD_PULL
@@ -62,6 +64,7 @@ class Knobs(msgspec.Struct, frozen=True):
         history_bytes: size of the changes that all members of a group keep of a shard.
         history_seconds: they are kept for this time after the last watch.
         report_seconds: a group reports its last committed entry so often; None: as in production.
+        slice_work: the work on a state machine after which its replica pauses.
     """
 
     settings: CoreSettings = CoreSettings()
@@ -76,6 +79,7 @@ class Knobs(msgspec.Struct, frozen=True):
     history_bytes: int = history.HISTORY_BYTES_MAX
     history_seconds: float = watch_polls.HISTORY_KEPT_SECONDS
     report_seconds: float | None = None
+    slice_work: int = SLICE_WORK
 
     @property
     def history_limits(self) -> HistoryLimits:
@@ -106,6 +110,7 @@ class Knobs(msgspec.Struct, frozen=True):
             stack.enter_context(patch.object(watch_polls, "HISTORY_KEPT_SECONDS", self.history_seconds))
             stack.enter_context(patch.object(watch_polls, "WATCH_HELD_SECONDS", WATCH_HELD_SECONDS))
             stack.enter_context(patch.dict(HELD_SECONDS, {KV_WATCH: WATCH_HELD_SECONDS}))
+            stack.enter_context(patch.object(work_queue, "SLICE_WORK", self.slice_work))
             if self.report_seconds is not None:
                 stack.enter_context(patch.object(reporter, "REPORT_SECONDS", 0.0))
                 stack.enter_context(
@@ -115,6 +120,7 @@ class Knobs(msgspec.Struct, frozen=True):
                 stack.enter_context(patch.object(run_table, "MERGED_ROWS", self.merged_rows))
                 stack.enter_context(patch.object(run_table, "MERGED_BYTES", 50 * self.merged_rows))
                 stack.enter_context(patch.object(key_table, "SPLIT_KEYS", self.merged_rows))
+                stack.enter_context(patch.object(large_dict, "LARGE_KEYS", self.merged_rows))
             yield
 
 
@@ -150,6 +156,7 @@ def draw_knobs(
         merged_rows=one_of(random, (2, 10, run_table.MERGED_ROWS)),
         history_bytes=one_of(random, (1_000, 10_000, history.HISTORY_BYTES_MAX, history.HISTORY_BYTES_MAX)),
         history_seconds=one_of(random, (0.5, watch_polls.HISTORY_KEPT_SECONDS, watch_polls.HISTORY_KEPT_SECONDS)),
+        slice_work=one_of(random, (STEP_WORK, 8 * STEP_WORK, SLICE_WORK)),
     )
     if knobs.chunk_bytes < ROWS_CHUNK_BYTES:
         # Else a moving shard would need thousands of chunks for its history alone.

@@ -10,7 +10,7 @@ from collections.abc import Callable, Iterable
 from functools import partial
 from typing import Final
 
-from twisted_kv.constants import ROWS_CHUNK_BYTES
+from twisted_kv.constants import OUTCOMES_CHARACTERS_MAX, ROWS_CHUNK_BYTES
 from twisted_kv.state_machine.commands import (
     FROM_NOW_ON,
     LOCKED,
@@ -49,6 +49,7 @@ from twisted_kv.state_machine.operations import OPERATION_NAMES, OPERATIONS
 from twisted_kv.state_machine.shards.migration import Pulling
 from twisted_kv.state_machine.shards.shard_table import ShardTable
 from twisted_kv.state_machine.shards.status import AccessDenied
+from twisted_kv.state_machine.slices import KEY_WORK, STEP_WORK, Work
 from twisted_kv.state_machine.transactions import (
     TRANSACT_SPANNING,
     TRANSACTION_VERBS,
@@ -60,6 +61,8 @@ from twisted_kv.state_machine.transactions import (
 from twisted_kv.state_machine.users import missing_right_text
 
 _DONE: Final = Done()
+_PUTS_AT_ONCE: Final = 100
+"""Plain puts are so short that a yield for each would slow them down."""
 _NEEDS_TO_READ: Final = {
     verb: f"read this key, and {OPERATION_NAMES[verb]} tells what it held"
     for verb, rules in OPERATIONS.items()
@@ -104,14 +107,14 @@ class ClientRequests:
         counts = {name: getattr(self, name) for name in ("writes", "reads", "transactions", "lease_changes")}
         return counts | {"two_phase_commits": self.spanning.begun, "aborts": self.spanning.aborted}
 
-    def write(self, command: Write) -> tuple[Outcome, ...]:
+    def write(self, command: Write) -> Work[tuple[Outcome, ...]]:
         """Execute the operations in order; those on shards of other groups are neither executed nor recorded."""
         configuration = self._group_state.applied.configuration
         shards, value_bytes_max = len(configuration.shards), configuration.value_bytes_max
         serving, caller, full = self._shard_table.serving, command.caller, self._group_state.full
         self.writes += len(command.operations)
         outcomes: list[Outcome] = []
-        denied = 0
+        denied = puts = 0
         shards_of_keys = shards_of([operation.key for operation in command.operations], shards)
         for operation, shard in zip(command.operations, shards_of_keys, strict=True):
             copy = serving.get(shard)
@@ -121,20 +124,26 @@ class ClientRequests:
                 continue
             if operation.verb == "p" and not caller and full is None and copy.contents.put_new(operation):
                 outcomes.append(_DONE)
+                puts += 1
+                if puts == _PUTS_AT_ONCE:
+                    yield puts * KEY_WORK
+                    puts = 0
                 continue
+            yield STEP_WORK
             if operation.verb in TRANSACTION_VERBS:
                 self.transactions += 1
             elif operation.verb == CHANGE_LEASE:
                 self.lease_changes += 1
             refused = self._check_rights(operation, caller) if caller else None
             if operation.verb == TRANSACT_SPANNING:
-                outcome = self.spanning.execute(operation, shard, refused, caller)
+                outcome = yield from self.spanning.execute(operation, shard, refused, caller)
             else:
-                outcome = copy.contents.execute(operation, value_bytes_max, refused, caller, full)
+                outcome = yield from copy.contents.execute(operation, value_bytes_max, refused, caller, full)
             denied += outcome is refused
             outcomes.append(outcome)
         if denied:
             self._on_event(AccessDenied(caller, "write", denied))
+        yield puts * KEY_WORK
         return tuple(outcomes)
 
     def wrong_group_outcomes(self, command: Write) -> tuple[WrongGroup, ...] | None:
@@ -164,13 +173,13 @@ class ClientRequests:
                 closed += copy.contents.sessions.close(number)
         return Done(closed)
 
-    def read(self, query: Read) -> tuple[Outcome, ...]:
-        """Return the value of each key."""
+    def read(self, query: Read) -> Work[tuple[Outcome, ...]]:
+        """Return the value of each key, or of the first ones if no answer can contain more."""
         shards, serving = len(self._group_state.applied.configuration.shards), self._shard_table.serving
         caller, users = query.caller, self._group_state.users
         self.reads += len(query.keys)
         outcomes: list[Outcome] = []
-        denied = 0
+        denied = size = 0
         for key, shard in zip(query.keys, shards_of(query.keys, shards), strict=True):
             copy = serving.get(shard)
             if copy is None:
@@ -183,9 +192,20 @@ class ClientRequests:
             else:
                 copy.contents.reads += 1
                 keys = copy.contents.keys
-                outcomes.append(Done(keys.entry(key) if query.entries else keys.get(key)))
+                if query.entries:
+                    entry = keys.entry(key)
+                    value = None if entry is None else entry.value
+                    outcomes.append(Done(entry))
+                else:
+                    value = keys.get(key)
+                    outcomes.append(Done(value))
+                if value is not None:
+                    size += len(value)
+                    if size > OUTCOMES_CHARACTERS_MAX:
+                        break
         if denied:
             self._on_event(AccessDenied(caller, "read", denied))
+        yield len(outcomes) * KEY_WORK + size
         return tuple(outcomes)
 
     def scan(self, query: Scan) -> Scanned | WrongGroup:
@@ -205,7 +225,7 @@ class ClientRequests:
         visible = None if users.has_all_rights(query.caller) else partial(users.may_read, query.caller)
         return read_range(query, self._shard_table, len(self._group_state.applied.configuration.shards), visible)
 
-    def read_steps(self, query: ReadSteps) -> Outcome:
+    def read_steps(self, query: ReadSteps) -> Work[Outcome]:
         """Execute a transaction that only reads."""
         configuration, users = self._group_state.applied.configuration, self._group_state.users
         shard = shard_of(query.key, len(configuration.shards))
@@ -217,11 +237,12 @@ class ClientRequests:
             self._on_event(AccessDenied(caller, "read", 1))
             return Refused("NotAuthorized", missing_right_text(caller, "read this key"))
         if query.is_spanning:
-            return self.spanning.read(transaction, caller)
+            return (yield from self.spanning.read(transaction, caller))
         locks = copy.contents.keys.locks
         if locks.rows and locks.blocks(footprint_of(transaction.parts()), is_read=True):
             return LOCKED
-        return execute_transaction(transaction, copy.contents.keys, configuration.value_bytes_max, caller).outcome
+        effect = yield from execute_transaction(transaction, copy.contents.keys, configuration.value_bytes_max, caller)
+        return effect.outcome
 
     def read_at(self, query: ReadAt) -> PageAt | WrongGroup | Refused:
         """Return keys of one shard in order, as they were at a revision."""
@@ -236,7 +257,7 @@ class ClientRequests:
             return LOCKED
         return read_at(query, copy.contents.keys)
 
-    def watch(self, query: ReadChanges) -> ChangesPage:
+    def watch(self, query: ReadChanges) -> Work[ChangesPage]:
         """Return the changes after some positions, up to about ROWS_CHUNK_BYTES, but at least one if there are any."""
         users = self._group_state.users
         is_visible = None if users.has_all_rights(query.caller) else partial(users.may_read, query.caller)
@@ -254,11 +275,11 @@ class ClientRequests:
             keys = copy.contents.keys
             if position.revision == FROM_NOW_ON:
                 position = ShardPosition(position.shard, keys.revision + 1)
-            elif _is_lost(query, keys.history.dropped_keys(position.revision), is_visible):
+            elif (yield from _is_lost(query, keys.history.dropped_keys(position.revision), is_visible)):
                 lost.append(position.shard)
                 continue
             if left > 0:
-                position, left = _read_changes(query, keys, position, left, is_visible, changes)
+                position, left = yield from _read_changes(query, keys, position, left, is_visible, changes)
             positions.append(position)
             revisions.append(keys.revision)
         return ChangesPage(tuple(changes), tuple(positions), tuple(lost), tuple(missing), tuple(revisions))
@@ -306,9 +327,13 @@ def _is_watched(query: ReadChanges, key: str, is_visible: Callable[[str], bool] 
     return is_visible is None or is_visible(key)
 
 
-def _is_lost(query: ReadChanges, dropped: Iterable[str] | None, is_visible: Callable[[str], bool] | None) -> bool:
+def _is_lost(query: ReadChanges, dropped: Iterable[str] | None, is_visible: Callable[[str], bool] | None) -> Work[bool]:
     """Return whether a watch may have missed changes, given the keys of those that were dropped."""
-    return dropped is None or any(_is_watched(query, key, is_visible) for key in dropped)
+    for key in dropped or ():
+        if _is_watched(query, key, is_visible):
+            return True
+        yield KEY_WORK
+    return dropped is None
 
 
 def _read_changes(
@@ -318,11 +343,12 @@ def _read_changes(
     bytes_left: int,
     is_visible: Callable[[str], bool] | None,
     changes: list[ShardChange],
-) -> tuple[ShardPosition, int]:
+) -> Work[tuple[ShardPosition, int]]:
     """Add the changes of a shard after a position; return the new position, and what is left of the page."""
     shard = position.shard
     for revision, change in keys.history.after(position.revision, position.key):
         key = change.key
+        yield KEY_WORK
         if not _is_watched(query, key, is_visible):
             continue
         if bytes_left <= 0:
@@ -330,7 +356,9 @@ def _read_changes(
         new = None if change.record is None else entry_of(key, change.record, None, change.lease)
         old = None if change.old is None else entry_of(key, change.old, None, change.old_lease)
         changes.append(ShardChange(shard, revision, key, new, old))
-        bytes_left -= len(key) + len(change.record or "") + len(change.old or "")
+        size = len(key) + len(change.record or "") + len(change.old or "")
+        bytes_left -= size
+        yield STEP_WORK + size
         position = ShardPosition(shard, revision, key)
     present = ShardPosition(shard, keys.revision + 1)
     # A deposed leader can be behind.

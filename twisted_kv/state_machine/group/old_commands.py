@@ -30,6 +30,7 @@ from twisted_kv.state_machine.rows import BEGINNING, COPY_BITS, NOT_STARTED, Bat
 from twisted_kv.state_machine.runs import Run, decode_run
 from twisted_kv.state_machine.shards.migration import Handing, Leaving, Pulling
 from twisted_kv.state_machine.shards.shard_table import HeldShard, ShardTable
+from twisted_kv.state_machine.slices import Work, finish
 
 OLD_MARK: Final = b"\0"
 """An old command has this in place of its format version (codec)."""
@@ -142,7 +143,7 @@ class OldGroupCommands:
     """Applies old commands to the state of a group.
 
     Args:
-        handlers: type of a command → its handler in the present format.
+        execute: applies a command of the present format.
     """
 
     def __init__(
@@ -150,16 +151,13 @@ class OldGroupCommands:
         shard_table: ShardTable,
         group_state: GroupState,
         moves: ShardMoves,
-        handlers: Mapping[type, Callable[[Any], Any]],
+        execute: Callable[[Any], Work[Any]],
     ) -> None:
         self._shard_table = shard_table
         self._group_state = group_state
         self._moves = moves
-        self._handlers: Mapping[type, Callable[[Any], Any]] = {
-            **handlers,
-            OldInstall: self._install,
-            RaiseLevel: self._raise_level,
-        }
+        self._execute = execute
+        self._handlers: Mapping[type, Callable[[Any], Any]] = {OldInstall: self._install, RaiseLevel: self._raise_level}
 
     def apply(self, command: bytes) -> Any:
         """Apply an old command, and return its result.
@@ -167,7 +165,8 @@ class OldGroupCommands:
         The old versions numbered the changes of moving copies in another way, so no change log is kept.
         """
         value = decode_old(command)
-        result = self._handlers[type(value)](value)
+        handler = self._handlers.get(type(value))
+        result = finish(self._execute(value)) if handler is None else handler(value)
         if isinstance(value, Write):
             self._after_write([operation.key for operation in value.operations])
             return result
@@ -201,7 +200,7 @@ class OldGroupCommands:
         for copy in self._shard_table:
             keys, phase = copy.contents.keys, copy.state
             if isinstance(phase, Pulling) and phase.cursor.since == _WITHOUT_REVISIONS:
-                copy.contents.discard_received()
+                finish(copy.contents.discard_received())
                 copy.set_state(copy.num, Pulling(phase.source, phase.endpoints, phase.chunk + 1))
             if not counted and not isinstance(phase, Leaving):
                 is_moved = isinstance(phase, Handing) or state.applied.configuration.sources[copy.shard] is not None
@@ -218,7 +217,7 @@ class OldGroupCommands:
         facts = (command.cursor.converted(), command.level, command.last, command.total_bytes)
         install = Install(command.shard, command.num, command.chunk, (), *facts)
         batches = self._converted(copy, chain(batches_of(command.rows), map(decode_run, command.runs)))
-        if self._moves.install(install, batches) == APPLIED and command.last:
+        if finish(self._moves.install(install, batches)) == APPLIED and command.last:
             _renumber(copy, levels.old_facts.get(first_fact(copy.shard), first_revision(copy.rows_num)))
             levels.set_old_fact(first_fact(copy.shard), 0)
 

@@ -45,6 +45,7 @@ from twisted_kv.state_machine.group.old_commands import OLD_MARK, OldGroupComman
 from twisted_kv.state_machine.group.shard_moves import APPLIED, IGNORED, ShardMoves, refuse_cluster
 from twisted_kv.state_machine.keys.history import History
 from twisted_kv.state_machine.keys.key_table import KEY_SPACE
+from twisted_kv.state_machine.large_dict import free_some
 from twisted_kv.state_machine.leader_tasks import Task
 from twisted_kv.state_machine.members import RECOVERIES_SPACE, Recoveries
 from twisted_kv.state_machine.move_commands import Drop, Dropped, Freeze, Install, PullAnswer, PullRows
@@ -63,6 +64,7 @@ from twisted_kv.state_machine.shards.status import (
     shard_stats,
     shard_statuses,
 )
+from twisted_kv.state_machine.slices import Work, done, finish
 from twisted_kv.state_machine.users import Users
 
 NO_REVISION: Final = -1
@@ -92,36 +94,36 @@ class GroupMachine:
         self._moves = ShardMoves(gid, self._shard_table, self._group_state, on_event)
         self.content_hashes = ContentHashes(self._shard_table)
         self.spanning = self._client_requests.spanning
-        self._commands: Mapping[type, Callable[[Any], Any]] = {
+        # Type of a command or a query → its handler: those that work in slices, and those that are always short.
+        self._long_handlers: Mapping[type, Callable[[Any], Work[Any]]] = {
             Write: self._client_requests.write,
+            Install: self._moves.install,
+            AdvanceClock: self._advance_clock,
+            CommitSteps: self.spanning.take_steps,
+            Read: self._client_requests.read,
+            ReadSteps: self._client_requests.read_steps,
+            ReadChanges: self._client_requests.watch,
+        }
+        self._short_handlers: Mapping[type, Callable[[Any], Any]] = {
             Open: self._client_requests.open,
             Configure: self._moves.configure,
-            Install: self._moves.install,
             Freeze: self._moves.freeze,
             Drop: self._moves.drop,
             Dropped: self._moves.dropped,
             AdoptUsers: self._adopt_users,
             AdoptControllers: self._adopt_controllers,
             CloseSessions: self._client_requests.close,
-            AdvanceClock: self._advance_clock,
             KeepHistory: self._keep_history,
             RaiseRevisions: self._raise_revisions,
             SetMembers: self._set_members,
             RaiseLevel: self._raise_level,
-            CommitSteps: self.spanning.take_steps,
             SetFull: self._set_full,
-        }
-        self._old_commands = OldGroupCommands(self._shard_table, self._group_state, self._moves, self._commands)
-        self._queries: Mapping[type, Callable[[Any], Any]] = {
-            Read: self._client_requests.read,
             ReadRange: self._client_requests.read_range,
-            ReadSteps: self._client_requests.read_steps,
             ReadAt: self._client_requests.read_at,
             Scan: self._client_requests.scan,
-            ReadChanges: self._client_requests.watch,
             PullRows: self._moves.export_rows,
-            CommitSteps: self.spanning.take_steps,
         }
+        self._old_commands = OldGroupCommands(self._shard_table, self._group_state, self._moves, self._handle)
         self.clear()
 
     # ── IStateMachine ──────────────────────────────────────────────────────────────────────────────
@@ -137,23 +139,33 @@ class GroupMachine:
         Raises:
             Malformed: this is not a group command. Request handlers check this before, so it means a bug or damage.
         """
+        return finish(self.apply_in_slices(index, command))
+
+    def apply_in_slices(self, index: int, command: bytes) -> Work[Any]:
         if self.content_hashes.requests:
             self.content_hashes.before_apply(index)
         levels = self._group_state.levels
         if command.startswith(OLD_MARK):
-            return IGNORED if levels.has_begun else self._old_commands.apply(command)
+            return done(IGNORED if levels.has_begun else self._old_commands.apply(command))
         value = GROUP_COMMANDS.decode(command)
         if not levels.has_begun:
             levels.begin()
-        return self._commands[type(value)](value)
+        return self._handle(value)
 
     def query(
         self, query: Read | Scan | ReadRange | ReadSteps | ReadAt | ReadChanges | PullRows | CommitSteps
     ) -> tuple[Outcome, ...] | Outcome | Scanned | RangePage | PageAt | ChangesPage | PullAnswer:
         """Answer a query from the applied state. The classes of the queries describe their results."""
         answer: tuple[Outcome, ...] | Outcome | Scanned | RangePage | PageAt | ChangesPage | PullAnswer
-        answer = self._queries[type(query)](query)
+        answer = finish(self._handle(query))
         return answer
+
+    def query_in_slices(self, query: Any) -> Work[Any]:
+        return self._handle(query)
+
+    def _handle(self, value: Any) -> Work[Any]:
+        handler = self._long_handlers.get(type(value))
+        return done(self._short_handlers[type(value)](value)) if handler is None else handler(value)
 
     def tasks(self) -> Sequence[Task]:
         """Return what the leader has to do (state_machine/group/shard_moves)."""
@@ -194,6 +206,7 @@ class GroupMachine:
         self._moves.forget_tasks()
 
     def free_memory(self) -> None:
+        free_some()
         self._shard_table.free_memory()
         self.content_hashes.on_tick()
 
@@ -386,12 +399,12 @@ class GroupMachine:
         self._group_state.set_controllers(Controllers(command.num, command.endpoints))
         return APPLIED
 
-    def _advance_clock(self, command: AdvanceClock) -> Done:
+    def _advance_clock(self, command: AdvanceClock) -> Work[Done]:
         if command.since != self._group_state.clock:
             return IGNORED
         self._group_state.advance_clock(command.now)
         for _, copy in sorted(self._shard_table.serving.items()):
-            copy.contents.advance_clock(command.now)
+            yield from copy.contents.advance_clock(command.now)
         return APPLIED
 
     def _keep_history(self, command: KeepHistory) -> Done:

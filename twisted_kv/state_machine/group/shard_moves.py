@@ -52,6 +52,7 @@ from twisted_kv.state_machine.shards.migration import (
 )
 from twisted_kv.state_machine.shards.shard_table import HeldShard, ShardTable
 from twisted_kv.state_machine.shards.status import AccessDenied, ConfigurationApplied, PhaseChanged, phase_events
+from twisted_kv.state_machine.slices import KEY_WORK, Work
 
 APPLIED: Final = Done(True)
 IGNORED: Final = Done(False)
@@ -174,17 +175,21 @@ class ShardMoves:
 
     # ── moving shards ──────────────────────────────────────────────────────────────────────────────
 
-    def install(self, command: Install, batches: Iterable[Batch] | None = None) -> Done:
+    def install(self, command: Install, batches: Iterable[Batch] | None = None) -> Work[Done]:
         """Store a chunk of a shard that another group hands over. ``batches``: in place of its runs."""
         copy = self._shard_table.find(command.shard, command.num)
         if copy is None or not isinstance(copy.state, Pulling):
             return IGNORED
         pulling = copy.state
         arrived = ChunkReceived(command.chunk, command.cursor, command.level, command.total_bytes)
-        if not self._apply_event(copy, LastChunkReceived(command.chunk) if command.last else arrived):
+        event = LastChunkReceived(command.chunk) if command.last else arrived
+        if next_state(pulling, event) is pulling:
             return IGNORED
         if command.cursor.begins_again_after(pulling.cursor):
-            copy.contents.discard_received()
+            yield from copy.contents.discard_received()
+        yield sum([run.row_count for run in command.runs]) * KEY_WORK
+        # No pause from here on: the leader acts on the transactions of every shard that is served.
+        self._apply_event(copy, event)
         copy.contents.install(map(decode_run, command.runs) if batches is None else batches)
         if command.last:
             copy.contents.finish_install()

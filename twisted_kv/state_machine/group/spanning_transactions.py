@@ -6,7 +6,7 @@ which step comes next (replica/tasks/coordinator).
 
 from __future__ import annotations
 
-from collections.abc import Callable, Collection, Iterable, Iterator, Mapping
+from collections.abc import Callable, Collection, Iterable, Iterator, Mapping, MutableMapping
 from typing import Any, Final
 
 from msgspec.structs import replace
@@ -33,13 +33,17 @@ from twisted_kv.state_machine.commit_commands import (
 )
 from twisted_kv.state_machine.group.group_state import GroupState
 from twisted_kv.state_machine.key_shards import shard_of
-from twisted_kv.state_machine.keys.footprints import Footprint, footprint_of
+from twisted_kv.state_machine.keys.footprints import Footprint, FootprintSet, footprint_of
 from twisted_kv.state_machine.keys.key_table import KeyTable
+from twisted_kv.state_machine.keys.leases import End
 from twisted_kv.state_machine.keys.transaction_execution import Effect, execute_spanning, try_part
+from twisted_kv.state_machine.large_dict import with_room
+from twisted_kv.state_machine.rows import Value
 from twisted_kv.state_machine.sessions import request_digest
 from twisted_kv.state_machine.shards.migration import Pulling
 from twisted_kv.state_machine.shards.shard import TOO_MANY_RESULTS, Shard
 from twisted_kv.state_machine.shards.shard_table import ShardTable
+from twisted_kv.state_machine.slices import KEY_WORK, STEP_WORK, Work, done
 from twisted_kv.state_machine.transactions import TRANSACTIONS, Transaction
 
 OPEN_MAX = 256
@@ -65,19 +69,19 @@ class SpanningTransactions:
         self._shard_table = shard_table
         self._group_state = group_state
         self._not_served = wrong_group
-        self._steps: Mapping[type, Callable[[Any], Outcome]] = {
+        self._steps: Mapping[type, Callable[[Any], Work[Outcome]]] = {
             LockPart: self._lock,
             FinishPart: self._finish,
             Decide: self._decide,
-            Forget: self._forget,
-            AskHome: self.answer,
+            Forget: lambda step: done(self._forget(step)),
+            AskHome: lambda step: done(self.answer(step)),
         }
         self.begun = self.aborted = self.locked = 0
         self.changed: list[TransactionId] = []
 
     # ── requests of clients ────────────────────────────────────────────────────────────────────────
 
-    def execute(self, operation: Operation, shard: int, refused: Refused | None, caller: str) -> Outcome:
+    def execute(self, operation: Operation, shard: int, refused: Refused | None, caller: str) -> Work[Outcome]:
         """Execute or begin a transaction whose home is served here. Arguments as for ``Shard.execute``.
 
         The session and the row are checked before the grouping of the shards, which may have changed since the first
@@ -106,23 +110,24 @@ class SpanningTransactions:
             return UNDECIDED
         if _is_blocked(transaction, tables):
             return LOCKED
-        effect = execute_spanning(transaction, tables, self._value_bytes_max, caller)
+        effect = yield from execute_spanning(transaction, tables, self._value_bytes_max, caller)
         if refusal := self._refuse_growth(transaction, effect, tables):
             effect = Effect({}, {}, refusal)
         if type(effect.outcome) is Done and not home.sessions.has_room_for(id_[1], len(effect.outcome.value)):
             return TOO_MANY_RESULTS
-        self._store(effect)
+        yield from self._store(effect)
         home.sessions.record(operation.session, operation.sequence, digest, effect.outcome)
         return effect.outcome
 
-    def read(self, transaction: Transaction, caller: str) -> Outcome:
+    def read(self, transaction: Transaction, caller: str) -> Work[Outcome]:
         """Execute a transaction that only reads, if the group serves all its shards."""
         tables = self._tables_of(transaction)
         if isinstance(tables, WrongGroup):
             return tables
         if _is_blocked(transaction, tables, is_read=True):
             return LOCKED
-        return execute_spanning(transaction, tables, self._value_bytes_max, caller).outcome
+        effect = yield from execute_spanning(transaction, tables, self._value_bytes_max, caller)
+        return effect.outcome
 
     def read_decisions(self, query: ReadDecisions) -> tuple[Outcome, ...]:
         """Return the results of transactions. A stored result is final, so this needs no quorum."""
@@ -138,11 +143,16 @@ class SpanningTransactions:
 
     # ── steps of two-phase commit ──────────────────────────────────────────────────────────────────
 
-    def take_steps(self, command: CommitSteps) -> tuple[Outcome, ...]:
+    def take_steps(self, command: CommitSteps) -> Work[tuple[Outcome, ...]]:
         """Return the outcome of each step. AskHome changes nothing, so it can be a query."""
-        return tuple([self._steps[type(step)](step) for step in command.steps])
+        outcomes = []
+        for step in command.steps:
+            yield STEP_WORK
+            outcome = yield from self._steps[type(step)](step)
+            outcomes.append(outcome)
+        return tuple(outcomes)
 
-    def _lock(self, step: LockPart) -> Outcome:
+    def _lock(self, step: LockPart) -> Work[Outcome]:
         whole = TRANSACTIONS.decode(step.part)
         by_shard = self._by_shard([each.key for each in whole.when + whole.then + whole.otherwise])
         locks: list[tuple[KeyTable, LockedPart]] = []
@@ -155,16 +165,20 @@ class SpanningTransactions:
                 continue
             part = whole if len(by_shard) == 1 else whole.select({*names})
             footprint = footprint_of(part.when + part.then + part.otherwise)
-            if not _can_lock(keys, footprint):
+            yield len(names) * STEP_WORK
+            if keys.locks.blocks(footprint):
+                return LOCKED
+            leases = yield from _leases_of(keys, footprint)
+            if keys.locks.blocks(Footprint(leases)):
                 return LOCKED
             encoded = step.part if part is whole else TRANSACTIONS.encode(part)
-            locks.append((keys, LockedPart(keys.revision, encoded, step.caller, _leases_of(keys, footprint))))
+            locks.append((keys, LockedPart(keys.revision, encoded, step.caller, leases)))
         for keys, lock in locks:
             keys.locks.set(step.id, lock)
         self.locked += len(locks)
         return _DONE
 
-    def vote(self, step: LockPart, part: Transaction, shards: Iterable[int]) -> Outcome | None:
+    def vote(self, step: LockPart, part: Transaction, shards: Iterable[int]) -> Work[Outcome | None]:
         """Return Done(encoded Vote) for a part in these shards, or WrongGroup; None if a lock is missing.
 
         Locked keys do not change, so only the leader computes the vote, at any time after the lock was taken.
@@ -178,11 +192,12 @@ class SpanningTransactions:
             if lock is None:
                 return None
             tokens.append((shard, lock.token))
-        holds, *results = try_part(part, tables, self._value_bytes_max, step.caller)
+        holds, then, otherwise = yield from try_part(part, tables, self._value_bytes_max, step.caller)
+        results = [then, otherwise]
         if self._group_state.full is not None:  # a part is refused now or never: a decided transaction must finish
             for place, steps in enumerate((part.then, part.otherwise)):
                 branch = Transaction((), steps)
-                effect = execute_spanning(branch, tables, self._value_bytes_max, step.caller)
+                effect = yield from execute_spanning(branch, tables, self._value_bytes_max, step.caller)
                 if refusal := self._refuse_growth(branch, effect, tables):
                     results[place] = BranchResults((), refusal)
         return Done(VOTES.encode(Vote(tuple(tokens), holds, *results)))
@@ -195,7 +210,7 @@ class SpanningTransactions:
             return None
         return full.refusal
 
-    def _decide(self, step: Decide) -> Outcome:
+    def _decide(self, step: Decide) -> Work[Outcome]:
         home = self._served(step.id[0])
         if home is None:
             return self._wrong_group(step.id[0])
@@ -203,17 +218,17 @@ class SpanningTransactions:
         if type(row) is not Begun:
             return Done(False)
         home.sessions.record_if_awaited(step.id[1], step.id[2], row.digest, step.refusal or Done(step.result))
-        left = self._finish_served(step.id, step.tokens, step.branch)
+        left = yield from self._finish_served(step.id, step.tokens, step.branch)
         home.keys.homed.set(step.id, Decided(left, step.branch) if left else None)
         self.changed.append(step.id)
         self.aborted += step.refusal is not None and step.refusal.error == ABORTED
         return Done(True)
 
-    def _finish(self, step: FinishPart) -> Outcome:
-        left = self._finish_served(step.id, step.tokens, step.branch)
+    def _finish(self, step: FinishPart) -> Work[Outcome]:
+        left = yield from self._finish_served(step.id, step.tokens, step.branch)
         return self._wrong_group(left[0][0]) if left else _DONE
 
-    def _finish_served(self, id_: TransactionId, tokens: Tokens, branch: Branch) -> Tokens:
+    def _finish_served(self, id_: TransactionId, tokens: Tokens, branch: Branch) -> Work[Tokens]:
         """Finish the locks with these tokens; return the tokens of the shards that are not served here."""
         left = []
         for shard, token in tokens:
@@ -221,7 +236,7 @@ class SpanningTransactions:
             if contents is None:
                 left.append((shard, token))
             elif (lock := contents.keys.locks.rows.get(id_)) is not None and lock.token == token:
-                contents.finish(id_, branch, self._value_bytes_max)
+                yield from contents.finish(id_, branch, self._value_bytes_max)
         return tuple(left)
 
     def _forget(self, step: Forget) -> Outcome:
@@ -325,12 +340,24 @@ class SpanningTransactions:
             tables[part.key] = serving[shard].contents.keys
         return tables
 
-    def _store(self, effect: Effect) -> None:
+    def _store(self, effect: Effect) -> Work[None]:
         """Store the changes of several shards, each with one revision."""
-        changed, ends = effect.changed, effect.ends
-        for shard, names in self._by_shard(changed).items():
-            contents = self._shard_table.serving[shard].contents
-            contents.change_keys({key: changed[key] for key in names}, {key: ends[key] for key in names if key in ends})
+        count = len(self._group_state.applied.configuration.shards)
+        changed: dict[int, MutableMapping[str, Value | None]] = {}
+        ends: dict[int, MutableMapping[str, End]] = {}
+        for key, record in effect.changed.items():
+            shard = shard_of(key, count)
+            if shard not in changed:
+                changed[shard], ends[shard] = {}, {}
+            if type(changed[shard]) is dict:
+                more = len(changed[shard])
+                changed[shard], ends[shard] = with_room(changed[shard], more), with_room(ends[shard], more)
+            changed[shard][key] = record
+            if key in effect.ends:
+                ends[shard][key] = effect.ends[key]
+            yield 2 * KEY_WORK
+        for shard, records in changed.items():
+            yield from self._shard_table.serving[shard].contents.change_keys(records, ends[shard])
 
 
 def _is_blocked(transaction: Transaction, tables: Mapping[str, KeyTable], is_read: bool = False) -> bool:
@@ -342,12 +369,24 @@ def _is_blocked(transaction: Transaction, tables: Mapping[str, KeyTable], is_rea
 
 
 def _can_lock(keys: KeyTable, footprint: Footprint) -> bool:
-    locks = keys.locks
-    return not locks.rows or not (locks.blocks(footprint) or locks.blocks(Footprint(_leases_of(keys, footprint))))
+    """Return what ``_lock`` would find, without visiting the keys of a range, which may be very many."""
+    locks, expiries = keys.locks, keys.expiries
+    if not locks.rows:
+        return True
+    named = [expiries.lease_of(name) for name in footprint.names if isinstance(name, str)]
+    if locks.blocks(footprint) or locks.blocks(Footprint(named)):
+        return False
+    if not footprint.ranges:
+        return True
+    ranges = FootprintSet()
+    ranges.add(Footprint((), footprint.ranges))
+    leases = {name for id_ in locks.rows for name in locks.part_of(id_)[1].names if isinstance(name, int)}
+    return not any(key in ranges for lease in leases for key in expiries.keys_of(lease))
 
 
-def _leases_of(keys: KeyTable, footprint: Footprint) -> tuple[int, ...]:
+def _leases_of(keys: KeyTable, footprint: Footprint) -> Work[tuple[int, ...]]:
     """Return the leases of the keys of a part: to end one of them would delete a locked key."""
     if not keys.leases.entries:
         return ()
-    return tuple(sorted({keys.expiries.lease_of(key) for key in keys.keys_in(footprint)} - {0}))
+    leases = yield from keys.find_in(footprint, keys.expiries.lease_of)
+    return tuple(sorted(set(leases)))

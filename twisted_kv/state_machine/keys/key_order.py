@@ -1,7 +1,7 @@
 """Keys in ascending order, for scans: those of one shard copy, or of all that a group serves.
 
 The order is made when it is first needed. Sorting a million keys takes seconds, so both that and later changes are
-carried out in steps. A change only names a key; whether the key exists is looked up when the change is carried out. So
+carried out in slices. A change only names a key; whether the key exists is looked up when the change is carried out. So
 changes may be named repeatedly and in any order, also those of shards that leave and return meanwhile.
 """
 
@@ -13,12 +13,14 @@ from typing import Final
 
 from sortedcontainers import SortedList
 
+from twisted_kv.state_machine.large_dict import discard
 from twisted_kv.state_machine.rows import merge_names, sort_names
+from twisted_kv.state_machine.slices import KEY_WORK, SLICE_WORK, STEP_WORK, Work, finish
 
 RUN_KEYS: Final = 20_000
-"""Keys of one run, which are sorted in one reactor turn. Sorted runs are then merged."""
-STEP_KEYS: Final = 4000
-"""Keys that are merged, or changes that are carried out, in one reactor turn."""
+"""Keys of one run, which are sorted at once. Sorted runs are then merged."""
+STEP_KEYS: Final = 1000
+"""Keys that are merged at once."""
 FROZEN_KEYS: Final = 200_000
 """After each so many keys, an order is excluded from garbage collections, which would visit a million keys for 0.1 s.
 It is still freed when nobody refers to it."""
@@ -61,19 +63,27 @@ class KeyOrder:
         if not self.is_outdated:
             self._changed += keys
 
+    def sort(self) -> Work[None]:
+        """Sort all keys. Others may continue this work, and keys may change, whenever it pauses."""
+        # Not ``yield from``, which would close the shared generator together with this one.
+        while (amount := next(self._sorting, None)) is not None:
+            yield amount
+        while self._changed:
+            self._carry_out(self._changed.pop())
+            yield STEP_WORK
+
     def advance(self) -> bool:
-        """Sort some more keys; return whether all are sorted."""
-        if not next(self._sorting, True):
-            return False
-        if self._changed:
-            self._carry_out(self._changed[-STEP_KEYS:])
-            del self._changed[-STEP_KEYS:]
-        return not self._changed
+        """Do one slice of ``sort``; return whether all keys are sorted."""
+        left = SLICE_WORK
+        for amount in self.sort():
+            left -= amount
+            if left <= 0:
+                return False
+        return True
 
     def count(self, start: str, end: str | None) -> int:
         """Return the number of keys from ``start`` on and before ``end``."""
-        while not self.advance():
-            pass
+        finish(self.sort())
         last: int = len(self._sorted) if end is None else self._sorted.bisect_left(end)
         return max(0, last - int(self._sorted.bisect_left(start)))
 
@@ -82,44 +92,36 @@ class KeyOrder:
 
         Sorts what is left to sort. The keys must not change during the iteration.
         """
-        while not self.advance():
-            pass
+        finish(self.sort())
         found: Iterator[str] = self._sorted.irange(start, end, (True, False), reverse)
         return found
 
-    def _sort(self, tables: Iterable[Iterable[str]]) -> Iterator[bool]:
-        """Sort the keys of these tables; yields False after each step but the last one."""
+    def _sort(self, tables: Iterable[Iterable[str]]) -> Iterator[int]:
+        """Sort the keys of these tables."""
         runs: list[tuple[str, ...]] = []
         # A key that is created or deleted before its table is read is also among the changes.
         for run in sort_names(tables, RUN_KEYS):
             runs.append(run)
-            if len(run) == RUN_KEYS:
-                yield False
-        if len(runs) == 1:
-            self._sorted.update(runs[0])
-            return
+            yield len(run) * KEY_WORK // 2
         frozen = 0
         for names in merge_names(runs, STEP_KEYS):
-            yield False
             self._sorted.update(names)
             if len(self._sorted) // FROZEN_KEYS > frozen:
                 frozen += 1
                 gc.freeze()
-        # To free the memory of all runs at once would take long, too.
-        while runs:
-            yield False
-            runs.pop()
+            yield len(names) * 2 * KEY_WORK
+        if len(runs) > 1:
+            discard(runs)
 
-    def _carry_out(self, changed: list[str]) -> None:
-        present, exists = self._sorted, self._exists
-        for key in changed:
-            if not exists(key):
-                present.discard(key)
-            elif key not in present:
-                present.add(key)
+    def _carry_out(self, key: str) -> None:
+        if not self._exists(key):
+            self._sorted.discard(key)
+        elif key not in self._sorted:
+            self._sorted.add(key)
 
     def _limit_changes(self, more: int) -> None:
         changed = len(self._changed) + more
         if changed > CHANGES_MIN and changed * CHANGED_SHARE > max(self._first_size, len(self._sorted)):
             self.is_outdated = True
+            discard([*self._sorted._lists, self._changed])
             self._sorted, self._sorting, self._changed = SortedList(), iter(()), []

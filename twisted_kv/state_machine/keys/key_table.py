@@ -7,8 +7,9 @@ Every change gets the next number of the shard, its *revision*, which is stored 
 from __future__ import annotations
 
 import zlib
-from collections.abc import Callable, Iterable, Iterator, Mapping
-from typing import Any, Final, Protocol
+from collections.abc import Callable, Iterable, Iterator, Mapping, MutableMapping
+from itertools import chain
+from typing import Any, Final, Protocol, TypeVar
 
 from twisted_kv.entry import Entry
 from twisted_kv.state_machine.keys.creation_order import CreationOrders
@@ -26,9 +27,11 @@ from twisted_kv.state_machine.keys.records import (
     value_in,
     value_size,
 )
+from twisted_kv.state_machine.large_dict import with_room
 from twisted_kv.state_machine.operations import size_of, total_size
 from twisted_kv.state_machine.parted_dict import PartedDict, UnchangedRows
 from twisted_kv.state_machine.rows import Value
+from twisted_kv.state_machine.slices import KEY_WORK, Work, ascending
 
 KEY_SPACE: Final = "key"
 """Space of the rows with records."""
@@ -40,9 +43,9 @@ REVISION_ROW: Final = "current"
 SPLIT_KEYS = 20_000
 """A table is stored in parts from some size between the half of this and this. All shards grow equally fast, and
 would otherwise be split at the same moment. No constant: in some simulated runs it is small."""
-SORT_STEPS: Final = 16
-"""How far keys are sorted for one read of a range; each step takes some milliseconds."""
 NO_END: Final = End()
+
+T = TypeVar("T")
 
 
 class StoredTable(Protocol):
@@ -122,7 +125,7 @@ class KeyTable:
             LOCK_SPACE: self.locks,
             HOME_SPACE: self.homed,
         }
-        self._changed_records: dict[str, Value | None] = {}
+        self._changed_records: MutableMapping[str, Value | None] = {}
         self._order: KeyOrder | None = None
         self._split_keys = 0
         self.group_order: KeyOrder | None = None
@@ -169,11 +172,12 @@ class KeyTable:
         records = self.records.part(key)
         old = records.get(key)
         record = None if value is None else next_record(old, value, self.revision + 1)
-        if self.history.is_kept or self.expiries.entries:
-            self.store_all({key: record}, {} if keeps_ttl else {key: NO_END})
-        else:  # the rest of it has nothing to do
-            self.revision += 1
-            self._replace(records, key, old, record)
+        self.revision += 1
+        if self.history.is_kept:
+            self.history.add(self.revision, self._changed_keys(key, record, {} if keeps_ttl else {key: NO_END}))
+        self._replace(records, key, old, record)
+        if self.expiries.entries and not keeps_ttl:
+            self.expiries.set(key, 0)
 
     def store(self, key: str, record: Value | None) -> None:
         """Store a record, or delete a key (None). ``revision`` must be that of the record already."""
@@ -197,22 +201,32 @@ class KeyTable:
                 self.group_order.record(key)
             self._split_if_large()
 
-    def store_all(self, changed: Mapping[str, Value | None], ends: Mapping[str, End]) -> None:
+    def store_all(self, changed: Mapping[str, Value | None], ends: Mapping[str, End]) -> Work[None]:
         """Store the records of a transaction, which all have the next revision; None deletes a key.
 
         ``ends``: of the keys whose end changes.
         """
-        self.revision += 1
         if self.history.is_kept:
-            changes = [self._changed_key(key, record, ends) for key, record in sorted(changed.items())]
-            # A key that was created and deleted by one transaction has not changed.
-            seen = [change for change in changes if change.record is not None or change.old is not None]
-            self.history.add(self.revision, tuple(seen))
+            changes: list[ChangedKey] = []
+            names = yield from ascending(changed)
+            for key in names:
+                changes += self._changed_keys(key, changed[key], ends)
+                yield 2 * KEY_WORK
+            self.history.add(self.revision + 1, tuple(changes))
+        self.revision += 1
+        self.expect_changes(len(changed))
         for key, record in changed.items():
+            before = self.bytes
             self.store(key, record)
+            yield 2 * KEY_WORK + abs(self.bytes - before)
         for key, end in ends.items():
             if end is not NO_END or self.expiries.entries:
                 self.expiries.set(key, end.ttl_ms, end.lease)
+            yield KEY_WORK
+
+    def expect_changes(self, count: int) -> None:
+        """Make room for the rows of so many changed keys."""
+        self._changed_records = with_room(self._changed_records, count)
 
     def start_history(self) -> int:
         """Record the changes from now on; return the first recorded revision.
@@ -225,9 +239,12 @@ class KeyTable:
         self.revision = first
         return first
 
-    def _changed_key(self, key: str, record: Value | None, ends: Mapping[str, End]) -> ChangedKey:
-        old_lease = self.expiries.lease_of(key)
-        return ChangedKey(key, record, ends[key].lease if key in ends else old_lease, self.record(key), old_lease)
+    def _changed_keys(self, key: str, record: Value | None, ends: Mapping[str, End]) -> tuple[ChangedKey, ...]:
+        """Return the change of a key for the history; none if one transaction has created and deleted it."""
+        old, old_lease = self.record(key), self.expiries.lease_of(key)
+        if record is None and old is None:
+            return ()
+        return (ChangedKey(key, record, ends[key].lease if key in ends else old_lease, old, old_lease),)
 
     def _split_if_large(self) -> None:
         parts = self.records.parts
@@ -259,12 +276,12 @@ class KeyTable:
             self._changed_records.update(rows)
         self.load(space, rows)
 
-    def take_changes(self) -> dict[str, dict[str, Value | None]]:
+    def take_changes(self) -> dict[str, Any]:
         """Return the rows that changed since the last call, as space → name → value; None: deleted.
 
         The maps are not copied, so the cost does not depend on the number of changed keys.
         """
-        spaces: dict[str, dict[str, Value | None]] = {}
+        spaces: dict[str, Mapping[str, Value | None]] = {}
         if self._changed_records:
             spaces[KEY_SPACE], self._changed_records = self._changed_records, {}
         for space, table in self.tables.items():
@@ -309,32 +326,20 @@ class KeyTable:
         return self.expiries.free(keys_max) or len(self) > 0
 
     def keys_between(self, start: str, end: str) -> Iterable[str]:
-        """Return the keys from ``start`` on and before ``end``, in ascending order.
+        """Return the keys from ``start`` on and before ``end``, in ascending order. Call ``order.sort`` before."""
+        return self.order.range(start, end)
 
-        All replicas execute a transaction. If each sorted a million keys for it, the group would have no leader for
-        seconds. So until all are sorted, after several calls, each call compares all keys.
-        """
-        return self.order.range(start, end) if self._sort_some() else sorted(self._unsorted_between(start, end))
-
-    def keys_in(self, footprint: Footprint) -> list[str]:
-        """Return the keys that a footprint of a transaction names, and those that exist in its ranges."""
-        keys = [name for name in footprint.names if isinstance(name, str)]
-        for start, end in footprint.ranges:
-            assert end is not None
-            keys += self.keys_between(start, end)
-        return keys
-
-    def count_between(self, start: str, end: str) -> int:
-        """Return the number of keys from ``start`` on and before ``end``."""
-        return self.order.count(start, end) if self._sort_some() else len(self._unsorted_between(start, end))
-
-    def _unsorted_between(self, start: str, end: str) -> list[str]:
-        return [key for key in self if start <= key < end]
-
-    def _sort_some(self) -> bool:
-        """Sort some keys; return whether all are sorted."""
-        order = self.order
-        return any(order.advance() for _ in range(SORT_STEPS))
+    def find_in(self, footprint: Footprint, find: Callable[[str], T | None]) -> Work[list[T]]:
+        """Return what a function finds for the keys that a footprint names, and for those in its ranges."""
+        if footprint.ranges:
+            yield from self.order.sort()
+        named = [name for name in footprint.names if isinstance(name, str)]
+        found: list[T] = []
+        for key in chain(named, *[self.order.range(start, end) for start, end in footprint.ranges]):
+            if result := find(key):
+                found.append(result)
+            yield KEY_WORK
+        return found
 
     @property
     def order(self) -> KeyOrder:

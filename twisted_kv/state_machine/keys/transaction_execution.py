@@ -3,10 +3,9 @@
 from __future__ import annotations
 
 from bisect import bisect_left
-from collections.abc import Collection, Iterable, Mapping, Sequence
-from itertools import islice
+from collections.abc import Iterable, Mapping, MutableMapping, Sequence
+from heapq import merge
 from operator import eq, gt, lt, ne
-from sys import maxsize
 from typing import Any, Final, NamedTuple
 
 import msgspec
@@ -19,9 +18,11 @@ from twisted_kv.state_machine.keys.expiry import Expiry
 from twisted_kv.state_machine.keys.key_table import NO_END, KeyTable
 from twisted_kv.state_machine.keys.leases import KEYS_PER_LEASE_MAX, End
 from twisted_kv.state_machine.keys.records import entry_of, make_record, next_record, numbers_of, value_in
+from twisted_kv.state_machine.large_dict import with_room
 from twisted_kv.state_machine.operations import OPERATIONS, size_of, total_size
 from twisted_kv.state_machine.quoting import quote
 from twisted_kv.state_machine.rows import Value
+from twisted_kv.state_machine.slices import KEY_WORK, STEP_WORK, Work
 from twisted_kv.state_machine.transactions import (
     READ_LEASE,
     READ_STEP,
@@ -36,6 +37,7 @@ from twisted_kv.state_machine.transactions import (
 )
 
 _RELATIONS: Final = {"=": eq, "!=": ne, "<": lt, ">": gt}
+_pack: Final = msgspec.msgpack.Encoder().encode
 _NO_NUMBERS: Final = (0, 0, 0)
 RESULT_BYTES_MAX: Final = VALUE_BYTES_CEILING + 32 * KIB
 """Of an encoded result. It is stored in the session, and must fit into a command when the shard moves."""
@@ -72,6 +74,26 @@ class _Branch(NamedTuple):
     inner: Sequence[_Branch]
 
 
+class _Entries:
+    """The entries of a range. They are encoded one by one: a million objects take long to encode and to free."""
+
+    def __init__(self) -> None:
+        self.count = 0
+        self._packed = bytearray()
+
+    def add(self, entry: Entry | None) -> None:
+        self.count += 1
+        self._packed += _pack(entry)
+
+    def as_list(self) -> msgspec.Raw:
+        """Return what is encoded as the list of all entries. Source: the specification of MessagePack, "array"."""
+        count = self.count
+        if count < 16:
+            return msgspec.Raw(bytes([0x90 + count]) + self._packed)
+        header = b"\xdc" + count.to_bytes(2, "big") if count < 1 << 16 else b"\xdd" + count.to_bytes(4, "big")
+        return msgspec.Raw(header + self._packed)
+
+
 class _StepRefused(Exception):
     def __init__(self, error: str, text: str) -> None:
         super().__init__(text)
@@ -82,11 +104,14 @@ def _results_too_large() -> _StepRefused:
     return _StepRefused("ValueTooLarge", RESULTS_TOO_LARGE)
 
 
-def execute_transaction(transaction: Transaction, keys: KeyTable, value_bytes_max: int, caller: str = "") -> Effect:
+def execute_transaction(
+    transaction: Transaction, keys: KeyTable, value_bytes_max: int, caller: str = ""
+) -> Work[Effect]:
     """Return the effect of a transaction of this caller."""
     execution = _Execution(keys, value_bytes_max, caller)
     try:
-        result = execution.execute(execution.choose(transaction))
+        branch = yield from execution.choose(transaction)
+        result = yield from execution.execute(branch)
         encoded = TRANSACTION_RESULTS.encode(result)
         if len(encoded) > RESULT_BYTES_MAX:
             raise _results_too_large()
@@ -97,31 +122,24 @@ def execute_transaction(transaction: Transaction, keys: KeyTable, value_bytes_ma
 
 def execute_spanning(
     transaction: Transaction, tables: Mapping[str, KeyTable], value_bytes_max: int, caller: str
-) -> Effect:
+) -> Work[Effect]:
     """Return the effect of a transaction in several shards. ``tables``: the table of each of its keys."""
     execution = _Execution(next(iter(tables.values())), value_bytes_max, caller)
-    holds = execution.hold_in(tables, transaction.when)
-    results, refusal = execution.execute_in(tables, transaction.then if holds else transaction.otherwise)
+    holds = yield from execution.hold_in(tables, transaction.when)
+    results, refusal = yield from execution.execute_in(tables, transaction.then if holds else transaction.otherwise)
     outcome = refusal or spanning_outcome(holds, results)
     return Effect(execution.changed, execution.ends, outcome) if type(outcome) is Done else Effect({}, {}, outcome)
 
 
 def try_part(
     part: Transaction, tables: Mapping[str, KeyTable], value_bytes_max: int, caller: str
-) -> tuple[bool, BranchResults, BranchResults]:
+) -> Work[tuple[bool, BranchResults, BranchResults]]:
     """Return whether the conditions of a part hold, and what each branch would return if all parts chose it."""
-
-    def try_branch(steps: Sequence[Step]) -> BranchResults:
-        if not steps:
-            return BranchResults()
-        results, refusal = _Execution(keys, value_bytes_max, caller).execute_in(tables, steps)
-        if len(msgspec.msgpack.encode(results)) > SPANNING_BYTES_MAX:
-            return BranchResults((), _SPANNING_TOO_LARGE)
-        return BranchResults(tuple(results), refusal)
-
     keys = next(iter(tables.values()))
-    holds = not part.when or _Execution(keys, value_bytes_max, caller).hold_in(tables, part.when)
-    return holds, try_branch(part.then if holds else ()), try_branch(part.otherwise)
+    holds = yield from _Execution(keys, value_bytes_max, caller).hold_in(tables, part.when)
+    then = yield from _Execution(keys, value_bytes_max, caller).try_in(tables, part.then if holds else ())
+    otherwise = yield from _Execution(keys, value_bytes_max, caller).try_in(tables, part.otherwise)
+    return holds, then, otherwise
 
 
 def spanning_outcome(succeeded: bool, results: Sequence[Any]) -> Done | Refused:
@@ -143,87 +161,145 @@ class _Execution:
         self._caller = caller
         self._revision = keys.revision + 1
         self._result_bytes = 0
-        self.changed: dict[str, Value | None] = {}
-        self.ends: dict[str, End] = {}
+        # The keys that were written, and that their table does not have.
+        self._created: list[str] = []
+        self.changed: MutableMapping[str, Value | None] = {}
+        self.ends: MutableMapping[str, End] = {}
 
-    def choose(self, transaction: Transaction) -> _Branch:
-        succeeded = all(self._holds(condition) for condition in transaction.when)
+    def choose(self, transaction: Transaction) -> Work[_Branch]:
+        succeeded = True
+        for condition in transaction.when:
+            succeeded = yield from self._holds(condition)
+            if not succeeded:
+                break
         steps = transaction.then if succeeded else transaction.otherwise
-        return _Branch(succeeded, steps, [self.choose(step.steps) for step in steps if step.steps is not None])
+        inner = []
+        for step in steps:
+            if step.steps is not None:
+                branch = yield from self.choose(step.steps)
+                inner.append(branch)
+                yield STEP_WORK
+        return _Branch(succeeded, steps, inner)
 
-    def execute(self, branch: _Branch) -> TransactionResult:
+    def execute(self, branch: _Branch) -> Work[TransactionResult]:
         inner = iter(branch.inner)
-        results = tuple(
-            [self._execute_step(step) if step.steps is None else self.execute(next(inner)) for step in branch.steps]
-        )
-        return TransactionResult(branch.succeeded, results, self._keys.revision + bool(self.changed))
+        results = []
+        for step in branch.steps:
+            result: Any = yield from (self._execute_step(step) if step.steps is None else self.execute(next(inner)))
+            results.append(result)
+        return TransactionResult(branch.succeeded, tuple(results), self._keys.revision + bool(self.changed))
 
-    def hold_in(self, tables: Mapping[str, KeyTable], conditions: Sequence[Condition]) -> bool:
+    def hold_in(self, tables: Mapping[str, KeyTable], conditions: Sequence[Condition]) -> Work[bool]:
         """Return whether all conditions hold, each in the table of its key."""
         for condition in conditions:
             self._keys = tables[condition.key]
-            if not self._holds(condition):
+            holds = yield from self._holds(condition)
+            if not holds:
                 return False
         return True
 
-    def execute_in(self, tables: Mapping[str, KeyTable], steps: Sequence[Step]) -> tuple[list[Any], Refused | None]:
+    def execute_in(
+        self, tables: Mapping[str, KeyTable], steps: Sequence[Step]
+    ) -> Work[tuple[list[Any], Refused | None]]:
         """Execute each step in the table of its key; return the results up to the first refusal, and that."""
         results: list[Any] = []
         try:
             for step in steps:
                 self._keys = tables[step.key]
                 self._revision = self._keys.revision + 1
-                results.append(self._execute_step(step))
+                result = yield from self._execute_step(step)
+                results.append(result)
         except _StepRefused as refused:
             return results, _SPANNING_TOO_LARGE if refused.refusal.text == RESULTS_TOO_LARGE else refused.refusal
         return results, None
 
-    def _execute_step(self, step: Step) -> Any:
-        if step.verb == READ_STEP:
-            return self._read(step)
+    def try_in(self, tables: Mapping[str, KeyTable], steps: Sequence[Step]) -> Work[BranchResults]:
+        """As ``execute_in``, for a vote."""
+        results, refusal = yield from self.execute_in(tables, steps)
+        if len(_pack(results)) > SPANNING_BYTES_MAX:
+            return BranchResults((), _SPANNING_TOO_LARGE)
+        return BranchResults(tuple(results), refusal)
+
+    def _execute_step(self, step: Step) -> Work[Any]:
+        counted = self._result_bytes
+        result: Any
         if step.verb == READ_LEASE:
-            return self._lease(step.lease)
-        if step.end is not None:
-            entries = [self._delete(key, step.tells_old) for key in self._range(step.key, step.end)]
-            return entries if step.tells_old else len(entries)
-        old = self._entry(step.key) if step.tells_old else None
-        result = self._change(step)
-        return old if step.tells_old else result
+            result = yield from self._lease(step.lease)
+        elif step.end is None and step.verb == READ_STEP:
+            result = self._entry(step.key, step.lacks_values)
+        elif step.end is None:
+            old = self._entry(step.key) if step.tells_old else None
+            result = yield from self._change(step)
+            result = old if step.tells_old else result
+        elif step.verb != READ_STEP:
+            result = yield from self._delete_range(step.key, step.end, step.tells_old)
+        elif step.by_age is not None:
+            keys = yield from self._range_by_age(step.key, step.end, step.by_age)
+            result = yield from self._read_keys(keys, step.lacks_values, None)
+        else:
+            keys = yield from self._range(step.key, step.end)
+            result = yield from self._read_keys(keys, step.lacks_values, step.keys_max)
+            if step.keys_max is not None:
+                count = yield from self._count(step.key, step.end)
+                result = (count, result)
+        yield STEP_WORK + self._result_bytes - counted
+        return result
 
-    def _read(self, step: Step) -> Any:
-        if step.end is None:
-            return self._entry(step.key, step.lacks_values)
-        if step.by_age is not None:
-            return [self._entry(key, step.lacks_values) for key in self._range_by_age(step.key, step.end, step.by_age)]
-        keys = self._range(step.key, step.end)
-        if step.keys_max is None:
-            return [self._entry(key, step.lacks_values) for key in keys]
-        # The limit can have 64 bits, and islice refuses what exceeds the largest size of this machine.
-        entries = [self._entry(key, step.lacks_values) for key in islice(keys, min(step.keys_max, maxsize))]
-        return self._count(step.key, step.end), entries
+    def _read_keys(self, keys: Iterable[str], lacks_values: bool, count_max: int | None) -> Work[msgspec.Raw]:
+        """Return the entries of the first keys that exist."""
+        entries = _Entries()
+        for key in keys:
+            if entries.count == count_max:
+                break
+            counted = self._result_bytes
+            if (entry := self._entry(key, lacks_values)) is not None:
+                entries.add(entry)
+            yield 3 * KEY_WORK + self._result_bytes - counted
+        return entries.as_list()
 
-    def _change(self, step: Step) -> Any:
+    def _delete_range(self, start: str, end: str, tells_old: bool) -> Work[msgspec.Raw | int]:
+        keys = yield from self._range(start, end)
+        more = self._keys.order.count(start, end)
+        changed = self.changed = with_room(self.changed, more)
+        ends = self.ends = with_room(self.ends, more)
+        entries, count = _Entries(), 0
+        is_first = not changed
+        for key in keys:
+            counted = self._result_bytes
+            if is_first or self._record(key) is not None:
+                if tells_old:
+                    entries.add(self._entry(key))
+                    yield 3 * KEY_WORK + self._result_bytes - counted
+                changed[key], ends[key] = None, NO_END
+                count += 1
+            yield KEY_WORK
+        return entries.as_list() if tells_old else count
+
+    def _change(self, step: Step) -> Work[Any]:
         record = self._record(step.key)
         old = None if record is None or step.verb == "p" else value_in(record)  # a put would not use this copy
         rules = OPERATIONS[step.verb]
-        new, outcome = rules.execute(old, step.data if step.text is None else step.text, self._value_bytes_max)
+        argument = step.data if step.text is None else step.text
+        if rules.in_slices is None:
+            new, outcome = rules.execute(old, argument, self._value_bytes_max)
+        else:
+            new, outcome = yield from rules.in_slices(old, argument)
+        if old is not None:
+            yield 3 * len(old)
         if not isinstance(outcome, Done):
             assert isinstance(outcome, Refused)
             raise _StepRefused(outcome.error, f"{quote(step.key)}: {outcome.text}")
         if step.lease:
             self._check_lease(step.lease, step.key)
         if old is not None or new is not None:
+            if record is None and step.key not in self.changed:
+                self._created.append(step.key)
             self.changed[step.key] = None if new is None else next_record(record, new, self._revision)
             if rules.ends_ttl and not step.keeps_end:
                 self.ends[step.key] = End(step.ttl_ms, step.lease) if step.ttl_ms or step.lease else NO_END
         if isinstance(outcome.value, (str, bytes)):
             self._count_result(size_of(outcome.value))
         return outcome.value
-
-    def _delete(self, key: str, tells_old: bool) -> Entry | None:
-        old = self._entry(key) if tells_old else None
-        self.changed[key], self.ends[key] = None, NO_END
-        return old
 
     def _record(self, key: str) -> Value | None:
         return self.changed[key] if key in self.changed else self._keys.record(key)
@@ -240,19 +316,18 @@ class _Execution:
         ttl_ms, lease = self.ends[key]
         return entry_of(key, record, self._keys.leases.remaining_ms(str(lease)) if lease else ttl_ms or None, lease)
 
-    def _range(self, start: str, end: str) -> Iterable[str]:
-        """Return the keys from ``start`` on and before ``end``, in ascending order."""
-        if not self.changed:
-            return self._keys.keys_between(start, end)
-        present = {*self._keys.keys_between(start, end)}
-        for key, record in self.changed.items():
-            if start <= key < end:
-                (present.discard if record is None else present.add)(key)
-        return sorted(present)
+    def _range(self, start: str, end: str) -> Work[Iterable[str]]:
+        """Return the keys from ``start`` on and before ``end``, ascending, with those that a step has deleted."""
+        yield from self._keys.order.sort()
+        yield len(self._created) * KEY_WORK // 8
+        stored = self._keys.keys_between(start, end)
+        created = sorted([key for key in self._created if start <= key < end])
+        return merge(stored, created) if created else stored
 
-    def _range_by_age(self, start: str, end: str, wanted: ByAge) -> Iterable[str]:
+    def _range_by_age(self, start: str, end: str, wanted: ByAge) -> Work[Iterable[str]]:
+        keys = yield from self._range(start, end)
         if self.changed:
-            records = [(key, self._record(key)) for key in self._range(start, end)]
+            records = [(key, self._record(key)) for key in keys]
             order: Sequence[tuple[int, str]] = sorted(
                 [(numbers_of(record)[1], key) for key, record in records if record is not None]
             )
@@ -263,18 +338,34 @@ class _Execution:
         before = bisect_left(order, (wanted.created_below, ""))
         return [key for _, key in reversed(order[max(0, before - wanted.keys_max) : before])]
 
-    def _count(self, start: str, end: str) -> int:
-        return len([*self._range(start, end)]) if self.changed else self._keys.count_between(start, end)
+    def _count(self, start: str, end: str) -> Work[int]:
+        """Return the number of keys in a range whose table is sorted."""
+        count = self._keys.order.count(start, end)
+        for key, record in self.changed.items():
+            if start <= key < end:
+                count += (record is not None) - (key in self._keys)
+            yield KEY_WORK
+        return count
 
-    def _lease(self, lease: int) -> Any:
+    def _lease(self, lease: int) -> Work[Any]:
         if not lease:
-            return sorted([int(name) for name in self._keys.leases if self._own_lease(name) is not None])
+            own = []
+            for name in self._keys.leases:
+                if self._own_lease(name) is not None:
+                    own.append(int(name))
+                yield KEY_WORK
+            return sorted(own)
         held = self._own_lease(str(lease))
         if held is None:
             return None
-        keys = sorted(self._keys_of(lease))
+        keys = {key for key in self._keys.expiries.keys_of(lease) if key not in self.ends}
+        yield len(keys) * KEY_WORK
+        for key, end in self.ends.items():
+            if end.lease == lease:
+                keys.add(key)
+            yield KEY_WORK // 2
         self._count_result(total_size(keys))
-        return LeaseFacts(held.ttl_ms, self._keys.leases.remaining_ms(str(lease)) or 0, tuple(keys))
+        return LeaseFacts(held.ttl_ms, self._keys.leases.remaining_ms(str(lease)) or 0, tuple(sorted(keys)))
 
     def _own_lease(self, name: str) -> Expiry | None:
         """Return a lease of the caller. Those of others are not told, since the caller may not know their keys."""
@@ -283,10 +374,6 @@ class _Execution:
 
     def _lease_of(self, key: str) -> int:
         return self.ends[key].lease if key in self.ends else self._keys.expiries.lease_of(key)
-
-    def _keys_of(self, lease: int) -> Collection[str]:
-        keys = {key for key in self._keys.expiries.keys_of(lease) if key not in self.ends}
-        return keys | {key for key, end in self.ends.items() if end.lease == lease}
 
     def _check_lease(self, lease: int, key: str) -> None:
         if self._own_lease(str(lease)) is None:
@@ -299,14 +386,19 @@ class _Execution:
         if self._result_bytes > VALUE_BYTES_CEILING:
             raise _results_too_large()
 
-    def _holds(self, condition: Condition) -> bool:
-        if condition.end is None:
-            return self._holds_for(condition, condition.key)
-        keys = [*self._range(condition.key, condition.end)]
-        return all(self._holds_for(condition, key) for key in keys) if keys else self._compare(condition, None, 0)
-
-    def _holds_for(self, condition: Condition, key: str) -> bool:
-        return self._compare(condition, self._record(key), self._lease_of(key))
+    def _holds(self, condition: Condition) -> Work[bool]:
+        """Return whether a condition holds. No step was executed yet."""
+        keys: Iterable[str] = (condition.key,)
+        if condition.end is not None:
+            keys = yield from self._range(condition.key, condition.end)
+            if not self._keys.order.count(condition.key, condition.end):
+                return self._compare(condition, None, 0)
+        for key in keys:
+            record = self._keys.record(key)
+            yield 2 * KEY_WORK + (len(record) if record is not None and condition.fact in ("value", "bytes") else 0)
+            if not self._compare(condition, record, self._keys.expiries.lease_of(key)):
+                return False
+        return True
 
     @staticmethod
     def _compare(condition: Condition, record: Value | None, lease: int) -> bool:

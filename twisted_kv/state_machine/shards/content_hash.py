@@ -14,6 +14,7 @@ from typing import TYPE_CHECKING, Final, NamedTuple
 
 from twisted_kv.state_machine.keys.key_value_hash import MASK, hash_item
 from twisted_kv.state_machine.parted_dict import part_of
+from twisted_kv.state_machine.slices import KEY_WORK
 
 if TYPE_CHECKING:
     from twisted_kv.state_machine.keys.key_table import KeyTable
@@ -59,20 +60,20 @@ class HashJob:
         """The hash of all keys and values; None until all keys are hashed."""
         return None if self._remaining or self._begun < self._parts else self._content
 
-    def advance(self, keys_max: int) -> int:
-        """Hash at most ``keys_max`` more keys. Returns how many were hashed."""
+    def advance(self, work_max: int) -> int:
+        """Hash more keys, until so much work is done (state_machine/slices). Returns how much was done."""
         self._begin_next()
         uncounted, keys = self._remaining, self._keys
-        count = min(keys_max, len(uncounted))
-        total = self._content
-        for _ in range(count):
+        total, work = self._content, 0
+        while uncounted and work < work_max:
             key, _ = uncounted.popitem()
             value = keys.get(key)
             assert value is not None
             total += hash_item(key, value)
+            work += 2 * KEY_WORK + len(key) + len(value)
         self._content = total & MASK
         self._begin_next()
-        return count
+        return work
 
     def update(self, key: str, old: Value | None, new: Value | None) -> None:
         """Update the hash for a write, before or after the table; ``None`` stands for a missing key.

@@ -6,9 +6,9 @@ Executes each operation once: session check, operation, stored result.
 from __future__ import annotations
 
 import zlib
-from collections.abc import Collection, Iterable, Iterator, Mapping
+from collections.abc import Collection, Iterable, Iterator, Mapping, MutableMapping
 from functools import partial
-from itertools import chain
+from itertools import chain, islice
 from typing import Final
 
 from twisted_kv.constants import SESSION_RESULTS_MAX, SESSIONS_PER_SHARD_MAX
@@ -22,17 +22,20 @@ from twisted_kv.state_machine.keys.key_table import NO_END, REVISION_ROW, REVISI
 from twisted_kv.state_machine.keys.leases import CHANGE_LEASE, LEASE_CHANGES, End, change_lease
 from twisted_kv.state_machine.keys.records import value_in
 from twisted_kv.state_machine.keys.transaction_execution import execute_transaction
+from twisted_kv.state_machine.large_dict import with_room
 from twisted_kv.state_machine.operations import OPERATIONS, size_of
 from twisted_kv.state_machine.rows import Batch, Value
 from twisted_kv.state_machine.sessions import NUMBERS_SKIPPED, Sessions, request_digest
 from twisted_kv.state_machine.shards.change_log import ChangeLog
 from twisted_kv.state_machine.shards.content_hash import HashJob
+from twisted_kv.state_machine.slices import KEY_WORK, STEP_WORK, Work, ascending
 from twisted_kv.state_machine.transactions import TRANSACT, TRANSACTIONS, Transaction
 
 SESSION_SPACE: Final = "session"
 CHANGE_LOG_SPACE: Final = "ledger"
 
 PUT_VALUE_MAX: Final = 1024
+DISCARDED_AT_ONCE: Final = 100
 SESSIONS_MAX, RESULTS_MAX = SESSIONS_PER_SHARD_MAX, SESSION_RESULTS_MAX
 """These are no constants: some simulated runs use small tables."""
 
@@ -153,7 +156,7 @@ class Shard:
         refused: Refused | None = None,
         caller: str = "",
         full: FullGroup | None = None,
-    ) -> Outcome:
+    ) -> Work[Outcome]:
         """Execute an operation once; a retry gets the outcome of the first attempt.
 
         If the operation itself is refused, this is stored too: a retry must stay refused, even if the value has changed
@@ -176,11 +179,11 @@ class Shard:
         if self.keys.locks.rows and self.keys.locks.blocks(footprint_of_write(operation)):
             return LOCKED
         if operation.verb == TRANSACT:
-            outcome = self._transact(operation, value_bytes_max, caller, full)
+            outcome = yield from self._transact(operation, value_bytes_max, caller, full)
         elif operation.verb == CHANGE_LEASE:
-            outcome = self._change_lease(operation, caller, full)
+            outcome = yield from self._change_lease(operation, caller, full)
         else:
-            outcome = self._change_key(operation, value_bytes_max, full)
+            outcome = yield from self._change_key(operation, value_bytes_max, full)
         if outcome is not TOO_MANY_RESULTS:
             sessions.record(session, sequence, digest, outcome)
         return outcome
@@ -192,21 +195,21 @@ class Shard:
             return Expired()
         return self.sessions.recall(operation.session, operation.sequence, operation.floor, digest)
 
-    def finish(self, id_: TransactionId, branch: Branch, value_bytes_max: int) -> None:
+    def finish(self, id_: TransactionId, branch: Branch, value_bytes_max: int) -> Work[None]:
         """Execute a branch of a locked part, and release the lock. Then delete what has expired meanwhile."""
         keys = self.keys
         part, footprint = keys.locks.part_of(id_)
         if branch != "abort":
             steps = Transaction((), part.then if branch == "then" else part.otherwise)
-            changed, ends, _ = execute_transaction(steps, keys, value_bytes_max, keys.locks.rows[id_].caller)
-            self.change_keys(changed, ends)
+            effect = yield from execute_transaction(steps, keys, value_bytes_max, keys.locks.rows[id_].caller)
+            yield from self.change_keys(effect.changed, effect.ends)
         keys.locks.set(id_, None)
         if keys.expiries.entries or keys.leases.entries:
             leases = {str(name) for name in footprint.names if isinstance(name, int)}
-            due = [key for key in keys.keys_in(footprint) if keys.expiries.is_overdue(key)]
-            self._expire(due, sorted([lease for lease in leases if keys.leases.is_overdue(lease)]))
+            due = yield from keys.find_in(footprint, lambda key: key if keys.expiries.is_overdue(key) else None)
+            yield from self._expire(due, sorted([lease for lease in leases if keys.leases.is_overdue(lease)]))
 
-    def _change_key(self, operation: Operation, value_bytes_max: int, full: FullGroup | None) -> Outcome:
+    def _change_key(self, operation: Operation, value_bytes_max: int, full: FullGroup | None) -> Work[Outcome]:
         key, rules = operation.key, OPERATIONS[operation.verb]
         old = self.keys.get(key)
         if (
@@ -215,7 +218,12 @@ class Shard:
             and not self.sessions.has_room_for(operation.session, size_of(old))
         ):
             return TOO_MANY_RESULTS
-        new, outcome = rules.execute(old, operation.value, value_bytes_max)
+        if old is not None:
+            yield 3 * len(old)
+        if rules.in_slices is None:
+            new, outcome = rules.execute(old, operation.value, value_bytes_max)
+        else:
+            new, outcome = yield from rules.in_slices(old, operation.value)
         if full is not None and full.refuses_value(old, new):
             return full.refusal
         # Also an equal value is a change; whether it is the same object depends on the process.
@@ -224,45 +232,54 @@ class Shard:
             self.keys.change(key, new, keeps_ttl=not rules.ends_ttl)
         return outcome
 
-    def _transact(self, operation: Operation, value_bytes_max: int, caller: str, full: FullGroup | None) -> Outcome:
+    def _transact(
+        self, operation: Operation, value_bytes_max: int, caller: str, full: FullGroup | None
+    ) -> Work[Outcome]:
         """Execute a transaction: all of its changes have one revision."""
         transaction = TRANSACTIONS.decode(operation.value)
-        changed, ends, outcome = execute_transaction(transaction, self.keys, value_bytes_max, caller)
+        effect = yield from execute_transaction(transaction, self.keys, value_bytes_max, caller)
+        changed, ends, outcome = effect
         if full is not None and full.refuses_changes(transaction, changed, self.keys.record):
             return full.refusal
         if type(outcome) is Done and not self.sessions.has_room_for(operation.session, len(outcome.value)):
             return TOO_MANY_RESULTS
-        self.change_keys(changed, ends)
+        yield from self.change_keys(changed, ends)
         return outcome
 
-    def _change_lease(self, operation: Operation, caller: str, full: FullGroup | None) -> Outcome:
+    def _change_lease(self, operation: Operation, caller: str, full: FullGroup | None) -> Work[Outcome]:
         change = LEASE_CHANGES.decode(operation.value)
         if full is not None and not full.state.has_reserve and change.action == "grant":
             return full.refusal
         outcome = change_lease(self.keys.leases, change, caller)
         if change.action == "revoke" and type(outcome) is Done:
-            self._delete_keys(sorted(self.keys.expiries.keys_of(change.lease)))
+            yield from self._delete_keys(sorted(self.keys.expiries.keys_of(change.lease)))
         return outcome
 
-    def advance_clock(self, group: int) -> None:
+    def advance_clock(self, group: int) -> Work[None]:
         """Advance the clock to a time of the group's clock, and delete the keys that are due, all in one revision."""
         keys_of, locked = self.keys.expiries.keys_of, self.keys.locks.locked
         due = self.keys.expiries.advance(group, is_locked=lambda key: key in locked)
         leases = self.keys.leases.advance(
             group, lambda name: 1 + len(keys_of(int(name))), lambda name: int(name) in locked
         )
-        self._expire(due, leases)
+        yield from self._expire(due, leases)
 
-    def _expire(self, due: list[str], leases: Iterable[str]) -> None:
+    def _expire(self, due: list[str], leases: Iterable[str]) -> Work[None]:
         """Delete these keys, and these leases with their keys."""
         for lease in leases:
             self.keys.leases.set(lease, 0)
-            due += sorted(self.keys.expiries.keys_of(int(lease)))
-        self._delete_keys(due)
+            leased = sorted(self.keys.expiries.keys_of(int(lease)))
+            due += leased
+            yield STEP_WORK + len(leased) * KEY_WORK // 2
+        yield from self._delete_keys(due)
 
-    def _delete_keys(self, keys: Iterable[str]) -> None:
-        deleted = dict.fromkeys(keys)
-        self.change_keys(deleted, dict.fromkeys(deleted, NO_END))
+    def _delete_keys(self, keys: Collection[str]) -> Work[None]:
+        deleted: MutableMapping[str, Value | None] = with_room({}, len(keys))
+        ends: MutableMapping[str, End] = with_room({}, len(keys))
+        for key in keys:
+            deleted[key], ends[key] = None, NO_END
+            yield KEY_WORK
+        yield from self.change_keys(deleted, ends)
 
     def keep_history(self, is_kept: bool) -> None:
         """Record the changes from now on, for those who watch the shard, or stop it."""
@@ -275,13 +292,15 @@ class Shard:
         elif not is_kept:
             history.stop()
 
-    def change_keys(self, changed: Mapping[str, Value | None], ends: Mapping[str, End]) -> None:
+    def change_keys(self, changed: Mapping[str, Value | None], ends: Mapping[str, End]) -> Work[None]:
         """Store records with the next revision; None deletes a key."""
         if self._change_log is not None or self._hash_job is not None:
             for key, record in changed.items():
-                self._record_change(key, self.keys.get(key), None if record is None else value_in(record))
+                old = self.keys.get(key)
+                self._record_change(key, old, None if record is None else value_in(record))
+                yield STEP_WORK + 2 * (len(old or "") + len(record or ""))
         if changed:
-            self.keys.store_all(changed, ends)
+            yield from self.keys.store_all(changed, ends)
 
     def _record_change(self, key: str, old: Value | None, new: Value | None) -> None:
         """Update change log and hash, before a key changes."""
@@ -326,12 +345,19 @@ class Shard:
             else:
                 self.keys.install(space, rows)
 
-    def discard_received(self) -> None:
+    def discard_received(self) -> Work[None]:
         """Delete all keys and sessions that were received, because they will be received again."""
         tables = [(space, table.names()) for space, table in self.keys.tables.items()]
         spaces: list[tuple[str, Collection[str]]] = [(KEY_SPACE, self.keys.records), *tables]
         spaces.append((SESSION_SPACE, self._undecoded_sessions))
-        self.install([Batch(0, 0, space, dict.fromkeys(rows)) for space, rows in spaces if rows])
+        self.keys.expect_changes(len(self.keys))
+        for space, rows in spaces:
+            names = yield from ascending(rows)
+            remaining = iter(names)
+            while some := dict.fromkeys(islice(remaining, DISCARDED_AT_ONCE)):
+                before = self.bytes
+                self.install([Batch(0, 0, space, some)])
+                yield len(some) * 2 * KEY_WORK + before - self.bytes
 
     def finish_install(self) -> None:
         """Decode the received sessions, after the last row."""

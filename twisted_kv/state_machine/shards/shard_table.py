@@ -298,10 +298,10 @@ class ContentHashes:
         self._is_active = False
         self.requests: dict[int, tuple[ContentHash, ...] | None] = {}
 
-    def advance(self, keys_max: int) -> bool:
-        """Hash at most ``keys_max`` more keys. Returns whether all keys are hashed."""
+    def advance(self, work_max: int) -> bool:
+        """Hash more keys, until so much work is done. Returns whether all keys are hashed."""
         self._idle_ticks, self._is_active = 0, True
-        left = keys_max
+        left = work_max
         for copy in self._shard_table:
             job = copy.contents.get_hash_job()
             while job.content is None:

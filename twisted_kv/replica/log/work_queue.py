@@ -1,0 +1,81 @@
+"""Runs the work on the state machine of one replica, in slices (state_machine/slices).
+
+One job runs at a time, and the next one begins when it has ended. So no job sees a part of an entry, and no entry
+changes what a long read has begun to read. Between two slices the reactor serves the consensus core.
+"""
+
+from __future__ import annotations
+
+from collections import deque
+from typing import Any, Final
+
+from twisted.internet.defer import Deferred
+from twisted.internet.interfaces import IDelayedCall, IReactorTime
+from twisted.python.failure import Failure
+
+from twisted_kv.replica.log.pending import ReadAbandoned
+from twisted_kv.state_machine import slices
+from twisted_kv.state_machine.slices import Work
+
+SLICE_WORK = slices.SLICE_WORK
+"""No constant: in some simulated runs it is small."""
+PAUSE_SECONDS: Final = 0.001
+"""Between two whole slices. A turn reads only 64 KiB of a connection, and a heartbeat may follow a large entry."""
+
+
+class WorkQueue:
+    """The jobs of one replica.
+
+    Short jobs run at once, until together they have used up a slice. So a turn has at most the rest of one slice and
+    one whole slice, however many jobs arrive in it.
+    """
+
+    def __init__(self, clock: IReactorTime) -> None:
+        self._clock = clock
+        self._jobs: deque[tuple[Work[Any], Deferred[Any]]] = deque()
+        self._left: int = SLICE_WORK
+        self._is_busy = False
+        self._is_stopped = False
+        self._next: IDelayedCall | None = None
+
+    def add(self, work: Work[Any], done: Deferred[Any]) -> None:
+        """Do some work after all earlier jobs, then fire ``done`` with its result, before the next job begins.
+
+        ``done`` fails with ReadAbandoned if the queue stops. To cancel it does not cancel the work.
+        """
+        self._jobs.append((work, done))
+        if self._is_stopped:
+            self.stop()
+        elif not self._is_busy:
+            self._run(self._left, 0.0)
+
+    def stop(self) -> None:
+        """Give up all work, also that which has begun: nobody may use the state machine any more."""
+        self._is_stopped = True
+        if self._next is not None and self._next.active():
+            self._next.cancel()
+        while self._jobs:
+            _, done = self._jobs.popleft()
+            if not done.called:
+                done.errback(ReadAbandoned())
+
+    def _run(self, left: int, pause_seconds: float) -> None:
+        self._is_busy, jobs = True, self._jobs
+        while jobs:
+            work, done = jobs[0]
+            try:
+                while left > 0 and jobs:
+                    left -= next(work)
+            except StopIteration as end:
+                result: Any = end.value
+            except Exception:
+                result = Failure()
+            else:
+                if jobs:
+                    self._next = self._clock.callLater(pause_seconds, self._run, SLICE_WORK, PAUSE_SECONDS)
+                return
+            if jobs:  # else the job has stopped the queue
+                jobs.popleft()
+            if not done.called:
+                done.callback(result)
+        self._is_busy, self._left = False, left
