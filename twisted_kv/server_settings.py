@@ -24,6 +24,7 @@ from twisted_kv.constants import (
     HISTORY_SECONDS_DEFAULT,
     HOST_PORT_DEFAULT,
     LOG_BYTES_MAX_DEFAULT,
+    MIB,
     PLACES_MAX,
     REPLACE_SECONDS_DEFAULT,
     SHARDS_DEFAULT,
@@ -32,6 +33,7 @@ from twisted_kv.constants import (
     VALUE_BYTES_DEFAULT,
 )
 from twisted_kv.credentials import Credentials
+from twisted_kv.process_memory import LIMIT_BYTES_MIN
 from twisted_kv.storage.home_paths import expand_home
 from twisted_kv.transport.endpoints import (
     INT_ERROR,
@@ -117,6 +119,25 @@ def _or_never(raw: Any, unit: str) -> int:
     if read == 0:
         raise ValueError(f"0 is out of range: give a positive number of {unit}, or -1 for never")
     return read
+
+
+def read_memory(raw: Any) -> int:
+    """Return a number of bytes. As for systemd and Docker, K, M, G and T are powers of 1,024; KB, MB … are of 1,000.
+
+    >>> read_memory("1.5G"), read_memory("512 MiB"), read_memory("2gb")
+    (1610612736, 536870912, 2000000000)
+    """
+    found = _SIZE.fullmatch(str(raw).strip().lower()) if type(raw) in (str, int) else None
+    if found is None:
+        raise ValueError(f"{_format_value(raw)} is not a size: write it like 512M or 4G")
+    base: int = 1000 if found["ending"] == "b" else 1024
+    size = int(float(found["number"]) * base ** (1 + "kmgt".index(found["prefix"]) if found["prefix"] else 0))
+    if not LIMIT_BYTES_MIN <= size < 1 << 60:
+        raise ValueError(f"{size:,} bytes are out of range: give {LIMIT_BYTES_MIN // MIB}M or more, with the unit")
+    return size
+
+
+_SIZE: Final = re.compile(r"(?P<number>[0-9]{1,20}(\.[0-9]+)?) ?(?P<prefix>[kmgt]?)(?P<ending>b|i|ib|)")
 
 
 def read_flag(raw: Any) -> bool:
@@ -321,6 +342,7 @@ class Settings:
         address, port, zone, servers: of a host; None: as at its last start, or the default.
         join_token, join_file: the token with which a host joins, or the file that has it.
         contact: address and port of a host that knows the present addresses of the controllers.
+        memory_max: the limit of the memory; None: as the machine, the control groups and the resource limits allow.
         host_id: of a host, once it has one.
     """
 
@@ -362,6 +384,7 @@ class Settings:
     join_file: Path | None = None
     contact: tuple[str, int | None] | None = None
     host_id: str = ""
+    memory_max: int | None = None
 
     @property
     def credentials(self) -> Credentials | None:
@@ -644,9 +667,17 @@ _OPTIONS: Final = (
         None,
     ),
     Option(
+        "memory-max",
+        read_memory,
+        "Limit of the memory, such as 4G. A group refuses further data before it is reached, and a host divides it "
+        "among its servers (default: the memory of the machine, or a lower limit of the container or the service).",
+        default=None,
+    ),
+    Option(
         "log-bytes-max",
         read_log_bytes,
-        f"Checkpoint and truncate the log beyond this size; -1: never (default {LOG_BYTES_MAX_DEFAULT}).",
+        f"Checkpoint and truncate the log beyond this size; -1: never (default {LOG_BYTES_MAX_DEFAULT}, or less "
+        "with little memory).",
         default=LOG_BYTES_MAX_DEFAULT,
     ),
     Option(
@@ -668,7 +699,7 @@ _OPTIONS: Final = (
         "history-bytes",
         number(0),
         "Limit of the bytes of changes that are kept for watches and for reads at a revision, in addition to 4 MiB of "
-        f"each watched shard (default {HISTORY_BYTES_DEFAULT}).",
+        f"each watched shard (default {HISTORY_BYTES_DEFAULT}, or less with little memory).",
         _WITH_GROUP,
         HISTORY_BYTES_DEFAULT,
     ),

@@ -8,6 +8,7 @@ from twisted_kv.cluster_status.report import ClusterReport, from_plain
 
 LEADER = {"node": 1, "role": "leader", "endpoint": "tcp:k:1"}
 LOCK = {"shard": 3, "seconds": 12.2, "home": 5, "home_gid": 8, "waits_for": "home"}
+MEMORY = {"memory_limit": 1 << 30, "memory_capacity": 620 << 20, "memory_need": 621 << 20}
 HEALTHY: dict[str, Any] = {
     "controller": [LEADER],
     "groups": {7: [LEADER]},
@@ -30,7 +31,11 @@ def test_a_problem_names_its_group_and_server() -> None:
 
 def test_every_problem_has_a_message() -> None:
     found = HEALTHY | {
-        "groups": {7: [LEADER | {"role": "stopped"}], 8: [], 6: [LEADER | {"oldest_lock": LOCK}]},
+        "groups": {
+            7: [LEADER | {"role": "stopped"}],
+            8: [],
+            6: [LEADER | {"oldest_lock": LOCK, "full": True} | MEMORY],
+        },
         "unconfirmed": True,
         "other_controllers": ["tcp:h:1", "tcp:i:1"],
         "foreign": {"tcp:g:1": "5f00"},
@@ -88,6 +93,8 @@ def test_every_problem_has_a_message() -> None:
         "group 7 waits for shard 3, which its last group no longer has: if that group was started with other "
         "directories, put its own back; else correct its address, or restore a backup. If lost servers of group 7 had "
         "taken the data over, the recovered group goes on after a minute",
+        "WARNING: group 6 is full, and refuses further data (node 1 has 621 MiB, and can hold 620 MiB within its limit "
+        "of 1,024 MiB): delete keys, add a group or a host, or give the servers more memory (--memory-max)",
         "a transaction has locked keys of group 6 (shard 3) for 12 s, and waits for an answer of group 8 (shard 5)",
         "node 4 is being added to group 7: it copies the data",
         "node 5 is being added to the controllers: it does not answer",

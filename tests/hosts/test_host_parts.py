@@ -31,7 +31,6 @@ from twisted_kv.hosts.messages import (
     ServerReport,
     SupervisorReport,
 )
-from twisted_kv.hosts.processes import free_memory
 from twisted_kv.hosts.supervisor import RETRY_SECONDS, HostRecord, ProcessState, Supervisor
 from twisted_kv.hosts.tokens import JoinToken, parse_token
 from twisted_kv.server import host_start
@@ -164,14 +163,6 @@ def test_the_directory_of_a_single_server_is_no_host(tmp_path):
     (tmp_path / "log.sqlite3").touch()
     with pytest.raises(StartRefused, match="move it into an empty directory"):
         HostDirectory(tmp_path).open()
-
-
-def test_the_limit_of_a_container_counts_as_its_memory(tmp_path):
-    (tmp_path / "meminfo").write_text("MemTotal: 9000 kB\nMemAvailable: 4000 kB\n")
-    (tmp_path / "memory.stat").write_text("anon 1000\nfile 5000\n")
-    for limit, free in (("max", 4_096_000), ("8000", 7000)):
-        (tmp_path / "memory.max").write_text(f"{limit}\n")
-        assert free_memory(tmp_path / "meminfo", tmp_path) == free
 
 
 @pytest.mark.parametrize(

@@ -28,7 +28,7 @@ def test_metrics_are_those_of_prometheus_client() -> None:
 
 @LINUX
 def test_only_this_process_needs_to_be_visible(tmp_path: Path) -> None:
-    """As with ProcSubset=pid in the systemd units."""
+    """As with ProcSubset=pid in a systemd unit."""
     (tmp_path / "self").symlink_to(PROC.resolve())
     assert values(ProcessCollector(proc=str(tmp_path), registry=None)) == {}, "the library works now: use it instead"
     found = values(ProcessMetrics(tmp_path / "self"))

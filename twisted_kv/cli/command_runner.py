@@ -21,7 +21,7 @@ from twisted.logger import ILogObserver, LogEvent, formatEvent, globalLogBeginne
 from zope.interface import implementer
 
 from twisted_kv.cli.signal_exit import exit_at_once
-from twisted_kv.errors import CommandRefused, KVError, OutcomeUnknown, Overloaded, Unavailable
+from twisted_kv.errors import CommandRefused, GroupFull, KVError, OutcomeUnknown, Overloaded, Unavailable
 
 
 class ExitStatus(IntEnum):
@@ -239,6 +239,7 @@ def write_error(line: str) -> None:
 
 _ADVICE: dict[type[KVError], str] = {
     OutcomeUnknown: "it may have taken effect, or may still do so: repeat it only if that is safe",
+    GroupFull: "the refused write had no effect",
     Unavailable: "nothing happened: try again, or wait longer with --timeout",
     Overloaded: "nothing happened: try again later",
 }

@@ -206,6 +206,11 @@ class Clerk(CoordinationCalls):
         group = self._group_of_shard[shard] if shard < len(self._group_of_shard) else None
         return None if group is None else group.leader
 
+    def _gid_of(self, key: str) -> int:
+        """Return the group to which a call on a key would go; 0 if there is none."""
+        group = self._group_of_shard[shard_of(key, len(self._group_of_shard))] if self._group_of_shard else None
+        return 0 if group is None else group.gid
+
     def leaders_of(self, shards: Collection[int]) -> Mapping[LeaderClient, tuple[int, ...]]:
         if len(shards) < len(self._group_of_shard):
             return self._group_by_leader(shards)

@@ -54,7 +54,9 @@ def find_unreached(groups: Mapping[GroupName, Members]) -> list[AffectedServer]:
         AffectedServer(name, member.node)
         for name, members in groups.items()
         for member in members
-        if (member.role == "candidate" or member.missing) and leader_of(members) is not NO_MEMBER
+        if (member.role == "candidate" or member.missing)
+        and leader_of(members) is not NO_MEMBER
+        and not member.memory_demanded
     ]
 
 

@@ -14,6 +14,7 @@ from msgspec import Struct
 from twisted_kv.cluster_status import removed_groups
 from twisted_kv.cluster_status.availability import outage_text
 from twisted_kv.cluster_status.hosts import critical_text, dead_hosts, host_of, server_title
+from twisted_kv.cluster_status.memory import memory_warnings
 from twisted_kv.cluster_status.number_ranges import format_ranges
 from twisted_kv.cluster_status.report import (
     NO_MEMBER,
@@ -68,6 +69,7 @@ class ProblemKind(Enum):
     OWNERLESS = auto()
     GONE = auto()
     OLD_LOCK = auto()  # a transaction over several groups keeps keys locked
+    MEMORY = auto()  # a group or a member lacks memory, or soon will
     LEARNER = auto()
     ALONE = auto()
     CRITICAL_HOST = auto()  # a group that survives the failure of a server depends on one host
@@ -164,6 +166,8 @@ def _of_service(report: ClusterReport) -> Iterator[Problem]:
     for gid, shards in report.gone.items():
         yield Problem(ProblemKind.GONE, Severity.DEGRADED, _gone_shards_text(gid, shards), gid)
     for gid, members in report.groups.items():
+        for text in memory_warnings(gid, members):
+            yield Problem(ProblemKind.MEMORY, Severity.DANGER, text, gid)
         lock = leader_of(members).oldest_lock
         if lock is not None and lock.seconds >= LOCK_SECONDS_MAX:
             yield Problem(ProblemKind.OLD_LOCK, Severity.DEGRADED, old_lock_text(gid, lock), gid)

@@ -171,6 +171,12 @@ class MemberStatus(ServerFields):
     open_transactions: int = 0
     oldest_lock: OldestLock | None = None  # only from a leader
     history_bytes: int = 0
+    memory_limit: int = 0  # this and the next three are in bytes (replica/tasks/memory_watch)
+    memory_capacity: int = 0  # the estimated size of the data that it can hold
+    memory_need: int = 0  # that of its data
+    memory_demanded: int = 0  # that of the leader's data, if it stays out of its group because they do not fit
+    full: bool = False  # the group refuses further data
+    waiting_for_memory: list[int] = []  # shards that this leader does not receive, because they do not fit
     writes: int | None = None
     reads: int = 0
     transactions: int = 0

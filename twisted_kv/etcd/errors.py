@@ -8,6 +8,7 @@ from typing import Final
 from twisted_kv.errors import (
     BadRequest,
     Closed,
+    GroupFull,
     KeyTooLong,
     KVError,
     LeaseLost,
@@ -65,6 +66,7 @@ NO_ELECTED: Final = (UNKNOWN, "election: no leader")
 NOT_ELECTED: Final = (UNKNOWN, "election: not leader")
 NO_LEADER_FIELD: Final = (UNKNOWN, '"leader" field must be provided')
 TOO_MANY_REQUESTS: Final = (EXHAUSTED, "etcdserver: too many requests")
+NO_SPACE: Final = (EXHAUSTED, "etcdserver: mvcc: database space exceeded")
 BUG: Final = (UNKNOWN, "internal error; the log of the server has the details")
 
 
@@ -104,6 +106,8 @@ def translated(error: KVError) -> EtcdError:
         return EtcdError(*DEADLINE_EXCEEDED)
     if isinstance(error, Closed):
         return EtcdError(*STOPPED)
+    if isinstance(error, GroupFull):
+        return EtcdError(*NO_SPACE)
     if isinstance(error, Unavailable | Overloaded):
         return EtcdError(*TIMED_OUT)
     if isinstance(error, NotAuthorized):

@@ -5,6 +5,7 @@ from __future__ import annotations
 from collections.abc import Callable
 from typing import Final
 
+from msgspec.structs import replace
 from twisted.internet.defer import Deferred, TimeoutError
 from twisted.internet.interfaces import IReactorTime
 from twisted.internet.task import deferLater
@@ -14,13 +15,14 @@ from twisted_kv.client.clerk import Clerk
 from twisted_kv.client.coordination.shard_changes import next_changes
 from twisted_kv.constants import CALL_TIMEOUT_SECONDS, KIB
 from twisted_kv.entry import Entry
-from twisted_kv.errors import BadRequest, Closed, Unavailable, by_name
+from twisted_kv.errors import BadRequest, Closed, GroupFull, Unavailable, by_name
 from twisted_kv.etcd.history_keeper import HistoryKeeper
 from twisted_kv.etcd.leader_probe import NO_LEADER_SECONDS, PROBE_SECONDS, LeaderProbe
 from twisted_kv.etcd.operations import EtcdOperation
 from twisted_kv.etcd.space import Space
 from twisted_kv.state_machine.commands import FROM_NOW_ON, ChangesPage, KeyRange, PageAt, ReadAt, ShardPosition
 from twisted_kv.state_machine.configuration import shard_of
+from twisted_kv.state_machine.keys.growth import from_reserve
 from twisted_kv.state_machine.keys.leases import LeaseChange
 from twisted_kv.state_machine.keys.transaction_checks import check_parts
 from twisted_kv.state_machine.transactions import READ_STEP, TRANSACTIONS, Step, Transaction, TransactionResult
@@ -28,6 +30,7 @@ from twisted_kv.state_machine.users import ANONYMOUS, Users
 
 READ_BYTES_MAX: Final = 32 * KIB
 """A longer transaction is executed through the log, even if it only reads."""
+LOCK_VALUE_BYTES_MAX: Final = 256
 
 
 class EtcdStore:
@@ -90,7 +93,12 @@ class EtcdStore:
         size = len(TRANSACTIONS.encode(transaction))
         check_size(size)
         if operation.is_writing or size > READ_BYTES_MAX:
-            done = await clerk._execute(self.space.prefix, transaction)
+            try:
+                done = await clerk._execute(self.space.prefix, transaction)
+            except GroupFull:
+                if (marked := _with_locks_from_reserve(transaction)) == transaction:
+                    raise
+                done = await clerk._execute(self.space.prefix, marked)
             self._note(done.revision)
             return done
         return await self._read(clerk, transaction)
@@ -200,3 +208,21 @@ class EtcdStore:
         entries = [entry for _, entry in sorted((present | undone).items(), reverse=query.reverse) if entry is not None]
         count += len(entries) - len(present)
         return PageAt(tuple(entries[: query.keys_max]), count, query.revision or read.revision, read.revision)
+
+
+def _with_locks_from_reserve(transaction: Transaction) -> Transaction:
+    """Return a transaction in which the keys of locks and elections may use the reserve of a full group.
+
+    Such a key has a lease. Its value is empty, or it is short and written on a condition about the key.
+    """
+    compared = {condition.key for condition in transaction.when}
+
+    def marked(step: Step) -> Step:
+        if step.steps is not None:
+            return replace(step, steps=_with_locks_from_reserve(step.steps))
+        is_lock = step.lease and len(step.argument or "") <= (LOCK_VALUE_BYTES_MAX if step.key in compared else 0)
+        return from_reserve(step) if is_lock else step
+
+    return Transaction(
+        transaction.when, *[tuple(map(marked, each)) for each in (transaction.then, transaction.otherwise)]
+    )

@@ -7,13 +7,15 @@ from collections.abc import Mapping
 
 from twisted_kv.placement.balance import ShardLoad
 from twisted_kv.placement.layout import KEY_BYTES
+from twisted_kv.placement.room import GroupRoom
 from twisted_kv.state_machine.configuration import Configuration
 from twisted_kv.transport.protocol import GroupLoad
 
 
-def size_of(load: GroupLoad) -> int:
-    """Return the memory that the keys of a group need."""
-    return sum(size + keys * KEY_BYTES for _, keys, size, _ in load.shards)
+def room_of(load: GroupLoad) -> GroupRoom:
+    """Return the capacity of a group, and the memory that its shards need; older servers send no estimate."""
+    needs = load.needs or [size + keys * KEY_BYTES for _, keys, size, _ in load.shards]
+    return GroupRoom(load.capacity_bytes, {each[0]: need for each, need in zip(load.shards, needs, strict=True)})
 
 
 class LoadMeter:
@@ -33,7 +35,8 @@ class LoadMeter:
             smoothing_seconds: the time after which a change of the rate shows to about two thirds; 0: at once.
         """
         for gid, report in reports.items():
-            for shard, keys, size, count in report.shards:
+            needs = room_of(report).needs
+            for shard, _, _, count in report.shards:
                 if shard >= len(owners.shards) or owners.shards[shard] != gid:
                     continue
                 counter, rate = (gid, report.node), self._loads.get(shard, ShardLoad()).requests_per_second
@@ -43,7 +46,7 @@ class LoadMeter:
                     weight = 1 - math.exp((then - now) / smoothing_seconds) if smoothing_seconds > 0 else 1
                     rate += weight * ((count - counted) / (now - then) - rate)
                 self._counts[shard] = counter, now, count
-                self._loads[shard] = ShardLoad(size + keys * KEY_BYTES, rate)
+                self._loads[shard] = ShardLoad(needs[shard], rate)
 
     def loads(self, shards: int) -> list[ShardLoad]:
         """Return the load of each of so many shards."""

@@ -14,12 +14,13 @@ from twisted.internet.defer import ensureDeferred, gatherResults
 from twisted.internet.interfaces import IReactorTime
 
 from twisted_kv.errors import KVError
-from twisted_kv.hosts.load_meter import LoadMeter, size_of
+from twisted_kv.hosts.load_meter import LoadMeter, room_of
 from twisted_kv.hosts.messages import SILENT_SECONDS, SupervisorReport
 from twisted_kv.interfaces import LeaderCall
 from twisted_kv.placement.balance import find_imbalance
 from twisted_kv.placement.layout import HostState, Layout, ObservedGroup
 from twisted_kv.placement.rules import is_majority_silent
+from twisted_kv.process_memory import FILLING_SHARE
 from twisted_kv.state_machine.commands import Done
 from twisted_kv.state_machine.controller.config_changes import moved_shards
 from twisted_kv.state_machine.controller.config_controller import ControllerMachine
@@ -162,7 +163,8 @@ class ClusterObserver:
         # A recovered group counts only when an administrator has given it the claim.
         if claimed_by not in ("", members.identity):
             return None
-        return ObservedGroup(members, load.configuration, load.is_moving, size_of(load)), load
+        room = room_of(load)
+        return ObservedGroup(members, load.configuration, load.is_moving, sum(room.needs.values()), room), load
 
     def _count_silent_servers(self) -> None:
         """Without a leader it is unknown who is silent. Only a group that has no data yet is given up then."""
@@ -194,6 +196,7 @@ class ClusterObserver:
             # When a partition ends, the hosts return one after the other. The last ones must not count as lost.
             self._count_anew()
         is_uneven = 0 <= header.settings.balance_seconds <= self._clock.seconds() - self._uneven_since
+        is_filling = any(state.room.fill() >= FILLING_SHARE for state in self._groups.values())
         return Layout(
             header,
             hosts,
@@ -202,5 +205,5 @@ class ClusterObserver:
             frozenset(machine.ever_joined),
             frozenset([id for id, since in self._silent_since.items() if self._is_overdue(since, SERVER_SECONDS_MIN)]),
             self._meter.loads(len(newest.shards)) if is_uneven else (),
-            moved_shards(newest, machine.history) if is_uneven else frozenset(),
+            moved_shards(newest, machine.history) if is_uneven or is_filling else frozenset(),
         )

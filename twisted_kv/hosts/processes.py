@@ -1,6 +1,6 @@
 """Runs the servers of a host as child processes, and restarts those that end or hang.
 
-Each child (server/hosted) reads lines of JSON on its standard input: its options, and again whenever addresses have
+Each child (server/hosted) reads lines of JSON on its standard input: its options, and again whenever these have
 changed. When that pipe closes, the child ends, so it does not outlive a host that was killed. It writes its log events
 and its state to a second pipe. An empty line asks for its metrics, which it writes to a third.
 ``twisted.runner.procmon`` offers none of these pipes.
@@ -12,9 +12,8 @@ import os
 import shutil
 import sys
 import time
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Iterable, Mapping
 from contextlib import suppress
-from pathlib import Path
 from typing import Any, Final
 
 import msgspec
@@ -27,7 +26,9 @@ from twisted.logger import Logger, LogLevel, globalLogPublisher
 from twisted.python.failure import Failure
 
 from twisted_kv.hosts.host_directory import HostDirectory
+from twisted_kv.hosts.memory_shares import divide, memory_for_groups
 from twisted_kv.hosts.supervisor import ProcessState, ServerAddresses
+from twisted_kv.process_memory import DATA_SHARE, LIMIT_BYTES_MIN, ProcessMemory
 from twisted_kv.state_machine.hosts import HostRow, ServerRow
 
 REPORT_FD: Final = 3
@@ -35,6 +36,8 @@ METRICS_FD: Final = 4
 METRICS_SECONDS: Final = 3.0
 PROBLEM_PREFIX: Final = "PROBLEM="
 """Begins the line in which a child reports why it is not ready; nothing follows if it is."""
+CLAIM_PREFIX: Final = "CLAIM="
+"""Begins the line in which a child reports the memory limit that its data need."""
 UNREADY_CHECKS: Final = 5
 CHECK_SECONDS: Final = 1.0
 HANG_CHECKS: Final = 60
@@ -50,9 +53,25 @@ ServerOptions = Callable[[ServerRow, ServerAddresses], Mapping[str, Any] | None]
 
 
 class ChildProcesses:
-    """IServers on this machine."""
+    """IServers on this machine.
 
-    def __init__(self, directory: HostDirectory, options_of: ServerOptions, reactor: Any) -> None:
+    Args:
+        memory_max: the memory limit of the host with all its servers; None: the one that is found.
+        has_listeners: whether the host serves clients of etcd or Redis.
+    """
+
+    def __init__(
+        self,
+        directory: HostDirectory,
+        options_of: ServerOptions,
+        reactor: Any,
+        memory_max: int | None = None,
+        has_listeners: bool = False,
+    ) -> None:
+        self._memory = ProcessMemory(memory_max)
+        self._has_listeners = has_listeners
+        self._has_controller = False
+        self._shares: dict[str, int] = {}
         self._directory = directory
         self._options_of = options_of
         self._reactor = reactor
@@ -89,7 +108,21 @@ class ChildProcesses:
         return gatherResults([child.metrics() for child in self._children.values() if child.state.is_listening])
 
     def free_bytes(self) -> tuple[int, int]:
-        return free_memory(), shutil.disk_usage(self._directory.path).free
+        limit, free = self._memory.shared_limit(), self._memory.limit_and_free()[1]
+        claimed = sum([max(LIMIT_BYTES_MIN, claim) for claim in self._claims(self._shares).values()])
+        unclaimed = memory_for_groups(limit, self._has_controller, self._has_listeners) - claimed
+        return max(0, min(free, int(DATA_SHARE * unclaimed))), shutil.disk_usage(self._directory.path).free
+
+    def memory_share(self, server: ServerRow, row: HostRow) -> int:
+        """Return the memory limit for a member of a group in the present row."""
+        names = [each.name for each in row.needed_servers if each.gid]
+        self._has_controller = len(names) < len(row.needed_servers)
+        total = memory_for_groups(self._memory.shared_limit(), self._has_controller, self._has_listeners)
+        self._shares = divide(total, self._claims(names), self._shares)
+        return self._shares[server.name]
+
+    def _claims(self, names: Iterable[str]) -> dict[str, int]:
+        return {name: self._children[name].claim_bytes if name in self._children else 0 for name in names}
 
     def close(self) -> Deferred[None]:
         """Stop all servers; each hands over its leadership first."""
@@ -122,6 +155,7 @@ class _ServerProcess(ProcessProtocol):
         self._server = server
         self._reactor = reactor
         self.state = ProcessState()
+        self.claim_bytes = 0
         self._options: Mapping[str, Any] = {}
         self._process: Any = None
         self._is_ending = False
@@ -213,6 +247,8 @@ class _ServerProcess(ProcessProtocol):
                 self._pass_on(msgspec.json.decode(line))
             elif line.startswith(PROBLEM_PREFIX):
                 self._reported_problem = line.removeprefix(PROBLEM_PREFIX)
+            elif line.startswith(CLAIM_PREFIX):
+                self.claim_bytes = int(line.removeprefix(CLAIM_PREFIX))
             else:  # as for systemd (server/sd_notify)
                 self._silent_checks = 0
                 if line == "READY=1":
@@ -252,19 +288,3 @@ class _ServerProcess(ProcessProtocol):
         waiting, self._waiting = self._waiting, []
         for ended in waiting:
             ended.callback(None)
-
-
-def free_memory(meminfo: Path = Path("/proc/meminfo"), cgroup: Path = Path("/sys/fs/cgroup")) -> int:
-    """Return the bytes of memory that a new process could use: of the machine, or within the limit of a container."""
-    try:
-        free = 1024 * _figures(meminfo)["MemAvailable:"]
-    except (OSError, KeyError, ValueError):  # not Linux
-        return os.sysconf("SC_PAGE_SIZE") * os.sysconf("SC_PHYS_PAGES") // 2
-    with suppress(OSError, KeyError, ValueError):
-        # The cache of files counts as used, but is given up when memory is needed.
-        free = min(free, int((cgroup / "memory.max").read_text()) - _figures(cgroup / "memory.stat")["anon"])
-    return free
-
-
-def _figures(path: Path) -> dict[str, int]:
-    return {name: int(figure) for name, figure, *_ in map(str.split, path.read_text().splitlines())}

@@ -20,7 +20,7 @@ from typing import Final, NamedTuple
 from twisted_kv.blocking import Clerk, Lease
 from twisted_kv.client.calls.transactions import Delete, Is, Put, Transacted
 from twisted_kv.constants import KIB
-from twisted_kv.errors import BadRequest, KVError, LeaseLost, NotAuthorized, OutcomeUnknown, Unavailable
+from twisted_kv.errors import BadRequest, GroupFull, KVError, LeaseLost, NotAuthorized, OutcomeUnknown, Unavailable
 from twisted_kv.state_machine.configuration import shard_of
 from twisted_kv.state_machine.rows import Value
 from twisted_kv.state_machine.transactions import LEVEL_0_STEPS_MAX
@@ -205,6 +205,8 @@ class Output:
     def _wait(self, batch: ShardWrites, sent: Future[Transacted]) -> int:
         """Repeat a batch until it is written, or the lock is lost; return its length."""
         while isinstance(error := sent.exception(), KVError) and (error.retryable or not error.definite):
+            if isinstance(error, GroupFull):  # the job would wait until an administrator makes room
+                raise error
             self._lease.lost.wait(REPEAT_SECONDS)
             sent = self._send(batch)
         if not sent.result().succeeded:

@@ -9,7 +9,7 @@ from msgspec.structs import replace
 
 from twisted_kv.placement.layout import Action, Layout, PlacementStep
 from twisted_kv.placement.occupancy import Occupancy
-from twisted_kv.state_machine.controller_commands import ConfigurationChange, Exchange, Join, Leave, Readdress
+from twisted_kv.state_machine.controller_commands import ConfigurationChange, Exchange, Join, Leave, Move, Readdress
 from twisted_kv.state_machine.hosts import HostRow, HostsChange, ServerRow
 
 REMOVED_KEPT: Final = 100
@@ -61,6 +61,8 @@ def _configuration_change(step: PlacementStep, occupancy: Occupancy) -> Configur
         return Leave((step.gid,))
     if step.action is Action.READDRESS:
         return Readdress(step.gid, step.endpoints)
+    if step.action is Action.EXCHANGE and len(step.numbers) == 1:
+        return Move(step.numbers[0], step.gid)
     if step.action is Action.EXCHANGE:
         return Exchange(step.numbers[0], step.numbers[1], occupancy.layout.configuration.num)
     assert step.action is Action.JOIN, step

@@ -9,6 +9,7 @@ from typing import Final, NamedTuple
 
 from twisted_kv.constants import MIB
 from twisted_kv.placement.balance import ShardLoad
+from twisted_kv.placement.room import GroupRoom
 from twisted_kv.state_machine.configuration import Configuration
 from twisted_kv.state_machine.hosts import HostRow, HostsHeader, ServerID
 from twisted_kv.state_machine.members import PAIR, MembersReport
@@ -16,7 +17,7 @@ from twisted_kv.state_machine.members import PAIR, MembersReport
 SERVER_BYTES: Final = 100 * MIB
 """Memory and disk space that a server needs without any keys."""
 KEY_BYTES: Final = 250
-"""Memory that a key needs beside its name and its value."""
+"""Memory that a key needs beside its name and its value, if its server sends no estimate."""
 
 
 class HostState(NamedTuple):
@@ -54,12 +55,14 @@ class ObservedGroup(NamedTuple):
         configuration: number of the one that the group has applied.
         is_moving: whether shards of that configuration still arrive or leave.
         size_bytes: the memory that its keys need.
+        room: the same for each shard, and how much the group can hold.
     """
 
     members: MembersReport
     configuration: int = 0
     is_moving: bool = False
     size_bytes: int = 0
+    room: GroupRoom = GroupRoom()
 
     @property
     def answering(self) -> set[int]:
@@ -138,7 +141,7 @@ class PlacementStep(NamedTuple):
         text: a sentence for the administrator, which says what is done and why.
         host: id of a host.
         endpoints: the one of the server for ADD; all of the group for READDRESS.
-        numbers: the gids for JOIN, the two shards for EXCHANGE.
+        numbers: the gids for JOIN, the two shards for EXCHANGE. A single shard there moves to the group ``gid``.
     """
 
     action: Action

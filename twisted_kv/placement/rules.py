@@ -26,7 +26,9 @@ from twisted_kv.placement.layout import (
     group_text,
 )
 from twisted_kv.placement.occupancy import Occupancy, Placed, strain, zone_of
+from twisted_kv.placement.room import RECEIVING_SHARE, find_overflow, find_relief
 from twisted_kv.state_machine.controller.config_changes import lost_configurations_text
+from twisted_kv.state_machine.controller.rebalance import rebalance
 from twisted_kv.state_machine.hosts import HostRow
 from twisted_kv.state_machine.members import CONTROLLERS, PAIR
 
@@ -306,6 +308,7 @@ class _Improvement:
             self._spread_servers,
             lambda: None if fits else founding,
             self._join,
+            self._relieve,
             self._spread_leaders,
             self._spread_load,
         )
@@ -353,11 +356,33 @@ class _Improvement:
             if each_bytes and growing and not occupancy.has_room(host, len(growing) * each_bytes):
                 text = f"there are more servers than places, but {host.name} lacks the room to merge groups"
                 return PlacementStep(Action.NOTE, text)
+        if overflow := self._overflow_with(self._layout.configuration.groups.keys() - {gid}):
+            return PlacementStep(
+                Action.NOTE, f"there are more servers than places, but without group {gid}, {overflow}"
+            )
         return PlacementStep(Action.LEAVE, f"let group {gid} leave, because there are more servers than places", gid)
 
     def _join(self) -> PlacementStep | None:
         names = f"group{'s' * (len(self._new) > 1)} {', '.join(map(str, self._new))}"
-        return PlacementStep(Action.JOIN, f"let {names} join", numbers=tuple(self._new)) if self._new else None
+        if not self._new:
+            return None
+        if overflow := self._overflow_with([*self._layout.configuration.groups, *self._new]):
+            return PlacementStep(Action.NOTE, f"{names} cannot join, because {overflow}: add memory, or delete keys")
+        return PlacementStep(Action.JOIN, f"let {names} join", numbers=tuple(self._new))
+
+    def _overflow_with(self, gids: Collection[int]) -> str:
+        """Return which group lacks the memory if the shards are spread over these; "" if none does."""
+        owners, rooms = self._layout.configuration.shards, {gid: each.room for gid, each in self._layout.groups.items()}
+        return find_overflow(owners, rebalance(owners, gids), rooms)
+
+    def _relieve(self) -> PlacementStep | None:
+        layout = self._layout
+        found = find_relief({gid: layout.groups[gid].room for gid in self._joined}, layout.pinned)
+        if found is None or not found.shards:
+            return found and PlacementStep(Action.NOTE, found.text)
+        if layout.header.settings.balance_seconds < 0:
+            return PlacementStep(Action.NOTE, f"without --balance-after -1, the cluster would {found.text}")
+        return PlacementStep(Action.EXCHANGE, found.text, found.taker, numbers=found.shards)
 
     # ── even shares ────────────────────────────────────────────────────────────────────────────────
 
@@ -399,6 +424,12 @@ class _Improvement:
             gid = layout.configuration.shards[other]
             if gid not in self._joined:
                 return PlacementStep(Action.NOTE, f"twisted-kv balance would {found.text}")
+            added = layout.loads[shard].size_bytes - layout.loads[other].size_bytes
+            room = layout.groups[gid].room
+            if added > 0 and (
+                room.fill(int(added)) > RECEIVING_SHARE or room.fill(int(layout.loads[shard].size_bytes)) > 1
+            ):
+                return PlacementStep(Action.NOTE, f"group {gid} lacks the memory to {found.text}")
             for placed in occupancy.needed(gid).values():
                 if not occupancy.has_room(placed.host, int(layout.loads[shard].size_bytes)):
                     return PlacementStep(Action.NOTE, f"{placed.host.name} lacks the room to {found.text}")

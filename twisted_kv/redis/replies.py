@@ -9,7 +9,7 @@ from __future__ import annotations
 from typing import Any, Final, Literal
 
 from twisted_kv.constants import MIB
-from twisted_kv.errors import KVError, NotAuthorized
+from twisted_kv.errors import GroupFull, KVError, NotAuthorized
 
 Reply = Any
 
@@ -72,6 +72,8 @@ def translated(error: Exception) -> Exception:
     """
     if not isinstance(error, KVError) or not error.definite:
         return error
+    if isinstance(error, GroupFull):
+        return RedisError(f"OOM command not allowed when used memory > 'maxmemory'. {error.text}")
     code = "NOPERM" if isinstance(error, NotAuthorized) else "TRYAGAIN" if error.retryable else "ERR"
     return RedisError(f"{code} {error.text}")
 

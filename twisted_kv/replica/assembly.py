@@ -111,7 +111,7 @@ def assemble_group(
         hashes = HashHandlers(node, gid, replica, machine, clock, long_polls, stats)
         watches = WatchHandlers(node, replica, machine, clock, long_polls, stats, history_limits)
         handlers = {**keys.handlers, **reads.handlers, **transactions.handlers, **watches.handlers}
-        load = LoadHandlers(node, gid, replica, machine, stats)
+        load = LoadHandlers(node, gid, replica, machine, stats, parts.memory)
         return {**handlers, **load.handlers, **pauses.handlers, **hashes.handlers, **check.handlers(hashes)}
 
     def make_tasks(replica: Replica) -> GroupTasks:

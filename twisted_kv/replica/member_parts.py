@@ -14,6 +14,7 @@ from twisted_kv.codec import Codec
 from twisted_kv.consensus.types import NodeID, Restored
 from twisted_kv.constants import ELECTION_TICKS, REPLACE_SECONDS_DEFAULT
 from twisted_kv.interfaces import IConsensus, IDataStore, IDisk, ILogStore, INetwork, IStateMachine
+from twisted_kv.replica.group_memory import GroupMemory
 from twisted_kv.replica.stats import Stats
 from twisted_kv.state_machine.feature_level import FEATURE_LEVEL
 
@@ -65,6 +66,7 @@ class MemberParts:
         election_ticks: as in the settings of the core.
         is_spare: whether a new directory is to be added as a spare.
         replace_seconds: as leader, it gives the place of a server that is silent for so long to a spare; -1: never.
+        memory: the limit of a member of a group; by default it has none.
     """
 
     kind: Kind
@@ -91,6 +93,7 @@ class MemberParts:
     election_ticks: int = ELECTION_TICKS
     is_spare: bool = False
     replace_seconds: float = REPLACE_SECONDS_DEFAULT
+    memory: GroupMemory = field(default_factory=GroupMemory)
 
     @property
     def log_fields(self) -> Mapping[str, Any]:

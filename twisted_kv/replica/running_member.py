@@ -193,6 +193,7 @@ class RunningMember:
     def on_applied(self, entries: tuple[Entry, ...]) -> None:
         self._committed = max(self._committed, (entries[-1].index, entries[-1].term))
         self.checkpoints.on_applied(entries)
+        self._tasks.on_applied(entries)
         self._reconciler.poke()
         self._server.long_polls.check()
         if not self._knows_cluster and (cluster := self._record.cluster):

@@ -27,12 +27,14 @@ from twisted_kv.consensus.raft.messages import MESSAGES as RAFT_MESSAGES
 from twisted_kv.consensus.raft.node import RaftNode
 from twisted_kv.consensus.settings import settings_for
 from twisted_kv.consensus.types import NOBODY
-from twisted_kv.constants import SHARDS_DEFAULT, VALUE_BYTES_DEFAULT
+from twisted_kv.constants import HISTORY_BYTES_DEFAULT, LOG_BYTES_MAX_DEFAULT, SHARDS_DEFAULT, VALUE_BYTES_DEFAULT
 from twisted_kv.credentials import load_security
 from twisted_kv.errors import BadRequest, StartRefused, Unavailable
 from twisted_kv.hosts.arranger import Arranger
 from twisted_kv.interfaces import Handler, INetwork, IStateMachine
+from twisted_kv.process_memory import HISTORY_DIVISOR, LOG_DIVISOR, ProcessMemory
 from twisted_kv.replica.assembly import assemble_controller, assemble_group
+from twisted_kv.replica.group_memory import GroupMemory
 from twisted_kv.replica.handlers.history_limits import HistoryLimits
 from twisted_kv.replica.handlers.long_poll import LongPolls
 from twisted_kv.replica.member import Member
@@ -164,7 +166,7 @@ def make_controller(
     """
     machine = ControllerMachine(event_logger({"kind": "controller", "gid": 0, "node": settings.node}, reactor))
     shards, value_bytes_max = settings.shards or SHARDS_DEFAULT, settings.value_bytes_max or VALUE_BYTES_DEFAULT
-    with _open_parts(settings, reactor, network, machine, directory) as parts:
+    with _open_parts(settings, reactor, network, machine, directory, ProcessMemory(settings.memory_max)) as parts:
         member = assemble_controller(parts, failed, time.time, shards, value_bytes_max)
     warn_about_ineffective_options(settings, machine, member.long_polls)
     return member
@@ -183,14 +185,27 @@ def make_group_member(
     failed: Failed,
     directory: ReplicaDirectory | None = None,
     refusal_counters: RefusalCounters | None = None,
+    memory: ProcessMemory | None = None,
 ) -> Member:
-    """Return a member of a group, like ``make_controller``. ``refusal_counters`` counts refused operations."""
+    """Return a member of a group, like ``make_controller``.
+
+    Args:
+        refusal_counters: counts refused operations.
+        memory: of a server whose host changes its limit while it runs.
+    """
+    memory = memory or ProcessMemory(settings.memory_max)
     on_event = event_logger({"kind": "group", "gid": settings.gid, "node": settings.node}, reactor, refusal_counters)
     machine = GroupMachine(settings.gid, on_event)
-    limits = HistoryLimits(settings.history_seconds, settings.history_bytes)
-    with _open_parts(settings, reactor, network, machine, directory) as parts:
+    history_bytes = _fit(settings.history_bytes, HISTORY_BYTES_DEFAULT, memory, HISTORY_DIVISOR)
+    limits = HistoryLimits(settings.history_seconds, history_bytes)
+    with _open_parts(settings, reactor, network, machine, directory, memory) as parts:
         pool = partial(LeaderPool, reactor, parts.random, network)
         return assemble_group(parts, failed, machine, settings.controllers, pool, settings.compare_seconds, limits)
+
+
+def _fit(size: int, default: int, memory: ProcessMemory, divisor: int) -> int:
+    """Return the size that an option gives; its default is at most the memory limit divided by ``divisor``."""
+    return min(size, memory.read().limit_bytes // divisor) if size == default else size
 
 
 def fresh_random() -> Random:
@@ -200,7 +215,12 @@ def fresh_random() -> Random:
 
 @contextmanager
 def _open_parts(
-    settings: Settings, reactor: Any, network: INetwork, machine: IStateMachine, directory: ReplicaDirectory | None
+    settings: Settings,
+    reactor: Any,
+    network: INetwork,
+    machine: IStateMachine,
+    directory: ReplicaDirectory | None,
+    memory: ProcessMemory,
 ) -> Iterator[MemberParts]:
     """Yield the parts of a member on real disks; close directory and disks if the member refuses to start."""
     core, core_settings = CORES[settings.consensus], settings_for(settings.round_trip_ms / 1000)
@@ -226,12 +246,13 @@ def _open_parts(
             codec=core.codec,
             consensus=settings.consensus,
             machine=machine,
-            log_bytes_max=settings.log_bytes_max,
+            log_bytes_max=_fit(settings.log_bytes_max, LOG_BYTES_MAX_DEFAULT, memory, LOG_DIVISOR),
             raises_level=True,
             joins=settings.joins,
             election_ticks=core_settings.election_ticks,
             is_spare=settings.is_spare,
             replace_seconds=settings.replace_seconds,
+            memory=GroupMemory(memory.read if settings.gid else None, reactor.seconds),
         )
     except StartRefused:
         directory.close()

@@ -8,6 +8,7 @@ from typing import Any, ClassVar
 
 from twisted.python.failure import Failure
 
+from twisted_kv.process_memory import ProcessMemory
 from twisted_kv.replica.tasks.known_controllers import KnownControllers
 from twisted_kv.server.client_cache import ClientCache
 from twisted_kv.server.common_setup import CommonSetup, make_service
@@ -45,15 +46,19 @@ def makeService(options: Options) -> ServerService:
 
 
 def group_server(
-    settings: Settings, reactor: Any, failed: Callable[[Failure], None], monitor: ServerMonitor | None = None
+    settings: Settings,
+    reactor: Any,
+    failed: Callable[[Failure], None],
+    monitor: ServerMonitor | None = None,
+    memory: ProcessMemory | None = None,
 ) -> ListeningServer:
-    """Return a server with one member of a group; it does not listen yet."""
+    """Return a server with one member of a group; it does not listen yet. A host passes the last two."""
     setup = CommonSetup(settings, reactor, failed, monitor)
     network, web, etcd, redis = setup.network, setup.web, setup.etcd, setup.redis
 
     def make_parts(_: Any) -> ServerParts:
         directory = setup.directories.open_or_create()[settings.data]
-        member = make_group_member(settings, reactor, network, failed, directory, web.refusal_counters)
+        member = make_group_member(settings, reactor, network, failed, directory, web.refusal_counters, memory)
         machine = group_machine(member)
         controllers = KnownControllers(machine, settings.controllers)
 

@@ -81,7 +81,9 @@ class HostServer:
         self._failed = failed
         self._directory = HostDirectory(settings.data)
         self._start = HostStart(settings, self._directory, reactor)
-        self._children = ChildProcesses(self._directory, self._options_of, reactor)
+        self._children = ChildProcesses(
+            self._directory, self._options_of, reactor, settings.memory_max, bool(settings.etcd or settings.redis)
+        )
         self._certificates: HostCertificates | None = None
         self._supervisor: Supervisor | None = None
         self._server: ListeningServer | None = None
@@ -222,6 +224,8 @@ class HostServer:
         }
         options |= {"gid": server.gid, "controller": [*addresses.controllers]} if server.gid else record.first_options
         options |= {name: getattr(self._settings, name.replace("-", "_")) for name in PASSED_ON}
+        if server.gid:
+            options["memory-max"] = self._children.memory_share(server, record.row)
         if certificates is not None:
             options |= dict(
                 zip(("tls-ca", "tls-cert", "tls-key"), map(str, certificates.files(server.name)), strict=True)

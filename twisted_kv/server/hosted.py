@@ -19,7 +19,9 @@ from twisted.internet.threads import deferToThreadPool
 from twisted.logger import LogEvent, LogLevel, globalLogBeginner
 from twisted.python.failure import Failure
 
-from twisted_kv.hosts.processes import CHECK_SECONDS, METRICS_FD, PROBLEM_PREFIX, REPORT_FD
+from twisted_kv.hosts.memory_shares import claim_of
+from twisted_kv.hosts.processes import CHECK_SECONDS, CLAIM_PREFIX, METRICS_FD, PROBLEM_PREFIX, REPORT_FD
+from twisted_kv.process_memory import ProcessMemory
 from twisted_kv.replica.membership.removal import REMOVED
 from twisted_kv.server.controller import controller_server
 from twisted_kv.server.group import group_server
@@ -78,11 +80,12 @@ def main(command: str) -> None:
     given = settings_from(kind, json.loads(requests.readline()), {})
     controllers: Any = [*given.controllers]
     servers: list[ListeningServer] = []
-    monitor = ServerMonitor(reactor)
+    monitor, memory = ServerMonitor(reactor), ProcessMemory()
+    memory.share_bytes = given.memory_max or memory.share_bytes
     metrics = _MetricsPipe(monitor, given.data, reactor)
 
     def make(failed: Any) -> ListeningServer:
-        make_server = group_server if kind == "group" else controller_server
+        make_server = partial(group_server, memory=memory) if kind == "group" else controller_server
 
         def fail_unless_removed(failure: Failure) -> None:
             """A removal is the ordinary end of a server, which then waits until its host deletes it."""
@@ -95,6 +98,7 @@ def main(command: str) -> None:
     def update(options: dict[str, Any]) -> None:
         present = settings_from(kind, options, {})
         controllers[:] = present.controllers
+        memory.share_bytes = present.memory_max or memory.share_bytes
         for server in servers:
             server.use_peers(present.peers)
 
@@ -109,6 +113,8 @@ def main(command: str) -> None:
         problem = "it is stopping"
         if not line.startswith("STOPPING"):
             problem = next((check.problem for check in monitor.checks() if check.problem), "")
+        if kind == "group" and monitor.view is not None:
+            reports.write(f"{CLAIM_PREFIX}{claim_of(monitor.view.members[0].member.status())}\n")
         reports.write(f"{PROBLEM_PREFIX}{one_line(problem)}\n{line}\n")
 
     def pass_on(event: LogEvent) -> None:

@@ -210,6 +210,8 @@ class QueryConfiguration(msgspec.Struct, frozen=True, array_like=True, tag="q"):
             answered when there is another one. None: it is not.
         identity, epoch: only from servers: of their group (state_machine/members). A held request is answered when the
             controllers lack its voters of this epoch.
+        capacity_bytes, needs: only from servers: the memory of their group (placement/room), as pairs of a shard and
+            its size in KiB.
     """
 
     num: int
@@ -219,6 +221,8 @@ class QueryConfiguration(msgspec.Struct, frozen=True, array_like=True, tag="q"):
     controllers: int | None = None
     identity: str = ""
     epoch: int = 0
+    capacity_bytes: int = 0
+    needs: tuple[tuple[int, int], ...] = ()
 
 
 class ConfigurationAnswer(msgspec.Struct, frozen=True, array_like=True, tag="qa"):

@@ -114,6 +114,7 @@ class PullAnswer(msgspec.Struct, frozen=True, array_like=True, tag="pb"):
         total_bytes: size of all keys and values of the copy.
         identity: with "gone", of the group that answers. Another one with the same gid says so too: it never had the
             copy.
+        need_bytes: the estimated memory of the copy; 0 from an older server.
     """
 
     state: Literal["rows", "ahead", "sorting", "handing", "wait", "gone"]
@@ -123,6 +124,7 @@ class PullAnswer(msgspec.Struct, frozen=True, array_like=True, tag="pb"):
     last: bool = False
     total_bytes: int = 0
     identity: str = ""
+    need_bytes: int = 0
 
 
 class OldPullAnswer(msgspec.Struct, frozen=True, array_like=True, tag="pa"):

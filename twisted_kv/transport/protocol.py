@@ -227,6 +227,7 @@ class PeerStep(msgspec.Struct, frozen=True, array_like=True):
     Attributes:
         epoch: of the sender's core (state_machine/members).
         level: feature level that the sender supports (state_machine/feature_level).
+        capacity_bytes, limit_bytes, demanded_bytes: of the sender's memory (replica/group_memory); 0: not known.
     """
 
     gid: int
@@ -236,6 +237,9 @@ class PeerStep(msgspec.Struct, frozen=True, array_like=True):
     to: int
     body: bytes
     level: int = 0
+    capacity_bytes: int = 0
+    limit_bytes: int = 0
+    demanded_bytes: int = 0
 
 
 class ChangeMember(msgspec.Struct, frozen=True, array_like=True):
@@ -407,12 +411,16 @@ class GroupLoad(msgspec.Struct, frozen=True, array_like=True, tag="gl"):
         configuration: number of the one that the group has applied.
         is_moving: whether shards still arrive or leave.
         shards: (shard, keys, bytes, operations since the server has had the shard) of each.
+        needs: the estimated memory of each of these shards; none from an older server.
+        capacity_bytes: how much of that the group can hold; 0: not known.
     """
 
     node: int
     configuration: int
     is_moving: bool
     shards: tuple[tuple[int, int, int, int], ...]
+    needs: tuple[int, ...] = ()
+    capacity_bytes: int = 0
 
 
 class EventsRequest(msgspec.Struct, frozen=True, array_like=True):

@@ -12,6 +12,7 @@ from typing import Any, Final
 import msgspec
 
 from twisted_kv.cluster_status.hosts import dead_hosts, host_cells, host_of
+from twisted_kv.cluster_status.memory import fill_of, fullest_member
 from twisted_kv.cluster_status.poll import StatusSample
 from twisted_kv.cluster_status.problems import Problem, ProblemKind, problems
 from twisted_kv.cluster_status.redundancy import survived_texts
@@ -35,6 +36,7 @@ _GROUP_TROUBLES: Final = (
     ProblemKind.ALONE,
     ProblemKind.NO_LEADER,
     ProblemKind.OLD_LOCK,
+    ProblemKind.MEMORY,
     ProblemKind.SILENT_SERVERS,
     ProblemKind.MEMBER,
 )
@@ -135,7 +137,7 @@ def _group(name: GroupName, seen: StatusSample, found: Sequence[Problem]) -> dic
         {**line, "role": _role(member, joining.get(member.node)), "wrong": wrong.get(member.endpoint)}
         for member, line in zip(members, group.pop("members"), strict=True)
     ]
-    silent = report.silent_servers(name)
+    silent, fill = report.silent_servers(name), fill_of(fullest_member(members)) if members else None
     listed = silent if name == "controller" else report.config.groups.get(name, [])
     answering = {member.node for member in members}
     lines += [
@@ -151,6 +153,7 @@ def _group(name: GroupName, seen: StatusSample, found: Sequence[Problem]) -> dic
         "servers": len(lines) if name == "controller" else group["servers"],
         "left": None if name == "controller" else report.left.get(name),
         "is_pair": name != "controller" and leader_of(members).replicas == PAIR,
+        "memory_percent": None if fill is None else round(100 * fill),
         "under_way": [each.details for each in found if each.kind is ProblemKind.LEARNER],
         "trouble": _trouble(name, report.is_listed(name), found),
         "members": sorted(lines, key=lambda line: (line["node"] is None, line["node"] or 0, line["endpoint"])),

@@ -211,6 +211,13 @@ def _of_group(view: MemberView, status: MemberStatus, probes: Probes) -> Values:
     yield "controllers_reachable", (), sum(probes.answers(endpoint) is True for endpoint in view.controllers)
     yield "keys", (), status.keys
     yield "data_bytes", (), status.bytes
+    if status.memory_limit:
+        yield "memory_limit_bytes", (), status.memory_limit
+        yield "memory_capacity_bytes", (), status.memory_capacity
+        yield "memory_need_bytes", (), status.memory_need
+    yield "memory_full", (), status.full
+    yield "memory_lacking", (), status.memory_demanded > 0
+    yield "shards_waiting_for_memory", (), len(status.waiting_for_memory)
     yield "shards", (), status.shards
     yield "migrations", (), status.migrations
     yield "expiring_keys", (), status.expiring

@@ -111,8 +111,8 @@ spec:
             periodSeconds: 10
             timeoutSeconds: 5
           resources:
-            requests: {cpu: "1", memory: 512Mi}
-            # Each member holds all keys and values of its group in memory.
+            requests: {cpu: "1", memory: 2Gi}
+            # The host divides the limit among its servers, and counts on all of it. So the request is as high.
             limits: {memory: 2Gi}
           securityContext:
             allowPrivilegeEscalation: false

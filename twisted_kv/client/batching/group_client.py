@@ -22,6 +22,7 @@ class GroupClient:
     """Separate queues for reads and writes to one group: reads need no disk and should not wait for one."""
 
     def __init__(self, router: Router, gid: int, leader: LeaderClient, clock: IReactorTime) -> None:
+        self.gid = gid
         self.leader = leader
         self.reads = ReadBatcher(router, gid, leader, clock)
         self.writes = WriteBatcher(router, gid, leader, clock)

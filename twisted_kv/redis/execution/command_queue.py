@@ -16,8 +16,9 @@ from twisted.internet.defer import CancelledError, Deferred, ensureDeferred
 
 from twisted_kv.client.clerk import Clerk
 from twisted_kv.constants import CALL_TIMEOUT_SECONDS, ENTRY_BYTES_MAX
-from twisted_kv.errors import BadRequest, KVError, NotAuthorized, Unavailable, ValueTooLarge
+from twisted_kv.errors import BadRequest, GroupFull, KVError, NotAuthorized, Unavailable, ValueTooLarge
 from twisted_kv.redis.execution.commits import Commit, ViewChanges
+from twisted_kv.redis.execution.full_groups import run_without_growth
 from twisted_kv.redis.execution.jobs import QueuedCommand, run_all, run_one
 from twisted_kv.redis.execution.key_reader import KeyReader
 from twisted_kv.redis.execution.shared import SharedParts
@@ -103,6 +104,8 @@ class CommandQueue:
         self._batch: list[Queued] = []
         self._view = View(reader, 0)
         self._committing: Deferred[Any] | None = None
+        # Gid → error, of the groups that have refused the present batch because they are full.
+        self._full: dict[int, GroupFull] = {}
         self._jobs_max = KEYS_MAX
         self._serves_waiters = True
         self._is_running = False
@@ -188,7 +191,11 @@ class CommandQueue:
         try:
             if known:
                 await run_one(view, View.require, known)
-            results = await run_all(view, [job for job, _, _ in self._batch], serve)
+            jobs = [job for job, _, _ in self._batch]
+            if self._full:
+                results = await run_without_growth(view, jobs, self._refusal_for, serve)
+            else:
+                results = await run_all(view, jobs, serve)
             changes: ViewChanges = await run_one(view, ViewChanges, shared.channels.sender)
             if view.guessed and not changes.steps:
                 await run_one(view, View.require_read, [*view.used])
@@ -196,11 +203,20 @@ class CommandQueue:
             return None
         if not changes.steps:
             return results if await self._is_unchanged(view) and not self._has_lost_clients() else None
-        if not await self._write(view, changes):
+        try:
+            if not await self._write(view, changes):
+                return None
+        except GroupFull as error:
+            if error.gid in self._full:  # its reserve is used up, too
+                raise
+            self._full[error.gid] = error
             return None
         shared.sweeper.sweep_soon(changes.abandoned)
         self._count_streak(view, began)
         return results
+
+    def _refusal_for(self, key: str) -> GroupFull | None:
+        return self._full.get(self._clerk._gid_of(key))
 
     async def _is_unchanged(self, view: View) -> bool:
         """Return whether the keys that were used have had their revisions at one moment."""
@@ -220,7 +236,7 @@ class CommandQueue:
     async def _write(self, view: View, changes: ViewChanges) -> bool:
         if changes.size > ENTRY_BYTES_MAX and len(self._batch) > 1:
             raise ValueTooLarge("too much for one entry of the log")
-        commit = Commit(view.used, changes.steps, await self._reader.count_shards())
+        commit = Commit(view.used, changes.steps, await self._reader.count_shards(), bool(self._full))
         if changes.paged:
             await self._shared.sweeper.register(changes.paged)
         if self._has_lost_clients() or not await self._send(commit):
@@ -247,7 +263,7 @@ class CommandQueue:
     def _on_failed(self, error: Exception) -> None:
         served, has_lost_clients = self._view.served, self._has_lost_clients()
         is_unknown = isinstance(error, KVError) and not error.definite
-        is_refused = isinstance(error, (BadRequest, NotAuthorized))
+        is_refused = isinstance(error, (BadRequest, GroupFull, NotAuthorized))
         batch, later = self._batch, self._waiting
         self._shared.waiters.settle(served, False, error if is_unknown else None)
         self._reader.guesses.forget(self._view.guessed)
@@ -281,6 +297,7 @@ class CommandQueue:
     def _end_batch(self) -> list[Queued]:
         """Return the batch, and go on with the jobs that wait."""
         batch, self._batch, self._view = self._batch, [], View(self._reader, 0)
+        self._full.clear()
         self._is_running = bool(self._waiting)
         if self._is_running:
             self._store.start_soon(self)

@@ -18,6 +18,7 @@ from twisted_kv.redis.execution.stored_keys import Item, to_stored
 from twisted_kv.redis.execution.tree import TreeNode, each
 from twisted_kv.redis.execution.view import Version, View
 from twisted_kv.state_machine.key_shards import shards_of
+from twisted_kv.state_machine.keys.growth import from_reserve
 from twisted_kv.state_machine.keys.leases import TTL_MS_MAX
 from twisted_kv.state_machine.transactions import (
     LEVEL_0_STEPS_MAX,
@@ -39,6 +40,9 @@ CHANGES_MAX: Final = LEVEL_0_STEPS_MAX * LEVEL_0_STEPS_MAX
 class Commit:
     """A transaction that executes some steps if some keys still have their versions.
 
+    Args:
+        uses_reserve: whether a full group may execute it from its reserve.
+
     Attributes:
         is_spanning: whether it has keys of several shards.
 
@@ -46,11 +50,15 @@ class Commit:
         BadRequest: it has too many steps, or is too large.
     """
 
-    def __init__(self, versions: Mapping[str, Version], steps: Sequence[Step], shard_count: int) -> None:
+    def __init__(
+        self, versions: Mapping[str, Version], steps: Sequence[Step], shard_count: int, uses_reserve: bool = False
+    ) -> None:
         keys = [*versions, *[step.key for step in steps]]
         self._key, self._depth, self._has_conditions = keys[0], 0, bool(versions)
         self.is_spanning = len({*shards_of(keys, shard_count)}) > 1
-        if not versions and len(steps) == 1 and steps[0].verb == "p" and not steps[0].ttl_ms:  # faster
+        if uses_reserve:
+            steps = [from_reserve(step) for step in steps]
+        elif not versions and len(steps) == 1 and steps[0].verb == "p" and not steps[0].ttl_ms:  # faster
             self._verb, self._argument = "p", steps[0].argument
             return
         limits = (STEPS_MAX, SPANNING_BYTES_MAX) if self.is_spanning else (CHANGES_MAX, VALUE_BYTES_CEILING)

@@ -12,11 +12,13 @@ from typing import Final
 
 from twisted_kv.client.calls.key_scans import KeyScan
 from twisted_kv.constants import REDIS_REGISTER
-from twisted_kv.errors import Conflict, KVError, Unavailable
+from twisted_kv.errors import Conflict, GroupFull, KVError, Unavailable
 from twisted_kv.redis.execution.background import ListenerTasks
+from twisted_kv.redis.execution.commits import Commit
 from twisted_kv.redis.execution.pages import GENERATION_LENGTH
 from twisted_kv.redis.execution.stored_keys import from_stored, prefix_of_pages
 from twisted_kv.state_machine.key_ranges import end_of_prefix
+from twisted_kv.state_machine.transactions import Step
 
 REGISTER: Final = REDIS_REGISTER
 """The prefix of its entries. The key of a collection follows; the value is the time of the entry."""
@@ -43,7 +45,11 @@ class Sweeper:
         now, clerk = self._background.now(), self._background.clerk()
         new = [key for key in keys if self._registered.get(key, 0) < now - ENTRY_MS_MIN // 4]
         try:
-            await clerk.put_many({REGISTER + key: str(now) for key in new})
+            if new:  # also in a full group, since the removal of many members can begin a generation
+                steps = [Step("p", REGISTER + key, str(now)) for key in new]
+                await Commit({}, steps, shard_count=1, uses_reserve=True).send(clerk)
+        except GroupFull:
+            raise
         except KVError as error:
             raise Unavailable(f"a large collection could not be registered: {error.text}") from None
         self._registered.update(dict.fromkeys(new, now))

@@ -19,6 +19,7 @@ from twisted_kv.codec import Codec, Malformed
 from twisted_kv.consensus.types import NOBODY
 from twisted_kv.constants import CONFIGURATION_HELD_SECONDS
 from twisted_kv.interfaces import Handler, INetwork, LostAnswer, NotSent
+from twisted_kv.placement.room import find_overflow
 from twisted_kv.replica.handlers.base import NOT_READY_SECONDS, Handlers, IRequestReplica, unchanged
 from twisted_kv.replica.handlers.group_reports import GroupReports
 from twisted_kv.replica.handlers.long_poll import LongPolls
@@ -26,7 +27,7 @@ from twisted_kv.replica.log.ready_loop import Replica
 from twisted_kv.replica.stats import Stats
 from twisted_kv.state_machine.commands import Refused
 from twisted_kv.state_machine.configuration import Configuration, is_other_cluster
-from twisted_kv.state_machine.controller.config_changes import NOT_LOST_ADVICE, lost_configurations_text
+from twisted_kv.state_machine.controller.config_changes import NOT_LOST_ADVICE, apply_change, lost_configurations_text
 from twisted_kv.state_machine.controller_commands import (
     ADMIN_COMMANDS,
     AUDIT_QUERIES,
@@ -39,6 +40,7 @@ from twisted_kv.state_machine.controller_commands import (
     AdminCommand,
     Claim,
     ConfigurationAnswer,
+    ConfigurationChange,
     EndEpoch,
     Exchange,
     Join,
@@ -199,12 +201,19 @@ class ControllerHandlers(Handlers):
             return not_yet
         gid, applied = max(sorted(reports.applied.items()), key=lambda report: report[1], default=(0, 0))
         if applied <= known.num:
-            return None
+            return self._refuse_overflow(known, command.change)
         # This controller may not have applied its whole log yet.
         present = await self._read(newest, unchanged)
         if not isinstance(present, ConfigurationAnswer) or applied <= present.configuration.num:
             return None
         return Rejected(self._node, "BadRequest", lost_configurations_text(gid, applied))
+
+    def _refuse_overflow(self, newest: Configuration, change: ConfigurationChange) -> Rejected | None:
+        """Return the refusal of a change after which the shards of a group would not fit into its memory."""
+        after = apply_change(newest, change)
+        found = "" if isinstance(after, Refused) else find_overflow(newest.shards, after.shards, self._reports.rooms())
+        advice = "first delete keys, add a group, or give its servers more memory (--memory-max)"
+        return Rejected(self._node, "BadRequest", f"{found}: {advice}") if found else None
 
     def claim(self, command: Claim) -> Deferred[Any]:
         """Handle CTL_CLAIM."""

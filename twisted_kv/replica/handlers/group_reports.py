@@ -8,7 +8,8 @@ from __future__ import annotations
 from collections.abc import Callable, Collection
 from typing import Final
 
-from twisted_kv.constants import CONFIGURATION_HELD_SECONDS
+from twisted_kv.constants import CONFIGURATION_HELD_SECONDS, KIB
+from twisted_kv.placement.room import GroupRoom
 from twisted_kv.state_machine.controller_commands import ConfigurationAnswer, QueryConfiguration
 
 NO_CONFIGURATION: Final = 1 << 53
@@ -31,6 +32,8 @@ class GroupReports:
         self._term = 0
         self._begun = 0.0
         self.applied: dict[int, int] = {}
+        # Gid → when the group has reported its memory, and that.
+        self._rooms: dict[int, tuple[float, GroupRoom]] = {}
         # Identity of a group → when it has asked last.
         self._asked: dict[str, float] = {}
         # Identity of a group → since when somebody wants to know whether it runs.
@@ -51,6 +54,12 @@ class GroupReports:
             self._asked[query.identity] = self._seconds()
             before = self.applied.get(query.gid, 0)
             self.applied[query.gid] = before if query.num == NO_CONFIGURATION else query.num - 1
+            needs = {shard: KIB * size for shard, size in query.needs}
+            self._rooms[query.gid] = self._seconds(), GroupRoom(query.capacity_bytes, needs)
+
+    def rooms(self) -> dict[int, GroupRoom]:
+        """Return gid → memory, of the groups that have reported it lately."""
+        return {gid: room for gid, (at, room) in self._rooms.items() if self._seconds() - at < LOST_SECONDS}
 
     def are_complete(self, gids: Collection[int]) -> bool:
         """Return whether all of these groups have asked, except those that are down."""

@@ -47,6 +47,7 @@ class PeerMessenger:
         self._codec = parts.codec
         self._network = parts.network
         self._feature_level = parts.feature_level
+        self._memory = parts.memory
         self._epoch = epoch
         self._on_later_epoch = on_later_epoch
         self.levels: dict[NodeID, int] = {}
@@ -66,11 +67,25 @@ class PeerMessenger:
             if endpoint is None:
                 continue
             body = self._codec.encode(tuple(bundle))
-            step = PeerStep(self._gid, self._node, self._epoch, self._incarnation, receiver, body, self._feature_level)
+            memory = self._memory
+            step = PeerStep(
+                self._gid,
+                self._node,
+                self._epoch,
+                self._incarnation,
+                receiver,
+                body,
+                self._feature_level,
+                memory.own.data_bytes,
+                memory.own.limit_bytes,
+                memory.demanded_bytes,
+            )
             self._network.send(endpoint, PEER_STEP, STEP.encode(step))
 
     def decode(self, body: bytes) -> tuple[Any, ...]:
         """Return the messages in a request; none if it is for another node, or not from a member.
+
+        There are none either while the data of their sender do not fit into this member's memory.
 
         Raises:
             Malformed: it cannot be decoded.
@@ -87,4 +102,4 @@ class PeerMessenger:
             raise Malformed("a message names another sender than its envelope")
         self.levels[abs(step.sender)] = step.level
         self.from_voters += step.sender > 0
-        return messages
+        return messages if self._memory.accepts(step) else ()

@@ -11,6 +11,7 @@ from twisted.internet.defer import Deferred, DeferredList, ensureDeferred, succe
 from twisted.internet.task import deferLater
 from twisted.logger import Logger
 
+from twisted_kv.consensus.types import Entry
 from twisted_kv.constants import CONFIGURATION_HELD_SECONDS, COPY_CHUNK_BYTES
 from twisted_kv.errors import StartRefused
 from twisted_kv.interfaces import LeaderCall
@@ -21,6 +22,7 @@ from twisted_kv.replica.member_parts import MemberParts
 from twisted_kv.replica.tasks.claim_check import ClaimCheck
 from twisted_kv.replica.tasks.consistency_check import ConsistencyCheck
 from twisted_kv.replica.tasks.coordinator import Coordinator
+from twisted_kv.replica.tasks.memory_watch import MemoryWatch
 from twisted_kv.replica.tasks.old_owners import ASK_SECONDS, OldOwners
 from twisted_kv.replica.tasks.reconciler import ClaimState, NotReady, Tasks, task_key
 from twisted_kv.replica.tasks.recovered_shards import NO_ROWS, RecoveredShards
@@ -55,6 +57,8 @@ NEW_OWNER_TIMEOUT_SECONDS = 10.0
 WAITING_SECONDS = 3.0
 """While shards of other groups are copied, the old owners of the waiting ones get a request so often: after
 NEW_OWNER_TIMEOUT_SECONDS without one they would freeze them."""
+NO_ROOM_SECONDS = 0.4
+"""The pause before a shard that does not fit into the memory is asked for again."""
 CUT_OFF_SECONDS = 10.0
 """The status of a leader says so if the controllers have not answered it for so long."""
 
@@ -101,6 +105,8 @@ class GroupTasks(Tasks):
         self._machine = machine
         self._asked_at = asked_at
         self._pauses = pauses
+        self._memory_watch = MemoryWatch(parts, replica, machine)
+        self._has_limit = parts.memory.is_limited
         self._old_owners = OldOwners(ask, clock, self._configuration)
         self._recovered_shards = RecoveredShards(gid, replica, machine, ask, clock, self._configuration)
         self._claim = ClaimCheck(
@@ -130,16 +136,22 @@ class GroupTasks(Tasks):
         return {kind: partial(self._with_claim, function) for kind, function in functions.items()}
 
     def start(self) -> None:
+        self._memory_watch.start()
         self._reporter.start()
         self.coordinator.start()
         self._consistency_check.start(self._replica, frozenset(self._replica.members.incarnations))
 
     def stop(self) -> None:
+        self._memory_watch.stop()
         self._reporter.stop()
         self.coordinator.stop()
         self._consistency_check.stop()
 
+    def on_applied(self, entries: tuple[Entry, ...]) -> None:
+        self._memory_watch.on_applied(entries)
+
     def on_role_change(self) -> None:
+        self._memory_watch.on_role_change()
         self._consistency_check.on_role_change(self._replica.is_leader)
 
     def on_members_changed(self) -> None:
@@ -156,7 +168,7 @@ class GroupTasks(Tasks):
             found["cut_off"] = silent_seconds > CUT_OFF_SECONDS
             found |= {"gone": self._recovered_shards.gone, "contradicted": self._is_contradicted}
             found["oldest_lock"] = self.coordinator.oldest_lock()
-        return {name: value for name, value in found.items() if value}
+        return {name: value for name, value in found.items() if value} | self._memory_watch.status()
 
     async def _with_claim(self, function: Callable[[Any], Awaitable[None]], task: Any) -> None:
         """Execute a task. A recovered group executes none before it has the claim of its gid."""
@@ -219,7 +231,9 @@ class GroupTasks(Tasks):
         """Wait for configuration ``num``, or for a newer table than version ``users``, which is appended to the log."""
         known = self._machine.controllers.num
         group = (self._identity, self._replica.members.epoch)
-        query = QueryConfiguration(num, self._gid, users, self._machine.cluster, known, *group)
+        query = QueryConfiguration(
+            num, self._gid, users, self._machine.cluster, known, *group, *self._memory_watch.report()
+        )
         answer = await self._query(CTL_NEXT, query, CONFIGURATION_HELD_SECONDS + ASK_SECONDS)
         if answer.users is not None:
             await self._replica.submit(GROUP_COMMANDS.encode(AdoptUsers(answer.cluster, answer.users)))
@@ -259,12 +273,15 @@ class GroupTasks(Tasks):
         owner = (task.source.gid, task.source.joined)
         self._copying.append(owner)
         try:
+            if self._has_limit:
+                # The request for the first chunk could freeze the shard, so this one asks only for its size.
+                self._announce_waiting()
+                await self._require_room(task, await self._old_owners.ask(task, SHARD_PULL, self._no_rows(task)))
             while True:
                 begun = self._clock.seconds()
-                if begun >= self._next_check:
-                    self._next_check = begun + WAITING_SECONDS
-                    self._announce_waiting()
+                self._announce_waiting()
                 answer = await self._check_chunk(task, await self._request_chunk(task))
+                await self._require_room(task, answer)
                 # Another leader may have logged a chunk of the same number that ends elsewhere: this one would leave a
                 # gap after it.
                 if not await logged or (answer.state == "ahead" and self._needs_freeze(task)):
@@ -282,8 +299,25 @@ class GroupTasks(Tasks):
             if not self._copying:
                 self._announcements.cancel()
 
+    async def _require_room(self, task: Pull, answer: Any) -> None:
+        """Raise NotReady unless a shard of the size in this answer fits into the memory.
+
+        Its old owner then goes on serving it. A shard that was frozen after it had been admitted is always completed.
+        """
+        if not isinstance(answer, PullAnswer) or answer.state not in ("ahead", "rows") or not self._has_limit:
+            return
+        if answer.state == "rows" and task.chunk:
+            return
+        need_bytes = answer.need_bytes or 2 * answer.total_bytes  # older servers send no estimate
+        if not self._memory_watch.admits((task.shard, task.num), need_bytes, has_begun=task.chunk > 0):
+            await deferLater(self._clock, NO_ROOM_SECONDS)
+            raise NotReady
+
     def _announce_waiting(self) -> None:
-        """Send a request without effect to old owners that have waited since the last check."""
+        """Every WAITING_SECONDS, send a request without effect to old owners that have waited since the last time."""
+        if self._clock.seconds() < self._next_check:
+            return
+        self._next_check = self._clock.seconds() + WAITING_SECONDS
         pulls = [task for task in self._machine.tasks() if isinstance(task, Pull)]
         one_of_each = {(task.source.gid, task.source.joined): task for task in pulls}
         before, self._waiting = self._waiting, one_of_each.keys() - self._copying
@@ -291,9 +325,11 @@ class GroupTasks(Tasks):
         self._announcements = DeferredList(requests, consumeErrors=True)
 
     def _announce(self, task: Pull) -> Deferred[Any]:
+        return self._ask(self._old_owners.endpoints(task), SHARD_PULL, self._no_rows(task), ASK_SECONDS)
+
+    def _no_rows(self, task: Pull) -> bytes:
         whose = task.source.gid, self._gid, self._machine.cluster
-        request = PullRows(task.shard, task.source.num, NO_ROWS, 0, False, *whose)
-        return self._ask(self._old_owners.endpoints(task), SHARD_PULL, PULLS.encode(request), ASK_SECONDS)
+        return PULLS.encode(PullRows(task.shard, task.source.num, NO_ROWS, 0, False, *whose, level=self._machine.level))
 
     def _needs_freeze(self, task: Pull) -> bool:
         """Return whether the state says now that a shard must be frozen, because changes come too fast."""

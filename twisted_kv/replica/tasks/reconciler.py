@@ -16,7 +16,7 @@ from twisted.logger import Logger
 from twisted.python.failure import Failure
 
 from twisted_kv.codec import Malformed
-from twisted_kv.consensus.types import NotLeader
+from twisted_kv.consensus.types import Entry, NotLeader
 from twisted_kv.errors import KVError
 from twisted_kv.replica.log.pending import LeadershipLost, Overwritten, ReadAbandoned
 from twisted_kv.replica.log.ready_loop import Replica
@@ -165,6 +165,9 @@ class Tasks:
 
     def stop(self) -> None:
         """Stop that work."""
+
+    def on_applied(self, entries: tuple[Entry, ...]) -> None:
+        """These entries were applied."""
 
     def on_role_change(self) -> None:
         """The role of the replica may have changed."""

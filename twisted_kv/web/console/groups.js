@@ -66,6 +66,7 @@ function updateCard(card, group) {
   const isController = group.group === "controller";
   const words = [`${group.up} of ${group.servers ?? group.up} up`, group.is_pair ? "group of two" : null, group.term === null ? null : `term ${group.term}`];
   if (!isController) words.push(`${formatInteger(group.shards)} shards`, `${formatInteger(group.keys)} keys`, formatBytes(group.bytes), `${formatRate(group.operations_per_second)} ops/s`);
+  if (Number.isFinite(group.memory_percent)) words.push(`memory ${group.memory_percent} % full`);
   words.push(group.survives);
   setText(card.facts, words.filter(Boolean).join(" · "));
   const left = { free: "has left; holds no data, can be shut down", needed: "has left; still holds data that others need", unknown: "has left; others may still need its data" };

@@ -216,6 +216,29 @@ groups:
           summary: "Little disk space is left for {{ $labels.kind }} {{ $labels.gid }} node {{ $labels.node }}"
           description: "{{ $value | humanize1024 }}B are free; installing a snapshot needs as much as the present data."
 
+      - alert: TwistedKvMemoryFull
+        expr: max by (job, gid) (max_over_time(twisted_kv_memory_full[2m])) == 1
+        labels: {severity: critical}
+        annotations:
+          summary: "Group {{ $labels.gid }} is full, and refuses further data"
+          description: Delete keys, add a group or a host, or give the servers more memory.
+
+      - alert: TwistedKvMemoryLacking
+        expr: twisted_kv_memory_lacking == 1 or twisted_kv_shards_waiting_for_memory > 0
+        for: 1m
+        labels: {severity: critical}
+        annotations:
+          summary: "Node {{ $labels.node }} of group {{ $labels.gid }} lacks the memory for the data that it should receive"
+          description: Run twisted-kv status. Give the server more memory, or delete keys.
+
+      - alert: TwistedKvMemoryFillsUp
+        expr: twisted_kv_memory_need_bytes > 0.8 * twisted_kv_memory_capacity_bytes
+        for: 1m
+        labels: {severity: warning}
+        annotations:
+          summary: "Node {{ $labels.node }} of group {{ $labels.gid }} has used more than 80 % of its memory for data"
+          description: At 100 % the group refuses further data. Add a group or a host, or give the servers more memory.
+
       - alert: TwistedKvDiskStalled
         expr: twisted_kv_disk_stalled == 1 and twisted_kv_disk_full == 0
         for: 15s

@@ -1,0 +1,50 @@
+"""Describes how full the memory of a group is, from the status of its members (docs/memory.md)."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+
+from twisted_kv.cluster_status.number_ranges import format_ranges
+from twisted_kv.cluster_status.report import Members, MemberStatus, leader_of, representative_member
+from twisted_kv.constants import MIB
+from twisted_kv.process_memory import FILLING_SHARE
+
+_MORE_MEMORY = "give the servers more memory (--memory-max)"
+
+
+def fill_of(member: MemberStatus) -> float | None:
+    """Return which share of its capacity the data of a member need; None if it reports no limit."""
+    return member.memory_need / max(1, member.memory_capacity) if member.memory_limit else None
+
+
+def fullest_member(members: Members) -> MemberStatus:
+    """Return the member whose data need the largest share of its capacity. There must be a member."""
+    return max(members, key=lambda member: fill_of(member) or 0.0)
+
+
+def memory_warnings(gid: int, members: Members) -> Iterator[str]:
+    """Yield a message for each way in which a group lacks memory, or soon will."""
+    if not members:
+        return
+    fullest, advice = fullest_member(members), f"delete keys, add a group or a host, or {_MORE_MEMORY}"
+    if representative_member(members).full:
+        yield f"group {gid} is full, and refuses further data ({_figures(fullest)}): {advice}"
+    elif (fill := fill_of(fullest) or 0.0) >= FILLING_SHARE and not fullest.memory_demanded:
+        yield f"group {gid} has used {fill:.0%} of its memory for data ({_figures(fullest)}): {advice}"
+    for member in members:
+        if member.memory_demanded:
+            yield (
+                f"node {member.node} of group {gid} has too little memory, and takes no part in its group: the data "
+                f"need {member.memory_demanded // MIB:,} MiB, and its limit of {member.memory_limit // MIB:,} MiB can "
+                f"hold {member.memory_capacity // MIB:,} MiB. Give it more memory (--memory-max), or delete keys"
+            )
+    if shards := leader_of(members).waiting_for_memory:
+        yield (
+            f"group {gid} lacks the memory to receive shard{'s' * (len(shards) > 1)} {format_ranges(shards)}, so the "
+            f"move and all later changes of the group wait: delete keys, or {_MORE_MEMORY}"
+        )
+
+
+def _figures(member: MemberStatus) -> str:
+    need, capacity, limit = member.memory_need // MIB, member.memory_capacity // MIB, member.memory_limit // MIB
+    return f"node {member.node} has {need:,} MiB, and can hold {capacity:,} MiB within its limit of {limit:,} MiB"

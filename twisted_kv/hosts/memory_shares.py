@@ -1,0 +1,53 @@
+"""Divides the memory of a host among its members of groups (docs/memory.md).
+
+They get equal shares, so that one group cannot take the room of another. But a new server does not take away what the
+present ones need for their data, and a server whose data exceed its share gets what the others do not need.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+from typing import Any, Final
+
+from twisted_kv.constants import MIB
+from twisted_kv.process_memory import LIMIT_BYTES_MIN, can_hold, capacity_of, limit_for
+
+PROCESS_BYTES: Final = 72 * MIB
+"""Kept for the process of the host, and again for a controller."""
+LISTENERS_DIVISOR: Final = 8
+"""A host that serves clients of etcd or Redis keeps its memory divided by this for their requests and its caches."""
+
+
+def memory_for_groups(limit_bytes: int, has_controller: bool, has_listeners: bool) -> int:
+    """Return what a host with this limit can divide.
+
+    >>> memory_for_groups(1024 * MIB, has_controller=True, has_listeners=True) // MIB
+    752
+    """
+    return limit_bytes - PROCESS_BYTES * (1 + has_controller) - has_listeners * limit_bytes // LISTENERS_DIVISOR
+
+
+def claim_of(status: Mapping[str, Any]) -> int:
+    """Return the limit that a member with this status needs for its data.
+
+    A full group has a little more than its capacity. That raises no claim, or its share would grow and grow.
+    """
+    limit, need = status.get("memory_limit", 0), max(status.get("memory_need", 0), status.get("memory_demanded", 0))
+    return int(min(limit, limit_for(need)) if can_hold(capacity_of(limit), need) else limit_for(need))
+
+
+def divide(total_bytes: int, claims: Mapping[str, int], before: Mapping[str, int]) -> dict[str, int]:
+    """Return name → limit of each server, given their claims and their limits so far.
+
+    >>> shares = divide(900 * MIB, {"old": 500 * MIB, "small": 0, "new": 0}, {"old": 600 * MIB, "small": 300 * MIB})
+    >>> {name: share // MIB for name, share in shares.items()}
+    {'old': 500, 'small': 200, 'new': 200}
+    """
+    least = {name: max(LIMIT_BYTES_MIN, min(claim, before.get(name, 0))) for name, claim in claims.items()}
+    for name, claim in claims.items():
+        if 0 < claim - least[name] <= total_bytes - sum(least.values()):
+            least[name] = claim
+    shares: dict[str, int] = {}
+    for name in sorted(least, key=lambda name: -least[name]):
+        shares[name] = max(least[name], (total_bytes - sum(shares.values())) // (len(least) - len(shares)))
+    return shares

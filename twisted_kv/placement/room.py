@@ -1,0 +1,106 @@
+"""Keeps the shards of each group within its memory: checks a change beforehand, and relieves a group that is filling.
+
+A group never receives a shard that does not fit (replica/tasks/memory_watch). But the move then waits, and no later
+configuration can take it back. So such a change must not be made in the first place.
+"""
+
+from __future__ import annotations
+
+from collections import Counter
+from collections.abc import Mapping, Sequence, Set
+from typing import Final, NamedTuple
+
+from twisted_kv.constants import MIB
+from twisted_kv.process_memory import FILLING_SHARE
+
+RECEIVING_SHARE: Final = 0.7
+"""To relieve or balance other groups, a group is filled up to this share. It is below FILLING_SHARE, so that a shard
+does not move back."""
+
+
+class GroupRoom(NamedTuple):
+    """The memory of a group.
+
+    Attributes:
+        capacity_bytes: the size of the data that it can hold; 0: it has no known limit.
+        needs: shard → the size of its data.
+    """
+
+    capacity_bytes: int = 0
+    needs: Mapping[int, int] = {}
+
+    def fill(self, added_bytes: int = 0) -> float:
+        """Return which share of the capacity the data need, with so much more."""
+        return (sum(self.needs.values()) + added_bytes) / self.capacity_bytes if self.capacity_bytes else 0.0
+
+
+class Relief(NamedTuple):
+    """What to do for a group that is filling.
+
+    Attributes:
+        shards: one to move to group ``taker``, or one of each group to exchange; none: no other group has room.
+    """
+
+    text: str
+    shards: tuple[int, ...] = ()
+    taker: int = 0
+
+
+def find_overflow(before: Sequence[int], after: Sequence[int], rooms: Mapping[int, GroupRoom]) -> str:
+    """Return in words which group lacks the memory for new owners of the shards; "" if none is known to.
+
+    >>> rooms = {1: GroupRoom(100 * MIB, {0: 60 * MIB}), 2: GroupRoom(100 * MIB, {1: 50 * MIB})}
+    >>> find_overflow([1, 2], [1, 1], rooms)
+    'group 1 would have 110 MiB of data, and its memory can hold 100 MiB'
+    """
+    # A shard that is still moving is in two groups, and the receiver has only a part of it.
+    sizes = dict(sorted([need for room in rooms.values() for need in room.needs.items()]))
+    totals_before, totals = Counter[int](), Counter[int]()
+    for shard, (giver, taker) in enumerate(zip(before, after, strict=True)):
+        totals_before[giver] += sizes.get(shard, 0)
+        totals[taker] += sizes.get(shard, 0)
+    for gid, (capacity, _) in sorted(rooms.items()):
+        if capacity and totals[gid] > max(capacity, totals_before[gid]):
+            has, holds = totals[gid] / MIB, capacity / MIB
+            return f"group {gid} would have {has:,.0f} MiB of data, and its memory can hold {holds:,.0f} MiB"
+    return ""
+
+
+def find_relief(rooms: Mapping[int, GroupRoom], pinned: Set[int]) -> Relief | None:
+    """Return how to relieve the fullest group that can be relieved; None if no group is filling.
+
+    An exchange is preferred to a move, since it keeps the numbers of shards, which a later join would restore.
+    """
+    fullest_first = sorted(rooms, key=lambda gid: (-rooms[gid].fill(), gid))
+    reasons = {
+        gid: f"group {gid} has used {rooms[gid].fill():.0%} of its memory for data"
+        for gid in fullest_first
+        if rooms[gid].fill() >= FILLING_SHARE
+    }
+    for giver, reason in reasons.items():
+        for taker in reversed(fullest_first):
+            match _shards_to_give(rooms[giver], rooms[taker], pinned):
+                case (heavy, light):
+                    return Relief(f"exchange shards {heavy} and {light}, because {reason}", (heavy, light), taker)
+                case (heavy,):
+                    return Relief(f"move shard {heavy} to group {taker}, because {reason}", (heavy,), taker)
+    advice = "and no other group has room for one of its shards: add hosts or memory, or delete keys"
+    return next((Relief(f"{reason}, {advice}") for reason in reasons.values()), None)
+
+
+def _shards_to_give(giver: GroupRoom, taker: GroupRoom, pinned: Set[int]) -> tuple[int, ...]:
+    """Return the largest shard of the giver that the taker has room for, and a much smaller one in return if any."""
+    if not taker.capacity_bytes:
+        return ()
+    # Without a minimum, a group with one large shard would give away all its nearly empty ones.
+    size_min = sum(giver.needs.values()) / len(giver.needs) / 2
+    fitting = [
+        (size, shard)
+        for shard, size in giver.needs.items()
+        if shard not in pinned and size >= size_min and taker.fill(size) <= RECEIVING_SHARE
+    ]
+    if not fitting:
+        return ()
+    size, heavy = max(fitting)
+    back, light = min([(each, shard) for shard, each in taker.needs.items() if shard not in pinned], default=(size, 0))
+    return (heavy, light) if 2 * back <= size and giver.fill(back - size) < 1 else (heavy,)

@@ -1,0 +1,142 @@
+"""Finds how much memory this process may use, and how much of that is left for data (docs/memory.md).
+
+The limit is the lowest of the machine's memory, the limits of the process' control groups, and its resource limits.
+Sources: proc(5), getrlimit(2), and the kernel's cgroup-v2.rst and cgroup-v1/memory.rst.
+"""
+
+from __future__ import annotations
+
+import os
+import resource
+from collections.abc import Iterator
+from contextlib import suppress
+from pathlib import Path
+from typing import Final, NamedTuple
+
+from twisted_kv.constants import MIB
+
+LIMIT_BYTES_MIN: Final = 96 * MIB
+BASE_BYTES: Final = 96 * MIB
+"""What a server needs without any data: the interpreter, the modules and SQLite's caches."""
+DATA_SHARE: Final = 0.7
+"""Of the limit, for the base and the data. The rest is for the log, the history, requests and checkpoints."""
+FILLING_SHARE: Final = 0.8
+"""From this share of its capacity on, a group counts as filling: status warns, and hosts move shards away."""
+LOG_DIVISOR: Final = 32
+HISTORY_DIVISOR: Final = 16
+"""By default, the log and the history get at most the limit divided by these."""
+MARGIN_DIVISOR: Final = 8
+MARGIN_BYTES_MAX: Final = 256 * MIB
+"""Data are refused when less than the limit divided by MARGIN_DIVISOR, or than this, is really free."""
+
+_UNREADABLE: Final = (OSError, LookupError, ValueError)
+_PAGE_BYTES: Final = os.sysconf("SC_PAGE_SIZE")
+
+
+class MemoryReading(NamedTuple):
+    """The memory of a server at one moment.
+
+    Attributes:
+        limit_bytes: what the process may use.
+        capacity_bytes: the estimated size of the data that fit into the limit.
+        spare_bytes: what is really free, beyond a margin; it can be negative.
+    """
+
+    limit_bytes: int
+    capacity_bytes: int
+    spare_bytes: int
+
+
+def capacity_of(limit_bytes: int) -> int:
+    """Return the estimated size of the data that fit into a limit.
+
+    >>> capacity_of(1024 * MIB) // MIB, capacity_of(128 * MIB) // MIB
+    (620, 16)
+    """
+    return max(int(DATA_SHARE * limit_bytes) - BASE_BYTES, limit_bytes // 8)
+
+
+def can_hold(capacity_bytes: int, data_bytes: int) -> bool:
+    """Return whether a server can still work with so much data, which may be somewhat more than its capacity."""
+    return data_bytes <= capacity_bytes + capacity_bytes // 8
+
+
+def limit_for(data_bytes: int) -> int:
+    """Return the limit that a server needs for data of this estimated size."""
+    return max(LIMIT_BYTES_MIN, min(int((data_bytes + BASE_BYTES) / DATA_SHARE) + 2, 8 * data_bytes))
+
+
+class ProcessMemory:
+    """Reads the limits and the use of this process. Limits that change while it runs take effect.
+
+    Args:
+        given_bytes: replaces the limit that is found; None: nothing does.
+        root: the directory that contains ``proc`` and ``sys``.
+
+    Attributes:
+        share_bytes: a further limit, which a host sets for its servers.
+    """
+
+    def __init__(self, given_bytes: int | None = None, root: Path = Path("/")) -> None:
+        self._given_bytes = given_bytes
+        self.share_bytes = 1 << 62
+        self._root = root
+        self._cgroups = [*self._find_cgroups()]
+
+    def read(self) -> MemoryReading:
+        """Return the present figures. Memory that other processes use lowers only ``spare_bytes``."""
+        limit, free = self.limit_and_free()
+        return MemoryReading(limit, capacity_of(limit), free - min(limit // MARGIN_DIVISOR, MARGIN_BYTES_MAX))
+
+    def limit_and_free(self) -> tuple[int, int]:
+        """Return the limit, and by how much the process can grow before it meets that or any other limit."""
+        virtual = resident = heap = 0
+        with suppress(*_UNREADABLE):
+            pages = [_PAGE_BYTES * int(each) for each in (self._root / "proc/self/statm").read_text().split()]
+            virtual, resident, heap = pages[0], pages[1], pages[5]
+        found = [self._of_machine(), *self._of_cgroups()]
+        for kind, used in ((resource.RLIMIT_DATA, heap), (resource.RLIMIT_AS, virtual)):
+            if (limit := resource.getrlimit(kind)[0]) != resource.RLIM_INFINITY:
+                found.append((limit, used))
+        limit = self._given_bytes or min(self.share_bytes, *[limit for limit, _ in found])
+        return limit, min(limit - used for limit, used in [*found, (limit, resident)])
+
+    def shared_limit(self) -> int:
+        """Return the limit of this process and its children together. Resource limits apply to each by itself."""
+        return self._given_bytes or min(limit for limit, _ in (self._of_machine(), *self._of_cgroups()))
+
+    def _of_machine(self) -> tuple[int, int]:
+        try:
+            figures = _figures(self._root / "proc/meminfo")
+            return 1024 * figures["MemTotal:"], 1024 * (figures["MemTotal:"] - figures["MemAvailable:"])
+        except _UNREADABLE:  # not Linux
+            return _PAGE_BYTES * os.sysconf("SC_PHYS_PAGES"), 0
+
+    def _of_cgroups(self) -> Iterator[tuple[int, int]]:
+        """Yield each limit with its use. The cache of files is not counted, since the kernel gives it up."""
+        for file in self._cgroups:
+            with suppress(*_UNREADABLE):  # version 2 writes "max" for no limit
+                if (limit := int(file.read_text())) < 1 << 62:
+                    used = _figures(file.with_name("memory.stat"))
+                    names = ("anon", "shmem") if "anon" in used else ("total_rss", "total_shmem")
+                    yield limit, sum(used.get(name, 0) for name in names)
+
+    def _find_cgroups(self) -> Iterator[Path]:
+        """Yield the files with the limits of the control group of this process, and of those above it.
+
+        A container may have its own group mounted at the top, while the path names it as the machine sees it.
+        """
+        mounted = self._root / "sys/fs/cgroup"
+        with suppress(*_UNREADABLE):
+            for line in (self._root / "proc/self/cgroup").read_text().splitlines():
+                _, controllers, path = line.split(":", 2)
+                if controllers and "memory" not in controllers.split(","):
+                    continue
+                own = Path(path.lstrip("/"))
+                names = ("memory.limit_in_bytes",) if controllers else ("memory.max", "memory.high")
+                files = [mounted / controllers / each / name for each in (own, *own.parents) for name in names]
+                yield from filter(os.path.exists, files)
+
+
+def _figures(path: Path) -> dict[str, int]:
+    return {name: int(figure) for name, figure, *_ in map(str.split, path.read_text().splitlines())}

@@ -1,0 +1,64 @@
+"""Runs commands while groups are full (docs/memory.md): those that add data get OOM, and the others go on.
+
+The store refuses a transaction that needs more room. But many commands share a transaction, and even the removal of a
+member can make a page larger. So after a refusal each command is judged by its effect on the view, and the changes
+of those that remain are written from the group's reserve.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Mapping, Sequence
+from typing import Any
+
+from twisted_kv.errors import GroupFull
+from twisted_kv.redis.execution.jobs import QueuedCommand, run_all
+from twisted_kv.redis.execution.stored_keys import Item
+from twisted_kv.redis.execution.view import View
+from twisted_kv.redis.replies import Reply, translated
+
+
+async def run_without_growth(
+    view: View,
+    jobs: Sequence[QueuedCommand],
+    refusal_for: Callable[[str], GroupFull | None],
+    on_filled: Callable[[View], Any] | None,
+) -> list[Reply]:
+    """As ``run_all``, but undo each job that adds data to a key for which ``refusal_for`` returns an error."""
+    replies: list[Reply] = []
+    for job in jobs:
+        before, message_count = {**view.changes}, len(view.messages)
+        (reply,) = await run_all(view, [job])
+        changed = [key for key, item in view.changes.items() if key not in before or before[key] is not item]
+        refusals = {key: refusal for key in changed if (refusal := refusal_for(key)) is not None}
+        if _adds_data([(_former(view, before, key), view.changes[key]) for key in refusals]):
+            view.changes, view.filled, reply = before, {}, translated(next(iter(refusals.values())))
+            del view.messages[message_count:]
+        elif view.filled and on_filled is not None:
+            await on_filled(view)
+        replies.append(reply)
+    return replies
+
+
+def _former(view: View, before: Mapping[str, Item | None], key: str) -> Item | None:
+    """Return the value of a key before a job. A key that was written without a read counts as new."""
+    return before[key] if key in before else view.found[key][1] if key in view.found else None
+
+
+def _adds_data(changes: Sequence[tuple[Item | None, Item | None]]) -> bool:
+    """Return whether these changes, each from one value to another, do more than remove, move or renew something.
+
+    The size of a member is not known without its page. So a collection may change only if some key loses members.
+    """
+    added = [_count(new) - _count(old) for old, new in changes]
+    if sum(added) > 0 or sum([_string_bytes(new) - _string_bytes(old) for old, new in changes]) > 0:
+        return True
+    is_rewritten = any(new is not None and new.roots != (old.roots if old else ()) for old, new in changes)
+    return is_rewritten and min(added) >= 0
+
+
+def _count(item: Item | None) -> int:
+    return 0 if item is None else item.roots[0].size if item.roots else 1
+
+
+def _string_bytes(item: Item | None) -> int:
+    return 0 if item is None or item.roots else len(item.value)

@@ -1,0 +1,83 @@
+"""What one member knows of the memory of its group: its own, and what the others report with their messages.
+
+The *capacity* of a member is the estimated size of the data that it can hold. The capacity of the group is the largest
+one that a majority of the voters has, so one small member does not make the group full. Such a member *stays out*: it
+drops the leader's messages while the data do not fit, as if they were lost, and catches up when they do.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Collection
+from typing import Final, NamedTuple
+
+from twisted_kv.consensus.types import NodeID
+from twisted_kv.process_memory import MemoryReading, can_hold
+from twisted_kv.transport.protocol import PeerStep
+
+UNLIMITED: Final = 1 << 62
+
+
+class Capacity(NamedTuple):
+    """The size of the data that a server or a group can hold, and the memory limit from which that follows."""
+
+    data_bytes: int = UNLIMITED
+    limit_bytes: int = UNLIMITED
+
+
+class GroupMemory:
+    """The figures of one member; replica/tasks/memory_watch keeps them up to date.
+
+    Args:
+        read: returns the memory of this server; None: it has no limit.
+        now: returns the time.
+
+    Attributes:
+        reading: the last one.
+        own: the capacity of this member.
+        group: that of the group, while this member leads.
+        demanded_bytes: what this member demands of the others; 0 unless it leads.
+        refused_bytes: the demand of the leader, while this member stays out; else 0.
+    """
+
+    def __init__(self, read: Callable[[], MemoryReading] | None = None, now: Callable[[], float] = float) -> None:
+        self._read = read
+        self._now = now
+        self._peers: dict[NodeID, tuple[float, int, int]] = {}
+        self.reading = MemoryReading(UNLIMITED, UNLIMITED, UNLIMITED)
+        self.own = self.group = Capacity()
+        self.demanded_bytes = self.refused_bytes = 0
+
+    @property
+    def is_limited(self) -> bool:
+        """Whether this server has a limit."""
+        return self._read is not None
+
+    def measure(self, need_bytes: int) -> None:
+        """Read the memory of this server, whose data have this estimated size."""
+        if self._read is not None:
+            self.reading = limit, capacity, spare = self._read()
+            self.own = Capacity(max(0, min(capacity, need_bytes + spare)), limit)
+
+    def can_hold(self, data_bytes: int) -> bool:
+        """Return whether this member may follow a leader with so much data."""
+        return can_hold(self.reading.capacity_bytes, data_bytes)
+
+    def accepts(self, step: PeerStep) -> bool:
+        """Note the figures in the message of a peer; return False if the message must be dropped."""
+        if step.limit_bytes:
+            self._peers[step.sender] = (self._now(), step.capacity_bytes, step.limit_bytes)
+        if not step.demanded_bytes:
+            return True
+        self.refused_bytes = 0 if self.can_hold(step.demanded_bytes) else step.demanded_bytes
+        return not self.refused_bytes
+
+    def of_group(self, others: Collection[NodeID], seconds: float) -> Capacity | None:
+        """Return the capacity of a group of this member and other voters; None unless a majority has reported.
+
+        Reports older than ``seconds`` do not count: if a large member is down, the group depends on a small one.
+        """
+        since = self._now() - seconds
+        reports = [self._peers[node] for node in others if node in self._peers]
+        largest_first = sorted([self.own, *[Capacity(*each[1:]) for each in reports if each[0] >= since]], reverse=True)
+        place = (len(others) + 1) // 2
+        return largest_first[place] if place < len(largest_first) else None

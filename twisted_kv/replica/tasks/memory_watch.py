@@ -1,0 +1,216 @@
+"""Compares the data of a group with its capacity, and logs when the group becomes full or has room (docs/memory.md).
+
+Only the leader decides. The state machine then refuses the same writes on all members (state_machine/keys/growth).
+"""
+
+from __future__ import annotations
+
+from math import ceil
+from typing import Any, Final
+
+from twisted.internet.interfaces import IDelayedCall
+from twisted.logger import Logger
+from twisted.python.failure import Failure
+
+from twisted_kv.consensus.types import Entry, NotLeader
+from twisted_kv.constants import KIB, MIB, TICK_SECONDS
+from twisted_kv.errors import Overloaded
+from twisted_kv.replica.log.pending import LeadershipLost, Overwritten
+from twisted_kv.replica.log.ready_loop import Replica
+from twisted_kv.replica.member_parts import MemberParts
+from twisted_kv.state_machine.commands import GROUP_COMMANDS, SetFull
+from twisted_kv.state_machine.feature_level import MEMORY_LEVEL
+from twisted_kv.state_machine.group.shard_group import GroupMachine
+from twisted_kv.state_machine.shards.memory_need import memory_need
+from twisted_kv.state_machine.shards.migration import Pulling
+
+_log: Final = Logger("twisted_kv.replica.memory_watch.MemoryWatch")
+CHECK_SECONDS: Final = 0.5
+CHECKS_PER_CAPACITY: Final = 1024
+"""A member also checks whenever it has applied commands of its capacity divided by this."""
+RESERVE_DIVISOR: Final = 16
+"""In a full group, locks and queues can grow by the capacity divided by this."""
+REPORTED_SHARDS_MAX: Final = 256
+LOG_SECONDS: Final = 60.0
+"""A group at its limit can become full several times a second. That is logged once in so long."""
+
+Copy = tuple[int, int]
+"""Shard and number of a copy."""
+
+
+class MemoryWatch:
+    """The watch of one member. It does nothing in a server without a limit."""
+
+    def __init__(self, parts: MemberParts, replica: Replica, machine: GroupMachine) -> None:
+        self._parts = parts
+        self._memory = parts.memory
+        self._replica = replica
+        self._machine = machine
+        self._next: IDelayedCall | None = None
+        self._unchecked_bytes = 0
+        self._is_logging = False
+        self._logged_full_at = -LOG_SECONDS
+        self._has_logged_full = self._has_logged_refusal = False
+        # What arriving copies will need when they are complete, and what those lack that wait for room.
+        self._expected: dict[Copy, int] = {}
+        self._waiting: dict[Copy, int] = {}
+
+    def start(self) -> None:
+        """Check now, and then regularly."""
+        if self._memory.is_limited:
+            self._next = self._parts.clock.callLater(CHECK_SECONDS, self.start)
+            self._check()
+
+    def stop(self) -> None:
+        """Stop checking."""
+        if self._next is not None and self._next.active():
+            self._next.cancel()
+        self._next = None
+
+    def on_applied(self, entries: tuple[Entry, ...]) -> None:
+        """Check if the data may have grown much; in a full group, so that the write after a deletion succeeds."""
+        if self._next is None:
+            return
+        for entry in entries:
+            self._unchecked_bytes += sum(map(len, entry.commands))
+        if self._unchecked_bytes * CHECKS_PER_CAPACITY > self._memory.reading.capacity_bytes:
+            self._check()
+        elif self._machine.full is not None and self._replica.is_leader:
+            self._decide()
+
+    def on_role_change(self) -> None:
+        """Forget what this member has planned or demanded under another leader, or as one."""
+        self._memory.demanded_bytes, self._memory.group = 0, self._memory.own
+        if self._replica.standing.leader:
+            self._memory.refused_bytes = 0
+        self._expected, self._waiting = {}, {}
+
+    def status(self) -> dict[str, Any]:
+        """Return the fields of ``twisted-kv status``."""
+        if not self._memory.is_limited:
+            return {}
+        own, need = self._memory.own, self._machine.memory_need()
+        found: dict[str, Any] = {
+            "memory_limit": own.limit_bytes,
+            "memory_capacity": own.data_bytes,
+            "memory_need": need,
+        }
+        if self._machine.full is not None:
+            found["full"] = True
+        if self._memory.refused_bytes:
+            found["memory_demanded"] = self._memory.refused_bytes
+        if self._waiting:
+            found["waiting_for_memory"] = sorted([shard for shard, _ in self._waiting])
+        return found
+
+    def report(self) -> tuple[int, tuple[tuple[int, int], ...]]:
+        """Return the fields of a QueryConfiguration, for which only the largest shards have room.
+
+        Their sizes are scaled up so that they add up to the size of all.
+        """
+        if not self._memory.is_limited:
+            return 0, ()
+        needs = sorted([(memory_need(copy.contents), copy.shard) for copy in self._machine.copies], reverse=True)
+        largest = [(need, shard) for need, shard in needs[:REPORTED_SHARDS_MAX] if need]
+        factor = sum([need for need, _ in needs]) / max(1, sum([need for need, _ in largest])) / KIB
+        return max(1, self._memory.group.data_bytes), tuple([(shard, ceil(factor * need)) for need, shard in largest])
+
+    def admits(self, copy: Copy, need_bytes: int, has_begun: bool) -> bool:
+        """Return whether a shard that needs so much may be copied. If so, its room is kept free for it.
+
+        A copy that ``has_begun`` may use half of the reserve, since clients may have filled the rest of the group.
+        """
+        self._expected.pop(copy, None)
+        missing, capacity = need_bytes - self._arrived().get(copy, 0), self._memory.group.data_bytes
+        allowed = capacity + (capacity // RESERVE_DIVISOR // 2 if has_begun else 0)
+        if missing > 0 and self._planned_bytes() + missing > allowed:
+            self._waiting[copy] = missing
+            return False
+        self._waiting.pop(copy, None)
+        self._expected[copy] = need_bytes
+        return True
+
+    def _arrived(self) -> dict[Copy, int]:
+        """Return the size of what has arrived of each copy that this group receives."""
+        arriving = [copy for copy in self._machine.copies if isinstance(copy.state, Pulling)]
+        return {(copy.shard, copy.num): memory_need(copy.contents) for copy in arriving}
+
+    def _planned_bytes(self) -> int:
+        """Return the size of the data when the admitted copies are complete."""
+        planned = self._machine.memory_need()
+        if self._expected or self._waiting:
+            arrived = self._arrived()
+            self._expected = {copy: need for copy, need in self._expected.items() if copy in arrived}
+            self._waiting = {copy: need for copy, need in self._waiting.items() if copy in arrived}
+            planned += sum([max(0, need - arrived[copy]) for copy, need in self._expected.items()])
+        return planned
+
+    def _check(self) -> None:
+        self._unchecked_bytes = 0
+        self._log_refusal()
+        self._memory.measure(self._machine.memory_need())
+        if self._replica.is_leader:
+            self._decide()
+
+    def _decide(self) -> None:
+        others = self._replica.members.incarnations.keys() - {self._parts.node}
+        capacity = self._memory.of_group(others, 2 * self._parts.election_ticks * TICK_SECONDS)
+        if capacity is None or self._machine.level < MEMORY_LEVEL:
+            return
+        self._memory.group, planned = capacity, self._planned_bytes()
+        self._memory.demanded_bytes = demanded = max(1, min(planned, capacity.data_bytes))
+        wanted = self._wanted_state(planned)
+        if wanted != (self._machine.full or SetFull()) and not self._is_logging:
+            self._submit(wanted, planned)
+        elif not self._memory.can_hold(demanded):
+            self._replica.transfer_leadership()
+
+    def _wanted_state(self, planned_bytes: int) -> SetFull:
+        """The reserve is counted from the size that the data had when they stopped growing, which may be far above the
+        capacity: the limit may have been lowered, and writes were still on their way into the log."""
+        capacity, present = self._memory.group, self._machine.full
+        if planned_bytes < capacity.data_bytes:
+            return SetFull()
+        if present is None:
+            return SetFull(self._parts.gid, capacity.limit_bytes)
+        end = present.reserve_end_bytes or planned_bytes + capacity.data_bytes // RESERVE_DIVISOR
+        return SetFull(self._parts.gid, capacity.limit_bytes, planned_bytes <= end, end)
+
+    def _submit(self, state: SetFull, planned_bytes: int) -> None:
+        try:
+            logged = self._replica.submit(GROUP_COMMANDS.encode(state))
+        except (NotLeader, Overloaded):
+            return
+        self._is_logging = True
+        logged.addCallbacks(self._on_logged, self._on_failed, callbackArgs=(state, planned_bytes))
+
+    def _on_logged(self, _: object, state: SetFull, planned_bytes: int) -> None:
+        self._is_logging, now = False, self._parts.clock.seconds()
+        if state.limit_bytes and not self._has_logged_full and now >= self._logged_full_at + LOG_SECONDS:
+            self._has_logged_full, self._logged_full_at = True, now
+            _log.warn(
+                "The group is full, and refuses further data: they need {need_mib} MiB of a limit of {limit_mib} MiB",
+                event="group_full",
+                need_mib=planned_bytes // MIB,
+                limit_mib=state.limit_bytes // MIB,
+                **self._parts.log_fields,
+            )
+        elif not state.limit_bytes and self._has_logged_full:
+            self._has_logged_full = False
+            _log.info("The group has room again", event="group_has_room", **self._parts.log_fields)
+
+    def _on_failed(self, failure: Failure) -> None:
+        self._is_logging = False
+        failure.trap(LeadershipLost, Overwritten)
+
+    def _log_refusal(self) -> None:
+        if self._memory.refused_bytes and not self._has_logged_refusal:
+            _log.error(
+                "The data of the group need {need_mib} MiB, more than a limit of {limit_mib} MiB can hold. This server "
+                "takes no part in the group until they fit: give it more memory (--memory-max), or delete keys",
+                event="memory_lacking",
+                need_mib=self._memory.refused_bytes // MIB,
+                limit_mib=self._memory.own.limit_bytes // MIB,
+                **self._parts.log_fields,
+            )
+        self._has_logged_refusal = self._memory.refused_bytes > 0
