@@ -13,6 +13,7 @@ from twisted_kv.simulation.world.disk import InjectedError
 from twisted_kv.simulation.world.rare_events import (
     COUNTED_EVENTS,
     LIKELY_PLANS,
+    MEMORY_EVENTS,
     PAXOS_EVENTS,
     RAFT_EVENTS,
     RARE_EVENTS,
@@ -49,11 +50,12 @@ def test_the_likely_plans_exist():
 
 
 @pytest.mark.long
-def test_the_plan_of_transactions_reaches_its_events():
-    missing = set(TRANSACTION_EVENTS)
+@pytest.mark.parametrize(("plan", "events"), [("transactions", TRANSACTION_EVENTS), ("memory", MEMORY_EVENTS)])
+def test_a_plan_reaches_its_own_events(plan, events):
+    missing = set(events)
     for seed in range(30):
         if missing:
-            missing -= set(run_seed(seed, PLANS["transactions"]).reached)
+            missing -= set(run_seed(seed, PLANS[plan]).reached)
     assert not missing
 
 

@@ -10,7 +10,7 @@ from collections.abc import Callable, Mapping, Sequence
 from typing import Any
 
 from twisted_kv.simulation.checkers.checkers import LogPosition
-from twisted_kv.simulation.checkers.independent_rules import may_execute
+from twisted_kv.simulation.checkers.independent_rules import is_refused_as_full, may_execute
 from twisted_kv.simulation.world.disk import method_name
 from twisted_kv.simulation.world.world import World
 from twisted_kv.state_machine.commands import (
@@ -20,6 +20,7 @@ from twisted_kv.state_machine.commands import (
     Done,
     Expired,
     Refused,
+    SetFull,
     SetMembers,
     Write,
     WrongGroup,
@@ -203,12 +204,18 @@ class _GroupCoverage:
         match value:
             case Write():
                 self._on_write(value, reply, len(machine.configuration.shards))
+                if machine.full is not None:
+                    self._on_write_while_full(reply)
                 if value.caller:
                     self._on_user_write(command, reply)
                 return
             case CommitSteps(steps=steps):
                 self._on_steps(steps, reply)
                 return
+            case SetFull(limit_bytes=0):
+                self._coverage.reach("group has room again")
+            case SetFull(has_reserve=False):
+                self._coverage.reach("reserve used up")
             case SetMembers(members=members):
                 if any(spare.node < members.last_node for spare in members.spares):
                     self._coverage.reach("spare took a place")
@@ -249,6 +256,12 @@ class _GroupCoverage:
                     coverage.reach("repeat suppressed")
                 coverage.on_write_done(shard, operation.session, operation.sequence, self._gid)
 
+    def _on_write_while_full(self, outcomes: Any) -> None:
+        if any(map(is_refused_as_full, outcomes)):
+            self._coverage.reach("write refused by a full group")
+        if any(isinstance(outcome, Done) for outcome in outcomes):
+            self._coverage.reach("write executed by a full group")
+
     def _on_steps(self, steps: Sequence[CommitStep], outcomes: Any) -> None:
         decided = self._coverage.decided
         for step, outcome in zip(steps, outcomes, strict=True):
@@ -256,6 +269,8 @@ class _GroupCoverage:
                 decided.add(step.id)
                 if step.refusal is not None and step.refusal.error == ABORTED:
                     self._coverage.reach("transaction aborted")
+                elif is_refused_as_full(step.refusal):
+                    self._coverage.reach("vote refused by a full group")
             elif isinstance(step, LockPart) and isinstance(outcome, Done) and step.id in decided:
                 self._coverage.reach("lock taken after the decision")
 

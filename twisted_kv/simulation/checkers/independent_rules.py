@@ -100,6 +100,23 @@ def _parts_of_transaction(transaction: Transaction) -> Iterator[Part]:
             yield "h" if step.tells_old else step.verb, step.key, step.end
 
 
+def is_refused_as_full(outcome: object) -> bool:
+    """Whether an outcome is the refusal of a full group."""
+    return isinstance(outcome, Refused) and outcome.error == "Unavailable" and " is full" in outcome.text
+
+
+def room_needed(key: str, value: Any, has_reserve: bool) -> int:
+    """Return what a full group counts for a key with this value; None: the key is absent.
+
+    >>> room_needed("ab", "é", True), room_needed("lock/{a}/1", "", True), room_needed("queue/{a}/value/1", "", True)
+    (260, 0, 273)
+    """
+    kind, _, rest = key.partition("/{")
+    is_job = kind == "queue" and rest.partition("}")[2].startswith("/value/")
+    is_spared = has_reserve and rest and kind in ("lock", "semaphore", "election", "once", "queue") and not is_job
+    return 0 if value is None or is_spared else 256 + len(key.encode()) + len(_to_bytes(value))
+
+
 def execute(old: Any, verb: str, value: Any, value_bytes_max: int) -> tuple[Any, Done | Refused]:
     """Return the value after an operation, and its outcome."""
     match verb:

@@ -13,9 +13,9 @@ from typing import Any, Final, NamedTuple
 import msgspec
 
 from twisted_kv.entry import Entry
-from twisted_kv.simulation.checkers.independent_rules import ENDS_TTL, execute
+from twisted_kv.simulation.checkers.independent_rules import ENDS_TTL, execute, room_needed
 from twisted_kv.simulation.checkers.model_history import ModelHistory
-from twisted_kv.state_machine.commands import LOCKED, Done, Refused, WrongGroup
+from twisted_kv.state_machine.commands import LOCKED, Done, Refused, SetFull, WrongGroup
 from twisted_kv.state_machine.keys.leases import LEASE_CHANGES, LeaseChange
 from twisted_kv.state_machine.transactions import (
     TRANSACTION_RESULTS,
@@ -27,6 +27,7 @@ from twisted_kv.state_machine.transactions import (
     TransactionResult,
 )
 
+FULL: Final = Refused("Unavailable", "")
 _ORDERS: Final = {"=": (0,), "!=": (-1, 1), "<": (-1,), ">": (1,)}
 
 
@@ -184,10 +185,14 @@ class ModelKeys:
 
     # ── operations ─────────────────────────────────────────────────────────────────────────────────
 
-    def execute(self, verb: str, key: str, value: Any, value_bytes_max: int, caller: str = "") -> Done | Refused:
-        """Execute an operation, and return its outcome."""
+    def execute(
+        self, verb: str, key: str, value: Any, value_bytes_max: int, caller: str = "", full: SetFull | None = None
+    ) -> Done | Refused:
+        """Execute an operation, and return its outcome. ``full``: given if the group refuses growth."""
         before = self.begin()
         try:
+            if full and verb == "l" and not full.has_reserve and LEASE_CHANGES.decode(value).action == "grant":
+                raise _OperationRefused(FULL.error)
             if verb == "t":
                 result = self._transact(TRANSACTIONS.decode(value), value_bytes_max, caller)
                 outcome = Done(TRANSACTION_RESULTS.encode(result))
@@ -195,12 +200,23 @@ class ModelKeys:
                 outcome = Done(self._change_lease(LEASE_CHANGES.decode(value), key, caller))
             else:
                 outcome = Done(self._change(verb, key, value, value_bytes_max))
+            named = TRANSACTIONS.decode(value).parts() if verb == "t" else [Step(verb, key)]
+            if full and verb != "l" and self.growth(before, named, full.has_reserve and verb == "t") > 0:
+                raise _OperationRefused(FULL.error)
         except _OperationRefused as refused:
             self.present = before
             self.changed = set()
             return refused.outcome
         self.conclude(before)
         return outcome
+
+    def growth(self, before: dict[str, ModelKey], parts: Iterable[Condition | Step], has_reserve: bool) -> int:
+        """Return how much more room the keys that these steps name need than before the command."""
+        return sum(
+            room_needed(key, self.present.get(key, _ABSENT).value, has_reserve)
+            - room_needed(key, before.get(key, _ABSENT).value, has_reserve)
+            for key in {part.key for part in parts if isinstance(part, Step)}
+        )
 
     def is_locked(self, verb: str, key: str, value: Any) -> bool:
         """Return whether an operation must wait for a lock."""

@@ -9,8 +9,9 @@ from __future__ import annotations
 from collections.abc import Callable, Iterable
 from typing import Any
 
-from twisted_kv.simulation.checkers.model_keys import ModelKeys, ModelLock
-from twisted_kv.state_machine.commands import Done, Refused
+from twisted_kv.simulation.checkers.independent_rules import is_refused_as_full
+from twisted_kv.simulation.checkers.model_keys import FULL, ModelKeys, ModelLock
+from twisted_kv.state_machine.commands import Done, Refused, SetFull
 from twisted_kv.state_machine.commit_commands import ABORTED, Decide
 from twisted_kv.state_machine.transactions import TRANSACTION_RESULTS, Transaction
 
@@ -29,11 +30,18 @@ def shards_used(transaction: Transaction, keys_of: KeysOf) -> dict[ModelKeys, Tr
 
 
 def execute_together(
-    transaction: Transaction, keys_of: KeysOf, value_bytes_max: int, caller: str, is_kept: bool = True
+    transaction: Transaction,
+    keys_of: KeysOf,
+    value_bytes_max: int,
+    caller: str,
+    is_kept: bool = True,
+    full: SetFull | None = None,
 ) -> Done | Refused:
     """Execute a transaction in all its shards, and return its outcome. ``is_kept``: whether its changes stay."""
     before = {keys: keys.begin() for keys in shards_used(transaction, keys_of)}
     outcome = ModelKeys.execute_steps(transaction, keys_of, value_bytes_max, caller)
+    if full and sum(keys.growth(before[keys], transaction.parts(), full.has_reserve) for keys in before) > 0:
+        outcome = FULL if isinstance(outcome, Done) else outcome
     for keys, present in before.items():
         if is_kept and isinstance(outcome, Done):
             keys.conclude(present)
@@ -55,7 +63,8 @@ def wrong_decision(
     step: Decide, transaction: Transaction, keys_of: KeysOf, value_bytes_max: int, caller: str
 ) -> str | None:
     """Return what is wrong with a decision that has taken effect, or None."""
-    if step.refusal is not None and step.refusal.error == ABORTED:
+    # Whether a group was full when it voted is not in the log of the home.
+    if step.refusal is not None and (step.refusal.error == ABORTED or is_refused_as_full(step.refusal)):
         return None if step.branch == "abort" else "it is an abort with writes"
     shards = shards_used(transaction, keys_of)
     held = sorted(keys.locks[step.id].token for keys in shards if step.id in keys.locks)

@@ -39,6 +39,7 @@ from twisted_kv.state_machine.commands import (
     Refused,
     Scan,
     Scanned,
+    SetFull,
     Write,
     WrongGroup,
 )
@@ -135,7 +136,8 @@ class ReferenceModel:
                 self.forget(shards)  # it is unknown what the transaction writes to the others
                 continue
             allowed = may_execute(machine.users, write.caller, operation)
-            expected = self._shard(shard).execute(operation, configuration.value_bytes_max, write.caller, allowed, run)
+            limit = configuration.value_bytes_max
+            expected = self._shard(shard).execute(operation, limit, write.caller, allowed, run, machine.full)
             self._compare(_is_equal(expected, outcome), operation, outcome, expected, name)
             changed[shard].add(operation.key)
             for each in shards & serving:
@@ -151,7 +153,7 @@ class ReferenceModel:
             return UNDECIDED
         if any(keys.must_wait(part.parts()) for keys, part in shards_used(transaction, keys_of).items()):
             return LOCKED
-        return execute_together(transaction, keys_of, machine.configuration.value_bytes_max, caller)
+        return execute_together(transaction, keys_of, machine.configuration.value_bytes_max, caller, full=machine.full)
 
     def check_steps(self, command: CommitSteps, outcomes: Sequence[Outcome], machine: Any, name: str) -> None:
         """Check steps of two-phase commit at the first replica that applies them."""
@@ -412,6 +414,7 @@ class _ShardModel:
         caller: str = "",
         allowed: bool = True,
         run: Callable[[], Outcome] | None = None,
+        full: SetFull | None = None,
     ) -> Outcome:
         """Return the expected outcome of an operation. It is executed if it is permitted, and neither a retry nor too
         late. ``run`` executes a transaction over several shards."""
@@ -438,8 +441,10 @@ class _ShardModel:
             return _FORBIDDEN
         if run is not None:
             outcome = run()
+        elif self.keys.is_locked(*request):
+            outcome = LOCKED
         else:
-            outcome = LOCKED if self.keys.is_locked(*request) else self.keys.execute(*request, value_bytes_max, caller)
+            outcome = self.keys.execute(*request, value_bytes_max, caller, full)
         if outcome is UNDECIDED:
             self.begun[operation.session, operation.sequence] = (request, caller)
         elif outcome is not LOCKED:

@@ -209,6 +209,15 @@ class Cluster(ReplaceableMembers):
         """Let the power fail while this member opens its directory at its next start."""
         self._factory.power_fails_at_start.add(name)
 
+    @property
+    def capacities(self) -> dict[str, int]:
+        """Name of a member → the size of the data that it can hold. It can be changed, and outlasts restarts."""
+        return self._factory.capacities
+
+    def memory_need(self, name: str) -> int:
+        """Return the estimated size of the data of a running member of a group."""
+        return int(self._running[name].machine.memory_need())
+
     def start_second_process(self, name: str) -> None:
         """Start another process on the directory of a member. It must be refused and do no harm."""
         try:

@@ -18,7 +18,9 @@ from twisted_kv.client.routing.leader_pool import LeaderPool
 from twisted_kv.consensus.types import NodeID, Restored
 from twisted_kv.errors import StartRefused, Unavailable
 from twisted_kv.interfaces import ICheckpoint, IConsensus, IMaintenance, LeaderCall
+from twisted_kv.process_memory import MemoryReading, limit_for
 from twisted_kv.replica.assembly import assemble_controller, assemble_group
+from twisted_kv.replica.group_memory import GroupMemory
 from twisted_kv.replica.member import Member
 from twisted_kv.replica.member_parts import Kind, MemberParts
 from twisted_kv.simulation.checkers.behaviour_during_faults import ForwardingChecker, SaveCheckedDisk
@@ -78,6 +80,7 @@ class ClusterOptions(NamedTuple):
         consensus: gid, or CONTROLLERS → "raft" or "paxos"; Raft by default.
         spares: gid → number of spares, which are added as soon as the group has formed.
         replace_seconds: as ``--replace-after``.
+        limits_memory: the members of groups have a limit, which ``MemberFactory.capacities`` can lower.
     """
 
     controllers: int = 3
@@ -91,6 +94,7 @@ class ClusterOptions(NamedTuple):
     consensus: Mapping[int, str] = {}
     spares: Mapping[int, int] = {}
     replace_seconds: float = 1.0
+    limits_memory: bool = False
 
 
 DEFAULT_OPTIONS: Final = ClusterOptions()
@@ -157,6 +161,7 @@ class MemberFactory:
 
     Attributes:
         power_fails_at_start: names of members whose power fails at their next start; removed when it has failed.
+        capacities: name of a member → the size of the data that it can hold, if that is little.
     """
 
     def __init__(
@@ -179,6 +184,7 @@ class MemberFactory:
         self._replayed_commands = replayed_commands
         self._controllers = controllers
         self.power_fails_at_start: set[str] = set()
+        self.capacities: dict[str, int] = {}
 
     def create(
         self, spec: MemberSpec, process_name: str, peers: Mapping[NodeID, str], stopped: Callable[[Host, Failure], None]
@@ -243,6 +249,10 @@ class MemberFactory:
                 self._checker.migrations.on_proposed(command, machine, spec.name)
                 self._coverage.on_proposed(command, machine)
 
+        def read_memory() -> MemoryReading:
+            capacity = self.capacities.get(spec.name, 1 << 40)
+            return MemoryReading(limit_for(capacity), capacity, 1 << 40)
+
         on_applied = partial(self._replayed_commands.on_applied, spec.key)
         parts = MemberParts(
             kind=spec.kind,
@@ -266,6 +276,7 @@ class MemberFactory:
             election_ticks=self._options.knobs.settings.election_ticks,
             is_spare=spec.is_spare,
             replace_seconds=self._options.replace_seconds,
+            memory=GroupMemory(read_memory if gid and self._options.limits_memory else None, clock.seconds),
         )
         try:
             if gid:

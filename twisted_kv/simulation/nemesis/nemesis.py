@@ -50,6 +50,7 @@ class Nemesis(Crashes, CrashPoints, NetworkFaults, ProcessFaults):
         self._gid_without_source = None
         cluster = self._cluster
         cluster.replayed_commands.stop()
+        cluster.capacities.clear()
         self._heal()
         cluster.hub.conditions = RELIABLE
         cluster.hub.release_withheld()

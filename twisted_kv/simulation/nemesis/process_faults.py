@@ -1,8 +1,8 @@
-"""Faults of running processes: pauses, clocks, disks, changed addresses, second groups, and replayed commands."""
+"""Faults of running processes: pauses, clocks, disks, memory, changed addresses, second groups, replayed commands."""
 
 from __future__ import annotations
 
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
 
 from twisted_kv.simulation.nemesis.fault_base import Faults
 from twisted_kv.simulation.nemesis.fault_sequences import fail_once
@@ -44,6 +44,18 @@ class ProcessFaults(Faults):
         """Fill the disk of a member, for both log and data."""
         self._disk_fault(lambda disk: setattr(disk, "full", True), both=True)
 
+    def full_memory(self) -> None:
+        """Limit the memory of all members of a group to about what their data need now."""
+        name = self._choose_member()
+        if name is not None and self._gid_of(name):
+            self._limit_memory(self._cluster.groups[self._gid_of(name)], name, between(self._random, 0.7, 1.2))
+
+    def small_memory(self) -> None:
+        """Give one member less memory than the data of its group need."""
+        name = self._choose_member() if self._random.random() < 0.5 else self._choose_leader()
+        if name is not None and self._gid_of(name):
+            self._limit_memory([name], name, between(self._random, 0.1, 0.9))
+
     def failing_commit(self) -> None:
         """Let one commit fail, before or after it is done."""
         which = "fails_after" if self._random.random() < 0.5 else "fails_before"
@@ -77,6 +89,15 @@ class ProcessFaults(Faults):
     def replay_altered_commands(self) -> None:
         """Replay old commands with altered content, which must be refused."""
         self._cluster.replayed_commands.replay_altered()
+
+    def _limit_memory(self, names: Sequence[str], measured: str, share: float) -> None:
+        capacity = int(share * self._cluster.memory_need(measured))
+        for name in names:
+            self._cluster.capacities[name] = capacity
+            self._undo_later(self._end_limit, name)
+
+    def _end_limit(self, name: str) -> None:
+        self._cluster.capacities.pop(name, None)
 
     def _pause_member(self, name: str | None, frozen: bool = False) -> None:
         if name is not None and not self._cluster.is_paused(name):

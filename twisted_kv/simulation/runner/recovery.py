@@ -24,7 +24,7 @@ from typing import Any, Final
 
 from twisted.internet.defer import ensureDeferred
 
-from twisted_kv.constants import ELECTION_TICKS, TICK_SECONDS
+from twisted_kv.constants import CONFIGURATION_HELD_SECONDS, ELECTION_TICKS, TICK_SECONDS
 from twisted_kv.errors import KVError
 from twisted_kv.simulation.checkers.checkers import (
     CALLS_RETURN,
@@ -197,10 +197,17 @@ class RecoveryPhase:
                 if self._cluster.endpoints(gid) != endpoints:  # a server was replaced while a join was on its way
                     await admin.readdress(gid, self._cluster.endpoints(gid), timeout=FORM_SECONDS)
 
-        ensureDeferred(join()).addBoth(result.append)
-        self._wait_until(lambda: result, CALLS_RETURN, "groups cannot be joined")
-        if result[0] is not None:
-            raise RecoveryTimeout(SETTLES, f"groups cannot be joined: {result[0].getErrorMessage()}")
+        def attempt() -> str:
+            ensureDeferred(join()).addBoth(result.append)
+            self._wait_until(lambda: result, CALLS_RETURN, "groups cannot be joined")
+            return "" if (failure := result.pop()) is None else failure.getErrorMessage()
+
+        error = attempt()
+        if "its memory can hold" in error:  # the controllers know a limit that has ended with the faults
+            self._world.run_for(2 * CONFIGURATION_HELD_SECONDS)
+            error = attempt()
+        if error:
+            raise RecoveryTimeout(SETTLES, f"groups cannot be joined: {error}")
 
     def check_idle(self) -> None:
         """Check that an idle cluster keeps its leaders and sends few messages.

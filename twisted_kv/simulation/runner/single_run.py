@@ -122,6 +122,7 @@ class SingleRun:
                 shape.wire,
                 self._consensus,
                 shape.spares,
+                limits_memory="full_memory" in plan.faults,
             ),
         )
         if shape.mistake in LOSING_DISKS:

@@ -150,7 +150,16 @@ TRANSACTION_EVENTS: Final[Mapping[str, str]] = {
 }
 """Counted too. They are not rare in the plan "transactions", and a test demands them of it."""
 
-COUNTED_EVENTS: Final = frozenset({*RARE_EVENTS, *MISTAKE_EVENTS, *TRANSACTION_EVENTS})
+MEMORY_EVENTS: Final[Mapping[str, str]] = {
+    "write refused by a full group": "A write was refused, because it needed more memory than its group had.",
+    "write executed by a full group": "A group that was full executed a write, or returned its stored result.",
+    "vote refused by a full group": "A transaction over several groups was refused, because one of them was full.",
+    "reserve used up": "A full group began to refuse the keys of locks and queues, too.",
+    "group has room again": "A group that had been full accepted further data.",
+}
+"""Likewise, of the plan "memory"."""
+
+COUNTED_EVENTS: Final = frozenset({*RARE_EVENTS, *MISTAKE_EVENTS, *TRANSACTION_EVENTS, *MEMORY_EVENTS})
 
 LIKELY_PLANS: Final[Mapping[str, str]] = {
     "leader with a hung disk": "clocks",
