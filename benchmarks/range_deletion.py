@@ -1,4 +1,4 @@
-"""``python benchmarks/range_deletion.py``: a client of etcd deletes a million keys by their prefix (docs/benchmarks.md).
+"""``python benchmarks/range_deletion.py``: a client of etcd deletes a million keys by prefix (docs/benchmarks.md).
 
 Three members measure the processor time of each turn of their reactors, which a busy machine does not change.
 """

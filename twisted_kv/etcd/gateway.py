@@ -34,13 +34,14 @@ from twisted_kv.etcd.errors import (
 )
 from twisted_kv.etcd.leader_probe import PROBE_SECONDS
 from twisted_kv.etcd.lock_calls import LockCalls
-from twisted_kv.etcd.messages import Fields, ManyKeys, Receive, Send, key_value, message, to_json
+from twisted_kv.etcd.messages import Fields, Receive, Send, key_value, many, message, to_json
 from twisted_kv.etcd.operations import ALL_KEYS, NOTHING_KEPT, EtcdOperation, Present, RangeRequest, if_unchanged
 from twisted_kv.etcd.ranges import read_pages, read_request
 from twisted_kv.etcd.space import Space
 from twisted_kv.etcd.store import EtcdStore
 from twisted_kv.etcd.user_calls import UserCalls
 from twisted_kv.etcd.watch import WatchStream, serve_watch
+from twisted_kv.replica.log.work_queue import in_turns
 from twisted_kv.state_machine.commands import ReadAt
 from twisted_kv.state_machine.keys.leases import ANOTHER_OWNER, NUMBER_IN_USE, TTL_MS_MAX, LeaseChange
 from twisted_kv.state_machine.transactions import (
@@ -176,7 +177,8 @@ class Gateway:
     async def _execute(self, translate: Callable[[Space, Fields], EtcdOperation], asked: Asked) -> dict[str, Any]:
         operation = translate(self._store.space, asked.fields)
         done = await large_results.execute(self._store, asked.caller, operation)
-        return operation.answer(self._header(done.revision), done if operation.step.steps else done.results[0])
+        result = done if operation.step.steps else done.results[0]
+        return await in_turns(operation.answer(self._header(done.revision), result), self._store.clock)
 
     async def _execute_keeping(
         self, translate: Callable[[Space, Fields, Present], EtcdOperation], asked: Asked
@@ -198,16 +200,12 @@ class Gateway:
                 raise EtcdError(*NO_OPERATION) from None
             if done.succeeded:
                 result = TransactionResult(*done.results[0]) if operation.step.steps else done.results[0]
-                return operation.answer(self._header(done.revision), result)
+                return await in_turns(operation.answer(self._header(done.revision), result), self._store.clock)
 
     async def _range(self, asked: Asked) -> dict[str, Any]:
         request = RangeRequest(self._store.space, asked.fields)
         chosen, more, found = await read_request(self._store, asked.caller, request)
-        kvs = (
-            ManyKeys(chosen, request.key_value, self._store.clock)
-            if len(chosen) > 1
-            else [*map(request.key_value, chosen)]
-        )
+        kvs = many(chosen, request.key_value)
         return {"header": self._header(found.present)} | message(kvs=kvs, more=more, count=found.total)
 
     async def _compact(self, asked: Asked) -> dict[str, Any]:

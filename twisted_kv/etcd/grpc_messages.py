@@ -9,13 +9,18 @@ Source of names and numbers: rpc.proto, kv.proto, auth.proto, v3lock.proto and v
 from __future__ import annotations
 
 from collections.abc import Mapping
+from functools import partial
 from typing import Any, Final, NamedTuple
 
 from google.protobuf import descriptor_pb2, descriptor_pool, message_factory
 from google.protobuf.message import DecodeError
 
 from twisted_kv.etcd.errors import INTERNAL, EtcdError
-from twisted_kv.etcd.messages import Fields, ManyKeys
+from twisted_kv.etcd.messages import Fields, Many, long_fields
+from twisted_kv.state_machine.slices import Work
+
+_WITH_LENGTH: Final = 2
+"""The wire type of a message within another one."""
 
 _MESSAGES: Final = {
     "Empty": "",
@@ -191,13 +196,37 @@ class Method(NamedTuple):
         encoded: bytes = self.answer(**answer).SerializeToString()
         return encoded
 
-    async def encode_into(self, answer: Mapping[str, Any], into: bytearray) -> None:
-        """Append an answer in bytes, also if it has ManyKeys: messages that follow each other are read as one."""
-        if isinstance(keys := answer.get("kvs"), ManyKeys):
-            into += self.encode({**answer, "kvs": ()})
-            await keys.encode(lambda part: self.encode({"kvs": part}), into)
-        else:
-            into += self.encode(answer)
+    def append(self, answer: Mapping[str, Any], into: bytearray) -> Work[None]:
+        """Append an answer in bytes, also if it has a Many."""
+        return _append(self.answer, answer, into)
+
+
+def _append(kind: Any, answer: Mapping[str, Any], into: bytearray) -> Work[None]:
+    """Append a message of this class. Messages that follow each other are read as one."""
+    long = long_fields(answer)
+    short = {name: value for name, value in answer.items() if name not in long} if long else answer
+    into += kind(**short).SerializeToString()
+    for name, value in long.items():
+        if type(value) is Many:
+            yield from value.encode(partial(_encode_field, kind, name), into)
+            continue
+        field = kind.DESCRIPTOR.fields_by_name[name]
+        for each in value if type(value) is list else [value]:
+            inner = bytearray()
+            yield from _append(message_factory.GetMessageClass(field.message_type), each, inner)
+            into += _varint(field.number << 3 | _WITH_LENGTH) + _varint(len(inner))
+            into += inner
+            yield 16 * len(inner)
+
+
+def _encode_field(kind: Any, name: str, value: Any) -> bytes:
+    encoded: bytes = kind(**{name: value}).SerializeToString()
+    return encoded
+
+
+def _varint(number: int) -> bytes:
+    """Source: https://protobuf.dev/programming-guides/encoding."""
+    return bytes([number]) if number < 0x80 else bytes([number & 0x7F | 0x80]) + _varint(number >> 7)
 
 
 def _describe(described: Any, fields: str) -> None:

@@ -49,6 +49,7 @@ from twisted_kv.etcd.gateway import RANGE, WATCH_HEALTH, Asked, Gateway
 from twisted_kv.etcd.grpc_messages import METHODS, Method
 from twisted_kv.etcd.http_server import BODIES_BYTES_MAX, UNAUTHENTICATED_BODY_BYTES_MAX, IListener
 from twisted_kv.etcd.messages import Fields
+from twisted_kv.replica.log.work_queue import in_turns
 from twisted_kv.transport.early_write import writer
 from twisted_kv.transport.rate_limit import client_network
 
@@ -294,7 +295,7 @@ class GrpcCall:
     async def send(self, answer: dict[str, Any]) -> None:
         """Send a message; return when the client can take another one."""
         data = bytearray(_PREFIX.size)
-        await self._method.encode_into(answer, data)
+        await in_turns(self._method.append(answer, data), self._connection.clock)
         _PREFIX.pack_into(data, 0, 0, len(data) - _PREFIX.size)
         if self._is_over:
             raise CancelledError

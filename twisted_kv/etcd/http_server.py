@@ -29,7 +29,8 @@ from twisted_kv.errors import KVError
 from twisted_kv.etcd.errors import BUG, CANCELLED, DENIED, NO_LEADER, OK, EtcdError, translated, unsupported
 from twisted_kv.etcd.gateway import KEEP_ALIVE, RANGE, VERSION, Asked, Gateway, Stream
 from twisted_kv.etcd.leader_probe import LeaderProbe
-from twisted_kv.etcd.messages import large_to_json, parse, to_json
+from twisted_kv.etcd.messages import append_json, parse
+from twisted_kv.replica.log.work_queue import in_turns
 from twisted_kv.transport.listener import log_connections_exceeded
 from twisted_kv.transport.rate_limit import client_network
 from twisted_kv.transport.rate_limited_log import RateLimitedLogger
@@ -174,7 +175,7 @@ class EtcdFactory(BoundedFactory):
     def __init__(
         self, listener: IListener, clock: IReactorTime, make_grpc: Callable[[], IProtocol] | None, connections_max: int
     ) -> None:
-        super().__init__(EtcdSite(Calls(listener), IDLE_SECONDS, clock))
+        super().__init__(EtcdSite(Calls(listener, clock), IDLE_SECONDS, clock))
         self.make_grpc = make_grpc
         self.connections_max = connections_max
         self._logger = RateLimitedLogger(clock)
@@ -209,9 +210,10 @@ class Calls(Resource):
     isLeaf = True
     log = Logger()
 
-    def __init__(self, listener: IListener) -> None:
+    def __init__(self, listener: IListener, clock: IReactorTime) -> None:
         super().__init__()
         self.listener = listener
+        self._clock = clock
 
     def render(self, request: Request) -> int:
         gone: list[Failure] = []
@@ -282,8 +284,12 @@ class Calls(Resource):
 
     async def _stream(self, request: Request, call: Stream, asked: Asked, leader: LeaderProbe | None) -> None:
         stream, code = MessageStream(request), OK
+
+        async def send(answer: dict[str, Any]) -> None:
+            await stream.send(await self._encode({"result": answer}))
+
         try:
-            sending = call(asked, lambda answer: stream.send(to_json({"result": answer})))
+            sending = call(asked, send)
             await (sending if leader is None else leader.run_with_leader(sending))
         except (EtcdError, KVError) as raised:
             if not stream.has_begun:
@@ -312,9 +318,14 @@ class Calls(Resource):
         return self._error_answer(EtcdError(*BUG))
 
     async def _call_answer(self, answer: dict[str, Any]) -> HttpAnswer:
-        body = await large_to_json(answer)
+        body = await self._encode(answer)
         self.listener.count_call("json", OK)
         return HttpAnswer(body + b"\n", 200, JSON)
+
+    async def _encode(self, answer: dict[str, Any]) -> bytes:
+        text = bytearray()
+        await in_turns(append_json(answer, text), self._clock)
+        return bytes(text)
 
     def _error_answer(self, error: EtcdError) -> HttpAnswer:
         self.listener.count_call("json", error.code)

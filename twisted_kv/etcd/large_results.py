@@ -6,8 +6,10 @@ keys before the transaction, with the changes of the steps before it.
 
 from __future__ import annotations
 
+from bisect import bisect_left
 from collections.abc import Iterator
-from typing import Any
+from operator import attrgetter
+from typing import Any, Final
 
 from msgspec.structs import astuple, replace
 
@@ -19,6 +21,8 @@ from twisted_kv.etcd.store import EtcdStore
 from twisted_kv.state_machine.commands import ReadAt
 from twisted_kv.state_machine.keys.transaction_execution import RESULTS_TOO_LARGE
 from twisted_kv.state_machine.transactions import READ_STEP, Step, Transaction, TransactionResult
+
+_KEY: Final = attrgetter("key")
 
 
 async def execute(store: EtcdStore, caller: str, operation: EtcdOperation) -> TransactionResult:
@@ -82,10 +86,13 @@ class _ResultReader:
         entries = found.entries
         for write in writes:
             first, last = _bounds(write)
-            entries = [entry for entry in entries if not first <= entry.key < last]
-            if write.verb == PUT:
-                entries += (await read_pages(self._store, self._caller, ReadAt(first, last, self._after, 1))).entries
-        return len(entries) if writes else found.total, sorted(map(astuple, entries))[: step.keys_max]
+            put = ReadAt(first, last, self._after, 1)
+            written = (await read_pages(self._store, self._caller, put)).entries if write.verb == PUT else []
+            entries[bisect_left(entries, first, key=_KEY) : bisect_left(entries, last, key=_KEY)] = written
+        count = len(entries) if writes else found.total
+        if step.keys_max is not None:
+            del entries[step.keys_max :]
+        return count, entries
 
 
 def _without_entries(step: Step) -> Step:

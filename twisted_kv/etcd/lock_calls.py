@@ -32,6 +32,7 @@ from twisted_kv.etcd.operations import DELETE, PUT, EtcdOperation, text_or_data
 from twisted_kv.etcd.store import EtcdStore
 from twisted_kv.state_machine.commands import KeyRange
 from twisted_kv.state_machine.keys.leases import LeaseChange
+from twisted_kv.state_machine.slices import done as no_work
 from twisted_kv.state_machine.transactions import (
     READ_STEP,
     TRANSACT,
@@ -239,7 +240,7 @@ class LockCalls:
     async def _transact(self, caller: str, when: Sequence[Condition], then: Sequence[Step]) -> TransactionResult:
         transaction = Transaction(tuple(when), tuple(then))
         step = Step(TRANSACT, self._store.space.prefix, steps=transaction)
-        return await self._store.execute(caller, EtcdOperation("", step, lambda header, result: {}))
+        return await self._store.execute(caller, EtcdOperation("", step, lambda header, result: no_work({})))
 
 
 async def _with_errors(

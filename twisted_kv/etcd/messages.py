@@ -10,23 +10,24 @@ from __future__ import annotations
 
 import re
 from base64 import b64decode
-from collections.abc import Awaitable, Callable, Mapping, Sequence
+from collections.abc import Awaitable, Callable, Iterable, Iterator, Mapping, Sequence
 from functools import cache
-from typing import Any, Final
+from typing import Any, Final, TypeVar
 
 import msgspec
-from twisted.internet.interfaces import IReactorTime
-from twisted.internet.task import deferLater
 
 from twisted_kv.constants import MIB
 from twisted_kv.entry import Entry
 from twisted_kv.etcd.errors import ANSWER_TOO_LARGE, INVALID, EtcdError
+from twisted_kv.state_machine.slices import SLICE_WORK, Work
 
 ANSWER_BYTES_MAX: Final = 2000 * MIB
 """Protocol Buffers end at 2 GiB."""
 PART_BYTES: Final = 1 * MIB
 _KEY_BYTES: Final = 512
 """To convert a key takes about as long as so many bytes of its value."""
+
+T = TypeVar("T")
 
 _NUMBER: Final = re.compile(r"-?[0-9]{1,19}")
 _NOT_BASE64: Final = re.compile(r"[^A-Za-z0-9+/_\r\n-]")
@@ -144,44 +145,87 @@ def message(**fields: Any) -> dict[str, Any]:
     return {name: value for name, value in fields.items() if value}
 
 
-class ManyKeys:
-    """The field ``kvs`` of an answer with several keys. It is encoded in parts, between which the reactor runs.
+class Many:
+    """A repeated field of an answer, which may be very long. Its messages are made and encoded in slices, once.
 
-    Args:
-        convert: returns the message of an entry.
+    Attributes:
+        is_encoded: whether the last message was encoded.
     """
 
-    def __init__(
-        self, entries: Sequence[Entry], convert: Callable[[Entry], dict[str, Any]], clock: IReactorTime
-    ) -> None:
-        self._entries = entries
-        self._convert = convert
-        self._clock = clock
+    def __init__(self, messages: Iterable[dict[str, Any]]) -> None:
+        self._messages = messages
+        self.is_encoded = False
 
-    async def encode(self, encode: Callable[[list[dict[str, Any]]], bytes], into: bytearray) -> None:
+    def encode(self, encode: Callable[[list[dict[str, Any]]], bytes], into: bytearray) -> Work[None]:
         """Encode the messages of each part, and append the bytes."""
         part: list[dict[str, Any]] = []
         size = 0
-        for entry in self._entries:
+        for each in self._messages:
             if size > PART_BYTES:
                 into += encode(part)
                 if len(into) > ANSWER_BYTES_MAX:
                     raise EtcdError(*ANSWER_TOO_LARGE)
+                yield SLICE_WORK
                 part, size = [], 0
-                await deferLater(self._clock, 0)
-            part.append(self._convert(entry))
-            size += _KEY_BYTES + len(entry.value)
+            part.append(each)
+            size += _size(each)
         into += encode(part)
+        self.is_encoded = True
 
 
-async def large_to_json(answer: dict[str, Any]) -> bytes:
-    """Return an answer as JSON, also if it has ManyKeys."""
-    if not isinstance(keys := answer.get("kvs"), ManyKeys):
-        return to_json(answer)
-    text = bytearray(to_json({name: value for name, value in answer.items() if name != "kvs"})[:-1] + b',"kvs":[')
-    await keys.encode(lambda part: msgspec.json.encode(_plain(part))[1:-1] + b",", text)
-    text[-1:] = b"]}"
-    return bytes(text)
+def many(items: list[T], convert: Callable[[T], dict[str, Any]]) -> Many | list[dict[str, Any]]:
+    """Return a repeated field. The list is emptied while it is encoded: to free it at once could take long."""
+    return Many(map(convert, _take_all(items))) if len(items) > 1 else [*map(convert, items)]
+
+
+def _take_all(items: list[T]) -> Iterator[T]:
+    items.reverse()
+    while items:
+        yield items.pop()
+
+
+def _size(fields: dict[str, Any]) -> int:
+    """Return the size of the message of a key, or of an event."""
+    if "key" in fields:
+        return _KEY_BYTES + len(fields["key"]) + len(fields.get("value", b""))
+    return sum([_size(fields[name]) for name in ("kv", "prev_kv") if name in fields], _KEY_BYTES)
+
+
+def long_fields(answer: Mapping[str, Any]) -> dict[str, Any]:
+    """Return the fields that are a Many or contain one."""
+    return {name: value for name, value in answer.items() if name != "header" and _is_long(value)}
+
+
+def _is_long(value: Any) -> bool:
+    kind = type(value)
+    return kind is Many or (kind is dict and bool(long_fields(value))) or (kind is list and any(map(_is_long, value)))
+
+
+def append_json(answer: dict[str, Any], into: bytearray) -> Work[None]:
+    """Append an answer as JSON, also if it has a Many."""
+    long = long_fields(answer)
+    short = {name: value for name, value in answer.items() if name not in long} if long else answer
+    into += to_json(short)[:-1] + (b"," if short else b"")
+    # Each field and each element ends with a comma, and a bracket replaces the last one.
+    for name, value in long.items():
+        into += b'"%b":' % name.encode()
+        if type(value) is dict:
+            yield from append_json(value, into)
+        else:
+            into += b"["
+            if type(value) is Many:
+                yield from value.encode(lambda part: msgspec.json.encode(_plain(part))[1:-1] + b",", into)
+            else:
+                for each in value:
+                    before = len(into)
+                    yield from append_json(each, into)
+                    into += b","
+                    yield 16 * (len(into) - before)
+            into[-1:] = b"]"
+        into += b","
+    if answer:
+        del into[-1]
+    into += b"}"
 
 
 def to_json(answer: dict[str, Any]) -> bytes:

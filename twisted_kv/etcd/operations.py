@@ -2,7 +2,10 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Callable, Iterable, Mapping, Sequence
+from functools import partial
+from heapq import merge
+from itertools import islice
 from typing import Any, Final, Literal, NamedTuple
 
 from twisted_kv.entry import Entry
@@ -16,9 +19,11 @@ from twisted_kv.etcd.errors import (
     VALUE_PROVIDED,
     EtcdError,
 )
-from twisted_kv.etcd.messages import Fields, key_value, message, to_octets
+from twisted_kv.etcd.messages import Fields, key_value, many, message, to_octets
 from twisted_kv.etcd.space import Space
 from twisted_kv.state_machine.commands import KeyRange
+from twisted_kv.state_machine.rows import SORTED_AT_ONCE
+from twisted_kv.state_machine.slices import KEY_WORK, Work, done
 from twisted_kv.state_machine.transactions import (
     LEVEL_0_STEPS_MAX,
     READ_STEP,
@@ -69,7 +74,7 @@ class EtcdOperation(NamedTuple):
 
     name: str
     step: Step
-    answer: Callable[[Header, Any], dict[str, Any]]
+    answer: Callable[[Header, Any], Work[dict[str, Any]]]
 
     @property
     def transaction(self) -> Transaction:
@@ -96,13 +101,13 @@ def put(space: Space, asked: Fields, present: Present = NOTHING_KEPT) -> EtcdOpe
     text, data = text_or_data(value)
     entry = present.get(key)
     if (keeps_end or asked.flag("ignore_value")) and entry is None:
-        return EtcdOperation("response_put", _refused_step(key), lambda header, old: {})
+        return EtcdOperation("response_put", _refused_step(key), lambda header, old: done({}))
     if asked.flag("ignore_value"):
         assert entry is not None, "the entries of all kept keys were read"
         text, data = (entry.value, None) if isinstance(entry.value, str) else (None, entry.value)
 
-    def answer(header: Header, old: Any) -> dict[str, Any]:
-        return {"header": header} | message(prev_kv=_key_values(space, [old])[0] if tells_old and old else None)
+    def answer(header: Header, old: Any) -> Work[dict[str, Any]]:
+        return done({"header": header} | message(prev_kv=_key_value(space, old) if tells_old and old else None))
 
     step = Step(PUT, key, text, data, 0, lease, None, tells_old, keeps_end=keeps_end)
     return EtcdOperation("response_put", step, answer)
@@ -140,11 +145,11 @@ def delete_range(space: Space, asked: Fields) -> EtcdOperation:
     key, end = space.bounds(asked.octets("key"), asked.octets("range_end"))
     tells_old = asked.flag("prev_kv")
 
-    def answer(header: Header, deleted: Any) -> dict[str, Any]:
+    def answer(header: Header, deleted: Any) -> Work[dict[str, Any]]:
         if not tells_old:
-            return {"header": header} | message(deleted=int(deleted))
+            return done({"header": header} | message(deleted=int(deleted)))
         old = deleted if end is not None else [deleted] if deleted else []
-        return {"header": header} | message(deleted=len(old), prev_kvs=_key_values(space, old))
+        return done({"header": header} | message(deleted=len(old), prev_kvs=many(old, partial(_key_value, space))))
 
     return EtcdOperation("response_delete_range", Step(DELETE, key, end=end, tells_old=tells_old), answer)
 
@@ -194,21 +199,28 @@ class RangeRequest:
         """The first key, and the key before which the range ends."""
         return self._key, f"{self._key}\0" if self._end is None else self._end
 
-    def answer(self, header: Header, result: Any) -> dict[str, Any]:
+    def answer(self, header: Header, result: Any) -> Work[dict[str, Any]]:
         """Return the answer for the result of the step."""
         count, stored = result if self._end is not None else (1, [result]) if result else (0, [])
-        chosen, more = self.choose([] if self._has_no_keys else [Entry(*entry) for entry in stored])
-        return {"header": header} | message(kvs=[*map(self.key_value, chosen)], more=more, count=count)
+        chosen, more = yield from self.choose([] if self._has_no_keys else stored)
+        return {"header": header} | message(kvs=many(chosen, self.key_value), more=more, count=count)
 
-    def choose(self, read: Sequence[Entry]) -> tuple[Sequence[Entry], bool]:
+    def choose(self, read: Sequence[Any]) -> Work[tuple[list[Entry], bool]]:
         """Return the entries for the answer, given those that were read, and whether the limit has left some out."""
-        entries = [*filter(self._is_wanted, read)] if self._has_filters else read
-        if self._target != "KEY":
-            entries = sorted(entries, key=_SORT_TARGETS[self._target], reverse=self._order == "DESCEND")
-        elif self.is_reversed:
-            entries = entries[::-1]
+        entries = []
+        for entry in map(_entry, reversed(read) if self.is_reversed else read):
+            if not self._has_filters or self._is_wanted(entry):
+                entries.append(entry)
+            yield KEY_WORK
         more = 0 < self._limit < len(entries)
-        return entries[: self._limit] if more else entries, more
+        ordered: Iterable[Entry] = entries
+        if self._target != "KEY":
+            ordered = yield from _sorted(entries, _SORT_TARGETS[self._target], self._order == "DESCEND")
+        chosen = []
+        for entry in islice(ordered, self._limit if more else None):
+            chosen.append(entry)
+            yield KEY_WORK
+        return chosen, more
 
     def key_value(self, entry: Entry) -> dict[str, Any]:
         """Return the message of a key."""
@@ -252,14 +264,15 @@ def _transact(space: Space, asked: Fields, present: Present, operations_max: int
     success, failure = ([_operation(space, each, present, operations_max - longest) for each in one] for one in lists)
     transaction = Transaction(conditions, *(tuple([each.step for each in one]) for one in (success, failure)))
 
-    def answer(header: Header, result: Any) -> dict[str, Any]:
+    def answer(header: Header, result: Any) -> Work[dict[str, Any]]:
         # A transaction within another one has a result that is not decoded yet, and an empty header.
         is_inner = not isinstance(result, TransactionResult)
-        done = TransactionResult(*result) if is_inner else result
+        executed = TransactionResult(*result) if is_inner else result
         revision = {"revision": header["revision"]}
-        operations = zip(success if done.succeeded else failure, done.results, strict=True)
-        responses = [{each.name: each.answer(revision, one)} for each, one in operations]
-        return {"header": {} if is_inner else header} | message(succeeded=done.succeeded, responses=responses)
+        responses = []
+        for each, one in zip(success if executed.succeeded else failure, executed.results, strict=True):
+            responses.append({each.name: (yield from each.answer(revision, one))})
+        return {"header": {} if is_inner else header} | message(succeeded=executed.succeeded, responses=responses)
 
     return EtcdOperation("response_txn", Step(TRANSACT, space.prefix, steps=transaction), answer)
 
@@ -327,9 +340,23 @@ def _is_within(number: int, least: int, most: int) -> bool:
     return (not least or number >= least) and (not most or number <= most)
 
 
-def _key_values(space: Space, stored: Sequence[Any]) -> list[dict[str, Any]]:
-    entries = [Entry(*entry) for entry in stored]
-    return [key_value(space.key_of(entry.key), entry) for entry in entries]
+def _sorted(entries: list[Entry], key: Callable[[Entry], Any], reverse: bool) -> Work[Iterable[Entry]]:
+    """Return what ``sorted`` does."""
+    runs = []
+    for start in range(0, len(entries), SORTED_AT_ONCE):
+        runs.append(sorted(entries[start : start + SORTED_AT_ONCE], key=key, reverse=reverse))
+        yield len(runs[-1]) * KEY_WORK
+    return merge(*runs, key=key, reverse=reverse)
+
+
+def _entry(stored: Any) -> Entry:
+    """Return an entry in a result: its fields, unless it was read from the history (large_results)."""
+    return stored if type(stored) is Entry else Entry(*stored)
+
+
+def _key_value(space: Space, stored: Any) -> dict[str, Any]:
+    entry = _entry(stored)
+    return key_value(space.key_of(entry.key), entry)
 
 
 def text_or_data(value: bytes) -> tuple[str | None, bytes | None]:

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-from collections.abc import Sequence
 from itertools import groupby
 from typing import NamedTuple
 
@@ -10,6 +9,7 @@ from twisted_kv.entry import Entry
 from twisted_kv.etcd.errors import COMPACTED, FUTURE_REVISION, EtcdError
 from twisted_kv.etcd.operations import ALL_KEYS, RangeRequest
 from twisted_kv.etcd.store import EtcdStore
+from twisted_kv.replica.log.work_queue import in_turns
 from twisted_kv.state_machine.commands import ReadAt
 
 
@@ -54,7 +54,7 @@ async def read_pages(store: EtcdStore, caller: str, query: ReadAt) -> Found:
     return await read_pages(store, caller, query)
 
 
-async def read_request(store: EtcdStore, caller: str, request: RangeRequest) -> tuple[Sequence[Entry], bool, Found]:
+async def read_request(store: EtcdStore, caller: str, request: RangeRequest) -> tuple[list[Entry], bool, Found]:
     """Return the entries for the answer to a request, whether there are more, and what was read first.
 
     If the keys are chosen by their numbers, these are read first, and then only the values of the chosen ones.
@@ -63,7 +63,7 @@ async def read_request(store: EtcdStore, caller: str, request: RangeRequest) -> 
     lacks_values = request.lacks_values or request.chooses_by_numbers
     query = ReadAt(start, end, request.revision, request.keys_max, request.is_reversed, lacks_values)
     found = await read_pages(store, caller, query)
-    chosen, more = request.choose(found.entries)
+    chosen, more = await in_turns(request.choose(found.entries), store.clock)
     if lacks_values and not request.lacks_values:
         complete = {entry.key: entry for entry in chosen}
         for is_chosen, neighbours in groupby([entry.key for entry in found.entries], complete.__contains__):

@@ -2,16 +2,17 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Sequence
-from itertools import count
+from collections.abc import Callable, Iterable, Iterator
+from itertools import chain, count
 from typing import Any, Final
 
+import msgspec
 from twisted.internet.defer import CancelledError, Deferred
 from twisted.python.failure import Failure
 
 from twisted_kv.errors import NotAuthorized
 from twisted_kv.etcd.errors import COMPACTED, INVALID, PERMISSION_DENIED, TOO_MANY_REQUESTS, EtcdError
-from twisted_kv.etcd.messages import Fields, Receive, Send, key_value, message
+from twisted_kv.etcd.messages import Fields, Many, Receive, Send, key_value, message
 from twisted_kv.etcd.store import EtcdStore
 from twisted_kv.state_machine.commands import ReadAt, ShardChange
 from twisted_kv.state_machine.users import ANONYMOUS
@@ -25,6 +26,8 @@ DUPLICATE_ID: Final = "mvcc: duplicate watch ID provided on the WatchStream"
 NOT_PERMITTED: Final = f"rpc error: code = PermissionDenied desc = {PERMISSION_DENIED[1]}"
 NO_WATCH: Final = -1
 """The number of a watch that was refused, and of a message for all watches."""
+
+_CHANGES: Final = msgspec.msgpack.Decoder(list[ShardChange])
 
 Header = Callable[[int], dict[str, int]]
 """Returns the header for a revision."""
@@ -51,9 +54,10 @@ class EtcdWatch:
         self._bounds = (start, f"{start}\0" if end is None else end)
         self._filters = request.choices("filters", FILTERS)
         self._tells_old, self._sends_progress = request.flag("prev_kv"), request.flag("progress_notify")
-        # The position after the changes that were read; the last ones wait for the rest of their revision.
+        # The position after the changes that were read; the last ones wait for the rest of their revision. They
+        # wait encoded, since the garbage collector would visit a million objects at once.
         self._revision, self._key = request.number("start_revision"), ""
-        self._begun: list[ShardChange] = []
+        self._begun: list[bytes] = []
 
     async def create(self, refused: str = "") -> bool:
         """Send the first message; return whether the watch begins. ``refused``: a reason why it does not."""
@@ -88,28 +92,39 @@ class EtcdWatch:
                 # Clients continue with this revision.
                 await self.send(space.present, canceled=True, compact_revision=space.oldest + 1)
                 return False
-            changes, position = [*self._begun, *page.changes], page.positions[0]
+            before, position = (self._revision, self._key, self._begun), page.positions[0]
             self._revision, self._key = position.revision, position.key
             if last is not None and self._revision > last:
                 self._revision, self._key = last + 1, ""
-                changes = [change for change in changes if change.revision <= last]
             # All changes of a revision are in the same message. If there is a key, the page ends within a revision.
-            self._begun = [change for change in changes if self._key and change.revision == self._revision]
-            events = self._events(changes[: len(changes) - len(self._begun)])
-            if events or (self._sends_progress and not changes and last is None):
-                # Clients continue after this revision if they lose the connection.
-                await self.send(self._revision - 1, events=events)
+            wanted = [change for change in page.changes if self._is_wanted(change, last)]
+            complete = [change for change in wanted if not self._key or change.revision < self._revision]
+            earlier = self._begun if self._revision > before[0] else []
+            self._begun = [] if earlier else [*self._begun]
+            if len(complete) < len(wanted):
+                self._begun.append(msgspec.msgpack.encode(wanted[len(complete) :]))
+            # Clients continue after the revision of a message if they lose the connection.
+            if earlier:
+                events = Many(self._events(chain(chain.from_iterable(map(_CHANGES.decode, earlier)), complete)))
+                try:
+                    await self.send(self._revision - 1, events=events)
+                finally:
+                    if not events.is_encoded:  # it was cancelled, and nothing was sent
+                        self._revision, self._key, self._begun = before
+            elif complete or (self._sends_progress and not page.changes and not self._begun and last is None):
+                await self.send(self._revision - 1, events=[*self._events(complete)])
         return True
+
+    def _is_wanted(self, change: ShardChange, last: int | None) -> bool:
+        is_filtered = ("NODELETE" if change.new is None else "NOPUT") in self._filters
+        return not is_filtered and (last is None or change.revision <= last)
 
     async def send(self, revision: int, **fields: Any) -> None:
         """Send a message of this watch."""
         await self._send({"header": self._header(revision)} | message(watch_id=self.id, **fields))
 
-    def _events(self, changes: Sequence[ShardChange]) -> list[dict[str, Any]]:
-        events = []
+    def _events(self, changes: Iterable[ShardChange]) -> Iterator[dict[str, Any]]:
         for change in changes:
-            if ("NODELETE" if change.new is None else "NOPUT") in self._filters:
-                continue
             key = self._store.space.key_of(change.key)
             if change.new is None:
                 event = message(type="DELETE", kv=message(key=key, mod_revision=change.revision))
@@ -117,8 +132,7 @@ class EtcdWatch:
                 event = message(kv=key_value(key, change.new))
             if self._tells_old and change.old is not None:
                 event["prev_kv"] = key_value(key, change.old)
-            events.append(event)
-        return events
+            yield event
 
 
 async def serve_watch(store: EtcdStore, caller: str, asked: Fields, header: Header, send: Send) -> None:

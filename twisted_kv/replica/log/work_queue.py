@@ -7,10 +7,11 @@ changes what a long read has begun to read. Between two slices the reactor serve
 from __future__ import annotations
 
 from collections import deque
-from typing import Any, Final
+from typing import Any, Final, TypeVar
 
 from twisted.internet.defer import Deferred
 from twisted.internet.interfaces import IDelayedCall, IReactorTime
+from twisted.internet.task import deferLater
 from twisted.python.failure import Failure
 
 from twisted_kv.replica.log.pending import ReadAbandoned
@@ -21,6 +22,22 @@ SLICE_WORK = slices.SLICE_WORK
 """No constant: in some simulated runs it is small."""
 PAUSE_SECONDS: Final = 0.001
 """Between two whole slices. A turn reads only 64 KiB of a connection, and a heartbeat may follow a large entry."""
+
+T = TypeVar("T")
+
+
+async def in_turns(work: Work[T], clock: IReactorTime) -> T:
+    """Do work that needs no queue, since it does not use a state machine; return its result."""
+    left = slices.SLICE_WORK
+    try:
+        while True:
+            left -= next(work)
+            if left <= 0:
+                await deferLater(clock, 0)
+                left = slices.SLICE_WORK
+    except StopIteration as end:
+        result: T = end.value
+        return result
 
 
 class WorkQueue:
