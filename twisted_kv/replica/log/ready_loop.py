@@ -414,7 +414,7 @@ class Replica:
         if ready.committed:
             self._is_applying = True
             self._core.apply_later()
-            self._queue.add(self._apply(ready.committed), FastDeferred())
+            self._queue.add(self._apply(ready.committed), FastDeferred().addErrback(self._fail))
         elif ready.reads:
             self._answer_reads()
         if self._phase is Phase.STOPPED:
@@ -459,32 +459,29 @@ class Replica:
         """
         begun, counts = self._clock.seconds(), self._stats
         settled = []
-        try:
-            for entry in entries:
-                assert entry.index == self._applied + 1, "entries are applied without gaps"
-                replies = []
-                for command in entry.commands:
-                    yield STEP_WORK + len(command)
-                    reply = yield from self._machine.apply_in_slices(entry.index, command)
-                    replies.append(reply)
-                self._applied = entry.index
-                counts.applied += len(replies)
-                for place, reply in enumerate(replies):
-                    if type(reply) is SetMembers:
-                        replies[place] = self._change_members(reply.members, entry)
-                settled.append((entry.index, entry.term, replies))
-                if self._phase is not Phase.RUNNING:
-                    break
-            self._core.finish_applying(entries[-1].index)
-            for index, term, replies in settled:
-                self._commands.settle(index, term, replies)
-            counts.applies.observe(self._clock.seconds() - begun)
-            self._listener.on_applied(entries[: len(settled)])
-            self._answer_reads()
-            self._is_applying = False
-            self._continue()
-        except Exception:
-            self._fail(Failure())
+        for entry in entries:
+            assert entry.index == self._applied + 1, "entries are applied without gaps"
+            replies = []
+            for command in entry.commands:
+                yield STEP_WORK + len(command)
+                reply = yield from self._machine.apply_in_slices(entry.index, command)
+                replies.append(reply)
+            self._applied = entry.index
+            counts.applied += len(replies)
+            for place, reply in enumerate(replies):
+                if type(reply) is SetMembers:
+                    replies[place] = self._change_members(reply.members, entry)
+            settled.append((entry.index, entry.term, replies))
+            if self._phase is not Phase.RUNNING:
+                break
+        self._core.finish_applying(entries[-1].index)
+        for index, term, replies in settled:
+            self._commands.settle(index, term, replies)
+        counts.applies.observe(self._clock.seconds() - begun)
+        self._listener.on_applied(entries[: len(settled)])
+        self._answer_reads()
+        self._is_applying = False
+        self._continue()
 
     def _change_members(self, proposed: Members, entry: Entry) -> Done:
         epoch = self.members.epoch

@@ -69,6 +69,7 @@ class Epochs:
         self._record = record
         self._listener = listener
         self._saving = DeferredLock()
+        self._latest_epoch = 0
         self._directories = _directories(record.members)
         self.reported = reported
         core, messenger = self._make_core(restored, applied)
@@ -104,7 +105,10 @@ class Epochs:
         own, members = self._record.membership, membership.members
         assert own is not None
         if members.epoch > own.members.epoch:
-            self._save(partial(self._enter, membership))
+            # To enter an epoch waits for the entry that is being applied. Meanwhile every peer repeats the record.
+            if members.epoch > self._latest_epoch:
+                self._latest_epoch = members.epoch
+                self._save(partial(self._enter, membership))
         elif members.epoch == own.members.epoch and members.num > own.members.num:
             self._record.use(msgspec.structs.replace(own, members=members))
             self._save(self._record.save)
