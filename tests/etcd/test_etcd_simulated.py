@@ -7,9 +7,12 @@ from typing import Any
 
 import pytest
 from etcd_server import b64
+from limited_cluster import CAPACITY, VALUE, limited_cluster
 from twisted.internet.defer import CancelledError, ensureDeferred, succeed
 
+from twisted_kv.errors import GroupFull
 from twisted_kv.etcd.access import EtcdAccess
+from twisted_kv.etcd.errors import translated
 from twisted_kv.etcd.gateway import Asked, Gateway
 from twisted_kv.etcd.messages import Fields
 from twisted_kv.etcd.space import Space
@@ -32,6 +35,31 @@ def listener(cluster: SimulatedCluster, name: str) -> Gateway:
     clerk = cluster.clerk(name)
     access = EtcdAccess(None, Users, cluster.clock, lambda work: succeed(work()))
     return Gateway(EtcdStore(Space("default"), cluster.clock, lambda caller: clerk), access, name)
+
+
+def test_a_full_group_exceeds_its_space_but_serves_locks_and_deletions() -> None:
+    with limited_cluster(groups=1) as cluster:
+        cluster.limit()
+        gateway = listener(cluster, "only")
+
+        def ask(path: str, **fields: Any) -> Any:
+            return cluster.run(gateway.calls[f"/v3/{path}"](Asked(Fields(fields))))
+
+        with pytest.raises(GroupFull) as refused:
+            for number in range(2 * CAPACITY // len(VALUE)):
+                ask("kv/put", key=b64(f"key {number}"), value=b64(VALUE))
+        error = translated(refused.value)
+        assert (error.code, str(error)) == (8, "etcdserver: mvcc: database space exceeded")
+        lease = str(ask("lease/grant", TTL="60")["ID"])
+        with pytest.raises(GroupFull):
+            ask("kv/put", key=b64("leased"), value=b64("data"), lease=lease)
+        assert ask("lock/lock", name=b64("name"), lease=lease)["key"]
+        mutex = {"key": b64("mutex/7")}  # as the client for Go takes a lock
+        is_new, put = mutex | {"target": "CREATE", "create_revision": "0"}, {"request_put": mutex | {"lease": lease}}
+        assert ask("kv/txn", compare=[is_new], success=[put], failure=[{"request_range": mutex}])["succeeded"]
+        assert ask("election/campaign", name=b64("office"), lease=lease, value=b64("me"))["leader"]
+        ask("kv/deleterange", key=b64("key 1"), range_end=b64("key 2"))
+        ask("kv/put", key=b64("new"), value=b64(VALUE))
 
 
 def test_a_watch_gets_every_change_once_and_in_order(cluster: SimulatedCluster) -> None:

@@ -31,6 +31,7 @@ from twisted_kv.etcd.messages import Fields, Send, key_value, message
 from twisted_kv.etcd.operations import DELETE, PUT, EtcdOperation, text_or_data
 from twisted_kv.etcd.store import EtcdStore
 from twisted_kv.state_machine.commands import KeyRange
+from twisted_kv.state_machine.keys.growth import from_reserve
 from twisted_kv.state_machine.keys.leases import LeaseChange
 from twisted_kv.state_machine.slices import done as no_work
 from twisted_kv.state_machine.transactions import (
@@ -187,7 +188,7 @@ class LockCalls:
             raise EtcdError(UNKNOWN, "etcdserver: requested lease not found")
         key = f"{bounds[0]}{lease:x}"
         text, data = text_or_data(value)
-        put = Step(PUT, key, text, data, lease=lease)
+        put = from_reserve(Step(PUT, key, text, data, lease=lease))
         done = await self._transact(caller, (), (put, Step(READ_STEP, key)))
         entry = Entry(*done.results[1])
         return LockPlace(key, entry.created, done.revision, entry.revision, entry.version == 1)

@@ -212,10 +212,12 @@ class ModelKeys:
 
     def growth(self, before: dict[str, ModelKey], parts: Iterable[Condition | Step], has_reserve: bool) -> int:
         """Return how much more room the keys that these steps name need than before the command."""
+        steps = [part for part in parts if isinstance(part, Step)]
+        marked = {step.key for step in steps if has_reserve and step.verb == "p" and step.lacks_values}
         return sum(
             room_needed(key, self.present.get(key, _ABSENT).value, has_reserve)
             - room_needed(key, before.get(key, _ABSENT).value, has_reserve)
-            for key in {part.key for part in parts if isinstance(part, Step)}
+            for key in {step.key for step in steps} - marked
         )
 
     def is_locked(self, verb: str, key: str, value: Any) -> bool:

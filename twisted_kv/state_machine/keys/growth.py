@@ -63,11 +63,8 @@ class FullGroup:
             changed: key → its new record; None: it is deleted.
             record_of: returns the present record of a key.
         """
-        counted = {
-            step.key
-            for step in transaction.parts()
-            if isinstance(step, Step) and step.key in changed and not self._uses_reserve(step)
-        }
+        steps = [step for step in transaction.parts() if isinstance(step, Step) and step.key in changed]
+        counted = {step.key for step in steps} - {step.key for step in steps if self._uses_reserve(step)}
         return sum([_size(key, changed[key]) - _size(key, record_of(key)) for key in counted]) > 0
 
     def _uses_reserve(self, step: Step) -> bool:

@@ -1,0 +1,60 @@
+"""A simulated cluster whose groups can be given little memory."""
+
+from __future__ import annotations
+
+from contextlib import contextmanager
+from functools import partial
+from itertools import count, islice
+from unittest.mock import patch
+
+from twisted_kv import GroupFull, testing
+from twisted_kv.simulation.cluster.cluster import ClusterOptions
+from twisted_kv.state_machine.key_shards import shard_of
+
+SHARDS = 4
+CAPACITY = 400_000
+VALUE = "x" * 4000
+REPORT_SECONDS = 5.0
+"""After this time, the members, the leader and the controllers know a new capacity."""
+
+
+class LimitedCluster(testing.SimulatedCluster):
+    def limit(self, *names, capacity=CAPACITY):
+        """Give these servers a capacity; without names, those of group 100."""
+        self._open_cluster.capacities.update(dict.fromkeys(names or self.groups[100], capacity))
+        self.pass_time(REPORT_SECONDS)
+
+    def status(self, name):
+        return self._open_cluster.running(name).member.status()
+
+    def shards_of(self, gid):
+        return [shard for shard, owner in enumerate(self._open_cluster.newest_configuration().shards) if owner == gid]
+
+    def keys_in(self, gid, prefix="key"):
+        """Yield keys of the shards that a group has now."""
+        shards = self.shards_of(gid)
+        return (key for number in count() if shard_of(key := f"{prefix}{number}", SHARDS) in shards)
+
+    def name_in(self, gid):
+        """Return a name of a lock or a queue in a group."""
+        return next(self.keys_in(gid, "name"))
+
+    def fill(self, gid=100):
+        """Write until a group is full; return the keys."""
+        clerk, written = self.clerk(), []
+        for key in islice(self.keys_in(gid, "filler"), 2 * CAPACITY // len(VALUE)):
+            try:
+                self.run(clerk.put(key, VALUE))
+            except GroupFull:
+                return written
+            written.append(key)
+        raise AssertionError("the group accepts more than it can hold")
+
+
+@contextmanager
+def limited_cluster(members=1, groups=2, **options):
+    with (
+        patch.object(testing, "ClusterOptions", partial(ClusterOptions, limits_memory=True)),
+        LimitedCluster(groups=groups, members=members, controllers=1, shards=SHARDS, **options) as cluster,
+    ):
+        yield cluster
