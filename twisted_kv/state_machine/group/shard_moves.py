@@ -31,6 +31,7 @@ from twisted_kv.state_machine.leader_tasks import (
 from twisted_kv.state_machine.move_commands import Drop, Dropped, Freeze, Install, PullAnswer, PullRows
 from twisted_kv.state_machine.rows import BEGINNING, Batch
 from twisted_kv.state_machine.runs import decode_run, encode_batch
+from twisted_kv.state_machine.shards.memory_need import memory_need
 from twisted_kv.state_machine.shards.migration import (
     BLOCKING_STATES,
     Absent,
@@ -272,7 +273,8 @@ class ShardMoves:
                 return PullAnswer("wait", last=True)
             batches = tuple([batch for batch in batches if batch.space not in _SPANNING_SPACES])
         runs = tuple(chain.from_iterable([encode_batch(batch, 0) for batch in batches]))
-        return PullAnswer("rows" if frozen else "ahead", runs, cursor, level, frozen and level, copy.contents.bytes)
+        sizes = copy.contents.bytes, memory_need(copy.contents)
+        return PullAnswer("rows" if frozen else "ahead", runs, cursor, level, frozen and level, *sizes)
 
     def _has_applied(self, num: int) -> bool:
         """Return whether configuration ``num`` is applied. If so, a missing copy with this number was deleted."""
