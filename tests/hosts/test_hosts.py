@@ -62,9 +62,10 @@ def test_a_killed_test_leaves_nothing_behind() -> None:
     assert machine_network() == before
 
 
-@pytest.mark.parametrize("program", ["run_kv_hosts.py", "run_named_hosts.py"])
-def test_hosts_arrange_themselves_and_lose_no_write(program: str) -> None:
-    command = [sys.executable, str(RUN.with_name(program))]
+@pytest.mark.parametrize("line", ["run_kv_hosts.py", "run_named_hosts.py", "run_full_memory.py --memory-max 450M"])
+def test_hosts_arrange_themselves_and_lose_no_write(line: str) -> None:
+    program, *options = line.split()
+    command = [sys.executable, str(RUN.with_name(program)), *options]
     result = subprocess.run(command, capture_output=True, text=True, timeout=1500, check=False)
     assert result.returncode == 0, result.stdout + result.stderr
     assert "acknowledged writes are there" in result.stdout

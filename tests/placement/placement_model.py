@@ -19,6 +19,7 @@ from twisted_kv.placement.layout import (
     ObservedGroup,
     PlacementStep,
 )
+from twisted_kv.placement.room import GroupRoom
 from twisted_kv.state_machine.commands import Done
 from twisted_kv.state_machine.controller.config_controller import ControllerMachine
 from twisted_kv.state_machine.controller_commands import CONTROLLER_COMMANDS, ChangeHosts, CreateCluster
@@ -34,6 +35,7 @@ class ModelCluster:
     Attributes:
         silent, lost: names of the hosts that do not answer, and of those that are replaced because of that.
         sizes, room: gid → bytes, and name of a host → its free bytes.
+        capacities, needs: gid → the data that its memory can hold, and shard → the size of its data.
     """
 
     def __init__(self, shards=32, zone="", places=1, **settings):
@@ -43,6 +45,7 @@ class ModelCluster:
         self.listening, self.caught_up = set(), set()
         self.silent, self.lost, self.failed = set(), set(), set()
         self.sizes, self.room = {}, {}
+        self.capacities, self.needs = {}, {}
         self.loads, self.pinned = (), frozenset()
         self.taken = Counter()
         self.seconds_in_rules = 0.0
@@ -131,7 +134,9 @@ class ModelCluster:
             if node != self.leaders[gid]
         ]
         report = report_of(members, self.leaders[gid], tuple(progress))
-        return ObservedGroup(report, self.applied.get(gid, 0) if gid else 0, False, self.sizes.get(gid, 0))
+        needs = {shard: need for shard, need in self.needs.items() if self.configuration.shards[shard] == gid}
+        room = GroupRoom(self.capacities.get(gid, 0), needs)
+        return ObservedGroup(report, self.applied.get(gid, 0) if gid else 0, False, self.sizes.get(gid, 0), room)
 
     def layout(self):
         hosts = [

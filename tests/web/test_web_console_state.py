@@ -29,6 +29,24 @@ def test_a_healthy_cluster_has_no_trouble() -> None:
     json.dumps(parts)
 
 
+@pytest.mark.parametrize(
+    ("facts", "percent", "trouble"),
+    [
+        ({"memory_need": 79 << 20}, 79, ""),
+        ({"memory_need": 80 << 20}, 80, "group 100 has used 80% of its memory for data (node 1 has 80 MiB"),
+        ({"memory_need": 101 << 20, "full": True}, 101, "group 100 is full, and refuses further data"),
+        ({"memory_demanded": 200 << 20}, 0, "node 1 of group 100 has too little memory"),
+        ({"waiting_for_memory": [2, 3]}, 0, "group 100 lacks the memory to receive shards 2"),
+    ],
+)
+def test_a_group_that_fills_up_needs_attention(facts: dict[str, Any], percent: int, trouble: str) -> None:
+    now = healthy()
+    now["groups"][100][0] |= {"memory_limit": 300 << 20, "memory_capacity": 100 << 20} | facts
+    shown = group(state_of(now), 100)
+    assert shown["memory_percent"] == percent
+    assert trouble in shown["trouble"] if trouble else shown["trouble"] is None
+
+
 def test_shards_without_a_group_need_attention() -> None:
     """For example, after the only group has left."""
     assert state_of(report({}, [0] * 4) | {"ownerless": 4})["cluster"]["trouble"] == "4 shards belong to no group"

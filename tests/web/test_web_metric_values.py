@@ -50,6 +50,13 @@ def values(
     return found
 
 
+def test_values_of_memory(tmp_path: Path) -> None:
+    facts = {"memory_limit": 9, "memory_capacity": 6, "memory_need": 5, "memory_demanded": 8}
+    found = values(group_view(tmp_path, Replica(), full=True, waiting_for_memory=[3, 4], **facts))
+    names = ["memory_limit_bytes", "memory_capacity_bytes", "memory_need_bytes", "memory_full", "memory_lacking"]
+    assert [found[name, *GROUP] for name in [*names, "shards_waiting_for_memory"]] == [9, 6, 5, 1, 1, 2]
+
+
 def test_values_of_a_member_of_a_group(tmp_path: Path) -> None:
     (tmp_path / "log.sqlite3").write_bytes(bytes(100))
     (tmp_path / "log.sqlite3-wal").write_bytes(bytes(20))
@@ -195,7 +202,7 @@ def test_hosts_and_placement() -> None:
 
 
 def test_every_metric_has_a_value(tmp_path: Path) -> None:
-    view = group_view(tmp_path, Replica())
+    view = group_view(tmp_path, Replica(), memory_limit=1 << 30)
     view.member.stats.count_answer(KV_WRITE, Outcomes)
     returned = {f"twisted_kv_{name[0]}" for name in values(view, guard=FakeRefusals())}
     assert returned | {name for name, _ in of_hosts()} == METRICS.keys()

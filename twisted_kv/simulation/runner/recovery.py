@@ -204,7 +204,7 @@ class RecoveryPhase:
 
         error = attempt()
         if "its memory can hold" in error:  # the controllers know a limit that has ended with the faults
-            self._world.run_for(2 * CONFIGURATION_HELD_SECONDS)
+            self._world.run_for(3 * CONFIGURATION_HELD_SECONDS)
             error = attempt()
         if error:
             raise RecoveryTimeout(SETTLES, f"groups cannot be joined: {error}")
