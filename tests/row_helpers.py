@@ -40,8 +40,6 @@ def read_rows(store: Any) -> list[Row]:
 def load_rows(machine: Any, rows: Iterable[Row]) -> None:
     """Load a state machine with rows in key order."""
     machine.load(batches_of(rows))
-    for _ in machine.finish_loading():
-        pass
 
 
 def key_counts(store: Any) -> Mapping[tuple[int, int, str], int]:

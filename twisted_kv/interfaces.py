@@ -5,7 +5,7 @@ The simulator replaces network, disk and clock by implementing them.
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
+from collections.abc import Callable, Collection, Iterable, Iterator, Mapping, Sequence
 from random import Random
 from typing import TYPE_CHECKING, Any, Protocol, TypeVar
 
@@ -156,19 +156,19 @@ class IStateMachine(Protocol):
         """Return the rows changed and the shard copies dropped since the last call."""
 
     def load(self, batches: Iterable[Batch]) -> None:
-        """Add rows, at start or from a snapshot, after ``clear``. A row replaces an older one that was added before."""
+        """Add the next rows after ``clear``. They come in key order, each once, and none is a deletion."""
 
     def unchanged_keys(self) -> Mapping[Place, UnchangedRows]:
         """Return the keys that ``take_changes`` would not return, by (shard, num, space) of their rows."""
 
-    def finish_loading(self) -> Iterator[None]:
-        """Restore the state from the rows, in steps."""
-
     def clear(self) -> None:
         """Delete the whole state before ``load``."""
 
-    def free_memory(self) -> None:
-        """Free some memory of deleted data. Called at every tick: freeing all at once would block the reactor."""
+    def free_memory(self) -> bool:
+        """Free some memory of deleted data; return whether any is left. All at once would block the reactor.
+
+        It is called at every tick.
+        """
 
     def digest(self) -> int:
         """Return a 32-bit hash of the whole state, equal on all replicas that applied the same index."""
@@ -225,17 +225,26 @@ class ILogStore(Protocol):
         of an accepted value.
         """
 
+    def shrink(self) -> None:
+        """Give the free space of the file back to the file system, if it has few entries."""
+
     def close(self) -> None: ...
 
 
 class IDataStore(Protocol):
-    """The data file of one replica: the rows of its state at the last checkpoint."""
+    """The data file of one replica: the rows of its state at the last checkpoint.
+
+    Attributes:
+        opened_bytes: the size of the file at the start.
+    """
+
+    opened_bytes: int
 
     def position(self) -> tuple[int, int]:
         """Return (index, term) of the last checkpoint; (0, 0) in a new file."""
 
     def batches(self) -> Iterator[Batch]:
-        """Yield all rows, to load them at start. A later one replaces an earlier one with the same key."""
+        """Yield the present rows in key order, to load them. Outdated and deleted ones are left out."""
 
     def checkpoint(self, fresh: bool = False, key_counts: Mapping[Place, int] = {}) -> ICheckpoint:
         """Begin the only write transaction.
@@ -251,6 +260,9 @@ class IDataStore(Protocol):
         Args:
             key_counts: place → number of unchanged keys.
         """
+
+    def compaction(self, copies: Collection[tuple[int, int]]) -> IMaintenance:
+        """Return the work that deletes all outdated rows of these copies (shard, num), and then shrinks the file."""
 
     def snapshot(self) -> ISnapshot:
         """Return a consistent read-only view, from which rows can be streamed while writes continue."""

@@ -33,8 +33,6 @@ def digest_at(directory: Path, gid: int, index: int) -> int:
         with closing(Snapshot(str(directory / DATA.file))) as snapshot:
             at = snapshot.index
             machine.load(batches_of(snapshot.rows(None, 1 << 40)))
-        for _ in machine.finish_loading():
-            pass
         with closing(open_reader(str(directory / LOG.file))) as log:
             found = log.execute("SELECT entry FROM entries WHERE idx > ? AND idx <= ? ORDER BY idx", (at, index))
             entries = [_ENTRIES.decode(entry) for (entry,) in found.fetchall()]

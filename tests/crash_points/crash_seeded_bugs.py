@@ -39,9 +39,9 @@ PLANTS: Final = {
     ),
     # A member starts without the rows in its directory (hazard 19).
     "unread-rows": Plant(
-        "twisted_kv.replica.member",
-        "            parts.machine.load(some)\n",
-        "            parts.machine.load(())\n",
+        "twisted_kv.replica.log.loading",
+        "        machine.load(some)\n",
+        "        machine.load(())\n",
     ),
     # The names of a new directory's files are not synced before they are renamed (hazard 35).
     "unsynced-names": Plant(

@@ -25,8 +25,9 @@ from twisted_kv.interfaces import SaveRefused
 from twisted_kv.state_machine.members import Membership, formed_members
 from twisted_kv.state_machine.rows import Batch, Place, Row
 from twisted_kv.state_machine.runs import Run, decode_run
-from twisted_kv.storage import run_table, sqlite_file
+from twisted_kv.storage import directory, run_table, sqlite_file
 from twisted_kv.storage.directory import ReplicaDirectory, open_directory
+from twisted_kv.storage.schema import DATA
 
 WAL_CHECKPOINT_BYTES: Final = 48 * 1024
 ATTEMPTS: Final = 3
@@ -256,6 +257,17 @@ class Stores(MarkedDirectory):
 
         self.retry_if_full(maintain)
 
+    def compact(self) -> None:
+        """Write the rows again without the outdated ones, and shrink both files."""
+
+        def compact() -> None:
+            work = self.data.compaction([(0, 1)])
+            while work.step():
+                pass
+            self.log.shrink()
+
+        self.retry_if_full(compact)
+
     def retry_if_full(self, write: Callable[[], None]) -> None:
         """Execute a write; if the disk is full, free space and repeat it."""
         for _ in range(ATTEMPTS):
@@ -409,6 +421,25 @@ def rewrites(stores: Stores) -> None:
         stored |= {row.name: row.value for row in changed}
 
 
+def before_shrinking(recorder: Recorder, path: str) -> None:
+    """Write a data file as the releases did whose files could not shrink."""
+    directory.DATA = DATA._replace(shrinks_in_slices=False)  # type: ignore[attr-defined, misc]
+    directory.enable_shrinking = lambda path, sync: None  # type: ignore[attr-defined]
+    stores = Stores(recorder, path)
+    stores.append(1, 20, 1, size=4_000, hard_state=HardState(1, 1))
+    stores.checkpoint(1, 1, *[keys(first, 10, "a", size=4_000) for first in range(0, 40, 10)])
+
+
+def shrinks(stores: Stores) -> None:
+    """The start has replaced the data file. It then shrinks in several transactions, and the log in one."""
+    sqlite_file.SHRUNK_BYTES = 64 * 1024
+    stores.checkpoint(19, 1, deletions(0, 32))
+    stores.trim(19, 1)
+    stores.compact()
+    stores.append(21, 1, 1)
+    stores.checkpoint(21, 1, keys(0, 2, "b"))
+
+
 def ballast(stores: Stores) -> None:
     stores.append(1, 40, 1, size=1_000, hard_state=HardState(1, 1))
     stores.checkpoint(40, 1, keys(0, 10, "a"))
@@ -483,6 +514,7 @@ WORKLOADS: Final = (
     Workload("installs", [script_process(installs)]),
     Workload("merges", [script_process(merges)]),
     Workload("rewrites", [script_process(rewrites)]),
+    Workload("shrinks", [before_shrinking, script_process(shrinks)]),
     Workload("ballast", [script_process(ballast)]),
     Workload("creation", [script_process(creation)]),
     Workload("formation", [script_process(formation)]),

@@ -31,7 +31,7 @@ if TYPE_CHECKING:
 
 NAMES: Final = [
     *("votes", "appends", "cuts", "big-entries", "trims", "checkpoints", "slices", "aborted", "installs", "ballast"),
-    *("merges", "rewrites"),
+    *("merges", "rewrites", "shrinks"),
     *("creation", "formation", "restarts", "kills", "group-puts", "group-checkpoints", "group-migration", "controller"),
     *("follower", "follower-installs"),
 ]

@@ -34,7 +34,7 @@ def test_power_failures_in_all_workloads():
     status, output = hunt("--part", "points", "--every", 45, "--states-max", 8)
     assert status == 0, output
     names = re.findall(r"^([a-z-]+)  +\d", output, re.MULTILINE)
-    assert len(names) == 23 and names[-1] == "all"
+    assert len(names) == 24 and names[-1] == "all"
     writes, syncs, points, states, opened, checked, _, booted, refused, wrong = figures(output, "all")
     assert min(writes, syncs, points) > 500 and checked >= states > opened > 200 and booted > 50
     assert refused == wrong == 0

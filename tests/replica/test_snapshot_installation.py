@@ -1,10 +1,11 @@
 """Installing a snapshot from a peer: it replaces data and log, in this order, or changes nothing."""
 
-from collections import deque
+import tracemalloc
 
 import pytest
 from fake_parts import some_parts
-from replica_fakes import InlineDisk, ManualDisk, one_turn
+from msgspec.structs import replace
+from replica_fakes import InlineDisk, ManualDisk
 from row_helpers import read_rows, runs_of, write_rows
 from twisted.internet.defer import fail, succeed
 from twisted.internet.task import Clock
@@ -23,9 +24,8 @@ from twisted_kv.consensus.types import (
 )
 from twisted_kv.interfaces import LostAnswer, SaveRefused
 from twisted_kv.replica.log.checkpoints import NEVER, Checkpoints
-from twisted_kv.replica.log.snapshot_installation import BATCHES_PER_TURN
 from twisted_kv.replica.stats import Stats
-from twisted_kv.state_machine.rows import Batch, Row
+from twisted_kv.state_machine.rows import Row
 from twisted_kv.storage.directory import open_directory
 from twisted_kv.transport.protocol import ROWS_ANSWER, RowsAnswer
 
@@ -62,16 +62,20 @@ class FakeReplica:
 class Memory:
     def __init__(self):
         self.rows = {"stale": "of this replica"}
+        self.garbage = 0
 
     def clear(self):
         self.rows.clear()
+        self.garbage = 3
 
     def load(self, batches):
+        assert self.garbage <= 0, "the former state is freed first"
         for batch in batches:
             self.rows.update(batch.values)
 
-    def finish_loading(self):
-        return iter(())
+    def free_memory(self):
+        self.garbage -= 1
+        return self.garbage > 0
 
     def take_changes(self):
         return None
@@ -256,26 +260,29 @@ def test_a_snapshot_that_waits_for_room_can_be_abandoned(env, end, has_position)
     assert env.events[-1] == SnapshotFailed()
 
 
-def test_received_rows_are_not_read_back(env, monkeypatch):
-    """The state machine is loaded from the received chunks."""
-    monkeypatch.setattr(env.data, "batches", None)
-    env.install_snapshot(9, 2)
-    assert env.memory.rows == {"fresh": "of the peer"}
+def test_received_rows_do_not_wait_in_memory(env):
+    """The former state is still there, and may have to stay."""
+    value, sizes = "v" * 100_000, []
+
+    class Large(Stream):
+        def call(self, *_):
+            sizes.append(tracemalloc.get_traced_memory()[0])
+            runs = runs_of([Row(0, 1, "key", f"k{len(sizes)}", value)] if len(sizes) <= 30 else [])
+            return succeed(ROWS_ANSWER.encode(RowsAnswer(1, 9, 2, not runs, runs)))
+
+    tracemalloc.start()
+    try:
+        env.install_snapshot(9, 2, Large(9, 2, 0))
+    finally:
+        tracemalloc.stop()
+    assert len(env.memory.rows) == 30 and max(sizes) < 10 * len(value)
 
 
-def test_unused_rows_are_freed_in_several_turns(env):
-    """Freeing a million rows at once would block the reactor."""
-    chunks = deque([Batch(0, 1, "key", {f"k{number}": "v"}) for number in range(5 * BATCHES_PER_TURN)])
-    checkpoints = env.install_snapshot(3, 1)
-    clock = checkpoints._installer._clock
-    checkpoints._installer._discard(chunks)
-    seen = [len(chunks)]
-    while chunks:
-        one_turn(clock)
-        seen.append(len(chunks))
-    assert seen == [count * BATCHES_PER_TURN for count in (4, 3, 2, 1, 0)]
-    one_turn(clock)
-    assert clock.getDelayedCalls() == []
+def test_a_damaged_run_is_refused_before_the_state_is_replaced(env):
+    peer = Peer(9, 2)
+    peer.answers[0] = replace(peer.answers[0], runs=(replace(peer.answers[0].runs[0], rows=b"{}"),))
+    env.install_snapshot(9, 2, peer)
+    assert env.events == [SnapshotFailed()] and env.on_disk() == {"stale"}
 
 
 @pytest.mark.parametrize("steps", range(4), ids=["opening", "receiving", "writing", "writing more"])

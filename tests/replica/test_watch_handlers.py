@@ -42,6 +42,9 @@ class FakeMachine:
     def changed_keys(self, shard: int, revision: int) -> None:
         return None
 
+    def observe_histories(self, on_growth: object) -> None:
+        pass
+
     def shards_with_history(self) -> dict[int, History]:
         return {1: History()}
 

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from typing import Any
 
-from row_helpers import load_rows
+from row_helpers import load_rows, rows_in
 
 from twisted_kv.state_machine.commands import (
     GROUP_COMMANDS,
@@ -23,6 +23,7 @@ from twisted_kv.state_machine.group.shard_group import GroupMachine
 from twisted_kv.state_machine.leader_tasks import AskDrop, HandOver, NextConfiguration, Pull
 from twisted_kv.state_machine.move_commands import Drop, Dropped, Freeze, Install, PullAnswer, PullRows
 from twisted_kv.state_machine.rows import BEGINNING, Cursor, Row
+from twisted_kv.state_machine.runs import encode_batch
 from twisted_kv.state_machine.shards.shard import Shard
 from twisted_kv.state_machine.slices import finish
 from twisted_kv.state_machine.transactions import TRANSACTIONS, Step, Transaction
@@ -96,11 +97,12 @@ class Group:
         changes = self.machine.take_changes()
         for shard, num in changes.dropped:
             self.stored = {key: value for key, value in self.stored.items() if key[:2] != (shard, num)}
-        for key, value in changes.rows.items():
-            if value is None:
+        for row in rows_in(run for batch in changes.rows.batches() for run in encode_batch(batch, 0)):
+            key = (row.shard, row.num, row.space, row.name)
+            if row.value is None:
                 self.stored.pop(key, None)
             else:
-                self.stored[key] = value
+                self.stored[key] = row.value
         self._covered = len(self.log)
         return set(changes.rows)
 

@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+from sys import getsizeof
+
 import pytest
 from group_examples import K0, K1, serving_both
 from hypothesis import given, settings
@@ -143,8 +145,26 @@ def test_a_key_that_is_deleted_before_its_time_needs_no_more_memory() -> None:
         assert table.advance(now) == []
         for name in names:
             table.set(name, 0)
-    assert len(table._deadlines) == len(table._queued) < 5000
+    assert len(table._deadlines) == 1 and getsizeof(table.entries) < 3000
     assert table.next_deadline() == 60_000 and table.advance(60_000) == ["kept"]
+
+
+def test_rows_have_the_format_of_earlier_releases() -> None:
+    """And those that a checkpoint has taken do not change any more, although they are encoded later."""
+    table = ExpiryTable()
+    table.set("begun", 500, owner="ann")
+    table.advance(70)
+    table.set("waiting", 900)
+    table.set("leased", 0, 12)
+    taken = table.take_changes()
+    table.advance(90)
+    table.set("leased", 0)
+    assert dict(taken) == {
+        "": '{"now":0,"group":70}',
+        "begun": '{"ttl_ms":500,"deadline":500,"owner":"ann"}',
+        "waiting": '{"ttl_ms":900}',
+        "leased": '{"ttl_ms":0,"lease":12}',
+    }
 
 
 def test_a_restarted_replica_numbers_the_changes_alike() -> None:

@@ -6,9 +6,10 @@ from random import Random
 
 import pytest
 from group_examples import K0, serving_both
-from scripted_groups import Group, settle
+from scripted_groups import Group, carry_out, settle
 from scripted_groups import History as Configurations
 
+from twisted_kv.codec import Codec
 from twisted_kv.state_machine.commands import (
     FROM_NOW_ON,
     AdoptUsers,
@@ -20,6 +21,7 @@ from twisted_kv.state_machine.commands import (
 )
 from twisted_kv.state_machine.keys import history
 from twisted_kv.state_machine.keys.history import ChangedKey, History, row_name
+from twisted_kv.state_machine.keys.records import make_record
 from twisted_kv.state_machine.transactions import TRANSACTIONS, Step, Transaction
 from twisted_kv.state_machine.users import User, Users
 
@@ -41,7 +43,7 @@ def move(source: History, target: History, names: list[str]) -> None:
 
 def test_the_oldest_changes_are_dropped(monkeypatch: pytest.MonkeyPatch) -> None:
     """The newest one never is."""
-    monkeypatch.setattr(history, "HISTORY_BYTES_MAX", 1000)
+    monkeypatch.setattr(history, "HISTORY_BYTES_MAX", 1500)
     table, stored = History(), History()
     table.start(5)
     for revision in range(6, 30):
@@ -121,7 +123,7 @@ def test_changes_that_the_source_drops_while_the_shard_moves_leave_no_gap(monkey
         source.add(revision, change(revision))
     names = source.names()
     move(source, target, names[:4])
-    monkeypatch.setattr(history, "HISTORY_BYTES_MAX", 700)
+    monkeypatch.setattr(history, "HISTORY_BYTES_MAX", 1100)
     source.add(9, change(9))
     source.reduce_to(0)
     move(source, target, [*names[4:], history.row_name(9)])
@@ -203,6 +205,38 @@ def test_a_watch_returns_every_change_once_wherever_the_shard_is() -> None:
     groups[2].checkpoint()
     groups[2].restart()
     assert told(watch(groups[2], position)) == [*expected, (6, "a", "3", None)]
+
+
+@pytest.mark.parametrize("chunks", range(4))
+def test_a_history_whose_last_revision_was_dropped_continues_after_a_restart_and_a_move(chunks: int) -> None:
+    """The source drops it after some chunks. Without a row for that, the destination would see no gap."""
+    configurations, groups = ready()
+    source, destination = groups[1], groups[2]
+    for sequence in (2, 3, 4):
+        write(source, sequence, Step("p", TAG, 80 * "v"))
+    source.checkpoint()
+    configurations.assign(2, 1)
+    for group in (source, destination):
+        group.configure(configurations.newest)
+    for _ in range(chunks):
+        carry_out(groups, destination, destination.machine.tasks()[0], configurations)
+    kept = source.machine.shards_with_history()[0]
+    kept.limit_common_part(0)
+    kept.reduce_to(0)
+    source.checkpoint()
+    source.restart()
+    settle(groups, configurations)
+    write(destination, 5, Step("p", TAG, "w"))
+    assert watch(destination, ShardPosition(0, 6)).lost == (0,)
+    assert told(watch(destination, ShardPosition(0, 7))) == [(7, "", "w", 80 * "v")]
+
+
+def test_rows_contain_text_as_earlier_releases_read_it() -> None:
+    table = History()
+    table.start(0)
+    table.add(1, (ChangedKey("k", make_record("é", 1, 1, 2), 0, make_record("ü", 1, 1, 1), 0),))
+    expected = Codec(tuple[ChangedKey, ...]).encode((ChangedKey("k", "1 1 2\né", 0, "1 1 1\nü", 0),))
+    assert table.row_value(row_name(1)) == table.take_changes()[row_name(1)] == expected
 
 
 def test_several_ranges_can_be_watched_together() -> None:

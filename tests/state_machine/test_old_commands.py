@@ -56,8 +56,6 @@ def start_member(path: Path, gid: int) -> Group:
     with closing(open_directory(str(path), synchronous="OFF", ballast_bytes=0)) as directory:
         member.stored = {(row.shard, row.num, row.space, row.name): row.value for row in read_rows(directory.data)}
         member.machine.load(directory.data.batches())
-        for _ in member.machine.finish_loading():
-            pass
         for entry in directory.log.restore().entries[directory.data.position()[0] :]:
             member.machine.apply(entry.index, *entry.commands)
     member.checkpoint()

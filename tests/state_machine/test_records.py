@@ -15,6 +15,8 @@ from twisted_kv.state_machine.keys.records import (
     value_in,
     value_size,
 )
+from twisted_kv.state_machine.operations import size_of
+from twisted_kv.state_machine.packed_records import pack, unpack
 
 VALUES = st.text() | st.binary()
 
@@ -22,9 +24,12 @@ VALUES = st.text() | st.binary()
 @given(VALUES, st.integers(1, 1 << 70), st.integers(1, 1 << 70), st.integers(1, 1 << 70))
 def test_a_record_returns_what_was_stored(value: str | bytes, revision: int, created: int, version: int) -> None:
     record = make_record(value, revision, created, version)
-    assert type(record) is type(value)
+    row = unpack(record)
+    assert type(row) is type(value) is type(value_in(record)) and pack(row) == pack(record) == record
+    assert type(record) is bytes or record.isascii(), "other text would need up to five times its size"
+    assert size_of(row) == len(record), "the results of transactions are measured by it"
     assert value_in(record) == value and numbers_of(record) == (revision, created, version)
-    assert len(record) == line_length(record) + len(value)
+    assert row[: line_length(record)] + value == row
     assert value_size(record) == len(value.encode() if isinstance(value, str) else value)
     assert entry_of("k", record) == Entry("k", value, revision, created, version)
 

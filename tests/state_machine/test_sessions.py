@@ -203,10 +203,10 @@ def test_large_results_have_their_own_rows() -> None:
     number = sessions.open(NONCE)
     execute(sessions, number, 1, LARGE)
     execute(sessions, number, 2, LARGE)
-    sizes = {name: len(value) for name, value in sessions.take_changes() if value is not None}
+    sizes = {name: len(value) for name, value in sessions.take_changes().items() if value is not None}
     assert len(sizes) == 4 and max(sizes.values()) < len(LARGE) + 100
     assert sessions.recall(number, 3, 2, DIGEST) is None
-    deleted = [name for name, value in sessions.take_changes() if value is None]
+    deleted = [name for name, value in sessions.take_changes().items() if value is None]
     assert deleted == [name for name in sizes if name.endswith(".0000000000000001")]
     assert [*sessions.take_changes()] == []
 
@@ -229,7 +229,7 @@ def test_taken_changes_do_not_change_later() -> None:
     taken = sessions.take_changes()
     execute(sessions, number, 2, "after")
     copy = Sessions()
-    for name, value in taken:
+    for name, value in taken.items():
         assert value is not None
         copy.load(name, value)
     assert copy.recall(number, 1, 0, DIGEST) == Done("before")
@@ -239,7 +239,7 @@ def test_taken_changes_do_not_change_later() -> None:
 def test_changed_rows_are_returned_once() -> None:
     sessions = Sessions()
     sessions.open(NONCE)
-    assert [name for name, _ in sessions.take_changes()] == ["0000000000000001", COUNTER_ROW]
+    assert [name for name, _ in sessions.take_changes().items()] == ["0000000000000001", COUNTER_ROW]
     assert [*sessions.take_changes()] == []
     assert sessions.recall(99, 1, 0, DIGEST) == Expired()
     assert [*sessions.take_changes()] == [], "an unknown session changes nothing"
@@ -322,7 +322,7 @@ class SessionsComparison(RuleBasedStateMachine):
 
     @rule()
     def checkpoint(self) -> None:
-        for name, value in self.sessions.take_changes():
+        for name, value in self.sessions.take_changes().items():
             self.store.pop(name, None) if value is None else self.store.update({name: value})
         assert self.store == dict(self.sessions.rows())
 

@@ -46,8 +46,6 @@ def _load(path: str) -> GroupMachine:
             )
         machine = GroupMachine(int(stored.facts["gid"]))
         machine.load(directory.data.batches())
-    for _ in machine.finish_loading():
-        pass
     for entry in stored.entries:
         for command in entry.commands:
             machine.apply(entry.index, command)

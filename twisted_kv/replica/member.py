@@ -8,21 +8,19 @@ Core, state machine, disk, network and clock are passed in (``MemberParts``), so
 from __future__ import annotations
 
 from collections.abc import Callable, Mapping
-from functools import partial
 from typing import Any, ClassVar, Protocol
 
 from twisted.internet.defer import Deferred, ensureDeferred, fail, succeed
-from twisted.internet.task import deferLater
 from twisted.logger import Logger
 from twisted.python.failure import Failure
 
 from twisted_kv.codec import Malformed
 from twisted_kv.consensus.types import NodeID
-from twisted_kv.constants import ROWS_CHUNK_BYTES
 from twisted_kv.errors import BadRequest, StartRefused
 from twisted_kv.interfaces import Handler, IStateMachine
 from twisted_kv.replica.handlers.backup_handlers import BACKUP_SECONDS_MAX, BackupHandlers
 from twisted_kv.replica.handlers.long_poll import LongPolls
+from twisted_kv.replica.log.loading import load_state
 from twisted_kv.replica.log.ready_loop import Replica
 from twisted_kv.replica.log.snapshots import Snapshots
 from twisted_kv.replica.member_parts import MemberParts
@@ -37,7 +35,6 @@ from twisted_kv.replica.running_member import RunningMember
 from twisted_kv.replica.stats import Stats
 from twisted_kv.replica.tasks.reconciler import Tasks
 from twisted_kv.state_machine.members import Members
-from twisted_kv.state_machine.rows import take_batches
 from twisted_kv.transport.protocol import HELLO, IAM, PEER_HELLO, PEER_ROWS, PEER_STEP, WHO, Hello, Iam
 
 
@@ -179,7 +176,7 @@ class Member:
         # The log is not in use yet, so the disk for long operations may read it.
         restored = await parts.data_disk.run(parts.directory.log.restore)
         applied, _ = await parts.data_disk.run(parts.directory.data.position)
-        await self._load()
+        await load_state(parts, parts.read_disk, lambda: self._stopped)
         if record.phase == "removed":
             await self._leave()
         if record.phase == "waiting" and not self._stopped:
@@ -195,20 +192,6 @@ class Member:
         if reported is not None and not self._stopped:
             self._phase = self._running = RunningMember(self, restored, applied, reported)
             self._running.start()
-
-    async def _load(self) -> None:
-        """Load the state machine from disk, in steps, so that requests are answered meanwhile."""
-        parts = self.parts
-        parts.machine.clear()
-        batches = await parts.read_disk.run(parts.directory.data.batches)
-        while some := await parts.read_disk.run(partial(take_batches, batches, ROWS_CHUNK_BYTES)):
-            parts.machine.load(some)
-            await deferLater(parts.clock, 0)
-            if self._stopped:
-                return
-        for _ in parts.machine.finish_loading():
-            await deferLater(parts.clock, 0)
-        parts.machine.take_changes()
 
     def on_removed(self) -> None:
         """This directory is no member any more."""

@@ -26,6 +26,7 @@ from twisted_kv.interfaces import SaveRefused
 from twisted_kv.replica.handlers.long_poll import LongPolls
 from twisted_kv.replica.log.checkpoints import Checkpoints
 from twisted_kv.replica.log.ready_loop import Replica
+from twisted_kv.replica.log.space_reclaimer import SpaceReclaimer
 from twisted_kv.replica.member_parts import MemberParts
 from twisted_kv.replica.membership.epochs import Epochs
 from twisted_kv.replica.membership.greetings import Greetings
@@ -102,6 +103,7 @@ class RunningMember:
         self._background: list[IBackground] = [self._reconciler, self._tasks, self._changes, self._pair]
         if self._group is not None:
             self._background.append(ExpiryClock(replica, self._group, parts.clock))
+            self._background.append(SpaceReclaimer(parts, self._group, self.checkpoints))
         if parts.raises_level:
             levels = (lambda: replica.level, lambda: epochs.levels, lambda: parts.peers.keys() - {parts.node})
             self._background.append(LevelRaiser(replica, *levels, parts.clock, parts.log_fields, parts.feature_level))

@@ -22,6 +22,7 @@ from twisted.python.failure import Failure
 
 from twisted_kv._version import __version__
 from twisted_kv.errors import StartRefused
+from twisted_kv.heap import use_one_arena
 from twisted_kv.server.sd_notify import SupervisorNotifier, notifier_from
 from twisted_kv.server.server import IRunnable
 
@@ -108,6 +109,7 @@ class ServerService(Service):
             StartFailed: it failed at once; the line has been printed.
         """
         super().startService()
+        use_one_arena()
         self.log.info("{service} {version} starts", event="server_started", service=self.name, version=__version__)
         self._before_start()
         if os.geteuid() == 0:

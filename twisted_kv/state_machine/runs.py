@@ -13,7 +13,8 @@ import msgspec
 from zlib_ng.zlib_ng import crc32
 
 from twisted_kv.codec import Malformed
-from twisted_kv.state_machine.rows import BATCH_BYTES, Batch
+from twisted_kv.state_machine.packed_records import unpack
+from twisted_kv.state_machine.rows import BATCH_BYTES, KEY_SPACE, Batch
 
 TEXT: Final = "text"
 BYTES: Final = "bytes"
@@ -87,9 +88,12 @@ def encode_batch(batch: Batch, generation: int) -> Iterator[Run]:
     """Encode a batch of limited size as one run, or two if it contains text and bytes."""
     values = batch.values
     types = set(map(type, values.values()))
+    if bytes in types and batch.space == KEY_SPACE:
+        values = {name: unpack(record) for name, record in values.items()}
+        types = set(map(type, values.values()))
     if len(values) == 1 and types != {type(None)}:
         [(name, value)] = values.items()
-        if len(value) > BATCH_BYTES:  # type: ignore[arg-type]  # it is not None
+        if len(batch.values[name] or "") > BATCH_BYTES:
             # JSON would make it larger, and messages are limited.
             large = isinstance(value, bytes)
             content = value if isinstance(value, bytes) else value.encode()  # type: ignore[union-attr]

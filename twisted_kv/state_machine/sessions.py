@@ -18,7 +18,7 @@ from __future__ import annotations
 
 import zlib
 from collections import OrderedDict
-from collections.abc import Callable, Iterable, Iterator
+from collections.abc import Callable, Iterable, Iterator, Mapping
 from heapq import heapify, heappop, heappush
 from typing import TYPE_CHECKING, Final, NamedTuple
 
@@ -27,8 +27,9 @@ from zlib_ng.zlib_ng import crc32
 from twisted_kv.codec import Malformed
 from twisted_kv.constants import SESSION_RESULT_BYTES_MAX, SESSION_RESULTS_MAX, SESSIONS_PER_SHARD_MAX
 from twisted_kv.state_machine.commands import Done, Expired, Operation, Outcome, Refused
+from twisted_kv.state_machine.object_sizes import memory_size, shrink
 from twisted_kv.state_machine.operations import LEVELS
-from twisted_kv.state_machine.rows import COPY_BITS, Value
+from twisted_kv.state_machine.rows import COPY_BITS, EncodedRows, Rows, Value
 from twisted_kv.state_machine.session_rows import COUNTERS, HEADS, RESULTS, Head, Result
 
 if TYPE_CHECKING:
@@ -62,6 +63,9 @@ class Sessions:
         results_max: most stored results per session.
         result_bytes_max: largest size of the stored results per session. All sessions together may store four times as
             much; beyond it sessions are evicted, since a client that disappeared never moves its floor.
+
+    Attributes:
+        result_count, result_memory: the number of stored results, and the memory of their values.
     """
 
     def __init__(
@@ -76,7 +80,7 @@ class Sessions:
         self._result_bytes_max = result_bytes_max
         self._opened = 0
         self._uses = 0
-        self._result_bytes = 0
+        self._result_bytes = self.result_count = self.result_memory = 0
         self._sessions: dict[int, _Session] = {}
         self._numbers: dict[bytes, int] = {}
         self._dirty: set[int] = set()
@@ -208,25 +212,24 @@ class Sessions:
         self, number: int, session: _Session, sequence: int, result: Result | Operation, size: int
     ) -> None:
         session.results[sequence] = result
+        self.result_count += 1
         if size:
-            self._add_bytes(session, size)
+            self._add_bytes(session, _decoded(result)[1], 1)
         if size > RESULT_INLINE_BYTES:
             self._mark_result(number, sequence)
         while self._result_bytes > self._result_bytes_max * _TOTAL_BYTES_FACTOR and len(self._sessions) > 1:
             self._evict(self._get_evictor().pick_by_weight(number))
 
-    def take_changes(self) -> Iterator[tuple[str, Value | None]]:
-        """Return names and present values of the rows that changed since the last call; None: deleted.
-
-        They are encoded before this returns, so later commands do not change them.
-        """
+    def take_changes(self, older: Mapping[str, Value | None] = {}) -> Rows:
+        """Return the rows that changed since the last call, together with ``older`` ones; None: deleted."""
+        rows: dict[str, Value | Result | None] = dict(older)
         names = [_session_name(number) for number in sorted(self._dirty)]
         names += [_result_name(*result) for result in sorted(self._dirty_results)]
         if self._dirty:
             names.append(COUNTER_ROW)
         self._dirty = set()
         self._dirty_results = set()
-        return iter([(name, self.row(name)) for name in names])
+        return EncodedRows(rows | {name: self._row(name) for name in names}, _encode)
 
     def rows(self) -> Iterator[tuple[str, bytes]]:
         """Yield all rows in ascending order of name."""
@@ -276,6 +279,10 @@ class Sessions:
 
     def row(self, name: str) -> bytes | None:
         """Return the present value of a row, or None if there is no such row."""
+        row = self._row(name)
+        return None if row is None else _encode(row)
+
+    def _row(self, name: str) -> bytes | Result | None:
         if name == COUNTER_ROW:
             return COUNTERS.encode((self._opened, self._uses)) if self._opened else None
         number, _, sequence = name.partition(".")
@@ -284,7 +291,7 @@ class Sessions:
             return None if session is None else session.head()
         stored = session.results.get(int(sequence))
         result = None if stored is None else _decoded(stored)
-        return None if result is None or _inline(result) else RESULTS.encode(result)
+        return None if result is None or _inline(result) else result
 
     def digest(self) -> int:
         """Return a 32-bit hash of all rows."""
@@ -316,6 +323,7 @@ class Sessions:
             if sequence < floor and sequence in results:
                 if light:
                     del results[sequence]
+                    self.result_count -= 1
                 else:
                     self._delete_result(number, session, sequence)
 
@@ -338,20 +346,26 @@ class Sessions:
             self._evictor.remove(number, session.owner)
         del self._sessions[number]
         del self._numbers[session.nonce]
+        shrink(self._sessions)
+        shrink(self._numbers)
         self._mark(number)
 
     def _add_result(self, session: _Session, sequence: int, result: Result) -> None:
         session.results[sequence] = result
-        self._add_bytes(session, _size(result[1]))
+        self.result_count += 1
+        self._add_bytes(session, result[1], 1)
 
     def _delete_result(self, number: int, session: _Session, sequence: int) -> None:
         _, outcome = _decoded(session.results.pop(sequence))
-        size = _size(outcome)
-        self._add_bytes(session, -size)
-        if size > RESULT_INLINE_BYTES:
+        self.result_count -= 1
+        self._add_bytes(session, outcome, -1)
+        if _size(outcome) > RESULT_INLINE_BYTES:
             self._mark_result(number, sequence)
 
-    def _add_bytes(self, session: _Session, size: int) -> None:
+    def _add_bytes(self, session: _Session, outcome: Done | Refused, sign: int) -> None:
+        size = sign * _size(outcome)
+        if size:
+            self.result_memory += sign * memory_size(outcome.value if isinstance(outcome, Done) else outcome.text)
         session.result_bytes += size
         self._result_bytes += size
         if self._evictor is not None and size:
@@ -375,6 +389,10 @@ _DONE: Final = Done()
 def _decoded(stored: Result | Operation) -> Result:
     """Return a stored result. That of a plain put is stored as its operation: most digests are never needed."""
     return (request_digest(stored), _DONE) if isinstance(stored, Operation) else stored
+
+
+def _encode(row: bytes | Result) -> bytes:
+    return row if isinstance(row, bytes) else RESULTS.encode(row)
 
 
 def _size(outcome: Done | Refused) -> int:
@@ -401,8 +419,9 @@ class _Session:
         self.result_bytes = 0
 
     def head(self) -> bytes:
-        """Return the value of the session's row."""
+        """Return the value of the session's row. From now on, its results do not keep the values of puts in memory."""
         results = [(sequence, _decoded(stored)) for sequence, stored in sorted(self.results.items())]
+        self.results = dict(results)
         inline = tuple([(sequence, result) for sequence, result in results if _inline(result)])
         return HEADS.encode(Head(self.nonce, self.floor, self.used, inline))
 

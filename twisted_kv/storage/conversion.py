@@ -2,6 +2,8 @@
 
 Each file is converted by itself into a new one, which replaces it when both are complete. So a full disk changes
 nothing, and after a crash the next start converts what is left.
+
+A data file of the present format that cannot shrink is replaced in the same way, but only if that is possible.
 """
 
 from __future__ import annotations
@@ -13,7 +15,7 @@ import zlib
 from collections.abc import Callable, Iterable, Iterator
 from contextlib import closing, suppress
 from itertools import groupby
-from typing import Any, Final
+from typing import Any, BinaryIO, Final
 
 import msgspec
 from twisted.logger import Logger
@@ -43,7 +45,16 @@ from twisted_kv.storage.log_store import LogReader
 from twisted_kv.storage.position import DataState, Totals, read_state, write_state
 from twisted_kv.storage.run_table import RunReader, insert_statements
 from twisted_kv.storage.schema import DATA, LOG, WAL_MODE, Kind, checksum, empty_file
-from twisted_kv.storage.sqlite_file import UNFINISHED, check_pages, check_wal, connect, damaged, reading
+from twisted_kv.storage.sqlite_file import (
+    UNFINISHED,
+    check_pages,
+    check_wal,
+    connect,
+    damaged,
+    disk_bytes,
+    page_bytes_of,
+    reading,
+)
 
 _ENTRIES: Codec[Entry] = Codec(Entry)
 _SIZES: Final = 1.5
@@ -53,13 +64,18 @@ _events = Logger()
 
 
 def _is_old(path: str, kind: Kind) -> bool:
-    """Return whether a file has an older format, by its header (SQLite file format, section 1.3).
+    """Return whether a file has an older format, by its header."""
+    return kind.is_old(*_read_header(path)[:2])
+
+
+def _read_header(path: str) -> tuple[int, int, bool]:
+    """Return the application id and the format of a file, and whether it has incremental vacuum.
 
     This process must not have opened it with SQLite: closing a file releases all locks on it.
     """
     with open(path, "rb") as file:
-        header = file.read(72)
-    return kind.is_old(int.from_bytes(header[68:72]), int.from_bytes(header[60:64]))
+        header = file.read(72)  # SQLite file format, section 1.3
+    return int.from_bytes(header[68:72]), int.from_bytes(header[60:64]), any(header[64:68])
 
 
 def convert_directory(path: str, sync: Callable[[str], None]) -> None:
@@ -96,6 +112,45 @@ def convert_directory(path: str, sync: Callable[[str], None]) -> None:
     sync(path)
 
 
+def enable_shrinking(path: str, sync: Callable[[str], None]) -> None:
+    """Replace the data file of a locked directory by a copy with incremental vacuum, unless it has that already.
+
+    If the disk has too little room, or another program has the file open, this is left to the next start.
+
+    Raises:
+        StartRefused: the file cannot be read; its subclass Damaged. Nothing was changed.
+    """
+    file = os.path.join(path, DATA.file)
+    if _read_header(file) != (DATA.application_id, DATA.format, False):
+        return
+    check_wal(file)
+    try:
+        if _write_shrinking_file(file):
+            sync(file + UNFINISHED)
+            sync(path)  # SQLite would apply a write-ahead log of the old file to the new one
+            os.rename(file + UNFINISHED, file)
+            sync(path)
+    except (OSError, StartRefused) as error:
+        if not is_disk_full(error.__cause__ or error):
+            raise
+    finally:
+        with suppress(FileNotFoundError):
+            os.unlink(file + UNFINISHED)
+
+
+def _write_shrinking_file(file: str) -> bool:
+    """Write the copy beside the old file; return whether it can replace that."""
+    with _create(file + UNFINISHED) as target:
+        with reading(file), closing(connect(file, "rw")) as old:
+            _empty_wal(old)
+            if disk_bytes(file)[0] < _SIZES * page_bytes_of(old)[0]:
+                return False
+            old.execute("PRAGMA auto_vacuum = INCREMENTAL")
+            old.execute("VACUUM INTO ?", (file + UNFINISHED,))
+        os.pwrite(target.fileno(), b"\2\2", WAL_MODE.start)
+    return not os.path.lexists(f"{file}-wal")  # the last connection deletes it
+
+
 def convert_in_memory(old: sqlite3.Connection, kind: Kind, path: str) -> sqlite3.Connection:
     """Return a converted copy of an old file, for reading. It has the format number of the file."""
     new = sqlite3.connect(":memory:", isolation_level=None)
@@ -111,19 +166,27 @@ def convert_in_memory(old: sqlite3.Connection, kind: Kind, path: str) -> sqlite3
 def _write_new_file(file: str, kind: Kind) -> None:
     """Write the converted file beside the old one, and leave that without a write-ahead log."""
     check_wal(file)
-    with open(os.open(file + UNFINISHED, os.O_WRONLY | os.O_CREAT | os.O_EXCL | os.O_CLOEXEC, 0o600), "wb") as target:
+    with _create(file + UNFINISHED) as target:
         target.write(_empty_without_wal(kind))
         target.flush()
         with closing(connect(file, "rw")) as old, closing(connect(file + UNFINISHED, "rw")) as new:
             with reading(file):
-                old.execute("PRAGMA checkpoint_fullfsync = ON")
-                old.execute("PRAGMA wal_checkpoint(TRUNCATE)")
+                _empty_wal(old)
             new.execute("PRAGMA journal_mode = OFF")
             new.execute("PRAGMA synchronous = OFF")
             _copy(old, new, kind, file)
         os.pwrite(target.fileno(), b"\2\2", WAL_MODE.start)
     if os.path.lexists(f"{file}-wal"):  # the last connection deletes it
         raise StartRefused(f"{file} must be converted, and another program has it open: end that, then start again")
+
+
+def _create(file: str) -> BinaryIO:
+    return open(os.open(file, os.O_WRONLY | os.O_CREAT | os.O_EXCL | os.O_CLOEXEC, 0o600), "wb")
+
+
+def _empty_wal(connection: sqlite3.Connection) -> None:
+    connection.execute("PRAGMA checkpoint_fullfsync = ON")
+    connection.execute("PRAGMA wal_checkpoint(TRUNCATE)")
 
 
 def _empty_without_wal(kind: Kind) -> bytes:

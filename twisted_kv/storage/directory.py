@@ -25,7 +25,7 @@ from twisted_kv.errors import REPLACE_DIRECTORY_ADVICE, StartRefused
 from twisted_kv.interfaces import SaveRefused
 from twisted_kv.state_machine.rows import MACHINE_SHARD, RowKey
 from twisted_kv.storage.ballast import Ballast
-from twisted_kv.storage.conversion import convert_directory
+from twisted_kv.storage.conversion import convert_directory, enable_shrinking
 from twisted_kv.storage.data_store import DataStore
 from twisted_kv.storage.log_store import LogStore
 from twisted_kv.storage.nested_stores import NODE_PARTS, holds_replica
@@ -165,6 +165,7 @@ def open_directory(
             if disk_bytes(path)[0] < _OPENING_BYTES:
                 ballast.release()
             convert_directory(path, partial(_sync, durable=durable))
+            enable_shrinking(path, partial(_sync, durable=durable))
             log = LogStore(os.path.join(path, LOG.file), synchronous)
             held.callback(log.close)
             data = DataStore(os.path.join(path, DATA.file), synchronous)

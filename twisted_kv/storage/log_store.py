@@ -175,6 +175,9 @@ class LogStore(LogReader):
             statements.append(("DELETE FROM entries WHERE idx > ?", (index,)))
         self._file.write(statements, 0)
 
+    def shrink(self) -> None:
+        self._file.shrink()
+
     def bytes_used(self) -> int:
         """Return the used bytes of the file and of its write-ahead log."""
         return self._file.bytes_used()

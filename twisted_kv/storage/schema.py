@@ -32,6 +32,7 @@ class Kind(NamedTuple):
         views: name → SELECT statement; these may change without a new format.
         first: the oldest format that can be opened without a conversion.
         page_bytes: size of the pages of a new file.
+        shrinks_in_slices: whether a new file has SQLite's incremental vacuum, which costs a little with each write.
     """
 
     file: str
@@ -40,6 +41,7 @@ class Kind(NamedTuple):
     views: Mapping[str, str] = MappingProxyType({})
     first: int = 1
     page_bytes: int = 4096
+    shrinks_in_slices: bool = False
 
     @property
     def format(self) -> int:
@@ -106,20 +108,22 @@ DATA: Final = Kind(
     first=3,
     # Larger pages make appending faster: SQLite reads and writes page by page.
     page_bytes=16_384,
+    shrinks_in_slices=True,
 )
 
 WAL_MODE: Final = slice(18, 20)
 """Read and write version in the header of a file: 2 means WAL mode, 1 does not (SQLite file format, section 1.3.3)."""
 
-_images: dict[tuple[int, tuple[str, ...], int], bytes] = {}
+_images: dict[tuple[int, tuple[str, ...], int, bool], bytes] = {}
 
 
 def empty_file(kind: Kind) -> bytes:
     """Return the content of a new, empty file."""
-    made_of = (kind.application_id, kind.steps, kind.page_bytes)
+    made_of = (kind.application_id, kind.steps, kind.page_bytes, kind.shrinks_in_slices)
     if made_of not in _images:
         connection = sqlite3.connect(":memory:", isolation_level=None)
         connection.execute(f"PRAGMA page_size = {kind.page_bytes}")
+        connection.execute(f"PRAGMA auto_vacuum = {'INCREMENTAL' if kind.shrinks_in_slices else 'NONE'}")
         connection.execute(f"PRAGMA application_id = {kind.application_id}")
         _migrate(connection, kind)
         _replace_views(connection, kind)

@@ -42,6 +42,9 @@ _COMMIT_PAGES: Final = 2
 _LEFT_PART: Final = 20
 _LEFT_BYTES_MAX: Final = 16 * MIB
 
+SHRUNK_BYTES = 4 * MIB
+"""Free pages that a file gives back in one transaction, and the most that is copied for this."""
+
 SQLITE_MIN: Final = (3, 37, 0)
 """The first version with STRICT tables."""
 
@@ -166,23 +169,34 @@ class SqliteFile:
             finally:
                 self.connection.execute(f"PRAGMA busy_timeout = {int(1000 * _LOCK_SECONDS)}")
 
+    def shrink(self) -> bool:
+        """Give some free pages back to the file system; return whether this should be repeated. Raises as ``write``.
+
+        A file without incremental vacuum can only be written again as a whole, so it must be nearly empty.
+        """
+        used, free = page_bytes_of(self.connection)
+        (is_incremental,) = self.connection.execute("PRAGMA auto_vacuum").fetchone()
+        if not free or not (is_incremental or used <= min(free, SHRUNK_BYTES)):
+            return False
+        with self.transaction() as connection:
+            # ``execute`` would free only one page.
+            pages = SHRUNK_BYTES // self.kind.page_bytes
+            connection.executescript(f"PRAGMA incremental_vacuum({pages})" if is_incremental else "VACUUM")
+        self.shrink_wal()
+        return True
+
     def bytes_used(self) -> int:
         """Return the size of the used pages and of the write-ahead log; free pages are not counted."""
-        (pages,) = self.connection.execute("PRAGMA page_count").fetchone()
-        (free,) = self.connection.execute("PRAGMA freelist_count").fetchone()
-        (page_bytes,) = self.connection.execute("PRAGMA page_size").fetchone()
-        return (int(pages) - int(free)) * int(page_bytes) + self._wal_bytes()
+        return page_bytes_of(self.connection)[0] + self._wal_bytes()
 
     def bytes_free(self) -> int:
         """Return how much can still be stored: the free pages of the file, and the free space of the disk."""
-        (free,) = self.connection.execute("PRAGMA freelist_count").fetchone()
-        (page_bytes,) = self.connection.execute("PRAGMA page_size").fetchone()
-        return int(free) * int(page_bytes) + disk_bytes(self.path)[0]
+        return page_bytes_of(self.connection)[1] + disk_bytes(self.path)[0]
 
     def check_room(self, size: int, copied: int) -> None:
         """Check that there is room for some bytes besides what is left to the log and to other programs.
 
-        The file does not become smaller again, so a large copy that fills the disk would leave it full. A small one
+        The file shrinks only after deletions, so a large copy that fills the disk would leave it full. A small one
         leaves less: it may be what a server needs to compact its log.
 
         Args:
@@ -252,6 +266,13 @@ def check_sqlite() -> None:
             raise StartRefused(
                 f"this Python uses SQLite {sqlite3.sqlite_version} without JSON functions ({error}): use another one"
             ) from None
+
+
+def page_bytes_of(connection: sqlite3.Connection) -> tuple[int, int]:
+    """Return the size of the used pages of a file, and that of its free pages."""
+    names = ("page_count", "freelist_count", "page_size")
+    pages, free, size = [int(connection.execute(f"PRAGMA {name}").fetchone()[0]) for name in names]
+    return (pages - free) * size, free * size
 
 
 def disk_bytes(path: str) -> tuple[int, int]:

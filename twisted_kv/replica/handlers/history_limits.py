@@ -2,6 +2,8 @@
 
 Each member does this by its own clock and options, without an entry in the log. After a restart it counts the age of
 the stored changes from then on.
+
+The size is also checked after each MiB of new changes, since one command can record any amount.
 """
 
 from __future__ import annotations
@@ -12,11 +14,14 @@ from typing import Final, NamedTuple
 
 from twisted.internet.interfaces import IDelayedCall, IReactorTime
 
-from twisted_kv.constants import HISTORY_BYTES_DEFAULT, HISTORY_SECONDS_DEFAULT
+from twisted_kv.constants import HISTORY_BYTES_DEFAULT, HISTORY_SECONDS_DEFAULT, MIB
 from twisted_kv.state_machine.keys.history import History
-from twisted_kv.state_machine.slices import STEP_WORK, Work
+from twisted_kv.state_machine.slices import STEP_WORK, Work, finish
 
 CHECK_SECONDS: Final = 0.5
+CHECK_BYTES: Final = MIB
+COMMON_BYTES_MAX: Final = 8 * MIB
+"""The common parts of all histories together."""
 AGED_PER_CHECK: Final = 20_000
 """After a restart all revisions become too old at the same time. To drop them at once would block the reactor."""
 
@@ -59,6 +64,19 @@ class HistoryTrimmer:
         self._samples: deque[tuple[float, dict[int, int]]] = deque()
         self._too_old: dict[int, int] = {}
         self._next: IDelayedCall | None = None
+        self._recorded_bytes = self._checked_bytes = 0
+        # The size of the largest revision since the last check, and between the last two.
+        self._largest = self._largest_before = 0
+
+    def on_growth(self, history: History, size: int) -> None:
+        """To be called with the size of each new revision."""
+        history.grown_at = self._recorded_bytes = self._recorded_bytes + size
+        self._largest = max(self._largest, size)
+        if self._recorded_bytes >= self._checked_bytes + CHECK_BYTES:
+            self._checked_bytes = self._recorded_bytes
+            # One revision of any size stays for a moment, so that its readers can begin.
+            room = max(self._limits.bytes_max, COMMON_BYTES_MAX) + max(self._largest, self._largest_before)
+            finish(_reduce(self._histories(), room, {}))
 
     def check_soon(self) -> None:
         """To be called when the state has changed."""
@@ -78,14 +96,36 @@ class HistoryTrimmer:
             self._too_old = self._samples.popleft()[1]
         if histories:
             self._samples.append((now, {shard: history.last for shard, history in histories.items()}))
-        share = _share([history.extra_bytes for history in histories.values()], self._limits.bytes_max)
+        self._largest, self._largest_before = 0, self._largest
         left = AGED_PER_CHECK
         for shard, history in histories.items():
             left -= history.drop_up_to(self._too_old.get(shard, 0), left)
-            history.reduce_to(share, checked.get(shard, 0))
+            yield STEP_WORK
+        yield from _reduce(histories, self._limits.bytes_max, {shard: checked.get(shard, 0) for shard in histories})
+        for history in histories.values():
             if history.forget_idle_ranges() or history.extra_bytes:
                 self.check_soon()
-            yield STEP_WORK
+
+
+def _reduce(histories: Mapping[int, History], extra_bytes: int, last: Mapping[int, int]) -> Work[None]:
+    """Limit the common parts, and reduce what all histories have beyond them to this size.
+
+    Only those lose changes that have more than their share, and first those whose last change is oldest.
+
+    Args:
+        last: shard → revision. Later ones stay in any case.
+    """
+    for history in histories.values():
+        history.limit_common_part(COMMON_BYTES_MAX // len(histories))
+    sizes = [history.extra_bytes for history in histories.values()]
+    share, excess = _share(sizes, extra_bytes), sum(sizes) - extra_bytes
+    for shard, history in sorted(histories.items(), key=lambda item: item[1].grown_at):
+        if excess <= 0:
+            return
+        before = history.extra_bytes
+        history.reduce_to(max(share, before - excess), last.get(shard, history.last))
+        excess -= before - history.extra_bytes
+        yield STEP_WORK
 
 
 def _share(sizes: Collection[int], total: int) -> int:

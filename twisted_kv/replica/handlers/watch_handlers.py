@@ -61,6 +61,7 @@ class WatchHandlers(Handlers):
         self._stats = counts or Stats()
         self._polls = WatchPolls(machine, clock, self._run_job, self._read_changes, self._stop_history)
         self._trimmer = HistoryTrimmer(machine.shards_with_history, self._run_job, clock, limits)
+        machine.observe_histories(self._trimmer.on_growth)
         self._long_polls = long_polls
         long_polls.observe(self._on_change)
 

@@ -9,7 +9,7 @@ written before.
 from __future__ import annotations
 
 from collections import deque
-from collections.abc import Callable, Iterable, Iterator, Mapping, Sized
+from collections.abc import Callable, Collection, Iterable, Iterator, Mapping, Sized
 from contextlib import suppress
 from functools import partial
 from itertools import chain
@@ -39,6 +39,8 @@ LOG_KEPT_TIMES_MAX = 4
 """Up to so many times ``log_bytes_max`` of the log are kept for followers that are slightly behind."""
 NEVER = -1
 STOPPING_SECONDS = 1.0
+FOLLOWERS_SECONDS: Final = 1.0
+"""Followers have so long to get the last entries, before a log is emptied."""
 
 
 class Checkpoints:
@@ -166,6 +168,30 @@ class Checkpoints:
             await self._wait_until_idle()
         raise Overloaded("this replica stops", STOPPING_SECONDS)
 
+    def compact_files(self, copies: Collection[tuple[int, int]], data_bytes: int) -> Deferred[bool]:
+        """Write a checkpoint, and give the space of deleted rows back. Not to be called while ``busy``.
+
+        Args:
+            copies: (shard, num) of those that have lost much.
+            data_bytes: the size of all remaining data.
+
+        Returns:
+            a Deferred that fires with False if it must be tried again: the disk is full, or the replica stops.
+        """
+        if self._stopped or self._log_bytes_max == NEVER:
+            return succeed(not self._stopped)
+        compacted: list[bool] = []
+
+        async def compact() -> None:
+            # Nothing may have been applied since the start.
+            if self._last == (0, 0) or await self._write():
+                with suppress(SaveRefused):
+                    await self._compact_files(copies, data_bytes)
+                    compacted.append(True)
+
+        self._run(compact())
+        return self._wait_until_idle().addCallback(lambda _: bool(compacted))
+
     def stop(self) -> Deferred[None]:
         """Cancel the running operation; fires when it has ended."""
         self._stopped = True
@@ -180,20 +206,19 @@ class Checkpoints:
     def _begin_checkpoint(self) -> None:
         if self._busy is not None or self._stopped:
             return
-        self._kept_bytes += self._bytes
-        self._bytes = 0
         self._run(self._write())
 
-    async def _write(self) -> None:
-        """Write a checkpoint and compact the log; if the disk is full, the next one contains the changes."""
+    async def _write(self) -> bool:
+        """Write a checkpoint and compact the log. Return False if the disk is full: the next one has the changes."""
+        self._kept_bytes += self._bytes
+        self._bytes = 0
         begun = self._clock.seconds()
         try:
             index, term = await self._write_all()
-            changes = self._unwritten
             self._disk_full_logged = False
-            self._unwritten = Changes([], ChangedRows())
             self._written += 1
-            self._written_rows, self._written_seconds = len(changes.rows), self._clock.seconds() - begun
+            self._written_rows, self._written_seconds = len(self._unwritten.rows), self._clock.seconds() - begun
+            self._unwritten = Changes([], ChangedRows())
             self._stats.checkpoints.observe(self._written_seconds)
             self._stats.checkpoint_rows += self._written_rows
             _log.debug(
@@ -216,6 +241,8 @@ class Checkpoints:
                 )
             self._disk_full_logged = True
             self._bytes += self._log_bytes_max // 2
+            return False
+        return True
 
     async def _write_all(self) -> tuple[int, int]:
         """Write a checkpoint; return its index and term."""
@@ -250,11 +277,22 @@ class Checkpoints:
         """Let the store merge what it has written. If the disk is full, the next checkpoint tries again."""
         run, key_counts = self._data_disk.run, count_keys(self._machine.unchanged_keys())
         work = await run(partial(self._data_store.maintenance, key_counts))
-        if work is None:
-            return
+        if work is not None:
+            await self._carry_out(work)
+
+    async def _compact_files(self, copies: Collection[tuple[int, int]], data_bytes: int) -> None:
+        await self._carry_out(await self._data_disk.run(partial(self._data_store.compaction, copies)))
+        # Otherwise a snapshot would cost a follower more than the entries that are kept for it.
+        if data_bytes < 2 * self._log_bytes_max:
+            await deferLater(self._clock, FOLLOWERS_SECONDS)
+            if self._checkpoint_positions:
+                await self._drop_entries(*self._checkpoint_positions.pop())
+            await self._log_disk.run(self._log_store.shrink)
+
+    async def _carry_out(self, work: IMaintenance) -> None:
         self._is_maintaining = True
         try:
-            while await run(work.step):
+            while await self._data_disk.run(work.step):
                 await self._next_turn()
         except (SaveRefused, CancelledError):
             self._abort(work)
@@ -276,10 +314,12 @@ class Checkpoints:
             await self._next_turn()  # with an inline disk, the core has not yet advanced to this index
         elif len(self._checkpoint_positions) < 2:
             return
+        await self._drop_entries(*self._checkpoint_positions.popleft())
+
+    async def _drop_entries(self, index: int, term: int) -> None:
         self._kept_bytes = 0
-        old_index, old_term = self._checkpoint_positions.popleft()
-        self._compact(old_index)
-        await self._trim_log(old_index, old_term)
+        self._compact(index)
+        await self._trim_log(index, term)
 
     async def _trim_log(self, index: int, term: int) -> None:
         while not await self._log_disk.run(partial(self._log_store.trim, index, term, TRIMMED_AT_ONCE)):

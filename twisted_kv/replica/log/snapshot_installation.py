@@ -1,13 +1,12 @@
 """Replaces the state of a replica by the snapshot of a peer, whose log no longer has the entries that are missing here.
 
 First the data are replaced, then the log: after a crash in between the data are ahead of the log, which a start can
-mend.
+mend. The snapshot goes only to the disk, and is loaded from there when the former state is freed.
 """
 
 from __future__ import annotations
 
-from collections import deque
-from collections.abc import Callable, Sequence
+from collections.abc import Callable
 from functools import partial
 from typing import Final
 
@@ -24,19 +23,16 @@ from twisted_kv.interfaces import (
     NotSent,
     SaveRefused,
 )
+from twisted_kv.replica.log.loading import load_state
 from twisted_kv.replica.log.ready_loop import Replica
 from twisted_kv.replica.log.snapshots import is_of_later_term
 from twisted_kv.replica.member_parts import MemberParts
-from twisted_kv.state_machine.rows import Batch
-from twisted_kv.state_machine.runs import decode_run
 from twisted_kv.transport.protocol import PEER_ROWS, ROWS_ANSWER, ROWS_REQUEST, RowsAnswer, RowsRequest
 
 _log: Final = Logger("twisted_kv.replica.snapshot_installation.SnapshotInstaller")
 ROWS_TIMEOUT_SECONDS = 5.0
 DISK_FULL_PAUSE_SECONDS = 2.0
 """Pause before a snapshot that did not fit on the disk is requested again."""
-BATCHES_PER_TURN = 4
-"""Batches that are decoded, loaded or freed in one reactor turn; a chunk has about twelve."""
 NEEDED = "a save needs the room"
 VOTERS_CHANGED = "the voters of the group were changed meanwhile"
 MEMBERS_UNKNOWN = "the peer does not name the members of this epoch"
@@ -50,7 +46,7 @@ class SnapshotInstaller:
     """Installs one snapshot at a time, while no checkpoint is written.
 
     Args:
-        installed: called with index and term when data, log and state machine are those of the snapshot.
+        installed: called with index and term when data and log are those of the snapshot.
         abort: rolls back a transaction of the data file.
 
     Attributes:
@@ -66,7 +62,7 @@ class SnapshotInstaller:
     ) -> None:
         self._gid = parts.gid
         self._replica = replica
-        self._machine = parts.machine
+        self._parts = parts
         self._log_store, self._log_disk = parts.directory.log, parts.log_disk
         self._data_store, self._data_disk = parts.directory.data, parts.data_disk
         self._network = parts.network
@@ -140,13 +136,12 @@ class SnapshotInstaller:
     async def _fetch_and_replace(self, source: SnapshotSource, endpoint: str) -> tuple[int, int]:
         run = self._data_disk.run
         checkpoint = await run(partial(self._data_store.checkpoint, True))
-        received: deque[Batch] = deque()
         held = False
         self._transaction_open = True  # cancelled before, the transaction would stay open
         try:
             if self._cancelled:
                 raise SnapshotUnusable(self._reason)
-            answer = await self._receive(checkpoint, endpoint, received)
+            answer = await self._receive(checkpoint, endpoint)
             if not await self._replica.learn_members(endpoint):
                 raise SnapshotUnusable(MEMBERS_UNKNOWN)
             idle = self._replica.pause()
@@ -158,7 +153,6 @@ class SnapshotInstaller:
                 raise SnapshotUnusable(f"they stand at {answer.index}, and {self._replica.applied} is applied here")
         except BaseException:
             self._abort(checkpoint)
-            self._discard(received)
             if held:
                 self._replica.resume(self._replica.applied)
             raise
@@ -166,8 +160,8 @@ class SnapshotInstaller:
         self._transaction_open = False
         await run(partial(checkpoint.commit, answer.index, answer.term))
         await self._log_disk.run(partial(self._log_store.reset, answer.index, answer.term))
-        await self._replace(received)
         self._installed(answer.index, answer.term)
+        await load_state(self._parts, self._data_disk)
         self._stats.snapshots_installed += 1
         _log.info(
             "Rows of node {source} installed at {index}",
@@ -180,8 +174,8 @@ class SnapshotInstaller:
         self._replica.step(SnapshotInstalled(answer.index, answer.term))
         return answer.index, answer.term
 
-    async def _receive(self, checkpoint: ICheckpoint, endpoint: str, received: deque[Batch]) -> RowsAnswer:
-        """Receive the peer's snapshot; each chunk is decoded and written while the peer sends the next one."""
+    async def _receive(self, checkpoint: ICheckpoint, endpoint: str) -> RowsAnswer:
+        """Receive the peer's snapshot; each chunk is checked and written while the peer sends the next one."""
         first_run = 0
         first = None
         request = self._request_rows(endpoint, 0, first_run)
@@ -197,12 +191,12 @@ class SnapshotInstaller:
                 if not answer.last:
                     first_run += len(answer.runs)
                     request = self._request_rows(endpoint, answer.snapshot, first_run)
-                runs, batches = answer.runs, await self._decode(answer)
+                for each in answer.runs:
+                    each.check()
                 before, written = written, succeed(None)  # its error cannot be raised a second time
                 await before
-                if batches:
-                    written = self._data_disk.run(partial(checkpoint.append, runs))
-                    received += batches
+                if answer.runs:
+                    written = self._data_disk.run(partial(checkpoint.append, answer.runs))
                 self.fetched_bytes += len(body)
                 if answer.last:
                     return answer
@@ -220,14 +214,6 @@ class SnapshotInstaller:
             request.addErrback(lambda _: None)
             request.cancel()
 
-    async def _decode(self, answer: RowsAnswer) -> Sequence[Batch]:
-        batches: list[Batch] = []
-        for run in answer.runs:
-            if batches and len(batches) % BATCHES_PER_TURN == 0:
-                await deferLater(self._clock, 0)
-            batches.append(decode_run(run))
-        return batches
-
     def _request_rows(self, endpoint: str, snapshot: int, first_run: int) -> Deferred[bytes]:
         request = RowsRequest(self._gid, snapshot, None, STREAM_CHUNK_BYTES, self._replica.identity, first_run)
         return self._network.call(endpoint, PEER_ROWS, ROWS_REQUEST.encode(request), ROWS_TIMEOUT_SECONDS)
@@ -238,23 +224,3 @@ class SnapshotInstaller:
             raise SnapshotUnusable(
                 f"they are of term {max(answer.term, answer.sender_term)}, and {known} is known here"
             )
-
-    async def _replace(self, received: deque[Batch]) -> None:
-        """Load the state machine with the received rows."""
-        self._machine.clear()
-        while received:
-            self._machine.load(_take_some(received))
-            await deferLater(self._clock, 0)
-        for _ in self._machine.finish_loading():
-            await deferLater(self._clock, 0)
-        self._machine.take_changes()
-
-    def _discard(self, received: deque[Batch]) -> None:
-        """Free unused rows, some per turn: to free a million at once would block the reactor."""
-        if received and not self._stopped:
-            _take_some(received)
-            self._clock.callLater(0, self._discard, received)
-
-
-def _take_some(batches: deque[Batch]) -> list[Batch]:
-    return [batches.popleft() for _ in range(min(BATCHES_PER_TURN, len(batches)))]

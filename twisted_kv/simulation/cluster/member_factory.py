@@ -50,7 +50,7 @@ from twisted_kv.state_machine.group.shard_group import GroupMachine
 from twisted_kv.storage.directory import ReplicaDirectory, open_directory
 
 METHODS_NEEDING_SPACE: Final = frozenset(
-    {"save", "reset", "bind", "begin_epoch", "checkpoint", "write", "append", "drop", "commit", "step"}
+    {"save", "reset", "bind", "begin_epoch", "checkpoint", "write", "append", "drop", "commit", "step", "shrink"}
 )
 """Methods that fail on a full disk. Reads still work, and so does releasing the ballast, which makes room for
 truncating the log."""

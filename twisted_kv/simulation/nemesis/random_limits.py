@@ -29,7 +29,7 @@ from twisted_kv.interfaces import INetwork
 from twisted_kv.replica.handlers import controller_handlers
 from twisted_kv.replica.handlers import watch_handlers as watch_polls
 from twisted_kv.replica.handlers.history_limits import DEFAULT_LIMITS, HistoryLimits
-from twisted_kv.replica.log import work_queue
+from twisted_kv.replica.log import space_reclaimer, work_queue
 from twisted_kv.replica.tasks import reporter
 from twisted_kv.replica.tasks.consistency_check import NEVER
 from twisted_kv.simulation.world.world import between, one_of
@@ -60,7 +60,7 @@ class Knobs(msgspec.Struct, frozen=True):
         part_bytes: larger messages are sent in parts, with the production transport.
         compare_seconds: time between two consistency checks of a group; NEVER: none.
         merged_rows: number of rows that are merged in one step in a data file. A shard with more keys than this is kept
-            in parts.
+            in parts, and space is reclaimed after about as many deletions.
         history_bytes: size of the changes that all members of a group keep of a shard.
         history_seconds: they are kept for this time after the last watch.
         report_seconds: a group reports its last committed entry so often; None: as in production.
@@ -120,6 +120,7 @@ class Knobs(msgspec.Struct, frozen=True):
                 stack.enter_context(patch.object(run_table, "MERGED_ROWS", self.merged_rows))
                 stack.enter_context(patch.object(run_table, "MERGED_BYTES", 50 * self.merged_rows))
                 stack.enter_context(patch.object(key_table, "SPLIT_KEYS", self.merged_rows))
+                stack.enter_context(patch.object(space_reclaimer, "DELETED_BYTES_MIN", 500 * self.merged_rows))
                 stack.enter_context(patch.object(large_dict, "LARGE_KEYS", self.merged_rows))
             yield
 

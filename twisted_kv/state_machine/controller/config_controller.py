@@ -55,7 +55,7 @@ from twisted_kv.state_machine.group.old_commands import (
 from twisted_kv.state_machine.leader_tasks import InitCluster
 from twisted_kv.state_machine.members import RECOVERIES_ROW, RECOVERIES_SPACE, Recoveries, parse_recoveries
 from twisted_kv.state_machine.parted_dict import UnchangedRows
-from twisted_kv.state_machine.rows import MACHINE_SHARD, Batch, ChangedRows, Changes, LoadedRows, Place, Value
+from twisted_kv.state_machine.rows import MACHINE_SHARD, Batch, ChangedRows, Changes, Place, Value
 from twisted_kv.state_machine.sessions import Sessions
 from twisted_kv.state_machine.slices import Work, done
 from twisted_kv.state_machine.users import TABLE_BYTES_MAX, Users, missing_right_text
@@ -166,20 +166,15 @@ class ControllerMachine:
     def take_changes(self) -> Changes:
         rows = self._changed
         self._changed = {}
-        for name, value in self._sessions.take_changes():
+        for name, value in self._sessions.take_changes().items():
             rows[MACHINE_SHARD, 0, SESSION_SPACE, name] = value
         return Changes(dropped=[], rows=ChangedRows.from_rows(rows))
 
     def load(self, batches: Iterable[Batch]) -> None:
         for batch in batches:
-            self._loaded.add(batch)
-
-    def finish_loading(self) -> Iterator[None]:
-        for rows in self._loaded.take():
-            for row in rows:
-                assert row.value is not None, "deleted rows are left out"
-                self._load(row.space, row.name, row.value)
-            yield
+            for name, value in batch.values.items():
+                assert value is not None, "deleted rows are left out"
+                self._load(batch.space, name, value)
 
     def unchanged_keys(self) -> Mapping[Place, UnchangedRows]:
         return {}
@@ -197,10 +192,10 @@ class ControllerMachine:
         self._origins: set[str] = set()
         self._records: dict[int, str] = {}
         self._changed = {}
-        self._loaded = LoadedRows()
 
-    def free_memory(self) -> None:
+    def free_memory(self) -> bool:
         """Do nothing: this state is small."""
+        return False
 
     def digest(self) -> int:
         digest = 0

@@ -16,6 +16,7 @@ from twisted_kv.state_machine.key_shards import shard_of, shards_of
 from twisted_kv.state_machine.keys.footprints import Footprint
 from twisted_kv.state_machine.keys.key_table import KeyTable
 from twisted_kv.state_machine.keys.records import entry_of, line_length, value_in
+from twisted_kv.state_machine.packed_records import unpack
 from twisted_kv.state_machine.shards.shard_table import ShardTable
 
 PAGE_KEYS_MAX: Final = 10_000
@@ -159,7 +160,7 @@ class _ShardReader:
             record = table.records.get(name)
             assert record is not None, "the order contains only keys that exist"
             if length_max > 0:
-                record = record[: line_length(record) + length_max]
+                record = unpack(record)[: line_length(record) + length_max]
             # Most values are text; the call would take a tenth of the time of a page.
             value = record.partition("\n")[2] if type(record) is str else value_in(record)
             size += len(name) + len(value)

@@ -6,7 +6,7 @@ Requests of clients are in client_requests.py, configurations and moving shards 
 from __future__ import annotations
 
 import zlib
-from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
+from collections.abc import Callable, Iterable, Mapping, Sequence
 from typing import Any, Final
 
 from twisted_kv.state_machine.commands import (
@@ -43,6 +43,7 @@ from twisted_kv.state_machine.group.client_requests import ClientRequests
 from twisted_kv.state_machine.group.group_state import AppliedConfiguration, Controllers, GroupState
 from twisted_kv.state_machine.group.old_commands import OLD_MARK, OldGroupCommands
 from twisted_kv.state_machine.group.shard_moves import APPLIED, IGNORED, ShardMoves, refuse_cluster
+from twisted_kv.state_machine.keys.expiry import EXPIRY_SPACE
 from twisted_kv.state_machine.keys.history import History
 from twisted_kv.state_machine.keys.key_table import KEY_SPACE
 from twisted_kv.state_machine.large_dict import free_some
@@ -51,7 +52,7 @@ from twisted_kv.state_machine.members import RECOVERIES_SPACE, Recoveries
 from twisted_kv.state_machine.move_commands import Drop, Dropped, Freeze, Install, PullAnswer, PullRows
 from twisted_kv.state_machine.parted_dict import UnchangedRows
 from twisted_kv.state_machine.revisions import RaiseRevisions
-from twisted_kv.state_machine.rows import MACHINE_SHARD, Batch, ChangedRows, Changes, LoadedRows, Place
+from twisted_kv.state_machine.rows import MACHINE_SHARD, Batch, ChangedRows, Changes, Place, Rows
 from twisted_kv.state_machine.shards.memory_need import memory_need
 from twisted_kv.state_machine.shards.migration import Leaving
 from twisted_kv.state_machine.shards.shard_table import ContentHashes, HeldShard, ShardTable
@@ -81,8 +82,6 @@ class GroupMachine:
         content_hashes: hashes of all keys, to compare replicas.
         spanning: the transactions with keys of several shards, and their locks.
     """
-
-    _loaded: LoadedRows
 
     def __init__(
         self, gid: int, on_event: Callable[[ConfigurationApplied | PhaseChanged | AccessDenied], None] = lambda _: None
@@ -172,19 +171,15 @@ class GroupMachine:
         return self._moves.tasks()
 
     def take_changes(self) -> Changes:
-        spaces = self._group_state.take_changes()
+        spaces: dict[Place, Rows] = {**self._group_state.take_changes()}
         return Changes(self._shard_table.take_changes(spaces), ChangedRows(spaces))
 
     def load(self, batches: Iterable[Batch]) -> None:
         for batch in batches:
-            if batch.space == KEY_SPACE:
+            if batch.space in (KEY_SPACE, EXPIRY_SPACE):
                 self._shard_table.load_keys(batch)
-            else:
-                self._loaded.add(batch)
-
-    def finish_loading(self) -> Iterator[None]:
-        for rows in self._loaded.take():
-            for row in rows:
+                continue
+            for row in batch.rows():
                 assert row.value is not None, "deleted rows are left out"
                 if row.shard == MACHINE_SHARD:
                     self._group_state.load(row, row.value)
@@ -192,7 +187,6 @@ class GroupMachine:
                         self._shard_table.number_changes(self.recoveries.count)
                 else:
                     self._shard_table.load(row, row.value)
-            yield
         self._moves.forget_tasks()
 
     def unchanged_keys(self) -> Mapping[Place, UnchangedRows]:
@@ -201,14 +195,13 @@ class GroupMachine:
     def clear(self) -> None:
         self._group_state.clear()
         self._shard_table.clear()
-        self._loaded = LoadedRows()
         self.content_hashes.clear_requests()
         self._moves.forget_tasks()
 
-    def free_memory(self) -> None:
-        free_some()
-        self._shard_table.free_memory()
+    def free_memory(self) -> bool:
         self.content_hashes.on_tick()
+        free_some()
+        return self._shard_table.free_memory()
 
     def digest(self) -> int:
         total = self._group_state.digest()
@@ -361,6 +354,12 @@ class GroupMachine:
         """Return shard → history, of the served shards whose changes are recorded."""
         histories = [(shard, copy.contents.keys.history) for shard, copy in self._shard_table.serving.items()]
         return {shard: history for shard, history in histories if history.is_kept}
+
+    def observe_histories(self, on_growth: Callable[[History, int], None]) -> None:
+        """Call a function with each history that records a revision, and its size; in the middle of a command."""
+        self._shard_table.on_history_growth = on_growth
+        for copy in self._shard_table:
+            copy.contents.keys.history.on_growth = on_growth
 
     def is_frozen(self, shard: int, num: int) -> bool:
         """Return whether the group has this copy and it will never change again."""

@@ -12,31 +12,42 @@ from __future__ import annotations
 
 import zlib
 from collections.abc import Callable, Collection, Iterator, Mapping
-from heapq import heapify, heappop, heappush
-from typing import Final
+from functools import lru_cache
+from typing import Any, Final
 
 import msgspec
+from sortedcontainers import SortedList
 
-from twisted_kv.state_machine.rows import Value
+from twisted_kv.state_machine.object_sizes import memory_size, shrink
+from twisted_kv.state_machine.rows import EncodedRows, Rows, Value
 
 EXPIRY_SPACE: Final = "expiry"
 CLOCK_ROW: Final = ""
 """No key has this name."""
 EXPIRED_AT_ONCE: Final = 2000
 """Once so many keys of a shard are due, the next entry of the clock deletes the others."""
-DELETED_MAX: Final = 1000
-"""So many deadlines of deleted keys may be left, and in addition as many as there are keys that expire."""
 
 
-class Expiry(msgspec.Struct, omit_defaults=True):
-    """When a key or a lease expires. The value of its row, as JSON.
+class Expiry(msgspec.Struct, frozen=True, order=True, gc=False):
+    """When a key or a lease expires. Those with a deadline are sorted by it, and then by their names.
 
     Attributes:
-        ttl_ms: its time to live.
         deadline: time of the shard's clock; None: the time to live begins with the next entry of the clock.
+        name: of the key or the lease.
+        ttl_ms: its time to live.
         lease: of a key: the lease with which it ends. It then has no time of its own.
         owner: of a lease: the user who may change it.
     """
+
+    deadline: int | None
+    name: str
+    ttl_ms: int
+    lease: int
+    owner: str
+
+
+class _ExpiryRow(msgspec.Struct, omit_defaults=True):
+    """The value of the row of an Expiry, as JSON."""
 
     ttl_ms: int
     deadline: int | None = None
@@ -44,7 +55,7 @@ class Expiry(msgspec.Struct, omit_defaults=True):
     owner: str = ""
 
 
-class ShardClock(msgspec.Struct):
+class ShardClock(msgspec.Struct, frozen=True):
     """The clock of a shard. The value of its row, as JSON.
 
     Attributes:
@@ -57,7 +68,7 @@ class ShardClock(msgspec.Struct):
 
 
 _UNUSED: Final = ShardClock()
-_EXPIRIES: Final = msgspec.json.Decoder(Expiry)
+_EXPIRIES: Final = msgspec.json.Decoder(_ExpiryRow)
 _CLOCKS: Final = msgspec.json.Decoder(ShardClock)
 
 
@@ -66,20 +77,19 @@ class ExpiryTable:
 
     Attributes:
         entries: name → when it expires; to be changed only here.
+        name_bytes: the memory of all names and owners.
     """
 
-    __slots__ = ("_changed", "_clock", "_deadlines", "_keys_of_lease", "_listener", "_queued", "_waiting", "entries")
+    __slots__ = ("_changed", "_clock", "_deadlines", "_keys_of_lease", "_listener", "_waiting", "entries", "name_bytes")
 
     def __init__(self) -> None:
-        self._clock = ShardClock()
+        self._clock = _UNUSED
         self.entries: dict[str, Expiry] = {}
+        self.name_bytes = 0
         self._waiting: dict[str, None] = {}
         self._keys_of_lease: dict[int, dict[str, None]] = {}
-        # A heap with one entry for each name, which may be earlier than its deadline: a time to live that begins again
-        # and again would need an entry each time. ``_queued`` has the time in the entry of each name.
-        self._deadlines: list[tuple[int, str]] = []
-        self._queued: dict[str, int] = {}
-        self._changed: dict[str, None] = {}
+        self._deadlines: Any = SortedList()
+        self._changed: dict[str, Expiry | ShardClock | None] = {}
         self._listener: Callable[[str], None] | None = None
 
     def __len__(self) -> int:
@@ -94,14 +104,16 @@ class ExpiryTable:
 
     def set(self, name: str, ttl_ms: int, lease: int = 0, owner: str = "") -> None:
         """Let something expire after this time, or a key with its lease; 0 and no lease: never."""
-        if self._remove(name) is None and not ttl_ms and not lease:
+        former = self._remove(name)
+        if former is not None:
+            name = former.name  # the table of keys has this object too
+        elif not ttl_ms and not lease:
             return
         if ttl_ms or lease:
-            self._add(name, Expiry(ttl_ms, None, lease, owner))
+            self._add(None, name, ttl_ms, lease, owner)
         self._mark(name)
         if not self.entries:
-            self._clock, self._deadlines, self._queued = ShardClock(), [], {}
-            self._mark(CLOCK_ROW)
+            self._set_clock(_UNUSED)
 
     def keys_of(self, lease: int) -> Collection[str]:
         """Return the keys that end with a lease."""
@@ -124,10 +136,9 @@ class ExpiryTable:
 
         0: at once, since a time to live has not begun.
         """
-        if self._waiting or (self.entries and self._deadlines and self._clock.group is None):
+        if self._waiting or (self._deadlines and self._clock.group is None):
             return 0
-        first = self._first_deadline()
-        return None if first is None else (self._clock.group or 0) + first - self._clock.now
+        return (self._clock.group or 0) + self._deadlines[0].deadline - self._clock.now if self._deadlines else None
 
     def is_overdue(self, name: str) -> bool:
         """Return whether the deadline of something has passed."""
@@ -149,88 +160,69 @@ class ExpiryTable:
         """
         if not self.entries:
             return []
-        clock = self._clock
-        clock.now += 0 if clock.group is None else group - clock.group
-        clock.group = group
-        self._mark(CLOCK_ROW)
-        if len(self._deadlines) > 2 * len(self.entries) + DELETED_MAX:
-            self._forget_deleted()
-        due: dict[str, None] = {}
+        now = self._clock.now + (0 if self._clock.group is None else group - self._clock.group)
+        self._set_clock(ShardClock(now, group))
+        due: list[str] = []
         keys = 0
-        while keys < EXPIRED_AT_ONCE and (first := self._first_deadline()) is not None and first <= clock.now:
-            _, name = heappop(self._deadlines)
-            del self._queued[name]
+        while keys < EXPIRED_AT_ONCE and self._deadlines and self._deadlines[0].deadline <= now:
+            name = self._deadlines.pop(0).name
             if not is_locked(name):
-                due[name] = None
+                due.append(name)
                 keys += count_keys(name)
         # In an order that does not depend on restarts, since changes are numbered while the shard moves.
-        for key in sorted(self._waiting):
-            self._set_deadline(key, clock.now + self.entries[key].ttl_ms)
-            self._mark(key)
+        for name in sorted(self._waiting):
+            waiting = self.entries[name]
+            self.entries[name] = begun = msgspec.structs.replace(waiting, deadline=_shared(now + waiting.ttl_ms))
+            self._deadlines.add(begun)
+            self._mark(name)
         self._waiting = {}
-        return list(due)
+        return due
 
     def stop_clock(self) -> None:
         """Count from the next entry of the clock on, because the shard has come from another group."""
         if self._clock.group is not None:
-            self._clock.group = None
-            self._mark(CLOCK_ROW)
+            self._set_clock(ShardClock(self._clock.now))
 
     def set_listener(self, listener: Callable[[str], None]) -> None:
         """Call ``listener`` with the name of each row that changes from now on."""
         self._listener = listener
 
-    def _add(self, name: str, expiry: Expiry) -> None:
-        self.entries[name] = expiry
-        if expiry.lease:
+    def _add(self, deadline: int | None, name: str, ttl_ms: int, lease: int, owner: str) -> None:
+        self.entries[name] = expiry = Expiry(_shared(deadline), name, _shared(ttl_ms), _shared(lease), owner)
+        self.name_bytes += memory_size(name) + len(owner)
+        if lease:
             self._keys_of_lease.setdefault(expiry.lease, {})[name] = None
-        elif expiry.deadline is None:
+        elif deadline is None:
             self._waiting[name] = None
         else:
-            self._set_deadline(name, expiry.deadline)
+            self._deadlines.add(expiry)
 
     def _remove(self, name: str) -> Expiry | None:
         expiry = self.entries.pop(name, None)
-        if expiry is not None:
-            self._waiting.pop(name, None)
-            if expiry.lease:
-                keys = self._keys_of_lease[expiry.lease]
-                del keys[name]
-                if not keys:
-                    del self._keys_of_lease[expiry.lease]
+        if expiry is None:
+            return None
+        shrink(self.entries)
+        self.name_bytes -= memory_size(name) + len(expiry.owner)
+        if expiry.lease:
+            keys = self._keys_of_lease[expiry.lease]
+            del keys[name]
+            shrink(keys)
+            if not keys:
+                del self._keys_of_lease[expiry.lease]
+                shrink(self._keys_of_lease)
+        elif expiry.deadline is None:
+            del self._waiting[name]
+            shrink(self._waiting)
+        else:
+            self._deadlines.discard(expiry)
         return expiry
 
-    def _first_deadline(self) -> int | None:
-        """Return the earliest deadline, which is then the first of the heap; None: there is none."""
-        while self._deadlines:
-            queued, name = self._deadlines[0]
-            expiry = self.entries.get(name)
-            deadline = None if expiry is None else expiry.deadline
-            is_current = self._queued.get(name) == queued
-            if is_current and deadline == queued:
-                return deadline
-            heappop(self._deadlines)
-            if is_current:
-                del self._queued[name]
-                if deadline is not None:
-                    self._set_deadline(name, deadline)
-        return None
-
-    def _forget_deleted(self) -> None:
-        """Delete the deadlines that do not count any more; they would stay until their time."""
-        self._queued = {name: queued for name, queued in self._queued.items() if name in self.entries}
-        self._deadlines = [(queued, name) for name, queued in self._queued.items()]
-        heapify(self._deadlines)
-
-    def _set_deadline(self, name: str, deadline: int) -> None:
-        self.entries[name].deadline = deadline
-        queued = self._queued.get(name)
-        if queued is None or deadline < queued:
-            self._queued[name] = deadline
-            heappush(self._deadlines, (deadline, name))
+    def _set_clock(self, clock: ShardClock) -> None:
+        self._clock = clock
+        self._mark(CLOCK_ROW)
 
     def _mark(self, name: str) -> None:
-        self._changed[name] = None
+        self._changed[name] = self._row(name)
         if self._listener is not None:
             self._listener(name)
 
@@ -240,31 +232,37 @@ class ExpiryTable:
         """Return the names of all rows."""
         return [*self.entries, *([] if self._clock == _UNUSED else [CLOCK_ROW])]
 
+    def _row(self, name: str) -> Expiry | ShardClock | None:
+        if name != CLOCK_ROW:
+            return self.entries.get(name)
+        # The clock of a shard that is arriving can come before its keys.
+        return None if self._clock == _UNUSED else self._clock
+
     def row_value(self, name: str) -> str | None:
         """Return the present value of a row, or None if there is no such row."""
-        # The clock of a shard that is arriving can come before its keys.
-        row = self.entries.get(name) if name != CLOCK_ROW else self._clock
-        return None if row is None or row == _UNUSED else msgspec.json.encode(row).decode()
+        row = self._row(name)
+        return None if row is None else _encode(row)
 
-    def take_changes(self) -> dict[str, Value | None]:
+    def take_changes(self) -> Rows:
         """Return the rows that changed since the last call; None: deleted."""
         changed, self._changed = self._changed, {}
-        return {name: self.row_value(name) for name in changed}
+        return EncodedRows(changed, _encode)
 
     def install(self, rows: Mapping[str, Value | None]) -> None:
         """Store rows of another group; a value of None deletes the row. The next checkpoint writes them."""
-        self._changed.update(dict.fromkeys(rows))
         self.load(rows)
+        self._changed.update({name: self._row(name) for name in rows})
 
     def load(self, rows: Mapping[str, Value | None]) -> None:
         """Restore stored rows. A value replaces one that was loaded before; None deletes the row."""
         for name, value in rows.items():
             if name == CLOCK_ROW:
-                self._clock = ShardClock() if value is None else _CLOCKS.decode(value)
+                self._clock = _UNUSED if value is None else _CLOCKS.decode(value)
                 continue
             self._remove(name)
             if value is not None:
-                self._add(name, _EXPIRIES.decode(value))
+                row = _EXPIRIES.decode(value)
+                self._add(row.deadline, name, row.ttl_ms, row.lease, row.owner)
 
     def digest(self) -> int:
         """Return a hash of all rows, independent of their order."""
@@ -275,8 +273,18 @@ class ExpiryTable:
 
     def free(self, keys_max: int) -> bool:
         """Delete at most ``keys_max`` keys of a discarded table; return whether any are left."""
-        self._deadlines, self._queued = self._deadlines[:-keys_max], {}
-        self._keys_of_lease = {}
+        self._deadlines, self._keys_of_lease, self._changed = SortedList(), {}, {}
         for _ in range(min(keys_max, len(self.entries))):
             self.entries.popitem()
-        return bool(self.entries or self._deadlines)
+        return bool(self.entries)
+
+
+@lru_cache(4096)
+def _shared(number: Any) -> Any:
+    """Return an equal number that other entries may have too: each int is an object of 32 bytes."""
+    return number
+
+
+def _encode(row: Expiry | ShardClock) -> str:
+    stored = _ExpiryRow(row.ttl_ms, row.deadline, row.lease, row.owner) if isinstance(row, Expiry) else row
+    return msgspec.json.encode(stored).decode()

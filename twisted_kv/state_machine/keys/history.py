@@ -5,7 +5,8 @@ It is stored and moves with the shard, so a watch continues after a change of le
 
 From new to old, a history has three parts:
 
-1. The *common* part is the same on all members of a group, and only this part is compared between them.
+1. The *common* part is kept at any age. It is the same on all members of a group, and only this part is compared
+   between them, unless the common parts of all shards together are so large that each member must shorten them.
 2. Each member keeps older changes by its own limits of time and size (replica/handlers/history_limits).
 3. Of changes that exceed the size it keeps the keys, in memory only. So watches of other keys can continue.
 
@@ -27,8 +28,10 @@ from sortedcontainers import SortedSet
 
 from twisted_kv.codec import Codec
 from twisted_kv.constants import MIB, VALUE_BYTES_CEILING
+from twisted_kv.state_machine.object_sizes import memory_size, shrink
 from twisted_kv.state_machine.operations import size_of
-from twisted_kv.state_machine.rows import Value
+from twisted_kv.state_machine.packed_records import pack, unpack
+from twisted_kv.state_machine.rows import EncodedRows, Rows, Value
 
 HISTORY_SPACE: Final = "history"
 BEGINNING_ROW: Final = ""
@@ -40,7 +43,11 @@ ROW_BYTES_MAX: Final = VALUE_BYTES_CEILING
 in memory only, and the stored history begins after it."""
 PAST_RANGES_MAX: Final = 8
 IDLE_CHECKS_MAX: Final = 10
-_OVERHEAD_BYTES: Final = 200
+_ROW_OVERHEAD_BYTES: Final = 200
+"""Of a change in a row. All versions must agree on which rows are too large."""
+_CHANGE_BYTES: Final = 350
+_KEY_BYTES: Final = 100
+"""The memory of the objects of one change, and of one key whose change was dropped."""
 
 
 class ChangedKey(msgspec.Struct, frozen=True, array_like=True, gc=False):
@@ -67,9 +74,13 @@ class History:
 
     Attributes:
         is_kept: whether changes are recorded.
+        on_growth: called with the history and the size of each new revision. It may drop revisions.
+        grown_at: for that function to note when it was last called.
     """
 
     def __init__(self) -> None:
+        self.on_growth: Callable[[History, int], None] | None = None
+        self.grown_at = 0
         self._changed: dict[str, None] = {}
         self._is_loaded = False
         self._listener: Callable[[str], None] | None = None
@@ -83,6 +94,8 @@ class History:
         self._beginning = self._stored_after = self._common_after = 0
         self._bytes = self._common_bytes = self._keys_bytes = 0
         self._past_ranges: list[PastRange] = []
+        # While rows are loaded: key → its newest record.
+        self._loaded_records: dict[str, Value | None] = {}
 
     def __len__(self) -> int:
         return len(self._changes)
@@ -130,13 +143,15 @@ class History:
         if _fits_into_row(changed, size):
             self._changed[row_name(revision)] = None
             self._common_bytes += size
-            self._limit_common_part(revision)
+            self._shorten_common_part(HISTORY_BYTES_MAX, revision - 1)
         else:
             self._stored_after = self._common_after = revision
             self._common_bytes = 0
             # Older members stop and start their history here. All must count the same changes of a moving shard.
             self._mark(BEGINNING_ROW)
             self._mark(BEGINNING_ROW)
+        if self.on_growth is not None:
+            self.on_growth(self, size)
 
     def after(self, revision: int, key: str) -> Iterator[tuple[int, ChangedKey]]:
         """Yield the changes after a position: those of this revision with higher keys, then all later ones.
@@ -194,6 +209,10 @@ class History:
             self._drop_keys()
         return count
 
+    def limit_common_part(self, bytes_max: int) -> None:
+        """Let the common part have at most this size, even if the last revision is then beyond it."""
+        self._shorten_common_part(bytes_max, self.last)
+
     def reduce_to(self, extra_bytes: int, last: int = maxsize) -> None:
         """Drop the oldest changes until what is beyond the common part has this size. Keys get up to half of it.
 
@@ -221,6 +240,7 @@ class History:
         changes = self._changes.pop(revision, None)
         if changes is not None:
             self._bytes -= _size(changes)
+            shrink(self._changes)
 
     def _drop_values(self) -> None:
         revision = self._beginning + 1
@@ -231,12 +251,15 @@ class History:
         self._keys_bytes += _size_of_keys(keys)
         self._forget(revision)
         self._beginning, self._changed[row_name(revision)] = revision, None
+        if not self._changes:
+            self._changed[BEGINNING_ROW] = None  # otherwise the first stored revision shows where the history begins
 
     def _drop_keys(self) -> None:
         self._keys_bytes -= _size_of_keys(self._keys.pop(self._beginning - len(self._keys) + 1))
+        shrink(self._keys)
 
-    def _limit_common_part(self, last: int) -> None:
-        while self._common_bytes > HISTORY_BYTES_MAX and self._common_after + 1 < last:
+    def _shorten_common_part(self, bytes_max: int, up_to: int) -> None:
+        while self._common_bytes > bytes_max and self._common_after < up_to:
             self._common_after += 1
             self._common_bytes -= _size(self._changes[self._common_after])
 
@@ -247,7 +270,7 @@ class History:
         """
         if not self._is_loaded:
             return
-        self._is_loaded = False
+        self._is_loaded, self._loaded_records = False, {}
         last = max(self._changes, default=self._beginning)
         while last > self._beginning and last in self._changes:
             last -= 1
@@ -256,7 +279,7 @@ class History:
             self._changed[row_name(revision)] = None
         self._beginning = self._stored_after = self._common_after = max(self._beginning, last)
         self._common_bytes = self._bytes
-        self._limit_common_part(self.last)
+        self._shorten_common_part(HISTORY_BYTES_MAX, self.last - 1)
 
     # ── rows ───────────────────────────────────────────────────────────────────────────────────────
 
@@ -265,17 +288,20 @@ class History:
         first = max(self.beginning, self._stored_after) + 1
         return [BEGINNING_ROW, *map(row_name, range(first, self.last + 1))] if self.is_kept else []
 
-    def row_value(self, name: str) -> Value | None:
-        """Return the present value of a row, or None if there is no such row."""
+    def _row(self, name: str) -> str | tuple[ChangedKey, ...] | None:
         if name == BEGINNING_ROW:
             return str(max(self._beginning, self._stored_after)) if self.is_kept else None
-        changes = self._changes.get(int(name))
-        return None if changes is None or int(name) <= self._stored_after else _ROWS.encode(changes)
+        return None if int(name) <= self._stored_after else self._changes.get(int(name))
 
-    def take_changes(self) -> dict[str, Value | None]:
+    def row_value(self, name: str) -> Value | None:
+        """Return the present value of a row, or None if there is no such row."""
+        row = self._row(name)
+        return None if row is None else _encode(row)
+
+    def take_changes(self) -> Rows:
         """Return the rows that changed since the last call; None: deleted."""
         changed, self._changed = self._changed, {}
-        return {name: self.row_value(name) for name in changed}
+        return EncodedRows({name: self._row(name) for name in changed}, _encode)
 
     def install(self, rows: Mapping[str, Value | None]) -> None:
         """Store rows of another group; a value of None deletes the row. The next checkpoint writes them."""
@@ -296,8 +322,18 @@ class History:
                 self._forget(int(name))
             else:
                 self._forget(int(name))
-                changes = self._changes[int(name)] = _ROWS.decode(value)
+                changes = self._changes[int(name)] = tuple(map(self._load_change, _ROWS.decode(value)))
                 self._bytes += _size(changes)
+
+    def _load_change(self, change: ChangedKey) -> ChangedKey:
+        key, old = change.key, self.shared(change.key, pack(change.old))
+        record = self._loaded_records[key] = pack(change.record)
+        return ChangedKey(key, record, change.lease, old, change.old_lease)
+
+    def shared(self, key: str, record: Value | None) -> Value | None:
+        """Return the equal record of a loaded change, if there is one: before the restart they were one object."""
+        loaded = self._loaded_records.get(key)
+        return loaded if type(loaded) is type(record) and loaded == record else record
 
     def digest(self) -> int:
         """Return a hash of the common part. It changes nothing, so that only some members may ask for it."""
@@ -320,21 +356,29 @@ def row_name(revision: int) -> str:
     return f"{revision:019d}"
 
 
-def _fits_into_row(changes: tuple[ChangedKey, ...], characters: int) -> bool:
-    if 4 * characters <= ROW_BYTES_MAX:  # a character has at most four bytes
+def _encode(row: str | tuple[ChangedKey, ...]) -> Value:
+    if isinstance(row, str):
+        return row
+    return _ROWS.encode(
+        tuple([ChangedKey(each.key, unpack(each.record), each.lease, unpack(each.old), each.old_lease) for each in row])
+    )
+
+
+def _fits_into_row(changes: tuple[ChangedKey, ...], memory_bytes: int) -> bool:
+    if memory_bytes <= ROW_BYTES_MAX:
         return True
     sizes = [size_of(value) for change in changes for value in (change.key, change.record, change.old) if value]
-    return sum(sizes) + _OVERHEAD_BYTES * len(changes) <= ROW_BYTES_MAX
+    return sum(sizes) + _ROW_OVERHEAD_BYTES * len(changes) <= ROW_BYTES_MAX
 
 
 def _size(changes: tuple[ChangedKey, ...]) -> int:
-    sizes = [len(change.key) + len(change.record or "") + len(change.old or "") for change in changes]
+    sizes = [memory_size(change.key) + len(change.record or "") + len(change.old or "") for change in changes]
     # A transaction that deletes what it has created leaves a revision without changes.
-    return sum(sizes) + _OVERHEAD_BYTES * max(1, len(sizes))
+    return sum(sizes) + _CHANGE_BYTES * max(1, len(sizes))
 
 
 def _size_of_keys(keys: tuple[str, ...]) -> int:
-    return sum(map(len, keys)) + _OVERHEAD_BYTES // 2 * (1 + len(keys))
+    return sum(map(memory_size, keys)) + _KEY_BYTES * (1 + len(keys))
 
 
 class PastRange:

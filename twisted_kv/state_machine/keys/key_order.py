@@ -24,7 +24,7 @@ STEP_KEYS: Final = 1000
 FROZEN_KEYS: Final = 200_000
 """After each so many keys, an order is excluded from garbage collections, which would visit a million keys for 0.1 s.
 It is still freed when nobody refers to it."""
-CHANGES_MIN: Final = 2 * RUN_KEYS
+CHANGES_MIN: Final = 250
 CHANGED_SHARE: Final = 4
 """An order is outdated when more changes wait than CHANGES_MIN and this share of its keys (a quarter): probably nobody
 scans any more. If somebody does, to sort all keys again takes about as long."""

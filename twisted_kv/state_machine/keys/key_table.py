@@ -28,13 +28,14 @@ from twisted_kv.state_machine.keys.records import (
     value_size,
 )
 from twisted_kv.state_machine.large_dict import with_room
-from twisted_kv.state_machine.operations import size_of, total_size
+from twisted_kv.state_machine.object_sizes import memory_size, shrink
+from twisted_kv.state_machine.operations import size_of
+from twisted_kv.state_machine.packed_records import pack
 from twisted_kv.state_machine.parted_dict import PartedDict, UnchangedRows
-from twisted_kv.state_machine.rows import Value
+from twisted_kv.state_machine.rows import KEY_SPACE as KEY_SPACE
+from twisted_kv.state_machine.rows import Rows, Value
 from twisted_kv.state_machine.slices import KEY_WORK, Work, ascending
 
-KEY_SPACE: Final = "key"
-"""Space of the rows with records."""
 REVISION_SPACE: Final = "revision"
 """Space of one row of a moving shard. On disk, it is part of the row of the copy (migration.CopyRow)."""
 REVISION_ROW: Final = "current"
@@ -63,7 +64,7 @@ class StoredTable(Protocol):
     def row_value(self, name: str) -> Value | None:
         """Return the present value of a row, or None if there is no such row."""
 
-    def take_changes(self) -> dict[str, Value | None]:
+    def take_changes(self) -> Rows:
         """Return the rows that changed since the last call; None: deleted."""
 
     def install(self, rows: Mapping[str, Value | None]) -> None:
@@ -90,6 +91,7 @@ class KeyTable:
         tables: space → the five tables above.
         group_order: the order of all keys that the group serves, if this table is among them and the order was needed.
         bytes: size of all keys and values; text is measured in UTF-8.
+        wide_bytes: the memory that keys beyond ASCII need in addition to their size.
     """
 
     __slots__ = (
@@ -107,12 +109,13 @@ class KeyTable:
         "records",
         "revision",
         "tables",
+        "wide_bytes",
     )
 
     def __init__(self) -> None:
         self.records = PartedDict()
         self.revision = FIRST_REVISION
-        self.bytes = 0
+        self.bytes = self.wide_bytes = 0
         self.expiries = ExpiryTable()
         self.leases = ExpiryTable()
         self.history = History()
@@ -191,10 +194,16 @@ class KeyTable:
             self.bytes += value_size(record)
         elif old is not None:
             del records[key]
+            shrink(records)
         if old is not None:
             self.bytes -= value_size(old)
         if (old is None) is not (record is None):
-            self.bytes += size_of(key) if old is None else -size_of(key)
+            sign = 1 if old is None else -1
+            if key.isascii():
+                self.bytes += sign * len(key)
+            else:
+                self.bytes += sign * size_of(key)
+                self.wide_bytes += sign * (memory_size(key) - size_of(key))
             if self._order is not None:
                 self._order.record(key)
             if self.group_order is not None:
@@ -273,15 +282,16 @@ class KeyTable:
             table.install(rows)
             return
         if space != REVISION_SPACE:
+            rows = self._as_in_memory(rows)
             self._changed_records.update(rows)
         self.load(space, rows)
 
-    def take_changes(self) -> dict[str, Any]:
+    def take_changes(self) -> dict[str, Rows]:
         """Return the rows that changed since the last call, as space → name → value; None: deleted.
 
         The maps are not copied, so the cost does not depend on the number of changed keys.
         """
-        spaces: dict[str, Mapping[str, Value | None]] = {}
+        spaces: dict[str, Rows] = {}
         if self._changed_records:
             spaces[KEY_SPACE], self._changed_records = self._changed_records, {}
         for space, table in self.tables.items():
@@ -301,15 +311,33 @@ class KeyTable:
         assert space == KEY_SPACE, f"keys have no space {space!r}"
         self._order = None
         self.creation_orders.clear()
+        rows = self._as_in_memory(rows)
         if replaced := self.records.replace_all(rows):
-            self.bytes -= _size_of_rows(replaced)
+            self._count_rows(replaced, -1)
         present: Any = (
             {key: value for key, value in rows.items() if value is not None} if None in rows.values() else rows
         )
         self._split_if_large()
         if self.group_order is not None:
             self.group_order.record_all(rows)
-        self.bytes += _size_of_rows(present)
+        self._count_rows(present, 1)
+
+    def _as_in_memory(self, rows: Rows) -> Rows:
+        """Return rows with packed records. Keys and records that other tables have too become the same objects."""
+        if [record for record in rows.values() if type(record) is str and not record.isascii()]:
+            rows = {key: pack(record) for key, record in rows.items()}
+        if self.history.is_kept:
+            rows = {key: self.history.shared(key, record) for key, record in rows.items()}
+        if expiries := self.expiries.entries:
+            rows = {expiries[key].name if key in expiries else key: record for key, record in rows.items()}
+        return rows
+
+    def _count_rows(self, records: Mapping[str, Value], sign: int) -> None:
+        """Add the size of keys and values (1), or subtract it (-1)."""
+        names, values = "".join(records), records.values()
+        self.bytes += sign * (size_of(names) + sum(map(len, values)) - sum(map(line_length, values)))
+        if not names.isascii():
+            self.wide_bytes += sign * (sum(map(memory_size, records)) - size_of(names))
 
     def digest(self) -> int:
         """Return a hash of keys, values and revisions, independent of their order."""
@@ -347,8 +375,3 @@ class KeyTable:
         if self._order is None or self._order.is_outdated:
             self._order = KeyOrder(self.records.parts, self.__contains__)
         return self._order
-
-
-def _size_of_rows(records: Mapping[str, Value]) -> int:
-    """Return the size of keys and values."""
-    return total_size(records) + total_size(records.values()) - sum(map(line_length, records.values()))

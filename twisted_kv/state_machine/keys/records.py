@@ -3,11 +3,15 @@
 The numbers are the revision of the last change, that of the creation, and the number of changes since then. They stand
 before the value because a separate object for each key would need several times as much memory.
 
+A record with text beyond ASCII is made in its packed form (state_machine/packed_records). All functions take both.
+
 >>> record = next_record(None, "a", 17)
 >>> record
 '17 17 1\\na'
 >>> next_record(record, b"b", 20)
 b'20 17 2\\nb'
+>>> value_in(next_record(record, "é", 21))
+'é'
 """
 
 from __future__ import annotations
@@ -20,13 +24,14 @@ from twisted_kv.state_machine.rows import Value
 
 FIRST_REVISION: Final = 1
 """The revision of a new shard."""
+_TAB: Final = ord("\t")
 
 
 def next_record(old: Value | None, value: Value, revision: int) -> Value:
     """Return the record after a change; ``old`` is the record before it, None if there is no such key."""
     if old is None:
         return make_record(value, revision, revision, 1)
-    if isinstance(old, str) and isinstance(value, str):  # most puts: only the version is converted
+    if isinstance(old, str) and isinstance(value, str) and value.isascii():  # most puts: only the version is converted
         numbers = old[: old.find("\n")].split(" ")
         return f"{revision} {numbers[1]} {int(numbers[2]) + 1}\n{value}"
     _, created, version = numbers_of(old)
@@ -35,13 +40,19 @@ def next_record(old: Value | None, value: Value, revision: int) -> Value:
 
 def make_record(value: Value, revision: int, created: int, version: int) -> Value:
     """Return a record."""
-    line = f"{revision} {created} {version}\n"
-    return line + value if isinstance(value, str) else line.encode() + value
+    if isinstance(value, bytes):
+        return f"{revision} {created} {version}\n".encode() + value
+    if value.isascii():
+        return f"{revision} {created} {version}\n{value}"
+    return f"{revision}\t{created} {version}\n".encode() + value.encode()
 
 
 def value_in(record: Value) -> Value:
     """Return the value of a record."""
-    return record.partition("\n")[2] if isinstance(record, str) else record.partition(b"\n")[2]
+    if isinstance(record, str):
+        return record.partition("\n")[2]
+    line, _, value = record.partition(b"\n")
+    return value.decode() if _TAB in line else value
 
 
 def line_length(record: Value) -> int:
@@ -59,7 +70,7 @@ def value_size(record: Value) -> int:
 def numbers_of(record: Value) -> tuple[int, int, int]:
     """Return revision, created and version."""
     line = record[: line_length(record)]
-    revision, created, version = line.split(" ") if isinstance(line, str) else line.split(b" ")
+    revision, created, version = line.split(" ") if isinstance(line, str) else line.split()
     return int(revision), int(created), int(version)
 
 

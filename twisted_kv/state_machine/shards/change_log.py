@@ -33,6 +33,11 @@ class ChangeLog:
         self._is_sorted = True
         self._changed: dict[str, Value | None] = {}
 
+    @property
+    def row_count(self) -> int:
+        """The number of different rows that have changed."""
+        return len(self._rows)
+
     def record(self, space: str, name: str) -> None:
         """Record that a row was written or deleted."""
         row = (space, name)

@@ -9,13 +9,30 @@ from typing import Final
 
 from twisted_kv.state_machine.shards.shard import Shard
 
+# The objects and the entries of dicts, besides the contents. tests/state_machine/test_memory_need.py measures them.
 KEY_OVERHEAD_BYTES: Final = 250
-EXPIRY_OVERHEAD_BYTES: Final = 350
-"""Of a key with a time to live or a lease, and of a lease."""
+"""With its places in the orders for scans."""
+EXPIRY_OVERHEAD_BYTES: Final = 220
+"""Of a key with a time to live or a lease."""
+LEASE_OVERHEAD_BYTES: Final = 600
+SESSION_OVERHEAD_BYTES: Final = 700
+RESULT_OVERHEAD_BYTES: Final = 300
+CHANGED_ROW_BYTES: Final = 350
+"""Of a row that has changed while the shard moves."""
 
 
 def memory_need(contents: Shard) -> int:
-    """Return the estimate in bytes, in constant time. The history is left out, because it has a limit of its own."""
-    keys = contents.keys
-    expiring = len(keys.expiries) + len(keys.leases)
-    return keys.bytes + KEY_OVERHEAD_BYTES * len(keys) + EXPIRY_OVERHEAD_BYTES * expiring
+    """Return the estimate in bytes, in constant time.
+
+    The history is left out, because it has a limit of its own. So is what the next checkpoint frees, which
+    ``--log-bytes-max`` limits.
+    """
+    keys, sessions = contents.keys, contents.sessions
+    return (
+        (keys.bytes + keys.wide_bytes + KEY_OVERHEAD_BYTES * len(keys))
+        + (keys.expiries.name_bytes + EXPIRY_OVERHEAD_BYTES * len(keys.expiries))
+        + (keys.leases.name_bytes + LEASE_OVERHEAD_BYTES * len(keys.leases))
+        + (SESSION_OVERHEAD_BYTES * len(sessions))
+        + (sessions.result_memory + RESULT_OVERHEAD_BYTES * sessions.result_count)
+        + (CHANGED_ROW_BYTES * contents.changed_rows)
+    )

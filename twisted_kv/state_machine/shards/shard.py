@@ -24,7 +24,7 @@ from twisted_kv.state_machine.keys.records import value_in
 from twisted_kv.state_machine.keys.transaction_execution import execute_transaction
 from twisted_kv.state_machine.large_dict import with_room
 from twisted_kv.state_machine.operations import OPERATIONS, size_of
-from twisted_kv.state_machine.rows import Batch, Value
+from twisted_kv.state_machine.rows import Batch, Rows, Value
 from twisted_kv.state_machine.sessions import NUMBERS_SKIPPED, Sessions, request_digest
 from twisted_kv.state_machine.shards.change_log import ChangeLog
 from twisted_kv.state_machine.shards.content_hash import HashJob
@@ -99,6 +99,11 @@ class Shard:
     def change_count(self) -> int:
         """The number of row changes in the change log; 0 if there is none."""
         return 0 if self._change_log is None else self._change_log.count
+
+    @property
+    def changed_rows(self) -> int:
+        """The number of different rows in the change log."""
+        return 0 if self._change_log is None else self._change_log.row_count
 
     def track_changes(self) -> None:
         """Record all row changes from now on in a change log."""
@@ -310,14 +315,13 @@ class Shard:
         if self._hash_job is not None:
             self._hash_job.update(key, old, new)
 
-    def take_changes(self) -> dict[str, dict[str, Value | None]]:
+    def take_changes(self) -> dict[str, Rows]:
         """Return the rows that changed since the last call, as space → name → value; None: deleted."""
         spaces = self.keys.take_changes()
         arrived, self._received_sessions = self._received_sessions, {}
         # Rows received from the source first: the changes of the sessions themselves are newer.
-        arrived.update(self.sessions.take_changes())
-        if arrived:
-            spaces[SESSION_SPACE] = arrived
+        if sessions := self.sessions.take_changes(arrived):
+            spaces[SESSION_SPACE] = sessions
         if self._change_log is not None and (logged := self._change_log.take_changes()):
             spaces[CHANGE_LOG_SPACE] = logged
         return spaces

@@ -14,6 +14,7 @@ from typing import Final, NamedTuple
 
 import msgspec
 
+from twisted_kv.state_machine.keys.history import BEGINNING_ROW, HISTORY_SPACE
 from twisted_kv.state_machine.keys.key_table import KEY_SPACE, REVISION_ROW, REVISION_SPACE
 from twisted_kv.state_machine.rows import BEGINNING, NOT_STARTED, Batch, Cursor, Value, merge_names, sort_names
 from twisted_kv.state_machine.shards.shard import SESSION_SPACE, Shard
@@ -103,6 +104,10 @@ class ShardExport:
         return Chunk(self._batches(rows), following, True)
 
     def _batches(self, rows: _RowCollector) -> tuple[Batch, ...]:
+        history = self._contents.keys.history
+        if history.is_kept and not history:
+            # This member has dropped even the last revision. Without that, the destination could not see the gap.
+            rows.put(HISTORY_SPACE, BEGINNING_ROW, history.row_value(BEGINNING_ROW))
         return tuple([Batch(self._shard, self._num, space, named) for space, named in rows.take()])
 
     def _names_after(self, after: tuple[str, str] | None) -> Iterator[tuple[str, str]]:
@@ -126,8 +131,12 @@ class _RowCollector:
         self._bytes_left -= _ROW_BYTES + len(name) + (0 if value is None else len(value))
         if self._bytes_left < 0 and self._spaces:
             return False
-        self._spaces.setdefault(space, {})[name] = value
+        self.put(space, name, value)
         return True
+
+    def put(self, space: str, name: str, value: Value | None) -> None:
+        """Add a row in any case."""
+        self._spaces.setdefault(space, {})[name] = value
 
     def take(self) -> Iterator[tuple[str, dict[str, Value | None]]]:
         """Yield the rows of each space by ascending name."""

@@ -7,14 +7,15 @@ a shard that it had parked, the copy gets a new number, but its rows stay stored
 
 from __future__ import annotations
 
-from collections.abc import Collection, Iterator
+from collections.abc import Callable, Collection, Iterator
 from typing import TYPE_CHECKING, Any, Final
 
 import msgspec
 
 from twisted_kv.state_machine.configuration import shard_of
+from twisted_kv.state_machine.keys.history import History
 from twisted_kv.state_machine.keys.key_order import KeyOrder
-from twisted_kv.state_machine.rows import COPY_BITS, RECOVERY_BITS, Batch, Row, Value
+from twisted_kv.state_machine.rows import COPY_BITS, RECOVERY_BITS, Batch, Place, Row, Rows, Value
 from twisted_kv.state_machine.shards.content_hash import IDLE_TICKS_MAX, REQUESTS_MAX, ContentHash
 from twisted_kv.state_machine.shards.migration import (
     COPY_ROWS,
@@ -43,10 +44,12 @@ class ShardTable:
 
     Attributes:
         serving: shard → the copy that is served; updated by ``set_state``.
+        on_history_growth: becomes ``on_growth`` of each new history.
     """
 
     def __init__(self) -> None:
         self.serving: dict[int, HeldShard] = {}
+        self.on_history_growth: Callable[[History, int], None] | None = None
         self._first_change = 0
         self._by_shard: dict[int, list[HeldShard]] = {}
         self._deleted: list[tuple[int, int]] = []
@@ -85,12 +88,15 @@ class ShardTable:
         """Return the shards that this group numbers. Frozen and received ones have the numbers of another group."""
         return [copy.contents for copy in self if not isinstance(copy.state, Leaving | Pulling)]
 
-    def free_memory(self) -> None:
-        """Free some memory of discarded copies; all at once would block the reactor."""
-        while self._garbage:
+    def free_memory(self) -> bool:
+        """Free some memory of discarded copies; return whether any is left. All at once would block the reactor."""
+        left = KEYS_FREED_AT_ONCE
+        while self._garbage and left > 0:
+            left -= len(self._garbage[-1].contents.keys)
             if self._garbage[-1].free(KEYS_FREED_AT_ONCE):
-                return
+                break
             self._garbage.pop()
+        return bool(self._garbage)
 
     def current(self, shard: int) -> HeldShard | None:
         """Return the copy of a shard that is not LEAVING, or None."""
@@ -146,7 +152,7 @@ class ShardTable:
         return [copy.describe() for copy in self if not isinstance(copy.state, Serving)]
 
     def load_keys(self, batch: Batch) -> None:
-        """Restore stored keys of a copy."""
+        """Restore stored keys of a copy, or rows of one of their tables."""
         self._get_or_add(batch.shard, batch.num).contents.keys.load(batch.space, batch.values)
 
     def load(self, row: Row, value: Value) -> None:
@@ -161,7 +167,7 @@ class ShardTable:
         if type(copy.state) in SERVED_STATES:
             self._serve(copy)
 
-    def take_changes(self, spaces: dict[tuple[int, int, str], dict[str, Value | None]]) -> list[tuple[int, int]]:
+    def take_changes(self, spaces: dict[Place, Rows]) -> list[tuple[int, int]]:
         """Add all changed rows to ``spaces``. Returns (shard, rows_num) of the deleted copies."""
         for copies in self._by_shard.values():
             for copy in copies:
@@ -189,6 +195,7 @@ class ShardTable:
 
     def _add(self, shard: int, rows_num: int) -> HeldShard:
         copy = HeldShard(shard, rows_num)
+        copy.contents.keys.history.on_growth = self.on_history_growth
         copy.number_changes_after(self._first_change)
         self._by_shard.setdefault(shard, []).append(copy)
         return copy
@@ -274,7 +281,7 @@ class HeldShard:
         self.contents.number_changes_after(first)
         self._export = None
 
-    def take_changes(self, spaces: dict[tuple[int, int, str], dict[str, Value | None]]) -> None:
+    def take_changes(self, spaces: dict[Place, Rows]) -> None:
         """Add the rows that changed since the last call."""
         shard, num = self.shard, self.rows_num
         for space, rows in self.contents.take_changes().items():

@@ -1,0 +1,27 @@
+"""Makes the memory of the process follow its data, if it has the allocator of glibc. Others are left as they are."""
+
+from __future__ import annotations
+
+import ctypes
+from typing import Final
+
+_M_ARENA_MAX: Final = -8
+
+
+def use_one_arena() -> None:
+    """Let all threads allocate from the same memory.
+
+    A thread loads the values at the start. Otherwise the values that replace them could not use their memory.
+    """
+    _call("mallopt", _M_ARENA_MAX, 1)
+
+
+def return_free_memory() -> None:
+    """Give the free pages of the heap back to the system. By itself, glibc returns only those at the end."""
+    _call("malloc_trim", ctypes.c_size_t(0))
+
+
+def _call(name: str, *arguments: object) -> None:
+    library = ctypes.CDLL(None)
+    if hasattr(library, "gnu_get_libc_version"):
+        getattr(library, name)(*arguments)
