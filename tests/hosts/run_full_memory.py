@@ -108,12 +108,17 @@ class EtcdClient:
         trust = ssl.create_default_context(cafile=hosts.data(1) / "tls" / "ca.pem")
         self._connection = HTTPSConnection(hosts.address(1), 2379, timeout=SECONDS, context=trust)
         self.close, self._headers = self._connection.close, {}
-        self._headers = {"Authorization": self._ask("auth/authenticate", name="trial", password=password)["token"]}
+        while not self._headers:
+            with suppress(Busy):
+                self._headers["Authorization"] = self._ask("auth/authenticate", name="trial", password=password)[
+                    "token"
+                ]
 
     def _ask(self, path, **request):
         self._connection.request("POST", f"/v3/{path}", json.dumps(request, default=self._text), self._headers)
         answer = json.loads(self._connection.getresponse().read())
-        if answer.get("message") == "etcdserver: request timed out":
+        if answer.get("message") in ("etcdserver: request timed out", "etcdserver: too many requests"):
+            time.sleep(1)
             raise Busy
         assert answer.get("message") in (None, "etcdserver: mvcc: database space exceeded"), answer
         return answer

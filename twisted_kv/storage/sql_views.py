@@ -34,6 +34,7 @@ _COMMANDS: Final = {
     "v": "raiserevisions",
     "t": "commitsteps",
     "F": "found",
+    "z": "setfull",
     "E": "enroll",
     "A": "administer",
     "C": "claim",

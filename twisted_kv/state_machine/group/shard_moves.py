@@ -273,8 +273,8 @@ class ShardMoves:
                 return PullAnswer("wait", last=True)
             batches = tuple([batch for batch in batches if batch.space not in _SPANNING_SPACES])
         runs = tuple(chain.from_iterable([encode_batch(batch, 0) for batch in batches]))
-        sizes = copy.contents.bytes, memory_need(copy.contents)
-        return PullAnswer("rows" if frozen else "ahead", runs, cursor, level, frozen and level, *sizes)
+        answer = PullAnswer("rows" if frozen else "ahead", runs, cursor, level, frozen and level, copy.contents.bytes)
+        return msgspec.structs.replace(answer, need_bytes=memory_need(copy.contents))
 
     def _has_applied(self, num: int) -> bool:
         """Return whether configuration ``num`` is applied. If so, a missing copy with this number was deleted."""
