@@ -10,6 +10,7 @@ from grpc_client import GrpcClient
 
 from twisted_kv.etcd import messages, operations, watch
 from twisted_kv.replica.log import work_queue
+from twisted_kv.state_machine import slices
 from twisted_kv.state_machine.group import client_requests
 from twisted_kv.state_machine.keys import transaction_execution
 
@@ -35,7 +36,7 @@ def turns(server: EtcdTestServer, client: GrpcClient, monkeypatch: pytest.Monkey
 
     monkeypatch.setattr(messages, "PART_BYTES", 2000)
     monkeypatch.setattr(client_requests, "ROWS_CHUNK_BYTES", 100)
-    monkeypatch.setattr(operations, "SORTED_AT_ONCE", 7)
+    monkeypatch.setattr(slices, "SORTED_AT_ONCE", 7)
     monkeypatch.setattr(work_queue, "deferLater", pause)
     for module in (operations, watch):
         monkeypatch.setattr(module, "key_value", key_value)

@@ -103,7 +103,7 @@ class Both:
         self.sequence = self.now = 0
 
     def start(self) -> None:
-        self.shard.keep_history(True)
+        finish(self.shard.keep_history(True))
         self.model.start_history()
 
     def execute(self, part: Any, caller: str = "") -> None:

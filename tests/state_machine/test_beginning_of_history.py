@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from twisted_kv.state_machine.shards.shard import Shard
+from twisted_kv.state_machine.slices import finish
 
 
 def shard_with(*keys: str) -> Shard:
@@ -19,9 +20,9 @@ def changes_from(shard: Shard, revision: int) -> list[tuple[int, str]]:
 
 def test_a_history_begins_with_a_revision_without_changes() -> None:
     shard = shard_with("a")
-    shard.keep_history(True)
+    finish(shard.keep_history(True))
     assert shard.keys.revision == 3
-    shard.keep_history(True)
+    finish(shard.keep_history(True))
     assert shard.keys.revision == 3, "it has begun already"
     assert changes_from(shard, 3) == []
     shard.keys.change("b", "")
@@ -30,7 +31,7 @@ def test_a_history_begins_with_a_revision_without_changes() -> None:
 
 def test_a_new_shard_keeps_its_first_revision() -> None:
     shard = shard_with()
-    shard.keep_history(True)
+    finish(shard.keep_history(True))
     assert shard.keys.revision == 1
     shard.keys.change("a", "")
     assert changes_from(shard, 1) == [(2, "a")]
@@ -39,7 +40,7 @@ def test_a_new_shard_keeps_its_first_revision() -> None:
 def test_the_first_revision_moves_with_the_shard() -> None:
     shard = shard_with("a")
     shard.track_changes()
-    shard.keep_history(True)
+    finish(shard.keep_history(True))
     copy = Shard()
     for _, space, name in shard.changes_after(0):
         copy.keys.install(space, {name: shard.row_value(space, name)})

@@ -15,6 +15,7 @@ from twisted_kv.simulation.checkers.model_keys import ModelKeys
 from twisted_kv.state_machine.commands import AdvanceClock, Done, Read, Refused
 from twisted_kv.state_machine.keys.expiry import EXPIRED_AT_ONCE, ExpiryTable
 from twisted_kv.state_machine.keys.transaction_checks import check_request
+from twisted_kv.state_machine.slices import finish
 from twisted_kv.state_machine.transactions import STEPS_MAX, Step
 
 
@@ -125,13 +126,13 @@ def test_a_time_to_live_that_begins_again_needs_no_more_memory() -> None:
     for now in range(0, 100_000, 100):
         table.set("session", 1_000_000)
         table.set("other", 500)
-        table.advance(now)
+        finish(table.advance(now))
     assert table.next_deadline() == 99_900 + 500
     assert len(table._deadlines) < 5
-    assert table.advance(100_400) == ["other"]
+    assert finish(table.advance(100_400)) == ["other"]
     table.set("other", 0)
     assert table.next_deadline() == 1_099_900
-    assert table.advance(1_099_900) == ["session"]
+    assert finish(table.advance(1_099_900)) == ["session"]
 
 
 def test_a_key_that_is_deleted_before_its_time_needs_no_more_memory() -> None:
@@ -142,22 +143,22 @@ def test_a_key_that_is_deleted_before_its_time_needs_no_more_memory() -> None:
         names = [f"{now}/{number}" for number in range(1000)]
         for name in names:
             table.set(name, 1_000_000)
-        assert table.advance(now) == []
+        assert finish(table.advance(now)) == []
         for name in names:
             table.set(name, 0)
     assert len(table._deadlines) == 1 and getsizeof(table.entries) < 3000
-    assert table.next_deadline() == 60_000 and table.advance(60_000) == ["kept"]
+    assert table.next_deadline() == 60_000 and finish(table.advance(60_000)) == ["kept"]
 
 
 def test_rows_have_the_format_of_earlier_releases() -> None:
     """And those that a checkpoint has taken do not change any more, although they are encoded later."""
     table = ExpiryTable()
     table.set("begun", 500, owner="ann")
-    table.advance(70)
+    finish(table.advance(70))
     table.set("waiting", 900)
     table.set("leased", 0, 12)
     taken = table.take_changes()
-    table.advance(90)
+    finish(table.advance(90))
     table.set("leased", 0)
     assert dict(taken) == {
         "": '{"now":0,"group":70}',
@@ -177,7 +178,7 @@ def test_a_restarted_replica_numbers_the_changes_alike() -> None:
     for table, order in zip((running, restarted), orders, strict=True):
         table.set_listener(order.append)
         for time in (500, 2000):
-            for key in table.advance(time):
+            for key in finish(table.advance(time)):
                 table.set(key, 0)
     assert orders[0] == orders[1] and len(orders[0]) > 6
 

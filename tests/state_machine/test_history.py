@@ -22,6 +22,7 @@ from twisted_kv.state_machine.commands import (
 from twisted_kv.state_machine.keys import history
 from twisted_kv.state_machine.keys.history import ChangedKey, History, row_name
 from twisted_kv.state_machine.keys.records import make_record
+from twisted_kv.state_machine.slices import finish
 from twisted_kv.state_machine.transactions import TRANSACTIONS, Step, Transaction
 from twisted_kv.state_machine.users import User, Users
 
@@ -48,12 +49,12 @@ def test_the_oldest_changes_are_dropped(monkeypatch: pytest.MonkeyPatch) -> None
     table.start(5)
     for revision in range(6, 30):
         table.add(revision, change(revision))
-        table.reduce_to(0)
+        finish(table.reduce_to(0))
         stored.load(table.take_changes())
     assert revisions(table) == revisions(stored) == [26, 27, 28, 29]
     assert (table.beginning, table.digest()) == (25, stored.digest())
     table.add(30, (ChangedKey("k", "x" * 2000, 0, None, 0),))
-    assert table.drop_up_to(30, 100) == 4 and revisions(table) == [30]
+    assert finish(table.drop_up_to(30, 100)) == 4 and revisions(table) == [30]
 
 
 def test_members_that_keep_different_amounts_have_the_same_digest(
@@ -69,7 +70,7 @@ def test_members_that_keep_different_amounts_have_the_same_digest(
         changed = (ChangedKey("k", "x" * random.choice([1, 1, 1, 300, 300, 2500, 2900]), 0, None, 0),)
         for table, limit in ((least, 0), (most, random.randint(0, 50_000))):
             table.add(revision, changed)
-            table.reduce_to(limit)
+            finish(table.reduce_to(limit))
             assert table.extra_bytes <= limit
         rows |= most.take_changes()
         restarted = History()
@@ -84,10 +85,10 @@ def test_keys_are_kept_longer_than_values(monkeypatch: pytest.MonkeyPatch) -> No
     table.start(0)
     for revision in range(1, 11):
         table.add(revision, (ChangedKey(f"k{revision}", "x" * 10_000, 0, None, 0),))
-    table.reduce_to(25_000)
+    finish(table.reduce_to(25_000))
     assert revisions(table) == [8, 9, 10] and [*table.dropped_keys(6)] == ["k6", "k7"]
-    assert table.keys_after(0) == [f"k{revision}" for revision in range(1, 11)]
-    assert table.drop_up_to(5, 3) == 3 and table.dropped_keys(3) is None and len([*table.dropped_keys(4)]) == 4
+    assert [*table.keys_after(0)] == [f"k{revision}" for revision in range(1, 11)]
+    assert finish(table.drop_up_to(5, 3)) == 3 and table.dropped_keys(3) is None and len([*table.dropped_keys(4)]) == 4
 
 
 def test_revisions_without_changes_are_dropped_too(monkeypatch: pytest.MonkeyPatch) -> None:
@@ -97,9 +98,9 @@ def test_revisions_without_changes_are_dropped_too(monkeypatch: pytest.MonkeyPat
     table.start(5)
     for revision in range(6, 100):
         table.add(revision, ())
-    table.reduce_to(0)
+    finish(table.reduce_to(0))
     assert len(table) < 10
-    table.stop()
+    finish(table.stop())
     assert table.bytes == 0
 
 
@@ -112,7 +113,7 @@ def test_its_size_is_known_after_a_restart() -> None:
     assert stored.bytes == table.bytes > 10_000
     stored.load({row_name(15): None, row_name(14): stored.row_value(row_name(14))})
     assert len(revisions(stored)) == 9 and stored.bytes == 0.9 * table.bytes
-    table.stop()
+    finish(table.stop())
     assert table.bytes == 0
 
 
@@ -125,7 +126,7 @@ def test_changes_that_the_source_drops_while_the_shard_moves_leave_no_gap(monkey
     move(source, target, names[:4])
     monkeypatch.setattr(history, "HISTORY_BYTES_MAX", 1100)
     source.add(9, change(9))
-    source.reduce_to(0)
+    finish(source.reduce_to(0))
     move(source, target, [*names[4:], history.row_name(9)])
     assert revisions(source) == revisions(target) == [7, 8, 9]
 
@@ -137,7 +138,7 @@ def test_a_source_that_starts_again_while_the_shard_moves() -> None:
     for revision in range(1, 4):
         source.add(revision, change(revision))
     move(source, target, source.names())
-    source.stop()
+    finish(source.stop())
     source.start(8)
     move(source, target, [history.BEGINNING_ROW])
     assert (target.beginning, target.digest()) == (8, source.digest())
@@ -222,7 +223,7 @@ def test_a_history_whose_last_revision_was_dropped_continues_after_a_restart_and
         carry_out(groups, destination, destination.machine.tasks()[0], configurations)
     kept = source.machine.shards_with_history()[0]
     kept.limit_common_part(0)
-    kept.reduce_to(0)
+    finish(kept.reduce_to(0))
     source.checkpoint()
     source.restart()
     settle(groups, configurations)

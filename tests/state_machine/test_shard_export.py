@@ -26,6 +26,11 @@ pytestmark = pytest.mark.usefixtures("stored_in_parts")
 LIMIT = 1000
 
 
+def keys_after(history, revision):
+    keys = history.keys_after(revision)
+    return None if keys is None else [*keys]
+
+
 def rows_of(batches):
     return [row for batch in batches for row in batch.rows()]
 
@@ -231,21 +236,22 @@ def moved_by_commands(source: Shard) -> Shard:
 def test_the_largest_changes_are_kept_in_memory_only() -> None:
     """Their row would be too large for a command, and even for a restart, which would stop the whole group."""
     source = Shard()
-    source.keep_history(True)
+    finish(source.keep_history(True))
     session = source.sessions.open(b"n" * 16)
     for sequence, key in enumerate("ab", 1):
         assert finish(source.execute(Operation("p", key, key * 9 * MIB, session, sequence, 1), 9 * MIB)) == Done()
     known = source.keys.revision
-    assert source.keys.history.keys_after(known - 1) == ["b"]
+    assert keys_after(source.keys.history, known - 1) == ["b"]
     deletion = TRANSACTIONS.encode(Transaction((), (Step("d", "a"), Step("d", "b"))))
     assert isinstance(finish(source.execute(Operation("t", "a", deletion, session, 3, 1), LIMIT)), Done)
     for shard in (source, moved_by_commands(source)):
         history, deleted = shard.keys.history, shard.keys.revision
         assert (
-            history.keys_after(known) == (["a", "b"] if shard is source else None) and history.keys_after(deleted) == []
+            keys_after(history, known) == (["a", "b"] if shard is source else None)
+            and keys_after(history, deleted) == []
         )
         finish(shard.execute(Operation("p", "c", "", session, 4, 1), LIMIT))
-        assert history.keys_after(deleted) == ["c"]
+        assert keys_after(history, deleted) == ["c"]
 
 
 def test_every_stored_result_fits_into_a_command() -> None:

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from functools import partial
-from heapq import merge
 from itertools import islice
 from typing import Any, Final, Literal, NamedTuple
 
@@ -22,8 +21,7 @@ from twisted_kv.etcd.errors import (
 from twisted_kv.etcd.messages import Fields, key_value, many, message, to_octets
 from twisted_kv.etcd.space import Space
 from twisted_kv.state_machine.commands import KeyRange
-from twisted_kv.state_machine.rows import SORTED_AT_ONCE
-from twisted_kv.state_machine.slices import KEY_WORK, Work, done
+from twisted_kv.state_machine.slices import KEY_WORK, Work, done, in_order
 from twisted_kv.state_machine.transactions import (
     LEVEL_0_STEPS_MAX,
     READ_STEP,
@@ -215,7 +213,7 @@ class RangeRequest:
         more = 0 < self._limit < len(entries)
         ordered: Iterable[Entry] = entries
         if self._target != "KEY":
-            ordered = yield from _sorted(entries, _SORT_TARGETS[self._target], self._order == "DESCEND")
+            ordered = yield from in_order(entries, _SORT_TARGETS[self._target], self._order == "DESCEND")
         chosen = []
         for entry in islice(ordered, self._limit if more else None):
             chosen.append(entry)
@@ -338,15 +336,6 @@ def _contains(bounds: KeyRange, key: str) -> bool:
 def _is_within(number: int, least: int, most: int) -> bool:
     """Return whether a number is within its limits, of which 0 is none."""
     return (not least or number >= least) and (not most or number <= most)
-
-
-def _sorted(entries: list[Entry], key: Callable[[Entry], Any], reverse: bool) -> Work[Iterable[Entry]]:
-    """Return what ``sorted`` does."""
-    runs = []
-    for start in range(0, len(entries), SORTED_AT_ONCE):
-        runs.append(sorted(entries[start : start + SORTED_AT_ONCE], key=key, reverse=reverse))
-        yield len(runs[-1]) * KEY_WORK
-    return merge(*runs, key=key, reverse=reverse)
 
 
 def _entry(stored: Any) -> Entry:

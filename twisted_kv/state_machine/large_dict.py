@@ -1,6 +1,6 @@
-"""A dict for the changes of one entry, of which there can be millions.
+"""Containers with millions of keys, which one entry can fill or give up.
 
-A dict that grows looks at all its keys at once, and so does one that is freed. This one does both in parts.
+A dict that grows looks at all its keys at once, and so does one that is freed. Here both happen in parts.
 """
 
 from __future__ import annotations
@@ -10,24 +10,32 @@ from collections.abc import Iterable, Iterator, MutableMapping, Sized
 from itertools import chain
 from typing import Any, Final, TypeVar
 
-K = TypeVar("K")
 V = TypeVar("V")
 
-LARGE_KEYS = 20_000
+LARGE_KEYS = 40_000
 """From this size on, a dict takes more than some milliseconds to grow. No constant: in some simulated runs it is
 small."""
-FREED_AT_ONCE: Final = 100_000
-_PARTS: Final = 251
-"""A prime, since a dict uses the lowest bits of a hash itself."""
-_RUN_KEYS: Final = 2000
+FREED_AT_ONCE: Final = 30_000
+FREED_SHARE: Final = 100
+"""At least this share of the discarded containers is freed at once, so that they cannot pile up."""
 
 _discarded: deque[Sized] = deque()
 
 
-def with_room(mapping: MutableMapping[K, V], more: int) -> MutableMapping[K, V]:
+def with_room(mapping: MutableMapping[str, V], more: int) -> MutableMapping[str, V]:
     """Return a mapping to use in place of another one, to which so many keys can be added without a long pause."""
-    is_enough = more < _RUN_KEYS < LARGE_KEYS or type(mapping) is not dict or len(mapping) + more < LARGE_KEYS
-    return mapping if is_enough else LargeDict(mapping)
+    return LargeDict(mapping) if type(mapping) is dict and len(mapping) + more > LARGE_KEYS else mapping
+
+
+def store_hashes(table: dict[Any, Any]) -> None:
+    """To be called after each addition to a dict of texts that cannot be a LargeDict, since keys are deleted from it.
+
+    Once a dict has had a key that is no text, CPython stores the hashes in it. It then grows and shrinks several times
+    as fast, since it need not fetch each key.
+    """
+    if len(table) == LARGE_KEYS:
+        table[None] = None
+        del table[None]
 
 
 def discard(parts: Iterable[Sized]) -> None:
@@ -37,49 +45,65 @@ def discard(parts: Iterable[Sized]) -> None:
 
 def free_some() -> None:
     """Free some of what was discarded in this process."""
-    left = FREED_AT_ONCE
-    while _discarded and left > 0:
+    left, remaining_max = FREED_AT_ONCE, len(_discarded) - len(_discarded) // FREED_SHARE
+    while _discarded and (left > 0 or len(_discarded) > remaining_max):
         left -= len(_discarded.popleft())
 
 
-class LargeDict(MutableMapping[K, V]):
+class LargeDict(MutableMapping[str, V]):
     """A mapping in the order of insertion, as a dict is. No key can be deleted.
+
+    It is a sequence of dicts. Keys mostly come in ascending order, so the bounds of each dict show where a key is.
 
     Args:
         first: its first keys. They are not copied, and the caller must not use them any more.
     """
 
-    def __init__(self, first: MutableMapping[K, V]) -> None:
+    def __init__(self, first: dict[str, V]) -> None:
         self._first = first
-        self._parts: list[dict[K, V]] = [{} for _ in range(_PARTS)]
-        # The order of the keys in the parts. The garbage collector stops visiting a tuple of names.
-        self._runs: list[tuple[K, ...]] = []
-        self._last_run: list[K] = []
+        self._middle: list[tuple[str, str, dict[str, V]]] = []
+        self._highest = ""
+        self._last: dict[str, V] = {}
 
     def __del__(self) -> None:
-        discard([self._first, *self._parts, *self._runs])
+        discard(self._parts())
 
     def __len__(self) -> int:
-        return len(self._first) + _RUN_KEYS * len(self._runs) + len(self._last_run)
+        return sum(map(len, self._parts()))
 
-    def __iter__(self) -> Iterator[K]:
-        return chain(self._first, *self._runs, self._last_run)
+    def __iter__(self) -> Iterator[str]:
+        return chain(*self._parts())
 
     def __contains__(self, key: Any) -> bool:
-        return key in self._parts[hash(key) % _PARTS] or key in self._first
+        return key in self._part_of(key)
 
-    def __getitem__(self, key: K) -> V:
-        part = self._parts[hash(key) % _PARTS]
-        return part[key] if key in part else self._first[key]
+    def __getitem__(self, key: str) -> V:
+        return self._part_of(key)[key]
 
-    def __setitem__(self, key: K, value: V) -> None:
-        part = self._first if key in self._first else self._parts[hash(key) % _PARTS]
-        if key not in part:
-            self._last_run.append(key)
-            if len(self._last_run) == _RUN_KEYS:
-                self._runs.append(tuple(self._last_run))
-                self._last_run = []
-        part[key] = value
+    def __setitem__(self, key: str, value: V) -> None:
+        self._part_of(key)[key] = value
+        if len(self._last) >= LARGE_KEYS:
+            self._middle.append((min(self._last), max(self._last), self._last))
+            self._highest, self._last = max(self._highest, self._middle[-1][1]), {}
 
-    def __delitem__(self, key: K) -> None:
+    def __delitem__(self, key: str) -> None:
         raise NotImplementedError
+
+    def get(self, key: str, default: Any = None) -> Any:
+        return self._part_of(key).get(key, default)
+
+    def items(self) -> Any:
+        return chain(*[part.items() for part in self._parts()])
+
+    def _parts(self) -> list[dict[str, V]]:
+        return [self._first, *[part for _, _, part in self._middle], self._last]
+
+    def _part_of(self, key: str) -> dict[str, V]:
+        """Return the dict that has a key, or will have it."""
+        if key in self._first:
+            return self._first
+        if key <= self._highest:
+            for lowest, highest, part in self._middle:
+                if lowest <= key <= highest and key in part:
+                    return part
+        return self._last

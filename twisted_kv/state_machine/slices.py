@@ -16,10 +16,11 @@ measured, and have no influence on the result.
 
 from __future__ import annotations
 
-from collections.abc import Collection, Generator, Iterable
+from collections.abc import Callable, Generator, Iterable, Iterator
 from heapq import merge
-from itertools import islice
-from typing import Final, TypeVar
+from itertools import chain, islice
+from operator import is_
+from typing import Any, Final, TypeVar
 
 from twisted_kv.constants import KIB, MIB
 from twisted_kv.state_machine.rows import SORTED_AT_ONCE
@@ -52,11 +53,15 @@ def done(result: T) -> Work[T]:
     return result
 
 
-def ascending(names: Collection[str]) -> Work[Iterable[str]]:
-    """Return names in ascending order. They must not change meanwhile."""
-    unsorted, runs = iter(names), []
+def in_order(
+    items: Iterable[Any], key: Callable[[Any], Any] | None = None, reverse: bool = False
+) -> Work[Iterator[Any]]:
+    """Return what ``sorted`` does. The items must not change meanwhile."""
+    unsorted, runs = iter(items), []
     # The garbage collector does not visit the names in a tuple each time, as it does in a list.
-    while run := tuple(sorted(islice(unsorted, SORTED_AT_ONCE))):
+    while run := tuple(sorted(islice(unsorted, SORTED_AT_ONCE), key=key, reverse=reverse)):
         runs.append(run)
         yield len(run) * KEY_WORK // 2
-    return runs[0] if len(runs) == 1 else merge(*runs)
+    ends = [item for run in runs for item in (run[0], run[-1])]
+    was_sorted = all(map(is_, ends, sorted(ends, key=key, reverse=reverse)))
+    return chain(*runs) if was_sorted else iter(merge(*runs, key=key, reverse=reverse))

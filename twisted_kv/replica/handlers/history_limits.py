@@ -16,14 +16,14 @@ from twisted.internet.interfaces import IDelayedCall, IReactorTime
 
 from twisted_kv.constants import HISTORY_BYTES_DEFAULT, HISTORY_SECONDS_DEFAULT, MIB
 from twisted_kv.state_machine.keys.history import History
-from twisted_kv.state_machine.slices import STEP_WORK, Work, finish
+from twisted_kv.state_machine.slices import Work
 
 CHECK_SECONDS: Final = 0.5
 CHECK_BYTES: Final = MIB
 COMMON_BYTES_MAX: Final = 8 * MIB
 """The common parts of all histories together."""
 AGED_PER_CHECK: Final = 20_000
-"""After a restart all revisions become too old at the same time. To drop them at once would block the reactor."""
+"""After a restart all revisions become too old at the same time. To drop them in one job would delay writes."""
 
 
 class HistoryLimits(NamedTuple):
@@ -68,15 +68,16 @@ class HistoryTrimmer:
         # The size of the largest revision since the last check, and between the last two.
         self._largest = self._largest_before = 0
 
-    def on_growth(self, history: History, size: int) -> None:
-        """To be called with the size of each new revision."""
+    def on_growth(self, history: History, size: int) -> Work[None] | None:
+        """To be called with the size of each new revision. Returns the work that makes room for it, if any."""
         history.grown_at = self._recorded_bytes = self._recorded_bytes + size
         self._largest = max(self._largest, size)
         if self._recorded_bytes >= self._checked_bytes + CHECK_BYTES:
             self._checked_bytes = self._recorded_bytes
             # One revision of any size stays for a moment, so that its readers can begin.
             room = max(self._limits.bytes_max, COMMON_BYTES_MAX) + max(self._largest, self._largest_before)
-            finish(_reduce(self._histories(), room, {}))
+            return _reduce(self._histories(), room, {})
+        return None
 
     def check_soon(self) -> None:
         """To be called when the state has changed."""
@@ -99,8 +100,7 @@ class HistoryTrimmer:
         self._largest, self._largest_before = 0, self._largest
         left = AGED_PER_CHECK
         for shard, history in histories.items():
-            left -= history.drop_up_to(self._too_old.get(shard, 0), left)
-            yield STEP_WORK
+            left -= yield from history.drop_up_to(self._too_old.get(shard, 0), left)
         yield from _reduce(histories, self._limits.bytes_max, {shard: checked.get(shard, 0) for shard in histories})
         for history in histories.values():
             if history.forget_idle_ranges() or history.extra_bytes:
@@ -123,9 +123,8 @@ def _reduce(histories: Mapping[int, History], extra_bytes: int, last: Mapping[in
         if excess <= 0:
             return
         before = history.extra_bytes
-        history.reduce_to(max(share, before - excess), last.get(shard, history.last))
+        yield from history.reduce_to(max(share, before - excess), last.get(shard, history.last))
         excess -= before - history.extra_bytes
-        yield STEP_WORK
 
 
 def _share(sizes: Collection[int], total: int) -> int:

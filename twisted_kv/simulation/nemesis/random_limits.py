@@ -122,6 +122,7 @@ class Knobs(msgspec.Struct, frozen=True):
                 stack.enter_context(patch.object(key_table, "SPLIT_KEYS", self.merged_rows))
                 stack.enter_context(patch.object(space_reclaimer, "DELETED_BYTES_MIN", 500 * self.merged_rows))
                 stack.enter_context(patch.object(large_dict, "LARGE_KEYS", self.merged_rows))
+                stack.enter_context(patch.object(history, "PART_CHANGES", self.merged_rows))
             yield
 
 

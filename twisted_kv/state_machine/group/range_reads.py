@@ -18,6 +18,7 @@ from twisted_kv.state_machine.keys.key_table import KeyTable
 from twisted_kv.state_machine.keys.records import entry_of, line_length, value_in
 from twisted_kv.state_machine.packed_records import unpack
 from twisted_kv.state_machine.shards.shard_table import ShardTable
+from twisted_kv.state_machine.slices import KEY_WORK, STEP_WORK, Work, finish
 
 PAGE_KEYS_MAX: Final = 10_000
 ENTRY_BYTES: Final = 128
@@ -51,16 +52,24 @@ def read_range(
 
 
 def read_at(query: ReadAt, keys: KeyTable) -> PageAt:
+    """Return the first keys of a range at a revision."""
+    return finish(_read_at(query, keys))
+
+
+def _read_at(query: ReadAt, keys: KeyTable) -> Work[PageAt]:
     """Return the first keys of a range at a revision. No other values are copied than those of the page."""
     start, end, revision = query.start, query.end, query.revision or keys.revision
     oldest = keys.history.beginning if keys.history.is_kept else keys.revision
-    past = keys.history.past_range(revision, start, end) if revision < keys.revision else None
+    past = None
+    if revision < keys.revision:
+        past = yield from keys.history.past_range(revision, start, end)
     if past is None and revision != keys.revision:
         return PageAt((), 0, oldest, keys.revision, keys.bytes)
     names: Iterable[str]
     if end == f"{start}\0":
         count, names = (1, [start]) if start in keys else (0, [])
     else:
+        yield from keys.order.sort()
         count, names = keys.order.count(start, end), keys.order.range(start, end, query.reverse)
     if past is not None:
         count, names = past.count(count, start, end), past.keys(names, start, end, query.reverse)
@@ -73,10 +82,14 @@ def read_at(query: ReadAt, keys: KeyTable) -> PageAt:
         record, lease = (
             (keys.records[name], keys.expiries.lease_of(name)) if change is None else (change.old, change.old_lease)
         )
+        if record is None:  # the key was created later
+            yield 2 * KEY_WORK
+            continue
         if query.lacks_values:
             record = record[: line_length(record)]
         entries.append(entry_of(name, record, None, lease))
         left -= ENTRY_BYTES + len(name) + len(record)
+        yield STEP_WORK + len(record)
     return PageAt(tuple(entries), count, min(oldest, revision), keys.revision, keys.bytes)
 
 

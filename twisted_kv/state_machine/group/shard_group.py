@@ -98,6 +98,7 @@ class GroupMachine:
             Write: self._client_requests.write,
             Install: self._moves.install,
             AdvanceClock: self._advance_clock,
+            KeepHistory: self._keep_history,
             CommitSteps: self.spanning.take_steps,
             Read: self._client_requests.read,
             ReadSteps: self._client_requests.read_steps,
@@ -112,7 +113,6 @@ class GroupMachine:
             AdoptUsers: self._adopt_users,
             AdoptControllers: self._adopt_controllers,
             CloseSessions: self._client_requests.close,
-            KeepHistory: self._keep_history,
             RaiseRevisions: self._raise_revisions,
             SetMembers: self._set_members,
             RaiseLevel: self._raise_level,
@@ -345,7 +345,7 @@ class GroupMachine:
         serving = self._shard_table.serving
         return tuple([serving[shard].contents.keys.revision if shard in serving else NO_REVISION for shard in shards])
 
-    def changed_keys(self, shard: int, revision: int) -> list[str] | None:
+    def changed_keys(self, shard: int, revision: int) -> Iterable[str] | None:
         """Return the keys of a shard that changed after a revision; None: not all are recorded, or not served here."""
         copy = self._shard_table.serving.get(shard)
         return None if copy is None else copy.contents.keys.history.keys_after(revision)
@@ -355,7 +355,7 @@ class GroupMachine:
         histories = [(shard, copy.contents.keys.history) for shard, copy in self._shard_table.serving.items()]
         return {shard: history for shard, history in histories if history.is_kept}
 
-    def observe_histories(self, on_growth: Callable[[History, int], None]) -> None:
+    def observe_histories(self, on_growth: Callable[[History, int], Work[None] | None]) -> None:
         """Call a function with each history that records a revision, and its size; in the middle of a command."""
         self._shard_table.on_history_growth = on_growth
         for copy in self._shard_table:
@@ -406,11 +406,11 @@ class GroupMachine:
             yield from copy.contents.advance_clock(command.now)
         return APPLIED
 
-    def _keep_history(self, command: KeepHistory) -> Done:
+    def _keep_history(self, command: KeepHistory) -> Work[Done]:
         for shard in command.shards:
             copy = self._shard_table.serving.get(shard)
             if copy is not None:
-                copy.contents.keep_history(command.is_kept)
+                yield from copy.contents.keep_history(command.is_kept)
         return APPLIED
 
     def _raise_revisions(self, command: RaiseRevisions) -> Done:

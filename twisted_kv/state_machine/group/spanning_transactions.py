@@ -349,9 +349,7 @@ class SpanningTransactions:
             shard = shard_of(key, count)
             if shard not in changed:
                 changed[shard], ends[shard] = {}, {}
-            if type(changed[shard]) is dict:
-                more = len(changed[shard])
-                changed[shard], ends[shard] = with_room(changed[shard], more), with_room(ends[shard], more)
+            changed[shard], ends[shard] = with_room(changed[shard], 1), with_room(ends[shard], 1)
             changed[shard][key] = record
             if key in effect.ends:
                 ends[shard][key] = effect.ends[key]

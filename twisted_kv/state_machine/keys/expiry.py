@@ -11,15 +11,17 @@ of its own (state_machine/keys/leases).
 from __future__ import annotations
 
 import zlib
-from collections.abc import Callable, Collection, Iterator, Mapping
+from collections.abc import Callable, Collection, Iterator, Mapping, MutableMapping
 from functools import lru_cache
 from typing import Any, Final
 
 import msgspec
 from sortedcontainers import SortedList
 
+from twisted_kv.state_machine.large_dict import discard, store_hashes, with_room
 from twisted_kv.state_machine.object_sizes import memory_size, shrink
 from twisted_kv.state_machine.rows import EncodedRows, Rows, Value
+from twisted_kv.state_machine.slices import KEY_WORK, STEP_WORK, Work, in_order
 
 EXPIRY_SPACE: Final = "expiry"
 CLOCK_ROW: Final = ""
@@ -89,7 +91,7 @@ class ExpiryTable:
         self._waiting: dict[str, None] = {}
         self._keys_of_lease: dict[int, dict[str, None]] = {}
         self._deadlines: Any = SortedList()
-        self._changed: dict[str, Expiry | ShardClock | None] = {}
+        self._changed: MutableMapping[str, Expiry | ShardClock | None] = {}
         self._listener: Callable[[str], None] | None = None
 
     def __len__(self) -> int:
@@ -150,7 +152,7 @@ class ExpiryTable:
         group: int,
         count_keys: Callable[[str], int] = lambda _: 1,
         is_locked: Callable[[str], bool] = lambda _: False,
-    ) -> list[str]:
+    ) -> Work[list[str]]:
         """Advance to a time of the group's clock; return what is due, which the caller deletes.
 
         Args:
@@ -169,12 +171,15 @@ class ExpiryTable:
             if not is_locked(name):
                 due.append(name)
                 keys += count_keys(name)
+            yield 2 * KEY_WORK
         # In an order that does not depend on restarts, since changes are numbered while the shard moves.
-        for name in sorted(self._waiting):
+        names = yield from in_order(self._waiting)
+        for name in names:
             waiting = self.entries[name]
             self.entries[name] = begun = msgspec.structs.replace(waiting, deadline=_shared(now + waiting.ttl_ms))
             self._deadlines.add(begun)
             self._mark(name)
+            yield STEP_WORK
         self._waiting = {}
         return due
 
@@ -189,11 +194,13 @@ class ExpiryTable:
 
     def _add(self, deadline: int | None, name: str, ttl_ms: int, lease: int, owner: str) -> None:
         self.entries[name] = expiry = Expiry(_shared(deadline), name, _shared(ttl_ms), _shared(lease), owner)
+        store_hashes(self.entries)
         self.name_bytes += memory_size(name) + len(owner)
         if lease:
             self._keys_of_lease.setdefault(expiry.lease, {})[name] = None
         elif deadline is None:
             self._waiting[name] = None
+            store_hashes(self._waiting)
         else:
             self._deadlines.add(expiry)
 
@@ -222,6 +229,7 @@ class ExpiryTable:
         self._mark(CLOCK_ROW)
 
     def _mark(self, name: str) -> None:
+        self._changed = with_room(self._changed, 1)
         self._changed[name] = self._row(name)
         if self._listener is not None:
             self._listener(name)
@@ -251,6 +259,7 @@ class ExpiryTable:
     def install(self, rows: Mapping[str, Value | None]) -> None:
         """Store rows of another group; a value of None deletes the row. The next checkpoint writes them."""
         self.load(rows)
+        self._changed = with_room(self._changed, len(rows))
         self._changed.update({name: self._row(name) for name in rows})
 
     def load(self, rows: Mapping[str, Value | None]) -> None:
@@ -273,6 +282,7 @@ class ExpiryTable:
 
     def free(self, keys_max: int) -> bool:
         """Delete at most ``keys_max`` keys of a discarded table; return whether any are left."""
+        discard([*self._deadlines._lists, *self._keys_of_lease.values()])
         self._deadlines, self._keys_of_lease, self._changed = SortedList(), {}, {}
         for _ in range(min(keys_max, len(self.entries))):
             self.entries.popitem()

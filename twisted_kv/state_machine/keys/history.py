@@ -18,20 +18,25 @@ page costs about what it returns.
 from __future__ import annotations
 
 import zlib
-from collections.abc import Callable, Iterable, Iterator, Mapping
+from bisect import bisect_right
+from collections.abc import Callable, Iterable, Iterator, Mapping, MutableMapping
 from heapq import merge
+from itertools import chain, islice
+from operator import attrgetter
 from sys import maxsize
 from typing import Any, Final
 
 import msgspec
-from sortedcontainers import SortedSet
+from sortedcontainers import SortedList
 
 from twisted_kv.codec import Codec
 from twisted_kv.constants import MIB, VALUE_BYTES_CEILING
+from twisted_kv.state_machine.large_dict import discard, with_room
 from twisted_kv.state_machine.object_sizes import memory_size, shrink
 from twisted_kv.state_machine.operations import size_of
 from twisted_kv.state_machine.packed_records import pack, unpack
 from twisted_kv.state_machine.rows import EncodedRows, Rows, Value
+from twisted_kv.state_machine.slices import KEY_WORK, STEP_WORK, Work, finish, in_order
 
 HISTORY_SPACE: Final = "history"
 BEGINNING_ROW: Final = ""
@@ -41,6 +46,8 @@ HISTORY_BYTES_MAX: Final = 4 * MIB
 ROW_BYTES_MAX: Final = VALUE_BYTES_CEILING
 """A moving shard contains each row in one command, and a restart reads it at once. A larger revision is kept
 in memory only, and the stored history begins after it."""
+PART_CHANGES = 2000
+"""A revision with more changes is stored in parts. No constant: in some simulated runs it is small."""
 PAST_RANGES_MAX: Final = 8
 IDLE_CHECKS_MAX: Final = 10
 _ROW_OVERHEAD_BYTES: Final = 200
@@ -67,6 +74,50 @@ class ChangedKey(msgspec.Struct, frozen=True, array_like=True, gc=False):
 
 
 _ROWS: Final[Codec[tuple[ChangedKey, ...]]] = Codec(tuple[ChangedKey, ...])
+_KEY: Final = attrgetter("key")
+
+
+class _Parts:
+    """The changes of a large revision, or their keys. They are measured while they are added, and freed in parts.
+
+    Attributes:
+        size: as of ``_size`` or ``_size_of_keys``.
+    """
+
+    def __init__(self) -> None:
+        self.parts: list[tuple[Any, ...]] = []
+        self.size = 0
+
+    def __iter__(self) -> Iterator[Any]:
+        return chain.from_iterable(self.parts)
+
+    def __del__(self) -> None:
+        discard(self.parts)
+
+
+class _LargeRevision(_Parts):
+    """The changes of a large revision.
+
+    Attributes:
+        keys: what stays when its values are dropped.
+        row_bytes: the size of its row, as far as it is within the limit.
+    """
+
+    def __init__(self) -> None:
+        super().__init__()
+        self.keys = _Parts()
+        self.row_bytes = 0
+
+    def add(self, part: tuple[ChangedKey, ...]) -> None:
+        self.parts.append(part)
+        self.size += _size(part)
+        self.keys.parts.append(tuple(map(_KEY, part)))
+        self.keys.size += _size_of_keys(self.keys.parts[-1])
+        if self.row_bytes <= ROW_BYTES_MAX:
+            self.row_bytes += _row_bytes(part)
+
+
+_Revision = tuple[ChangedKey, ...] | _LargeRevision
 
 
 class History:
@@ -74,22 +125,22 @@ class History:
 
     Attributes:
         is_kept: whether changes are recorded.
-        on_growth: called with the history and the size of each new revision. It may drop revisions.
+        on_growth: called with the history and the size of each new revision. It may return work that drops others.
         grown_at: for that function to note when it was last called.
     """
 
     def __init__(self) -> None:
-        self.on_growth: Callable[[History, int], None] | None = None
+        self.on_growth: Callable[[History, int], Work[None] | None] | None = None
         self.grown_at = 0
-        self._changed: dict[str, None] = {}
+        self._changed: MutableMapping[str, str | _Revision | None] = {}
         self._is_loaded = False
         self._listener: Callable[[str], None] | None = None
         self._clear()
 
     def _clear(self) -> None:
         self.is_kept = False
-        self._changes: dict[int, tuple[ChangedKey, ...]] = {}
-        self._keys: dict[int, tuple[str, ...]] = {}
+        self._changes: dict[int, _Revision] = {}
+        self._keys: dict[int, tuple[str, ...] | _Parts] = {}
         # The revisions after which the changes, their rows and the common part begin.
         self._beginning = self._stored_after = self._common_after = 0
         self._bytes = self._common_bytes = self._keys_bytes = 0
@@ -128,20 +179,44 @@ class History:
         self._beginning = self._stored_after = self._common_after = revision
         self._mark(BEGINNING_ROW)
 
-    def stop(self) -> None:
+    def stop(self) -> Work[None]:
         """Forget all changes, and record no more."""
-        self._changed.update({row_name(revision): None for revision in self._changes})
+        while self._changes:
+            revision, changes = self._changes.popitem()
+            self._note(row_name(revision))
+            yield STEP_WORK + (_size(changes) if type(changes) is tuple else 0)
+        while self._keys:
+            self._keys.popitem()
+            yield KEY_WORK
         self._clear()
         self._mark(BEGINNING_ROW)
 
     def add(self, revision: int, changed: tuple[ChangedKey, ...]) -> None:
-        """Record the changes with the next revision."""
+        """Record the change of one key, or of none, with the next revision."""
+        if (dropping := self._add(revision, changed)) is not None:
+            finish(dropping)
+
+    def add_all(self, revision: int, changed: list[ChangedKey]) -> Work[None]:
+        """Record any number of changes, in any order, with the next revision."""
+        changes: _Revision
+        if len(changed) <= PART_CHANGES:
+            changes = tuple(sorted(changed, key=_KEY))
+        else:
+            changes = _LargeRevision()
+            ascending = yield from in_order(changed, _KEY)
+            while part := tuple(islice(ascending, PART_CHANGES)):
+                changes.add(part)
+                yield len(part) * KEY_WORK
+        if (dropping := self._add(revision, changes)) is not None:
+            yield from dropping
+
+    def _add(self, revision: int, changed: _Revision) -> Work[None] | None:
         self._finish_loading()
         size = _size(changed)
         self._changes[revision] = changed
         self._bytes += size
         if _fits_into_row(changed, size):
-            self._changed[row_name(revision)] = None
+            self._note(row_name(revision), changed)
             self._common_bytes += size
             self._shorten_common_part(HISTORY_BYTES_MAX, revision - 1)
         else:
@@ -150,8 +225,7 @@ class History:
             # Older members stop and start their history here. All must count the same changes of a moving shard.
             self._mark(BEGINNING_ROW)
             self._mark(BEGINNING_ROW)
-        if self.on_growth is not None:
-            self.on_growth(self, size)
+        return None if self.on_growth is None else self.on_growth(self, size)
 
     def after(self, revision: int, key: str) -> Iterator[tuple[int, ChangedKey]]:
         """Yield the changes after a position: those of this revision with higher keys, then all later ones.
@@ -161,9 +235,10 @@ class History:
         if revision <= self.beginning:
             revision, key = self._beginning + 1, ""
         while (changes := self._changes.get(revision)) is not None:
-            for change in changes:
-                if change.key > key:
-                    yield revision, change
+            for part in (changes,) if isinstance(changes, tuple) else changes.parts:
+                if part and part[-1].key > key:
+                    for change in islice(part, bisect_right(part, key, key=_KEY) if key else 0, None):
+                        yield revision, change
             revision, key = revision + 1, ""
 
     def dropped_keys(self, revision: int) -> Iterable[str] | None:
@@ -172,15 +247,16 @@ class History:
             return None
         return (key for dropped in range(revision, self._beginning + 1) for key in self._keys[dropped])
 
-    def keys_after(self, revision: int) -> list[str] | None:
+    def keys_after(self, revision: int) -> Iterable[str] | None:
         """Return the keys that changed in later revisions; None: not all of these are recorded."""
         dropped = self.dropped_keys(revision + 1)
-        return None if dropped is None else [*dropped, *[change.key for _, change in self.after(revision + 1, "")]]
+        return None if dropped is None else chain(dropped, (change.key for _, change in self.after(revision + 1, "")))
 
-    def past_range(self, revision: int, start: str, end: str) -> PastRange | None:
+    def past_range(self, revision: int, start: str, end: str) -> Work[PastRange | None]:
         """Return a range that contains these keys at a revision; None if the history begins later.
 
         A range that is being read stays available when its changes are dropped, since it has the old values itself.
+        Only a large revision must have been read before it is dropped.
         """
         past = next((each for each in self._past_ranges if each.contains(revision, start, end)), None)
         if past is None:
@@ -188,7 +264,8 @@ class History:
                 return None
             past = PastRange(revision, start, end)
         self._past_ranges = [past, *[each for each in self._past_ranges if each is not past]][:PAST_RANGES_MAX]
-        past.follow(self.after(past.followed + 1, ""))
+        for later in range(max(past.followed, self.beginning) + 1, self.last + 1):
+            yield from past.follow(later, self._changes[later])
         past.idle_checks = 0
         return past
 
@@ -199,21 +276,22 @@ class History:
         self._past_ranges = [past for past in self._past_ranges if past.idle_checks <= IDLE_CHECKS_MAX]
         return bool(self._past_ranges)
 
-    def drop_up_to(self, revision: int, count_max: int) -> int:
+    def drop_up_to(self, revision: int, count_max: int) -> Work[int]:
         """Drop so many of the oldest revisions up to this one, but none of the common part; return their number."""
         oldest = self.beginning - len(self._keys)
         count = max(0, min(min(revision, self._common_after) - oldest, count_max))
         for _ in range(count):
             if not self._keys:
-                self._drop_values()
+                yield from self._drop_values()
             self._drop_keys()
+            yield KEY_WORK
         return count
 
     def limit_common_part(self, bytes_max: int) -> None:
         """Let the common part have at most this size, even if the last revision is then beyond it."""
         self._shorten_common_part(bytes_max, self.last)
 
-    def reduce_to(self, extra_bytes: int, last: int = maxsize) -> None:
+    def reduce_to(self, extra_bytes: int, last: int = maxsize) -> Work[None]:
         """Drop the oldest changes until what is beyond the common part has this size. Keys get up to half of it.
 
         ``last``: later revisions stay in any case.
@@ -221,9 +299,10 @@ class History:
         while self.extra_bytes > extra_bytes:
             has_values = self._beginning < min(self._common_after, last)
             if has_values and 2 * self._keys_bytes <= extra_bytes:
-                self._drop_values()
+                yield from self._drop_values()
             elif 2 * self._keys_bytes > extra_bytes:
                 self._drop_keys()
+                yield KEY_WORK
             else:
                 return
 
@@ -232,9 +311,14 @@ class History:
         self._listener = listener
 
     def _mark(self, name: str) -> None:
-        self._changed[name] = None
+        self._note(name)
         if self._listener is not None:
             self._listener(name)
+
+    def _note(self, name: str, row: str | _Revision | None = None) -> None:
+        """Let the next checkpoint write a revision, or delete it. It reads the beginning itself."""
+        self._changed = with_room(self._changed, 1)
+        self._changed[name] = row
 
     def _forget(self, revision: int) -> None:
         changes = self._changes.pop(revision, None)
@@ -242,17 +326,23 @@ class History:
             self._bytes -= _size(changes)
             shrink(self._changes)
 
-    def _drop_values(self) -> None:
+    def _drop_values(self) -> Work[None]:
         revision = self._beginning + 1
-        for past in self._past_ranges:
-            if past.followed < revision:
-                past.follow(self.after(past.followed + 1, ""))
-        keys = self._keys[revision] = tuple([change.key for change in self._changes[revision]])
+        changes = self._changes[revision]
+        if isinstance(changes, tuple):
+            for past in self._past_ranges:
+                if past.followed < revision:
+                    yield from past.follow(revision, changes)
+            yield STEP_WORK + _size(changes)
+        else:
+            self._past_ranges = [past for past in self._past_ranges if past.followed >= revision]
+        keys = self._keys[revision] = tuple(map(_KEY, changes)) if isinstance(changes, tuple) else changes.keys
         self._keys_bytes += _size_of_keys(keys)
         self._forget(revision)
-        self._beginning, self._changed[row_name(revision)] = revision, None
+        self._beginning = revision
+        self._note(row_name(revision))
         if not self._changes:
-            self._changed[BEGINNING_ROW] = None  # otherwise the first stored revision shows where the history begins
+            self._note(BEGINNING_ROW)  # otherwise the first stored revision shows where the history begins
 
     def _drop_keys(self) -> None:
         self._keys_bytes -= _size_of_keys(self._keys.pop(self._beginning - len(self._keys) + 1))
@@ -276,7 +366,7 @@ class History:
             last -= 1
         for revision in [revision for revision in self._changes if revision <= last]:
             self._forget(revision)
-            self._changed[row_name(revision)] = None
+            self._note(row_name(revision))
         self._beginning = self._stored_after = self._common_after = max(self._beginning, last)
         self._common_bytes = self._bytes
         self._shorten_common_part(HISTORY_BYTES_MAX, self.last - 1)
@@ -288,7 +378,7 @@ class History:
         first = max(self.beginning, self._stored_after) + 1
         return [BEGINNING_ROW, *map(row_name, range(first, self.last + 1))] if self.is_kept else []
 
-    def _row(self, name: str) -> str | tuple[ChangedKey, ...] | None:
+    def _row(self, name: str) -> str | _Revision | None:
         if name == BEGINNING_ROW:
             return str(max(self._beginning, self._stored_after)) if self.is_kept else None
         return None if int(name) <= self._stored_after else self._changes.get(int(name))
@@ -301,12 +391,15 @@ class History:
     def take_changes(self) -> Rows:
         """Return the rows that changed since the last call; None: deleted."""
         changed, self._changed = self._changed, {}
-        return EncodedRows({name: self._row(name) for name in changed}, _encode)
+        if BEGINNING_ROW in changed:
+            changed[BEGINNING_ROW] = self._row(BEGINNING_ROW)
+        return EncodedRows(changed, _encode)
 
     def install(self, rows: Mapping[str, Value | None]) -> None:
         """Store rows of another group; a value of None deletes the row. The next checkpoint writes them."""
-        self._changed.update(dict.fromkeys(rows))
         self.load(rows)
+        for name in rows:
+            self._note(name, None if name == BEGINNING_ROW else self._changes.get(int(name)))
 
     def load(self, rows: Mapping[str, Value | None]) -> None:
         """Restore stored rows. A value replaces one that was loaded before; None deletes the row."""
@@ -314,7 +407,8 @@ class History:
         for name, value in rows.items():
             if name == BEGINNING_ROW:
                 if value is None:
-                    self._changed.update({row_name(revision): None for revision in self._changes})
+                    for revision in self._changes:
+                        self._note(row_name(revision))
                     self._clear()
                 else:
                     self.is_kept, self._beginning, self._stored_after = True, int(value), 0
@@ -335,6 +429,13 @@ class History:
         loaded = self._loaded_records.get(key)
         return loaded if type(loaded) is type(record) and loaded == record else record
 
+    def free(self, revisions_max: int) -> bool:
+        """Delete so many revisions of a discarded history; return whether any are left."""
+        for table in (self._changes, self._keys):
+            for _ in range(min(revisions_max, len(table))):
+                table.popitem()
+        return bool(self._changes or self._keys)
+
     def digest(self) -> int:
         """Return a hash of the common part. It changes nothing, so that only some members may ask for it."""
         if self._is_loaded:
@@ -347,7 +448,7 @@ class History:
             return 0
         total = zlib.crc32(str(self._common_after).encode())
         for revision in range(self._common_after + 1, self.last + 1):
-            total += zlib.crc32(_ROWS.encode(self._changes[revision]), zlib.crc32(row_name(revision).encode()))
+            total += zlib.crc32(_ROWS.encode(tuple(self._changes[revision])), zlib.crc32(row_name(revision).encode()))
         return total
 
 
@@ -356,7 +457,7 @@ def row_name(revision: int) -> str:
     return f"{revision:019d}"
 
 
-def _encode(row: str | tuple[ChangedKey, ...]) -> Value:
+def _encode(row: str | _Revision) -> Value:
     if isinstance(row, str):
         return row
     return _ROWS.encode(
@@ -364,20 +465,28 @@ def _encode(row: str | tuple[ChangedKey, ...]) -> Value:
     )
 
 
-def _fits_into_row(changes: tuple[ChangedKey, ...], memory_bytes: int) -> bool:
+def _fits_into_row(changes: _Revision, memory_bytes: int) -> bool:
     if memory_bytes <= ROW_BYTES_MAX:
         return True
+    return (_row_bytes(changes) if isinstance(changes, tuple) else changes.row_bytes) <= ROW_BYTES_MAX
+
+
+def _row_bytes(changes: tuple[ChangedKey, ...]) -> int:
     sizes = [size_of(value) for change in changes for value in (change.key, change.record, change.old) if value]
-    return sum(sizes) + _ROW_OVERHEAD_BYTES * len(changes) <= ROW_BYTES_MAX
+    return sum(sizes) + _ROW_OVERHEAD_BYTES * len(changes)
 
 
-def _size(changes: tuple[ChangedKey, ...]) -> int:
+def _size(changes: _Revision) -> int:
+    if not isinstance(changes, tuple):
+        return changes.size
     sizes = [memory_size(change.key) + len(change.record or "") + len(change.old or "") for change in changes]
     # A transaction that deletes what it has created leaves a revision without changes.
     return sum(sizes) + _CHANGE_BYTES * max(1, len(sizes))
 
 
-def _size_of_keys(keys: tuple[str, ...]) -> int:
+def _size_of_keys(keys: tuple[str, ...] | _Parts) -> int:
+    if not isinstance(keys, tuple):
+        return keys.size
     return sum(map(memory_size, keys)) + _KEY_BYTES * (1 + len(keys))
 
 
@@ -392,38 +501,43 @@ class PastRange:
 
     def __init__(self, revision: int, start: str, end: str) -> None:
         self.revision = self.followed = revision
-        self.first_changes: dict[str, ChangedKey] = {}
+        self.first_changes: MutableMapping[str, ChangedKey] = {}
         self.idle_checks = 0
         self._start = start
         self._end = end
         # Keys that exist only in the present, and only in the past.
-        self._created: Any = SortedSet()
-        self._deleted: Any = SortedSet()
+        self._created: Any = SortedList()
+        self._deleted: Any = SortedList()
+
+    def __del__(self) -> None:
+        discard([*self._created._lists, *self._deleted._lists])
 
     def contains(self, revision: int, start: str, end: str) -> bool:
         """Return whether another range is a part of this one."""
         return revision == self.revision and self._start <= start and end <= self._end
 
-    def follow(self, changes: Iterable[tuple[int, ChangedKey]]) -> None:
-        """Add the changes after ``followed``, each with its revision."""
-        first, exists = self.first_changes, dict[str, bool]()
-        for self.followed, change in changes:
-            if self._start <= change.key < self._end:
-                first.setdefault(change.key, change)
-                exists[change.key] = change.record is not None
-        self._created.difference_update(exists)
-        self._deleted.difference_update(exists)
-        self._created.update([key for key, now in exists.items() if now and first[key].old is None])
-        self._deleted.update([key for key, now in exists.items() if not now and first[key].old is not None])
+    def follow(self, revision: int, changes: Iterable[ChangedKey]) -> Work[None]:
+        """Add the changes of the revision after ``followed``."""
+        for change in changes:
+            key, work = change.key, KEY_WORK
+            if self._start <= key < self._end:
+                first, work = self.first_changes.get(key), STEP_WORK
+                if first is None:
+                    self.first_changes = with_room(self.first_changes, 1)
+                    first = self.first_changes[key] = change
+                if (change.old is None) is not (change.record is None):
+                    different = self._created if first.old is None else self._deleted
+                    (different.remove if (first.old is None) is (change.record is None) else different.add)(key)
+            yield work
+        self.followed = revision
 
     def count(self, present: int, start: str, end: str) -> int:
         """Return the number of keys in a part of the range, given their present number."""
         return present - _count(self._created, start, end) + _count(self._deleted, start, end)
 
     def keys(self, present: Iterable[str], start: str, end: str, reverse: bool) -> Iterator[str]:
-        """Yield the keys in a part of the range, given the present ones in the same order."""
-        remaining = (key for key in present if key not in self._created)
-        return iter(merge(remaining, self._deleted.irange(start, end, (True, False), reverse), reverse=reverse))
+        """Yield the keys in a part of the range with those that were created later, given the present ones."""
+        return iter(merge(present, self._deleted.irange(start, end, (True, False), reverse), reverse=reverse))
 
 
 def _count(keys: Any, start: str, end: str) -> int:

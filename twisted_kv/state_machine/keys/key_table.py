@@ -34,7 +34,7 @@ from twisted_kv.state_machine.packed_records import pack
 from twisted_kv.state_machine.parted_dict import PartedDict, UnchangedRows
 from twisted_kv.state_machine.rows import KEY_SPACE as KEY_SPACE
 from twisted_kv.state_machine.rows import Rows, Value
-from twisted_kv.state_machine.slices import KEY_WORK, Work, ascending
+from twisted_kv.state_machine.slices import KEY_WORK, STEP_WORK, Work
 
 REVISION_SPACE: Final = "revision"
 """Space of one row of a moving shard. On disk, it is part of the row of the copy (migration.CopyRow)."""
@@ -177,7 +177,9 @@ class KeyTable:
         record = None if value is None else next_record(old, value, self.revision + 1)
         self.revision += 1
         if self.history.is_kept:
-            self.history.add(self.revision, self._changed_keys(key, record, {} if keeps_ttl else {key: NO_END}))
+            has_changed = record is not None or old is not None
+            end = None if keeps_ttl else NO_END
+            self.history.add(self.revision, (self._changed_key(key, record, old, end),) if has_changed else ())
         self._replace(records, key, old, record)
         if self.expiries.entries and not keeps_ttl:
             self.expiries.set(key, 0)
@@ -215,27 +217,25 @@ class KeyTable:
 
         ``ends``: of the keys whose end changes.
         """
-        if self.history.is_kept:
-            changes: list[ChangedKey] = []
-            names = yield from ascending(changed)
-            for key in names:
-                changes += self._changed_keys(key, changed[key], ends)
-                yield 2 * KEY_WORK
-            self.history.add(self.revision + 1, tuple(changes))
         self.revision += 1
-        self.expect_changes(len(changed))
+        self._changed_records = with_room(self._changed_records, len(changed))
+        changes: list[ChangedKey] = []
         for key, record in changed.items():
-            before = self.bytes
-            self.store(key, record)
-            yield 2 * KEY_WORK + abs(self.bytes - before)
+            records = self.records.part(key)
+            old = records.get(key)
+            # A key that was created and deleted by one transaction has not changed.
+            if self.history.is_kept and (record is not None or old is not None):
+                changes.append(self._changed_key(key, record, old, NO_END if record is None else ends.get(key)))
+            self._replace(records, key, old, record)
+            yield 3 * KEY_WORK + len(old or "")
+        if self.history.is_kept:
+            yield from self.history.add_all(self.revision, changes)
         for key, end in ends.items():
-            if end is not NO_END or self.expiries.entries:
+            if end is not NO_END or key in self.expiries.entries:
                 self.expiries.set(key, end.ttl_ms, end.lease)
-            yield KEY_WORK
-
-    def expect_changes(self, count: int) -> None:
-        """Make room for the rows of so many changed keys."""
-        self._changed_records = with_room(self._changed_records, count)
+                yield STEP_WORK
+            else:
+                yield KEY_WORK // 2
 
     def start_history(self) -> int:
         """Record the changes from now on; return the first recorded revision.
@@ -248,12 +248,10 @@ class KeyTable:
         self.revision = first
         return first
 
-    def _changed_keys(self, key: str, record: Value | None, ends: Mapping[str, End]) -> tuple[ChangedKey, ...]:
-        """Return the change of a key for the history; none if one transaction has created and deleted it."""
-        old, old_lease = self.record(key), self.expiries.lease_of(key)
-        if record is None and old is None:
-            return ()
-        return (ChangedKey(key, record, ends[key].lease if key in ends else old_lease, old, old_lease),)
+    def _changed_key(self, key: str, record: Value | None, old: Value | None, end: End | None) -> ChangedKey:
+        """Return a change for the history, before the end of its key changes; None: that stays."""
+        old_lease = self.expiries.lease_of(key)
+        return ChangedKey(key, record, old_lease if end is None else end.lease, old, old_lease)
 
     def _split_if_large(self) -> None:
         parts = self.records.parts
@@ -283,6 +281,7 @@ class KeyTable:
             return
         if space != REVISION_SPACE:
             rows = self._as_in_memory(rows)
+            self._changed_records = with_room(self._changed_records, len(rows))
             self._changed_records.update(rows)
         self.load(space, rows)
 
@@ -350,8 +349,9 @@ class KeyTable:
     def free(self, keys_max: int) -> bool:
         """Delete at most ``keys_max`` keys of a discarded table; return whether any are left."""
         self._order = self.group_order = None
+        self.creation_orders.clear()
         self.records.free(keys_max)
-        return self.expiries.free(keys_max) or len(self) > 0
+        return self.expiries.free(keys_max) or self.history.free(keys_max) or len(self) > 0
 
     def keys_between(self, start: str, end: str) -> Iterable[str]:
         """Return the keys from ``start`` on and before ``end``, in ascending order. Call ``order.sort`` before."""

@@ -6,14 +6,14 @@ the copy, so a number means the same on every replica, also after a restart or a
 
 from __future__ import annotations
 
-from bisect import bisect_right
-from collections.abc import Iterator
-from typing import TYPE_CHECKING
+from collections.abc import Iterator, MutableMapping
+from typing import Final
 
-if TYPE_CHECKING:
-    from twisted_kv.state_machine.rows import Value
+from twisted_kv.state_machine.large_dict import discard, with_room
+from twisted_kv.state_machine.object_sizes import shrink
+from twisted_kv.state_machine.rows import Rows, Value
 
-_SUPERSEDED_MAX = 1000
+_PAGE_NUMBERS: Final = 4096
 
 
 class ChangeLog:
@@ -23,65 +23,63 @@ class ChangeLog:
         count: number of the newest change; 0 before the first.
     """
 
-    __slots__ = ("_changed", "_is_sorted", "_numbers", "_order", "_rows", "count")
+    __slots__ = ("_changed", "_numbers", "_pages", "count")
 
     def __init__(self) -> None:
         self.count = 0
-        self._numbers: dict[tuple[str, str], int] = {}
-        self._rows: dict[int, tuple[str, str]] = {}
-        self._order: list[int] = []
-        self._is_sorted = True
-        self._changed: dict[str, Value | None] = {}
+        # A row is named "space/name". Row → its number, and for each page of numbers, number → row.
+        self._numbers: MutableMapping[str, int] = {}
+        self._pages: dict[int, dict[int, str]] = {}
+        self._changed: MutableMapping[str, Value | None] = {}
 
     @property
     def row_count(self) -> int:
         """The number of different rows that have changed."""
-        return len(self._rows)
+        return len(self._numbers)
 
     def record(self, space: str, name: str) -> None:
         """Record that a row was written or deleted."""
-        row = (space, name)
-        self.count += 1
-        superseded = self._numbers.get(row)
-        if superseded is not None:
-            del self._rows[superseded]
-        self._numbers[row] = self.count
-        self._rows[self.count] = row
-        self._order.append(self.count)
-        self._changed[f"{space}/{name}"] = str(self.count)
+        row = f"{space}/{name}"
+        self._add(row, self.count + 1)
+        self._changed = with_room(self._changed, 1)
+        self._changed[row] = str(self.count)
 
     def clear(self, count: int) -> None:
         """Forget all changes, which no checkpoint has written, and continue after this number."""
         self.count = count
-        self._numbers, self._rows, self._order, self._changed = {}, {}, [], {}
+        discard(self._pages.values())
+        self._numbers, self._pages, self._changed = {}, {}, {}
 
     def changes_after(self, number: int) -> Iterator[tuple[int, str, str]]:
         """Yield (number, space, name) of each row whose last change has a higher number, in ascending order.
 
         The change log must not change during the iteration.
         """
-        if not self._is_sorted or len(self._order) > 2 * len(self._rows) + _SUPERSEDED_MAX:
-            self._order = sorted(self._rows)
-            self._is_sorted = True
-        for index in range(bisect_right(self._order, number), len(self._order)):
-            row = self._rows.get(self._order[index])
-            if row is not None:
-                yield self._order[index], *row
+        for page in sorted([page for page in self._pages if page >= number // _PAGE_NUMBERS]):
+            for later, row in sorted(self._pages[page].items()):
+                if later > number:
+                    space, _, name = row.partition("/")
+                    yield later, space, name
 
-    def take_changes(self) -> dict[str, Value | None]:
-        """Return name → value of the rows of the change log itself that changed since the last call.
-
-        The returned map belongs to the caller.
-        """
+    def take_changes(self) -> Rows:
+        """Return name → value of the rows of the change log itself that changed since the last call."""
         changed, self._changed = self._changed, {}
         return changed
 
     def load(self, name: str, value: str) -> None:
         """Restore a stored row of the change log itself."""
-        space, _, row_name = name.partition("/")
-        number = int(value)
-        self._numbers[space, row_name] = number
-        self._rows[number] = (space, row_name)
-        self._order.append(number)
-        self._is_sorted = False
+        self._add(name, int(value))
+
+    def _add(self, row: str, number: int) -> None:
+        superseded = self._numbers.get(row)
+        if superseded is None:
+            self._numbers = with_room(self._numbers, 1)
+        else:
+            page = self._pages[superseded // _PAGE_NUMBERS]
+            del page[superseded]
+            shrink(page)
+            if not page:
+                del self._pages[superseded // _PAGE_NUMBERS]
+        self._numbers[row] = number
+        self._pages.setdefault(number // _PAGE_NUMBERS, {})[number] = row
         self.count = max(self.count, number)

@@ -28,7 +28,7 @@ from twisted_kv.state_machine.rows import Batch, Rows, Value
 from twisted_kv.state_machine.sessions import NUMBERS_SKIPPED, Sessions, request_digest
 from twisted_kv.state_machine.shards.change_log import ChangeLog
 from twisted_kv.state_machine.shards.content_hash import HashJob
-from twisted_kv.state_machine.slices import KEY_WORK, STEP_WORK, Work, ascending
+from twisted_kv.state_machine.slices import KEY_WORK, STEP_WORK, Work, finish, in_order
 from twisted_kv.state_machine.transactions import TRANSACT, TRANSACTIONS, Transaction
 
 SESSION_SPACE: Final = "session"
@@ -121,7 +121,7 @@ class Shard:
             self._change_log.count = max(self._change_log.count, first)
 
     def forget_changes(self) -> None:
-        """Empty the change log (state_machine/group/old_commands)."""
+        """Empty the change log: of a discarded copy, or after an old command (state_machine/group/old_commands)."""
         if self._change_log is not None:
             self._change_log.clear(self.first_change)
 
@@ -134,7 +134,7 @@ class Shard:
     def raise_revision(self, revision: int) -> None:
         """Continue from this revision, unless it was reached already. Nobody can watch from an earlier one then."""
         if self.keys.revision < revision:
-            self.keep_history(False)
+            finish(self.keep_history(False))
             self.keys.revision = revision
             if self._change_log is not None:
                 self._change_log.record(REVISION_SPACE, REVISION_ROW)
@@ -263,8 +263,8 @@ class Shard:
     def advance_clock(self, group: int) -> Work[None]:
         """Advance the clock to a time of the group's clock, and delete the keys that are due, all in one revision."""
         keys_of, locked = self.keys.expiries.keys_of, self.keys.locks.locked
-        due = self.keys.expiries.advance(group, is_locked=lambda key: key in locked)
-        leases = self.keys.leases.advance(
+        due = yield from self.keys.expiries.advance(group, is_locked=lambda key: key in locked)
+        leases = yield from self.keys.leases.advance(
             group, lambda name: 1 + len(keys_of(int(name))), lambda name: int(name) in locked
         )
         yield from self._expire(due, leases)
@@ -286,7 +286,7 @@ class Shard:
             yield KEY_WORK
         yield from self.change_keys(deleted, ends)
 
-    def keep_history(self, is_kept: bool) -> None:
+    def keep_history(self, is_kept: bool) -> Work[None]:
         """Record the changes from now on, for those who watch the shard, or stop it."""
         history = self.keys.history
         if is_kept and not history.is_kept:
@@ -295,7 +295,7 @@ class Shard:
                 self._change_log.record(REVISION_SPACE, REVISION_ROW)
                 self._change_log.record(HISTORY_SPACE, row_name(first))
         elif not is_kept:
-            history.stop()
+            yield from history.stop()
 
     def change_keys(self, changed: Mapping[str, Value | None], ends: Mapping[str, End]) -> Work[None]:
         """Store records with the next revision; None deletes a key."""
@@ -354,10 +354,8 @@ class Shard:
         tables = [(space, table.names()) for space, table in self.keys.tables.items()]
         spaces: list[tuple[str, Collection[str]]] = [(KEY_SPACE, self.keys.records), *tables]
         spaces.append((SESSION_SPACE, self._undecoded_sessions))
-        self.keys.expect_changes(len(self.keys))
         for space, rows in spaces:
-            names = yield from ascending(rows)
-            remaining = iter(names)
+            remaining = yield from in_order(rows)
             while some := dict.fromkeys(islice(remaining, DISCARDED_AT_ONCE)):
                 before = self.bytes
                 self.install([Batch(0, 0, space, some)])

@@ -31,6 +31,7 @@ from twisted_kv.state_machine.shards.migration import (
 )
 from twisted_kv.state_machine.shards.shard import Shard
 from twisted_kv.state_machine.shards.shard_export import ShardExport
+from twisted_kv.state_machine.slices import Work
 
 if TYPE_CHECKING:
     from twisted_kv.state_machine.rows import Value
@@ -49,7 +50,7 @@ class ShardTable:
 
     def __init__(self) -> None:
         self.serving: dict[int, HeldShard] = {}
-        self.on_history_growth: Callable[[History, int], None] | None = None
+        self.on_history_growth: Callable[[History, int], Work[None] | None] | None = None
         self._first_change = 0
         self._by_shard: dict[int, list[HeldShard]] = {}
         self._deleted: list[tuple[int, int]] = []
@@ -242,6 +243,7 @@ class HeldShard:
         if self._export is not None and self._export.free():
             return True
         self._export = None
+        self.contents.forget_changes()
         return self.contents.keys.free(keys_max)
 
     @property
