@@ -5,7 +5,7 @@ from __future__ import annotations
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from twisted_kv.state_machine.shards.change_log import _SUPERSEDED_MAX, ChangeLog
+from twisted_kv.state_machine.shards.change_log import ChangeLog
 
 NAMES = st.lists(st.sampled_from("abcdefg"), max_size=60)
 
@@ -59,6 +59,6 @@ def test_a_checkpoint_writes_only_changed_rows():
 
 
 def test_repeated_changes_of_a_row_use_no_more_memory():
-    change_log = recorded("a" * 10 * _SUPERSEDED_MAX)
-    assert [number for number, _, _ in change_log.changes_after(0)] == [10 * _SUPERSEDED_MAX]
-    assert len(change_log._order) == len(change_log._rows) == len(change_log._numbers) == 1
+    change_log = recorded("a" * 10_000)
+    assert [number for number, _, _ in change_log.changes_after(0)] == [10_000]
+    assert [*map(len, change_log._pages.values())] == [change_log.row_count] == [1]

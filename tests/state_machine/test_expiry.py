@@ -111,8 +111,8 @@ def test_times_to_live_move_with_the_shard() -> None:
 def test_the_clock_of_a_shard_may_arrive_before_its_keys() -> None:
     source, copy, stored = ExpiryTable(), ExpiryTable(), ExpiryTable()
     source.set("a", 1000)
-    source.advance(500)
-    source.advance(900)
+    finish(source.advance(500))
+    finish(source.advance(900))
     for name in source.names():
         copy.install({name: source.row_value(name)})
         stored.load(copy.take_changes())

@@ -255,8 +255,8 @@ def test_changed_keys() -> None:
     group = groups[1].machine
     write(groups[1], 2, Step("p", TAG + "b", "1"), Step("p", TAG + "a", "2"))
     write(groups[1], 3, Step("p", TAG + "c", "1"))
-    assert group.changed_keys(0, 3) == [TAG + "a", TAG + "b", TAG + "c"]
-    assert (group.changed_keys(0, 4), group.changed_keys(0, 5)) == ([TAG + "c"], [])
+    assert [*group.changed_keys(0, 3)] == [TAG + "a", TAG + "b", TAG + "c"]
+    assert ([*group.changed_keys(0, 4)], [*group.changed_keys(0, 5)]) == ([TAG + "c"], [])
     assert group.changed_keys(0, 0) is None, "the history begins later"
     configurations.assign(2, 1)
     settle(groups, configurations)

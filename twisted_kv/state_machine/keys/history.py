@@ -448,7 +448,7 @@ class History:
             return 0
         total = zlib.crc32(str(self._common_after).encode())
         for revision in range(self._common_after + 1, self.last + 1):
-            total += zlib.crc32(_ROWS.encode(tuple(self._changes[revision])), zlib.crc32(row_name(revision).encode()))
+            total += zlib.crc32(_encode_changes(self._changes[revision]), zlib.crc32(row_name(revision).encode()))
         return total
 
 
@@ -458,8 +458,10 @@ def row_name(revision: int) -> str:
 
 
 def _encode(row: str | _Revision) -> Value:
-    if isinstance(row, str):
-        return row
+    return row if isinstance(row, str) else _encode_changes(row)
+
+
+def _encode_changes(row: _Revision) -> bytes:
     return _ROWS.encode(
         tuple([ChangedKey(each.key, unpack(each.record), each.lease, unpack(each.old), each.old_lease) for each in row])
     )

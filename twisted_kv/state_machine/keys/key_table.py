@@ -30,7 +30,7 @@ from twisted_kv.state_machine.keys.records import (
 from twisted_kv.state_machine.large_dict import with_room
 from twisted_kv.state_machine.object_sizes import memory_size, shrink
 from twisted_kv.state_machine.operations import size_of
-from twisted_kv.state_machine.packed_records import pack
+from twisted_kv.state_machine.packed_records import pack, unpack
 from twisted_kv.state_machine.parted_dict import PartedDict, UnchangedRows
 from twisted_kv.state_machine.rows import KEY_SPACE as KEY_SPACE
 from twisted_kv.state_machine.rows import Rows, Value
@@ -341,8 +341,8 @@ class KeyTable:
     def digest(self) -> int:
         """Return a hash of keys, values and revisions, independent of their order."""
         total = self.revision + sum([table.digest() for table in self.tables.values()])
-        for key, record in self.records.items():
-            named = zlib.crc32(key.encode())
+        for key, packed in self.records.items():
+            named, record = zlib.crc32(key.encode()), unpack(packed)
             total += zlib.crc32(record.encode(), named) if isinstance(record, str) else ~zlib.crc32(record, named)
         return total
 
