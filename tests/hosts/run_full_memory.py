@@ -103,6 +103,7 @@ class RedisClient:
 
 class EtcdClient:
     STEPS_MAX = 125
+    BUSY = ("etcdserver: request timed out", "etcdserver: too many requests", "context deadline exceeded")
 
     def __init__(self, hosts, password):
         trust = ssl.create_default_context(cafile=hosts.data(1) / "tls" / "ca.pem")
@@ -117,7 +118,7 @@ class EtcdClient:
     def _ask(self, path, **request):
         self._connection.request("POST", f"/v3/{path}", json.dumps(request, default=self._text), self._headers)
         answer = json.loads(self._connection.getresponse().read())
-        if answer.get("message") in ("etcdserver: request timed out", "etcdserver: too many requests"):
+        if answer.get("message") in self.BUSY:
             time.sleep(1)
             raise Busy
         assert answer.get("message") in (None, "etcdserver: mvcc: database space exceeded"), answer
