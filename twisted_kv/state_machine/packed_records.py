@@ -18,7 +18,8 @@ _is_packed: Final = re.compile(rb"\d+\t\d+ \d+\n").match
 
 def pack(record: Any) -> Any:
     """Return a record in the form that it has in memory; None stays None."""
-    return record.replace(" ", "\t", 1).encode() if type(record) is str and not record.isascii() else record
+    # The copy is made last. ``encode`` allocates four times the size at first, and so would fill no hole of the heap.
+    return record.encode().replace(b" ", b"\t", 1) if type(record) is str and not record.isascii() else record
 
 
 def unpack(record: Any) -> Any:

@@ -20,6 +20,7 @@ from typing import Final
 
 from twisted_kv.entry import Entry
 from twisted_kv.state_machine.operations import size_of
+from twisted_kv.state_machine.packed_records import pack
 from twisted_kv.state_machine.rows import Value
 
 FIRST_REVISION: Final = 1
@@ -29,22 +30,23 @@ _TAB: Final = ord("\t")
 
 def next_record(old: Value | None, value: Value, revision: int) -> Value:
     """Return the record after a change; ``old`` is the record before it, None if there is no such key."""
+    if isinstance(value, str) and value.isascii():  # most puts
+        if old is None:
+            return f"{revision} {revision} 1\n{value}"
+        if isinstance(old, str):
+            numbers = old[: old.find("\n")].split(" ")
+            return f"{revision} {numbers[1]} {int(numbers[2]) + 1}\n{value}"
     if old is None:
         return make_record(value, revision, revision, 1)
-    if isinstance(old, str) and isinstance(value, str) and value.isascii():  # most puts: only the version is converted
-        numbers = old[: old.find("\n")].split(" ")
-        return f"{revision} {numbers[1]} {int(numbers[2]) + 1}\n{value}"
     _, created, version = numbers_of(old)
     return make_record(value, revision, created, version + 1)
 
 
 def make_record(value: Value, revision: int, created: int, version: int) -> Value:
     """Return a record."""
-    if isinstance(value, bytes):
-        return f"{revision} {created} {version}\n".encode() + value
-    if value.isascii():
-        return f"{revision} {created} {version}\n{value}"
-    return f"{revision}\t{created} {version}\n".encode() + value.encode()
+    line = f"{revision} {created} {version}\n"
+    record: Value = pack(line + value) if isinstance(value, str) else line.encode() + value
+    return record
 
 
 def value_in(record: Value) -> Value:
