@@ -62,12 +62,25 @@ def post(port: int, path: str, request: dict[str, Any]) -> Iterator[bytes]:
         yield from answer
 
 
+def delete(port: int, previous: bool) -> int | None:
+    """Return the number of deleted keys; None if the listener has stopped waiting for the group."""
+    try:
+        return int(json.loads(b"".join(post(port, "kv/deleterange", PREFIX | {"prev_kv": previous})))["deleted"])
+    except Failed as failed:
+        if "deadline exceeded" not in str(failed):
+            raise
+        print("The request has timed out, but its entry is still applied.")
+        return None
+
+
 def start(cluster: Cluster, children: Children, directory: Path) -> list[int]:
     """Start the servers; return the ports for clients of etcd."""
     ports = dict(zip(cluster.members(GID), free_ports(len(cluster.members(GID))), strict=True))
     for name, words in cluster.commands(directory).items():
         measured = [sys.executable, "-c", MEASURED_TWISTD, str(directory / f"{name}.turns"), *words[len(twistd()) :]]
-        children.start(name, [*measured, f"--etcd=tcp:{ports[name]}:interface=127.0.0.1"] if name in ports else words)
+        # A watch needs the whole revision in the history.
+        options = [f"--etcd=tcp:{ports.get(name)}:interface=127.0.0.1", "--history-bytes=1000000000"]
+        children.start(name, [*measured, *options] if name in ports else words)
     cluster.join([GID])
     return [*ports.values()]
 
@@ -86,12 +99,12 @@ def measure(directory: Path, keys: int, ttl: float | None, previous: bool, watch
                 events = post(port, "watch", {"create_request": PREFIX})
                 watched = threads.submit(next, events) if watch and next(events) else None
                 before, begun = cluster.status()["groups"][str(GID)], time.time()
-                answer = b"".join(post(port, "kv/deleterange", PREFIX | {"prev_kv": previous}))
+                deleted = delete(port, previous)
+                left = clerk.count("{etcd:default}events/")
                 seconds = time.time() - begun
-                counts = [int(json.loads(answer)["deleted"])]
-                counts += [] if watched is None else [watched.result().count(b"DELETE")]
-                if set(counts) != {keys}:
-                    raise Failed(f"{keys} keys were put, but the answers have {counts}")
+                told = keys if watched is None else watched.result().count(b"DELETE")
+                if left or deleted not in (keys, None) or told != keys:
+                    raise Failed(f"of {keys} keys, {deleted} were deleted, {told} were reported, and {left} are left")
                 after = before
                 while any(new["checkpoints"] < old["checkpoints"] + 2 for old, new in zip(before, after, strict=True)):
                     for _ in range(8):
@@ -102,7 +115,7 @@ def measure(directory: Path, keys: int, ttl: float | None, previous: bool, watch
             children.stop()
     turns = [map(float, line.split()) for path in directory.glob("*.turns") for line in path.read_text().splitlines()]
     return {
-        "seconds until the answer": seconds,
+        "seconds for the deletion": seconds,
         "elections": max(member["term"] for member in after) - max(member["term"] for member in before),
         "longest turn, ms": 1000 * max([used for at, used in turns if begun < at < ended], default=0.0),
     }
