@@ -72,3 +72,9 @@ def test_merged_names_are_sorted_and_complete(names, list_count, count):
 def test_merged_names_come_in_parts_of_limited_size():
     lists = [[f"{number:04}" for number in range(start, 3000, 3)] for start in range(3)]
     assert max(map(len, merge_names(lists, 100))) <= 100
+
+
+def test_lists_that_follow_each_other_are_merged_in_whole_parts():
+    """Such are the keys of a range that was deleted. Each part costs something for every list."""
+    lists = [[f"{first + number:04}" for number in range(200)] for first in range(0, 4000, 200)]
+    assert [*map(len, merge_names(lists, 100))] == [100] * 40

@@ -5,14 +5,17 @@ A dict that grows looks at all its keys at once, and so does one that is freed. 
 
 from __future__ import annotations
 
+import gc
 from collections import deque
-from collections.abc import Iterable, Iterator, MutableMapping, Sized
+from collections.abc import Callable, Iterable, Iterator, MutableMapping, Sized
 from itertools import chain
 from typing import Any, Final, TypeVar
 
+from sortedcontainers import SortedList
+
 V = TypeVar("V")
 
-LARGE_KEYS = 40_000
+LARGE_KEYS = 20_000
 """From this size on, a dict takes more than some milliseconds to grow. No constant: in some simulated runs it is
 small."""
 FREED_AT_ONCE: Final = 30_000
@@ -38,6 +41,15 @@ def store_hashes(table: dict[Any, Any]) -> None:
         del table[None]
 
 
+def visit_new_objects() -> None:
+    """Let the garbage collector visit the containers that were filled since its last run.
+
+    It runs after a number of new containers, whatever their size. So it would visit a million names at once.
+    """
+    if gc.isenabled():
+        gc.collect(0)
+
+
 def discard(parts: Iterable[Sized]) -> None:
     """Free these containers later, some with each call of ``free_some``."""
     _discarded.extend(parts)
@@ -48,6 +60,22 @@ def free_some() -> None:
     left, remaining_max = FREED_AT_ONCE, len(_discarded) - len(_discarded) // FREED_SHARE
     while _discarded and (left > 0 or len(_discarded) > remaining_max):
         left -= len(_discarded.popleft())
+
+
+class Parts(list[Any]):
+    """A list of containers, which are discarded together with it."""
+
+    # The argument outlives the globals of this module, at the exit of Python.
+    def __del__(self, discard: Callable[[Any], None] = _discarded.extend) -> None:
+        if len(self) > 2:
+            discard(self)
+
+
+def large_sorted_list() -> Any:
+    """Return a SortedList that is freed in parts."""
+    made = SortedList()
+    made._lists = Parts()
+    return made
 
 
 class LargeDict(MutableMapping[str, V]):
@@ -61,18 +89,17 @@ class LargeDict(MutableMapping[str, V]):
 
     def __init__(self, first: dict[str, V]) -> None:
         self._first = first
-        self._middle: list[tuple[str, str, dict[str, V]]] = []
-        self._highest = ""
         self._last: dict[str, V] = {}
-
-    def __del__(self) -> None:
-        discard(self._parts())
+        self._parts = Parts([first, self._last])
+        # The lowest and the highest key of each dict between these two, and of the last one.
+        self._bounds: list[tuple[str, str, dict[str, V]]] = []
+        self._lowest = self._highest = self._highest_before = ""
 
     def __len__(self) -> int:
-        return sum(map(len, self._parts()))
+        return sum(map(len, self._parts))
 
     def __iter__(self) -> Iterator[str]:
-        return chain(*self._parts())
+        return chain(*self._parts)
 
     def __contains__(self, key: Any) -> bool:
         return key in self._part_of(key)
@@ -81,10 +108,18 @@ class LargeDict(MutableMapping[str, V]):
         return self._part_of(key)[key]
 
     def __setitem__(self, key: str, value: V) -> None:
-        self._part_of(key)[key] = value
-        if len(self._last) >= LARGE_KEYS:
-            self._middle.append((min(self._last), max(self._last), self._last))
-            self._highest, self._last = max(self._highest, self._middle[-1][1]), {}
+        part = self._part_of(key)
+        part[key] = value
+        if part is not self._last:
+            return
+        if key > self._highest:
+            self._highest = key
+        if key < self._lowest or len(part) == 1:
+            self._lowest = key
+        if len(part) >= LARGE_KEYS:
+            self._bounds.append((self._lowest, self._highest, part))
+            self._highest_before, self._highest, self._last = max(self._highest_before, self._highest), "", {}
+            self._parts.append(self._last)
 
     def __delitem__(self, key: str) -> None:
         raise NotImplementedError
@@ -93,17 +128,14 @@ class LargeDict(MutableMapping[str, V]):
         return self._part_of(key).get(key, default)
 
     def items(self) -> Any:
-        return chain(*[part.items() for part in self._parts()])
-
-    def _parts(self) -> list[dict[str, V]]:
-        return [self._first, *[part for _, _, part in self._middle], self._last]
+        return chain(*[part.items() for part in self._parts])
 
     def _part_of(self, key: str) -> dict[str, V]:
         """Return the dict that has a key, or will have it."""
         if key in self._first:
             return self._first
-        if key <= self._highest:
-            for lowest, highest, part in self._middle:
+        if key <= self._highest_before:
+            for lowest, highest, part in self._bounds:
                 if lowest <= key <= highest and key in part:
                     return part
         return self._last

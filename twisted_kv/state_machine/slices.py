@@ -23,7 +23,7 @@ from operator import is_
 from typing import Any, Final, TypeVar
 
 from twisted_kv.constants import KIB, MIB
-from twisted_kv.state_machine.rows import SORTED_AT_ONCE
+from twisted_kv.state_machine.rows import SORTED_AT_ONCE, sorted_run
 
 T = TypeVar("T")
 Work = Generator[int, None, T]
@@ -58,8 +58,7 @@ def in_order(
 ) -> Work[Iterator[Any]]:
     """Return what ``sorted`` does. The items must not change meanwhile."""
     unsorted, runs = iter(items), []
-    # The garbage collector does not visit the names in a tuple each time, as it does in a list.
-    while run := tuple(sorted(islice(unsorted, SORTED_AT_ONCE), key=key, reverse=reverse)):
+    while run := sorted_run(islice(unsorted, SORTED_AT_ONCE), key, reverse):
         runs.append(run)
         yield len(run) * KEY_WORK // 2
     ends = [item for run in runs for item in (run[0], run[-1])]

@@ -16,6 +16,7 @@ from twisted.python.failure import Failure
 
 from twisted_kv.replica.log.pending import ReadAbandoned
 from twisted_kv.state_machine import slices
+from twisted_kv.state_machine.large_dict import visit_new_objects
 from twisted_kv.state_machine.slices import Work
 
 SLICE_WORK = slices.SLICE_WORK
@@ -88,6 +89,8 @@ class WorkQueue:
             except Exception:
                 result = Failure()
             else:
+                if pause_seconds:
+                    visit_new_objects()
                 if jobs:
                     self._next = self._clock.callLater(pause_seconds, self._run, SLICE_WORK, PAUSE_SECONDS)
                 return

@@ -16,9 +16,8 @@ from functools import lru_cache
 from typing import Any, Final
 
 import msgspec
-from sortedcontainers import SortedList
 
-from twisted_kv.state_machine.large_dict import discard, store_hashes, with_room
+from twisted_kv.state_machine.large_dict import discard, large_sorted_list, store_hashes, with_room
 from twisted_kv.state_machine.object_sizes import memory_size, shrink
 from twisted_kv.state_machine.rows import EncodedRows, Rows, Value
 from twisted_kv.state_machine.slices import KEY_WORK, STEP_WORK, Work, in_order
@@ -90,7 +89,7 @@ class ExpiryTable:
         self.name_bytes = 0
         self._waiting: dict[str, None] = {}
         self._keys_of_lease: dict[int, dict[str, None]] = {}
-        self._deadlines: Any = SortedList()
+        self._deadlines = large_sorted_list()
         self._changed: MutableMapping[str, Expiry | ShardClock | None] = {}
         self._listener: Callable[[str], None] | None = None
 
@@ -282,8 +281,8 @@ class ExpiryTable:
 
     def free(self, keys_max: int) -> bool:
         """Delete at most ``keys_max`` keys of a discarded table; return whether any are left."""
-        discard([*self._deadlines._lists, *self._keys_of_lease.values()])
-        self._deadlines, self._keys_of_lease, self._changed = SortedList(), {}, {}
+        discard(self._keys_of_lease.values())
+        self._deadlines, self._keys_of_lease, self._changed = large_sorted_list(), {}, {}
         for _ in range(min(keys_max, len(self.entries))):
             self.entries.popitem()
         return bool(self.entries)

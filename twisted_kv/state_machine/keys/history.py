@@ -27,11 +27,10 @@ from sys import maxsize
 from typing import Any, Final
 
 import msgspec
-from sortedcontainers import SortedList
 
 from twisted_kv.codec import Codec
 from twisted_kv.constants import MIB, VALUE_BYTES_CEILING
-from twisted_kv.state_machine.large_dict import discard, with_room
+from twisted_kv.state_machine.large_dict import Parts, large_sorted_list, with_room
 from twisted_kv.state_machine.object_sizes import memory_size, shrink
 from twisted_kv.state_machine.operations import size_of
 from twisted_kv.state_machine.packed_records import pack, unpack
@@ -77,7 +76,7 @@ _ROWS: Final[Codec[tuple[ChangedKey, ...]]] = Codec(tuple[ChangedKey, ...])
 _KEY: Final = attrgetter("key")
 
 
-class _Parts:
+class _Measured:
     """The changes of a large revision, or their keys. They are measured while they are added, and freed in parts.
 
     Attributes:
@@ -85,17 +84,14 @@ class _Parts:
     """
 
     def __init__(self) -> None:
-        self.parts: list[tuple[Any, ...]] = []
+        self.parts = Parts()
         self.size = 0
 
     def __iter__(self) -> Iterator[Any]:
         return chain.from_iterable(self.parts)
 
-    def __del__(self) -> None:
-        discard(self.parts)
 
-
-class _LargeRevision(_Parts):
+class _LargeRevision(_Measured):
     """The changes of a large revision.
 
     Attributes:
@@ -105,7 +101,7 @@ class _LargeRevision(_Parts):
 
     def __init__(self) -> None:
         super().__init__()
-        self.keys = _Parts()
+        self.keys = _Measured()
         self.row_bytes = 0
 
     def add(self, part: tuple[ChangedKey, ...]) -> None:
@@ -140,7 +136,7 @@ class History:
     def _clear(self) -> None:
         self.is_kept = False
         self._changes: dict[int, _Revision] = {}
-        self._keys: dict[int, tuple[str, ...] | _Parts] = {}
+        self._keys: dict[int, tuple[str, ...] | _Measured] = {}
         # The revisions after which the changes, their rows and the common part begin.
         self._beginning = self._stored_after = self._common_after = 0
         self._bytes = self._common_bytes = self._keys_bytes = 0
@@ -206,7 +202,7 @@ class History:
             ascending = yield from in_order(changed, _KEY)
             while part := tuple(islice(ascending, PART_CHANGES)):
                 changes.add(part)
-                yield len(part) * KEY_WORK
+                yield len(part) * 2 * KEY_WORK
         if (dropping := self._add(revision, changes)) is not None:
             yield from dropping
 
@@ -486,7 +482,7 @@ def _size(changes: _Revision) -> int:
     return sum(sizes) + _CHANGE_BYTES * max(1, len(sizes))
 
 
-def _size_of_keys(keys: tuple[str, ...] | _Parts) -> int:
+def _size_of_keys(keys: tuple[str, ...] | _Measured) -> int:
     if not isinstance(keys, tuple):
         return keys.size
     return sum(map(memory_size, keys)) + _KEY_BYTES * (1 + len(keys))
@@ -508,11 +504,8 @@ class PastRange:
         self._start = start
         self._end = end
         # Keys that exist only in the present, and only in the past.
-        self._created: Any = SortedList()
-        self._deleted: Any = SortedList()
-
-    def __del__(self) -> None:
-        discard([*self._created._lists, *self._deleted._lists])
+        self._created = large_sorted_list()
+        self._deleted = large_sorted_list()
 
     def contains(self, revision: int, start: str, end: str) -> bool:
         """Return whether another range is a part of this one."""

@@ -5,7 +5,6 @@ Each row has the value of the moment at which it is read (docs/moving-shards.md)
 
 from __future__ import annotations
 
-import gc
 from bisect import bisect_right
 from collections.abc import Iterable, Iterator, Mapping, Sequence
 from itertools import chain, islice
@@ -16,6 +15,7 @@ import msgspec
 
 from twisted_kv.state_machine.keys.history import BEGINNING_ROW, HISTORY_SPACE
 from twisted_kv.state_machine.keys.key_table import KEY_SPACE, REVISION_ROW, REVISION_SPACE
+from twisted_kv.state_machine.large_dict import visit_new_objects
 from twisted_kv.state_machine.rows import BEGINNING, NOT_STARTED, Batch, Cursor, Value, merge_names, sort_names
 from twisted_kv.state_machine.shards.shard import SESSION_SPACE, Shard
 
@@ -58,8 +58,7 @@ class ShardExport:
     def sort_some(self) -> bool:
         """Sort some more names of rows. Returns whether all are sorted."""
         is_sorted = next(self._sorting, True)
-        # This visits the new names, which the garbage collector never does again. Later it would visit all at once.
-        gc.collect(0)
+        visit_new_objects()
         return is_sorted
 
     def free(self) -> bool:

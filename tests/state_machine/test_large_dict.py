@@ -1,0 +1,52 @@
+"""A LargeDict behaves as a dict does, but never grows or is freed at once."""
+
+from __future__ import annotations
+
+from collections import deque
+from sys import getsizeof
+from unittest.mock import patch
+
+from hypothesis import given
+from hypothesis import strategies as st
+
+from twisted_kv.state_machine import large_dict
+from twisted_kv.state_machine.large_dict import LARGE_KEYS, LargeDict, free_some, store_hashes, with_room
+
+KEYS = st.text("abc", max_size=3)
+
+
+@given(st.lists(st.tuples(KEYS, st.integers())), KEYS)
+def test_it_has_the_keys_and_the_order_of_a_dict(items, asked):
+    expected, mapping = {}, {}
+    with patch.object(large_dict, "LARGE_KEYS", 3):
+        for key, value in items:
+            mapping = with_room(mapping, 1)
+            expected[key] = mapping[key] = value
+    assert ([*mapping.items()], [*mapping], len(mapping)) == ([*expected.items()], [*expected], len(expected))
+    assert (asked in mapping, mapping.get(asked)) == (asked in expected, expected.get(asked))
+
+
+def test_it_grows_and_is_freed_in_parts(monkeypatch):
+    monkeypatch.setattr(large_dict, "LARGE_KEYS", 10)
+    monkeypatch.setattr(large_dict, "FREED_AT_ONCE", 20)
+    large_dict._discarded.clear()
+    mapping = LargeDict({})
+    mapping.update({f"{number:03}": None for number in range(100)})
+    del mapping
+    assert max(map(len, large_dict._discarded)) == 10
+    free_some()
+    assert sum(map(len, large_dict._discarded)) == 80
+
+
+def test_discarded_containers_cannot_pile_up(monkeypatch):
+    monkeypatch.setattr(large_dict, "_discarded", deque([range(large_dict.FREED_AT_ONCE)] * 1000))
+    free_some()
+    assert len(large_dict._discarded) == 990
+
+
+def test_a_large_dict_of_texts_stores_their_hashes():
+    plain, table = {}, {}
+    for number in range(2 * LARGE_KEYS):
+        plain[str(number)] = table[str(number)] = None
+        store_hashes(table)
+    assert table == plain and getsizeof(table) > getsizeof(plain)
