@@ -313,3 +313,17 @@ def test_every_watch_gets_each_change_once_and_in_order(seed: int) -> None:
                 if change.shard == shard and change.revision >= begun and start <= change.key < (end or "")
             ]
             assert [each for each in watch.received if each[0] == shard] == expected
+
+
+def test_a_change_makes_a_clerk_repeat_only_some_of_many_ranges() -> None:
+    group, limit = Group(1), watch_requests.RANGES_MIN
+    for number in range(3 * limit):
+        Watching(group, f"{number:04}", f"{number:04}0", ShardPosition(1, 1))
+    group.clock.advance(0)
+    for is_over in (False, True):
+        held = {*group.held}
+        group.change(1, "0000")
+        group.answer(is_over)
+        group.clock.advance(watch_requests.JOINING_SECONDS)
+        assert [len(query.ranges) for query in group.held.values()] == [limit] * 3
+        assert len(group.held.keys() - held) == (3 if is_over else 1)

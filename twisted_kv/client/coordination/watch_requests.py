@@ -4,13 +4,16 @@ A request names the ranges of all these watches, and an index finds those that t
 the next request, which continues where the answer ended.
 
 A watch that begins to wait while a request is under way needs another one, unless the first covers its keys. All
-requests of a Clerk end at about the same time, and then become one.
+requests of a Clerk end at about the same time, and then become one. Only very many ranges are divided among several
+requests.
 """
 
 from __future__ import annotations
 
 from collections.abc import Callable, Collection, Mapping, Sequence
 from dataclasses import dataclass
+from itertools import islice
+from math import isqrt
 from typing import Any, Final
 
 from twisted.internet.defer import CancelledError, Deferred, ensureDeferred
@@ -30,6 +33,10 @@ JOINING_SECONDS: Final = 0.02
 """So long a request waits for others that end at the same time."""
 REVISIONS_APART_MAX: Final = 1000
 """A watch that is further behind has its own requests: with a common one, the others would get new changes late."""
+RANGES_MIN: Final = 64
+"""A request has room for so many ranges at least."""
+NEIGHBOURS_MAX: Final = 8
+"""A watch or a request can join only so many requests: those that were made or answered last."""
 RANGES_CHARACTERS_MAX: Final = 1 << 17
 """A request with longer ranges asks for all keys from the first to the last one."""
 
@@ -102,13 +109,22 @@ class WatchRequests:
         self.awaited: set[object] = set()
         self.routes = routes
         self.clock = clock
-        self._requests: dict[tuple[int, ...], list[_Request]] = {}
+        self._requests: dict[tuple[int, ...], dict[_Request, None]] = {}
         self._ends_at = 0.0
 
     @property
     def is_waiting(self) -> bool:
         """Whether a watch waits for changes."""
         return bool(self._requests)
+
+    @property
+    def ranges_max(self) -> int:
+        """The number of ranges up to which watches share a request.
+
+        After each answer the Clerk sends all ranges of that request again. But the server compares each change with
+        each request that it answers. The square root limits both costs.
+        """
+        return max(RANGES_MIN, isqrt(len(self.awaited)))
 
     def wait(self, positions: Positions, bounds: KeyRange, receive: Receive) -> Waiting:
         """Wait for the next changes after these positions.
@@ -138,13 +154,13 @@ class WatchRequests:
 
     def add(self, waiting: Waiting) -> None:
         """Let a watch wait for the answer to some request."""
-        requests = self._requests.setdefault(tuple(waiting.known), [])
-        for request in requests:
+        requests = self._requests.setdefault(tuple(waiting.known), {})
+        for request in islice(reversed(requests), NEIGHBOURS_MAX):
             if request.accepts(waiting):
                 break
         else:
             request = _Request(self, waiting.known)
-            requests.append(request)
+            requests[request] = None
         request.join(waiting)
 
     def close(self) -> None:
@@ -157,15 +173,20 @@ class WatchRequests:
 
     def forget(self, request: _Request) -> None:
         """Forget a request that has ended."""
-        requests = self._requests.get(request.shards, [])
-        if request in requests:
-            requests.remove(request)
+        requests = self._requests.get(request.shards, {})
+        requests.pop(request, None)
         if not requests:
             self._requests.pop(request.shards, None)
 
+    def on_answered(self, request: _Request) -> None:
+        """Make a request the first one that others try to join."""
+        requests = self._requests[request.shards]
+        requests[request] = requests.pop(request)
+
     def requests_with(self, request: _Request) -> Sequence[_Request]:
-        """Return the other requests for the same shards."""
-        return [other for other in self._requests.get(request.shards, ()) if other is not request]
+        """Return the other requests for the same shards that can be joined."""
+        last = islice(reversed(self._requests.get(request.shards, {})), NEIGHBOURS_MAX)
+        return [other for other in last if other is not request]
 
     def is_ending(self) -> bool:
         """Whether the requests that are under way will end soon."""
@@ -206,6 +227,8 @@ class _Request:
     def accepts(self, waiting: Waiting) -> bool:
         """Return whether the answer will contain what this watch waits for."""
         if self._page is None:
+            if len(self._waiting) >= self._owner.ranges_max and waiting.bounds not in self._waiting:
+                return False
             return waiting.known is self.positions or _are_near(waiting.known, self.positions)
         if _is_start(waiting.known) or _is_start(self.positions):
             return False  # the present positions must not be older than the watch
@@ -309,6 +332,7 @@ class _Request:
                     self._owner.add(waiting)
             return
         self.positions = reached
+        self._owner.on_answered(self)
         # A program can begin to watch when it gets an answer. This one may not reach back far enough for the new watch.
         answered = [(waiting, for_all) for bounds, for_all in answers.items() for waiting in self._waiting[bounds]]
         for waiting, for_all in answered:
@@ -322,7 +346,8 @@ class _Request:
     def _continue(self) -> None:
         """Ask for the next changes, in one request with others that have not been sent."""
         for other in self._owner.requests_with(self):
-            if not other.is_under_way and _are_near(self.positions, other.positions):
+            has_room = len(self._waiting) + len(other._waiting) <= self._owner.ranges_max
+            if has_room and not other.is_under_way and _are_near(self.positions, other.positions):
                 for waiting in self._take_all():
                     # It has got all changes until here.
                     waiting.known = _later(waiting.known, self.positions)
