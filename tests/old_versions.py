@@ -14,6 +14,8 @@ FIRST_RELEASE, LEVEL_4, LEVEL_5 = "1e0e027", "dca04edc", "1417fce0"
 """Commits whose directories are converted: with data of format 1, and of format 2 up to feature level 4 and 5."""
 FORMAT_3 = "c818954e"
 """From this commit on, servers are upgraded one at a time."""
+LEVEL_1 = "087eefe5"
+"""The last commit with feature level 1."""
 
 
 def extract(commit: str, path: Path) -> Path:

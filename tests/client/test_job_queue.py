@@ -7,18 +7,32 @@ from collections import Counter
 from collections.abc import Iterator
 from contextlib import suppress
 from itertools import pairwise
+from math import inf
 from typing import Any
 
 import pytest
+from sent_requests import requests_of
 from twisted.internet.defer import CancelledError, gatherResults
 
-from twisted_kv import Enqueue, Increment, Is, LeaseLost, WrongType
+from twisted_kv import Enqueue, Increment, Is, LeaseLost, Put, WrongType
+from twisted_kv.state_machine.key_shards import shard_of
 from twisted_kv.testing import SimulatedCluster
+from twisted_kv.transport.protocol import KV_WRITE
 
 
-@pytest.fixture(scope="module")
-def cluster() -> Iterator[SimulatedCluster]:
+@pytest.fixture(scope="module", params=["one request", "transactions"])
+def cluster(request: pytest.FixtureRequest) -> Iterator[SimulatedCluster]:
+    """With "transactions", all Clerks work as they do with a group of a lower feature level."""
     with SimulatedCluster(seed=6, groups=2, controllers=1, shards=8) as cluster:
+        make_clerk = cluster.clerk
+
+        def make_older_clerk(name: str = "") -> Any:
+            clerk = make_clerk(name)
+            clerk._has_old_group_until = inf
+            return clerk
+
+        if request.param == "transactions":
+            cluster.clerk = make_older_clerk  # type: ignore[method-assign]
         yield cluster
 
 
@@ -268,3 +282,58 @@ def test_a_job_is_given_back_when_the_program_drops_it_and_not_before(cluster: S
     gc.collect()
     cluster.pass_time(2)
     assert following.called
+
+
+def test_a_job_without_its_value_is_put_aside(cluster: SimulatedCluster) -> None:
+    clerk = cluster.clerk()
+    cluster.run(clerk.put("queue/{partial}/waiting/0", "0"))
+    cluster.run(clerk.queue("partial").put("whole"))
+    job = cluster.run(clerk.queue("partial").next())
+    assert job.value == "whole" and cluster.run(clerk.exists("queue/{partial}/delayed/0"))
+    cluster.run(job.finish())
+
+
+def test_a_job_is_one_request_to_take_and_one_to_finish() -> None:
+    with SimulatedCluster(groups=1, members=1, controllers=1) as cluster:
+        cluster.pass_time(1)  # the group raises its feature level
+        clerk = cluster.clerk()
+        cluster.run(fill(clerk, "short", 17))
+        queue = clerk.queue("short")
+        with requests_of(clerk) as verbs:
+            cluster.run(cluster.run(queue.next()).finish())
+            cluster.pass_time(20)
+        assert verbs == [KV_WRITE, KV_WRITE]
+        with requests_of(clerk) as verbs:
+            jobs = cluster.run(gatherResults([queue.next() for _ in range(16)]))
+        assert verbs == [KV_WRITE] and len({job.value for job in jobs}) == 16, "workers do not compete"
+
+
+def test_a_worker_does_not_wait_for_a_transaction_of_a_dead_group() -> None:
+    with SimulatedCluster(groups=3, members=1, controllers=1, shards=3) as cluster:
+        cluster.pass_time(1)  # the groups raise their feature level
+        clerk, worker = cluster.clerk(), cluster.clerk()
+        owners = cluster.run(clerk.configuration()).shards
+        name, order, stock = (next(n for n in "abcdefghij" if owners[shard_of(n, 3)] == gid) for gid in cluster.groups)
+        cluster.run(clerk.queue(name).put("old"))
+        cluster.pause(*cluster.groups[102])
+        adding = clerk.transact(then=[Put(order, ""), Put(stock, ""), Enqueue(name, "new")])
+        cluster.pass_time(0.3)
+        cluster.kill(*cluster.groups[101])
+        cluster.resume(*cluster.groups[102])
+        counting = worker.queue(name).count()
+        assert cluster.run(worker.queue(name).next(), 1).value == "old"
+        assert not counting.called, "the queue is locked"
+        end([adding, counting])
+
+
+def test_a_job_that_is_taken_after_an_outage_longer_than_its_lease_is_a_first_attempt() -> None:
+    with SimulatedCluster(groups=1, members=1, controllers=1) as cluster:
+        cluster.pass_time(1)  # the group raises its feature level
+        queue = cluster.clerk().queue("late", ttl=1)
+        cluster.run(queue.put("job"))
+        cluster.pause(*cluster.groups[100])
+        taking = queue.next()
+        cluster.pass_time(3)
+        cluster.resume(*cluster.groups[100])
+        job = cluster.run(taking)
+        assert job.attempt == 1 and not job.is_lost

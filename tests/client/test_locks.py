@@ -8,6 +8,7 @@ from math import nan
 from typing import Any
 
 import pytest
+from sent_requests import requests_of
 from twisted.internet.defer import CancelledError, ensureDeferred, fail, gatherResults
 
 from twisted_kv import BadRequest, LeaseLost, OutcomeUnknown, Unavailable, WrongType
@@ -15,6 +16,7 @@ from twisted_kv.client.calls.transactions import queue_prefix
 from twisted_kv.client.coordination.locks import Lock
 from twisted_kv.state_machine.transactions import READ_LEASE, TRANSACTION_RESULTS, Step, Transaction
 from twisted_kv.testing import SimulatedCluster
+from twisted_kv.transport.protocol import KV_WRITE
 
 
 @pytest.fixture(scope="module")
@@ -251,13 +253,13 @@ def test_the_waiting_goes_on_if_the_queue_cannot_be_read(cluster: SimulatedClust
 def test_a_lock_whose_request_was_not_answered_is_certainly_not_held(cluster: SimulatedCluster) -> None:
     """The key of the request is deleted, so there is nothing to read before the program decides."""
     clerk = cluster.clerk()
-    original, answers = clerk.transact, list[Any]()
+    original, answers = clerk._execute, list[Any]()
 
-    def transact(**steps: Any) -> Any:
+    def execute(*arguments: Any) -> Any:
         """The answer is lost."""
-        return original(**steps).addCallback(answers.append).addCallback(lambda _: fail(OutcomeUnknown("lost")))
+        return original(*arguments).addCallback(answers.append).addCallback(lambda _: fail(OutcomeUnknown("lost")))
 
-    clerk.transact = transact  # type: ignore[method-assign,assignment]
+    clerk._execute = execute  # type: ignore[method-assign,assignment]
     with pytest.raises(Unavailable, match="no answer"):
         cluster.run(clerk.lock("unanswered").acquire())
     assert answers and cluster.run(cluster.clerk().count("lock/{unanswered}/")) == 0
@@ -440,3 +442,39 @@ def test_a_lease_that_ends_too_early_is_not_blamed_on_other_holders() -> None:
         slow.network(delay=(0.15, 0.15))
         with pytest.raises(Unavailable, match=r"the lease of 0\.2 s ended before the store answered"):
             slow.run(slow.clerk().lock("free", ttl=0.2, wait=5).acquire())
+
+
+def test_a_free_lock_is_one_request_to_take_and_one_to_release(cluster: SimulatedCluster) -> None:
+    clerk = cluster.clerk()
+    cluster.run(clerk.put("{free}", "opens the session"))
+    with requests_of(clerk) as verbs:
+        cluster.run((lock := clerk.lock("free")).acquire())
+        cluster.run(lock.release())
+    assert verbs == [KV_WRITE, KV_WRITE]
+
+
+@pytest.mark.parametrize("released", [0, 1, 2])
+def test_each_release_of_a_semaphore_admits_one_of_many_waiters(cluster: SimulatedCluster, released: int) -> None:
+    """The other holders stay, so the last waiters get their turn although the keys before theirs were never first."""
+    clerk = cluster.clerk()
+    locks = [clerk.semaphore(f"many-{released}", 3, ttl=1000) for _ in range(12)]
+    for lock in locks:
+        cluster.start(lock.acquire())
+        cluster.pass_time(0.1)
+    while len(locks) > 3:
+        assert [bool(lock.token) for lock in locks] == [True] * 3 + [False] * (len(locks) - 3)
+        cluster.run(locks.pop(released).release())
+        cluster.pass_time(0.2)
+    assert all(lock.token for lock in locks)
+    cluster.run(clerk.close())
+
+
+def test_a_lock_that_is_released_during_its_first_request_leaves_no_key(cluster: SimulatedCluster) -> None:
+    for moment in range(0, 60, 4):
+        clerk = cluster.clerk()
+        lock = clerk.lock("early", ttl=1000)
+        acquired = lock.acquire().addErrback(lambda failure: failure.trap(LeaseLost))
+        cluster.pass_time(moment / 1000)
+        cluster.run(gatherResults([lock.release(), acquired]))
+        cluster.pass_time(0.1)
+        assert cluster.run(clerk.count("lock/{early}/")) == 0

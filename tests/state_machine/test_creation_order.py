@@ -1,44 +1,67 @@
-"""The order of creation, compared with a sorted list, while keys change with and without a history."""
+"""The order of creation, compared with a sorted list, while keys change and indexes are made in parts."""
 
 from __future__ import annotations
+
+from typing import Any
+from unittest.mock import patch
 
 from hypothesis import given
 from hypothesis import strategies as st
 
-from twisted_kv.state_machine.keys.creation_order import RANGES_MAX
+from twisted_kv.state_machine.keys import creation_order
 from twisted_kv.state_machine.keys.key_table import KEY_SPACE, KeyTable
 from twisted_kv.state_machine.keys.transaction_checks import check_parts
 from twisted_kv.state_machine.keys.transaction_execution import execute_transaction
 from twisted_kv.state_machine.slices import finish
 from twisted_kv.state_machine.transactions import TRANSACTION_RESULTS, ByAge, Step, Transaction
 
-KEYS = st.sampled_from(["a", "b1", "b2", "b3", "c"])
+NAMES = ["a", "b1", "b2", "b3", "b4", "c", "c1", "d"]
+STEPS = st.sampled_from([Step("p", key, "v") for key in NAMES] + [Step("d", key) for key in NAMES])
+RANGES = st.sampled_from([("b", "c"), ("b", "c"), ("c", "e"), ("a", "c1"), ("b2", "b4"), ("c", "b")])
+EVENTS = st.one_of(
+    st.tuples(st.just("change"), st.lists(STEPS, max_size=4), RANGES, st.integers(0, 16)),
+    st.tuples(st.just("prepare"), RANGES, st.integers(1, 6)),
+    st.tuples(st.just("load")),
+)
 
 
-@given(st.lists(st.one_of(st.tuples(st.just("put"), KEYS), st.tuples(st.just("delete"), KEYS), st.sampled_from("hrl"))))
-def test_the_order_follows_every_change(changes: list[object]) -> None:
+@given(st.lists(EVENTS, min_size=5))
+def test_the_order_follows_every_change(events: list[Any]) -> None:
+    with patch.multiple(creation_order, SHORT_KEYS=1, STEP_KEYS=1):
+        follow(events)
+
+
+def follow(events: list[Any]) -> None:
     table = KeyTable()
-    for change in changes:
-        if change == "h":
-            table.start_history()
-        elif change == "l":  # as a snapshot does
-            table.load(KEY_SPACE, {"b2": "2 2 1\nloaded"})
-        elif change == "r":
-            present = [(entry.created, key) for key in table if "b" <= key < "c" and (entry := table.entry(key))]
-            assert [*table.creation_orders.oldest_first(table, "b", "c")] == sorted(present)
-        else:
-            verb, key = change
-            table.change(key, "v" if verb == "put" else None)
-    present = [(entry.created, key) for key in table if "b" <= key < "c" and (entry := table.entry(key))]
-    assert [*table.creation_orders.oldest_first(table, "b", "c")] == sorted(present)
+    for key in reversed(NAMES):
+        table.change(key, "v")
+    for event in events:
+        match event:
+            case ("load",):  # as a snapshot does
+                table.load(KEY_SPACE, {"b2": "2 2 1\nloaded"})
+            case ("prepare", bounds, pauses):
+                for _ in zip(range(pauses), table.creation_orders.prepare(table, *bounds), strict=False):
+                    pass
+            case ("change", steps, (start, end), below):
+                read = Step("g", start, end=end, by_age=ByAge(3, below))
+                changed, ends, done = finish(execute_transaction(Transaction((), (*steps, read)), table, 100))
+                finish(table.store_all(changed, ends))
+                aged = [(entry.created, key) for key in table if start <= key < end and (entry := table.entry(key))]
+                expected = sorted([pair for pair in aged if not below or pair[0] < below], reverse=bool(below))
+                found = TRANSACTION_RESULTS.decode(done.value).results[-1]
+                assert [entry[0] for entry in found] == [key for _, key in expected[:3]]
+        assert sum(len(index.order) for index in table.creation_orders._indexes) <= len(table)
 
 
-def test_few_ranges_are_remembered() -> None:
-    table = KeyTable()
-    table.change("b", "v")
-    for number in range(3 * RANGES_MAX):
-        assert [*table.creation_orders.oldest_first(table, "a", f"c{number}")] == [(2, "b")]
-    assert len(table.creation_orders._ranges) == RANGES_MAX
+def test_an_index_ends_with_its_last_key() -> None:
+    table, keys = KeyTable(), [f"a{number}" for number in range(20)]
+    for key in keys:
+        table.change(key, "v")
+    assert [*finish(table.creation_orders.by_age(table, "a", "b"))] == keys
+    assert table.creation_orders.starts == ["a"]
+    for key in keys:
+        table.change(key, None)
+    assert not table.creation_orders.starts
 
 
 def test_a_transaction_reads_by_age_also_what_it_has_changed() -> None:

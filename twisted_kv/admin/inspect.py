@@ -31,10 +31,11 @@ from twisted_kv.state_machine.controller_commands import CONTROLLER_COMMANDS
 from twisted_kv.state_machine.group.group_state import AppliedConfiguration
 from twisted_kv.state_machine.group.old_commands import OLD_MARK, decode_old, unmarked
 from twisted_kv.state_machine.keys.expiry import EXPIRY_SPACE, ExpiryTable
+from twisted_kv.state_machine.keys.jobs import JOB_CHANGES
 from twisted_kv.state_machine.keys.key_table import KEY_SPACE
 from twisted_kv.state_machine.keys.leases import CHANGE_LEASE, LEASE_CHANGES
 from twisted_kv.state_machine.keys.records import numbers_of, value_in
-from twisted_kv.state_machine.operations import OPERATION_NAMES, TRANSACT_SPANNING, size_of
+from twisted_kv.state_machine.operations import CHANGE_JOB, OPERATION_NAMES, TRANSACT_SPANNING, size_of
 from twisted_kv.state_machine.rows import MACHINE_SHARD, Row, RowKey
 from twisted_kv.state_machine.sessions import COUNTER_ROW, describe_row
 from twisted_kv.state_machine.shards.migration import COPY_ROWS
@@ -67,6 +68,7 @@ _VERB_NAMES: Final = {verb: name.replace("_", "") for verb, name in OPERATION_NA
     TRANSACT: "transact",
     TRANSACT_SPANNING: "transactspanning",
     CHANGE_LEASE: "lease",
+    CHANGE_JOB: "job",
 }
 Report = dict[str, Any]
 
@@ -286,6 +288,7 @@ def _operation(operation: Any, with_values: bool) -> dict[str, Any]:
             TRANSACT: TRANSACTIONS,
             TRANSACT_SPANNING: TRANSACTIONS,
             CHANGE_LEASE: LEASE_CHANGES,
+            CHANGE_JOB: JOB_CHANGES,
         }
         codec = codecs.get(operation.verb)
         decoded = value if codec is None else codec.decode(value)

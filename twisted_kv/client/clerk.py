@@ -45,7 +45,7 @@ from twisted_kv.state_machine.commands import Refused, WrongGroup
 from twisted_kv.state_machine.configuration import Configuration, is_other_cluster, shard_of
 from twisted_kv.state_machine.controller_commands import ConfigurationAnswer
 from twisted_kv.state_machine.keys.leases import CHANGE_LEASE
-from twisted_kv.state_machine.operations import check_key, check_write
+from twisted_kv.state_machine.operations import CHANGE_JOB, check_key, check_write
 from twisted_kv.state_machine.transactions import TRANSACTION_VERBS
 from twisted_kv.subclassable import mypyc_attr
 from twisted_kv.transport.protocol import Rejected
@@ -257,7 +257,7 @@ class Clerk(CoordinationCalls):
         return ensureDeferred(self._controllers.sleep(seconds * self._random.random()))
 
     def _check(self, verb: str, key: Any, value: Any) -> Refused | None:
-        if verb in TRANSACTION_VERBS or verb == CHANGE_LEASE:  # checked when it was encoded
+        if verb in TRANSACTION_VERBS or verb in (CHANGE_LEASE, CHANGE_JOB):  # checked when it was encoded
             return None
         return check_key(key) if verb in READ_VERBS else check_write(verb, key, value, self._value_bytes_max)
 

@@ -29,6 +29,8 @@ HOSTS_LEVEL: Final = 1
 """The controllers store the table of hosts, and exchange shards."""
 MEMORY_LEVEL: Final = 2
 """A group can be full, and then refuses growth."""
+JOBS_LEVEL: Final = 2
+"""One operation takes or finishes a job of a queue."""
 
 LEVEL_SPACE: Final = "level"
 LEVEL_ROW: Final = "current"

@@ -11,7 +11,7 @@ from collections.abc import Callable, Collection, Mapping
 from typing import Any, Final, Literal, NamedTuple
 
 from twisted_kv.constants import KEY_BYTES_MAX
-from twisted_kv.state_machine.feature_level import SPANNING_LEVEL
+from twisted_kv.state_machine.feature_level import JOBS_LEVEL, SPANNING_LEVEL
 from twisted_kv.state_machine.outcomes import Done, Outcome, Refused
 from twisted_kv.state_machine.rows import Value
 from twisted_kv.state_machine.slices import Work, finish
@@ -131,12 +131,15 @@ TRANSACT_SPANNING: Final = "x"
 """The verb of a transaction with keys of several shards."""
 CHANGE_LEASE: Final = "l"
 """The verb of a LeaseChange (state_machine/keys/leases)."""
+CHANGE_JOB: Final = "j"
+"""The verb of a TakeJob or a FinishJob (state_machine/keys/jobs)."""
 
 LEVELS: Final[Mapping[str, int]] = {
     **{verb: rules.level for verb, rules in OPERATIONS.items()},
     TRANSACT: 0,
     TRANSACT_SPANNING: SPANNING_LEVEL,
     CHANGE_LEASE: 0,
+    CHANGE_JOB: JOBS_LEVEL,
 }
 """All verbs of a log, each with the feature level that it needs."""
 

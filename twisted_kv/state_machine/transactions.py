@@ -20,6 +20,7 @@ from twisted_kv.constants import COMMAND_BYTES_MAX, MIB, VALUE_BYTES_CEILING
 from twisted_kv.state_machine.commands import Operation
 from twisted_kv.state_machine.key_ranges import common_prefix
 from twisted_kv.state_machine.operations import (
+    CHANGE_JOB,
     LEVELS,
     OPERATIONS,
 )
@@ -39,7 +40,7 @@ DEPTH_MAX: Final = 8
 OLD_SERVERS: Final = "not every server of the group has a version that knows this call; it works when all are upgraded"
 
 _TELLING_VERBS: Final = frozenset(
-    [READ_STEP, *[verb for verb, rules in OPERATIONS.items() if rules.reveals in ("value", "computed")]]
+    [READ_STEP, CHANGE_JOB, *[verb for verb, rules in OPERATIONS.items() if rules.reveals in ("value", "computed")]]
 )
 """Those whose results need the right to read."""
 READ_VERBS: Final = frozenset({READ_STEP, READ_LEASE})

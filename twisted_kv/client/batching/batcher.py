@@ -28,6 +28,7 @@ from twisted_kv.errors import by_name
 from twisted_kv.state_machine.commands import Outcome, WrongGroup
 from twisted_kv.state_machine.commit_commands import HELD_REQUESTS, HeldKind, HeldRequest
 from twisted_kv.state_machine.keys.leases import CHANGE_LEASE
+from twisted_kv.state_machine.operations import CHANGE_JOB
 from twisted_kv.state_machine.transactions import NEW_VERBS, OLD_SERVERS
 from twisted_kv.transport.protocol import KV_WAIT, Busy, Outcomes, Rejected
 
@@ -337,8 +338,9 @@ class Batcher(ABC):
             for call in calls:
                 call.batch_calls_max = (len(calls) + 1) // 2
             self._retry(calls, failure_text(answer))
-        elif not calls[0].settled and is_too_new(calls[0].verb, answer):
-            # A group that has just formed, or whose servers are being upgraded, soon knows the call.
+        elif not calls[0].settled and calls[0].verb != CHANGE_JOB and is_too_new(calls[0].verb, answer):
+            # A group that has just formed, or whose servers are being upgraded, soon knows the call. A queue
+            # does not wait for that, since it can also use transactions.
             calls[0].in_flight, calls[0].last_failure = False, OLD_SERVERS
             self._router.retry_later(calls[0])
         elif not calls[0].settled:

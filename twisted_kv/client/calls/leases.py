@@ -7,9 +7,9 @@ clock whether it can rely on the lease: a shard keeps it for at least its time t
 from __future__ import annotations
 
 from collections import defaultdict
-from collections.abc import Callable
+from collections.abc import Awaitable, Callable
 from math import ceil, inf
-from typing import Any, Final, Protocol
+from typing import Any, Final, Protocol, TypeVar
 
 from twisted.internet.defer import Deferred, DeferredList, ensureDeferred, succeed
 from twisted.internet.interfaces import IDelayedCall, IReactorTime
@@ -19,6 +19,8 @@ from twisted_kv.client.shared_work import SharedWork
 from twisted_kv.errors import BadRequest, KVError, LeaseLost, WrongType
 from twisted_kv.state_machine.configuration import shard_of
 from twisted_kv.state_machine.keys.leases import TTL_MS_MAX, LeaseChange
+
+T = TypeVar("T")
 
 RELEASE_SECONDS: Final = 2.0
 """A client that ends waits so long for the servers to delete the keys of its leases."""
@@ -181,8 +183,64 @@ class Lease:
         if not self._is_ended and (self._next is None or self._is_due(part)):
             self._stop()
             self._check()
+        self._refuse_if_ended(key)
+
+    async def begin_with(self, key: str, send: Callable[[], Deferred[T]], deadline: float) -> T:
+        """Grant a new lease in the shard of a key, in one request with a call that uses it; return its result.
+
+        The call fails with LeaseLost in the rare case that it overtakes the grant. After any error, revoke the lease.
+        """
+
+        async def send_both() -> T:
+            timeout = max(SECONDS_LEFT_MIN, deadline - self._clock.seconds())
+            granted = self._routes._change_lease(key, LeaseChange("grant", self.number, self._ttl_ms), timeout)
+            sent = send()
+            try:
+                await granted
+            except BaseException as error:
+                sent.addErrback(lambda _: None).cancel()
+                if isinstance(error, KVError) and error.definite:
+                    self.forget()
+                raise
+            return await sent
+
+        return await self.begin_by(key, send_both, deadline)
+
+    async def begin_by(self, key: str, grant: Callable[[], Awaitable[T]], deadline: float) -> T:
+        """Let a call grant a new lease in the shard of a key, and return its result. After an error, revoke the lease.
+
+        Args:
+            grant: makes the call. If that has certainly granted nothing, it calls ``forget``.
+        Raises:
+            LeaseLost: the lease has ended before the answer arrived.
+        """
+        shard = shard_of(key, await self._routes.count_shards(deadline))
         if self._is_ended:
-            # Meanwhile. A key with this lease would stay for its whole time to live.
+            raise LeaseLost("the lease has ended")
+        sent_at = self._clock.seconds()
+        # From now on a revocation must reach the shard, whether or not there is an answer.
+        part = self._parts[shard] = _Part(key, inf)
+        result = await grant()
+        if self._parts and self._clock.seconds() >= sent_at + self.ttl / 2:
+            # The call may have waited for an election, and the lease may have begun only now.
+            sent_at = self._clock.seconds()
+            timeout = max(SECONDS_LEFT_MIN, deadline - sent_at)
+            if await self._routes._change_lease(key, LeaseChange("renew", self.number), timeout) is None:
+                self.close()
+        part.renewed_at = sent_at
+        if self._parts and not self._is_ended:
+            self._check()
+        self._refuse_if_ended(key)
+        return result
+
+    def forget(self) -> None:
+        """Take note that no shard has this lease. To revoke it then needs no request."""
+        self._parts = {}
+
+    def _refuse_if_ended(self, key: str) -> None:
+        """Raise LeaseLost if the lease has ended while it was granted in the shard of a key, and revoke it there."""
+        if self._is_ended:
+            # A key with this lease would stay for its whole time to live.
             revoked = self._routes._change_lease(key, LeaseChange("revoke", self.number))
             revoked.addErrback(lambda failure: failure.trap(KVError))
             raise LeaseLost("the lease has ended")

@@ -4,7 +4,8 @@ from __future__ import annotations
 
 from abc import abstractmethod
 from collections.abc import Iterable
-from typing import Any
+from math import inf
+from typing import Any, Final
 from weakref import WeakKeyDictionary
 
 from twisted.internet.defer import Deferred, DeferredList, TimeoutError, ensureDeferred, fail
@@ -19,7 +20,21 @@ from twisted_kv.client.coordination.once import Once
 from twisted_kv.client.coordination.watch_requests import WatchRequests
 from twisted_kv.client.coordination.watches import KeyWatch
 from twisted_kv.client.routing.leader_client import LeaderClient
-from twisted_kv.errors import BadRequest, KVError
+from twisted_kv.errors import BadRequest, KVError, Unavailable
+from twisted_kv.state_machine.keys.jobs import (
+    JOB_CHANGES,
+    JOB_RESULTS,
+    FinishedJob,
+    FinishJob,
+    NoJob,
+    TakeJob,
+    TakenJob,
+)
+from twisted_kv.state_machine.operations import CHANGE_JOB
+from twisted_kv.state_machine.transactions import OLD_SERVERS
+
+OLD_GROUP_SECONDS: Final = 1.0
+"""After a group has rejected the operation for jobs, the Clerk uses transactions for so long."""
 
 
 class CoordinationCalls(BulkCalls):
@@ -28,6 +43,7 @@ class CoordinationCalls(BulkCalls):
     # While a lease is renewed, its timer refers to it.
     _leases: WeakKeyDictionary[Lease, None]
     _watch_requests: WatchRequests
+    _has_old_group_until: float = -inf
 
     @property
     @abstractmethod
@@ -151,6 +167,19 @@ class CoordinationCalls(BulkCalls):
             ttl: seconds after which another worker gets the job of one that has died.
         """
         return JobQueue(self, self._clock, name, ttl, self._random.getrandbits)
+
+    async def _change_job(self, prefix: str, change: TakeJob | FinishJob) -> TakenJob | NoJob | FinishedJob | None:
+        """Take or finish a job with one request; return None if the group does not know that operation."""
+        if self._clock.seconds() < self._has_old_group_until:
+            return None
+        try:
+            return JOB_RESULTS.decode(await self._begin(CHANGE_JOB, prefix, JOB_CHANGES.encode(change), None, None))
+        except (BadRequest, Unavailable) as error:
+            # For an older server it is a bad request, and a newer one waits for the feature level.
+            if isinstance(error, Unavailable) and error.text != OLD_SERVERS:
+                raise
+        self._has_old_group_until = self._clock.seconds() + OLD_GROUP_SECONDS
+        return None
 
     def live_dict(self, prefix: str = "") -> LiveDict:
         """Return the keys that begin with ``prefix`` as a dictionary that follows every change.

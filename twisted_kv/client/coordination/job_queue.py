@@ -1,22 +1,14 @@
-"""A queue of jobs for many workers: ordinary keys with one tag, so they are in one shard.
+"""A queue of jobs for many workers. state_machine/keys/jobs describes its keys.
 
-=============  =================================================================================
- value/JOB      what the program has put into the queue; deleted when the job is done
- waiting/JOB    how often the job has begun; the oldest of these keys is the next job
- running/JOB    the same, while a worker does the job
- worker/JOB     ends with the lease of this worker, or after the delay of a failed job; then the job waits again
- delayed/JOB    exists during this delay, so that the key above is not counted as a busy worker
- id/ID          a job with this id was added; it expires after ID_SECONDS
-=============  =================================================================================
-
-Only one idle worker watches for new jobs: the holder of a lock, for which the others wait. So idle workers add nothing
-to the cost of a job. When many jobs wait, several workers can choose the same one; all but one of them then try again.
+A worker takes a job with one request, and finishes it with another one. Only one idle worker watches for new jobs: the
+holder of a lock, for which the others wait. So idle workers add nothing to the cost of a job.
 """
 
 from __future__ import annotations
 
-from collections.abc import Callable, Sequence
+from collections.abc import Callable
 from contextlib import suppress
+from functools import partial
 from typing import Any, Final, Protocol, Self
 from weakref import ref
 
@@ -25,10 +17,10 @@ from twisted.internet.interfaces import IReactorTime
 from twisted.internet.task import deferLater
 
 from twisted_kv.client.calls.leases import RELEASE_SECONDS, Lease, to_ms
-from twisted_kv.client.calls.transactions import Delete, Enqueue, Get, Is, Put, queue_prefix, steps_to_add
-from twisted_kv.client.coordination.locks import GUARD_AFTER_SECONDS, Lock, LockRoutes
+from twisted_kv.client.calls.transactions import Delete, Enqueue, Is, Put, queue_prefix, steps_to_add
+from twisted_kv.client.coordination.locks import GUARD_AFTER_SECONDS, REPEAT_SECONDS, Lock, LockRoutes
+from twisted_kv.client.coordination.older_queue import OlderQueue
 from twisted_kv.constants import VALUE_BYTES_CEILING
-from twisted_kv.entry import Entry
 from twisted_kv.errors import (
     BadRequest,
     Closed,
@@ -40,12 +32,9 @@ from twisted_kv.errors import (
     WrongType,
     by_name,
 )
-from twisted_kv.state_machine.key_ranges import end_of_prefix
+from twisted_kv.state_machine.keys.jobs import FinishedJob, FinishJob, NoJob, TakeJob, TakenJob
 from twisted_kv.state_machine.operations import check_write
-from twisted_kv.state_machine.transactions import READ_STEP, ByAge, Step, Transaction
 
-CHOICES_MAX: Final = 64
-"""Workers that want a job at the same moment choose among so many at most."""
 ID_SECONDS: Final = 24 * 3600.0
 DELAY_SECONDS_MAX: Final = 60.0
 """After its first error a job is delayed by a second, and after each further one by twice as long, up to this."""
@@ -56,6 +45,9 @@ class QueueRoutes(LockRoutes, Protocol):
 
     def count(self, prefix: str = ..., *, timeout: float | None = ...) -> Deferred[int]:
         """Count keys."""
+
+    async def _change_job(self, prefix: str, change: TakeJob | FinishJob) -> TakenJob | NoJob | FinishedJob | None:
+        """Take or finish a job with one request; return None if the group does not know that operation."""
 
 
 class Job:
@@ -163,6 +155,7 @@ class JobQueue:
         self._prefix = queue_prefix("queue", name)
         self._ttl = ttl
         self._draw_number = draw_number
+        self._older = OlderQueue(routes, self._prefix, draw_number)
         self._make_turn()  # checks the time to live
 
     def put(self, value: str | bytes, *, id: str | None = None, timeout: float | None = None) -> Deferred[None]:
@@ -208,10 +201,10 @@ class JobQueue:
         while True:
             job: Job | None = None
             try:
-                job, _ = await self._take_waiting()
-                if job is None:
-                    async with self._make_turn() as turn:
-                        job = await self._wait_for_job(turn)
+                if isinstance(found := await self._take(), Job):
+                    return found
+                async with self._make_turn() as turn:
+                    job = await self._wait_for_job(turn)
             except BaseException as error:
                 if job is not None:
                     job.give_back()
@@ -224,80 +217,47 @@ class JobQueue:
             await deferLater(self._clock, GUARD_AFTER_SECONDS)
 
     async def _wait_for_job(self, turn: Lock) -> Job:
-        while True:
-            job, revision = await self._take_waiting()
-            if job is not None:
-                return job
-            await self._wait_for_change(turn, revision)
+        while isinstance(found := await self._take(), NoJob):
+            if found.is_locked:  # a transaction that is aborted changes no key
+                await deferLater(self._clock, REPEAT_SECONDS)
+            else:
+                await self._wait_for_change(turn, found.revision)
+        return found
 
-    async def _take_waiting(self) -> tuple[Job | None, int]:
-        """Take the oldest waiting job, or a later one if others are faster; None: there is none at this revision."""
+    async def _take(self) -> Job | NoJob:
+        """Take the oldest waiting job, with a lease of its own."""
         while True:
-            waiting, is_abandoned, revision = await self._read_state()
-            if is_abandoned:
-                await self._let_abandoned_wait()
+            lease = await self._routes.lease(self._ttl)
+            try:
+                deadline = self._clock.seconds() + self._routes.timeout
+                taken = await lease.begin_by(self._prefix, partial(self._request_job, lease), deadline)
+                taken = taken or await self._older.take(lease)
+            except BaseException:
+                lease.revoke()
+                raise
+            if not isinstance(taken, TakenJob):
+                lease.revoke()
+                if taken is not None:
+                    return taken
                 continue
-            if not waiting:
-                return None, revision
-            job = await self._begin(waiting[self._draw_number(32) % len(waiting)])
-            if job is not None:
-                return job, revision
+            value = taken.data if taken.text is None else taken.text
+            job = Job(self, taken.name, value, taken.attempt, taken.token, lease)
+            if value is not None:
+                return job
+            # Somebody is deleting or restoring the keys of this queue.
+            await job.give_back(delay=DELAY_SECONDS_MAX)
 
-    async def _read_state(self) -> tuple[Sequence[Entry], bool, int]:
-        """Return some waiting jobs, whether running ones have no worker, and the revision of the shard.
-
-        With one worker it is the oldest job. Several workers may want one at the same moment, so there are more.
-        """
-        waiting, *counted = (self._key(kind, "") for kind in ("waiting", "running", "worker", "delayed"))
-        steps = (
-            Step(READ_STEP, waiting, end=end_of_prefix(waiting), by_age=ByAge(CHOICES_MAX)),
-            *[Step(READ_STEP, prefix, end=end_of_prefix(prefix), keys_max=0) for prefix in counted],
-        )
-        result = await self._routes._read_steps(self._prefix, Transaction((), steps))
-        found, (running_count, _), (worker_count, _), (delayed_count, _) = result.results
-        oldest_first = sorted([Entry(*stored) for stored in found], key=lambda entry: entry.created)
-        choices = min(CHOICES_MAX, 1 + 4 * max(0, worker_count - delayed_count))
-        return oldest_first[:choices], running_count != worker_count, result.revision
-
-    async def _begin(self, waiting: Entry) -> Job | None:
-        """Take a waiting job; return None if another worker has it."""
-        name = waiting.key.rpartition("/")[2]
-        attempt = int(waiting.value) + 1
-        lease = await self._routes.lease(self._ttl)
+    async def _request_job(self, lease: Lease) -> TakenJob | NoJob | None:
         try:
-            done = await self._routes.transact(
-                when=[Is(waiting.key, created=waiting.created)],
-                then=[
-                    Delete(waiting.key),
-                    Put(self._key("running", name), str(attempt)),
-                    Put(self._key("worker", name), "", lease=lease),
-                    Get(self._key("value", name)),
-                    Get(self._key("worker", name)),
-                ],
-            )
-        except BaseException:
-            lease.revoke()
+            taken = await self._routes._change_job(self._prefix, TakeJob(lease.number, to_ms(self._ttl)))
+        except KVError as error:
+            if error.definite:
+                lease.forget()
             raise
-        if not done.succeeded:
-            lease.revoke()
-            return None
-        value, worker = done.results[-2:]
-        return Job(self, name, value.value, attempt, worker.created, lease)
-
-    async def _let_abandoned_wait(self) -> None:
-        """Let the running jobs wait again whose workers are gone."""
-        running, workers = self._key("running", ""), self._key("worker", "")
-        steps = tuple(Step(READ_STEP, prefix, end=end_of_prefix(prefix)) for prefix in (running, workers))
-        found = await self._routes._read_steps(self._prefix, Transaction((), steps))
-        jobs, alive = ([Entry(*stored) for stored in entries] for entries in found.results)
-        names = {entry.key.removeprefix(workers) for entry in alive}
-        for job in jobs:
-            name = job.key.removeprefix(running)
-            if name not in names:
-                await self._routes.transact(
-                    when=[Is(job.key, revision=job.revision), Is(self._key("worker", name), exists=False)],
-                    then=[Delete(job.key), Put(self._key("waiting", name), job.value)],
-                )
+        assert not isinstance(taken, FinishedJob)
+        if not isinstance(taken, TakenJob):
+            lease.forget()
+        return taken
 
     async def _wait_for_change(self, turn: Lock, revision: int) -> None:
         """Wait until a job is added, or a worker has ended."""
@@ -318,15 +278,15 @@ class JobQueue:
             job._lease.revoke()
 
     async def _remove(self, job: Job) -> None:
-        value, worker = self._key("value", job._name), self._key("worker", job._name)
+        change = FinishJob(job._lease.number, job._name, job.token)
         while True:
             may_be_removed, job._may_be_removed = job._may_be_removed, True
             try:
-                done = await self._routes.transact(
-                    when=[Is(worker, created=job.token)],
-                    then=[Delete(value), Delete(self._key("running", job._name)), Delete(worker)],
-                    otherwise=[Get(value)],
-                )
+                finished = await self._routes._change_job(self._prefix, change)
+                if isinstance(finished, FinishedJob):
+                    job._lease.forget()
+                else:
+                    finished = await self._older.finish(change)
             except Closed:
                 raise
             except (OutcomeUnknown, Overloaded, Unavailable) as error:
@@ -335,7 +295,7 @@ class JobQueue:
                     raise
                 await deferLater(self._clock, GUARD_AFTER_SECONDS)
                 continue
-            job._may_be_removed = done.succeeded or (may_be_removed and done.results[0] is None)
+            job._may_be_removed = finished.state == "removed" or (may_be_removed and finished.state == "absent")
             if not job._may_be_removed:
                 raise LeaseLost("the lease of this job has ended, so another worker may do it, or has done it")
             return

@@ -17,11 +17,12 @@ from twisted.internet.task import deferLater
 from twisted.python.failure import Failure
 
 from twisted_kv.client.batching.pending_calls import SECONDS_MAX, check_timeout
-from twisted_kv.client.calls.leases import RELEASE_SECONDS, Lease, to_ms
-from twisted_kv.client.calls.transactions import AnyStep, Delete, Get, Is, Put, Transacted
+from twisted_kv.client.calls.leases import RELEASE_SECONDS, SECONDS_LEFT_MIN, Lease, to_ms
+from twisted_kv.client.calls.transactions import AnyStep, Delete, Get, Is, Put, Transacted, encode_transaction
 from twisted_kv.client.coordination.watched_changes import encode_position
 from twisted_kv.client.coordination.watches import KeyWatch, WatchRoutes
 from twisted_kv.client.occurrence import Occurrence
+from twisted_kv.constants import VALUE_BYTES_CEILING
 from twisted_kv.entry import Entry
 from twisted_kv.errors import (
     BadRequest,
@@ -43,6 +44,7 @@ GUARD_AFTER_SECONDS: Final = 1.0
 """A lock that is held for longer watches its key. Short ones need no further requests."""
 REPEAT_SECONDS: Final = 0.1
 """Pause after the lease has ended before the lock was reached."""
+NUMBER_MAX: Final = 2**63 - 1
 
 
 class LockRoutes(WatchRoutes, Protocol):
@@ -63,6 +65,9 @@ class LockRoutes(WatchRoutes, Protocol):
     ) -> Deferred[Transacted]:
         """Execute steps on keys of one shard."""
 
+    def _execute(self, key: str, transaction: Transaction, timeout: float | None = ...) -> Deferred[TransactionResult]:
+        """Execute a transaction in the form in which it is sent."""
+
     def _read_steps(
         self, key: str, transaction: Transaction, timeout: float | None = ...
     ) -> Deferred[TransactionResult]:
@@ -82,7 +87,7 @@ class Place(NamedTuple):
 
     Attributes:
         token: revision at which its key was created; 0: the key is gone.
-        before: the last keys before its own, as many as there can be holders; fewer: it is one of the holders.
+        before: the last keys before its own, at most twice as many as there can be holders.
         revision: of the shard.
     """
 
@@ -91,17 +96,24 @@ class Place(NamedTuple):
     revision: int
 
 
+def step_before(prefix: str, token: int, holders_max: int) -> Step:
+    """Return the step that reads the keys of ``Place.before``."""
+    by_age = ByAge(min(2 * holders_max, NUMBER_MAX), created_below=token)
+    return Step(READ_STEP, prefix, end=end_of_prefix(prefix), lacks_values=True, by_age=by_age)
+
+
+def keys_before(found: Sequence[Any], token: int, holders_max: int) -> Sequence[str]:
+    """Return ``Place.before``, given the result of that step. Servers that do not know ByAge return all keys."""
+    created = sorted([(entry.created, entry.key) for entry in (Entry(*stored) for stored in found)])
+    return [key for number, key in created if number < token][-2 * holders_max :]
+
+
 async def read_place(routes: LockRoutes, prefix: str, key: str, token: int, holders_max: int, timeout: float) -> Place:
     """Return the place of a key in the queue."""
-    by_age = ByAge(holders_max, created_below=token)
-    others = Step(READ_STEP, prefix, end=end_of_prefix(prefix), lacks_values=True, by_age=by_age)
-    own = Step(READ_STEP, key, lacks_values=True)
-    result = await routes._read_steps(prefix, Transaction((), (own, others)), timeout)
-    found, others_found = result.results
-    # Servers that do not know ByAge return all keys.
-    created = sorted([(entry.created, entry.key) for entry in (Entry(*stored) for stored in others_found)])
-    before = [key for number, key in created if number < token][-holders_max:]
-    return Place(0 if found is None else Entry(*found).created, before, result.revision)
+    steps = Step(READ_STEP, key, lacks_values=True), step_before(prefix, token, holders_max)
+    result = await routes._read_steps(prefix, Transaction((), steps), timeout)
+    own, others = result.results
+    return Place(0 if own is None else Entry(*own).created, keys_before(others, token, holders_max), result.revision)
 
 
 class NotAwaitable:
@@ -300,52 +312,77 @@ class Lock(NotAwaitable):
             if lease.is_ended:
                 raise LeaseLost("the lease has ended")
 
-    async def _enter(self, lease: Lease, ends_at: float | None, has_waited: bool) -> int:
-        """Put a key into the queue; return its token."""
+    async def _enter(self, lease: Lease, ends_at: float | None, has_waited: bool) -> tuple[int, Place | None]:
+        """Put a key into the queue; return its token, and its place if the same request has found it."""
         key = self._key_of(lease)
         # After an outage, servers keep the key of the former lease for some time, and this client would wait for it.
         former: list[AnyStep] = [Delete(self._former_key)] if self._former_key else []
         steps = (*former, Put(key, self._value, lease=lease), Get(key))
+        *first, put, get = encode_transaction((), steps, (), VALUE_BYTES_CEILING)[1].then
+        # Before the put, because older servers sort the whole queue after a change.
+        transaction = Transaction((), (*first, step_before(self._prefix, NUMBER_MAX, self._holders_max), put, get))
 
-        def put() -> Awaitable[Transacted]:
-            # The lease also limits how long this may take.
-            return self._routes.transact(then=steps, timeout=self._timeout)
+        async def request() -> TransactionResult:
+            deadline = self._clock.seconds() + self._timeout
+
+            def send() -> Deferred[TransactionResult]:
+                return self._routes._execute(key, transaction, max(SECONDS_LEFT_MIN, deadline - self._clock.seconds()))
+
+            if not has_waited:
+                return await lease.begin_with(key, send, deadline)
+            await lease.include(key, deadline)
+            return await send()
 
         try:
-            done = await self._repeat(put, lease, ends_at, has_waited)
+            done = await self._repeat(request, lease, ends_at, has_waited)
         except OutcomeUnknown as error:  # The lock is not held: the lease of the key ends now.
             raise Unavailable(f"no answer to the request for {self._prefix!r}: try again") from error
-        token: int = done.results[-1].created
-        return token
+        others, _, own = done.results[-3:]
+        token = Entry(*own).created
+        # If an earlier attempt has created the key, the newest keys may stand behind it.
+        is_last = token == done.revision
+        return token, Place(token, keys_before(others, token, self._holders_max), done.revision) if is_last else None
 
     async def _queue(self, lease: Lease, ends_at: float | None, has_waited: bool) -> tuple[int, int]:
         """Wait in the queue; return the token, and a revision at which the lock was held."""
-        token = await self._enter(lease, ends_at, has_waited)
+        token, known = await self._enter(lease, ends_at, has_waited)
 
         def read() -> Awaitable[Place]:
             return self._read_place(lease, token)
 
         while True:
-            place = await self._repeat(read, lease, ends_at, has_waited=True)
+            place = await self._repeat(read, lease, ends_at, has_waited=True) if known is None else known
             if lease.is_ended or place.token != token:
                 raise LeaseLost("the lease has ended")
             if len(place.before) < self._holders_max:
                 return token, place.revision
             await self._wait_for_change(place, lease, ends_at)
+            known = None
 
     async def _wait_for_change(self, place: Place, lease: Lease, ends_at: float | None) -> None:
-        """Wait until it can be the turn of this client: for a lock, until the last key before its own is deleted."""
-        watch = await self._watch(place.before[-1] if self._holders_max == 1 else self._prefix, place.revision)
+        """Wait until it can be the turn of this client.
+
+        That needs the deletion of one of the last keys before its own, as many as there can be holders. Only the first
+        waiters for a semaphore watch the whole queue, so a change wakes a limited number of clients.
+        """
+        keys = [*place.before[-self._holders_max :], self._key_of(lease)]
+        if self._holders_max == 1:
+            prefixes = keys[:1]
+        else:
+            prefixes = [self._prefix] if len(place.before) < 2 * self._holders_max else keys
+        watches = [await self._watch(prefix, place.revision) for prefix in prefixes]
         ending: Deferred[None] = Deferred()
         self._ending = ending
-        deletions = ensureDeferred(self._wait_for_deletion_of(watch, {*place.before, self._key_of(lease)}))
+        awaited = {*keys}
+        deletions = first_of([ensureDeferred(self._wait_for_deletion_of(watch, awaited)) for watch in watches])
         waits: list[Deferred[Any]] = [deletions, lease.lost, ending]
         if ends_at is not None:
             waits.append(deferLater(self._clock, max(0.0, ends_at - self._clock.seconds()), bool))
         try:
             first = await first_of(waits)
         finally:
-            watch.close()
+            for watch in watches:
+                watch.close()
             if self._ending is ending:
                 self._ending = None
         if first in (1, 2):

@@ -44,6 +44,7 @@ from twisted_kv.state_machine.commands import (
 from twisted_kv.state_machine.configuration import Configuration, shard_of
 from twisted_kv.state_machine.feature_level import SPANNING_LEVEL
 from twisted_kv.state_machine.group.group_state import Controllers
+from twisted_kv.state_machine.group.range_preparation import NeededRange, ranges_of_transaction, ranges_of_writes
 from twisted_kv.state_machine.keys.transaction_checks import check_request, check_spanning, check_transaction
 from twisted_kv.state_machine.move_commands import (
     DROPS,
@@ -101,6 +102,8 @@ class IGroupMachine(Protocol):
     def is_frozen(self, shard: int, num: int) -> bool: ...
 
     def sort_some(self, shards: Iterable[int]) -> bool: ...
+
+    def prepare_some(self, ranges: set[NeededRange]) -> bool: ...
 
 
 class GroupHandlers(Handlers):
@@ -165,7 +168,11 @@ class GroupHandlers(Handlers):
     def write(self, body: bytes) -> Deferred[Any]:
         """Handle KV_WRITE: the body becomes the log command."""
         command = decode_write(body)
-        return self.refuse_write(command) or self._submit(body, self._outcomes)
+        if refused := self.refuse_write(command):
+            return refused
+        if ranges := ranges_of_writes(command.operations):
+            return ensureDeferred(self._prepare(ranges)).addCallback(lambda _: self._submit(body, self._outcomes))
+        return self._submit(body, self._outcomes)
 
     def refuse_write(self, command: Write) -> Deferred[Any] | None:
         """Return the answer to a batch of writes that must not be logged; None if it must."""
@@ -237,7 +244,8 @@ class GroupHandlers(Handlers):
                 refused = check_transaction(query.key, query.transaction, *self._limits(), only_reads=True)
             if refused is not None:
                 return Rejected(self._node, refused.error, refused.text)
-            await self._sort((shard_of(query.key, len(self._machine.configuration.shards)),))
+            if ranges := ranges_of_transaction(query.transaction):
+                await self._prepare(ranges)
         elif isinstance(query, ReadAt):
             await self._sort((shard_of(query.start, len(self._machine.configuration.shards)),))
         elif isinstance(query, Scan):
@@ -260,14 +268,18 @@ class GroupHandlers(Handlers):
         return reads is not None and reads.can_read()
 
     async def _sort(self, shards: Iterable[int], may_read: Callable[[], bool] | None = None) -> None:
-        """Sort the keys of these shards, as long as this member may read them; None: as the leader.
+        """Sort the keys of these shards, as long as this member may read them; None: as the leader."""
+        await self._between_entries(lambda: self._machine.sort_some(shards), may_read or self._is_leader)
 
-        Each slice is a job of its own, so that entries are applied in between.
-        """
-        may_read = may_read or self._is_leader
+    async def _prepare(self, ranges: set[NeededRange]) -> None:
+        """Order the keys of the ranges that a request reads, as long as this member leads."""
+        await self._between_entries(lambda: self._machine.prepare_some(ranges), self._is_leader)
+
+    async def _between_entries(self, do_slice: Callable[[], bool], is_wanted: Callable[[], bool]) -> None:
+        """Do slices of work until one returns True. Each is a job of its own, so entries are applied in between."""
         replica = self._replica()
-        while replica is not None and may_read() and await replica.between_jobs():
-            if self._machine.sort_some(shards):
+        while replica is not None and is_wanted() and await replica.between_jobs():
+            if do_slice():
                 return
             await deferLater(self._clock, 0)
 

@@ -17,7 +17,7 @@ Part = tuple[str, str, str | None]
 
 _LOWEST, _HIGHEST = -(2**63), 2**63 - 1
 
-RIGHTS: Final = {"r": "r", "p": "w", "a": "w", "d": "w", "h": "rw", "i": "rw", "l": "w"}
+RIGHTS: Final = {"r": "r", "p": "w", "a": "w", "d": "w", "h": "rw", "i": "rw", "l": "w", "j": "rw"}
 """Letter of an operation, "r" for every read → whether it needs the right to read, to write, or both."""
 ENDS_TTL: Final = "pd"
 """Operations after which a key no longer expires as before."""
@@ -84,6 +84,8 @@ def parts_of(operation: Operation) -> Iterator[Part]:
     """Yield everything that an operation does; reads and conditions have the verb "r", and "h" reads and writes."""
     if operation.verb in ("t", "x"):
         yield from _parts_of_transaction(TRANSACTIONS.decode(operation.value))
+    elif operation.verb == "j":  # the key is the prefix of a queue, which ends with a slash
+        yield "j", operation.key, operation.key[:-1] + "0"
     else:
         yield operation.verb, operation.key, None
 

@@ -16,6 +16,15 @@ from twisted_kv.entry import Entry
 from twisted_kv.simulation.checkers.independent_rules import ENDS_TTL, execute, room_needed
 from twisted_kv.simulation.checkers.model_history import ModelHistory
 from twisted_kv.state_machine.commands import LOCKED, Done, Refused, SetFull, WrongGroup
+from twisted_kv.state_machine.keys.jobs import (
+    JOB_CHANGES,
+    JOB_RESULTS,
+    FinishedJob,
+    FinishJob,
+    NoJob,
+    TakeJob,
+    TakenJob,
+)
 from twisted_kv.state_machine.keys.leases import LEASE_CHANGES, LeaseChange
 from twisted_kv.state_machine.transactions import (
     TRANSACTION_RESULTS,
@@ -28,6 +37,7 @@ from twisted_kv.state_machine.transactions import (
 )
 
 FULL: Final = Refused("Unavailable", "")
+_ANY_BYTES: Final = 1 << 30
 _ORDERS: Final = {"=": (0,), "!=": (-1, 1), "<": (-1,), ">": (1,)}
 
 
@@ -196,12 +206,14 @@ class ModelKeys:
             if verb == "t":
                 result = self._transact(TRANSACTIONS.decode(value), value_bytes_max, caller)
                 outcome = Done(TRANSACTION_RESULTS.encode(result))
+            elif verb == "j":
+                outcome = Done(JOB_RESULTS.encode(self._change_job(key, JOB_CHANGES.decode(value), caller, full)))
             elif verb == "l":
                 outcome = Done(self._change_lease(LEASE_CHANGES.decode(value), key, caller))
             else:
                 outcome = Done(self._change(verb, key, value, value_bytes_max))
             named = TRANSACTIONS.decode(value).parts() if verb == "t" else [Step(verb, key)]
-            if full and verb != "l" and self.growth(before, named, full.has_reserve and verb == "t") > 0:
+            if full and verb not in "lj" and self.growth(before, named, full.has_reserve and verb == "t") > 0:
                 raise _OperationRefused(FULL.error)
         except _OperationRefused as refused:
             self.present = before
@@ -225,6 +237,9 @@ class ModelKeys:
         if verb == "l":
             change = LEASE_CHANGES.decode(value)
             return change.action != "renew" and self.must_wait((), [change.lease])
+        if verb == "j":
+            job = JOB_CHANGES.decode(value)
+            return self.must_wait(_job_steps(key, job.name) if isinstance(job, FinishJob) else (), [job.lease])
         return self.must_wait(TRANSACTIONS.decode(value).parts() if verb == "t" else [Step(verb, key)])
 
     @staticmethod
@@ -319,6 +334,48 @@ class ModelKeys:
         keys = sorted(key for key, found in self.present.items() if found.lease == number)
         return LeaseFacts(lease.ttl_ms, lease.ttl_ms if lease.left_ms is None else lease.left_ms, tuple(keys))
 
+    # ── jobs ───────────────────────────────────────────────────────────────────────────────────────
+
+    def _change_job(
+        self, queue: str, change: TakeJob | FinishJob, caller: str, full: SetFull | None
+    ) -> TakenJob | NoJob | FinishedJob:
+        if isinstance(change, FinishJob):
+            return self._finish_job(queue, change, caller)
+        if full and not full.has_reserve:
+            raise _OperationRefused(FULL.error)
+        running = self._jobs(queue, "running")
+        abandoned = [name for name in running if f"{queue}worker/{name}" not in self.present][:8]
+        for name in abandoned:
+            if not self.must_wait(_job_steps(queue, name)):
+                self._change("p", f"{queue}waiting/{name}", running[name].value, _ANY_BYTES)
+                self._delete([f"{queue}running/{name}"])
+        waiting = self._jobs(queue, "waiting")
+        free = [name for name in waiting if not self.must_wait(_job_steps(queue, name))]
+        if not free:
+            return NoJob(self.revision, is_locked=bool(waiting or abandoned))
+        name = min(free, key=lambda name: (waiting[name].created, name))
+        self._change_lease(LeaseChange("grant", change.lease, change.ttl_ms), queue, caller)
+        attempt, worker = int(waiting[name].value) + 1, f"{queue}worker/{name}"
+        self._delete([f"{queue}waiting/{name}"])
+        self._change("p", f"{queue}running/{name}", str(attempt), _ANY_BYTES)
+        self._execute_step(Step("p", worker, "", lease=change.lease), _ANY_BYTES, caller)
+        value = self.present.get(f"{queue}value/{name}", _ABSENT).value
+        text, data = (value if isinstance(value, kind) else None for kind in (str, bytes))
+        return TakenJob(name, text, data, attempt, self.present[worker].created)  # type: ignore[arg-type]
+
+    def _finish_job(self, queue: str, change: FinishJob, caller: str) -> FinishedJob:
+        value, running, worker = (f"{queue}{kind}/{change.name}" for kind in ("value", "running", "worker"))
+        is_own = worker in self.present and self.present[worker].created == change.token
+        self._delete([key for key in (value, running, worker) if is_own and key in self.present])
+        if (facts := self._lease_facts(change.lease, caller)) is not None and not facts.keys:
+            self._end_leases([change.lease])
+        return FinishedJob("removed" if is_own else "lost" if value in self.present else "absent")
+
+    def _jobs(self, queue: str, kind: str) -> dict[str, ModelKey]:
+        """Return the keys of one kind by the names of their jobs, in ascending order."""
+        start = f"{queue}{kind}/"
+        return {key[len(start) :]: self.present[key] for key in sorted(self.present) if key.startswith(start)}
+
     # ── transactions ───────────────────────────────────────────────────────────────────────────────
 
     def _transact(
@@ -370,6 +427,10 @@ class ModelKeys:
             return _compare(condition, self.present.get(condition.key, _ABSENT))
         found = [self.present[key] for key in self._between(condition.key, condition.end)]
         return all(_compare(condition, each) for each in found or [_ABSENT])
+
+
+def _job_steps(queue: str, name: str) -> list[Step]:
+    return [Step("d", f"{queue}{kind}/{name}") for kind in ("value", "waiting", "running", "worker")]
 
 
 def _have_common_key(one: Condition | Step, other: Condition | Step) -> bool:

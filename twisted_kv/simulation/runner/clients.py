@@ -40,6 +40,7 @@ from twisted_kv.simulation.workloads.keys import (
     TransactionClient,
     with_reads,
 )
+from twisted_kv.simulation.workloads.queues import JobRecords, QueueClient
 from twisted_kv.simulation.workloads.spanning import (
     ACCOUNTS,
     LISTS,
@@ -68,6 +69,7 @@ _CHECKERS: Final[dict[type, str]] = {
     WatchingClient: WATCHES,
     LeaseClient: LEASES,
     LockClient: LOCKS,
+    QueueClient: LOCKS,
 }
 
 
@@ -179,7 +181,7 @@ class RunClients:
         return (client for client in clients if not self._shape.is_short or chance(random, SHORT_RUN_SHARE))
 
     def _make_coordinating_clients(self) -> Iterator[Actor]:
-        """Yield clients that use watches, leases, transactions over ranges, and locks."""
+        """Yield clients that use watches, leases, transactions over ranges, locks and a queue."""
         if not self._shape.coordination or self._users is not None:
             return
         model = self._cluster.checker.migrations.model
@@ -194,6 +196,9 @@ class RunClients:
         # Two wait, so that one of them can leave the queue before the other.
         for number in range(holders_max + 2):
             yield LockClient(self._context(f"holder-{number}"), "shared", resource)
+        records = JobRecords(partial(ProtectedResource, self._world.clock, 1, ahead * max(TTL_SECONDS)))
+        for number in range(2):
+            yield QueueClient(self._context(f"worker-{number}"), SHARED_TAG, LEASED_TAGS[1], records)
 
     def _make_spanning_clients(self) -> Iterator[Actor]:
         """Yield clients with transactions over several shards."""

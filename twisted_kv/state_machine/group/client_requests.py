@@ -8,6 +8,7 @@ from __future__ import annotations
 
 from collections.abc import Callable, Iterable
 from functools import partial
+from itertools import chain
 from typing import Final
 
 from twisted_kv.constants import OUTCOMES_CHARACTERS_MAX, ROWS_CHUNK_BYTES
@@ -36,6 +37,7 @@ from twisted_kv.state_machine.commands import (
     WrongGroup,
 )
 from twisted_kv.state_machine.group.group_state import GroupState
+from twisted_kv.state_machine.group.range_preparation import NeededRange
 from twisted_kv.state_machine.group.range_reads import read_at, read_range
 from twisted_kv.state_machine.group.spanning_transactions import SpanningTransactions
 from twisted_kv.state_machine.key_ranges import common_prefix, end_of_prefix, range_of
@@ -49,7 +51,7 @@ from twisted_kv.state_machine.operations import OPERATION_NAMES, OPERATIONS
 from twisted_kv.state_machine.shards.migration import Pulling
 from twisted_kv.state_machine.shards.shard_table import ShardTable
 from twisted_kv.state_machine.shards.status import AccessDenied
-from twisted_kv.state_machine.slices import KEY_WORK, STEP_WORK, Work
+from twisted_kv.state_machine.slices import KEY_WORK, SLICE_WORK, STEP_WORK, Work
 from twisted_kv.state_machine.transactions import (
     TRANSACT_SPANNING,
     TRANSACTION_VERBS,
@@ -289,6 +291,18 @@ class ClientRequests:
         served = self._shard_table.serving.keys() & set(shards)
         count = len(self._group_state.applied.configuration.shards)
         return not served or self._shard_table.order_of(served, count).advance()
+
+    def prepare_some(self, ranges: set[NeededRange]) -> bool:
+        """Do one slice of the work that these ranges need, and remove those that are ready; return whether all are."""
+        shards, left = len(self._group_state.applied.configuration.shards), SLICE_WORK
+        for needed in sorted(ranges):
+            copy = self._shard_table.serving.get(shard_of(needed.start, shards))
+            for amount in chain(() if copy is None else needed.prepare(copy.contents.keys), (STEP_WORK,)):
+                left -= amount
+                if left <= 0:
+                    return False
+            ranges.remove(needed)
+        return True
 
     def _open_session(self, shard: int, command: Open) -> Outcome:
         copy = self._shard_table.serving.get(shard)

@@ -42,6 +42,7 @@ from twisted_kv.state_machine.configuration import Configuration, GroupEntry, Sh
 from twisted_kv.state_machine.group.client_requests import ClientRequests
 from twisted_kv.state_machine.group.group_state import AppliedConfiguration, Controllers, GroupState
 from twisted_kv.state_machine.group.old_commands import OLD_MARK, OldGroupCommands
+from twisted_kv.state_machine.group.range_preparation import NeededRange
 from twisted_kv.state_machine.group.shard_moves import APPLIED, IGNORED, ShardMoves, refuse_cluster
 from twisted_kv.state_machine.keys.expiry import EXPIRY_SPACE
 from twisted_kv.state_machine.keys.history import History
@@ -303,6 +304,10 @@ class GroupMachine:
     def sort_some(self, shards: Iterable[int]) -> bool:
         """Sort some keys of these shards, so that a later scan need not do it; return whether all are sorted."""
         return self._client_requests.sort_some(shards)
+
+    def prepare_some(self, ranges: set[NeededRange]) -> bool:
+        """Order some keys of these ranges, so that a request need not do it; return whether all are ready."""
+        return self._client_requests.prepare_some(ranges)
 
     def wrong_group_outcomes(self, command: Write) -> tuple[WrongGroup, ...] | None:
         """Return the outcomes of a command if none of its shards is served here, else None: it must be logged."""

@@ -1,89 +1,134 @@
-"""The keys of a range in the order of their creation. A client that waits for a lock asks for the key before its own.
+"""The keys of a range in the order of their creation: the jobs of a queue, or the clients that wait for a lock.
 
-The order is made at the first request and then follows the history of the shard (state_machine/keys/history), which is
-kept while clients wait. So the work for a queue grows with its length, not with the square of it.
+A short range is sorted whenever it is read. A longer one gets an index, which every change keeps up to date until the
+range is empty. The indexes are neither stored nor replicated. Their ranges do not overlap, so together they contain
+each key at most once.
 """
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Sequence
-from typing import Any, Final, Protocol
+from bisect import bisect_left, bisect_right
+from collections.abc import Iterable, Iterator
+from itertools import islice
+from typing import Any, Protocol
 
 from sortedcontainers import SortedList
 
-from twisted_kv.state_machine.keys.history import History
+from twisted_kv.state_machine.keys.key_order import KeyOrder
 from twisted_kv.state_machine.keys.records import numbers_of
+from twisted_kv.state_machine.large_dict import discard
 from twisted_kv.state_machine.rows import Value
+from twisted_kv.state_machine.slices import KEY_WORK, Work
 
-RANGES_MAX: Final = 16
-"""Of a shard. The order of another range is made anew at each question."""
+SHORT_KEYS = 8
+"""A range with more keys gets an index. No constant: tests use smaller numbers."""
+STEP_KEYS = 200
+"""Keys that are added to a new index at a time."""
 
 
 class Keys(Protocol):
     """What is needed of a KeyTable."""
 
-    revision: int
-    history: History
+    @property
+    def order(self) -> KeyOrder: ...
 
     def record(self, key: str) -> Value | None: ...
 
-    def keys_between(self, start: str, end: str) -> Iterable[str]: ...
 
-
-class _Range:
+class _Index:
     """The keys of one range.
 
     Attributes:
-        order: (revision of the creation, key), ascending.
+        order: (revision of the creation, key), ascending, of the keys before ``filled_to``.
+        filled_to: ``end`` when the index is complete.
     """
 
-    def __init__(self) -> None:
+    __slots__ = ("end", "filled_to", "order", "start")
+
+    def __init__(self, start: str, end: str) -> None:
+        self.start = self.filled_to = start
+        self.end = end
         self.order: Any = SortedList()
-        self._created: dict[str, int] = {}
-        self._revision = 0
-
-    def follow(self, keys: Keys, start: str, end: str) -> None:
-        """Apply what has changed since the last call."""
-        changed = keys.history.keys_after(self._revision) if self._revision else None
-        if changed is None:
-            self._created = {key: _created(keys.record(key)) for key in keys.keys_between(start, end)}
-            self.order = SortedList((created, key) for key, created in self._created.items())
-        else:
-            for key in changed:
-                if start <= key < end:
-                    self._change(key, keys.record(key))
-        self._revision = keys.revision
-
-    def _change(self, key: str, record: Value | None) -> None:
-        created = self._created.pop(key, None)
-        if created is not None:
-            self.order.remove((created, key))
-        if record is not None:
-            self._created[key] = _created(record)
-            self.order.add((self._created[key], key))
 
 
 class CreationOrders:
-    """The ranges of a shard that were asked for last."""
+    """The indexes of a shard.
+
+    Attributes:
+        starts: of their ranges, ascending.
+    """
+
+    __slots__ = ("_indexes", "starts")
 
     def __init__(self) -> None:
-        self._ranges: dict[tuple[str, str], _Range] = {}
+        self.starts: list[str] = []
+        self._indexes: list[_Index] = []
 
-    def oldest_first(self, keys: Keys, start: str, end: str) -> Sequence[tuple[int, str]]:
-        """Return (revision of the creation, key) of all keys from ``start`` on and before ``end``, ascending."""
-        asked = self._ranges.pop((start, end), None) or _Range()
-        asked.follow(keys, start, end)
-        self._ranges[start, end] = asked
-        if len(self._ranges) > RANGES_MAX:
-            del self._ranges[next(iter(self._ranges))]
-        order: Sequence[tuple[int, str]] = asked.order
-        return order
+    def by_age(self, keys: Keys, start: str, end: str, created_below: int = 0) -> Work[Iterator[str]]:
+        """Return the keys from ``start`` on and before ``end``, the oldest first. They must not change meanwhile.
+
+        Args:
+            created_below: not 0: only keys that were created before this revision, the newest first.
+        """
+        order = yield from self._order_of(keys, start, end)
+        aged = order.irange(None, (created_below, ""), reverse=True) if created_below else order
+        return (key for _, key in aged)
+
+    def prepare(self, keys: Keys, start: str, end: str) -> Work[None]:
+        """Do the long part of ``by_age``. If this is abandoned at a pause, a later call continues it."""
+        # Requests for overlapping ranges would remove each other's indexes for ever.
+        if all((index.start, index.end) == (start, end) for index in self._indexes[self._overlapping(start, end)]):
+            yield from self._order_of(keys, start, end)
+
+    def change(self, key: str, old: Value | None, record: Value | None) -> None:
+        """Record that a key has another record; None: there is no such key."""
+        place = bisect_right(self.starts, key) - 1
+        if place < 0 or key >= (index := self._indexes[place]).filled_to:
+            return
+        # One transaction can delete a key and create it again.
+        if old is not None:
+            index.order.remove((numbers_of(old)[1], key))
+        if record is not None:
+            index.order.add((numbers_of(record)[1], key))
+        if not index.order:
+            self._remove(slice(place, place + 1))
 
     def clear(self) -> None:
-        """Forget all: keys have changed without a revision, since they were loaded."""
-        self._ranges.clear()
+        """Remove all indexes."""
+        self._remove(slice(None))
+
+    def _order_of(self, keys: Keys, start: str, end: str) -> Work[Any]:
+        places = self._overlapping(start, end)
+        index = self._indexes[places.start] if places.start < places.stop else None
+        if index is None or (index.start, index.end) != (start, end):
+            yield from keys.order.sort()
+            first = [*islice(keys.order.range(start, end), SHORT_KEYS + 1)]
+            if len(first) <= SHORT_KEYS:
+                return SortedList(_with_ages(keys, first))
+            self._remove(places)
+            index = _Index(start, end)
+            self.starts.insert(places.start, start)
+            self._indexes.insert(places.start, index)
+        while index.filled_to != end:
+            yield from keys.order.sort()
+            names = [*islice(keys.order.range(index.filled_to, end), STEP_KEYS + 1)]
+            index.filled_to = names.pop() if len(names) > STEP_KEYS else end
+            index.order.update(_with_ages(keys, names))
+            yield len(names) * 4 * KEY_WORK
+        return index.order
+
+    def _overlapping(self, start: str, end: str) -> slice:
+        """Return the places of the indexes whose ranges overlap this one."""
+        first = bisect_right(self.starts, start)
+        if first and self._indexes[first - 1].end > start:
+            first -= 1
+        return slice(first, bisect_left(self.starts, end))
+
+    def _remove(self, places: slice) -> None:
+        for index in self._indexes[places]:
+            discard(index.order._lists)
+        del self.starts[places], self._indexes[places]
 
 
-def _created(record: Value | None) -> int:
-    assert record is not None, "the key exists"
-    return numbers_of(record)[1]
+def _with_ages(keys: Keys, names: Iterable[str]) -> list[tuple[int, str]]:
+    return [(numbers_of(keys.record(name) or "")[1], name) for name in names]

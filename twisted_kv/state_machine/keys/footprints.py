@@ -6,7 +6,9 @@ from collections.abc import Collection, Iterable
 from typing import NamedTuple
 
 from twisted_kv.state_machine.commands import KeyRange, Operation
+from twisted_kv.state_machine.keys.jobs import JOB_CHANGES, FinishJob, job_keys
 from twisted_kv.state_machine.keys.leases import CHANGE_LEASE, LEASE_CHANGES
+from twisted_kv.state_machine.operations import CHANGE_JOB
 from twisted_kv.state_machine.transactions import READ_LEASE, TRANSACTION_VERBS, TRANSACTIONS, Condition, Step
 
 
@@ -42,6 +44,9 @@ def footprint_of_write(operation: Operation) -> Footprint:
     if operation.verb == CHANGE_LEASE:
         change = LEASE_CHANGES.decode(operation.value)
         return Footprint(() if change.action == "renew" else (change.lease,))
+    if operation.verb == CHANGE_JOB:
+        job = JOB_CHANGES.decode(operation.value)
+        return Footprint((job.lease, *(job_keys(operation.key, job.name) if isinstance(job, FinishJob) else ())))
     return Footprint((operation.key,))
 
 

@@ -87,6 +87,14 @@ class KeyOrder:
         last: int = len(self._sorted) if end is None else self._sorted.bisect_left(end)
         return max(0, last - int(self._sorted.bisect_left(start)))
 
+    def position(self, key: str) -> int:
+        """Return the number of keys before this one. ``sort`` must have ended."""
+        return int(self._sorted.bisect_left(key))
+
+    def key_at(self, position: int) -> str:
+        """Return the key that has so many before it. ``sort`` must have ended."""
+        return str(self._sorted[position])
+
     def range(self, start: str, end: str | None, reverse: bool = False) -> Iterator[str]:
         """Yield the keys from ``start`` on and before ``end``; None: to the last one.
 

@@ -199,6 +199,8 @@ class KeyTable:
             shrink(records)
         if old is not None:
             self.bytes -= value_size(old)
+        if self.creation_orders.starts:
+            self.creation_orders.change(key, old, record)
         if (old is None) is not (record is None):
             sign = 1 if old is None else -1
             if key.isascii():

@@ -51,11 +51,17 @@ def check_lease_change(operation: Operation) -> Refused | None:
         change = LEASE_CHANGES.decode(operation.value)
     except Malformed as error:
         return Refused("BadRequest", f"not a change of a lease: {error}")
-    if not 0 < change.lease <= LEASE_MAX:
+    refused = check_lease(change.lease, change.ttl_ms if change.action == "grant" else None)
+    return refused or check_key(operation.key) or check_numbers(operation)
+
+
+def check_lease(lease: int, ttl_ms: int | None) -> Refused | None:
+    """Return why the number of a lease is invalid, or the time to live of a new one; None if both are valid."""
+    if not 0 < lease <= LEASE_MAX:
         return Refused("BadRequest", "the number of a lease has at most 63 bits and is not 0")
-    if change.action == "grant" and not 0 < change.ttl_ms <= TTL_MS_MAX:
+    if ttl_ms is not None and not 0 < ttl_ms <= TTL_MS_MAX:
         return Refused("BadRequest", "a time to live is above 0 and at most 100 years")
-    return check_key(operation.key) or check_numbers(operation)
+    return None
 
 
 def change_lease(leases: ExpiryTable, change: LeaseChange, caller: str) -> Outcome:

@@ -10,8 +10,10 @@ from twisted_kv.state_machine.feature_level import FEATURE_LEVEL, SPANNING_LEVEL
 from twisted_kv.state_machine.key_ranges import common_prefix
 from twisted_kv.state_machine.key_shards import has_whole_tag, shards_of
 from twisted_kv.state_machine.keys.footprints import FootprintSet, footprint_of
+from twisted_kv.state_machine.keys.jobs import check_job_change
 from twisted_kv.state_machine.keys.leases import CHANGE_LEASE, LEASE_MAX, TTL_MS_MAX, check_lease_change
 from twisted_kv.state_machine.operations import (
+    CHANGE_JOB,
     LEVELS,
     check_key,
     check_numbers,
@@ -54,6 +56,8 @@ def check_request(operation: Operation, value_bytes_max: int, shards: int, level
             return refused or check_numbers(operation)
         if operation.verb == CHANGE_LEASE:
             return check_lease_change(operation)
+        if operation.verb == CHANGE_JOB:
+            return check_job_change(operation)
     return check_operation(operation, value_bytes_max)
 
 

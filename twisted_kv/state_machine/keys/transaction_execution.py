@@ -2,9 +2,9 @@
 
 from __future__ import annotations
 
-from bisect import bisect_left
 from collections.abc import Iterable, Mapping, MutableMapping, Sequence
 from heapq import merge
+from itertools import chain
 from operator import eq, gt, lt, ne
 from typing import Any, Final, NamedTuple
 
@@ -28,7 +28,6 @@ from twisted_kv.state_machine.transactions import (
     READ_STEP,
     SPANNING_BYTES_MAX,
     TRANSACTION_RESULTS,
-    ByAge,
     Condition,
     LeaseFacts,
     Step,
@@ -234,8 +233,8 @@ class _Execution:
         elif step.verb != READ_STEP:
             result = yield from self._delete_range(step.key, step.end, step.tells_old)
         elif step.by_age is not None:
-            keys = yield from self._range_by_age(step.key, step.end, step.by_age)
-            result = yield from self._read_keys(keys, step.lacks_values, None)
+            keys = yield from self._range_by_age(step.key, step.end, step.by_age.created_below)
+            result = yield from self._read_keys(keys, step.lacks_values, step.by_age.keys_max)
         else:
             keys = yield from self._range(step.key, step.end)
             result = yield from self._read_keys(keys, step.lacks_values, step.keys_max)
@@ -324,19 +323,18 @@ class _Execution:
         created = sorted([key for key in self._created if start <= key < end])
         return merge(stored, created) if created else stored
 
-    def _range_by_age(self, start: str, end: str, wanted: ByAge) -> Work[Iterable[str]]:
-        keys = yield from self._range(start, end)
-        if self.changed:
-            records = [(key, self._record(key)) for key in keys]
-            order: Sequence[tuple[int, str]] = sorted(
-                [(numbers_of(record)[1], key) for key, record in records if record is not None]
-            )
-        else:
-            order = self._keys.creation_orders.oldest_first(self._keys, start, end)
-        if not wanted.created_below:
-            return [key for _, key in order[: wanted.keys_max]]
-        before = bisect_left(order, (wanted.created_below, ""))
-        return [key for _, key in reversed(order[max(0, before - wanted.keys_max) : before])]
+    def _range_by_age(self, start: str, end: str, created_below: int) -> Work[Iterable[str]]:
+        """As ``_range``, in the order of ByAge."""
+        new: set[str] = set()
+        for key, record in self.changed.items():
+            if record is not None and start <= key < end and numbers_of(record)[1] == self._revision:
+                new.add(key)
+            yield KEY_WORK
+        stored = yield from self._keys.creation_orders.by_age(self._keys, start, end, created_below)
+        older = (key for key in stored if key not in new)
+        if not created_below:
+            return chain(older, sorted(new))
+        return chain(sorted(new, reverse=True), older) if self._revision < created_below else older
 
     def _count(self, start: str, end: str) -> Work[int]:
         """Return the number of keys in a range whose table is sorted."""

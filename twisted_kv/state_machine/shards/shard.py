@@ -17,13 +17,15 @@ from twisted_kv.state_machine.commit_commands import Branch, TransactionId
 from twisted_kv.state_machine.keys.footprints import footprint_of_write
 from twisted_kv.state_machine.keys.growth import FullGroup
 from twisted_kv.state_machine.keys.history import HISTORY_SPACE, row_name
+from twisted_kv.state_machine.keys.job_execution import finish_job, take_job
+from twisted_kv.state_machine.keys.jobs import JOB_CHANGES, FinishJob
 from twisted_kv.state_machine.keys.key_table import KEY_SPACE as KEY_SPACE
 from twisted_kv.state_machine.keys.key_table import NO_END, REVISION_ROW, REVISION_SPACE, KeyTable
-from twisted_kv.state_machine.keys.leases import CHANGE_LEASE, LEASE_CHANGES, End, change_lease
+from twisted_kv.state_machine.keys.leases import CHANGE_LEASE, LEASE_CHANGES, End, LeaseChange, change_lease
 from twisted_kv.state_machine.keys.records import value_in
 from twisted_kv.state_machine.keys.transaction_execution import execute_transaction
 from twisted_kv.state_machine.large_dict import with_room
-from twisted_kv.state_machine.operations import OPERATIONS, size_of
+from twisted_kv.state_machine.operations import CHANGE_JOB, OPERATIONS, size_of
 from twisted_kv.state_machine.rows import Batch, Rows, Value
 from twisted_kv.state_machine.sessions import NUMBERS_SKIPPED, Sessions, request_digest
 from twisted_kv.state_machine.shards.change_log import ChangeLog
@@ -187,6 +189,8 @@ class Shard:
             outcome = yield from self._transact(operation, value_bytes_max, caller, full)
         elif operation.verb == CHANGE_LEASE:
             outcome = yield from self._change_lease(operation, caller, full)
+        elif operation.verb == CHANGE_JOB:
+            outcome = yield from self._change_job(operation, caller, full)
         else:
             outcome = yield from self._change_key(operation, value_bytes_max, full)
         if outcome is not TOO_MANY_RESULTS:
@@ -258,6 +262,27 @@ class Shard:
         outcome = change_lease(self.keys.leases, change, caller)
         if change.action == "revoke" and type(outcome) is Done:
             yield from self._delete_keys(sorted(self.keys.expiries.keys_of(change.lease)))
+        return outcome
+
+    def _change_job(self, operation: Operation, caller: str, full: FullGroup | None) -> Work[Outcome]:
+        """Take a job and grant its lease, or finish one and revoke its lease."""
+        change, keys = JOB_CHANGES.decode(operation.value), self.keys
+        if isinstance(change, FinishJob):
+            changed, ends, outcome = finish_job(keys, operation.key, change)
+            yield from self.change_keys(changed, ends)
+            if not keys.expiries.keys_of(change.lease):
+                change_lease(keys.leases, LeaseChange("revoke", change.lease), caller)
+            return outcome
+        if full is not None and not full.state.has_reserve:
+            return full.refusal
+        changed, ends, outcome = yield from take_job(keys, operation.key, change)
+        if type(outcome) is Done and not self.sessions.has_room_for(operation.session, len(outcome.value)):
+            return TOO_MANY_RESULTS
+        if changed:
+            granted = change_lease(keys.leases, LeaseChange("grant", change.lease, change.ttl_ms), caller)
+            if type(granted) is not Done:
+                return granted
+            yield from self.change_keys(changed, ends)
         return outcome
 
     def advance_clock(self, group: int) -> Work[None]:

@@ -1,0 +1,146 @@
+"""The operation for jobs has the results of the simulator's model, and is checked before it is logged."""
+
+from __future__ import annotations
+
+from typing import Any
+
+import pytest
+from hypothesis import given
+from hypothesis import strategies as st
+
+from twisted_kv.simulation.checkers.model_keys import ModelKeys, ModelLock
+from twisted_kv.state_machine.commands import LOCKED, Operation, Refused, SetFull
+from twisted_kv.state_machine.commit_commands import LockedPart
+from twisted_kv.state_machine.keys.growth import FullGroup
+from twisted_kv.state_machine.keys.jobs import JOB_CHANGES, JOB_RESULTS, FinishedJob, FinishJob, NoJob, TakeJob
+from twisted_kv.state_machine.keys.transaction_checks import check_request
+from twisted_kv.state_machine.shards.shard import Shard
+from twisted_kv.state_machine.slices import finish
+from twisted_kv.state_machine.transactions import OLD_SERVERS, TRANSACTIONS, Step, Transaction, keys_read, keys_written
+
+QUEUE = "queue/{q}/"
+LIMIT = 100
+
+
+class Queue:
+    """A shard and its model, which must agree after each operation."""
+
+    def __init__(self) -> None:
+        self.shard, self.model = Shard(), ModelKeys()
+        self._session = self.shard.sessions.open(bytes(16), "")
+        self._sequence = 0
+
+    def put(self, **keys: Any) -> None:
+        """Put keys such as ``waiting_a``; None deletes one."""
+        steps = [Step("d" if text is None else "p", QUEUE + key.replace("_", "/"), text) for key, text in keys.items()]
+        self._execute("t", TRANSACTIONS.encode(Transaction((), tuple(steps))))
+
+    def change(self, change: TakeJob | FinishJob, full: SetFull | None = None) -> Any:
+        outcome = self._execute("j", JOB_CHANGES.encode(change), full)
+        return JOB_RESULTS.decode(outcome.value) if hasattr(outcome, "value") else outcome
+
+    def lock(self, key: str) -> None:
+        part, id_ = Transaction((), (Step("g", QUEUE + key),)), (0, 1, len(self.model.locks))
+        self.shard.keys.locks.set(id_, LockedPart(1, TRANSACTIONS.encode(part), "", ()))
+        self.model.locks[id_] = ModelLock(1, part, "", frozenset())
+
+    def _execute(self, verb: str, value: bytes, full: SetFull | None = None) -> Any:
+        self._sequence += 1
+        operation = Operation(verb, QUEUE, value, self._session, self._sequence, self._sequence)
+        outcome = finish(self.shard.execute(operation, LIMIT, full=full and FullGroup(full)))
+        is_locked = self.model.is_locked(verb, QUEUE, value)
+        expected = LOCKED if is_locked else self.model.execute(verb, QUEUE, value, LIMIT, full=full)
+        assert outcome.error == expected.error if isinstance(expected, Refused) else outcome == expected
+        keys = self.shard.keys
+        assert {key: keys.entry(key) for key in keys} == {key: self.model.entry(key) for key in self.model.present}
+        assert {*map(int, keys.leases)} == self.model.leases.keys()
+        return outcome
+
+
+@given(st.lists(st.sampled_from(["waits", "runs", "runs", "runs", "abandoned"]), max_size=40), st.data())
+def test_any_queue_is_worked_off_as_in_the_model(states: list[str], data: st.DataObject) -> None:
+    queue, names = Queue(), data.draw(st.permutations(range(len(states))))
+    for name, state in zip(names, states, strict=True):
+        kinds = {"waits": ["waiting"], "runs": ["running", "worker"], "abandoned": ["running"]}[state]
+        queue.put(**{f"{kind}_{name}": "1" for kind in ("value", *kinds)})
+    locked = data.draw(st.sets(st.sampled_from(names), max_size=3)) if names else set()
+    for name in sorted(locked):
+        queue.lock(f"value/{name}")
+    taken = set()
+    while not isinstance(job := queue.change(TakeJob(len(taken) + 1, 1000)), NoJob):
+        taken.add(int(job.name))
+        if job.token % 2:
+            assert queue.change(FinishJob(len(taken), job.name, job.token)) == FinishedJob("removed")
+    available = {name for name, state in zip(names, states, strict=True) if state != "runs"}
+    assert taken == available - locked
+    assert job.is_locked == bool(available & locked)
+
+
+def test_only_the_present_worker_finishes_a_job() -> None:
+    queue = Queue()
+    queue.put(value_a="work", waiting_a="0")
+    first = queue.change(TakeJob(1, 1000))
+    queue.put(worker_a=None)
+    second = queue.change(TakeJob(2, 1000))
+    assert (second.text, second.attempt) == ("work", 2) and second.token > first.token
+    assert queue.change(FinishJob(2, "a", first.token)) == FinishedJob("lost")
+    assert 2 in queue.model.leases, "a lease with keys is not revoked"
+    assert queue.change(FinishJob(2, "a", second.token)) == FinishedJob("removed")
+    assert queue.change(FinishJob(1, "a", first.token)) == FinishedJob("absent")
+    assert not queue.model.present and not queue.model.leases
+
+
+def test_a_job_that_a_transaction_has_locked_is_finished_later() -> None:
+    queue = Queue()
+    queue.put(value_a="work", waiting_a="0")
+    job = queue.change(TakeJob(1, 1000))
+    queue.lock("worker/a")
+    assert queue.change(FinishJob(1, "a", job.token)) == LOCKED
+
+
+def test_no_job_begins_with_a_lease_in_use_or_without_a_reserve() -> None:
+    queue = Queue()
+    queue.put(value_a="", waiting_a="0", value_b="", waiting_b="0")
+    assert queue.change(TakeJob(1, 1000), SetFull(1, 1 << 20, has_reserve=False)).error == "Unavailable"
+    job = queue.change(TakeJob(1, 1000), SetFull(1, 1 << 20, has_reserve=True))
+    assert queue.change(TakeJob(1, 1000)).error == "BadRequest"
+    assert queue.change(FinishJob(1, "a", job.token), SetFull(1, 1 << 20, has_reserve=False)).state == "removed"
+
+
+def test_keys_that_no_worker_has_written_do_not_stop_a_server() -> None:
+    shard = Shard()
+    session = shard.sessions.open(bytes(16), "")
+    for key, value in {
+        "waiting/a": b"\xff",
+        "waiting/b": "-7",
+        "running/c": "",
+        "running/d": "x",
+        "worker/e": "",
+    }.items():
+        shard.keys.change(QUEUE + key, value)
+    operations = [Operation("j", QUEUE, JOB_CHANGES.encode(TakeJob(n, 1000)), session, n, n) for n in (1, 2, 3)]
+    jobs: list[Any] = [JOB_RESULTS.decode(finish(shard.execute(each, LIMIT)).value) for each in operations]
+    assert [(job.attempt, job.text, job.data) for job in jobs] == [(1, None, None)] * 3
+
+
+@pytest.mark.parametrize(
+    ("key", "value"),
+    [
+        (QUEUE, b"nonsense"),
+        (QUEUE, None),
+        ("queue/q/", JOB_CHANGES.encode(TakeJob(1, 1000))),
+        (QUEUE + "value/", JOB_CHANGES.encode(TakeJob(1, 1000))),
+        (QUEUE, JOB_CHANGES.encode(TakeJob(0, 1000))),
+        (QUEUE, JOB_CHANGES.encode(TakeJob(1, 0))),
+        (QUEUE, JOB_CHANGES.encode(FinishJob(-1, "a", 1))),
+    ],
+)
+def test_an_invalid_change_is_not_logged(key: str, value: Any) -> None:
+    assert check_request(Operation("j", key, value, 1, 1, 1), LIMIT, 4, 2).error == "BadRequest"
+
+
+def test_the_operation_needs_level_2_and_all_rights_on_the_queue() -> None:
+    operation = Operation("j", QUEUE, JOB_CHANGES.encode(TakeJob(1, 1000)), 1, 1, 1)
+    assert check_request(operation, LIMIT, 4, 2) is None
+    assert check_request(operation, LIMIT, 4, 1) == Refused("Unavailable", OLD_SERVERS)
+    assert [*keys_read(operation)] == [*keys_written(operation)] == [QUEUE]

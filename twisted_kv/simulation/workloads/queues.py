@@ -1,0 +1,119 @@
+"""Clients that add and do the jobs of one queue, and check that a job has one worker at a time and ends only once.
+
+The reference model checks each request where it is executed.
+"""
+
+from __future__ import annotations
+
+from collections import defaultdict
+from collections.abc import Callable
+from contextlib import suppress
+from math import inf
+from typing import Any, Final
+
+from twisted.internet.defer import CancelledError, Deferred
+from twisted.internet.task import deferLater
+
+from twisted_kv.client.calls.transactions import Enqueue, Get, Put
+from twisted_kv.client.clerk import Clerk
+from twisted_kv.client.coordination.job_queue import Job
+from twisted_kv.errors import BadRequest, KVError
+from twisted_kv.simulation.workloads.actor import ClerkOwner, ClientContext
+from twisted_kv.simulation.workloads.coordination import TTL_SECONDS, ProtectedResource
+from twisted_kv.simulation.world.world import between, chance, one_of
+
+PREFIX: Final = "queue/"
+"""Of all keys of these clients."""
+JOBS_MAX: Final = 3
+"""Of one Clerk."""
+WAIT_SECONDS: Final = (0.0, 1.5)
+WORK_SECONDS: Final = (0.0, 0.4)
+OLDER_SHARE: Final = 0.25
+"""Share of Clerks that use transactions, as older versions do."""
+SPANNING_SHARE: Final = 0.3
+
+
+class JobRecords:
+    """What the workers of a queue have seen.
+
+    Attributes:
+        resources: by the value of a job, which the job protects like a lock.
+        finished: value of a finished job → the token of its last worker.
+    """
+
+    def __init__(self, make_resource: Callable[[], ProtectedResource]) -> None:
+        self.resources: defaultdict[str, ProtectedResource] = defaultdict(self._make)
+        self.finished: dict[str, int] = {}
+        self.violations: list[str] = []
+        self._make_resource = make_resource
+
+    def _make(self) -> ProtectedResource:
+        resource = self._make_resource()
+        resource.violations = self.violations
+        return resource
+
+
+class QueueClient(ClerkOwner):
+    """Adds jobs and does them, with one Clerk after the other.
+
+    Args:
+        other_tag: of another shard, for transactions that lock keys of the queue.
+    """
+
+    def __init__(self, context: ClientContext, queue: str, other_tag: str, records: JobRecords) -> None:
+        super().__init__(context)
+        self.violations = records.violations
+        self._queue = queue
+        self._other_key = f"{PREFIX}{{{other_tag}}}/order"
+        self._records = records
+        self._count = 0
+
+    async def _act(self) -> None:
+        clerk = self._make_clerk()
+        clerk.timeout = self._timeout
+        if chance(self._random, OLDER_SHARE):
+            clerk._has_old_group_until = inf
+        for _ in range(one_of(self._random, range(1, JOBS_MAX + 1))):
+            if self._stopping:
+                break
+            try:
+                await self._add_and_do(clerk)
+            except BadRequest as error:
+                self.violations.append(f"a call of a queue is refused: {error!r}")
+            except (KVError, CancelledError):
+                await deferLater(self._clock, between(self._random, *WORK_SECONDS))
+        await clerk.close()
+
+    async def _add_and_do(self, clerk: Clerk) -> None:
+        if chance(self._random, 0.5):
+            self._count += 1
+            others = [Put(self._other_key, "")] if chance(self._random, SPANNING_SHARE) else []
+            await clerk.transact(then=[*others, Enqueue(self._queue, f"{self._name}/{self._count}")])
+        job: Any = await self._for_a_while(clerk.queue(self._queue, ttl=one_of(self._random, TTL_SECONDS)).next())
+        if job.token > self._records.finished.get(job.value, inf):
+            self.violations.append(f"the job {job.value} begins again after it was finished")
+        resource = self._records.resources[job.value]
+        resource.enter(job)
+        await deferLater(self._clock, between(self._random, *WORK_SECONDS))
+        resource.leave(job)
+        await self._end(clerk, job)
+
+    async def _end(self, clerk: Clerk, job: Job) -> None:
+        if chance(self._random, SPANNING_SHARE):
+            locking = clerk.transact(then=[Put(self._other_key, ""), Get(job._queue._key("value", job._name))])
+            locking.addErrback(lambda failure: failure.trap(KVError))
+        if chance(self._random, 0.4):
+            await self._for_a_while(job.give_back(delay=one_of(self._random, (0.0, 0.3))))
+            return
+        with suppress(CancelledError):
+            await self._for_a_while(job.finish())
+            self._records.finished[job.value] = min(job.token, self._records.finished.get(job.value, job.token))
+
+    async def _for_a_while(self, call: Deferred[Any]) -> Any:
+        """Return the result of a call, or cancel it after some time."""
+        timer = self._clock.callLater(between(self._random, *WAIT_SECONDS), call.cancel)
+        try:
+            return await call
+        finally:
+            if timer.active():
+                timer.cancel()

@@ -1,0 +1,105 @@
+"""Takes and finishes jobs (state_machine/keys/jobs) without changing anything: the effect is returned."""
+
+from __future__ import annotations
+
+from bisect import bisect_left
+from collections.abc import Iterator
+from itertools import chain, islice
+from typing import Final
+
+from twisted_kv.state_machine.commands import Done
+from twisted_kv.state_machine.keys.jobs import (
+    JOB_RESULTS,
+    FinishedJob,
+    FinishJob,
+    NoJob,
+    TakeJob,
+    TakenJob,
+    job_keys,
+    range_of_kind,
+)
+from twisted_kv.state_machine.keys.key_table import NO_END, KeyTable
+from twisted_kv.state_machine.keys.leases import End
+from twisted_kv.state_machine.keys.records import next_record, numbers_of, value_in
+from twisted_kv.state_machine.keys.transaction_execution import Effect
+from twisted_kv.state_machine.operations import to_number
+from twisted_kv.state_machine.rows import Value
+from twisted_kv.state_machine.slices import STEP_WORK, Work
+
+RETURNED_MAX: Final = 8
+"""So many abandoned jobs are looked at whenever a job is taken. The number decides replicated results."""
+
+
+def take_job(keys: KeyTable, prefix: str, change: TakeJob) -> Work[Effect]:
+    """Return the effect of a TakeJob. It changes keys exactly if a job begins."""
+    revision = keys.revision + 1
+    changed: dict[str, Value | None] = {}
+    is_locked = False
+
+    def is_free(name: str) -> bool:
+        nonlocal is_locked
+        if keys.locks.rows and any(key in keys.locks.locked for key in job_keys(prefix, name)):
+            is_locked = True
+            return False
+        return True
+
+    yield from keys.order.sort()
+    returned = [*filter(is_free, islice(_abandoned(keys, prefix), RETURNED_MAX))]
+    for name in returned:
+        _, waiting, running, _ = job_keys(prefix, name)
+        changed[running], changed[waiting] = None, next_record(None, keys.get(running) or "", revision)
+        yield 4 * STEP_WORK
+    start, end = range_of_kind(prefix, "waiting")
+    oldest_first = yield from keys.creation_orders.by_age(keys, start, end)
+    for name in chain((key[len(start) :] for key in oldest_first), returned):
+        if is_free(name):
+            break
+        yield STEP_WORK
+    else:
+        return Effect({}, {}, Done(JOB_RESULTS.encode(NoJob(keys.revision, is_locked))))
+    value_key, waiting, running, worker = job_keys(prefix, name)
+    attempt = 1 + max(0, min(to_number(value_in(changed.get(waiting) or keys.records[waiting])) or 0, 2**62))
+    changed[waiting] = None
+    changed[running], changed[worker] = next_record(None, str(attempt), revision), next_record(None, "", revision)
+    value = keys.get(value_key)
+    yield STEP_WORK + 3 * len(value or "")
+    text, data = (value, None) if isinstance(value, str) else (None, value)
+    ends = dict.fromkeys(changed, NO_END) | {worker: End(0, change.lease)}
+    return Effect(changed, ends, Done(JOB_RESULTS.encode(TakenJob(name, text, data, attempt, revision))))
+
+
+def finish_job(keys: KeyTable, prefix: str, change: FinishJob) -> Effect:
+    """Return the effect of a FinishJob on the keys."""
+    value, _, running, worker = job_keys(prefix, change.name)
+    record = keys.record(worker)
+    if record is None or numbers_of(record)[1] != change.token:
+        return Effect({}, {}, Done(JOB_RESULTS.encode(FinishedJob("lost" if value in keys else "absent"))))
+    removed = [key for key in (value, running, worker) if key in keys]
+    return Effect(
+        dict.fromkeys(removed), dict.fromkeys(removed, NO_END), Done(JOB_RESULTS.encode(FinishedJob("removed")))
+    )
+
+
+def _abandoned(keys: KeyTable, prefix: str) -> Iterator[str]:
+    """Yield the names of the running jobs without a worker, in ascending order.
+
+    Each worker has a running job. So a range of names contains an abandoned job if it has more running jobs than
+    workers, and a binary search finds the first one without a look at the others.
+    """
+    order = keys.order
+    (running, running_end), (worker, worker_end) = range_of_kind(prefix, "running"), range_of_kind(prefix, "worker")
+    places, workers_end = range(order.position(running), order.position(running_end)), order.position(worker_end)
+
+    def worker_at(place: int) -> str:
+        return worker + order.key_at(place)[len(running) :]
+
+    def surplus(place: int) -> int:
+        """Return by how many the running jobs from this one on exceed their workers."""
+        return places.stop - place - (workers_end - order.position(worker_at(place)))
+
+    while places and (count := surplus(places[0])) > 0:
+        if worker_at(places[0]) in keys:
+            # The last job from which on the surplus is still as large has no worker.
+            places = places[bisect_left(places, True, key=lambda place: surplus(place) < count) - 1 :]
+        yield worker_at(places[0])[len(worker) :]
+        places = places[1:]

@@ -1,0 +1,109 @@
+"""The operation that takes or finishes a job of a queue (docs/design.md, "Queues").
+
+A queue is ordinary keys with one tag, so they are in one shard:
+
+=============  =================================================================================
+ value/JOB      what the program has put into the queue; deleted when the job is done
+ waiting/JOB    how often the job has begun; the oldest of these keys is the next job
+ running/JOB    the same, while a worker does the job
+ worker/JOB     ends with the lease of this worker, or after the delay of a failed job; then the job is *abandoned*
+ delayed/JOB    exists during this delay, so that the key above is not counted as a busy worker
+ id/ID          a job with this id was added; it expires after a day
+=============  =================================================================================
+
+Older clients make the same changes with transactions, so both kinds of workers can share a queue.
+"""
+
+from __future__ import annotations
+
+import re
+from typing import Final, Literal
+
+import msgspec
+
+from twisted_kv.codec import Codec, Malformed
+from twisted_kv.constants import KEY_BYTES_MAX, VALUE_BYTES_CEILING
+from twisted_kv.state_machine.commands import Operation, Refused
+from twisted_kv.state_machine.keys.leases import check_lease
+from twisted_kv.state_machine.operations import check_key, check_numbers
+
+_QUEUE_PREFIX: Final = re.compile(r"queue/\{[^{}]+\}/")
+
+
+class TakeJob(msgspec.Struct, frozen=True, array_like=True, tag="take"):
+    """Let some abandoned jobs wait again, then begin the oldest waiting one with a new lease.
+
+    This never waits for a transaction: it passes over the jobs that one has locked. Result: TakenJob, or NoJob, for
+    which no lease is granted.
+    """
+
+    lease: int
+    ttl_ms: int
+
+
+class FinishJob(msgspec.Struct, frozen=True, array_like=True, tag="finish"):
+    """Remove a job if the key of its worker was created at the revision ``token``. Result: FinishedJob.
+
+    The lease is revoked if it has no keys afterwards.
+    """
+
+    lease: int
+    name: str
+    token: int
+
+
+class TakenJob(msgspec.Struct, frozen=True, array_like=True, tag="taken"):
+    """A job that has begun.
+
+    Attributes:
+        text, data: its value; both are None if somebody has deleted that key.
+        token: the revision at which it has begun.
+    """
+
+    name: str
+    text: str | None
+    data: bytes | None
+    attempt: int
+    token: int
+
+
+class NoJob(msgspec.Struct, frozen=True, array_like=True, tag="none"):
+    """No job can begin at this revision of the shard. ``is_locked``: one could, but a transaction has locked it."""
+
+    revision: int
+    is_locked: bool = False
+
+
+class FinishedJob(msgspec.Struct, frozen=True, array_like=True, tag="finished"):
+    """Whether a job was removed now, was absent already, or is lost to this worker and still in the queue."""
+
+    state: Literal["removed", "absent", "lost"]
+
+
+JOB_CHANGES: Final[Codec[TakeJob | FinishJob]] = Codec(TakeJob | FinishJob, 2 * KEY_BYTES_MAX)
+"""The value of an operation with the verb CHANGE_JOB, whose key is the prefix of the queue."""
+JOB_RESULTS: Final[Codec[TakenJob | NoJob | FinishedJob]] = Codec(
+    TakenJob | NoJob | FinishedJob, 2 * VALUE_BYTES_CEILING
+)
+
+
+def job_keys(prefix: str, name: str) -> tuple[str, str, str, str]:
+    """Return the keys value, waiting, running and worker of a job."""
+    return f"{prefix}value/{name}", f"{prefix}waiting/{name}", f"{prefix}running/{name}", f"{prefix}worker/{name}"
+
+
+def range_of_kind(prefix: str, kind: str) -> tuple[str, str]:
+    """Return the range of one kind of keys of a queue."""
+    return f"{prefix}{kind}/", f"{prefix}{kind}0"
+
+
+def check_job_change(operation: Operation) -> Refused | None:
+    """Return why the change of a job must not be logged, or None if it may."""
+    try:
+        change = JOB_CHANGES.decode(operation.value)
+    except Malformed as error:
+        return Refused("BadRequest", f"not a change of a job: {error}")
+    if not _QUEUE_PREFIX.fullmatch(operation.key):
+        return Refused("BadRequest", "the key of the change of a job is the prefix of its queue")
+    refused = check_lease(change.lease, change.ttl_ms if isinstance(change, TakeJob) else None)
+    return refused or check_key(operation.key) or check_numbers(operation)
