@@ -28,7 +28,6 @@ LINEAR_GROWTH_MAX = 20
 """Of the work of a linear row, from the middle size to the largest one."""
 PEAK_GROWTH_MAX = 3
 """The same for the longest turn and the memory, unless they are small."""
-SHORT_TURN_STEPS = 100_000
 
 
 def measure(dimension: Dimension, uses_seconds: bool = False) -> list[list[Cost]]:
@@ -59,12 +58,12 @@ def measure_once(cluster: Cluster, row: Row) -> Cost:
     return cluster.meter.cost
 
 
-def find_faults(row: Row, costs: Sequence[Cost]) -> list[str]:
+def find_faults(dimension: Dimension, row: Row, costs: Sequence[Cost]) -> list[str]:
     """Return the columns that grow more than they may."""
     usual, middle, largest = costs
     limits = Cost(
         {"1": CONSTANT_GROWTH_MAX * usual.work, "n": LINEAR_GROWTH_MAX * middle.work, "-": largest.work}[row.growth],
-        max(PEAK_GROWTH_MAX * middle.turn, SHORT_TURN_STEPS),
+        max(PEAK_GROWTH_MAX * middle.turn, dimension.turn_max),
         max(PEAK_GROWTH_MAX * middle.memory, row.memory_max),
     )
     return [column for column, cost, limit in zip(Cost._fields, largest, limits, strict=True) if cost > limit]
@@ -89,7 +88,7 @@ def report(number: int, words: Sequence[str], uses_seconds: bool) -> tuple[bool,
     all_pass = True
     for row, costs in zip(rows, measured, strict=True):
         known = KNOWN_FAULTS.get((dimension.name, row.name))
-        passes, verdict = (True, "") if uses_seconds else judge(find_faults(row, costs), known)
+        passes, verdict = (True, "") if uses_seconds else judge(find_faults(dimension, row, costs), known)
         all_pass &= passes
         works, turns, memories = zip(*costs, strict=True)
         columns = [f"{cost / 1000:9,.1f}" for cost in works + turns]

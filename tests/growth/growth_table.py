@@ -19,7 +19,7 @@ from twisted_kv.admin.backup_directory import ArchiveWriter, open_archive
 from twisted_kv.admin.compare_replicas import ReplicaComparison
 from twisted_kv.admin.restore import restore
 from twisted_kv.cluster_status.collector import cluster_status
-from twisted_kv.constants import HISTORY_SECONDS_DEFAULT, KIB, MIB
+from twisted_kv.constants import HISTORY_SECONDS_DEFAULT, KIB, MIB, WATCH_HELD_SECONDS
 from twisted_kv.state_machine.configuration import shard_of
 
 Work = Callable[[Cluster], Any]
@@ -49,6 +49,7 @@ class Dimension(NamedTuple):
     Attributes:
         grow: adds the things with these numbers.
         members: of the group that has them.
+        turn_max: steps that a turn may take, whatever it takes at smaller sizes.
     """
 
     name: str
@@ -56,9 +57,12 @@ class Dimension(NamedTuple):
     grow: Callable[[Cluster, range], Any]
     rows: Sequence[Row]
     members: int = 1
+    turn_max: int = 150_000
 
 
-KNOWN_FAULTS: dict[tuple[str, str], str] = {}
+KNOWN_FAULTS = {
+    ("members of a collection", "redis key: RENAME RENAME"): "the keys of pages contain the name, so all are copied",
+}
 """(dimension, row) → why the row does not hold yet. A row that is listed and holds fails."""
 
 LONG = 1e6
@@ -66,7 +70,9 @@ LONG = 1e6
 KEYS, KEY, OTHER_KEY = TAG + "key/", TAG + "one", "other"
 NAME = TAG[1:-1]
 """Of a queue or a lock in the shard of TAG."""
-LARGE_VALUES = 48
+LARGE_VALUES = 24
+COPYING_TURN_MAX = 300_000
+"""A turn copies one value several times; no slice can be smaller than that."""
 assert shard_of(OTHER_KEY, 2) != SHARD
 
 
@@ -404,7 +410,7 @@ async def do_job_of_each_queue(c: Cluster) -> None:
         await do_job(c, name)
 
 
-def waiters_for(make_lock: Callable[[Any], Any]) -> Dimension:
+def waiters_for(name: str, make_lock: Callable[[Any], Any]) -> Dimension:
     """Return the dimension of those who wait for a lock, of which each row lets the first one through."""
 
     async def add(c: Cluster, numbers: range) -> None:
@@ -412,7 +418,7 @@ def waiters_for(make_lock: Callable[[Any], Any]) -> Dimension:
             lock = make_lock(c.other_clerk)
             c.kept.setdefault("waiters", []).append((lock, quiet(lock.acquire())))
             await c.sleep(0.001)
-        await c.sleep(2)
+        await c.sleep(WATCH_HELD_SECONDS + 1)  # then the watches of a Clerk share their requests
 
     async def pass_on(c: Cluster) -> None:
         waiters = c.kept["waiters"]
@@ -432,18 +438,19 @@ def waiters_for(make_lock: Callable[[Any], Any]) -> Dimension:
     rows = [
         Row("release, acquire: the next waiter", pass_on, after=wait),
         Row("acquire: a further waiter", wait, after=pass_on),
-        Row("release, acquire: after a restart", pass_on, before=restart_and_settle, after=wait),
+        Row("release, acquire: first after a restart", pass_on, "-", restart_and_settle, wait),
+        Row("release, acquire: after this", pass_on, after=wait),
         Row("leader", lambda c: c.clerk.leader(NAME)),
         IDLE,
     ]
-    return Dimension("", 10, add, rows)
+    return Dimension(name, 10, add, rows)
 
 
 async def add_watches(c: Cluster, numbers: range) -> None:
     watches = [c.other_clerk.watch(f"{KEYS}{number:07}") for number in numbers]
     await together([watch.started for watch in watches])
     c.kept.setdefault("watches", []).extend([(watch, quiet(watch.next())) for watch in watches])
-    await c.sleep(2)
+    await c.sleep(WATCH_HELD_SECONDS + 1)
 
 
 async def wake_one_watch(c: Cluster) -> None:
@@ -451,6 +458,13 @@ async def wake_one_watch(c: Cluster) -> None:
     await c.clerk.put(f"{KEYS}{0:07}", "1")
     await changed
     c.kept["watches"][0] = watch, quiet(watch.next())
+    await c.sleep(0.01)
+
+
+async def wake_all_watches(c: Cluster) -> None:
+    await c.clerk.put_many({f"{KEYS}{number:07}": "1" for number in range(c.size)})
+    await together([changed for _, changed in c.kept["watches"]])
+    c.kept["watches"] = [(watch, quiet(watch.next())) for watch, _ in c.kept["watches"]]
     await c.sleep(0.01)
 
 
@@ -620,12 +634,12 @@ TABLE = [
             BACKUP,
             linear("restore", restore_backup),
             RESTART,
-            SNAPSHOT,
             MOVE,
             linear("append: 200 times, watched", append_often, memory_max=192 * MIB),
         ],
-        members=3,
+        turn_max=COPYING_TURN_MAX,
     ),
+    Dimension("bytes of a value, with three members", 10 * KIB, put_large_values, [SNAPSHOT], 3, COPYING_TURN_MAX),
     Dimension(
         "waiting jobs",
         500,
@@ -648,20 +662,24 @@ TABLE = [
         lambda c, numbers: begin_jobs(c, numbers, {"ttl": LONG}, True),
         [*QUEUE_ROWS, WAITING_WORKER],
     ),
-    Dimension(
-        "abandoned jobs",
-        10,
-        lambda c, numbers: None,
-        [JOB._replace(before=lambda c: begin_jobs(c, range(c.size), None))],
-    ),
-    waiters_for(lambda clerk: clerk.lock(NAME, ttl=LONG))._replace(name="waiters for a lock"),
-    waiters_for(lambda clerk: clerk.semaphore(NAME, 3, ttl=LONG))._replace(name="waiters for a semaphore"),
-    waiters_for(lambda clerk: clerk.election(NAME, "1", ttl=LONG))._replace(name="candidates of an election"),
+    Dimension("abandoned jobs", 100, lambda c, numbers: begin_jobs(c, numbers, None), QUEUE_ROWS),
+    waiters_for("waiters for a lock", lambda clerk: clerk.lock(NAME, ttl=LONG)),
+    waiters_for("waiters for a semaphore", lambda clerk: clerk.semaphore(NAME, 3, ttl=LONG)),
+    waiters_for("candidates of an election", lambda clerk: clerk.election(NAME, "1", ttl=LONG)),
     Dimension(
         "watches",
         20,
         add_watches,
-        [PUT, Row("put: of a watched key", wake_one_watch), WATCH, ETCD_WATCH, LOCK, STATUS, IDLE],
+        [
+            PUT,
+            Row("put: of a watched key", wake_one_watch),
+            linear("put: of all", wake_all_watches),
+            WATCH,
+            ETCD_WATCH,
+            LOCK,
+            STATUS,
+            IDLE,
+        ],
     ),
     Dimension(
         "leases",

@@ -56,12 +56,16 @@ def test_work_in_c_and_in_comprehensions_is_counted(work: str) -> None:
 
 
 def test_each_column_can_fail() -> None:
-    small, long, large = Cost(1000, 1000, 1000), growth_runner.SHORT_TURN_STEPS + 1, ROW.memory_max + 1
-    assert growth_runner.find_faults(ROW, [small, small, Cost(2000, long - 1, large - 1)]) == []
-    assert growth_runner.find_faults(ROW, [small, small, Cost(2001, long, large)]) == ["work", "turn", "memory"]
+    small, long, large = Cost(1000, 1000, 1000), TABLE[0].turn_max + 1, ROW.memory_max + 1
+    assert growth_runner.find_faults(TABLE[0], ROW, [small, small, Cost(2000, long - 1, large - 1)]) == []
+    assert growth_runner.find_faults(TABLE[0], ROW, [small, small, Cost(2001, long, large)]) == [
+        "work",
+        "turn",
+        "memory",
+    ]
     linear = ROW._replace(growth="n")
-    assert growth_runner.find_faults(linear, [small, small, small._replace(work=10_000)]) == []
-    assert growth_runner.find_faults(linear, [small, small, small._replace(work=100_000)]) == ["work"]
+    assert growth_runner.find_faults(TABLE[0], linear, [small, small, small._replace(work=10_000)]) == []
+    assert growth_runner.find_faults(TABLE[0], linear, [small, small, small._replace(work=100_000)]) == ["work"]
 
 
 def test_a_known_fault_must_still_be_one() -> None:
@@ -76,5 +80,7 @@ def test_a_sample_holds_and_a_call_that_reads_all_keys_does_not() -> None:
     rows = [row for row in dimension.rows if row.name in ("put, delete", "count", "lock", "items: all")]
     rows[2] = rows[2]._replace(growth="1")
     measured = growth_runner.measure(dimension._replace(usual=20, rows=rows))
-    faults = {row.name: growth_runner.find_faults(row, costs) for row, costs in zip(rows, measured, strict=True)}
+    faults = {
+        row.name: growth_runner.find_faults(TABLE[0], row, costs) for row, costs in zip(rows, measured, strict=True)
+    }
     assert {name: found for name, found in faults.items() if found} == {"items: all": ["work"]}
