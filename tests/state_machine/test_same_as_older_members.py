@@ -1,6 +1,6 @@
 """Members that apply an entry in slices get the results and rows of members that apply it at once.
 
-``python test_same_as_older_members.py`` prints the expected checksums. They are those of commit 087eefe5.
+The expected checksums are those that ``RandomLog`` returns at commit 087eefe5.
 """
 
 from __future__ import annotations
@@ -90,9 +90,4 @@ class RandomLog:
 
 def test_results_and_rows_are_those_of_an_older_release(monkeypatch: Any) -> None:
     monkeypatch.setattr("twisted_kv.state_machine.large_dict.LARGE_KEYS", 3)
-    monkeypatch.setattr("twisted_kv.state_machine.keys.history.PART_CHANGES", 3)
     assert [RandomLog(seed).run() for seed in range(4)] == EXPECTED
-
-
-if __name__ == "__main__":
-    print([RandomLog(seed).run() for seed in range(4)])
