@@ -176,12 +176,13 @@ def test_native_clients_read_the_same_values(server: EtcdTestServer) -> None:
     assert [value.result for value in values] == ["Zoë", b"\xff"]  # type: ignore[attr-defined]
 
 
-def test_the_hash_is_that_of_all_keys_at_a_revision(server: EtcdTestServer) -> None:
+def test_the_hash_is_that_of_all_keys_at_a_revision(server: EtcdTestServer, monkeypatch: pytest.MonkeyPatch) -> None:
     hashes = []
     for key, value in (("a", "1"), ("b", "1"), ("a", "2")):
         server.put(key, value)
         hashes.append(server.ask("/v3/maintenance/hash")["hash"])
     assert len({*hashes}) == 3 and type(hashes[0]) is int
+    monkeypatch.setattr("twisted_kv.etcd.gateway.HASHED_KEYS", 1)
     assert [server.ask("/v3/maintenance/hashkv", revision=revision)["hash"] for revision in (2, 3, 4)] == hashes
 
 

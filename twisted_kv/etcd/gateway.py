@@ -35,7 +35,7 @@ from twisted_kv.etcd.errors import (
 from twisted_kv.etcd.leader_probe import PROBE_SECONDS
 from twisted_kv.etcd.lock_calls import LockCalls
 from twisted_kv.etcd.messages import Fields, Receive, Send, key_value, many, message, to_json
-from twisted_kv.etcd.operations import ALL_KEYS, NOTHING_KEPT, EtcdOperation, Present, RangeRequest, if_unchanged
+from twisted_kv.etcd.operations import NOTHING_KEPT, EtcdOperation, Present, RangeRequest, if_unchanged
 from twisted_kv.etcd.ranges import read_pages, read_request
 from twisted_kv.etcd.space import Space
 from twisted_kv.etcd.store import EtcdStore
@@ -63,6 +63,8 @@ NAME: Final = "twisted-kv"
 RANGE: Final = "/v3/kv/range"
 KEEP_ALIVE: Final = "/v3/lease/keepalive"
 WATCH_HEALTH: Final = "/v3/maintenance/health/watch"
+HASHED_KEYS: Final = 100
+"""So many keys are in memory at a time for a checksum."""
 """A stream that needs no authentication."""
 
 
@@ -337,13 +339,22 @@ class Gateway:
 
     async def _hash(self, asked: Asked) -> dict[str, Any]:
         """Return a checksum of all keys at a revision."""
-        space, revision, checksum = self._store.space, max(0, asked.fields.number("revision")), 0
-        found = await read_pages(self._store, asked.caller, ReadAt(space.prefix, space.end, revision, ALL_KEYS))
-        for number, entry in enumerate(found.entries, 1):
-            checksum = zlib.crc32(to_json(key_value(space.key_of(entry.key), entry)), checksum)
-            if number % 100 == 0:
-                await deferLater(self._store.clock, 0)
-        return {"header": self._header(found.present)} | message(hash=checksum)
+        space, wanted = self._store.space, max(0, asked.fields.number("revision"))
+        start, revision, checksum = space.prefix, wanted, 0
+        while True:
+            try:
+                found = await read_pages(self._store, asked.caller, ReadAt(start, space.end, revision, HASHED_KEYS))
+            except EtcdError:
+                if revision == wanted:
+                    raise
+                # More was written meanwhile than the history holds.
+                start, revision, checksum = space.prefix, wanted, 0
+                continue
+            for entry in found.entries:
+                checksum = zlib.crc32(to_json(key_value(space.key_of(entry.key), entry)), checksum)
+            if len(found.entries) < HASHED_KEYS:
+                return {"header": self._header(found.present)} | message(hash=checksum)
+            start, revision = f"{found.entries[-1].key}\0", found.revision
 
     async def _call_with_header(
         self, call: Callable[[str, Fields], Awaitable[dict[str, Any]]], asked: Asked
