@@ -92,7 +92,7 @@ class OneGroup:
     def run(self, work: Work[Any]) -> Deferred[Any]:
         return succeed(finish(work))
 
-    def between_jobs(self) -> Deferred[bool]:
+    def between_jobs(self, amount: int = 0) -> Deferred[bool]:
         return succeed(True)
 
     # As a network.

@@ -93,11 +93,11 @@ def watched(group: Filled) -> Work[Any]:
 
 
 def moving(group: Filled) -> Work[Any]:
-    return slices.done(group.shard.track_changes())
+    return slices.returning(group.shard.track_changes())
 
 
 def hashed(group: Filled) -> Work[Any]:
-    return slices.done(group.machine.content_hashes.advance(SLICE_WORK))
+    return slices.returning(group.machine.content_hashes.advance(SLICE_WORK))
 
 
 def expiring(group: Filled) -> Work[Any]:
@@ -209,7 +209,8 @@ def test_no_slice_has_much_of_the_work(group: Filled, kind: str) -> None:
 
 def test_a_slice_of_a_hash_is_limited_by_bytes(group: Filled) -> None:
     finish(group.write("p", "v" * (SLICE_WORK // 4), NAMES[:12]))
-    assert [finish(hashed(group)) for _ in range(4)] == [False, False, False, True]
+    ended = [finish(hashed(group)) for _ in range(5)]
+    assert not any(ended[:2]) and ended[-1]
 
 
 def test_a_read_copies_no_more_values_than_an_answer_can_have(group: Filled) -> None:

@@ -10,8 +10,7 @@ from twisted_kv.state_machine.configuration import Configuration
 from twisted_kv.state_machine.group.group_state import Controllers
 from twisted_kv.state_machine.members import Members
 from twisted_kv.state_machine.move_commands import PullAnswer
-from twisted_kv.state_machine.slices import done as no_work
-from twisted_kv.state_machine.slices import finish
+from twisted_kv.state_machine.slices import finish, returning
 from twisted_kv.transport.protocol import ANSWERS
 
 
@@ -21,12 +20,12 @@ class WorksAtOnce:
     is_replaced = False
 
     def query_in_slices(self, query):
-        return no_work(self.query(query))
+        return returning(self.query(query))
 
     def run(self, work):
         return fail(ReadAbandoned()) if self.is_replaced else succeed(finish(work))
 
-    def between_jobs(self):
+    def between_jobs(self, amount=0):
         return succeed(not self.is_replaced)
 
 

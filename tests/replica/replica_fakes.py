@@ -9,7 +9,7 @@ from twisted.internet.task import Clock
 
 from twisted_kv.consensus.types import CoreStatus, NotLeader, Ready, Role, SoftState, Ticket
 from twisted_kv.interfaces import NotSent
-from twisted_kv.state_machine.slices import done
+from twisted_kv.state_machine.slices import returning
 
 LEADING = Ready(standing=SoftState(Role.LEADER, 1, 1))
 
@@ -85,10 +85,10 @@ class RecordingMachine:
         return (query, len(self.applied))
 
     def apply_in_slices(self, index, command):
-        return done(self.apply(index, command))
+        return returning(self.apply(index, command))
 
     def query_in_slices(self, query):
-        return done(self.query(query))
+        return returning(self.query(query))
 
     def tasks(self):
         return ()

@@ -12,7 +12,7 @@ from twisted_kv.constants import WATCH_HELD_SECONDS
 from twisted_kv.replica.handlers import watch_handlers as watch_polls
 from twisted_kv.replica.handlers.watch_handlers import ANSWERS_PER_TURN, HISTORY_KEPT_SECONDS, WatchPolls
 from twisted_kv.state_machine.commands import ChangesPage, ReadChanges, ShardChange, ShardPosition
-from twisted_kv.state_machine.slices import done, finish
+from twisted_kv.state_machine.slices import finish, returning
 
 
 class FakeGroup:
@@ -29,7 +29,7 @@ class FakeGroup:
             self,
             self.clock,
             lambda work: succeed(finish(work)),
-            lambda query: done(self.answer(query)),
+            lambda query: returning(self.answer(query)),
             self.stopped.append,
         )
 

@@ -33,7 +33,7 @@ from twisted_kv.etcd.store import EtcdStore
 from twisted_kv.state_machine.commands import KeyRange
 from twisted_kv.state_machine.keys.growth import from_reserve
 from twisted_kv.state_machine.keys.leases import LeaseChange
-from twisted_kv.state_machine.slices import done as no_work
+from twisted_kv.state_machine.slices import returning
 from twisted_kv.state_machine.transactions import (
     READ_STEP,
     TRANSACT,
@@ -241,7 +241,7 @@ class LockCalls:
     async def _transact(self, caller: str, when: Sequence[Condition], then: Sequence[Step]) -> TransactionResult:
         transaction = Transaction(tuple(when), tuple(then))
         step = Step(TRANSACT, self._store.space.prefix, steps=transaction)
-        return await self._store.execute(caller, EtcdOperation("", step, lambda header, result: no_work({})))
+        return await self._store.execute(caller, EtcdOperation("", step, lambda header, result: returning({})))
 
 
 async def _with_errors(

@@ -21,7 +21,7 @@ from twisted_kv.etcd.errors import (
 from twisted_kv.etcd.messages import Fields, key_value, many, message, to_octets
 from twisted_kv.etcd.space import Space
 from twisted_kv.state_machine.commands import KeyRange
-from twisted_kv.state_machine.slices import KEY_WORK, Work, done, in_order
+from twisted_kv.state_machine.slices import KEY_WORK, Work, in_order, returning
 from twisted_kv.state_machine.transactions import (
     LEVEL_0_STEPS_MAX,
     READ_STEP,
@@ -99,13 +99,13 @@ def put(space: Space, asked: Fields, present: Present = NOTHING_KEPT) -> EtcdOpe
     text, data = text_or_data(value)
     entry = present.get(key)
     if (keeps_end or asked.flag("ignore_value")) and entry is None:
-        return EtcdOperation("response_put", _refused_step(key), lambda header, old: done({}))
+        return EtcdOperation("response_put", _refused_step(key), lambda header, old: returning({}))
     if asked.flag("ignore_value"):
         assert entry is not None, "the entries of all kept keys were read"
         text, data = (entry.value, None) if isinstance(entry.value, str) else (None, entry.value)
 
     def answer(header: Header, old: Any) -> Work[dict[str, Any]]:
-        return done({"header": header} | message(prev_kv=_key_value(space, old) if tells_old and old else None))
+        return returning({"header": header} | message(prev_kv=_key_value(space, old) if tells_old and old else None))
 
     step = Step(PUT, key, text, data, 0, lease, None, tells_old, keeps_end=keeps_end)
     return EtcdOperation("response_put", step, answer)
@@ -145,9 +145,9 @@ def delete_range(space: Space, asked: Fields) -> EtcdOperation:
 
     def answer(header: Header, deleted: Any) -> Work[dict[str, Any]]:
         if not tells_old:
-            return done({"header": header} | message(deleted=int(deleted)))
+            return returning({"header": header} | message(deleted=int(deleted)))
         old = deleted if end is not None else [deleted] if deleted else []
-        return done({"header": header} | message(deleted=len(old), prev_kvs=many(old, partial(_key_value, space))))
+        return returning({"header": header} | message(deleted=len(old), prev_kvs=many(old, partial(_key_value, space))))
 
     return EtcdOperation("response_delete_range", Step(DELETE, key, end=end, tells_old=tells_old), answer)
 

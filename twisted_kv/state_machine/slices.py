@@ -47,10 +47,17 @@ def finish(work: Work[T]) -> T:
         return result
 
 
-def done(result: T) -> Work[T]:
-    """Return the result of work that needs no pause."""
-    yield 0
+def returning(result: T, amount: int = 0) -> Work[T]:
+    """Return work that only has this result, and counts as this amount. Without one it never pauses."""
+    yield amount
     return result
+
+
+def one_slice(do_some: Callable[[], bool]) -> Work[bool]:
+    """Call a function that does up to one slice of some work, and returns whether that has ended; return the same."""
+    has_ended = do_some()
+    yield 0 if has_ended else SLICE_WORK
+    return has_ended
 
 
 def in_order(

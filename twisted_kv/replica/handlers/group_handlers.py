@@ -7,6 +7,7 @@ applied (state_machine/users), so that all members decide alike.
 from __future__ import annotations
 
 from collections.abc import Callable, Iterable, Mapping
+from contextlib import suppress
 from typing import Any, Final, Protocol
 
 import msgspec
@@ -22,7 +23,7 @@ from twisted_kv.interfaces import Handler
 from twisted_kv.replica.handlers.base import NOT_READY_SECONDS, AnswerFunction, Handlers, IRequestReplica, unchanged
 from twisted_kv.replica.handlers.follower_reads import FollowerReads
 from twisted_kv.replica.handlers.load_shedding import LoadLimiter
-from twisted_kv.replica.log.pending import LeadershipLost, Overwritten
+from twisted_kv.replica.log.pending import LeadershipLost, Overwritten, ReadAbandoned
 from twisted_kv.replica.stats import Stats
 from twisted_kv.state_machine.commands import (
     CLOSE_SESSIONS,
@@ -57,6 +58,7 @@ from twisted_kv.state_machine.move_commands import (
     PullRows,
 )
 from twisted_kv.state_machine.operations import check_key
+from twisted_kv.state_machine.slices import SLICE_WORK, one_slice
 from twisted_kv.state_machine.transactions import OLD_SERVERS
 from twisted_kv.transport.protocol import (
     KV_CLOSE,
@@ -77,6 +79,8 @@ from twisted_kv.transport.protocol import (
 )
 
 _log: Final = Logger("twisted_kv.replica.old_owners.OlderGroups")
+_CHUNK_WORK: Final = SLICE_WORK // 2
+"""To read a chunk of a moving shard, or to sort some of its keys. Several groups ask for several shards at a time."""
 
 
 class IGroupMachine(Protocol):
@@ -278,10 +282,9 @@ class GroupHandlers(Handlers):
     async def _between_entries(self, do_slice: Callable[[], bool], is_wanted: Callable[[], bool]) -> None:
         """Do slices of work until one returns True. Each is a job of its own, so entries are applied in between."""
         replica = self._replica()
-        while replica is not None and is_wanted() and await replica.between_jobs():
-            if do_slice():
-                return
-            await deferLater(self._clock, 0)
+        with suppress(ReadAbandoned):
+            while replica is not None and is_wanted() and not await replica.run(one_slice(do_slice)):
+                await deferLater(self._clock, 0)
 
     def pull(self, body: bytes) -> Deferred[Any]:
         """Handle SHARD_PULL. A frozen shard never changes, so any replica may send it; one in use only the leader."""
@@ -295,7 +298,9 @@ class GroupHandlers(Handlers):
         frozen = False
         while True:
             replica = self._replica()
-            if replica is None or not await replica.between_jobs():  # a frozen shard may be loaded only in part
+            if replica is None or not await replica.between_jobs(
+                _CHUNK_WORK
+            ):  # a frozen shard may be loaded only in part
                 return Busy(self._node, NOT_READY_SECONDS)
             if not replica.is_leader and not self._machine.is_frozen(query.shard, query.num):
                 return NotLeading(self._node, replica.standing.leader)

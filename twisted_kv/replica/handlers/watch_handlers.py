@@ -35,7 +35,7 @@ from twisted_kv.state_machine.commands import (
 )
 from twisted_kv.state_machine.group.shard_group import GroupMachine
 from twisted_kv.state_machine.keys.range_index import RangeIndex
-from twisted_kv.state_machine.slices import KEY_WORK, STEP_WORK, Work, done
+from twisted_kv.state_machine.slices import KEY_WORK, STEP_WORK, Work, returning
 from twisted_kv.transport.protocol import KV_WATCH, NotLeading
 
 
@@ -101,7 +101,7 @@ class WatchHandlers(Handlers):
 
     def _read_changes(self, query: ReadChanges) -> Work[ChangesPage | None]:
         replica = self._replica()
-        return done(None) if replica is None or not replica.is_leader else replica.query_in_slices(query)
+        return returning(None) if replica is None or not replica.is_leader else replica.query_in_slices(query)
 
     def _stop_history(self, shards: tuple[int, ...]) -> None:
         self._submit(GROUP_COMMANDS.encode(KeepHistory(shards, is_kept=False)), unchanged)

@@ -44,8 +44,7 @@ from twisted_kv.replica.log.work_queue import WorkQueue
 from twisted_kv.replica.member_parts import MemberParts
 from twisted_kv.state_machine.commands import Done, SetMembers
 from twisted_kv.state_machine.members import Members
-from twisted_kv.state_machine.slices import STEP_WORK, Work
-from twisted_kv.state_machine.slices import done as no_work
+from twisted_kv.state_machine.slices import STEP_WORK, Work, returning
 
 _log: Final = Logger("twisted_kv.replica.ready_loop.Replica")
 TRANSFER_SECONDS_MAX = 2.0
@@ -270,9 +269,13 @@ class Replica:
             self._queue.add(work, done)
         return done
 
-    def between_jobs(self) -> Deferred[bool]:
-        """Fire with True at a moment at which the callbacks can use the local state; with False where ``run`` fails."""
-        return self.run(no_work(True)).addErrback(lambda _: False)
+    def between_jobs(self, amount: int = 0) -> Deferred[bool]:
+        """Fire with True at a moment at which the callbacks can use the local state; with False where ``run`` fails.
+
+        Args:
+            amount: the work that they will do.
+        """
+        return self.run(returning(True, amount)).addErrback(lambda _: False)
 
     def receive(self, body: bytes) -> None:
         """Process messages of a peer.
@@ -361,7 +364,7 @@ class Replica:
 
     def _wait_for_reads(self, _: None) -> Deferred[None]:
         ended: Deferred[None] = Deferred()
-        self._queue.add(no_work(None), ended)
+        self._queue.add(returning(None), ended)
         return ended.addErrback(lambda _: Deferred())  # a stopped replica never becomes idle
 
     def _wait_until_idle(self) -> Deferred[None]:

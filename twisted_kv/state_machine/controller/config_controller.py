@@ -57,7 +57,7 @@ from twisted_kv.state_machine.members import RECOVERIES_ROW, RECOVERIES_SPACE, R
 from twisted_kv.state_machine.parted_dict import UnchangedRows
 from twisted_kv.state_machine.rows import MACHINE_SHARD, Batch, ChangedRows, Changes, Place, Value
 from twisted_kv.state_machine.sessions import Sessions
-from twisted_kv.state_machine.slices import Work, done
+from twisted_kv.state_machine.slices import Work, returning
 from twisted_kv.state_machine.users import TABLE_BYTES_MAX, Users, missing_right_text
 
 T = TypeVar("T")
@@ -133,10 +133,10 @@ class ControllerMachine:
         return self._query_configuration(query)
 
     def apply_in_slices(self, index: int, command: bytes) -> Work[Any]:
-        return done(self.apply(index, command))
+        return returning(self.apply(index, command))
 
     def query_in_slices(self, query: Any) -> Work[Any]:
-        return done(self.query(query))
+        return returning(self.query(query))
 
     def _query_configuration(self, query: QueryConfiguration) -> ConfigurationAnswer | Refused:
         if query.num < -1:

@@ -210,22 +210,27 @@ class ClientRequests:
         yield len(outcomes) * KEY_WORK + size
         return tuple(outcomes)
 
-    def scan(self, query: Scan) -> Scanned | WrongGroup:
+    def scan(self, query: Scan) -> Work[Scanned | WrongGroup]:
         """Return keys in ascending order, without those that the caller may not read."""
         copy = self._shard_table.serving.get(query.shard)
         if copy is None:
             return self._wrong_group(query.shard)
         readable = [(prefix, end_of_prefix(prefix)) for prefix in self._group_state.users.readable(query.caller)]
+        yield from copy.contents.keys.order.sort()
         page = copy.contents.scan(query.after, min(query.bytes_max, ROWS_CHUNK_BYTES), readable)
+        yield len(page.keys) * 2 * KEY_WORK + sum(map(len, page.values))
         covered = Footprint((), [(query.after or "", None if page.last else page.keys[-1])])
         is_locked = copy.contents.keys.locks.blocks(covered._replace(names=page.keys[-1:]), is_read=True)
         return LOCKED if is_locked else page
 
-    def read_range(self, query: ReadRange) -> RangePage:
+    def read_range(self, query: ReadRange) -> Work[RangePage]:
         """Return keys of several shards in order, without those that the caller may not read."""
         users = self._group_state.users
         visible = None if users.has_all_rights(query.caller) else partial(users.may_read, query.caller)
-        return read_range(query, self._shard_table, len(self._group_state.applied.configuration.shards), visible)
+        page = read_range(query, self._shard_table, len(self._group_state.applied.configuration.shards), visible)
+        for each in (page, *(page.others or ())):
+            yield len(each.keys) * KEY_WORK + (0 if each.rest is None else ROWS_CHUNK_BYTES)
+        return page
 
     def read_steps(self, query: ReadSteps) -> Work[Outcome]:
         """Execute a transaction that only reads."""
@@ -246,7 +251,7 @@ class ClientRequests:
         effect = yield from execute_transaction(transaction, copy.contents.keys, configuration.value_bytes_max, caller)
         return effect.outcome
 
-    def read_at(self, query: ReadAt) -> PageAt | WrongGroup | Refused:
+    def read_at(self, query: ReadAt) -> Work[PageAt | WrongGroup | Refused]:
         """Return keys of one shard in order, as they were at a revision."""
         shard = shard_of(query.start, len(self._group_state.applied.configuration.shards))
         copy, caller = self._shard_table.serving.get(shard), query.caller
@@ -257,7 +262,8 @@ class ClientRequests:
             return Refused("NotAuthorized", missing_right_text(caller, "read this key"))
         if not query.revision and copy.contents.keys.locks.blocks(Footprint((), [(query.start, query.end)]), True):
             return LOCKED
-        return read_at(query, copy.contents.keys)
+        page = yield from read_at(query, copy.contents.keys)
+        return page
 
     def watch(self, query: ReadChanges) -> Work[ChangesPage]:
         """Return the changes after some positions, up to about ROWS_CHUNK_BYTES, but at least one if there are any."""

@@ -18,7 +18,7 @@ from twisted_kv.state_machine.keys.key_table import KeyTable
 from twisted_kv.state_machine.keys.records import entry_of, line_length, value_in
 from twisted_kv.state_machine.packed_records import unpack
 from twisted_kv.state_machine.shards.shard_table import ShardTable
-from twisted_kv.state_machine.slices import KEY_WORK, STEP_WORK, Work, finish
+from twisted_kv.state_machine.slices import KEY_WORK, STEP_WORK, Work
 
 PAGE_KEYS_MAX: Final = 10_000
 ENTRY_BYTES: Final = 128
@@ -51,12 +51,7 @@ def read_range(
     return msgspec.structs.replace(page, others=tuple(others))
 
 
-def read_at(query: ReadAt, keys: KeyTable) -> PageAt:
-    """Return the first keys of a range at a revision."""
-    return finish(_read_at(query, keys))
-
-
-def _read_at(query: ReadAt, keys: KeyTable) -> Work[PageAt]:
+def read_at(query: ReadAt, keys: KeyTable) -> Work[PageAt]:
     """Return the first keys of a range at a revision. No other values are copied than those of the page."""
     start, end, revision = query.start, query.end, query.revision or keys.revision
     oldest = keys.history.beginning if keys.history.is_kept else keys.revision

@@ -66,7 +66,7 @@ from twisted_kv.state_machine.shards.status import (
     shard_stats,
     shard_statuses,
 )
-from twisted_kv.state_machine.slices import Work, done, finish
+from twisted_kv.state_machine.slices import Work, finish, returning
 from twisted_kv.state_machine.users import Users
 
 NO_REVISION: Final = -1
@@ -102,6 +102,9 @@ class GroupMachine:
             KeepHistory: self._keep_history,
             CommitSteps: self.spanning.take_steps,
             Read: self._client_requests.read,
+            ReadRange: self._client_requests.read_range,
+            ReadAt: self._client_requests.read_at,
+            Scan: self._client_requests.scan,
             ReadSteps: self._client_requests.read_steps,
             ReadChanges: self._client_requests.watch,
         }
@@ -118,9 +121,6 @@ class GroupMachine:
             SetMembers: self._set_members,
             RaiseLevel: self._raise_level,
             SetFull: self._set_full,
-            ReadRange: self._client_requests.read_range,
-            ReadAt: self._client_requests.read_at,
-            Scan: self._client_requests.scan,
             PullRows: self._moves.export_rows,
         }
         self._old_commands = OldGroupCommands(self._shard_table, self._group_state, self._moves, self._handle)
@@ -146,7 +146,7 @@ class GroupMachine:
             self.content_hashes.before_apply(index)
         levels = self._group_state.levels
         if command.startswith(OLD_MARK):
-            return done(IGNORED if levels.has_begun else self._old_commands.apply(command))
+            return returning(IGNORED if levels.has_begun else self._old_commands.apply(command))
         value = GROUP_COMMANDS.decode(command)
         if not levels.has_begun:
             levels.begin()
@@ -165,7 +165,7 @@ class GroupMachine:
 
     def _handle(self, value: Any) -> Work[Any]:
         handler = self._long_handlers.get(type(value))
-        return done(self._short_handlers[type(value)](value)) if handler is None else handler(value)
+        return returning(self._short_handlers[type(value)](value)) if handler is None else handler(value)
 
     def tasks(self) -> Sequence[Task]:
         """Return what the leader has to do (state_machine/group/shard_moves)."""

@@ -43,7 +43,7 @@ from twisted_kv.state_machine.sessions import request_digest
 from twisted_kv.state_machine.shards.migration import Pulling
 from twisted_kv.state_machine.shards.shard import TOO_MANY_RESULTS, Shard
 from twisted_kv.state_machine.shards.shard_table import ShardTable
-from twisted_kv.state_machine.slices import KEY_WORK, STEP_WORK, Work, done
+from twisted_kv.state_machine.slices import KEY_WORK, STEP_WORK, Work, returning
 from twisted_kv.state_machine.transactions import TRANSACTIONS, Transaction
 
 OPEN_MAX = 256
@@ -73,8 +73,8 @@ class SpanningTransactions:
             LockPart: self._lock,
             FinishPart: self._finish,
             Decide: self._decide,
-            Forget: lambda step: done(self._forget(step)),
-            AskHome: lambda step: done(self.answer(step)),
+            Forget: lambda step: returning(self._forget(step)),
+            AskHome: lambda step: returning(self.answer(step)),
         }
         self.begun = self.aborted = self.locked = 0
         self.changed: list[TransactionId] = []

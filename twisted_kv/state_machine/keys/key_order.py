@@ -11,9 +11,7 @@ import gc
 from collections.abc import Callable, Collection, Iterable, Iterator, Sequence
 from typing import Final
 
-from sortedcontainers import SortedList
-
-from twisted_kv.state_machine.large_dict import discard
+from twisted_kv.state_machine.large_dict import Parts, large_sorted_list
 from twisted_kv.state_machine.rows import merge_names, sort_names
 from twisted_kv.state_machine.slices import KEY_WORK, SLICE_WORK, STEP_WORK, Work, finish
 
@@ -43,7 +41,7 @@ class KeyOrder:
 
     def __init__(self, tables: Sequence[Collection[str]], exists: Callable[[str], bool]) -> None:
         self._exists = exists
-        self._sorted: SortedList[str] = SortedList()
+        self._sorted = large_sorted_list()
         self._first_size = sum(map(len, tables))
         self._sorting = self._sort(tables)
         self._changed: list[str] = []
@@ -106,7 +104,7 @@ class KeyOrder:
 
     def _sort(self, tables: Iterable[Iterable[str]]) -> Iterator[int]:
         """Sort the keys of these tables."""
-        runs: list[tuple[str, ...]] = []
+        runs = Parts()
         # A key that is created or deleted before its table is read is also among the changes.
         for run in sort_names(tables, RUN_KEYS):
             runs.append(run)
@@ -118,8 +116,6 @@ class KeyOrder:
                 frozen += 1
                 gc.freeze()
             yield len(names) * 2 * KEY_WORK
-        if len(runs) > 1:
-            discard(runs)
 
     def _carry_out(self, key: str) -> None:
         if not self._exists(key):
@@ -131,5 +127,4 @@ class KeyOrder:
         changed = len(self._changed) + more
         if changed > CHANGES_MIN and changed * CHANGED_SHARE > max(self._first_size, len(self._sorted)):
             self.is_outdated = True
-            discard([*self._sorted._lists, self._changed])
-            self._sorted, self._sorting, self._changed = SortedList(), iter(()), []
+            self._sorted, self._sorting, self._changed = large_sorted_list(), iter(()), []

@@ -229,7 +229,7 @@ class KeyTable:
             if self.history.is_kept and (record is not None or old is not None):
                 changes.append(self._changed_key(key, record, old, NO_END if record is None else ends.get(key)))
             self._replace(records, key, old, record)
-            yield 3 * KEY_WORK + len(old or "")
+            yield STEP_WORK + len(old or "")
         if self.history.is_kept:
             yield from self.history.add_all(self.revision, changes)
         for key, end in ends.items():

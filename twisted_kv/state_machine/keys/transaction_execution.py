@@ -271,7 +271,7 @@ class _Execution:
                     yield 3 * KEY_WORK + self._result_bytes - counted
                 changed[key], ends[key] = None, NO_END
                 count += 1
-            yield KEY_WORK
+            yield 2 * KEY_WORK
         return entries.as_list() if tells_old else count
 
     def _change(self, step: Step) -> Work[Any]:
