@@ -90,4 +90,5 @@ class RandomLog:
 
 def test_results_and_rows_are_those_of_an_older_release(monkeypatch: Any) -> None:
     monkeypatch.setattr("twisted_kv.state_machine.large_dict.LARGE_KEYS", 3)
+    monkeypatch.setattr("twisted_kv.state_machine.keys.history.PART_CHANGES", 3)
     assert [RandomLog(seed).run() for seed in range(4)] == EXPECTED
