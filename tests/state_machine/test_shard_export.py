@@ -17,7 +17,7 @@ from twisted_kv.state_machine.rows import BEGINNING
 from twisted_kv.state_machine.runs import decode_run, encode_batch
 from twisted_kv.state_machine.shards import shard_export
 from twisted_kv.state_machine.shards.shard import KEY_SPACE, Shard
-from twisted_kv.state_machine.shards.shard_export import RUN_KEYS, ShardExport
+from twisted_kv.state_machine.shards.shard_export import RUN_KEYS, SKIPPED_MAX, ShardExport
 from twisted_kv.state_machine.slices import finish
 from twisted_kv.state_machine.transactions import TRANSACTIONS, Step, Transaction
 
@@ -283,3 +283,16 @@ def test_an_export_is_freed_in_parts() -> None:
     export = ShardExport(3, 5, filled(9))
     assert export.sort_some()
     assert [export.free() for _ in range(4)] == [True, True, False, False]  # keys, names of revisions, sessions
+
+
+def test_a_chunk_passes_over_a_limited_number_of_deleted_keys():
+    source, names = Shard(), [f"{number:05}" for number in range(SKIPPED_MAX + 2)]
+    source.keys.load("key", dict.fromkeys(names, "2 2 1\nv"))
+    source.track_changes()
+    export = ShardExport(0, 1, source)
+    while not export.sort_some():
+        pass
+    finish(source.change_keys(dict.fromkeys(names[:-1]), {}))
+    first = export.chunk(BEGINNING, 1000)
+    assert (first.batches, first.cursor.walked) == ((), False)
+    assert [*export.chunk(first.cursor, 1000).batches[0].values] == names[-1:]

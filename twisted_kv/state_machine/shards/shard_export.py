@@ -21,6 +21,8 @@ from twisted_kv.state_machine.shards.shard import SESSION_SPACE, Shard
 
 RUN_KEYS: Final = 10_000
 """Keys that are sorted in one reactor turn."""
+SKIPPED_MAX: Final = 10_000
+"""A chunk ends, perhaps without a row, after so many rows that were deleted since the move began."""
 _ROW_BYTES: Final = 16
 
 
@@ -69,7 +71,7 @@ class ShardExport:
         return any(self._names.values())
 
     def chunk(self, cursor: Cursor, bytes_max: int) -> Chunk:
-        """Return the next rows after a cursor, about ``bytes_max`` but at least one.
+        """Return the next rows after a cursor, up to about ``bytes_max``, or a larger one.
 
         ``sort_some`` must have returned True before.
         """
@@ -80,12 +82,11 @@ class ShardExport:
     def _initial_chunk(self, cursor: Cursor, bytes_max: int) -> Chunk:
         since = self._first_change if cursor.since == NOT_STARTED else min(cursor.since, self._first_change)
         rows = _RowCollector(bytes_max)
-        after = cursor.after
+        after, skipped = cursor.after, 0
         for space, name in self._names_after(after):
             value = self._contents.row_value(space, name)
-            if value is None:
-                continue
-            if not rows.add(space, name, value):
+            skipped += value is None
+            if skipped > SKIPPED_MAX or (value is not None and not rows.add(space, name, value)):
                 return Chunk(self._batches(rows), Cursor(after, False, since), False)
             after = (space, name)
         following = Cursor(after, True, since)
