@@ -227,7 +227,8 @@ class _Request:
     def accepts(self, waiting: Waiting) -> bool:
         """Return whether the answer will contain what this watch waits for."""
         if self._page is None:
-            if len(self._waiting) >= self._owner.ranges_max and waiting.bounds not in self._waiting:
+            is_full = len(self._waiting) >= self._owner.ranges_max and not _is_start(self.positions)
+            if is_full and waiting.bounds not in self._waiting:
                 return False
             return waiting.known is self.positions or _are_near(waiting.known, self.positions)
         if _is_start(waiting.known) or _is_start(self.positions):
