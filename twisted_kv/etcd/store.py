@@ -19,7 +19,9 @@ from twisted_kv.errors import BadRequest, Closed, GroupFull, Unavailable, by_nam
 from twisted_kv.etcd.history_keeper import HistoryKeeper
 from twisted_kv.etcd.leader_probe import NO_LEADER_SECONDS, PROBE_SECONDS, LeaderProbe
 from twisted_kv.etcd.operations import EtcdOperation
+from twisted_kv.etcd.result_decoding import decode_result
 from twisted_kv.etcd.space import Space
+from twisted_kv.replica.log.work_queue import in_turns
 from twisted_kv.state_machine.commands import FROM_NOW_ON, ChangesPage, KeyRange, PageAt, ReadAt, ShardPosition
 from twisted_kv.state_machine.configuration import shard_of
 from twisted_kv.state_machine.keys.growth import from_reserve
@@ -90,17 +92,16 @@ class EtcdStore:
         refused = check_parts(transaction, clerk._value_bytes_max)
         if refused is not None:
             raise by_name(refused.error, refused.text)
-        size = len(TRANSACTIONS.encode(transaction))
-        check_size(size)
-        if operation.is_writing or size > READ_BYTES_MAX:
+        encoded = TRANSACTIONS.encode(transaction)
+        check_size(len(encoded))
+        if operation.is_writing or len(encoded) > READ_BYTES_MAX:
             try:
-                done = await clerk._execute(self.space.prefix, transaction)
+                result = await clerk._send_transaction(self.space.prefix, transaction, encoded, None)
             except GroupFull:
                 if (marked := _with_locks_from_reserve(transaction)) == transaction:
                     raise
-                done = await clerk._execute(self.space.prefix, marked)
-            self._note(done.revision)
-            return done
+                result = await clerk._send_transaction(self.space.prefix, marked, TRANSACTIONS.encode(marked), None)
+            return await self._decode(result)
         return await self._read(clerk, transaction)
 
     async def read(self, caller: str, *steps: Step) -> TransactionResult:
@@ -181,7 +182,10 @@ class EtcdStore:
         await self._history.start()
 
     async def _read(self, clerk: Clerk, transaction: Transaction) -> TransactionResult:
-        done = await clerk._read_steps(self.space.prefix, transaction)
+        return await self._decode(await clerk._read(self.space.prefix, transaction, None))
+
+    async def _decode(self, result: bytes) -> TransactionResult:
+        done = await in_turns(decode_result(result), self.clock)
         self._note(done.revision)
         return done
 

@@ -110,13 +110,14 @@ class ShardCalls(ABC):
         self, key: str, transaction: Transaction, timeout: float | None = None
     ) -> Deferred[TransactionResult]:
         """Execute a transaction that only reads; linearizable. It needs no log entry if one group has all its keys."""
-        return ensureDeferred(self._read(key, transaction, timeout))
+        return ensureDeferred(self._read(key, transaction, timeout)).addCallback(TRANSACTION_RESULTS.decode)
 
     def _change_lease(self, key: str, change: LeaseChange, timeout: float | None = None) -> Deferred[int | bool | None]:
         """Grant, renew or revoke a lease in one shard."""
         return self._begin(CHANGE_LEASE, key, LEASE_CHANGES.encode(change), None, timeout)
 
-    async def _read(self, key: str, transaction: Transaction, timeout: float | None) -> TransactionResult:
+    async def _read(self, key: str, transaction: Transaction, timeout: float | None) -> bytes:
+        """As ``_read_steps``, but the result stays encoded."""
         deadline, encoded = deadline_after(self._clock, timeout, self.timeout), TRANSACTIONS.encode(transaction)
         result = await self._reader.read_steps([key, *[part.key for part in transaction.parts()]], encoded, deadline)
         while result is None:
@@ -125,7 +126,7 @@ class ShardCalls(ABC):
             except OutcomeUnknown:  # it has no effect in any case
                 if self._seconds_until(deadline) <= RETRY_SECONDS:
                     raise Unavailable("the read timed out: a group does not answer, or a key is locked") from None
-        return TRANSACTION_RESULTS.decode(result)
+        return result
 
 
 class KeyCalls(ShardCalls):
