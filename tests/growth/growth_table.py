@@ -336,6 +336,8 @@ async def wait_for_trimming(c: Cluster) -> None:
     c.kept["watch"] = watch = c.clerk.watch(KEY)
     await watch.started
     await put_keys(c, range(c.size))
+    for _ in range(5):  # the newest 4 MiB are never too old
+        await c.clerk.put(TAG + "large", "x" * MIB)
     await c.sleep(HISTORY_SECONDS_DEFAULT - 1)
 
 
