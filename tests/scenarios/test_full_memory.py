@@ -9,7 +9,7 @@ import pytest
 from limited_cluster import CAPACITY, REPORT_SECONDS, SHARDS, VALUE, limited_cluster
 from twisted.internet.defer import succeed
 
-from twisted_kv import BadRequest, Delete, GroupFull, Put, Unavailable
+from twisted_kv import BadRequest, Delete, Enqueue, GroupFull, Put, Unavailable
 from twisted_kv.admin.backup import Backup
 from twisted_kv.admin.backup_directory import ArchiveWriter, open_archive
 from twisted_kv.admin.restore import restore
@@ -95,6 +95,19 @@ def test_locks_leases_workers_and_backups_go_on(cluster, tmp_path):
     assert cluster.status("g100-1")["full"]
     archive = backup_of(cluster, tmp_path / "backup")
     assert {*keys} <= {each.key for facts in archive.manifest.shards for each in archive.read_shard(facts)}
+
+
+def test_a_queue_that_has_filled_its_group_can_be_worked_off(cluster):
+    """The first worker makes the group build an index of all jobs, which must not use up the reserve."""
+    cluster.limit(capacity=CAPACITY // 2)
+    clerk, name = cluster.clerk(), cluster.name_in(100)
+    with pytest.raises(GroupFull):
+        while True:
+            cluster.run(clerk.transact(then=[Enqueue(name, "job")] * 100))
+    for _ in range(3):
+        cluster.pass_time(REPORT_SECONDS)
+        cluster.run(cluster.run(clerk.queue(name).next(), 30).finish())
+    assert cluster.status("g100-1")["full"]
 
 
 def backup_of(cluster, path):
