@@ -302,6 +302,9 @@ class IMaintenance(Protocol):
     def step(self) -> bool:
         """Do some of the work; return whether any is left."""
 
+    def end_soon(self) -> None:
+        """Leave the rest to the maintenance after the next checkpoint, once some progress is stored."""
+
     def abort(self) -> None:
         """Roll back what is unfinished."""
 

@@ -1,5 +1,7 @@
 """A checkpoint writes the changed rows of one log index, in slices; after a full disk, the next one has them."""
 
+from types import SimpleNamespace
+
 import pytest
 from fake_parts import some_parts
 from replica_fakes import InlineDisk, RecordingListener, one_turn
@@ -9,11 +11,13 @@ from twisted.internet.task import Clock
 from twisted.logger import capturedLogs
 
 from twisted_kv.consensus.types import Entry, HardState, Ready
+from twisted_kv.constants import MIB
 from twisted_kv.errors import Overloaded
 from twisted_kv.interfaces import SaveRefused
 from twisted_kv.replica.log.checkpoints import Checkpoints, merge, slices
 from twisted_kv.replica.stats import Stats
-from twisted_kv.state_machine.rows import BATCH_ROWS, ChangedRows, Changes
+from twisted_kv.state_machine.large_dict import LargeDict
+from twisted_kv.state_machine.rows import BATCH_ROWS, ChangedRows, Changes, EncodedRows
 from twisted_kv.storage.directory import open_directory
 
 
@@ -90,6 +94,45 @@ def test_each_slice_is_written_in_its_own_turn(env):
     assert env.data.position() == (0, 0)
     env.turns()
     assert env.data.position() == (1, 1)
+
+
+def test_a_checkpoint_hurries_when_the_log_grows_meanwhile(env):
+    """The log is in memory. With slices of one size, it could grow by as much as is written."""
+    env.checkpoints = env.make(log_bytes_max=MIB)
+    env.apply(1, MIB, **{f"k{number}": "x" for number in range(60 * BATCH_ROWS)})
+    index = 1
+    while env.data.position() == (0, 0):
+        index += 1
+        env.apply(index, MIB // 4)
+        one_turn(env.clock)
+    env.turns()
+    assert index < 20
+
+
+def test_a_long_merge_does_not_hold_up_the_next_checkpoint(env, monkeypatch):
+    ends = []
+    merging = SimpleNamespace(step=lambda: not ends, end_soon=lambda: ends.append(None))
+    monkeypatch.setattr(env.data, "maintenance", lambda key_counts: merging)
+    env.checkpoints = env.make(log_bytes_max=1000)
+    for index, size in enumerate((1000, 500, 600), 1):
+        assert not ends
+        env.apply(index, size, a="x")
+        for _ in range(20):
+            one_turn(env.clock)
+    assert env.data.position() == (3, 1) and not env.checkpoints.busy
+
+
+def test_rows_of_a_refused_checkpoint_are_combined_with_later_ones_of_any_kind():
+    older = {(0, 1, "key"): LargeDict({"a": "1", "b": "1"}), (0, 1, "expiry"): EncodedRows({"a": 1, "b": 1}, str)}
+    newer = {(0, 1, "key"): {"b": None}, (0, 1, "expiry"): EncodedRows({"b": 2}, str)}
+    merged = merge(Changes([], ChangedRows(older)), Changes([], ChangedRows(newer)))
+    assert [*merged.rows.values()] == ["1", "2", "1", None]
+
+
+def test_rows_are_encoded_a_batch_at_a_time():
+    encoded = []
+    rows = EncodedRows(dict.fromkeys("abcdefgh", MIB), lambda size: encoded.append(size) or bytes(size))
+    assert [len(encoded) for _ in ChangedRows({(0, 1, "history"): rows}).batches()] == [*range(1, 9)]
 
 
 def test_the_log_is_compacted_up_to_the_previous_checkpoint(env):
@@ -194,6 +237,9 @@ def test_a_full_disk_ends_the_maintenance_of_the_file(env, monkeypatch):
     class Endless:
         def step(self):
             return True
+
+        def end_soon(self):
+            pass
 
         def abort(self):
             aborted.append(self)

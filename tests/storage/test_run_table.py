@@ -137,6 +137,18 @@ def test_many_small_generations_are_merged(data):
     assert merge(data) > 0 and stored(data) == 1000
 
 
+def test_shards_that_change_alike_are_written_again_by_different_checkpoints(data):
+    names, counts = [f"{number:03}" for number in range(100)], []
+    left = {(shard, 1, "key"): len(names) for shard in range(20)}
+    write_checkpoint(data, [key_row(name, "old", shard) for name in names for shard in range(20)])
+    for _ in range(15):
+        write_checkpoint(data, [key_row(name, "new", shard) for name in names[:10] for shard in range(20)])
+        outdated = left.keys() & run_table.find_outdated_places(data._file.connection, left)
+        counts.append(len(outdated))
+        left = {place: count for place, count in left.items() if place not in outdated}
+    assert sum(counts) == 20 and max(counts) <= 6
+
+
 def test_a_large_place_is_merged_in_several_transactions(data, monkeypatch):
     """After each of them all rows are right, and an interrupted merge is continued later."""
     monkeypatch.setattr(run_table, "MERGED_BYTES", 20_000)
@@ -158,6 +170,26 @@ def test_a_large_place_is_merged_in_several_transactions(data, monkeypatch):
         assert sorted((name, value) for name, value in loaded.items() if value is not None) == expected
         sizes.append(stored(data))
     assert len(sizes) > 2 and sizes == sorted(sizes, reverse=True) and sizes[-1] < 2 * len(expected)
+
+
+def test_a_merge_continues_between_checkpoints(data, monkeypatch, new_seed):
+    """Their runs have names before and after the one at which it continues."""
+    monkeypatch.setattr(run_table, "MERGED_BYTES", 3000)
+    monkeypatch.setattr(run_table, "MERGED_ROWS", 20)
+    random, expected, sizes = Random(new_seed), {}, []
+    for number in range(60):
+        names = [f"{each:03}" for each in random.sample(range(600), 600 if number < GENERATIONS_MIN else 20)]
+        rows = {name: random.choice([None, f"{number:20}", b"%20d" % number]) for name in names}
+        expected |= rows
+        write_checkpoint(data, [key_row(name, value) for name, value in rows.items()])
+        if (work := data.maintenance(key_counts(data))) is not None:
+            work.end_soon()
+            while work.step():
+                pass
+        present = {name: value for name, value in expected.items() if value is not None}
+        assert {row.name: row.value for row in read_rows(data)} == present, new_seed
+        sizes.append(stored(data))
+    assert sizes[GENERATIONS_MIN - 1] > 1000 > min(sizes[GENERATIONS_MIN:]) and max(sizes[20:]) < 1000, new_seed
 
 
 def test_a_merge_is_written_in_small_steps(data):

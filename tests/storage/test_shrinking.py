@@ -80,6 +80,14 @@ def test_a_run_is_not_skipped_if_its_first_name_is_damaged(path, first):
         list(data.batches())
 
 
+def test_prepared_statements_keep_no_copies_of_many_large_rows():
+    """There is one for each number of rows, and it keeps its last parameters."""
+    rows = [(number, bytes(size)) for number, size in enumerate([10, 10, 10, 10, MIB, MIB, 10, 10])]
+    statements = sqlite_file.insertions("INSERT INTO t VALUES", rows, 3)
+    assert [parameters[::2] for _, parameters in statements] == [[0, 1, 2], [3], [4], [5], [6, 7]]
+    assert statements[-1][0] == "INSERT INTO t VALUES (?, ?), (?, ?)"
+
+
 def test_a_data_file_shrinks_in_slices(data, path, monkeypatch):
     monkeypatch.setattr(sqlite_file, "SHRUNK_BYTES", 256 * KIB)
     write_checkpoint(data, [key_row(name, VALUE) for name in NAMES])

@@ -9,18 +9,16 @@ from __future__ import annotations
 
 import sqlite3
 from collections.abc import Iterator, Mapping, Sequence
-from functools import cache
 from typing import Final
 
 from twisted_kv.codec import Codec, Malformed
 from twisted_kv.consensus.types import Entry, HardState, Position, Ready, Restored
 from twisted_kv.constants import MIB
 from twisted_kv.storage.schema import LOG, checksum
-from twisted_kv.storage.sqlite_file import SqliteFile, Statement, check_pages, damaged, reading
+from twisted_kv.storage.sqlite_file import SqliteFile, Statement, check_pages, damaged, insertions, reading
 
 _ENTRIES: Codec[Entry] = Codec(Entry)
 
-# Entries per statement; SQLite keeps one prepared statement for each number of entries.
 _UPSERT_MAX: Final = 64
 # The time to delete an entry depends on its size, so a slice is limited in bytes too.
 _TRIM_BYTES: Final = MIB // 2
@@ -205,21 +203,8 @@ class LogStore(LogReader):
 
 def _insertions(entries: Sequence[Entry]) -> tuple[list[Statement], int]:
     """Return the statements that store entries, and the size of these."""
-    statements: list[Statement] = []
-    size = 0
-    for start in range(0, len(entries), _UPSERT_MAX):
-        parameters: list[int | bytes] = []
-        for entry in entries[start : start + _UPSERT_MAX]:
-            sealed = _ENTRIES.encode(entry)
-            parameters += (entry.index, entry.term, sealed)
-            size += len(sealed)
-        statements.append((_upsert(len(parameters) // 3), parameters))
-    return statements, size
-
-
-@cache
-def _upsert(count: int) -> str:
-    return "REPLACE INTO entries VALUES " + ", ".join(["(?, ?, ?)"] * count)
+    rows = [(entry.index, entry.term, _ENTRIES.encode(entry)) for entry in entries]
+    return insertions("REPLACE INTO entries VALUES", rows, _UPSERT_MAX), sum([len(sealed) for _, _, sealed in rows])
 
 
 def _facts(identity: Mapping[str, str]) -> list[Statement]:

@@ -15,11 +15,12 @@ import sqlite3
 import sys
 from collections.abc import Iterator, Sequence
 from contextlib import closing, contextmanager
+from functools import cache
 from mmap import ACCESS_READ, mmap
 from typing import Any, Final, Literal
 from urllib.parse import quote
 
-from twisted_kv.constants import MIB
+from twisted_kv.constants import KIB, MIB
 from twisted_kv.errors import REPLACE_DIRECTORY_ADVICE, StartRefused
 from twisted_kv.interfaces import SaveRefused
 from twisted_kv.storage import wal
@@ -38,6 +39,7 @@ _WAL_KEPT_BYTES: Final = 4 * MIB
 # How long a statement waits for a lock of another program; none should write.
 _LOCK_SECONDS: Final = 1.0
 _COMMIT_PAGES: Final = 2
+_STATEMENT_BYTES: Final = 128 * KIB
 # Large copies leave so much of the disk free: a twentieth, at most 16 MiB.
 _LEFT_PART: Final = 20
 _LEFT_BYTES_MAX: Final = 16 * MIB
@@ -266,6 +268,36 @@ def check_sqlite() -> None:
             raise StartRefused(
                 f"this Python uses SQLite {sqlite3.sqlite_version} without JSON functions ({error}): use another one"
             ) from None
+
+
+def insertions(start: str, rows: Sequence[Sequence[Any]], rows_max: int) -> list[Statement]:
+    """Return statements that insert several rows each: in a thread, every statement may wait for the GIL.
+
+    SQLite keeps a prepared statement for each number of rows, with a copy of its last parameters. So large rows are
+    inserted singly.
+
+    Args:
+        start: the SQL up to VALUES.
+        rows: the last column of each is its only large one.
+    """
+    statements: list[Statement] = []
+    first = 0
+    while first < len(rows):
+        parameters, count, size = [*rows[first]], 1, len(rows[first][-1])
+        for row in rows[first + 1 : first + rows_max]:
+            size += len(row[-1])
+            if size > _STATEMENT_BYTES:
+                break
+            parameters += row
+            count += 1
+        statements.append((_insertion(start, len(rows[first]), count), parameters))
+        first += count
+    return statements
+
+
+@cache
+def _insertion(start: str, columns: int, count: int) -> str:
+    return f"{start} " + ", ".join([f"({', '.join('?' * columns)})"] * count)
 
 
 def page_bytes_of(connection: sqlite3.Connection) -> tuple[int, int]:

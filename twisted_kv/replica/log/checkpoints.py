@@ -4,6 +4,9 @@ A checkpoint contains the rows that changed, as of one index, and counts as a wh
 slices, so that the reactor is never blocked for long. The log is compacted only after its commit, and only up to the
 checkpoint before, so that a follower which is slightly behind needs no snapshot. Then the store may merge what it has
 written before.
+
+The log grows in memory meanwhile. So the more of it there is, the larger the slices are, and merging is continued after
+the next checkpoint when another ``log_bytes_max`` have been applied.
 """
 
 from __future__ import annotations
@@ -21,6 +24,7 @@ from twisted.logger import Logger
 from twisted.python.failure import Failure
 
 from twisted_kv.consensus.types import Entry, SnapshotSource
+from twisted_kv.constants import MIB
 from twisted_kv.errors import Overloaded
 from twisted_kv.interfaces import (
     ICheckpoint,
@@ -39,6 +43,9 @@ LOG_KEPT_TIMES_MAX = 4
 """Up to so many times ``log_bytes_max`` of the log are kept for followers that are slightly behind."""
 NEVER = -1
 STOPPING_SECONDS = 1.0
+PACE_PER_LOG: Final = 8
+"""A slice grows by so many times its size for each ``log_bytes_max`` that were applied since the checkpoint began."""
+PACE_MAX: Final = 16
 FOLLOWERS_SECONDS: Final = 1.0
 """Followers have so long to get the last entries, before a log is emptied."""
 
@@ -251,7 +258,7 @@ class Checkpoints:
         try:
             # The state may change meanwhile: what changes is written again, as it is after this.
             unchanged = (Batch(*place, rows).parts() for place in checkpoint.replaced for rows in keys[place])
-            for batches in slices(chain.from_iterable(unchanged)):
+            for batches in slices(chain.from_iterable(unchanged), self._pace):
                 await run(partial(checkpoint.write, batches, unchanged=True))
                 await self._next_turn()
             if not await self._replica.between_jobs():
@@ -263,7 +270,7 @@ class Checkpoints:
                 await run(partial(checkpoint.drop, shard, num))
             for _ in changes.rows.sort_in_steps():
                 await self._next_turn()
-            for batches in slices(changes.rows.batches()):
+            for batches in slices(changes.rows.batches(), self._pace):
                 await run(partial(checkpoint.write, batches))
                 await self._next_turn()
             await self._replica.wait_for_members()
@@ -291,8 +298,11 @@ class Checkpoints:
 
     async def _carry_out(self, work: IMaintenance) -> None:
         self._is_maintaining = True
+        bytes_max = self._bytes + max(0, self._log_bytes_max)
         try:
             while await self._data_disk.run(work.step):
+                if self._bytes > bytes_max:
+                    work.end_soon()
                 await self._next_turn()
         except (SaveRefused, CancelledError):
             self._abort(work)
@@ -303,6 +313,10 @@ class Checkpoints:
             raise
         finally:
             self._is_maintaining = False
+
+    def _pace(self) -> int:
+        """Return how many times its usual size the next slice has."""
+        return min(PACE_MAX, 1 + PACE_PER_LOG * self._bytes // max(self._log_bytes_max, MIB))
 
     async def _compact_log(self, index: int, term: int) -> None:
         """Compact the log up to the previous checkpoint; up to this one if too much would be kept otherwise."""
@@ -391,15 +405,15 @@ def count_keys(tables: Mapping[tuple[int, int, str], Sized]) -> Mapping[tuple[in
     return {place: len(rows) for place, rows in tables.items()}
 
 
-def slices(source: Iterable[Batch]) -> Iterator[list[Batch]]:
-    """Group batches into slices of about BATCH_ROWS rows or BATCH_BYTES."""
+def slices(source: Iterable[Batch], pace: Callable[[], int] = lambda: 1) -> Iterator[list[Batch]]:
+    """Group batches into slices of about BATCH_ROWS rows or BATCH_BYTES, or ``pace`` times as much."""
     batches: list[Batch] = []
     rows = size = 0
     for batch in source:
         batches.append(batch)
         rows += len(batch.values)
         size += batch.size
-        if rows >= BATCH_ROWS or size >= BATCH_BYTES:
+        if rows >= pace() * BATCH_ROWS or size >= pace() * BATCH_BYTES:
             yield batches
             batches, rows, size = [], 0, 0
     if batches:
