@@ -56,12 +56,14 @@ class CreationOrders:
 
     Attributes:
         starts: of their ranges, ascending.
+        key_count: the number of keys in all of them.
     """
 
-    __slots__ = ("_indexes", "starts")
+    __slots__ = ("_indexes", "key_count", "starts")
 
     def __init__(self) -> None:
         self.starts: list[str] = []
+        self.key_count = 0
         self._indexes: list[_Index] = []
 
     def by_age(self, keys: Keys, start: str, end: str, created_below: int = 0) -> Work[Iterator[str]]:
@@ -90,6 +92,7 @@ class CreationOrders:
             index.order.remove((numbers_of(old)[1], key))
         if record is not None:
             index.order.add((numbers_of(record)[1], key))
+        self.key_count += (record is not None) - (old is not None)
         if not index.order:
             self._remove(slice(place, place + 1))
 
@@ -114,6 +117,7 @@ class CreationOrders:
             names = [*islice(keys.order.range(index.filled_to, end), STEP_KEYS + 1)]
             index.filled_to = names.pop() if len(names) > STEP_KEYS else end
             index.order.update(_with_ages(keys, names))
+            self.key_count += len(names)
             yield len(names) * 4 * KEY_WORK
         return index.order
 
@@ -126,6 +130,7 @@ class CreationOrders:
 
     def _remove(self, places: slice) -> None:
         for index in self._indexes[places]:
+            self.key_count -= len(index.order)
             discard(index.order._lists)
         del self.starts[places], self._indexes[places]
 

@@ -15,10 +15,14 @@ KEY_OVERHEAD_BYTES: Final = 250
 EXPIRY_OVERHEAD_BYTES: Final = 220
 """Of a key with a time to live or a lease."""
 LEASE_OVERHEAD_BYTES: Final = 600
-SESSION_OVERHEAD_BYTES: Final = 700
+SESSION_OVERHEAD_BYTES: Final = 500
 RESULT_OVERHEAD_BYTES: Final = 300
-CHANGED_ROW_BYTES: Final = 350
+CHANGED_ROW_BYTES: Final = 300
 """Of a row that has changed while the shard moves."""
+AGED_KEY_BYTES: Final = 150
+"""Of a key in the index of a queue or a lock."""
+HEAP_LOSS_DIVISOR: Final = 64
+"""The allocator rounds large values up, and leaves holes between them."""
 
 
 def memory_need(contents: Shard) -> int:
@@ -29,10 +33,11 @@ def memory_need(contents: Shard) -> int:
     """
     keys, sessions = contents.keys, contents.sessions
     return (
-        (keys.bytes + keys.wide_bytes + KEY_OVERHEAD_BYTES * len(keys))
+        (keys.bytes + keys.bytes // HEAP_LOSS_DIVISOR + keys.wide_bytes + KEY_OVERHEAD_BYTES * len(keys))
         + (keys.expiries.name_bytes + EXPIRY_OVERHEAD_BYTES * len(keys.expiries))
         + (keys.leases.name_bytes + LEASE_OVERHEAD_BYTES * len(keys.leases))
         + (SESSION_OVERHEAD_BYTES * len(sessions))
         + (sessions.result_memory + RESULT_OVERHEAD_BYTES * sessions.result_count)
         + (CHANGED_ROW_BYTES * contents.changed_rows)
+        + (AGED_KEY_BYTES * keys.creation_orders.key_count)
     )
