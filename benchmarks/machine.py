@@ -140,9 +140,9 @@ def cpu_seconds_of(pid: int) -> float:
     return (int(fields[11]) + int(fields[12])) / os.sysconf("SC_CLK_TCK") if fields else 0.0
 
 
-def memory_bytes_of(pid: int) -> int:
-    """Return the resident memory of a process; 0 if it has ended."""
-    return 1024 * _number_of(_text(f"/proc/{pid}/status"), "VmRSS:")
+def memory_bytes_of(pid: int, field: str = "VmRSS") -> int:
+    """Return the resident memory of a process, with "VmHWM" the most so far; 0 if it has ended."""
+    return 1024 * _number_of(_text(f"/proc/{pid}/status"), f"{field}:")
 
 
 def bytes_on_disk(directory: Path) -> dict[str, int]:

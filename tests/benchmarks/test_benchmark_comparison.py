@@ -20,6 +20,7 @@ from benchmarks import (
     failover_benchmark,
     groups_benchmark,
     many_keys_benchmark,
+    memory_benchmark,
     overload_benchmark,
     shard_move_benchmark,
 )
@@ -183,6 +184,7 @@ def test_every_option_is_explained_by_the_command_and_every_system_by_the_docume
         failover_benchmark.command,
         groups_benchmark.command,
         many_keys_benchmark.command,
+        memory_benchmark.command,
         shard_move_benchmark.command,
         overload_benchmark.command,
     ],
