@@ -698,8 +698,8 @@ _OPTIONS: Final = (
     Option(
         "history-bytes",
         number(0),
-        "Limit of the bytes of changes that are kept for watches and for reads at a revision, in addition to 4 MiB of "
-        f"each watched shard (default {HISTORY_BYTES_DEFAULT}, or less with little memory).",
+        "Limit of the bytes of changes that are kept for watches and for reads at a revision, in addition to the "
+        f"latest 8 MiB (default {HISTORY_BYTES_DEFAULT}, or less with little memory).",
         _WITH_GROUP,
         HISTORY_BYTES_DEFAULT,
     ),

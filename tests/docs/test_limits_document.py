@@ -52,6 +52,7 @@ SOURCES = {
     "Latest changes of each watched shard, which are kept in addition to these two limits": (
         "state_machine.keys.history.HISTORY_BYTES_MAX",
     ),
+    "Such latest changes of all shards together": ("replica.handlers.history_limits.COMMON_BYTES_MAX",),
     "Time for which a shard keeps its history after its last watch": (
         "replica.handlers.watch_handlers.HISTORY_KEPT_SECONDS",
     ),
