@@ -5,6 +5,7 @@ from collections.abc import Callable
 import pytest
 
 from twisted_kv.state_machine.keys import history
+from twisted_kv.state_machine.slices import finish
 
 
 @pytest.fixture
@@ -14,7 +15,7 @@ def limit_history(monkeypatch: pytest.MonkeyPatch) -> Callable[[int], None]:
 
     def add_and_reduce(self: history.History, revision: int, changed: tuple[history.ChangedKey, ...]) -> None:
         add(self, revision, changed)
-        self.reduce_to(0)
+        finish(self.reduce_to(0))
 
     def limit(size: int) -> None:
         monkeypatch.setattr(history, "HISTORY_BYTES_MAX", size)
