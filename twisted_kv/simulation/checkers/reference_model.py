@@ -16,6 +16,8 @@ from collections.abc import Callable, Iterable, Sequence
 from functools import partial
 from typing import Any, Final
 
+import msgspec
+
 from twisted_kv.constants import SESSION_RESULTS_MAX, SESSIONS_PER_SHARD_MAX
 from twisted_kv.simulation.checkers.checkers import MATCHES_MODEL, ReportViolation
 from twisted_kv.simulation.checkers.independent_rules import is_permitted, may_execute, shard_of_key
@@ -306,6 +308,7 @@ class ReferenceModel:
         elif isinstance(query, ReadSteps) and not query.is_spanning:
             shards, answers = [shard_of_key(query.key, len(machine.configuration.shards))], [answer]
         elif isinstance(query, Read):
+            query = msgspec.structs.replace(query, keys=query.keys[: max(1, len(answer))])  # large values end an answer
             shards, answers = [shard_of_key(key, len(machine.configuration.shards)) for key in query.keys], answer
         else:
             return
