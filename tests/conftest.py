@@ -18,6 +18,7 @@ from collections.abc import Iterator
 from pathlib import Path
 from random import Random
 from tempfile import TemporaryDirectory
+from types import SimpleNamespace
 from typing import Any
 
 import pytest
@@ -145,6 +146,18 @@ def tmp_path(request: pytest.FixtureRequest, tmp_path: Path) -> Iterator[Path]:
         return
     with TemporaryDirectory(prefix="twisted-kv-test-", dir=MEMORY) as folder:
         yield Path(folder)
+
+
+@pytest.fixture
+def free_memory(monkeypatch: pytest.MonkeyPatch) -> Any:
+    """Return a function that sets how many bytes are free for requests and answers."""
+    from twisted_kv.request_memory import request_memory
+
+    def set_free(size: int) -> None:
+        monkeypatch.setattr(request_memory, "memory", SimpleNamespace(now=float, free_after_trim=lambda _: size))
+        monkeypatch.setattr(request_memory, "_free_bytes", size)
+
+    return set_free
 
 
 @pytest.fixture(autouse=True)

@@ -6,14 +6,16 @@ Sources: proc(5), getrlimit(2), and the kernel's cgroup-v2.rst and cgroup-v1/mem
 
 from __future__ import annotations
 
+import gc
 import os
 import resource
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from contextlib import suppress
 from pathlib import Path
 from typing import Final, NamedTuple
 
 from twisted_kv.constants import MIB
+from twisted_kv.heap import return_free_memory
 
 LIMIT_BYTES_MIN: Final = 96 * MIB
 BASE_BYTES: Final = 96 * MIB
@@ -28,6 +30,9 @@ HISTORY_DIVISOR: Final = 16
 MARGIN_DIVISOR: Final = 8
 MARGIN_BYTES_MAX: Final = 256 * MIB
 """Data are refused when less than the limit divided by MARGIN_DIVISOR, or than this, is really free."""
+TRIM_SECONDS: Final = 0.5
+TRIM_SHARE: Final = 0.05
+"""While memory is short, garbage is collected at most so often, and for at most this share of the time."""
 
 _UNREADABLE: Final = (OSError, LookupError, ValueError)
 _PAGE_BYTES: Final = os.sysconf("SC_PAGE_SIZE")
@@ -72,38 +77,71 @@ class ProcessMemory:
     Args:
         given_bytes: replaces the limit that is found; None: nothing does.
         root: the directory that contains ``proc`` and ``sys``.
+        now: returns the time.
 
     Attributes:
         share_bytes: a further limit, which a host sets for its servers.
     """
 
-    def __init__(self, given_bytes: int | None = None, root: Path = Path("/")) -> None:
+    def __init__(
+        self, given_bytes: int | None = None, root: Path = Path("/"), now: Callable[[], float] = float
+    ) -> None:
+        self.now = now
         self._given_bytes = given_bytes
         self.share_bytes = 1 << 62
         self._root = root
+        self._next_trim = 0.0
         self._cgroups = [*self._find_cgroups()]
 
     def read(self) -> MemoryReading:
         """Return the present figures. Memory that other processes use lowers only ``spare_bytes``."""
         limit, free = self.limit_and_free()
-        return MemoryReading(limit, capacity_of(limit), free - min(limit // MARGIN_DIVISOR, MARGIN_BYTES_MAX))
+        margin = min(limit // MARGIN_DIVISOR, MARGIN_BYTES_MAX)
+        return MemoryReading(
+            limit, capacity_of(limit), (free if free > margin else self.free_after_trim(margin)) - margin
+        )
+
+    def free_after_trim(self, wanted_bytes: int) -> int:
+        """Return what is free. If that is less than wanted, first give back garbage, and what the allocator has kept.
+
+        The buffers of a closed connection are such garbage, because it is part of a cycle of references.
+        """
+        free, begun = self.limit_and_free()[1], self.now()
+        if free >= wanted_bytes or begun < self._next_trim:
+            return free
+        gc.collect()
+        return_free_memory()
+        self._next_trim = begun + max(TRIM_SECONDS, (self.now() - begun) / TRIM_SHARE)
+        return self.limit_and_free()[1]
 
     def limit_and_free(self) -> tuple[int, int]:
         """Return the limit, and by how much the process can grow before it meets that or any other limit."""
-        virtual = resident = heap = 0
-        with suppress(*_UNREADABLE):
-            pages = [_PAGE_BYTES * int(each) for each in (self._root / "proc/self/statm").read_text().split()]
-            virtual, resident, heap = pages[0], pages[1], pages[5]
+        virtual, resident, _, _, _, heap, *_ = self._sizes_of("self")
         found = [self._of_machine(), *self._of_cgroups()]
         for kind, used in ((resource.RLIMIT_DATA, heap), (resource.RLIMIT_AS, virtual)):
             if (limit := resource.getrlimit(kind)[0]) != resource.RLIM_INFINITY:
                 found.append((limit, used))
         limit = self._given_bytes or min(self.share_bytes, *[limit for limit, _ in found])
-        return limit, min(limit - used for limit, used in [*found, (limit, resident)])
+        used = resident + (self._of_children() if self._given_bytes else 0)
+        return limit, min(limit - used for limit, used in [*found, (limit, used)])
 
     def shared_limit(self) -> int:
         """Return the limit of this process and its children together. Resource limits apply to each by itself."""
         return self._given_bytes or min(limit for limit, _ in (self._of_machine(), *self._of_cgroups()))
+
+    def _sizes_of(self, process: str) -> list[int]:
+        """Return the figures of a process' file ``statm`` in bytes; zeros if there is none."""
+        try:
+            return [_PAGE_BYTES * int(each) for each in (self._root / "proc" / process / "statm").read_text().split()]
+        except _UNREADABLE:
+            return [0] * 7
+
+    def _of_children(self) -> int:
+        """Return the memory of the servers of a host and of the processes for scripts, without mapped files."""
+        children = []
+        with suppress(*_UNREADABLE):
+            children = (self._root / f"proc/self/task/{os.getpid()}/children").read_text().split()
+        return sum([resident - shared for _, resident, shared, *_ in map(self._sizes_of, children)])
 
     def _of_machine(self) -> tuple[int, int]:
         try:

@@ -102,6 +102,15 @@ def fill(server: EtcdTestServer, count: int, size: int) -> int:
     return int(server.post("/v3/kv/txn", {"success": puts})[1]["header"]["revision"])
 
 
+def test_a_range_that_does_not_fit_into_the_memory_is_refused(server: EtcdTestServer, free_memory: Any) -> None:
+    for number in range(18):
+        server.put(f"a/{number:02}", "x" * 1_000_000)
+    free_memory(10_000_000)
+    status, answer = server.post("/v3/kv/range", ALL)
+    assert (status, answer["code"]) == (429, 8) and "read it with a limit" in answer["message"]
+    assert len(server.ask("/v3/kv/range", **ALL, limit=2)["kvs"]) == 2
+
+
 def test_more_than_a_transaction_can_return(server: EtcdTestServer) -> None:
     server.put("first")
     for number in range(18):

@@ -53,6 +53,20 @@ def test_the_connection_with_most_waiting_bytes_is_cut(server: SimulatedRedis, m
     assert server.factory.waiting_bytes == 0
 
 
+def test_with_little_memory_clients_wait_until_others_have_read(server: SimulatedRedis, free_memory) -> None:
+    server.connect().ask(["SET", "a", bytes(2_000_000)])
+    free_memory(0)
+    stuck, reading, *others = clients = [server.connect() for _ in range(7)]
+    for client in clients:
+        client.protocol.pauseProducing()
+        client.send("GET a")
+    assert [len(client.received(0.05)) for client in clients] == [1] * 5 + [0] * 2
+    reading.protocol.resumeProducing()
+    assert len(others[-2].received(0.1)) == 1 and stuck.transport.connected
+    assert len(others[-1].received(2)) == 1
+    assert [client.transport.connected for client in clients] == [False] + [True] * 6
+
+
 def test_connections_are_limited(server: SimulatedRedis) -> None:
     server.factory.connections_max = 2
     with capturedLogs() as logged:

@@ -46,6 +46,7 @@ TOO_MANY_OPERATIONS: Final = (INVALID, "etcdserver: too many operations in txn r
 VALUE_PROVIDED: Final = (INVALID, "etcdserver: value is provided")
 LEASE_PROVIDED: Final = (INVALID, "etcdserver: lease is provided")
 TOO_LARGE: Final = (INVALID, "etcdserver: request is too large")
+ANSWER_LACKS_MEMORY: Final = (EXHAUSTED, "etcdserver: too little memory is free for this answer: read it with a limit")
 ANSWER_TOO_LARGE: Final = (EXHAUSTED, "etcdserver: the answer would have more than 2,000 MiB: read it with a limit")
 DEADLINE_EXCEEDED: Final = (DEADLINE, "context deadline exceeded")
 COMPACTED: Final = (OUT_OF_RANGE, "etcdserver: mvcc: required revision has been compacted")

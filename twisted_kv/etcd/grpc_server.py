@@ -50,6 +50,7 @@ from twisted_kv.etcd.grpc_messages import METHODS, Method
 from twisted_kv.etcd.http_server import BODIES_BYTES_MAX, UNAUTHENTICATED_BODY_BYTES_MAX, IListener
 from twisted_kv.etcd.messages import Fields
 from twisted_kv.replica.log.work_queue import in_turns
+from twisted_kv.request_memory import request_memory
 from twisted_kv.transport.early_write import writer
 from twisted_kv.transport.rate_limit import client_network
 
@@ -453,7 +454,7 @@ class GrpcCall:
         self._hold(size)
         connection = self._connection
         if connection.held_bytes > UNAUTHENTICATED_BODY_BYTES_MAX and (
-            not self._is_known or connection.listener.held_bytes > BODIES_BYTES_MAX
+            not self._is_known or request_memory.exceeds(connection.listener.held_bytes, BODIES_BYTES_MAX)
         ):
             raise EtcdError(*TOO_MANY_REQUESTS)
 

@@ -31,6 +31,7 @@ from twisted_kv.etcd.gateway import KEEP_ALIVE, RANGE, VERSION, Asked, Gateway, 
 from twisted_kv.etcd.leader_probe import LeaderProbe
 from twisted_kv.etcd.messages import append_json, parse
 from twisted_kv.replica.log.work_queue import in_turns
+from twisted_kv.request_memory import request_memory
 from twisted_kv.transport.listener import log_connections_exceeded
 from twisted_kv.transport.rate_limit import client_network
 from twisted_kv.transport.rate_limited_log import RateLimitedLogger
@@ -107,7 +108,9 @@ class EtcdRequest(PlainRequest):
 
     def _check_size(self, size: int) -> None:
         is_large = size > UNAUTHENTICATED_BODY_BYTES_MAX and (
-            size > BODY_BYTES_MAX or self._listener.held_bytes + size > BODIES_BYTES_MAX or not self._is_known()
+            size > BODY_BYTES_MAX
+            or request_memory.exceeds(self._listener.held_bytes + size, BODIES_BYTES_MAX)
+            or not self._is_known()
         )
         if is_large and not self._is_refused:
             self._is_refused = True

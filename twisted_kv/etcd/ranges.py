@@ -3,14 +3,18 @@
 from __future__ import annotations
 
 from itertools import groupby
-from typing import NamedTuple
+from typing import Final, NamedTuple
 
 from twisted_kv.entry import Entry
-from twisted_kv.etcd.errors import COMPACTED, FUTURE_REVISION, EtcdError
+from twisted_kv.etcd.errors import ANSWER_LACKS_MEMORY, COMPACTED, FUTURE_REVISION, EtcdError
 from twisted_kv.etcd.operations import ALL_KEYS, RangeRequest
 from twisted_kv.etcd.store import EtcdStore
 from twisted_kv.replica.log.work_queue import in_turns
+from twisted_kv.request_memory import request_memory
 from twisted_kv.state_machine.commands import ReadAt
+
+ENTRY_BYTES: Final = 64
+"""Of an answer, for each key beside its name and its value."""
 
 
 class Found(NamedTuple):
@@ -33,17 +37,21 @@ async def read_pages(store: EtcdStore, caller: str, query: ReadAt) -> Found:
     """Return all keys that a query asks for.
 
     Raises:
-        EtcdError: its revision is yet to come, or the history begins later.
+        EtcdError: its revision is yet to come, the history begins later, or the keys do not fit into the memory.
     """
     if 0 < query.revision < store.compacted:
         raise EtcdError(*COMPACTED)
     first = page = await store.read_at(caller, query)
     revision, wanted = query.revision or first.present, min(query.keys_max, first.count)
     entries: list[Entry] = []
+    size = 0
     while page.oldest <= revision <= page.present:
         entries += page.entries
         if len(entries) >= wanted:
             return Found(entries[::-1] if query.reverse else entries, first.count, revision, first.present)
+        size += sum([ENTRY_BYTES + len(entry.key) + len(entry.value) for entry in page.entries])
+        if request_memory.lacks_room(size):
+            raise EtcdError(*ANSWER_LACKS_MEMORY)
         last = entries[-1].key
         start, end = (query.start, last) if query.reverse else (f"{last}\0", query.end)
         rest = ReadAt(start, end, revision, wanted - len(entries), query.reverse, query.lacks_values)

@@ -10,6 +10,8 @@ that wait for the store are cancelled when their client has given up.
 from __future__ import annotations
 
 from collections import deque
+from collections.abc import Iterator
+from contextlib import contextmanager
 from functools import partial
 from typing import Any, Final
 
@@ -28,6 +30,7 @@ from twisted_kv.redis.execution.key_reader import TURN_SECONDS
 from twisted_kv.redis.replies import RedisError, Reply, Shaped, encode
 from twisted_kv.redis.requests import ProtocolError, Request, RequestParser
 from twisted_kv.redis.state import RedisClient, RedisListener
+from twisted_kv.request_memory import request_memory
 from twisted_kv.transport.early_write import writer
 from twisted_kv.transport.listener import log_connections_exceeded
 from twisted_kv.transport.rate_limited_log import RateLimitedLogger
@@ -35,7 +38,9 @@ from twisted_kv.transport.rate_limited_log import RateLimitedLogger
 AHEAD_BYTES: Final = 1 * MIB
 """With so many bytes of requests that wait for the store, no more are read."""
 WAITING_BYTES_MAX = 256 * MIB
-"""Of the requests of all connections that are not executed yet."""
+"""Of the requests of all connections that are not executed yet, and again of the replies that are not read."""
+UNREAD_SECONDS: Final = 1.0
+"""While unread replies hold up other clients, a client is cut if it has not read its own for so long."""
 UNAUTHENTICATED_BYTES_MAX: Final = 2 * AHEAD_BYTES
 WRITE_BYTES: Final = 1 * MIB
 """After so many bytes of replies, the next ones wait until the client reads."""
@@ -187,7 +192,7 @@ class RedisConnection(Protocol):
         self._count_size()
 
     async def _execute_all(self) -> None:
-        client, requests, listener = self.client, self._requests, self._listener
+        client, requests, listener, connections = self.client, self._requests, self._listener, self._connections
         began = listener.clock.seconds()
         while not client.is_leaving:
             if not requests:
@@ -202,7 +207,11 @@ class RedisConnection(Protocol):
             if client.is_leaving or (client.login is not None and not listener.access.is_valid(client.login)):
                 client.is_leaving = True
                 return
+            if connections.unread_bytes:
+                await connections.wait_for_readers()
             replies = await execute_next(client, requests)
+            if connections.unread_bytes:
+                await connections.wait_for_readers()
             listener.commands += len(replies)
             self._active_at = listener.clock.seconds()
             if client.replies_to_skip and not any(map(_is_unknown, replies)):
@@ -238,7 +247,10 @@ class RedisConnection(Protocol):
             # The replies to further requests go into the same packet.
             (self.transport.write if self._requests else self._write)(b"".join(parts))
             if self._writable is not None:
-                await self._writable
+                size = sum(map(len, parts))
+                parts.clear()
+                with self._connections.count_unread(self, size):
+                    await self._writable
 
     def _leave(self) -> None:
         self.client.is_leaving = True
@@ -262,7 +274,7 @@ class RedisConnection(Protocol):
         self._update_reading()
         if client.login is None and size > UNAUTHENTICATED_BYTES_MAX:
             self.cut()
-        elif self._connections.waiting_bytes > WAITING_BYTES_MAX:
+        elif request_memory.exceeds(self._connections.waiting_bytes, WAITING_BYTES_MAX):
             self._connections.cut_largest()
 
     def _update_reading(self) -> None:
@@ -284,6 +296,7 @@ class RedisFactory(Factory):
 
     Attributes:
         waiting_bytes: the sum of their sizes.
+        unread_bytes: of the replies that wait until their clients read.
     """
 
     noisy = False
@@ -292,7 +305,9 @@ class RedisFactory(Factory):
         self.listener = listener
         self.connections_max = connections_max
         self.logger = RateLimitedLogger(listener.clock)
-        self.waiting_bytes = 0
+        self.waiting_bytes = self.unread_bytes = 0
+        # Connection → since when it has unread replies, and their size; the oldest is first.
+        self._unread: dict[RedisConnection, tuple[float, int]] = {}
         self._connections: dict[int, RedisConnection] = {}
 
     def buildProtocol(self, addr: Any) -> RedisConnection:
@@ -322,6 +337,28 @@ class RedisFactory(Factory):
         text = "Cut the Redis client {peer}: {bytes} bytes of its requests are waiting"
         self.logger.warn(text, event="redis_cut", peer=str(largest.client.peer), bytes=largest.size)
         largest.cut()
+
+    @contextmanager
+    def count_unread(self, connection: RedisConnection, size: int) -> Iterator[None]:
+        """Count replies while a connection waits until its client reads them."""
+        self._unread[connection] = self.listener.clock.seconds(), size
+        self.unread_bytes += size
+        try:
+            yield
+        finally:
+            del self._unread[connection]
+            self.unread_bytes -= size
+
+    async def wait_for_readers(self) -> None:
+        """Wait while the unread replies need too much memory, and cut the clients that are too slow."""
+        clock = self.listener.clock
+        while request_memory.exceeds(self.unread_bytes, WAITING_BYTES_MAX):
+            oldest, (since, size) = next(iter(self._unread.items()))
+            if clock.seconds() > since + UNREAD_SECONDS and not oldest.client.is_leaving:
+                text = "Cut the Redis client {peer}: it has not read {bytes} bytes of replies"
+                self.logger.warn(text, event="redis_cut", peer=str(oldest.client.peer), bytes=size)
+                oldest.cut()
+            await deferLater(clock, UNREAD_SECONDS / 20)
 
     def cut_all(self) -> None:
         """Cut all connections."""

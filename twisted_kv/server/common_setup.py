@@ -9,6 +9,8 @@ from typing import Any
 
 from twisted.internet.defer import Deferred, ensureDeferred
 
+from twisted_kv.process_memory import ProcessMemory
+from twisted_kv.request_memory import request_memory
 from twisted_kv.server.directories import Directories
 from twisted_kv.server.etcd_setup import EtcdSetup
 from twisted_kv.server.factory import Failed, make_authenticator, make_network
@@ -29,6 +31,7 @@ def make_service(options: ServiceOptions, make_server: Callable[[Settings, Any, 
     # Before the first callLater: timers must not follow the wall clock, which can be set.
     reactor.seconds = time.monotonic  # type: ignore[method-assign]
     make = partial(make_server, options.settings, reactor)
+    request_memory.memory = ProcessMemory(options.settings.memory_max, now=time.monotonic)
     return ServerService(f"kv-{options.kind}", reactor, make, before_start=freeze_gc, observer=options.observer())
 
 

@@ -193,7 +193,7 @@ def make_group_member(
         refusal_counters: counts refused operations.
         memory: of a server whose host changes its limit while it runs.
     """
-    memory = memory or ProcessMemory(settings.memory_max)
+    memory = memory or ProcessMemory(settings.memory_max, now=reactor.seconds)
     on_event = event_logger({"kind": "group", "gid": settings.gid, "node": settings.node}, reactor, refusal_counters)
     machine = GroupMachine(settings.gid, on_event)
     history_bytes = _fit(settings.history_bytes, HISTORY_BYTES_DEFAULT, memory, HISTORY_DIVISOR)

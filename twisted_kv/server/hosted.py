@@ -23,6 +23,7 @@ from twisted_kv.hosts.memory_shares import claim_of
 from twisted_kv.hosts.processes import CHECK_SECONDS, CLAIM_PREFIX, METRICS_FD, PROBLEM_PREFIX, REPORT_FD
 from twisted_kv.process_memory import ProcessMemory
 from twisted_kv.replica.membership.removal import REMOVED
+from twisted_kv.request_memory import request_memory
 from twisted_kv.server.controller import controller_server
 from twisted_kv.server.group import group_server
 from twisted_kv.server.json_log import format_event
@@ -80,8 +81,9 @@ def main(command: str) -> None:
     given = settings_from(kind, json.loads(requests.readline()), {})
     controllers: Any = [*given.controllers]
     servers: list[ListeningServer] = []
-    monitor, memory = ServerMonitor(reactor), ProcessMemory()
+    monitor, memory = ServerMonitor(reactor), ProcessMemory(now=time.monotonic)
     memory.share_bytes = given.memory_max or memory.share_bytes
+    request_memory.memory = memory
     metrics = _MetricsPipe(monitor, given.data, reactor)
 
     def make(failed: Any) -> ListeningServer:

@@ -31,6 +31,7 @@ from twisted_kv.constants import MIB, WIRE_PART_BYTES
 from twisted_kv.errors import BadRequest, KVError, Overloaded, ValueTooLarge, WrongType
 from twisted_kv.fast_deferred import FastDeferred
 from twisted_kv.interfaces import LostAnswer, NotSent
+from twisted_kv.request_memory import request_memory
 from twisted_kv.transport import fast_codec
 from twisted_kv.transport.banana import Budget, Decoder, Expression, ProtocolViolation, encode
 from twisted_kv.transport.chunks import PING
@@ -459,8 +460,8 @@ class LimitedBroker(pb.Broker):
             self.transport.pauseProducing()
         if waiting > self._limits.unread_bytes_ceiling:
             self.cut(f"{self.queued_bytes} bytes of answers unread")
-        elif (
-            self._unread.bytes > self._limits.unread_bytes_together and self.queued_bytes > UNREAD_BY_OUR_CLIENTS_BYTES
+        elif self.queued_bytes > UNREAD_BY_OUR_CLIENTS_BYTES and request_memory.exceeds(
+            self._unread.bytes, self._limits.unread_bytes_together
         ):
             self.cut(f"{self.queued_bytes} bytes of answers unread, {self._unread.bytes} by all together")
         elif waiting > self._limits.unread_bytes_max and self._unread_timeout is None:

@@ -11,6 +11,7 @@ end with their connection.
 
 from __future__ import annotations
 
+import sys
 from collections.abc import Callable
 from typing import TYPE_CHECKING, Any, Final
 
@@ -20,6 +21,7 @@ from twisted.python.failure import Failure
 from twisted_kv.constants import WIRE_BODY_BYTES_MAX, WIRE_PART_BYTES
 from twisted_kv.errors import BadRequest, KVError, OutcomeUnknown, Overloaded
 from twisted_kv.interfaces import LostAnswer, NotSent
+from twisted_kv.request_memory import request_memory
 
 if TYPE_CHECKING:
     from twisted.internet.interfaces import IReactorTime
@@ -58,7 +60,7 @@ class MemoryBudget:
 
     def use(self, size: int) -> None:
         """Use some bytes; raise Overloaded if fewer are free."""
-        if size > self.free:
+        if request_memory.exceeds(self.used + size, self._bytes_max):
             raise Overloaded("no room for more large bodies")
         self.free -= size
 
@@ -97,6 +99,9 @@ class Uploads:
         if unfinished is None and index == 0:
             if len(self._unfinished) >= UNFINISHED_MAX:
                 raise Overloaded("too many large requests at once on one connection")
+            # The uploads that have just begun will grow like this one. If all were admitted, none could finish.
+            if request_memory.exceeds((self._reserve.used + len(piece)) * min(count, PARTS_MAX), sys.maxsize):
+                raise Overloaded("no room for more large bodies")
             unfinished = self._unfinished[upload] = _Upload(count)
         if unfinished is None:
             raise BadRequest("a part of an unknown request")

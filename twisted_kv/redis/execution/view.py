@@ -16,6 +16,7 @@ from twisted_kv.errors import BadRequest, ValueTooLarge
 from twisted_kv.redis.execution.stored_keys import STRING, Item
 from twisted_kv.redis.execution.tree import NotRead, TreeNode
 from twisted_kv.redis.replies import WRONG_TYPE, RedisError
+from twisted_kv.request_memory import request_memory
 from twisted_kv.state_machine.operations import size_of
 
 KEYS_MAX: Final = 896
@@ -225,3 +226,5 @@ class View:
         self._handled_bytes += size
         if self._handled_bytes > HANDLED_BYTES_MAX:
             raise ValueTooLarge(f"the values that are read and written have more than {HANDLED_BYTES_MAX} bytes")
+        if request_memory.exceeds(self._handled_bytes, HANDLED_BYTES_MAX):
+            raise ValueTooLarge("the server has too little free memory for the values that are read and written")

@@ -15,6 +15,7 @@ from twisted_kv.consensus.types import NOBODY, NodeID, Ticket
 from twisted_kv.errors import Overloaded
 from twisted_kv.fast_deferred import FastDeferred
 from twisted_kv.replica.stats import Stats
+from twisted_kv.request_memory import request_memory
 
 COMMANDS_WAITING_MAX = 20_000
 COMMAND_BYTES_WAITING_MAX = 64 << 20
@@ -54,7 +55,7 @@ class PendingCommands:
     def check_capacity(self, size: int) -> None:
         """Raise Overloaded if a command of this many bytes must not be appended now."""
         if len(self._pending) >= COMMANDS_WAITING_MAX or (
-            self._bytes and self._bytes + size > COMMAND_BYTES_WAITING_MAX
+            self._bytes and request_memory.exceeds(self._bytes + size, COMMAND_BYTES_WAITING_MAX)
         ):
             raise Overloaded("too many commands wait for this group's log")
 

@@ -1,0 +1,57 @@
+"""Requests and answers in transit stay within the memory that is free. The listeners have further tests."""
+
+from __future__ import annotations
+
+import weakref
+
+import pytest
+from twisted.internet.task import Clock
+
+from twisted_kv.consensus.types import Ticket
+from twisted_kv.constants import MIB
+from twisted_kv.errors import Overloaded
+from twisted_kv.process_memory import ProcessMemory
+from twisted_kv.replica.log.pending import PendingCommands
+from twisted_kv.request_memory import ALWAYS_BYTES, request_memory
+from twisted_kv.transport.chunks import PART_BYTES, MemoryBudget, Uploads
+
+
+def test_a_buffer_may_have_a_quarter_of_what_is_free_and_always_a_little(free_memory):
+    assert not request_memory.exceeds(64 * MIB, 64 * MIB) and request_memory.exceeds(64 * MIB + 1, 64 * MIB)
+    free_memory(100 * MIB)
+    assert [request_memory.exceeds(size * MIB, 64 * MIB) for size in (25, 26)] == [False, True]
+    free_memory(-MIB)
+    assert [request_memory.exceeds(ALWAYS_BYTES + more, 64 * MIB) for more in (0, 1)] == [False, True]
+
+
+def test_commands_wait_for_the_log_only_while_memory_is_free(free_memory):
+    pending = PendingCommands()
+    pending.add(Ticket(1, 1, 0), ALWAYS_BYTES)
+    pending.check_capacity(MIB)
+    free_memory(0)
+    with pytest.raises(Overloaded):
+        pending.check_capacity(MIB)
+
+
+def test_only_as_many_uploads_begin_as_can_finish(free_memory):
+    free_memory(0)
+    uploads, count, begun = Uploads(MemoryBudget(), Clock()), 2 * MIB // PART_BYTES, []
+    with pytest.raises(Overloaded):
+        for upload in range(20):
+            uploads.part(upload, 0, count, bytes(PART_BYTES))
+            begun.append(upload)
+    for upload in begun:
+        for index in range(1, count):
+            uploads.part(upload, index, count, bytes(PART_BYTES))
+    assert [len(uploads.take(upload)) for upload in begun] == [2 * MIB] * 4
+
+
+def test_garbage_is_collected_before_memory_counts_as_short():
+    class Connection:
+        pass
+
+    connection = Connection()
+    connection.protocol, left = connection, weakref.ref(connection)
+    del connection
+    ProcessMemory().free_after_trim(1 << 60)
+    assert left() is None

@@ -1,0 +1,43 @@
+"""Keeps requests and answers in transit within the memory that is really free (docs/memory.md).
+
+Each kind of buffer has a fixed limit, which suits a large machine. Together they can exceed what the data of a small or
+full server have left. There is one guard for the whole process, since all buffers take from the same memory.
+"""
+
+from __future__ import annotations
+
+from typing import Final
+
+from twisted_kv.constants import MIB
+from twisted_kv.process_memory import ProcessMemory
+
+ALWAYS_BYTES: Final = 8 * MIB
+"""Each kind of buffer may hold so much however little is free, so that deletions, backups and snapshots go on."""
+COPIES: Final = 4
+"""So many times its size must be free for a request or an answer, which is copied while it is decoded and encoded."""
+READING_SECONDS: Final = 0.01
+"""A reading of the free memory is used for so long."""
+
+
+class RequestMemory:
+    """The guard. Without ``memory``, as in a client or a simulation, only the fixed limits apply."""
+
+    def __init__(self) -> None:
+        self.memory: ProcessMemory | None = None
+        self._free_bytes = 0
+        self._read_at = -READING_SECONDS
+
+    def lacks_room(self, size: int) -> bool:
+        """Return whether too little memory is free to handle so many bytes."""
+        if self.memory is None:
+            return False
+        if (now := self.memory.now()) >= self._read_at + READING_SECONDS:
+            self._read_at, self._free_bytes = now, self.memory.free_after_trim(COPIES * size)
+        return COPIES * size > self._free_bytes
+
+    def exceeds(self, held_bytes: int, bytes_max: int) -> bool:
+        """Return whether the buffers of one kind must not hold so much."""
+        return held_bytes > bytes_max or (held_bytes > ALWAYS_BYTES and self.lacks_room(held_bytes))
+
+
+request_memory: Final = RequestMemory()
