@@ -249,7 +249,7 @@ class Replica:
         return done
 
     def query(self, query: Any) -> Any:
-        """Answer from the local state, which may be old. The caller of a group's state machine is ``between_jobs``."""
+        """Answer from the local state, which may be old. In a group, wait for ``between_jobs`` first."""
         return self._machine.query(query)
 
     def query_in_slices(self, query: Any) -> Work[Any]:
