@@ -186,6 +186,12 @@ def test_the_hash_is_that_of_all_keys_at_a_revision(server: EtcdTestServer, monk
     assert [server.ask("/v3/maintenance/hashkv", revision=revision)["hash"] for revision in (2, 3, 4)] == hashes
 
 
+def test_several_leases_are_listed(server: EtcdTestServer) -> None:
+    for lease in (5, 2**62):
+        server.ask("/v3/lease/grant", TTL=60, ID=lease)
+    assert server.ask("/v3/lease/leases")["leases"] == [{"ID": "5"}, {"ID": str(2**62)}]
+
+
 def test_there_is_no_alarm_and_nothing_to_defragment(server: EtcdTestServer) -> None:
     assert server.ask("/v3/maintenance/alarm") == server.ask("/v3/maintenance/defragment") == {}
     assert server.post("/v3/maintenance/alarm", {"action": "ACTIVATE", "alarm": "NOSPACE"})[0] == 501

@@ -275,7 +275,8 @@ class Gateway:
 
     async def _leases(self, asked: Asked) -> dict[str, Any]:
         done = await self._store.read(asked.caller, Step(READ_LEASE, self._store.space.prefix))
-        return {"header": self._header(done.revision)} | message(leases=[message(ID=each) for each in done.results[0]])
+        leases = many([*done.results[0]], lambda lease: message(ID=lease))
+        return {"header": self._header(done.revision)} | message(leases=leases)
 
     async def _known_header(self) -> dict[str, int]:
         """Return a header for an answer that does not contain the revision."""
