@@ -363,8 +363,12 @@ class History:
         for revision in [revision for revision in self._changes if revision <= last]:
             self._forget(revision)
             self._note(row_name(revision))
-        self._beginning = self._stored_after = self._common_after = max(self._beginning, last)
-        self._common_bytes = self._bytes
+        self._beginning = self._stored_after = max(self._beginning, last)
+        # From the newest revision on, because the rest can be far longer than the common part.
+        self._common_after, self._common_bytes = self.last, 0
+        while self._common_after > self._beginning and self._common_bytes <= HISTORY_BYTES_MAX:
+            self._common_bytes += _size(self._changes[self._common_after])
+            self._common_after -= 1
         self._shorten_common_part(HISTORY_BYTES_MAX, self.last - 1)
 
     # ── rows ───────────────────────────────────────────────────────────────────────────────────────
