@@ -85,7 +85,10 @@ class RedisClient:
         pipeline = self._redis.pipeline(transaction=False)
         for key, value in values.items():
             pipeline.set(key, value, ex=ttl)
-        errors = [reply for reply in pipeline.execute(raise_on_error=False) if reply is not True]
+        try:
+            errors = [reply for reply in pipeline.execute(raise_on_error=False) if reply is not True]
+        except redis.exceptions.ConnectionError as error:  # too many large requests were waiting
+            raise Busy from error
         if any(isinstance(error, redis.exceptions.TryAgainError) for error in errors):
             raise Busy
         assert all(isinstance(error, redis.exceptions.OutOfMemoryError) for error in errors), errors[:3]
@@ -116,9 +119,13 @@ class EtcdClient:
                 ]
 
     def _ask(self, path, **request):
-        self._connection.request("POST", f"/v3/{path}", json.dumps(request, default=self._text), self._headers)
-        answer = json.loads(self._connection.getresponse().read())
-        if answer.get("message") in self.BUSY:
+        answer = None
+        with suppress(ConnectionError, ssl.SSLError):  # with too many large requests, the server does not read on
+            self._connection.request("POST", f"/v3/{path}", json.dumps(request, default=self._text), self._headers)
+            response = self._connection.getresponse()
+            answer = None if response.status == 413 else json.loads(response.read())
+        if answer is None or answer.get("message") in self.BUSY:
+            self._connection.close()
             time.sleep(1)
             raise Busy
         assert answer.get("message") in (None, "etcdserver: mvcc: database space exceeded"), answer
