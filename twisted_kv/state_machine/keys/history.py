@@ -364,8 +364,9 @@ class History:
             self._forget(revision)
             self._note(row_name(revision))
         self._beginning = self._stored_after = max(self._beginning, last)
-        # From the newest revision on, because the rest can be far longer than the common part.
-        self._common_after, self._common_bytes = self.last, 0
+        # The common part is found from the nearer end of the history, which can be far longer.
+        is_long = self._bytes > 2 * HISTORY_BYTES_MAX
+        self._common_after, self._common_bytes = (self.last, 0) if is_long else (self._beginning, self._bytes)
         while self._common_after > self._beginning and self._common_bytes <= HISTORY_BYTES_MAX:
             self._common_bytes += _size(self._changes[self._common_after])
             self._common_after -= 1
