@@ -173,8 +173,10 @@ class MemoryWatch:
             return SetFull()
         if present is None:
             return SetFull(self._parts.gid, capacity.limit_bytes)
-        end = present.reserve_end_bytes or planned_bytes + capacity.data_bytes // RESERVE_DIVISOR
-        return SetFull(self._parts.gid, capacity.limit_bytes, planned_bytes <= end, end)
+        # The first worker makes the index of a queue. If that used up the reserve, nobody could work off the queue.
+        stored_bytes = planned_bytes - self._machine.index_need()
+        end = present.reserve_end_bytes or stored_bytes + capacity.data_bytes // RESERVE_DIVISOR
+        return SetFull(self._parts.gid, capacity.limit_bytes, stored_bytes <= end, end)
 
     def _submit(self, state: SetFull, planned_bytes: int) -> None:
         try:

@@ -54,7 +54,7 @@ from twisted_kv.state_machine.move_commands import Drop, Dropped, Freeze, Instal
 from twisted_kv.state_machine.parted_dict import UnchangedRows
 from twisted_kv.state_machine.revisions import RaiseRevisions
 from twisted_kv.state_machine.rows import MACHINE_SHARD, Batch, ChangedRows, Changes, Place, Rows
-from twisted_kv.state_machine.shards.memory_need import memory_need
+from twisted_kv.state_machine.shards.memory_need import index_need, memory_need
 from twisted_kv.state_machine.shards.migration import Leaving
 from twisted_kv.state_machine.shards.shard_table import ContentHashes, HeldShard, ShardTable
 from twisted_kv.state_machine.shards.status import (
@@ -295,6 +295,10 @@ class GroupMachine:
     def memory_need(self) -> int:
         """Return an estimate of the memory that all copies need; it is no part of the replicated state."""
         return sum([memory_need(copy.contents) for copy in self._shard_table])
+
+    def index_need(self) -> int:
+        """Return the part of ``memory_need`` for the indexes of queues and locks."""
+        return sum([index_need(copy.contents) for copy in self._shard_table])
 
     @property
     def operations(self) -> Mapping[str, int]:

@@ -39,5 +39,10 @@ def memory_need(contents: Shard) -> int:
         + (SESSION_OVERHEAD_BYTES * len(sessions))
         + (sessions.result_memory + RESULT_OVERHEAD_BYTES * sessions.result_count)
         + (CHANGED_ROW_BYTES * contents.changed_rows)
-        + (AGED_KEY_BYTES * keys.creation_orders.key_count)
+        + index_need(contents)
     )
+
+
+def index_need(contents: Shard) -> int:
+    """Return the part of the estimate for the indexes of queues and locks, which appears with their first request."""
+    return AGED_KEY_BYTES * contents.keys.creation_orders.key_count
