@@ -32,6 +32,7 @@ class FakeCluster:
         self.hosts, self._disks = {}, {}
         self.faults = []
         self.lost_disks = []
+        self.capacities = {}
         self.self_changing, self.is_steady = set(), True
         self.on_crash_point = None
         self.replayed_commands = self
@@ -66,6 +67,9 @@ class FakeCluster:
 
     def replica(self, name):
         return SimpleNamespace(is_leader=name[1] == "1", members=formed_members({1: "a", 2: "b"}, {}))
+
+    def memory_need(self, name):
+        return 1000
 
     def survives_loss(self, gid):
         return self.is_steady
@@ -140,6 +144,7 @@ class FakeCluster:
         disks = [disk for name in self.alive for disk in self.disks(name)]
         return (
             not self.dead
+            and not self.capacities
             and not any(self.is_paused(name) for name in self.alive)
             and all(disk.seconds == NORMAL_SECONDS and not disk.full and not disk.stalled for disk in disks)
             and all(disk.fails_before == disk.fails_after == 0 for disk in disks)

@@ -23,6 +23,7 @@ from twisted_kv.transport.protocol import PEER_HELLO, PEER_ROWS, ROWS_ANSWER, Ro
 class Machine:
     configuration = empty_configuration(4)
     spanning = GroupMachine(100).spanning
+    full = None
 
     def status(self):
         return {"migrations": 0}
