@@ -175,7 +175,8 @@ class GroupHandlers(Handlers):
         if refused := self.refuse_write(command):
             return refused
         if ranges := ranges_of_writes(command.operations):
-            return ensureDeferred(self._prepare(ranges)).addCallback(lambda _: self._submit(body, self._outcomes))
+            prepared = ensureDeferred(self._prepare(ranges))  # the shards may move away meanwhile
+            return prepared.addCallback(lambda _: self.refuse_write(command) or self._submit(body, self._outcomes))
         return self._submit(body, self._outcomes)
 
     def refuse_write(self, command: Write) -> Deferred[Any] | None:
