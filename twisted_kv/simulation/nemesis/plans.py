@@ -394,14 +394,14 @@ PLANS: Final[Mapping[str, Plan]] = {
             "memory",
             {"full_memory": 8.0, "small_memory": 3.0, "crash_leader": 2.0, "isolate_leader": 1.5, "crash": 1.0}
             | {"crash_group": 0.5, "unreliable": 1.0, "kill_at_migration": 0.5, "replay_commands": 2.0},
-            (0.2, 1.0),
-            (0.5, 2.5),
-            churn_seconds=(0.3, 2.0),
+            (0.1, 0.6),
+            (0.4, 1.6),
+            churn_seconds=(0.3, 1.5),
             shape=ShapeHints(
                 controllers=(1, 3),
                 groups=(2, 2, 3),
                 members=(3,),
-                seconds=(3.0, 4.0),
+                seconds=(2.0, 3.0),
                 log_bytes_max=(3_000, 30_000, 1 << 20),
                 shard_moves=0.9,
                 chunk_bytes=(250, 1000, ROWS_CHUNK_BYTES),
