@@ -9,8 +9,9 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from twisted_kv.constants import MIB
+from twisted_kv.errors import StartRefused
 from twisted_kv.hosts.memory_shares import claim_of, divide
-from twisted_kv.process_memory import LIMIT_BYTES_MIN, ProcessMemory, capacity_of, limit_for
+from twisted_kv.process_memory import LIMIT_BYTES_MIN, ProcessMemory, capacity_of, check_resource_limits, limit_for
 from twisted_kv.server_settings import BadSettings, settings_from
 
 GIB = 1024 * MIB
@@ -74,6 +75,13 @@ def test_a_resource_limit_applies_to_each_process_by_itself(memory_with, limits,
     limits[kind] = GIB
     memory = memory_with({})
     assert (memory.read().limit_bytes, memory.shared_limit()) == (GIB, 8 * GIB)
+
+
+def test_a_server_does_not_start_with_a_resource_limit_that_it_would_exceed_without_data(limits):
+    check_resource_limits()
+    limits[resource.RLIMIT_DATA] = 96 * MIB
+    with pytest.raises(StartRefused, match="ulimit -d allows 96 MiB of memory: raise it to 128 MiB"):
+        check_resource_limits()
 
 
 def test_a_limit_that_changes_takes_effect(memory_with):

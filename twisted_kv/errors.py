@@ -81,8 +81,9 @@ class Closed(Unavailable):
 
 
 FULL_TEXT: Final = (
-    "group {gid} is full: its data have reached what servers with a memory limit of {mib} MiB can hold. Delete keys, "
-    "add a group or a host, or give the servers more memory (--memory-max)"
+    "group {gid} is full: its data have reached what its servers can hold within their memory limit of {mib} MiB and "
+    "the memory that is really free. Delete keys, add a group or a host, or give the servers more memory "
+    "(--memory-max)"
 )
 """It is stored in sessions, so it must never change."""
 _FULL: Final = re.compile(r"group (\d+) is full: ")

@@ -15,9 +15,12 @@ from pathlib import Path
 from typing import Final, NamedTuple
 
 from twisted_kv.constants import MIB
+from twisted_kv.errors import StartRefused
 from twisted_kv.heap import return_free_memory
 
 LIMIT_BYTES_MIN: Final = 96 * MIB
+RESOURCE_BYTES_MIN: Final = 128 * MIB
+"""The lowest resource limit, which also counts the stacks of threads."""
 BASE_BYTES: Final = 96 * MIB
 """What a server needs without any data: the interpreter, the modules and SQLite's caches."""
 DATA_SHARE: Final = 0.7
@@ -69,6 +72,14 @@ def can_hold(capacity_bytes: int, data_bytes: int) -> bool:
 def limit_for(data_bytes: int) -> int:
     """Return the limit that a server needs for data of this estimated size."""
     return max(LIMIT_BYTES_MIN, min(int((data_bytes + BASE_BYTES) / DATA_SHARE) + 2, 8 * data_bytes))
+
+
+def check_resource_limits() -> None:
+    """Raise StartRefused if a member of a group would fail even without data."""
+    for kind, option in ((resource.RLIMIT_DATA, "-d"), (resource.RLIMIT_AS, "-v")):
+        if 0 <= (limit := resource.getrlimit(kind)[0]) < RESOURCE_BYTES_MIN:
+            least = RESOURCE_BYTES_MIN // MIB
+            raise StartRefused(f"ulimit {option} allows {limit // MIB} MiB of memory: raise it to {least} MiB or more")
 
 
 class ProcessMemory:

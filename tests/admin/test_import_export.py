@@ -12,7 +12,7 @@ from twisted.python.failure import Failure
 
 from twisted_kv.admin.import_export import BYTES_IN_FLIGHT_MAX, PUTS_IN_FLIGHT_MAX, dump, load
 from twisted_kv.admin.import_formats import parse_line
-from twisted_kv.errors import CommandRefused, KeyTooLong, OutcomeUnknown, ValueTooLarge
+from twisted_kv.errors import CommandRefused, GroupFull, KeyTooLong, OutcomeUnknown, ValueTooLarge
 from twisted_kv.state_machine.commands import Scanned
 from twisted_kv.state_machine.configuration import Configuration, ShardOwner, shard_of
 
@@ -232,6 +232,9 @@ def test_errors_in_an_export_have_the_number_of_the_entry() -> None:
     clerk.fails["b"] = OutcomeUnknown("too late")
     message = "^entry 2: too late; the entries up to 2 are loaded but for 2: load these again$"
     with pytest.raises(OutcomeUnknown, match=message):
+        result(load(clerk, [json.dumps(entries)], SECONDS, no_progress))
+    clerk.fails["b"] = GroupFull("full")
+    with pytest.raises(GroupFull, match=r"only some entries are loaded: make room, and then load all of them again$"):
         result(load(clerk, [json.dumps(entries)], SECONDS, no_progress))
 
 

@@ -19,7 +19,7 @@ from twisted_kv.admin.import_formats import BadEntry, EntryReader, KeyEntry, Sto
 from twisted_kv.admin.waiting import wait_for_all
 from twisted_kv.client.clerk import Clerk
 from twisted_kv.constants import KEY_BYTES_MAX, MIB, ROWS_CHUNK_BYTES
-from twisted_kv.errors import BadRequest, CommandRefused, KVError, by_name
+from twisted_kv.errors import BadRequest, CommandRefused, GroupFull, KVError, by_name
 from twisted_kv.state_machine.configuration import Configuration
 from twisted_kv.state_machine.operations import check_key
 from twisted_kv.state_machine.rows import Value
@@ -126,6 +126,8 @@ async def _put_batch(clerk: Clerk, batch: Mapping[str, KeyEntry], noun: str, tim
         loaded = f"the {_PLURAL[noun]} up to {last} are loaded but for {named}{more}: {correct}load these again"
         if len(failed) == last and all(error.definite for error in failed.values()):
             loaded = "nothing was loaded"
+        elif isinstance(failed[first], GroupFull):
+            loaded = f"only some {_PLURAL[noun]} are loaded: make room, and then load all of them again"
         raise type(failed[first])(f"{noun} {first}: {failed[first].text}; {loaded}")
 
 

@@ -32,7 +32,7 @@ from twisted_kv.credentials import load_security
 from twisted_kv.errors import BadRequest, StartRefused, Unavailable
 from twisted_kv.hosts.arranger import Arranger
 from twisted_kv.interfaces import Handler, INetwork, IStateMachine
-from twisted_kv.process_memory import HISTORY_DIVISOR, LOG_DIVISOR, ProcessMemory
+from twisted_kv.process_memory import HISTORY_DIVISOR, LOG_DIVISOR, ProcessMemory, check_resource_limits
 from twisted_kv.replica.assembly import assemble_controller, assemble_group
 from twisted_kv.replica.group_memory import GroupMemory
 from twisted_kv.replica.handlers.history_limits import HistoryLimits
@@ -193,6 +193,7 @@ def make_group_member(
         refusal_counters: counts refused operations.
         memory: of a server whose host changes its limit while it runs.
     """
+    check_resource_limits()
     memory = memory or ProcessMemory(settings.memory_max, now=reactor.seconds)
     on_event = event_logger({"kind": "group", "gid": settings.gid, "node": settings.node}, reactor, refusal_counters)
     machine = GroupMachine(settings.gid, on_event)

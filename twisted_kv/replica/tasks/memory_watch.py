@@ -191,9 +191,11 @@ class MemoryWatch:
         if state.limit_bytes and not self._has_logged_full and now >= self._logged_full_at + LOG_SECONDS:
             self._has_logged_full, self._logged_full_at = True, now
             _log.warn(
-                "The group is full, and refuses further data: they need {need_mib} MiB of a limit of {limit_mib} MiB",
+                "The group is full, and refuses further data: they need {need_mib} MiB, and its servers can hold "
+                "{capacity_mib} MiB within a limit of {limit_mib} MiB",
                 event="group_full",
                 need_mib=planned_bytes // MIB,
+                capacity_mib=min(planned_bytes, self._memory.group.data_bytes) // MIB,
                 limit_mib=state.limit_bytes // MIB,
                 **self._parts.log_fields,
             )
