@@ -174,6 +174,7 @@ class Rows:
 
     batches = snapshot = close = position
     replaced = ()
+    opened_bytes = 0
 
     def checkpoint(self, fresh, key_counts):
         return self
