@@ -6,10 +6,12 @@ full server have left. There is one guard for the whole process, since all buffe
 
 from __future__ import annotations
 
-from typing import Final
+from typing import TYPE_CHECKING, Final
 
 from twisted_kv.constants import MIB
-from twisted_kv.process_memory import ProcessMemory
+
+if TYPE_CHECKING:  # clients import this module, too
+    from twisted_kv.process_memory import ProcessMemory
 
 ALWAYS_BYTES: Final = 8 * MIB
 """Each kind of buffer may hold so much however little is free, so that deletions, backups and snapshots go on."""

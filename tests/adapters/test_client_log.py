@@ -96,6 +96,7 @@ class Records(logging.Handler):
         else:
             found.put((record.levelname, record.event))
 
+logging.getLogger("asyncio").propagate = False  # in debug mode, the loop would call the handler after a slow step
 found, clerk = queue.SimpleQueue(), Clerk(sys.argv[1])
 logging.basicConfig(level=logging.INFO, handlers=[Records()])
 logging.getLogger("application").info("hello")
@@ -117,6 +118,7 @@ class Records(logging.Handler):
         may_go_on.wait()
         print(record.event, flush=True)
 
+logging.getLogger("asyncio").propagate = False  # in debug mode, the loop would call the handler after a slow step
 may_go_on = threading.Event()
 logging.basicConfig(level=logging.INFO, handlers=[Records()])
 clerk = Clerk(sys.argv[1])
