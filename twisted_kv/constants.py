@@ -52,7 +52,7 @@ OUTBOX_BYTES_MAX: Final = 32 * MIB
 CONNECTIONS_DEFAULT_MIN: Final = 800
 CONNECTIONS_DEFAULT_MAX: Final = 10_000
 
-# Large collections of Redis consist of several keys (redis/execution/stored_keys), which a restore writes in order.
+# Large collections of Redis consist of several keys (redis_values/stored_keys), which a restore writes in order.
 REDIS_PAGE_MARK: Final = "\uffff"
 REDIS_REGISTER: Final = "{redis:paged}"
 

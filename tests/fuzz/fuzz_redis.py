@@ -24,13 +24,13 @@ from twisted_kv.redis.cursors import Cursors
 from twisted_kv.redis.dispatch import COMMANDS
 from twisted_kv.redis.execution.commits import ViewChanges
 from twisted_kv.redis.execution.jobs import without_waiting
-from twisted_kv.redis.execution.stored_keys import Item
-from twisted_kv.redis.execution.tree import NotRead
 from twisted_kv.redis.execution.view import Found, View
 from twisted_kv.redis.patterns import Pattern
 from twisted_kv.redis.replies import RedisError, encode, translated
 from twisted_kv.redis.requests import HIREDIS, ProtocolError, RequestParser
 from twisted_kv.redis.state import RedisClient
+from twisted_kv.redis_values.stored_keys import Item
+from twisted_kv.redis_values.tree import NotRead
 
 NOW = 1_800_000_000_000
 STRINGS = {"a": Item(b"1"), "b": Item(b"\xff", NOW + 5000), "c": Item(b"1e999", 2**63 - 1)}

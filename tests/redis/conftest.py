@@ -5,7 +5,7 @@ from collections.abc import Iterator
 import pytest
 from simulated_redis import SHARDS, Connection, RunningRedis, SimulatedRedis
 
-from twisted_kv.redis.execution import tree
+from twisted_kv.redis_values import tree
 from twisted_kv.testing import SimulatedCluster
 
 

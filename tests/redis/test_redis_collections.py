@@ -10,7 +10,7 @@ from twisted.internet.defer import ensureDeferred, gatherResults
 
 from twisted_kv.redis.commands import containers
 from twisted_kv.redis.execution import jobs, pages, sweeper
-from twisted_kv.redis.execution.stored_keys import PAGE_MARK
+from twisted_kv.redis_values.stored_keys import PAGE_MARK
 
 pytestmark = pytest.mark.usefixtures("small_nodes")
 MEMBERS = [b"%03d" % number for number in range(40)]

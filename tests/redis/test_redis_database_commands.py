@@ -4,7 +4,7 @@ import pytest
 from simulated_redis import Connection, SimulatedRedis
 
 from twisted_kv.redis import cursors
-from twisted_kv.redis.execution.stored_keys import FIRST_LINE_LENGTH_MAX, Item
+from twisted_kv.redis_values.stored_keys import FIRST_LINE_LENGTH_MAX, Item
 
 KEYS = [b"key:%04d" % number for number in range(1000)]
 

@@ -12,8 +12,8 @@ from simulated_redis import Connection, SimulatedRedis
 from twisted_kv.redis.arguments import double
 from twisted_kv.redis.commands import containers, stream_commands
 from twisted_kv.redis.execution import view
-from twisted_kv.redis.execution.tree import Tree
 from twisted_kv.redis.replies import RedisError
+from twisted_kv.redis_values.tree import Tree
 
 
 def cost_of(client: Connection, *requests: list[Any]) -> float:

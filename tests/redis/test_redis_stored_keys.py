@@ -4,7 +4,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 from simulated_redis import NOW, SimulatedRedis
 
-from twisted_kv.redis.execution.stored_keys import Item, from_stored, to_stored
+from twisted_kv.redis_values.stored_keys import Item, from_stored, to_stored
 
 
 @given(

@@ -8,11 +8,11 @@ from types import SimpleNamespace
 
 import pytest
 
-from twisted_kv.redis.execution import tree as trees
 from twisted_kv.redis.execution.pages import PageChanges
-from twisted_kv.redis.execution.stored_keys import Item, from_stored, to_stored
-from twisted_kv.redis.execution.tree import EMPTY, Tree, TreeNode
 from twisted_kv.redis.execution.view import View
+from twisted_kv.redis_values import tree as trees
+from twisted_kv.redis_values.stored_keys import Item, from_stored, to_stored
+from twisted_kv.redis_values.tree import EMPTY, Tree, TreeNode
 
 pytestmark = pytest.mark.usefixtures("small_nodes")
 KEY = "redis:k"

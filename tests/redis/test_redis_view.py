@@ -6,9 +6,9 @@ import pytest
 
 from twisted_kv.errors import BadRequest, ValueTooLarge
 from twisted_kv.redis.execution.commits import CHANGES_MAX, Commit
-from twisted_kv.redis.execution.stored_keys import Item
-from twisted_kv.redis.execution.tree import NotRead
 from twisted_kv.redis.execution.view import HANDLED_BYTES_MAX, KEYS_MAX, View
+from twisted_kv.redis_values.stored_keys import Item
+from twisted_kv.redis_values.tree import NotRead
 from twisted_kv.state_machine.keys.key_table import KeyTable
 from twisted_kv.state_machine.keys.transaction_checks import check_transaction
 from twisted_kv.state_machine.keys.transaction_execution import execute_transaction

@@ -13,12 +13,12 @@ from twisted_kv.redis.access import Login, RedisAccess
 from twisted_kv.redis.cursors import Cursors
 from twisted_kv.redis.execution.jobs import QueuedCommand
 from twisted_kv.redis.execution.shared import SharedParts
-from twisted_kv.redis.execution.stored_keys import PREFIXES
 from twisted_kv.redis.execution.view import Version
 from twisted_kv.redis.execution.waiters import Waiter
 from twisted_kv.redis.lua.processes import LoadedScripts, LuaProcesses
 from twisted_kv.redis.replies import Reply
 from twisted_kv.redis.store import RedisStore
+from twisted_kv.redis_values.stored_keys import PREFIXES
 
 
 @dataclass

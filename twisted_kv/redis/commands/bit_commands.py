@@ -11,9 +11,9 @@ from typing import Final, NamedTuple
 from twisted_kv.redis.arguments import integer
 from twisted_kv.redis.commands.string_commands import check_length, get, slice_of
 from twisted_kv.redis.execution.jobs import Command, spend
-from twisted_kv.redis.execution.stored_keys import Item
 from twisted_kv.redis.execution.view import View
 from twisted_kv.redis.replies import SYNTAX, RedisError, Reply
+from twisted_kv.redis_values.stored_keys import Item
 
 _BIT_OFFSET: Final = "ERR bit offset is not an integer or out of range"
 _BITS_MAX: Final = 2**32

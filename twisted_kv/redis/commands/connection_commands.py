@@ -11,10 +11,10 @@ from twisted_kv.redis.access import DEFAULT_USER
 from twisted_kv.redis.arguments import integer
 from twisted_kv.redis.commands import client_commands
 from twisted_kv.redis.commands.key_commands import database_of
-from twisted_kv.redis.execution.stored_keys import DATABASES, PREFIXES
 from twisted_kv.redis.patterns import Pattern
 from twisted_kv.redis.replies import OK, SYNTAX, RedisError, Reply, Text, shown
 from twisted_kv.redis.state import RedisClient
+from twisted_kv.redis_values.stored_keys import DATABASES, PREFIXES
 from twisted_kv.transport.rate_limit import client_network
 
 VERSION: Final = "7.0.15"

@@ -11,11 +11,11 @@ from typing import Final, TypeVar
 from twisted_kv.redis.arguments import INTEGER_MAX, at_least, integer, timeout_of
 from twisted_kv.redis.cursors import scan_options
 from twisted_kv.redis.execution.jobs import Blocked, first_of, spend, without_waiting
-from twisted_kv.redis.execution.stored_keys import Item, name_of
-from twisted_kv.redis.execution.tree import EMPTY, Tree, TreeNode, each
 from twisted_kv.redis.execution.view import View
 from twisted_kv.redis.replies import SYNTAX, RedisError, Reply
 from twisted_kv.redis.state import RedisClient
+from twisted_kv.redis_values.stored_keys import Item, name_of
+from twisted_kv.redis_values.tree import EMPTY, Tree, TreeNode, each
 
 MEMBERS_MAX = 100_000
 """That one command reads or writes."""

@@ -10,11 +10,11 @@ from typing import Final
 from twisted_kv.errors import NotAuthorized
 from twisted_kv.redis.cursors import scan_options
 from twisted_kv.redis.execution.jobs import Command, QueuedCommand
-from twisted_kv.redis.execution.stored_keys import PREFIXES, Item, name_of
 from twisted_kv.redis.execution.view import KEYS_MAX, View
 from twisted_kv.redis.patterns import Pattern
 from twisted_kv.redis.replies import OK, SYNTAX, RedisError, Reply
 from twisted_kv.redis.state import RedisClient
+from twisted_kv.redis_values.stored_keys import PREFIXES, Item, name_of
 from twisted_kv.state_machine.users import missing_right_text
 
 

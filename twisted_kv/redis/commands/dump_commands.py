@@ -15,9 +15,9 @@ from twisted_kv.redis.commands.key_commands import deadline_of
 from twisted_kv.redis.commands.sorted_set_commands import ZSET, store, unpack
 from twisted_kv.redis.commands.stream_commands import COUNTERS_BYTES, FIELDS, STREAM
 from twisted_kv.redis.execution.jobs import Command
-from twisted_kv.redis.execution.stored_keys import STRING
 from twisted_kv.redis.execution.view import View
 from twisted_kv.redis.replies import OK, SYNTAX, RedisError, Reply
+from twisted_kv.redis_values.stored_keys import STRING
 
 _MARK: Final = b"twisted-kv 1\n"
 _DUMPS: Final = msgspec.msgpack.Decoder(tuple[str, bytes, list[bytes], list[bytes]])

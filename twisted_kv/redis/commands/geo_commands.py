@@ -16,10 +16,10 @@ from twisted_kv.redis.arguments import NOT_FLOAT, double, integer
 from twisted_kv.redis.commands.containers import check_count
 from twisted_kv.redis.commands.sorted_set_commands import Scored, SortedSet, add, leading_options, pack, store
 from twisted_kv.redis.execution.jobs import Command
-from twisted_kv.redis.execution.tree import each
 from twisted_kv.redis.execution.view import View
 from twisted_kv.redis.replies import NO_ARRAY, SYNTAX, RedisError, Reply
 from twisted_kv.redis.state import RedisClient
+from twisted_kv.redis_values.tree import each
 
 LATITUDE_MAX: Final = 85.05112878
 EARTH_RADIUS_METERS: Final = 6372797.560856

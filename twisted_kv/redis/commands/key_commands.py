@@ -12,9 +12,9 @@ from msgspec.structs import replace
 
 from twisted_kv.redis.arguments import INTEGER_MAX, INTEGER_MIN, integer
 from twisted_kv.redis.execution.jobs import ALL_KEYS, TWO_KEYS, Command
-from twisted_kv.redis.execution.stored_keys import DATABASES, PREFIXES, name_of
 from twisted_kv.redis.execution.view import View
 from twisted_kv.redis.replies import NO_SUCH_KEY, OK, SYNTAX, RedisError, Reply, shown
+from twisted_kv.redis_values.stored_keys import DATABASES, PREFIXES, name_of
 
 TIME_OPTIONS: Final = {b"EX": (1000, True), b"PX": (1, True), b"EXAT": (1000, False), b"PXAT": (1, False)}
 """Kind of a time → ms of its unit, and whether it counts from now."""

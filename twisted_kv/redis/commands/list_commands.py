@@ -10,9 +10,9 @@ from typing import Any, Final
 from twisted_kv.redis.arguments import INTEGER_MAX, NOT_POSITIVE, at_least, integer, positions, timeout_of
 from twisted_kv.redis.commands.containers import Container, check_count, pop_from_first
 from twisted_kv.redis.execution.jobs import ALL_BUT_LAST, TWO_KEYS, Blocked, Command, first_of, spend
-from twisted_kv.redis.execution.stored_keys import name_of
 from twisted_kv.redis.execution.view import View
 from twisted_kv.redis.replies import NO_ARRAY, NO_SUCH_KEY, OK, SYNTAX, RedisError, Reply, wrong_arity
+from twisted_kv.redis_values.stored_keys import name_of
 
 LIST: Final = "list"
 SEARCHED_MAX: Final = 1_000_000

@@ -9,10 +9,10 @@ from typing import Final
 from twisted_kv.redis.arguments import NOT_POSITIVE, at_least, to_integer
 from twisted_kv.redis.commands.containers import Container, check_count, count_to_sample, counted_keys, scan
 from twisted_kv.redis.execution.jobs import ALL_KEYS, TWO_KEYS, Command
-from twisted_kv.redis.execution.tree import each
 from twisted_kv.redis.execution.view import View
 from twisted_kv.redis.replies import SYNTAX, RedisError, Reply, Shaped
 from twisted_kv.redis.state import RedisClient
+from twisted_kv.redis_values.tree import each
 
 SET: Final = "set"
 NUMBERS_MAX: Final = 512

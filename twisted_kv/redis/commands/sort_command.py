@@ -17,11 +17,11 @@ from twisted_kv.redis.commands.set_commands import SET
 from twisted_kv.redis.commands.sorted_set_commands import ZSET, SortedSet
 from twisted_kv.redis.commands.string_commands import get
 from twisted_kv.redis.execution.jobs import Command
-from twisted_kv.redis.execution.stored_keys import STRING
-from twisted_kv.redis.execution.tree import each
 from twisted_kv.redis.execution.view import View
 from twisted_kv.redis.replies import SYNTAX, RedisError, Reply
 from twisted_kv.redis.state import RedisClient
+from twisted_kv.redis_values.stored_keys import STRING
+from twisted_kv.redis_values.tree import each
 from twisted_kv.state_machine.operations import size_of
 
 

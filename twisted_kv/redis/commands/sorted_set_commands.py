@@ -24,11 +24,11 @@ from twisted_kv.redis.commands.containers import (
 )
 from twisted_kv.redis.commands.key_commands import type_
 from twisted_kv.redis.execution.jobs import ALL_BUT_LAST, TWO_KEYS, Blocked, Command, first_of
-from twisted_kv.redis.execution.stored_keys import name_of
-from twisted_kv.redis.execution.tree import TreeNode, each
 from twisted_kv.redis.execution.view import View
 from twisted_kv.redis.replies import SYNTAX, RedisError, Reply, Shaped
 from twisted_kv.redis.state import RedisClient
+from twisted_kv.redis_values.stored_keys import name_of
+from twisted_kv.redis_values.tree import TreeNode, each
 
 ZSET: Final = "zset"
 RANK: Final = b"BYRANK"

@@ -15,8 +15,6 @@ import msgspec
 from twisted_kv.redis.arguments import at_least, integer
 from twisted_kv.redis.commands.containers import Container, check_count
 from twisted_kv.redis.execution.jobs import Blocked, Command
-from twisted_kv.redis.execution.stored_keys import name_of
-from twisted_kv.redis.execution.tree import each
 from twisted_kv.redis.execution.view import View
 from twisted_kv.redis.replies import (
     NO_ARRAY,
@@ -31,6 +29,8 @@ from twisted_kv.redis.replies import (
     wrong_arity,
 )
 from twisted_kv.redis.state import RedisClient
+from twisted_kv.redis_values.stored_keys import name_of
+from twisted_kv.redis_values.tree import each
 
 STREAM: Final = "stream"
 COUNTERS_BYTES: Final = 48

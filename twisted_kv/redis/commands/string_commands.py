@@ -13,9 +13,9 @@ from twisted_kv.constants import VALUE_BYTES_CEILING
 from twisted_kv.redis.arguments import INTEGER_MIN, add_floats, add_integers, integer
 from twisted_kv.redis.commands.key_commands import TIME_OPTIONS, deadline_of, exists, invalid_time
 from twisted_kv.redis.execution.jobs import ALL_KEYS, PAIRS, TWO_KEYS, Command
-from twisted_kv.redis.execution.stored_keys import STRING, Item
 from twisted_kv.redis.execution.view import View
 from twisted_kv.redis.replies import OK, SYNTAX, RedisError, Reply, wrong_arity
+from twisted_kv.redis_values.stored_keys import STRING, Item
 
 LCS_BYTES_MAX: Final = 8192
 

@@ -11,10 +11,10 @@ from dataclasses import replace
 
 from twisted_kv.redis.commands.key_commands import delete
 from twisted_kv.redis.execution.jobs import QueuedCommand, run_all, try_all, without_waiting
-from twisted_kv.redis.execution.tree import NotRead
 from twisted_kv.redis.execution.view import KEYS_MAX, Version, View
 from twisted_kv.redis.replies import NO_ARRAY, OK, RedisError, Reply
 from twisted_kv.redis.state import Multi, RedisClient
+from twisted_kv.redis_values.tree import NotRead
 
 
 def multi(client: RedisClient) -> Reply:

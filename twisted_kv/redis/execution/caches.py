@@ -12,8 +12,8 @@ from collections.abc import Iterable, Mapping
 from typing import Final, Generic, NamedTuple, TypeVar
 
 from twisted_kv.constants import KIB, MIB
-from twisted_kv.redis.execution.stored_keys import Item, to_stored
 from twisted_kv.redis.execution.view import View
+from twisted_kv.redis_values.stored_keys import Item, to_stored
 
 PAGE_BYTES_MAX: Final = 16 * MIB
 """Of the stored form. The nodes take several times as much memory."""

@@ -14,9 +14,9 @@ from twisted_kv.errors import BadRequest, ValueTooLarge
 from twisted_kv.redis.execution.caches import Guesses, SizedCache
 from twisted_kv.redis.execution.channels import MESSAGE_TTL_MS, rows_of_messages
 from twisted_kv.redis.execution.pages import PageChanges
-from twisted_kv.redis.execution.stored_keys import Item, to_stored
-from twisted_kv.redis.execution.tree import TreeNode, each
 from twisted_kv.redis.execution.view import Version, View
+from twisted_kv.redis_values.stored_keys import Item, to_stored
+from twisted_kv.redis_values.tree import TreeNode, each
 from twisted_kv.state_machine.key_shards import shards_of
 from twisted_kv.state_machine.keys.growth import from_reserve
 from twisted_kv.state_machine.keys.leases import TTL_MS_MAX

@@ -12,9 +12,9 @@ from typing import Any
 
 from twisted_kv.errors import GroupFull
 from twisted_kv.redis.execution.jobs import QueuedCommand, run_all
-from twisted_kv.redis.execution.stored_keys import Item
 from twisted_kv.redis.execution.view import View
 from twisted_kv.redis.replies import Reply, translated
+from twisted_kv.redis_values.stored_keys import Item
 
 
 async def run_without_growth(

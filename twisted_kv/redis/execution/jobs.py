@@ -9,9 +9,9 @@ from functools import partial
 from types import CoroutineType
 from typing import Any, Final, NamedTuple
 
-from twisted_kv.redis.execution.tree import NotRead
 from twisted_kv.redis.execution.view import View
 from twisted_kv.redis.replies import NO_ARRAY, RedisError, Reply, Shaped
+from twisted_kv.redis_values.tree import NotRead
 
 NO_KEY: Final = slice(0, 0, 1)
 ONE_KEY: Final = slice(0, 1, 1)

@@ -23,9 +23,9 @@ from twisted_kv.redis.execution.commits import Commit
 from twisted_kv.redis.execution.pages import NODES
 from twisted_kv.redis.execution.shard_reads import ShardReads
 from twisted_kv.redis.execution.shared import SharedParts
-from twisted_kv.redis.execution.stored_keys import FIRST_LINE_LENGTH_MAX, PAGE_MARK, Item, from_stored, values_of
-from twisted_kv.redis.execution.tree import TreeNode
 from twisted_kv.redis.execution.view import KEYS_MAX, Found, Outdated, Pages, Version
+from twisted_kv.redis_values.stored_keys import FIRST_LINE_LENGTH_MAX, PAGE_MARK, Item, from_stored, values_of
+from twisted_kv.redis_values.tree import TreeNode
 from twisted_kv.state_machine.key_ranges import end_of_prefix
 from twisted_kv.state_machine.key_shards import shards_of
 from twisted_kv.state_machine.transactions import Step

@@ -13,9 +13,9 @@ import msgspec
 from msgspec.structs import replace
 
 from twisted_kv.redis.execution.jobs import spend
-from twisted_kv.redis.execution.stored_keys import Item, prefix_of_pages
-from twisted_kv.redis.execution.tree import NUMBER_BYTES, Tree, TreeNode, each
 from twisted_kv.redis.execution.view import View
+from twisted_kv.redis_values.stored_keys import Item, prefix_of_pages
+from twisted_kv.redis_values.tree import NUMBER_BYTES, Tree, TreeNode, each
 
 GENERATION_LENGTH: Final = 12
 PAGE_WORK: Final = 4

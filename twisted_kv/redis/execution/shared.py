@@ -6,8 +6,8 @@ from twisted_kv.redis.execution.background import ListenerTasks
 from twisted_kv.redis.execution.caches import KEY_BYTES_MAX, PAGE_BYTES_MAX, KeyState, SizedCache
 from twisted_kv.redis.execution.channels import Channels
 from twisted_kv.redis.execution.sweeper import Sweeper
-from twisted_kv.redis.execution.tree import TreeNode
 from twisted_kv.redis.execution.waiters import Waiters
+from twisted_kv.redis_values.tree import TreeNode
 
 
 class SharedParts:

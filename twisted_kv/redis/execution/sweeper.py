@@ -16,7 +16,7 @@ from twisted_kv.errors import Conflict, GroupFull, KVError, Unavailable
 from twisted_kv.redis.execution.background import ListenerTasks
 from twisted_kv.redis.execution.commits import Commit
 from twisted_kv.redis.execution.pages import GENERATION_LENGTH
-from twisted_kv.redis.execution.stored_keys import from_stored, prefix_of_pages
+from twisted_kv.redis_values.stored_keys import from_stored, prefix_of_pages
 from twisted_kv.state_machine.key_ranges import end_of_prefix
 from twisted_kv.state_machine.transactions import Step
 

@@ -13,9 +13,9 @@ from typing import Any, Final, Protocol
 
 from twisted_kv.constants import MIB
 from twisted_kv.errors import BadRequest, ValueTooLarge
-from twisted_kv.redis.execution.stored_keys import STRING, Item
-from twisted_kv.redis.execution.tree import NotRead, TreeNode
 from twisted_kv.redis.replies import WRONG_TYPE, RedisError
+from twisted_kv.redis_values.stored_keys import STRING, Item
+from twisted_kv.redis_values.tree import NotRead, TreeNode
 from twisted_kv.request_memory import request_memory
 from twisted_kv.state_machine.operations import size_of
 

@@ -22,7 +22,7 @@ from typing import Final
 import msgspec
 
 from twisted_kv.constants import REDIS_PAGE_MARK
-from twisted_kv.redis.execution.tree import TreeNode
+from twisted_kv.redis_values.tree import TreeNode
 from twisted_kv.state_machine.key_shards import has_whole_tag
 from twisted_kv.state_machine.rows import Value
 
