@@ -17,7 +17,7 @@ from typing import Any, Final
 
 from cryptography import x509
 from cryptography.hazmat.primitives import hashes, serialization
-from cryptography.hazmat.primitives.asymmetric import ec
+from cryptography.hazmat.primitives.asymmetric import ec, ed448, ed25519
 from cryptography.x509.oid import ExtendedKeyUsageOID, NameOID
 
 from twisted_kv.errors import CommandRefused
@@ -52,11 +52,12 @@ def parse_identities(texts: Sequence[str], label: str) -> list[Identity]:
     return [_parse_identity(text, label) for text in texts]
 
 
-def check(directory: Path, identities: Iterable[Identity], hosts: Iterable[str]) -> None:
+def check(directory: Path, identities: Iterable[Identity], hosts: Iterable[str], renew: bool = True) -> None:
     """Check the arguments before anything is written.
 
     Raises:
-        CommandRefused: a host is neither a name nor an address, or a file in the directory belongs to another cluster.
+        CommandRefused: a host is neither a name nor an address, or a file that would be replaced belongs to another
+            cluster or program.
     """
     for host in hosts:
         _parse_host(host)
@@ -64,8 +65,11 @@ def check(directory: Path, identities: Iterable[Identity], hosts: Iterable[str])
         path = _path(directory, identity)
         existing = _load_certificate(path)
         named = None if existing is None else identity_of(existing)
-        if named is not None and named != identity:
-            raise CommandRefused(f"{path} already exists, for {named}: use another --out; nothing was created")
+        if existing is not None and named != identity:
+            owner = named or existing.subject.rfc4514_string()
+            raise CommandRefused(f"{path} already exists, for {owner}: use another --out; nothing was created")
+        if not (renew or path.exists()) and (key := path.with_suffix(".key")).exists():
+            raise CommandRefused(f"{key} exists without a certificate: move it away; nothing was created")
 
 
 class Authority:
@@ -121,7 +125,7 @@ class Authority:
             raise CommandRefused(f"{key_file} is not the key of the authority in {file}: {advice}")
         if issuer.not_valid_after_utc <= now():
             raise CommandRefused(f"the authority {file} ended on {_end_date(issuer)}: {advice}")
-        self._key: Any = key  # ECDSA; RSA if another program created the authority
+        self._key: Any = key  # ECDSA, unless another program created the authority
         self._issuer = issuer
 
     def warning(self) -> str:
@@ -166,9 +170,10 @@ class Authority:
             .add_extension(x509.SubjectAlternativeName(names), critical=False)
             .add_extension(x509.ExtendedKeyUsage(uses), critical=False)
             .add_extension(x509.BasicConstraints(ca=False, path_length=None), critical=True)
-            .add_extension(x509.AuthorityKeyIdentifier.from_issuer_public_key(self._key.public_key()), critical=False)
+            .add_extension(_key_identifier_of(self._issuer), critical=False)
         )
-        return builder.sign(self._key, hashes.SHA256())
+        has_own_hash = isinstance(self._key, ed25519.Ed25519PrivateKey | ed448.Ed448PrivateKey)
+        return builder.sign(self._key, None if has_own_hash else hashes.SHA256())
 
     def check_certificate(self, identity: Identity, hosts: Iterable[str] = ()) -> tuple[bool, str]:
         """Return whether an existing certificate is unusable, and why it should be renewed; "" if it need not be."""
@@ -178,6 +183,8 @@ class Authority:
         left = existing.not_valid_after_utc - self._now()
         if left <= datetime.timedelta(0):
             return True, f"ended on {_end_date(existing)}"
+        if existing.not_valid_before_utc > self._now():
+            return True, f"is not valid before {existing.not_valid_before_utc:%Y-%m-%d}"
         if not any(is_issued_by(existing, authority) for authority in self._load_authorities()):
             return True, f"was issued by an authority that is not in {self._directory / AUTHORITY}.pem"
         present = _hosts_of(existing)  # none in the certificate of a user
@@ -240,7 +247,10 @@ class Authority:
     def _builder(self, name: str, key: ec.EllipticCurvePublicKey) -> x509.CertificateBuilder:
         now = self._now()
         ends = now + datetime.timedelta(days=self._days)
+        begins = now - _CLOCK_SKEW
         if self._issuer is None:
+            # Unlike a certificate, an authority that was made while the clock was ahead cannot simply be replaced.
+            begins = now - datetime.timedelta(days=AUTHORITY_DAYS)
             ends = max(ends, now + datetime.timedelta(days=AUTHORITY_DAYS))
         elif ends > self._issuer.not_valid_after_utc:
             ends = self._issuer.not_valid_after_utc
@@ -251,7 +261,7 @@ class Authority:
             .subject_name(_name(name))
             .public_key(key)
             .serial_number(x509.random_serial_number())
-            .not_valid_before(now - _CLOCK_SKEW)
+            .not_valid_before(begins)
             .not_valid_after(ends)
             # RFC 5280 §4.2.1; Python 3.13 and later refuse certificates without it.
             .add_extension(x509.SubjectKeyIdentifier.from_public_key(key), critical=False)
@@ -301,6 +311,14 @@ def private_pem(key: ec.EllipticCurvePrivateKey) -> bytes:
 def names_host(certificate: x509.Certificate, host: str) -> bool:
     """Return whether a certificate lists this name or address."""
     return _parse_host(host) in _hosts_of(certificate)
+
+
+def _key_identifier_of(issuer: Any) -> x509.AuthorityKeyIdentifier:
+    """OpenSSL demands the identifier in the certificate of the issuer, and programs compute it in different ways."""
+    with suppress(x509.ExtensionNotFound):
+        own = issuer.extensions.get_extension_for_class(x509.SubjectKeyIdentifier).value
+        return x509.AuthorityKeyIdentifier.from_issuer_subject_key_identifier(own)
+    return x509.AuthorityKeyIdentifier.from_issuer_public_key(issuer.public_key())
 
 
 def _path(directory: Path, identity: Identity) -> Path:
@@ -365,7 +383,8 @@ def _parse_host(text: str) -> x509.GeneralName:
     """
     bare = text[1:-1] if text.startswith("[") and text.endswith("]") else text
     with suppress(ValueError):
-        return x509.IPAddress(ipaddress.ip_address(bare))
+        # A certificate cannot hold the scope of an IPv6 address, as in fe80::1%eth0.
+        return x509.IPAddress(ipaddress.ip_address(ipaddress.ip_address(bare).packed))
     # A name that ends in a number is a mistyped address; one with a port or a scheme would never match a server.
     if _HOST_PATTERN.fullmatch(text) is None or text.rpartition(".")[2].isdecimal():
         raise CommandRefused(f"{text!r} is not a host: use a DNS name or an IP address")

@@ -8,7 +8,7 @@ certificate, so it gets new ones also if the old ones have expired while it was 
 from __future__ import annotations
 
 import datetime
-import shutil
+import re
 from collections.abc import Callable, Mapping
 from contextlib import suppress
 from pathlib import Path
@@ -29,7 +29,7 @@ from zope.interface import implementer
 
 from twisted_kv.admin.certs import Authority, names_host, private_pem, utc_now
 from twisted_kv.errors import CommandRefused, KVError, StartRefused, Unavailable
-from twisted_kv.hosts.host_directory import tls_files, write_durably
+from twisted_kv.hosts.host_directory import SERVER_NAME, tls_files, write_durably
 from twisted_kv.hosts.messages import ReportAnswer
 from twisted_kv.hosts.supervisor import Supervisor
 from twisted_kv.state_machine.hosts import HostRow
@@ -44,6 +44,9 @@ CHECK_SECONDS: Final = 600
 CONNECT_SECONDS: Final = 5.0
 HOST: Final = "host"
 ADMIN: Final = "admin"
+MARK_FILE: Final = ".kv-host"
+"""Shows that a host has made the directory, also while that host has no record yet."""
+_OWN_FILE: Final = re.compile(rf"(ca|host)\.(pem|key)|(admin|{SERVER_NAME})\.pem")
 _PEM: Final = serialization.Encoding.PEM
 
 
@@ -115,10 +118,21 @@ class HostCertificates:
         public = serialization.load_pem_private_key(path.read_bytes(), None).public_key()
         return public.public_bytes(_PEM, serialization.PublicFormat.SubjectPublicKeyInfo)
 
+    def check_unused(self) -> None:
+        """Raise StartRefused if a new host would overwrite files that no host has written."""
+        is_empty = not self._path.exists() or (self._path.is_dir() and not any(self._path.iterdir()))
+        if not (is_empty or (self._path / MARK_FILE).exists()):
+            raise StartRefused(
+                f"the host needs {self._path} for its own certificates, and has not written the files there: move "
+                "them out of its directory. To keep their authority, name the new place with host init --authority"
+            )
+
     def trust(self, authority: bytes | None) -> None:
         """Begin anew, with the certificate of the authority of the cluster if that exists already."""
+        self.check_unused()
         self.delete()
-        self._path.mkdir(mode=0o700)
+        self._path.mkdir(mode=0o700, exist_ok=True)
+        (self._path / MARK_FILE).touch()
         if authority is not None:
             write_durably(self._path / "ca.pem", authority, 0o644)
 
@@ -140,8 +154,13 @@ class HostCertificates:
             write_durably(self._path / name, (self._path / name).read_bytes())
 
     def delete(self) -> None:
-        """Delete all keys and certificates."""
-        shutil.rmtree(self._path, ignore_errors=True)
+        """Delete the keys and certificates of the host, and the directory unless it contains other files."""
+        for path in self._path.glob("*"):
+            if _OWN_FILE.fullmatch(path.name):
+                path.unlink()
+        (self._path / MARK_FILE).unlink(missing_ok=True)
+        with suppress(OSError):
+            self._path.rmdir()
 
     def sign_for(self, answer: ReportAnswer, public_key: bytes) -> ReportAnswer:
         """Return an answer of the controllers with the certificates for its row; unchanged if this host cannot sign.
@@ -181,6 +200,9 @@ class HostCertificates:
             return
         if not _runs_controller(row):
             self._authority_key.unlink(missing_ok=True)
+        for server in row.servers:
+            if server.stage == "deletes":
+                self.files(server.name)[1].unlink(missing_ok=True)
         self.sign_own(row)
         for gateway in supervisor.gateways:
             if self._are_due(row):
@@ -192,17 +214,19 @@ class HostCertificates:
     def _are_due(self, row: HostRow) -> bool:
         if _runs_controller(row) and not self._authority_key.exists():
             return True
+        now = self._now()
         authority_ends = x509.load_pem_x509_certificates((self._path / "ca.pem").read_bytes())[0].not_valid_after_utc
         # No certificate outlives its authority, so a renewal would not help near the end of that.
-        due = min(self._now() + datetime.timedelta(days=RENEWAL_DAYS), authority_ends)
+        due = min(now + datetime.timedelta(days=RENEWAL_DAYS), authority_ends)
         for name in identities_of(row, ""):
             try:
                 certificate = x509.load_pem_x509_certificate((self._path / f"{name}.pem").read_bytes())
             except (OSError, ValueError):
                 return True
-            if certificate.not_valid_after_utc < due or (
-                name != ADMIN and not names_host(certificate, row.address.host)
-            ):
+            # One that was signed while a clock was ahead begins in the future.
+            if certificate.not_valid_after_utc < due or certificate.not_valid_before_utc > now:
+                return True
+            if name != ADMIN and not names_host(certificate, row.address.host):
                 return True
         return False
 

@@ -8,14 +8,15 @@ from __future__ import annotations
 
 import fcntl
 import os
+import re
 import secrets
-import shutil
 from collections.abc import Collection, Iterator
 from contextlib import contextmanager, suppress
 from pathlib import Path
 from typing import Final, NamedTuple, TypeVar
 
 import msgspec
+from twisted.logger import Logger
 
 from twisted_kv.credentials import Credentials
 from twisted_kv.errors import CommandRefused, StartRefused
@@ -23,7 +24,7 @@ from twisted_kv.hosts.supervisor import HostRecord
 from twisted_kv.replica.membership.member_record import CLUSTER
 from twisted_kv.state_machine.hosts import HostRow, PlacementSettings, ServerRow
 from twisted_kv.state_machine.members import CONTROLLERS
-from twisted_kv.storage.directory import lock_directory, open_directory, refuse_world_writable
+from twisted_kv.storage.directory import delete_directory, lock_directory, open_directory, refuse_world_writable
 from twisted_kv.storage.home_paths import expand_home
 from twisted_kv.storage.nested_stores import holds_replica
 from twisted_kv.storage.read_only import process_with_lock
@@ -34,6 +35,8 @@ RECORD_FILE: Final = "host.json"
 INIT_FILE: Final = "init.json"
 PAUSE_FILE: Final = "paused"
 TRASH_SUFFIX: Final = ".deleted"
+SERVER_NAME: Final = r"(controller|group-\d+)-\d+"
+_TRASH_NAME: Final = re.compile(rf"{SERVER_NAME}\.[0-9a-f]{{8}}\{TRASH_SUFFIX}")
 START_ADVICE: Final = "start one with twistd -n kv-host --data DIR, and name the same directory here"
 
 
@@ -68,6 +71,8 @@ class HostDirectory:
         tls: the subdirectory with the keys and certificates.
     """
 
+    log = Logger()
+
     def __init__(self, path: Path) -> None:
         self.path = path
         self.tls = path / "tls"
@@ -97,7 +102,8 @@ class HostDirectory:
 
     def load(self) -> HostRecord | None:
         """Return the record; None if the host belongs to no cluster yet."""
-        return self._read(RECORD_FILE, HostRecord)
+        advice = "move it away, and start the host with --join and a new token"
+        return self._read(RECORD_FILE, HostRecord, "is damaged ({}): " + advice)
 
     def save(self, record: HostRecord) -> None:
         """Store the record durably."""
@@ -107,18 +113,25 @@ class HostDirectory:
 
     def request_init(self, request: InitRequest) -> None:
         """Ask the waiting host to found a cluster. The host may run as another user than this command."""
+        self._read_init_request()
         write_durably(self.path / INIT_FILE, msgspec.json.encode(request), 0o644)
 
     def take_init_request(self) -> InitRequest | None:
         """Return the request to found a cluster, if there is one, and delete it."""
-        try:
-            return self._read(INIT_FILE, InitRequest)
-        finally:
+        request = self._read_init_request()
+        if request is not None:
             (self.path / INIT_FILE).unlink(missing_ok=True)
+        return request
+
+    def _read_init_request(self) -> InitRequest | None:
+        return self._read(INIT_FILE, InitRequest, "is not a request of twisted-kv host init ({}): move it away")
 
     @contextmanager
     def pausing(self, names: Collection[str]) -> Iterator[None]:
         """Ask the host to stop these servers until the block ends, or this process does."""
+        with suppress(FileNotFoundError):
+            if not re.fullmatch(rf"({SERVER_NAME}\n?)*", (self.path / PAUSE_FILE).read_text("ascii", "replace")):
+                raise CommandRefused(f"{self.path / PAUSE_FILE} would be overwritten: move it away")
         write_durably(self.path / PAUSE_FILE, "\n".join(names).encode(), 0o644)
         with open(self.path / PAUSE_FILE, "rb") as file:
             fcntl.flock(file, fcntl.LOCK_EX)
@@ -129,7 +142,7 @@ class HostDirectory:
 
     def paused(self) -> Collection[str]:
         """Return the names of the servers that a command needs stopped."""
-        with suppress(FileNotFoundError), open(self.path / PAUSE_FILE) as file:
+        with suppress(OSError), open(self.path / PAUSE_FILE) as file:
             try:
                 fcntl.flock(file, fcntl.LOCK_SH | fcntl.LOCK_NB)
             except BlockingIOError:
@@ -167,22 +180,30 @@ class HostDirectory:
                 replica.path.rename(self.path / names[replica.gid, replica.node])
         _sync(self.path)
 
-    def discard(self, server: ServerRow) -> None:
-        """Move the directory of a server out of use at once. ``empty_trash`` deletes it."""
-        with suppress(FileNotFoundError):
-            (self.path / server.name).rename(self.path / f"{server.name}.{secrets.token_hex(4)}{TRASH_SUFFIX}")
-        (self.tls / f"{server.name}.pem").unlink(missing_ok=True)
-        _sync(self.path)
+    def delete_server(self, server: ServerRow) -> None:
+        """Delete the files of a stopped server. This blocks. What cannot be deleted is logged, and left."""
+        path = self.path / server.name
+        # A directory that is half deleted must not be found as that of a server. A mount point cannot be renamed.
+        with suppress(OSError):
+            path = path.rename(self.path / f"{server.name}.{secrets.token_hex(4)}{TRASH_SUFFIX}")
+            _sync(self.path)
+        self._delete(path)
 
     def empty_trash(self) -> None:
-        """Delete the discarded directories. This blocks."""
-        for path in self.path.glob(f"*{TRASH_SUFFIX}"):
-            if path.is_symlink():  # to a directory on another disk
-                shutil.rmtree(path.resolve(), ignore_errors=True)
-                path.unlink(missing_ok=True)
-            shutil.rmtree(path, ignore_errors=True)
+        """Complete the deletions that were interrupted. This blocks."""
+        for path in self.path.iterdir():
+            if _TRASH_NAME.fullmatch(path.name):
+                self._delete(path)
 
-    def _read(self, name: str, kind: type[T]) -> T | None:
+    def _delete(self, path: Path) -> None:
+        try:
+            with suppress(FileNotFoundError):
+                delete_directory(str(path))
+        except OSError as error:
+            text = "{path} is no longer needed, but cannot be deleted ({error}): look at what is left, and delete it"
+            self.log.warn(text, event="directory_left", path=str(path), error=error.strerror)
+
+    def _read(self, name: str, kind: type[T], complaint: str) -> T | None:
         try:
             return msgspec.json.decode((self.path / name).read_bytes(), type=kind)
         except (FileNotFoundError, NotADirectoryError):
@@ -190,9 +211,7 @@ class HostDirectory:
         except OSError as error:
             raise StartRefused(f"{self.path / name}: {error.strerror}") from None
         except (msgspec.DecodeError, UnicodeDecodeError) as error:
-            raise StartRefused(
-                f"{self.path / name} is damaged ({error}): delete it, and start the host with --join and a new token"
-            ) from None
+            raise StartRefused(f"{self.path / name} {complaint.format(error)}") from None
 
 
 def tls_files(tls: Path, name: str) -> tuple[Path, Path, Path]:

@@ -137,8 +137,7 @@ class ChildProcesses:
             await child.stop()
             self._stopping.discard(child)
         if delete:
-            self._directory.discard(server)
-            await deferToThreadPool(self._reactor, self._reactor.getThreadPool(), self._directory.empty_trash)
+            await deferToThreadPool(self._reactor, self._reactor.getThreadPool(), self._directory.delete_server, server)
 
     def _check(self) -> None:
         paused = self._directory.paused()

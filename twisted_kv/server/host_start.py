@@ -61,7 +61,10 @@ class HostStart:
         self._found = self._directory.find_replicas(stored.row.servers if stored else ())
         if stored is not None:
             return self._resume(stored, token), token
-        self._check(self._new_record(self._may_use_tls() and not (token and not token.fingerprint)))
+        uses_tls = self._may_use_tls() and not (token and not token.fingerprint)
+        self._check(self._new_record(uses_tls))
+        if uses_tls:
+            self._open_certificates().check_unused()
         await self._check_further_ports()
         if token is None:
             text = (
@@ -109,12 +112,15 @@ class HostStart:
     def certificates_of(self, record: HostRecord) -> HostCertificates | None:
         """Return the certificates of the host; None if its cluster has no TLS."""
         if record.row.address.scheme == "tls" and self._certificates is None:
-            if not _has_tls():
-                raise StartRefused(f"this cluster uses TLS. {TLS_MISSING}")
-            from twisted_kv.hosts.certificates import HostCertificates
-
-            self._certificates = HostCertificates(self._directory.tls)
+            self._certificates = self._open_certificates()
         return self._certificates
+
+    def _open_certificates(self) -> HostCertificates:
+        if not _has_tls():
+            raise StartRefused(f"this cluster uses TLS. {TLS_MISSING}")
+        from twisted_kv.hosts.certificates import HostCertificates
+
+        return HostCertificates(self._directory.tls)
 
     def will_use_tls(self) -> bool:
         """Return whether the cluster of this host has TLS, as far as that is known before the host has joined."""

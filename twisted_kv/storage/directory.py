@@ -27,6 +27,7 @@ from twisted_kv.state_machine.rows import MACHINE_SHARD, RowKey
 from twisted_kv.storage.ballast import Ballast
 from twisted_kv.storage.conversion import convert_directory, enable_shrinking
 from twisted_kv.storage.data_store import DataStore
+from twisted_kv.storage.disk_executor import PROBE_FILE
 from twisted_kv.storage.log_store import LogStore
 from twisted_kv.storage.nested_stores import NODE_PARTS, holds_replica
 from twisted_kv.storage.old_members import convert_members, has_old_members
@@ -35,7 +36,14 @@ from twisted_kv.storage.sqlite_file import DURABLE, UNFINISHED, check_sqlite, di
 
 _LOCK_FILE: Final = "lock"
 _BALLAST_FILE: Final = "ballast"
-
+_UNFINISHED_FILES: Final = (LOG.file + UNFINISHED, DATA.file + UNFINISHED, PROBE_FILE)
+_OWN_FILES: Final = (
+    *[kind.file + suffix for kind in (LOG, DATA) for suffix in ("", "-wal", "-shm", "-journal")],
+    *_UNFINISHED_FILES,
+    _BALLAST_FILE,
+    _LOCK_FILE,
+)
+_LOCK_BYTES: Final = 20
 
 # A directory that cannot be read, or on a file system that is never written, such as the image of an appliance.
 _NOT_CREATED_BY_US: Final = (errno.EACCES, errno.EPERM, errno.EINVAL, errno.EROFS)
@@ -158,6 +166,7 @@ def open_directory(
     try:
         with ExitStack() as held:
             _check_path(path, create, durable)
+            _refuse_foreign_ballast(path, ballast_bytes)
             held.callback(os.close, lock_directory(path))
             _create_files(path, durable)
             _refuse_read_only(path)
@@ -191,6 +200,27 @@ def open_directory(
         raise StartRefused(
             f"{error.filename or path}: {error.strerror}; name a directory that can be written"
         ) from error
+
+
+def delete_directory(path: str) -> None:
+    """Delete the files of a stopped replica, and then the directory or the link to it. Other files are left alone.
+
+    Raises:
+        OSError: the directory remains, for example because it contains other files.
+    """
+    for name in _OWN_FILES:
+        with suppress(FileNotFoundError):
+            os.unlink(os.path.join(path, name))
+    if os.path.islink(path):  # to a directory on another disk, which the operator has made
+        os.unlink(path)
+    else:
+        os.rmdir(path)
+
+
+def _refuse_foreign_ballast(path: str, size: int) -> None:
+    file = os.path.join(path, _BALLAST_FILE)
+    if not holds_replica(path) and os.path.isfile(file) and os.path.getsize(file) not in (0, size):
+        raise StartRefused(f"{file} would be overwritten: move it away, or name an empty directory")
 
 
 def _applied_members(data: DataStore) -> str | None:
@@ -252,10 +282,12 @@ def lock_directory(path: str) -> int:
     try:
         fcntl.flock(descriptor, fcntl.LOCK_EX | fcntl.LOCK_NB)
     except BlockingIOError:
-        owner = os.read(descriptor, 20).decode("ascii", "replace").strip()
+        owner = os.read(descriptor, _LOCK_BYTES).decode("ascii", "replace").strip()
         os.close(descriptor)
         raise StartRefused(f"{path} is in use by process {owner}: stop it, or name another directory") from None
-    os.pwrite(descriptor, f"{os.getpid():<19}\n".encode(), 0)  # needs no new space on a full disk
+    # A file of this name with other contents serves as the lock too, and stays as it is.
+    if not os.read(descriptor, _LOCK_BYTES + 1).strip(b"0123456789 \n\0"):
+        os.pwrite(descriptor, f"{os.getpid():<{_LOCK_BYTES - 1}}\n".encode(), 0)  # needs no new space on a full disk
     return descriptor
 
 
@@ -281,7 +313,7 @@ def _create_files(path: str, durable: bool) -> None:
         if not os.path.isfile(file) or os.path.islink(file):
             raise StartRefused(f"{file} is missing: move the whole directory away; {REPLACE_DIRECTORY_ADVICE}")
     for name in os.listdir(path):
-        if name.endswith(UNFINISHED):
+        if name in _UNFINISHED_FILES:
             os.unlink(os.path.join(path, name))
 
 

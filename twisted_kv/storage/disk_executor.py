@@ -30,6 +30,7 @@ THREAD_SECONDS: Final = 1.0
 """For so long, a thread then does the work."""
 BESIDE_SECONDS: Final = 0.1
 """And for so long after each step of long work on the same disk."""
+PROBE_FILE: Final = "probe.new"
 PROBES: Final = 20
 PROBE_BYTES: Final = 4096
 SLOW_FSYNC_SECONDS: Final = 0.0015
@@ -195,7 +196,7 @@ def fsync_seconds(path: str, seconds: Callable[[], float]) -> float:
     Raises:
         OSError: the disk is full, for example.
     """
-    name = os.path.join(path, "probe.new")
+    name = os.path.join(path, PROBE_FILE)
     descriptor = os.open(name, os.O_WRONLY | os.O_CREAT | os.O_TRUNC | os.O_CLOEXEC, 0o600)
     times: list[float] = []
     try:

@@ -119,15 +119,17 @@ def process_with_lock(directory: str) -> int | None:
     """
     path = os.path.join(directory, "lock")
     try:
-        inode = os.stat(path).st_ino
+        found = os.stat(path)
         with open(path, "rb") as file:
-            named = int(file.read(20).decode("ascii", "replace").strip() or 0)
-    except (OSError, ValueError):
+            text = file.read(20).strip()
+    except OSError:
         return None
+    named, device = int(text) if text.isdigit() else 0, f"{os.major(found.st_dev):02x}:{os.minor(found.st_dev):02x}:"
     try:
         with open("/proc/locks", encoding="ascii") as locks:
-            held = [line.split() for line in locks if line.split()[5].endswith(f":{inode}")]
-        return int(held[0][4]) if held else None
+            held = [fields[4:6] for fields in map(str.split, locks) if fields[5].endswith(f":{found.st_ino}")]
+        # Files on other disks have the same inode numbers. Btrfs and overlays report another device here than to stat.
+        return next((int(pid) for pid, at in held if at.startswith(device) or int(pid) == named), None)
     except (OSError, IndexError, ValueError):
         return named if named and _is_running(named) else None
 

@@ -27,9 +27,9 @@ from twisted_kv.cli.options import (
     with_clerk_and_network,
     with_controllers,
 )
-from twisted_kv.client_environment import CredentialsFile
+from twisted_kv.client_environment import CredentialsFile, read_credentials_file
 from twisted_kv.credentials import Credentials, load_security
-from twisted_kv.errors import CommandRefused, Unavailable
+from twisted_kv.errors import BadRequest, CommandRefused, Unavailable
 from twisted_kv.hosts.host_admin import HostAdmin
 from twisted_kv.hosts.host_directory import write_durably
 from twisted_kv.state_machine.audit import find_broken_record, parse_record
@@ -105,7 +105,7 @@ def certs(
         return ExitStatus.NO
     try:
         identities = certificates.parse_identities(names, label)
-        certificates.check(directory, identities, hosts)
+        certificates.check(directory, identities, hosts, renew)
         authority = certificates.Authority(directory, label, days, new_authority)
         for identity in identities:
             if authority.issue(identity, (*certificates.HOSTS, *hosts), renew):
@@ -117,11 +117,15 @@ def certs(
             else:
                 advice = f", and {problem}: renew it with --renew" if problem else ""
                 click.echo(f"{identity.kind}/{identity.name} is there already{advice}")
+    except CommandRefused as error:
+        write_error(str(error))
+        return ExitStatus.NO
+    try:
         if drop_old_authority:
             authority.drop_old()
     except CommandRefused as error:
         write_error(str(error))
-        return ExitStatus.NO
+        status = ExitStatus.NO
     for path in authority.written_files:
         click.echo(str(path))
     if warning := authority.warning():
@@ -188,6 +192,8 @@ def set_user(
         raise click.UsageError("--out writes a password into the file: it excludes --no-secret")
     if out is not None and not os.access(out.absolute().parent, os.W_OK):
         raise CommandRefused(f"--out {out}: its directory is missing or not writable; nothing was changed")
+    if out is not None and out.exists():
+        _check_replaceable(out)
     generated = secrets.token_urlsafe(SECRET_BYTES) if new_secret or (out and secret_from is None) else None
     secret = generated if secret_from is None else read_secret(secret_from)
     verifier = None if secret is None else _verifier(secret)
@@ -207,6 +213,14 @@ def set_user(
         return ExitStatus.DONE
 
     return with_clerk_and_network(options, work)
+
+
+def _check_replaceable(path: Path) -> None:
+    try:
+        if path.stat().st_size or not path.is_file():
+            read_credentials_file(str(path))
+    except BadRequest:
+        raise CommandRefused(f"--out {path} is another file than one of credentials; nothing was changed") from None
 
 
 async def _endpoints_for_clients(admin: HostAdmin) -> list[str]:

@@ -21,6 +21,7 @@ from twisted_kv.simulation.runner.many_runs import merge_ranges, run_seeds, seed
 from twisted_kv.simulation.runner.reports import Report
 from twisted_kv.simulation.runner.summary import Tally
 
+_RECORD_START: Final = '{"program"'
 RUNS_PER_RECORD: Final = 50
 """Runs per line of the file."""
 
@@ -67,6 +68,9 @@ def read(file: Path) -> list[CampaignRecord]:
     try:
         text = file.read_text(encoding="utf-8")
         complete_lines = text[: text.rfind("\n") + 1]
+        # An incomplete line will be deleted, so it must be the beginning of a record.
+        if not _RECORD_START.startswith(text[len(complete_lines) :][: len(_RECORD_START)]):
+            raise CampaignError(f"{file} is no campaign: its last line is no record")
         return [msgspec.json.decode(line, type=CampaignRecord) for line in complete_lines.splitlines()]
     except (UnicodeDecodeError, msgspec.DecodeError) as error:
         raise CampaignError(f"{file} is no campaign: {error}") from None
