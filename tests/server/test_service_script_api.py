@@ -11,10 +11,10 @@ from twisted.python.failure import Failure
 from twisted_kv.client.calls.transactions import Enqueue, Get, Increment, Transacted
 from twisted_kv.client.coordination.watched_changes import Change
 from twisted_kv.entry import Entry
-from twisted_kv.errors import OutcomeUnknown, Unavailable, ValueTooLarge
+from twisted_kv.errors import BadRequest, OutcomeUnknown, Unavailable, ValueTooLarge
 from twisted_kv.server import script_api
 from twisted_kv.server.script_api import (
-    ITEMS_MAX,
+    PAGE_ITEMS,
     STRING_BYTES_MAX,
     ScriptFunction,
     controller_functions,
@@ -185,12 +185,20 @@ def test_a_watch_leaves_out_values_that_are_too_large() -> None:
     }
 
 
-@pytest.mark.parametrize(("limit", "given"), [(7, 7), (5000, ITEMS_MAX), (None, ITEMS_MAX), ("7", "7")])
-def test_the_limit_of_items(limit: Any, given: Any) -> None:
-    """One of a wrong type is refused by the Clerk; a TypeError would be reported as a bug of the server."""
-    clerk = Clerk(None)
-    group_functions(clerk)["items"]("a", None, limit).addErrback(lambda _: None)
-    assert clerk.calls == [("items", "a", ("limit", given))]
+def test_a_page_of_items_is_short_only_if_it_is_the_last_one(monkeypatch: pytest.MonkeyPatch) -> None:
+    with SimulatedCluster(members=1, controllers=1, shards=1) as cluster:
+        clerk, count = cluster.clerk(), PAGE_ITEMS + 5
+        cluster.run(clerk.put_many({f"k/{number}": "" for number in range(count)}))
+        items = group_functions(clerk)["items"]
+        lengths = [len(cluster.run(items("k/", None, *limit))) for limit in ([7], [], [count - 1], [10**6], [None])]
+        assert lengths == [7, PAGE_ITEMS, count - 1, count, count]
+        with pytest.raises(BadRequest, match="a limit must be a whole number"):
+            cluster.run(items("k/", None, "7"))
+        monkeypatch.setattr(script_api, "PRESENT_MAX", 20)
+        assert len(cluster.run(items("k/", None, 20))) == 20
+        for limit in (21, None):
+            with pytest.raises(ValueTooLarge, match=r"more than 20 keys.*use limit=20"):
+                cluster.run(items("k/", None, limit))
 
 
 def test_a_page_of_items_beyond_one_answer_names_the_limit_to_use() -> None:
@@ -229,8 +237,8 @@ def read_all(cluster: SimulatedCluster, keys: int, after: str) -> tuple[list[dic
 def test_a_watch_returns_all_present_keys_before_a_position() -> None:
     """Without a position after them, the next call would return the first keys again, and so on without an end."""
     with SimulatedCluster(groups=1, controllers=1, shards=2) as cluster:
-        changes, position = read_all(cluster, ITEMS_MAX + 200, "")
-        assert [change["key"] for change in changes] == ["", *[f"k/{number:04}" for number in range(ITEMS_MAX + 200)]]
+        changes, position = read_all(cluster, PAGE_ITEMS + 200, "")
+        assert [change["key"] for change in changes] == ["", *[f"k/{number:04}" for number in range(PAGE_ITEMS + 200)]]
         assert position
 
 

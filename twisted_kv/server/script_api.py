@@ -29,12 +29,13 @@ from twisted_kv.transport.broker import LIMITS
 
 STRING_BYTES_MAX: Final = 640 * KIB
 """Banana transmits no longer string."""
-ITEMS_MAX: Final = 1000
+PAGE_ITEMS: Final = 1000
+"""The default limit of ``items``, and the number of changes in an answer of ``watch``."""
 ANSWER_BYTES_MAX: Final = LIMITS.unread_bytes_together - 1 * MIB
 """Limit for the keys and values of one answer. Beyond LIMITS, the connection would be closed."""
 WATCH_SECONDS: Final = 25.0
 PRESENT_MAX: Final = 10_000
-"""Limit for the present keys in one answer of ``watch``: the server does nothing else while it encodes them."""
+"""Limit for the keys in one answer of ``items`` or ``watch``: the server does nothing else while it encodes them."""
 SETTLING_SECONDS: Final = 0.1
 SETTLING_SECONDS_MAX: Final = 5.0
 """How long ``watch`` waits for a position after keys that changed while they were read."""
@@ -67,10 +68,8 @@ def group_functions(clerk: Clerk) -> dict[str, ScriptFunction]:
 
         return clerk.transact(when, then, otherwise).addCallback(checked)
 
-    def items(prefix: str = "", start: str | None = None, limit: int | None = ITEMS_MAX) -> Deferred[list[list[Any]]]:
-        # Of a wrong type, it is refused by the Clerk.
-        count = ITEMS_MAX if limit is None else min(limit, ITEMS_MAX) if isinstance(limit, int) else limit
-        return ensureDeferred(_read_items(clerk.items(prefix, start=start, limit=count)))
+    def items(prefix: str = "", start: str | None = None, limit: int | None = PAGE_ITEMS) -> Deferred[list[list[Any]]]:
+        return ensureDeferred(_read_items(clerk.items(prefix, start=start, limit=limit)))
 
     def watch(prefix: str = "", after: str | None = None) -> Deferred[dict[str, Any]]:
         return ensureDeferred(_read_changes(clerk, prefix, after))
@@ -128,11 +127,10 @@ async def _read_items(found: AsyncIterable[tuple[str, Value]]) -> list[list[Any]
     size = 0
     async for key, value in found:
         size += _size(key) + _size(value)
-        if size > ANSWER_BYTES_MAX:
+        if size > ANSWER_BYTES_MAX or len(items) == PRESENT_MAX:
             # A shorter page would look like the last one.
-            raise ValueTooLarge(
-                f"these items have more than {ANSWER_BYTES_MAX} bytes, the limit for one answer: use limit={len(items)}"
-            )
+            limit = f"{ANSWER_BYTES_MAX} bytes" if size > ANSWER_BYTES_MAX else f"{PRESENT_MAX} keys"
+            raise ValueTooLarge(f"these items have more than {limit}, the limit for one answer: use limit={len(items)}")
         items.append([key, value])
     return items
 
@@ -159,7 +157,7 @@ async def _next_changes(watch: KeyWatch) -> list[dict[str, Any]]:
     """
     changes: list[dict[str, Any]] = []
     size = 0
-    page = await watch.page(WATCH_SECONDS, ITEMS_MAX)
+    page = await watch.page(WATCH_SECONDS, PAGE_ITEMS)
     waited = 0.0
     while True:
         for number, change in enumerate(page):
@@ -176,7 +174,7 @@ async def _next_changes(watch: KeyWatch) -> list[dict[str, Any]]:
             changes.append(plain)
         if watch.position or not changes or waited >= SETTLING_SECONDS_MAX:
             return changes
-        page = await watch.page(SETTLING_SECONDS, ITEMS_MAX)
+        page = await watch.page(SETTLING_SECONDS, PAGE_ITEMS)
         waited += 0 if page else SETTLING_SECONDS
 
 
