@@ -66,3 +66,18 @@ def test_a_live_dictionary(node: str) -> None:
                 await keys.changed()
 
     asyncio.run(main())
+
+
+def test_waiters_fail_when_their_clerk_is_closed(node: str) -> None:
+    async def main() -> None:
+        async with Clerk(node) as holder, holder.lock("closed"), holder.election("closed", "holder"):
+            async with Clerk(node) as clerk, holder.watch("") as watch:
+                waits = clerk.lock("closed").acquire(), clerk.election("closed", "").acquire(), clerk.queue("no").next()
+                tasks = [asyncio.create_task(wait) for wait in waits]
+                for _ in tasks:  # each puts a key into a queue
+                    while (await anext(watch)).value is None:
+                        pass
+            ended = await asyncio.wait_for(asyncio.gather(*tasks, return_exceptions=True), 120)
+            assert [type(error) for error in ended] == [Closed] * 3
+
+    asyncio.run(main())

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import pickle
 import threading
+from concurrent.futures import ThreadPoolExecutor
 from typing import Any
 
 import pytest
@@ -83,3 +84,12 @@ def test_another_process_can_get_a_queue(node: str) -> None:
     with Clerk(node) as clerk:
         pickle.loads(pickle.dumps(clerk.queue("pickled"))).put("job")
         assert clerk.queue("pickled").next().value == "job"
+
+
+def test_waiters_fail_when_their_clerk_is_closed(node: str) -> None:
+    with ThreadPoolExecutor(2) as pool, Clerk(node) as holder, holder.lock("closed"):
+        with Clerk(node) as clerk, holder.watch("") as watch:
+            waits = [pool.submit(clerk.lock("closed").acquire), pool.submit(clerk.queue("no").next)]
+            for _ in waits:  # each puts a key into a queue
+                next(change for change in watch if change.value is not None)
+        assert [type(wait.exception(120)) for wait in waits] == [Closed] * 2

@@ -256,7 +256,8 @@ def test_the_job_of_a_worker_that_is_killed_goes_to_another_one(cluster: Simulat
     assert cluster.run(second.queue("killed").next()).token > held.token and 2 < cluster.now - begun < 6
 
 
-def test_the_attempt_of_a_cancelled_worker_does_not_count(cluster: SimulatedCluster) -> None:
+def test_the_attempt_of_a_worker_that_is_cancelled_in_the_block_counts(cluster: SimulatedCluster) -> None:
+    """Otherwise a job that hangs would never be set aside."""
     queue = cluster.clerk().queue("deployed")
 
     async def work() -> None:
@@ -268,7 +269,14 @@ def test_the_attempt_of_a_cancelled_worker_does_not_count(cluster: SimulatedClus
     cluster.pass_time(1)
     end([worker])
     cancelled_at = cluster.now
-    assert cluster.run(queue.next()).attempt == 1 and cluster.now < cancelled_at + 1
+    assert cluster.run(queue.next()).attempt == 2 and cluster.now < cancelled_at + 1
+
+
+def test_a_job_that_the_program_has_not_got_keeps_its_attempt(cluster: SimulatedCluster) -> None:
+    queue = cluster.clerk().queue("unused")
+    cluster.run(queue.put("job"))
+    cluster.run(cluster.run(queue.next())._return_unused())
+    assert cluster.run(queue.next()).attempt == 1
 
 
 def test_a_job_is_given_back_when_the_program_drops_it_and_not_before(cluster: SimulatedCluster) -> None:

@@ -7,8 +7,9 @@ from typing import Any
 
 import pytest
 
-from twisted_kv import BadRequest, Change, Closed, NotAuthorized, Unavailable
-from twisted_kv.client.coordination.live_dict import LiveDict
+from twisted_kv import BadRequest, Change, Closed, Delete, NotAuthorized, Put, Unavailable
+from twisted_kv.client.coordination.live_dict import LiveDict, PresentValues
+from twisted_kv.state_machine.group import client_requests
 from twisted_kv.testing import SimulatedCluster
 
 
@@ -95,6 +96,8 @@ def test_each_use_after_a_final_error_raises_it() -> None:
     """Else the program would go on with old values without knowing."""
 
     class Refused:
+        is_drained = False
+
         def __init__(self) -> None:
             self.changes = [Change("", None, 0, None, True, True), Change("a", "1", 1)]
 
@@ -114,3 +117,76 @@ def test_each_use_after_a_final_error_raises_it() -> None:
         with pytest.raises(NotAuthorized):
             use()
     keys.complete.addErrback(lambda failure: failure.trap(NotAuthorized))
+
+
+@pytest.mark.parametrize("page_bytes", [1, 25, 1 << 20])
+def test_all_changes_of_a_transaction_appear_together(
+    cluster: SimulatedCluster, monkeypatch: pytest.MonkeyPatch, page_bytes: int
+) -> None:
+    """Also if they need several answers, and while the present keys are read."""
+    monkeypatch.setattr(client_requests, "ROWS_CHUNK_BYTES", page_bytes)
+    prefix = f"{{whole {page_bytes}}}/"
+
+    def state(version: int) -> dict[str, str]:
+        return {f"{prefix}{name}": str(version) for name in ("a", "b", f"only {version}", "z")}
+
+    async def write() -> None:
+        for version in range(1, 9):
+            puts = [Put(key, value) for key, value in state(version).items()]
+            await writer.transact([], [Delete(f"{prefix}only {version - 1}"), *puts])
+
+    async def follow(delay: float) -> None:
+        await cluster.sleep(delay)
+        async with cluster.clerk().live_dict(prefix) as keys:
+            while True:
+                version = int(keys[f"{prefix}a"])
+                assert keys.copy() == state(version) and len(keys) == 4
+                if version == 8:
+                    return
+                await keys.changed()
+
+    writer = cluster.clerk()
+    cluster.run(writer.put_many(state(0)))
+    followers = [cluster.start(follow(delay)) for delay in (0, 0.98, 1, 1.02)]
+    cluster.pass_time(1)
+    cluster.run(write())
+    for follower in followers:
+        cluster.run(follower)
+
+
+@pytest.mark.parametrize("reads_on", [True, False])
+def test_a_revision_appears_at_once_if_its_rest_concerns_another_watch(
+    cluster: SimulatedCluster, monkeypatch: pytest.MonkeyPatch, reads_on: bool
+) -> None:
+    """Both share a request, whose answer ends after the key of the dictionary."""
+    monkeypatch.setattr(client_requests, "ROWS_CHUNK_BYTES", 1)
+    prefix = f"{{shared {reads_on}}}/"
+
+    async def work() -> None:
+        clerk = cluster.clerk()
+        async with clerk.live_dict(f"{prefix}a") as keys, clerk.watch(f"{prefix}b") as other:
+            waiting = other.next().addErrback(lambda _: None)
+            await cluster.sleep(60)  # their requests become one
+            if not reads_on:
+                waiting.cancel()
+                other.on_progress = other.close
+            begun = cluster.now
+            await clerk.put_many({f"{prefix}a": "1", f"{prefix}b": "1"}, atomic=True)
+            await keys.changed()
+            assert keys.copy() == {f"{prefix}a": "1"} and cluster.now < begun + 1
+
+    cluster.run(work())
+
+
+def test_another_thread_sees_no_part_of_a_change() -> None:
+    present, seen = PresentValues(), []
+
+    class Interrupted(dict[str, Any]):
+        def items(self) -> Any:
+            for item in super().items():
+                seen.append((present.copy(), "a" in present))
+                yield item
+
+    present.change({"a": "1", "b": "1"})
+    present.change(Interrupted(c="2", a=None, b=None))
+    assert seen == [({"c": "2"}, False)] * 3 and len(present) == 1

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import asyncio
-from collections.abc import AsyncIterator, Callable, Mapping
+from collections.abc import AsyncIterator, Callable
 from typing import Any, Self
 
 from twisted_kv.adapters.asyncio_coordination import keep_in, to_future
@@ -21,7 +21,7 @@ class LiveDict(live_dict.LiveMapping):
         self._wrapped = wrapped
         self._clerk = clerk  # must not be dropped before
 
-    def read(self) -> Mapping[str, Any]:
+    def read(self) -> live_dict.PresentValues:
         return self._wrapped.read()
 
     async def changed(self) -> None:
@@ -117,7 +117,7 @@ class JobQueue(AsyncIterator[Job]):
             return Job(await to_future(waiting.addCallback(keep_in, found)))
         except asyncio.CancelledError:
             for job in found:  # it came at the same moment
-                job.give_back()
+                job._return_unused()
             raise
 
     async def __anext__(self) -> Job:

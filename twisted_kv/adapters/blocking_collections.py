@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import os
 import threading
-from collections.abc import Callable, Iterator, Mapping
+from collections.abc import Callable, Iterator
 from typing import Any, Self
 
 from twisted.internet.defer import succeed
@@ -32,7 +32,7 @@ class LiveDict(OfClient, live_dict.LiveMapping):
         self._wrapped = background._call(lambda client: succeed(make(client)))
         self._process = os.getpid()
 
-    def read(self) -> Mapping[str, Any]:
+    def read(self) -> live_dict.PresentValues:
         if self._process != os.getpid() and not self._wrapped.is_closed:
             complete = LiveDict(self._background, self._make).__enter__()
             vars(self).update(vars(complete))  # at once: other threads read it, too
@@ -127,7 +127,7 @@ class JobQueue(Iterator[Job]):
             return Job(self._background, wrapped)
         except BaseException:
             # An interrupt, such as Ctrl-C. A job may have come at the same moment.
-            self._background._start(lambda _: succeed([job.give_back() for job in found]))
+            self._background._start(lambda _: succeed([job._return_unused() for job in found]))
             raise
 
     def __next__(self) -> Job:

@@ -253,6 +253,11 @@ class Clerk(CoordinationCalls):
         for shard in shards:
             self._group_of_shard[shard] = self._client_of(newest.shards[shard])
 
+    async def _pause(self, seconds: float) -> None:
+        await self._controllers.sleep(0 if self._closed else seconds)
+        if self._closed:
+            raise closed_error()
+
     def _pause_up_to(self, seconds: float) -> Deferred[None]:
         return ensureDeferred(self._controllers.sleep(seconds * self._random.random()))
 

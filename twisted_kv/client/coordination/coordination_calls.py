@@ -50,6 +50,10 @@ class CoordinationCalls(BulkCalls):
     def is_closed(self) -> bool:
         """Whether the Clerk was closed."""
 
+    @abstractmethod
+    async def _pause(self, seconds: float) -> None:
+        """Wait for some seconds. Raises Closed when the Clerk is closed."""
+
     # As in range_reader.Routes.
 
     @abstractmethod

@@ -14,7 +14,6 @@ from weakref import ref
 
 from twisted.internet.defer import CancelledError, Deferred, ensureDeferred, fail, succeed
 from twisted.internet.interfaces import IReactorTime
-from twisted.internet.task import deferLater
 
 from twisted_kv.client.calls.leases import RELEASE_SECONDS, Lease, to_ms
 from twisted_kv.client.calls.transactions import Delete, Enqueue, Is, Put, queue_prefix, steps_to_add
@@ -112,7 +111,11 @@ class Job:
             return self.finish()
         if issubclass(error, Exception) and not issubclass(error, CancelledError):
             return self.give_back(delay=min(2.0 ** min(self.attempt - 1, 30), DELAY_SECONDS_MAX))
-        # The worker was cancelled or interrupted. That says nothing about the job, so the attempt does not count.
+        # The worker was cancelled or interrupted. The attempt counts, since the reason may be that the job hangs.
+        return self.give_back()
+
+    def _return_unused(self) -> Deferred[None]:
+        """Give back a job that the program has not got, so that this attempt does not count."""
         return self._give_back_with(Put(self._queue._key("running", self._name), str(self.attempt - 1)))
 
     def _give_back_with(self, *steps: Put | Delete) -> Deferred[None]:
@@ -207,19 +210,19 @@ class JobQueue:
                     job = await self._wait_for_job(turn)
             except BaseException as error:
                 if job is not None:
-                    job.give_back()
+                    job._return_unused()
                 if isinstance(error, Closed) or not isinstance(
                     error, LeaseLost | OutcomeUnknown | Overloaded | Unavailable
                 ):
                     raise
             else:
                 return job
-            await deferLater(self._clock, GUARD_AFTER_SECONDS)
+            await self._routes._pause(GUARD_AFTER_SECONDS)
 
     async def _wait_for_job(self, turn: Lock) -> Job:
         while isinstance(found := await self._take(), NoJob):
             if found.is_locked:  # a transaction that is aborted changes no key
-                await deferLater(self._clock, REPEAT_SECONDS)
+                await self._routes._pause(REPEAT_SECONDS)
             else:
                 await self._wait_for_change(turn, found.revision)
         return found
@@ -293,7 +296,7 @@ class JobQueue:
                 job._may_be_removed = may_be_removed or not error.definite
                 if job._lease.is_ended:
                     raise
-                await deferLater(self._clock, GUARD_AFTER_SECONDS)
+                await self._routes._pause(GUARD_AFTER_SECONDS)
                 continue
             job._may_be_removed = finished.state == "removed" or (may_be_removed and finished.state == "absent")
             if not job._may_be_removed:

@@ -15,11 +15,46 @@ from twisted_kv.client.occurrence import Occurrence
 from twisted_kv.errors import BadRequest, Closed
 
 
+class PresentValues(Mapping[str, Any]):
+    """The contents of a live dictionary. One thread changes them, and others see each change as a whole.
+
+    They need no lock, since Python executes one update or one copy of a dict without a switch of threads. So a deleted
+    key first gets the value None, in the same update as the other keys.
+    """
+
+    def __init__(self) -> None:
+        self._values: dict[str, Any] = {}
+        self._count = 0
+
+    def change(self, values: dict[str, Any]) -> None:
+        """Store these values; None deletes a key."""
+        self._values.update(values)
+        for key, value in values.items():
+            if value is None:
+                del self._values[key]
+        self._count = len(self._values)
+
+    def copy(self) -> dict[str, Any]:
+        """Return the keys and values of this moment."""
+        return {key: value for key, value in self._values.copy().items() if value is not None}
+
+    def __getitem__(self, key: str) -> Any:
+        if (value := self._values[key]) is None:
+            raise KeyError(key)
+        return value
+
+    def __len__(self) -> int:
+        return self._count
+
+    def __iter__(self) -> Iterator[str]:
+        return iter(self.copy())
+
+
 class LiveMapping(Mapping[str, Any]):
     """A mapping that changes while it is used. Each loop sees the keys of one moment, also in other threads."""
 
     @abstractmethod
-    def read(self) -> Mapping[str, Any]:
+    def read(self) -> PresentValues:
         """Return the present keys and values; raise the error that has ended the watch.
 
         What is returned is changed later.
@@ -27,7 +62,7 @@ class LiveMapping(Mapping[str, Any]):
 
     def copy(self) -> dict[str, Any]:
         """Return the keys and values of this moment."""
-        return {**self.read()}
+        return self.read().copy()
 
     def __getitem__(self, key: str) -> Any:
         return self.read()[key]
@@ -36,7 +71,7 @@ class LiveMapping(Mapping[str, Any]):
         return len(self.read())
 
     def __iter__(self) -> Iterator[str]:
-        return iter([*self.read()])
+        return iter(self.read())
 
     def __repr__(self) -> str:
         return f"{type(self).__name__}({self.copy()!r})"
@@ -58,6 +93,8 @@ class LiveDict(LiveMapping):
         watch: begins with the present keys.
         seconds: within which a server must answer first.
 
+    All changes of one revision of a shard appear together, also if they arrive in several answers.
+
     While the servers do not answer, it stays as it was. After an error that a repetition cannot help, such as a lost
     right, each use raises it. After ``close`` it stays as it is.
     """
@@ -65,16 +102,19 @@ class LiveDict(LiveMapping):
     def __init__(self, watch: KeyWatch, seconds: float) -> None:
         self._watch = watch
         self._seconds = seconds
-        self._present: dict[str, Any] = {}
-        self._next: dict[str, Any] = {}
+        self._present = PresentValues()
+        # What the program does not see yet: all present keys after a resync, and later changes.
+        self._next: dict[str, Any] | None = None
+        self._held: list[Change] = []
         self._is_complete = False
         self._changes = 0
         self._changes_seen: WeakKeyDictionary[object, int] = WeakKeyDictionary()
         self._error: BaseException | None = None
         self._change = Occurrence()
+        watch.on_progress = self._publish
         ensureDeferred(self._follow()).addErrback(lambda failure: self._end(failure.value))
 
-    def read(self) -> Mapping[str, Any]:
+    def read(self) -> PresentValues:
         if self._error is not None and not self.is_closed:
             raise self._error
         if not self._is_complete:
@@ -134,26 +174,32 @@ class LiveDict(LiveMapping):
 
     async def _follow(self) -> None:
         async for change in self._watch:
-            if self._apply(change):
-                self._changes += self._is_complete
-                self._is_complete = True
-                self._change.happen()
-
-    def _apply(self, change: Change) -> bool:
-        """Apply a change; return whether the program can see it."""
-        if change.resync:  # all present keys follow: nobody sees a part of them
-            if change.key:
+            if not change.resync:
+                self._held.append(change)
+            elif not change.key:
+                self._next, self._held = {}, []
+            elif self._next is not None:
                 self._next[change.key] = change.value
-            else:
-                self._next = {}
-            if change.complete:
-                self._present, self._next = self._next, {}
-            return change.complete
-        if change.value is None:
-            self._present.pop(change.key, None)
+            self._publish()
+
+    def _publish(self) -> None:
+        """Show the program all revisions whose changes have arrived completely."""
+        if not self._watch.is_drained or (self._next is None and not self._held):
+            return
+        is_partial = self._watch.partial_revisions()
+        whole = {change.key: change.value for change in self._held if not is_partial(change.key, change.revision)}
+        self._held = [change for change in self._held if is_partial(change.key, change.revision)]
+        if self._next is not None:
+            present = PresentValues()
+            present.change(self._next | whole)
+            self._present, self._next = present, None
+        elif whole:
+            self._present.change(whole)
         else:
-            self._present[change.key] = change.value
-        return True
+            return
+        self._changes += self._is_complete
+        self._is_complete = True
+        self._change.happen()
 
     def _end(self, error: BaseException | None) -> None:
         self._error = self._error or error

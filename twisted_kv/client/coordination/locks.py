@@ -22,6 +22,7 @@ from twisted_kv.client.calls.transactions import AnyStep, Delete, Get, Is, Put, 
 from twisted_kv.client.coordination.watched_changes import encode_position
 from twisted_kv.client.coordination.watches import KeyWatch, WatchRoutes
 from twisted_kv.client.occurrence import Occurrence
+from twisted_kv.client.routing.failed_attempts import closed_error
 from twisted_kv.constants import VALUE_BYTES_CEILING
 from twisted_kv.entry import Entry
 from twisted_kv.errors import (
@@ -51,6 +52,9 @@ class LockRoutes(WatchRoutes, Protocol):
     """What is needed from the Clerk."""
 
     timeout: float
+
+    async def _pause(self, seconds: float) -> None:
+        """Wait for some seconds. Raises Closed when the Clerk is closed."""
 
     def lease(self, ttl: float) -> Deferred[Lease]:
         """Return a new lease."""
@@ -234,7 +238,7 @@ class Lock(NotAwaitable):
             lease = self._lease = await self._routes.lease(self.ttl)
             try:
                 if has_waited:
-                    await deferLater(self._clock, REPEAT_SECONDS)
+                    await self._routes._pause(REPEAT_SECONDS)
                     if ends_at is not None and self._clock.seconds() >= ends_at:
                         raise Unavailable(
                             f"could not get {self._prefix!r}, waited for {self._wait:g} s: the lease of {self.ttl:g} s "
@@ -288,7 +292,7 @@ class Lock(NotAwaitable):
             except KVError as error:
                 if not error.retryable:
                     raise
-            await deferLater(self._clock, GUARD_AFTER_SECONDS)
+            await self._routes._pause(GUARD_AFTER_SECONDS)
 
     async def _read_place(self, lease: Lease, token: int) -> Place:
         key = self._key_of(lease)
@@ -308,7 +312,7 @@ class Lock(NotAwaitable):
                 is_over = ends_at is not None and self._clock.seconds() >= ends_at
                 if not has_waited or is_over or self._routes.is_closed:
                     raise
-            await deferLater(self._clock, GUARD_AFTER_SECONDS)
+            await self._routes._pause(GUARD_AFTER_SECONDS)
             if lease.is_ended:
                 raise LeaseLost("the lease has ended")
 
@@ -336,6 +340,8 @@ class Lock(NotAwaitable):
         try:
             done = await self._repeat(request, lease, ends_at, has_waited)
         except OutcomeUnknown as error:  # The lock is not held: the lease of the key ends now.
+            if self._routes.is_closed:
+                raise closed_error() from error
             raise Unavailable(f"no answer to the request for {self._prefix!r}: try again") from error
         others, _, own = done.results[-3:]
         token = Entry(*own).created

@@ -29,6 +29,8 @@ from twisted_kv.state_machine.key_ranges import merge_ranges, range_of
 from twisted_kv.state_machine.keys.range_index import RangeIndex
 
 HELD_SECONDS_MIN: Final = 1.0
+AT_ONCE_SECONDS: Final = 0.001
+"""So long a server waits for a change if the answer is needed also without one."""
 JOINING_SECONDS: Final = 0.02
 """So long a request waits for others that end at the same time."""
 REVISIONS_APART_MAX: Final = 1000
@@ -215,6 +217,7 @@ class _Request:
         self._index: RangeIndex[KeyRange] = RangeIndex()
         self._timer: IDelayedCall | None = None
         self._answered_all_at = owner.clock.seconds()
+        self._asked: Positions = {}
         # While it is under way.
         self._ranges: Sequence[KeyRange] = ()
         self._page: Deferred[ChangesPage] | None = None
@@ -289,7 +292,10 @@ class _Request:
         self._ranges = ranges
         needed = ranges if len(ranges) > 1 and not _is_start(self.positions) else ()
         owner, positions = self._owner, [*self.positions.values()]
-        page = next_changes(owner.routes, owner.clock, bounds, positions, needed, owner.held_seconds())
+        # A live dictionary waits to learn that a revision is complete, also if no further change concerns it.
+        is_urgent = _is_within_revision(self.positions) and self.positions != self._asked
+        self._asked, seconds = self.positions, AT_ONCE_SECONDS if is_urgent else owner.held_seconds()
+        page = next_changes(owner.routes, owner.clock, bounds, positions, needed, seconds)
         self._page = ensureDeferred(page)
         self._page.addCallbacks(self._on_page, self._on_failed)
 
@@ -314,7 +320,8 @@ class _Request:
             for bounds in self._index.items_at(change.key):
                 changed.setdefault(bounds, []).append(change)
         now = self._owner.clock.seconds()
-        if not page.changes or page.lost or page.missing or now - self._answered_all_at > WATCH_HELD_SECONDS:
+        is_due = now - self._answered_all_at > WATCH_HELD_SECONDS or _is_within_revision(asked)
+        if not page.changes or page.lost or page.missing or is_due:
             # Each watch needs a recent position, in case that its next request is sent to another group.
             self._answered_all_at = now
             changed = {bounds: changed.get(bounds, []) for bounds in self._waiting}
@@ -383,6 +390,10 @@ def _order(position: ShardPosition) -> tuple[int, str]:
 
 def _is_start(positions: Positions) -> bool:
     return next(iter(positions.values())).revision == FROM_NOW_ON
+
+
+def _is_within_revision(positions: Positions) -> bool:
+    return any(position.key for position in positions.values())
 
 
 def _are_near(some: Positions, others: Positions) -> bool:

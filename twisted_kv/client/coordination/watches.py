@@ -21,7 +21,14 @@ from twisted.python.failure import Failure
 from twisted_kv.client.calls.key_scans import KeyScan, PageRequest, shards_of_prefix
 from twisted_kv.client.calls.range_reader import Routes
 from twisted_kv.client.coordination.shard_changes import next_changes
-from twisted_kv.client.coordination.watch_requests import Positions, Receive, Waiting, WatchAnswer, WatchRequests
+from twisted_kv.client.coordination.watch_requests import (
+    AT_ONCE_SECONDS,
+    Positions,
+    Receive,
+    Waiting,
+    WatchAnswer,
+    WatchRequests,
+)
 from twisted_kv.client.coordination.watched_changes import (
     Change,
     convert,
@@ -35,10 +42,9 @@ from twisted_kv.client.routing.leader_client import LeaderClient
 from twisted_kv.entry import Entry
 from twisted_kv.errors import BadRequest, Closed, Unavailable
 from twisted_kv.state_machine.commands import FROM_NOW_ON, RangePage, ShardChange, ShardPosition
+from twisted_kv.state_machine.key_shards import shard_of
 
 PAGE_SECONDS: Final = 10.0
-AT_ONCE_SECONDS: Final = 0.001
-"""So long a server waits for a change if there is none."""
 
 
 class WatchRoutes(Routes, Protocol):
@@ -59,6 +65,9 @@ class KeyWatch:
 
     Args:
         after: a ``Change.position``; "": begin with the present state; None: with what changes from now on.
+
+    Attributes:
+        on_progress: called after an answer that has no change to return, but may complete a revision.
     """
 
     def __init__(
@@ -70,6 +79,8 @@ class KeyWatch:
         end: str | None = None,
         after: str | None = None,
     ) -> None:
+        self.on_progress: Callable[[], None] | None = None
+        self._shard_count = 0
         self._is_started = False
         self._refusal: BaseException | None = None
         self._observers: list[Deferred[None]] = []
@@ -129,6 +140,16 @@ class KeyWatch:
     def is_closed(self) -> bool:
         """Whether ``close`` was called."""
         return self._is_closed
+
+    @property
+    def is_drained(self) -> bool:
+        """Whether all changes up to its positions were returned, and all present keys after a resync."""
+        return not self._found and self._present is None
+
+    def partial_revisions(self) -> Callable[[str, int], bool]:
+        """Return a function that tells, for a key and a revision, whether further changes of that revision may come."""
+        cut = {shard: at.revision for shard, at in highest(self._known_positions()).items() if at.key}
+        return lambda key, revision: bool(cut) and cut.get(shard_of(key, self._shard_count)) == revision
 
     async def __aenter__(self) -> KeyWatch:
         try:
@@ -204,6 +225,8 @@ class KeyWatch:
     def _return_found(self) -> None:
         if self._found and (waiting := self._take_waiting()) is not None:
             waiting.callback(self._found.popleft())
+        elif self.on_progress is not None:
+            self.on_progress()
 
     def _fail(self, error: BaseException | None) -> None:
         waiting = self._take_waiting()
@@ -240,8 +263,7 @@ class KeyWatch:
         if answer.changes:
             self._take(shards, answer)
         self._positions[shards] = answer.positions
-        if self._found:
-            self._return_found()
+        self._return_found()
         if self._waits.get(shards) is not waiting:
             return False  # the program has closed the watch
         if self._found:
@@ -323,7 +345,7 @@ class KeyWatch:
         if self._missing:
             await self._routes.find_again(self._missing, deadline)
             self._missing = ()
-        shards = await self._routes.count_shards(deadline)
+        shards = self._shard_count = await self._routes.count_shards(deadline)
         if self._is_outdated or self._cluster not in ("", self._routes.cluster):
             self._begin_again()
         self._cluster = self._routes.cluster
@@ -404,7 +426,7 @@ class KeyWatch:
         if present.scan.request is not None:
             self._found += present.take(await self._routes._read_page(present.scan.request, timeout=PAGE_SECONDS))
         else:
-            self._found += present.finish(self._last_position())
+            self._found += present.finish(self._last_position(), self.partial_revisions())
             self._present = None
 
     async def _read_meanwhile(self, present: PresentKeys, shards: Sequence[int]) -> None:
@@ -489,9 +511,16 @@ class PresentKeys:
                 self._is_returned[key] = key in self._revisions or (key < self._start and change.old is not None)
             self._changes.append(change)
 
-    def finish(self, position: str) -> Iterable[Change]:
-        """Return the last changes for the program; ``position`` is that after all of them."""
-        deleted = {change.key: place for place, change in enumerate(self._changes) if change.new is None}
+    def finish(self, position: str, is_partial: Callable[[str, int], bool] = lambda *_: False) -> Iterable[Change]:
+        """Return the last changes for the program; ``position`` is that after all of them.
+
+        A deletion in a partial revision hides no earlier change, so that the state before that revision is known.
+        """
+        deleted = {
+            change.key: place
+            for place, change in enumerate(self._changes)
+            if change.new is None and not is_partial(change.key, change.revision)
+        }
         changes = [
             change
             for place, change in enumerate(self._changes)
