@@ -109,6 +109,15 @@ def test_it_does_not_wait_for_ever(leader: Leader) -> None:
     assert results[0].check(Unavailable)
 
 
+def test_a_timeout_of_the_user_ends_the_wait_for_a_new_server(leader: Leader) -> None:
+    leader.refused, clock, results = {"promote": 1 << 30}, Clock(), []
+    admin = MemberAdmin(7, ["e1"], leader, clock, 1, lambda _: None, "ours", "joined")
+    admin.catch_up_seconds = 5
+    ensureDeferred(admin.add(4, "e4")).addBoth(results.append)
+    clock.pump([RETRY_SECONDS] * round(6 / RETRY_SECONDS))
+    assert results[0].check(Unavailable)
+
+
 def test_a_change_ends_when_a_changed_voter_leads(leader: Leader) -> None:
     """Until then it can be that only one server knows of the change, which may be lost."""
     leader.earlier = 3

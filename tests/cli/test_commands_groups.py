@@ -27,7 +27,7 @@ def test_arguments_are_passed_to_the_controllers(command_line: CommandLine) -> N
     status, out, errors = command_line.run("join", "--unchecked", "100=tcp:a:1,tcp:b:1", r"101=unix:/x\,y")
     assert (status, errors) == (0, "")
     assert out.decode().startswith("configuration 3: 2 shards\n")
-    command_line.run("leave", "100", "101")
+    command_line.run("leave", "101", "102")
     command_line.run("move", "3", "100")
     command_line.run("readdress", "--unchecked", "100=tcp:c:1")
     command_line.run("query")
@@ -37,7 +37,7 @@ def test_arguments_are_passed_to_the_controllers(command_line: CommandLine) -> N
     assert command_line.calls == [
         ("join", {100: ["tcp:a:1", "tcp:b:1"], 101: [r"unix:/x\,y"]}, {"identities": {}, **at}),
         ("query", -1, at),
-        ("leave", [100, 101], at),
+        ("leave", [101, 102], at),
         ("move", 3, 100, at),
         ("readdress", 100, ["tcp:c:1"], at),
         ("query", -1, at),
@@ -56,10 +56,13 @@ def test_a_group_has_all_its_endpoints_in_one_argument(command_line: CommandLine
 
 
 def test_unknown_groups_and_configurations_are_reported(command_line: CommandLine) -> None:
-    """Leave skips an unknown group, query prints the newest configuration; both print a warning and exit with 0."""
+    """A leave with nothing to do and a query of the future warn and exit with 0. A leave is never done in part."""
     command_line.answer = CONFIGURATION
-    status, out, errors = command_line.run("leave", "100", "7", "8", "7")
-    assert status == 0 and errors.endswith("\ntwisted-kv: warning: skipped, because not in configuration 3: 7, 8\n")
+    status, out, errors = command_line.run("leave", "100", "7")
+    assert (status, errors) == (1, "twisted-kv: there is no group 7; nothing was changed\n")
+    assert "leave" not in [call[0] for call in command_line.calls]
+    status, out, errors = command_line.run("leave", "7", "8", "7")
+    assert status == 0 and errors.endswith("twisted-kv: warning: skipped, because not in configuration 3: 7, 8\n")
     assert out.startswith(b"configuration 3")
     status, out, errors = command_line.run("query", "99", "--json")
     assert (status, errors) == (0, "twisted-kv: warning: there is no configuration 99 yet; this is the newest, 3\n")
@@ -92,13 +95,13 @@ def test_the_last_group_leaves_after_a_question(
 
 @pytest.mark.parametrize(
     ("typed", "changes"),
-    [(None, True), ("readdress\n", True), ("no\n", False)],
+    [(None, False), ("readdress\n", True), ("no\n", False)],
     ids=["script", "confirmed", "another word"],
 )
 def test_a_new_address_without_an_answer_is_named_after_a_question(
     command_line: CommandLine, monkeypatch: pytest.MonkeyPatch, typed: str | None, changes: bool
 ) -> None:
-    """Scripts are only warned: their servers may start later."""
+    """A script whose servers start later gives --unchecked."""
 
     async def verify(*_: Any) -> group_changes.CheckedServers:
         return group_changes.CheckedServers([{}], ["tcp:c:1"], ["tcp:c:1"])
@@ -224,6 +227,18 @@ def test_empty_servers_do_not_join_at_the_addresses_of_a_group_that_is_needed(
     assert command_line.run("join", "100=tcp:elsewhere:1")[0] == 0
 
 
+def test_readdress_is_refused_while_a_server_that_may_be_recovered_still_loads(
+    command_line: CommandLine, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """The other one is left of the former group, so its identity proves nothing."""
+    known = {"tcp:a:1": Iam(100, 1, ""), "tcp:b:1": Iam(100, 2, "x")}
+    monkeypatch.setattr(command_line, "probe", lambda *_, **__: succeed(known), raising=False)
+    monkeypatch.setattr(command_line, "owner", lambda *_, **__: succeed(Owner("ours", "x")), raising=False)
+    monkeypatch.setattr(group_changes, "wait_for_servers", lambda *_: succeed([]))
+    status, _, errors = command_line.run("readdress", "100=tcp:a:1,tcp:b:1")
+    assert status == 1 and "the servers at tcp:a:1 do not know their group yet" in errors
+
+
 def test_readdress_checks_the_servers(command_line: CommandLine, monkeypatch: pytest.MonkeyPatch) -> None:
     """A server of another group is refused; a present one that does not answer is reported."""
     known = {"tcp:a:1": Iam(100, 1, "x"), "tcp:b:1": None}
@@ -266,7 +281,7 @@ def test_readdress_gives_the_claim_to_a_recovered_group(
     assert "former group 100; the present one keeps its addresses" in command_line.run("readdress", "100=tcp:a:1")[2]
     command_line.answer = msgspec.structs.replace(CONFIGURATION, members=(GroupEntry(100, 1, ("tcp:a:1",)),))
     assert command_line.run("readdress", "100=tcp:a:1")[::2] == (0, "")
-    expected = {"claimant": "recovered", "known_index": 40, "timeout": 10.0}
+    expected = {"claimant": "recovered", "known_index": 40, "timeout": group_changes.CLAIM_SECONDS}
     assert [call[-1] for call in command_line.calls[-2:]] == [
         {"disclaimed": "x", "known_epoch": 2, **expected},
         {"disclaimed": "w", "known_epoch": 9, **expected},

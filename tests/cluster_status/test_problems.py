@@ -68,6 +68,7 @@ def test_every_problem_has_a_message() -> None:
             {"address": "l", "servers": [{"group": 7, "node": 0, "endpoint": "tcp:l:1", "answers": False}] * 2},
         ],
         "unreachable": ["tcp:d:1", "tcp:l:1"],
+        "placement": {"hosts_survived": 0, "survives_zone": None, "problems": [{"severity": "new", "text": "a text"}]},
     }
     report = from_plain(ClusterReport, found)
     assert warning_lines(report) == [
@@ -105,8 +106,9 @@ def test_every_problem_has_a_message() -> None:
         "--controller",
         "node 2 of group 7 hears nothing of its leader: if it has moved, stop its old machine, and list the present "
         "addresses of its group as peer in its file",
+        "WARNING: a text",
     ]
     assert set(found) == set(ClusterReport.__struct_fields__)
     assert {problem.kind for problem in problems(report)} == set(ProblemKind)
     outages = {problem.kind for problem in problems(report) if problem.severity is Severity.OUTAGE}
-    assert outages == {ProblemKind.UNSERVED, ProblemKind.OWNERLESS, ProblemKind.AHEAD}, "these fail status --check"
+    assert outages == {ProblemKind.UNSERVED, ProblemKind.OWNERLESS, ProblemKind.AHEAD, ProblemKind.MEMORY}

@@ -4,14 +4,21 @@ from __future__ import annotations
 
 import pytest
 from click.testing import CliRunner
-from twisted.internet.defer import ensureDeferred
+from msgspec.structs import replace
+from twisted.internet.defer import ensureDeferred, succeed
+from twisted.internet.task import Clock
 
 from twisted_kv.cli.command_groups import cli
 from twisted_kv.cli.command_runner import ExitStatus
-from twisted_kv.cli.commands import hosts
+from twisted_kv.cli.commands import hosts, status
+from twisted_kv.cluster_status.report import NO_REPORT, MemberStatus
+from twisted_kv.errors import Unavailable
+from twisted_kv.hosts.host_admin import HostAdmin
 from twisted_kv.hosts.messages import HostSummary, Overview, ServerSummary, StepSummary
+from twisted_kv.hosts.overview import judge
 from twisted_kv.placement.layout import Action
 from twisted_kv.state_machine.hosts import PlacementSettings
+from twisted_kv.web.console_state import placement_part
 
 BLOCKED = StepSummary(Action.BLOCKED, "add a host")
 
@@ -31,14 +38,14 @@ class PreparedAdmin:
     async def remove(self, _):
         return overview("leaving")
 
-    async def wait(self, is_done, _):
+    async def wait(self, is_done, *_):
         ends = [*filter(is_done, self._overviews)]
         assert ends, "the command would wait for ever"
         return ends[0]
 
 
 @pytest.mark.parametrize(
-    ("overviews", "status", "text"),
+    ("overviews", "expected", "text"),
     [
         ([overview("leaving"), overview("active")], ExitStatus.NO, "the removal of kv2 was cancelled"),
         ([overview("leaving", BLOCKED)], ExitStatus.NO, "continues as soon as this is resolved: add a host"),
@@ -50,13 +57,13 @@ class PreparedAdmin:
     ],
     ids=["cancelled", "blocked", "something else is blocked"],
 )
-def test_the_end_of_a_removal(monkeypatch, overviews, status, text):
+def test_the_end_of_a_removal(monkeypatch, overviews, expected, text):
     async def run(work):
         return await work(PreparedAdmin(overviews))
 
     monkeypatch.setattr(hosts, "_with_admin", lambda _, work: ensureDeferred(run(work)).result)
     result = CliRunner().invoke(cli, ["host", "remove", "kv2"], standalone_mode=False)
-    assert result.return_value == status and text in result.output
+    assert result.return_value == expected and text in result.output
 
 
 @pytest.mark.parametrize("option", ["--replace-after", "--balance-after"])
@@ -64,3 +71,57 @@ def test_a_time_that_no_message_can_carry_is_refused(option):
     """The host would store it before it sends it, and then fail at each start."""
     result = CliRunner().invoke(cli, ["host", "init", option, "9" * 20])
     assert result.exit_code == ExitStatus.UNPARSED and "is out of range" in result.output
+
+
+def three_hosts(*steps, zones="abc", roles=("leader", "voter", "voter"), third="active"):
+    states = ("active", "active", third)
+    rows = [
+        HostSummary(f"kv{n}", str(n), "", zone, 1, state, 0, 0, 0, (ServerSummary(f"group-1-{n}", 1, n, "", role),))
+        for n, (zone, state, role) in enumerate(zip(zones, states, roles, strict=True))
+    ]
+    return Overview("c", PlacementSettings(), tuple(rows), steps, 1, len({*zones}) == 3, ())
+
+
+def run_with(monkeypatch, shown, *words, **group):
+    """Run a command on a cluster with this overview, whose only group has a leader with these fields."""
+    clock, leader = Clock(), MemberStatus(node=1, role="leader")
+    report = replace(NO_REPORT, controller=[leader], groups={1: [replace(leader, **group)]}, placement=judge(shown))
+
+    def finish(work):
+        results = []
+        ensureDeferred(work).addBoth(results.append)
+        clock.pump([0.3] * 20)
+        return results[0] if isinstance(results[0], int) else results[0].raiseException()
+
+    admin = HostAdmin(None, None, clock, 1)
+    admin._request, admin.report = lambda *_, **__: succeed(shown), lambda _: succeed(report)
+    monkeypatch.setattr(hosts, "_with_admin", lambda _, work: finish(work(admin)))
+    monkeypatch.setattr(status, "with_network", lambda _, work: finish(work(None, None, [])))
+    monkeypatch.setattr(status.collector, "cluster_status", lambda *_: succeed(report))
+    return CliRunner().invoke(cli, words, standalone_mode=False, catch_exceptions=False), report
+
+
+@pytest.mark.parametrize(
+    ("shown", "group", "statuses", "text"),
+    [
+        (three_hosts(), {}, (0, 0), "any one host, or of any one zone"),
+        (three_hosts(BLOCKED), {}, (1, 1), "blocked: add a host"),
+        (three_hosts(zones="aab"), {}, (0, 0), "the failure of one zone would stop a group"),
+        (three_hosts(roles=("leader", "voter", "unneeded"), third="removed"), {}, (1, 1), "only 2 of 3 copies"),
+        (three_hosts(), {"full": True}, (1, 4), "group 1 is full"),
+    ],
+    ids=["healthy", "blocked", "two zones", "copies lost", "full"],
+)
+def test_list_status_and_console_agree(monkeypatch, shown, group, statuses, text):
+    for words, expected in zip([("host", "list"), ("status", "--check")], statuses, strict=True):
+        result, report = run_with(monkeypatch, shown, *words, **group)
+        assert result.return_value == expected and result.output.count(text) == 1
+    part = placement_part(shown, report)
+    assert group or text in " ".join([part["survives"], *part["troubles"]])
+
+
+@pytest.mark.parametrize("words", [("list", "--wait"), ("list", "--hosts", "9"), ("remove", "kv2")])
+def test_a_timeout_ends_the_waiting(monkeypatch, words):
+    shown = three_hosts(StepSummary(Action.WAIT, "group 1 has no leader"), third="leaving")
+    with pytest.raises(Unavailable, match=r"after --timeout 5, .*; waiting: group 1 has no leader"):
+        run_with(monkeypatch, shown, "--timeout", "5", "host", *words)

@@ -79,6 +79,22 @@ def test_an_address_means_the_host_that_was_not_removed():
     assert leader.remove("a")["a"] == "removed"
 
 
+def test_several_hosts_are_removed_together_or_not_at_all():
+    leader = Leader(HostRow("a", "", ADDRESS), HostRow("b", "", OTHER), HostRow("c", "", replace(OTHER, port=1)))
+    for names, reason in (("a typo", "there is no host 'typo'"), ("a b c", "no host would remain")):
+        with pytest.raises(BadRequest, match=reason):
+            leader.remove(names)
+        assert {row.state for row in leader.machine.hosts.hosts.values()} == {"active"}
+    assert leader.remove("a kv2 b") == {"a": "leaving", "b": "leaving", "c": "active"}
+
+
+def test_silence_of_half_of_the_hosts_needs_an_administrator_once_it_has_lasted():
+    leader = Leader(HostRow("a", "", ADDRESS))
+    assert not leader.overview().is_at_rest
+    leader.clock.advance(leader.machine.hosts.header.settings.replace_seconds)
+    assert [step.action for step in leader.overview().steps] == ["blocked"]
+
+
 def test_a_host_with_a_lost_disk_gets_its_servers_back_at_the_address_of_a_removed_host():
     moved = HostRow("b", "", ADDRESS).with_server(1, 2, "raft")
     leader = Leader(HostRow("a", "", ADDRESS, state="removed"), moved)

@@ -34,6 +34,7 @@ class ModelCluster:
 
     Attributes:
         silent, lost: names of the hosts that do not answer, and of those that are replaced because of that.
+        copies: the most voters that all groups have had, or the lowest number of replicas since then.
         sizes, room: gid → bytes, and name of a host → its free bytes.
         capacities, needs: gid → the data that its memory can hold, and shard → the size of its data.
     """
@@ -48,6 +49,7 @@ class ModelCluster:
         self.capacities, self.needs = {}, {}
         self.loads, self.pinned = (), frozenset()
         self.taken = Counter()
+        self.copies = 0
         self.seconds_in_rules = 0.0
         self.set(**settings)
         first = self.add_host(zone, places)
@@ -70,17 +72,18 @@ class ModelCluster:
     def set(self, **settings):
         header = self.machine.hosts.header
         self.commit(header=replace(header, settings=replace(header.settings, **settings)))
+        self.copies = min(self.copies, settings.get("replicas", self.copies))
 
     def add_host(self, zone="", places=1):
         name = f"h{len(self.rows) + 1:04d}"
         self.commit(HostRow(name, "", HostAddress("tcp", name, 7000), zone, places))
         return name
 
-    def remove_host(self, name):
-        """Let a host leave. Return the obstacle, if there is one."""
-        obstacle = rules.find_obstacle(self.layout(), self.rows[name])
+    def remove_host(self, *names):
+        """Let hosts leave. Return the obstacle, if there is one."""
+        obstacle = rules.find_obstacle(self.layout(), names)
         if not obstacle:
-            self.commit(replace(self.rows[name], state="leaving"))
+            self.commit(*[replace(self.rows[name], state="leaving") for name in names])
         return obstacle
 
     def lose(self, name):
@@ -205,7 +208,8 @@ class ModelCluster:
             assert after.failures_survived >= allowed, f"{step.text}: the group survives fewer failures"
         if step.action is Action.REMOVE and step.node in before.answering & before.members.incarnations.keys():
             copies = len(after.answering & after.members.incarnations.keys())
-            assert copies >= asked_for, f"{step.text}: too few copies are left"
+            least = max(asked_for, min(replicas, len(before.members.voters)))
+            assert copies >= least, f"{step.text}: too few copies are left"
 
     def _check_table_step(self, step, layout):
         if step.action is Action.DELETE:
@@ -223,10 +227,23 @@ class ModelCluster:
             for gid in step.numbers:
                 assert len(self.members[gid].voters) == min(places, layout.header.settings.replicas)
 
+    def _check_copies(self, layout, steps):
+        """Only the setting lowers the number of copies. A dead voter may be gone before its successor votes."""
+        voters = [len(self.members[gid].voters) for gid in self.configuration.groups if gid in self.members]
+        copies = min(layout.header.settings.replicas, *voters or [0])
+        if all(step.action is Action.NOTE for step in steps) and not self.is_manual:
+            assert copies >= self.copies, f"at rest with {copies} of {self.copies} copies"
+        self.copies = max(self.copies, copies)
+
+    @property
+    def is_manual(self):
+        return any("manual" in each.identity for each in self.members.values())
+
     def steps(self):
         layout, begun = self.layout(), time.process_time()
         found = [*rules.steps(layout)]
         self.seconds_in_rules += time.process_time() - begun
+        self._check_copies(layout, found)
         return layout, found
 
     def advance(self, choose=lambda steps: steps[0]):

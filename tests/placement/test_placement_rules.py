@@ -233,6 +233,42 @@ def test_two_hosts_cannot_leave_for_the_same_free_host():
     assert cluster.remove_host(first) == "" and "add a host first" in cluster.remove_host(second)
 
 
+def test_hosts_without_places_keep_their_copies_until_another_host_has_a_place():
+    cluster = cluster_of(3)
+    cluster.commit(*[replace(cluster.rows[name], places=0) for name in ("h0002", "h0003")])
+    [(action, text)] = texts(cluster.settle())
+    assert action == "blocked" and "give one more --servers" in text and len(cluster.hosts_of(1)) == 3
+    cluster.set(replicas=1)
+    assert cluster.settle() == [] and cluster.hosts_of(1) == ["h0001"]
+
+
+def test_the_successor_of_a_leaving_host_cannot_leave_with_it_or_after_it():
+    cluster = cluster_of(4)
+    [spare], member = cluster.rows.keys() - cluster.hosts_of(1), cluster.hosts_of(1)[0]
+    assert "add a host first" in cluster.remove_host(member, spare)
+    assert cluster.remove_host(member) == ""
+    while cluster.rows[member].state != "removed":
+        assert "add a host first" in cluster.remove_host(spare)
+        cluster.advance()
+
+
+def test_a_learner_that_is_added_after_its_deletion_is_removed():
+    cluster = cluster_of(4)
+    [spare] = cluster.rows.keys() - cluster.hosts_of(1)
+    cluster.members[1] = cluster.members[1].with_learner(GroupMember(4, "x", f"tcp:{spare}:7002"))
+    cluster.failed.add((1, 4))
+    assert cluster.settle() == [] and not cluster.members[1].learners
+
+
+def test_a_group_whose_hosts_are_lost_needs_an_administrator():
+    cluster = cluster_of(3, replicas=1)
+    [name] = cluster.hosts_of(1)
+    cluster.lose(name)
+    assert ("blocked", f"group 1 has no majority without {name}: bring that back, or else restore a backup") in texts(
+        cluster.settle()
+    )
+
+
 def test_voters_move_into_a_new_zone():
     cluster = cluster_of(4, places=3, zones="ab")
     for _ in range(2):
@@ -295,11 +331,14 @@ def test_one_hot_shard_is_reported_and_not_chased():
 def disturb(cluster, random, zones, places):
     """Do one thing that operators and machines do, unless the cluster could not survive it."""
     names = [row.id for row in cluster.rows.values() if row.state == "active"]
-    name, kind = random.choice(names), random.choice(["add", "add", "remove", "lose", "silence", "return", "replicas"])
+    kinds = ["add", "add", "remove", "lose", "silence", "return", "replicas", "places"]
+    name, kind = random.choice(names), random.choice(kinds)
     if kind == "add":
         cluster.add_host(random.choice(zones), places())
     elif kind == "remove":
-        cluster.remove_host(name)
+        cluster.remove_host(*{name, *random.sample(names, random.randint(0, 1))})
+    elif kind == "places":
+        cluster.commit(replace(cluster.rows[name], places=random.choice([0, places()])))
     elif kind == "return":
         cluster.bring_back(name)
     elif kind == "replicas":
@@ -315,7 +354,7 @@ def disturb(cluster, random, zones, places):
 @settings(max_examples=120)
 @given(st.integers(0, 2**32))
 def test_from_any_state_the_steps_end_with_all_rules_met(seed):
-    """The model checks each step: none lowers the number of failures that a group survives, or deletes a member."""
+    """The model checks that no step lowers the copies or the failures that a group survives, or deletes a member."""
     random = Random(seed)
     zones, is_uniform = random.choice([[""], [""], ["a", "b"], ["a", "b", "c"], ["", "a", "b"]]), random.random() < 0.6
     usual = random.randint(1, 3)
@@ -347,7 +386,7 @@ def test_from_any_state_the_steps_end_with_all_rules_met(seed):
         free = [name for name in counts.keys() - hosts if cluster.rows[name].places or not gid]
         assert all(used[cluster.rows[name].zone or name] >= max(used.values()) - 1 for name in free)
     assert len(gids) == 1 or len(gids) * replicas <= sum(cluster.rows[name].places for name in counts)
-    if is_uniform and zones == [""]:
+    if {cluster.rows[name].places for name in counts} == {usual} and zones == [""]:
         assert len(gids) == min(32, usual * len(counts) // replicas)
         assert max(counts.values()) - min(counts.values()) <= 1
 

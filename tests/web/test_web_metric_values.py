@@ -196,6 +196,7 @@ def test_hosts_and_placement() -> None:
         ("twisted_kv_hosts_survived", ()): -1,
         ("twisted_kv_placement_steps", ()): 2,
         ("twisted_kv_placement_blocked", ()): 1,
+        ("twisted_kv_placement_warnings", ()): 0,
     }
     assert of_hosts().items() >= expected.items()
     assert ("twisted_kv_host_silent_seconds", ("c",)) not in of_hosts()

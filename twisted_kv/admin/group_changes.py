@@ -26,6 +26,8 @@ from twisted_kv.state_machine.controller.config_changes import NOT_LOST_ADVICE, 
 from twisted_kv.transport.protocol import IAM, WHO, WHO_REQUEST, Iam, Who
 
 CONFIGURED_SECONDS: Final = 5.0
+CLAIM_SECONDS: Final = 60.0
+"""Before a recovered group gets its claim, the controllers check for some seconds on each of its former groups."""
 
 
 def _ignore(line: str) -> None:
@@ -78,6 +80,7 @@ async def readdress(
     endpoints: Sequence[str],
     timeout: float,
     *,
+    claim_seconds: float = 0,
     newer_servers_lost: bool = False,
     warn: Callable[[str], None] = _ignore,
     on_wait: Callable[[str], None] = _ignore,
@@ -89,6 +92,7 @@ async def readdress(
 
     Args:
         timeout: of each step, in seconds.
+        claim_seconds: replaces the timeout for the claim of a recovered group.
         newer_servers_lost: as in ``verify_readdress``.
         warn: called with each warning.
         on_wait: called with the reason before a step that takes several seconds.
@@ -104,6 +108,7 @@ async def readdress(
     is_recovered = bool(claims[0].get("claimant"))
     former_are_silent = f"that the former servers of group {gid} are silent"
     if is_recovered:
+        timeout = claim_seconds or timeout
         on_wait(f"the controllers check for some seconds {former_are_silent}")
     for claim in claims:
         try:
@@ -219,10 +224,12 @@ async def verify_readdress(
     recovered = _last_recovered(known)
     if recovered is None:
         answering = {at: server for at, server in known.items() if server is not None}
-        if owner.identity and answering and not any(server.identity for server in answering.values()):
+        unknown = [at for at, server in answering.items() if not server.identity]
+        # Beside a majority of the group that joined, they can only be servers that wait to be added.
+        if owner.identity and unknown and not _has_majority(known, owner.identity):
             # If they were recovered, new addresses without the claim would leave the group unable to serve.
             raise CommandRefused(
-                f"the servers at {', '.join(answering)} do not know their group yet: they are still loading their "
+                f"the servers at {', '.join(unknown)} do not know their group yet: they are still loading their "
                 "data, or have empty directories; nothing was changed. Repeat the command when they have started, or "
                 "with a longer --timeout; --unchecked changes only the addresses"
             )

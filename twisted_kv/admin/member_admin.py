@@ -70,6 +70,7 @@ class MemberAdmin:
         self._find_endpoints = find_endpoints
         self._before_vote = before_vote
         self._before_removal = before_removal
+        self.catch_up_seconds = CATCH_UP_SECONDS
 
     def ask_also(self, endpoint: str) -> None:
         """Look for the leader at this endpoint, too: that of a server whose addition was interrupted."""
@@ -166,7 +167,7 @@ class MemberAdmin:
                 return await self._change(action, node)
             except Unavailable as error:
                 now = self._clock.seconds()
-                if now - begun >= CATCH_UP_SECONDS:
+                if now - begun >= self.catch_up_seconds:
                     raise
                 # A new server needs a moment for its first answer.
                 if error.text != reported and now - last >= REPORT_SECONDS:

@@ -51,7 +51,7 @@ from twisted_kv.state_machine.configuration import NO_GROUP, is_other_cluster
 
 RATE_SECONDS: Final = 1.0
 
-_ABOUT_OTHERS: Final = ("config", "earlier", "former", "keepers", "peers", "waiting")
+_ABOUT_OTHERS: Final = ("config", "earlier", "former", "keepers", "peers", "placement", "waiting")
 """Fields of a status about other servers; not part of the report."""
 
 
@@ -156,6 +156,7 @@ class StatusCollector:
             certificates={at: text for at, text in errors.items() if at in unreachable and "certificate" in text},
             unreached=find_unreached({name: needed[name] for name in needed if name not in unserved}),
             survives=find_survived(needed, unserved),
+            placement=leader_of(members).placement,
             unreachable=unreachable,
         )
         report.hosts, report.survives_hosts = find_hosts(report, groups)

@@ -22,15 +22,25 @@ def fullest_member(members: Members) -> MemberStatus:
     return max(members, key=lambda member: fill_of(member) or 0.0)
 
 
-def memory_warnings(gid: int, members: Members) -> Iterator[str]:
-    """Yield a message for each way in which a group lacks memory, or soon will."""
+def is_full(members: Members) -> bool:
+    """Return whether a group refuses further data."""
+    return representative_member(members).full
+
+
+def fill_warning(gid: int, members: Members) -> str:
+    """Return a message if a group is full, or soon will be; otherwise ""."""
     if not members:
-        return
+        return ""
     fullest, advice = fullest_member(members), f"delete keys, add a group or a host, or {_MORE_MEMORY}"
-    if representative_member(members).full:
-        yield f"group {gid} is full, and refuses further data ({_figures(fullest)}): {advice}"
-    elif (fill := fill_of(fullest) or 0.0) >= FILLING_SHARE and not fullest.memory_demanded:
-        yield f"group {gid} has used {fill:.0%} of its memory for data ({_figures(fullest)}): {advice}"
+    if is_full(members):
+        return f"group {gid} is full, and refuses further data ({_figures(fullest)}): {advice}"
+    if (fill := fill_of(fullest) or 0.0) >= FILLING_SHARE and not fullest.memory_demanded:
+        return f"group {gid} has used {fill:.0%} of its memory for data ({_figures(fullest)}): {advice}"
+    return ""
+
+
+def shortages(gid: int, members: Members) -> Iterator[str]:
+    """Yield a message for each member or move of a group that waits for more memory."""
     for member in members:
         if member.memory_demanded:
             yield (

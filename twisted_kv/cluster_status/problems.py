@@ -14,7 +14,7 @@ from msgspec import Struct
 from twisted_kv.cluster_status import removed_groups
 from twisted_kv.cluster_status.availability import outage_text
 from twisted_kv.cluster_status.hosts import critical_text, dead_hosts, host_of, server_title
-from twisted_kv.cluster_status.memory import memory_warnings
+from twisted_kv.cluster_status.memory import fill_warning, is_full, shortages
 from twisted_kv.cluster_status.number_ranges import format_ranges
 from twisted_kv.cluster_status.report import (
     NO_MEMBER,
@@ -46,7 +46,8 @@ class Severity(IntEnum):
     NOTICE = auto()  # a change is in progress
     DEGRADED = auto()  # something is broken, but clients may still be served
     DANGER = auto()  # one more fault can lose writes or stop a group; the command line prints "WARNING"
-    OUTAGE = auto()  # keys cannot be read or written; ``status --check`` fails
+    BLOCKED = auto()  # only an administrator can help; from here on, ``status --check`` and ``host list`` fail
+    OUTAGE = auto()  # keys cannot be read or written
 
 
 class ProblemKind(Enum):
@@ -75,6 +76,7 @@ class ProblemKind(Enum):
     CRITICAL_HOST = auto()  # a group that survives the failure of a server depends on one host
     CUT_OFF = auto()
     UNREACHED = auto()
+    PLACEMENT = auto()
     NO_LEADER = auto()  # no server that answers is the leader
     SILENT_SERVERS = auto()  # some servers of a group are unreachable
     MEMBER = auto()  # a member answers, but has stopped, does not vote, lags or was blocked
@@ -98,13 +100,21 @@ class Problem(Struct, frozen=True):
 
 def problems(report: ClusterReport) -> list[Problem]:
     """Return all problems, in the order in which the command line prints them."""
-    return [*_of_configuration(report), *_of_service(report), *_of_redundancy(report), *_of_members(report)]
+    finders = _of_configuration, _of_service, _of_redundancy, _of_placement, _of_members
+    return [problem for find in finders for problem in find(report)]
+
+
+def worst_severity(report: ClusterReport) -> Severity:
+    """Return the judgement from which commands derive their exit status."""
+    return max([problem.severity for problem in problems(report)], default=Severity.NOTICE)
 
 
 def warning_lines(report: ClusterReport) -> list[str]:
-    """Return the messages that ``status`` and ``top`` print."""
+    """Return the messages that ``status``, ``top`` and ``host list`` print."""
     return [
-        f"WARNING: {problem.details}" if problem.severity is Severity.DANGER else problem.details
+        f"WARNING: {problem.details}"
+        if problem.severity is Severity.DANGER or problem.kind is ProblemKind.MEMORY
+        else problem.details
         for problem in problems(report)
         if problem.kind not in SHOWN_IN_TABLES
     ]
@@ -166,8 +176,10 @@ def _of_service(report: ClusterReport) -> Iterator[Problem]:
     for gid, shards in report.gone.items():
         yield Problem(ProblemKind.GONE, Severity.DEGRADED, _gone_shards_text(gid, shards), gid)
     for gid, members in report.groups.items():
-        for text in memory_warnings(gid, members):
-            yield Problem(ProblemKind.MEMORY, Severity.DANGER, text, gid)
+        if text := fill_warning(gid, members):
+            yield Problem(ProblemKind.MEMORY, Severity.OUTAGE if is_full(members) else Severity.DANGER, text, gid)
+        for text in shortages(gid, members):
+            yield Problem(ProblemKind.MEMORY, Severity.BLOCKED, text, gid)
         lock = leader_of(members).oldest_lock
         if lock is not None and lock.seconds >= LOCK_SECONDS_MAX:
             yield Problem(ProblemKind.OLD_LOCK, Severity.DEGRADED, old_lock_text(gid, lock), gid)
@@ -196,6 +208,13 @@ def _of_redundancy(report: ClusterReport) -> Iterator[Problem]:
             "the present addresses of its group as peer in its file"
         )
         yield _of_server(ProblemKind.UNREACHED, server, text)
+
+
+def _of_placement(report: ClusterReport) -> Iterator[Problem]:
+    for each in report.placement.problems if report.placement else ():
+        yield Problem(
+            ProblemKind.PLACEMENT, Severity.__members__.get(each.severity.upper(), Severity.DANGER), each.text
+        )
 
 
 def _of_members(report: ClusterReport) -> Iterator[Problem]:

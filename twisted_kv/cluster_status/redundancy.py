@@ -73,6 +73,20 @@ def survived_texts(report: ClusterReport) -> dict[GroupName, str]:
     return texts
 
 
+def survival_text(report: ClusterReport) -> str:
+    """Return in one sentence which failures a cluster of hosts survives; "" for another cluster."""
+    if report.placement is None:
+        return ""
+    # The table knows the hosts and their zones; only the servers know, for example, whether their disks are full.
+    count = min([report.placement.hosts_survived, *[each.now for each in report.survives]])
+    if count < 0 or report.unserved:
+        return "A group has no leader, so a part of the cluster does not serve."
+    if count == 0:
+        return "The cluster does not survive the failure of a host."
+    zone = {True: ", or of any one zone", False: ", but not of a whole zone", None: ""}[report.placement.survives_zone]
+    return f"The cluster survives the failure of any {'one host' if count == 1 else f'{count} hosts'}{zone}."
+
+
 def survived_lines(report: ClusterReport) -> list[str]:
     """Return a line for each number of failures, with the groups that survive so many."""
     groups: dict[str, list[str]] = {}
@@ -81,4 +95,4 @@ def survived_lines(report: ClusterReport) -> list[str]:
     lines = [f"{', '.join(names)}: {text}" for text, names in groups.items()]
     if len(report.hosts) == 1 and any(each.with_spares for each in report.survives):
         lines.append(f"all servers are on host {report.hosts[0].address}, so the cluster stops if that host fails")
-    return lines
+    return [*lines, *filter(None, [survival_text(report)])]

@@ -102,6 +102,21 @@ class LearnerStatus(ServerFields):
         return self.spare and self.behind is not None and self.behind <= BEHIND_ENTRIES_MAX
 
 
+class PlacementProblem(Struct):
+    """A problem that only the table of hosts shows. ``severity`` is the name of a ``Severity`` in small letters."""
+
+    severity: str
+    text: str
+
+
+class PlacementStatus(Struct):
+    """The findings of the leading controller in a cluster of hosts (hosts/overview)."""
+
+    hosts_survived: int
+    survives_zone: bool | None
+    problems: list[PlacementProblem]
+
+
 class MemberStatus(ServerFields):
     """The status of a controller or of a member of a group."""
 
@@ -158,6 +173,7 @@ class MemberStatus(ServerFields):
     earlier: dict[int, list[str]] = {}
     keepers: list[int] = []
     waiting: dict[int, list[str]] = {}
+    placement: PlacementStatus | None = None  # only from the leader in a cluster of hosts
 
     # Only groups (state_machine/shards/status, replica/tasks/group_tasks)
     configuration: int | None = None
@@ -321,6 +337,7 @@ class ClusterReport(Struct, kw_only=True):
     survives: list[Redundancy] = []
     survives_hosts: list[Redundancy] = []  # the same counted by host, if there are several hosts
     hosts: list[HostReport] = []
+    placement: PlacementStatus | None = None
     unreachable: list[str]
 
     @property

@@ -10,6 +10,7 @@ from __future__ import annotations
 from collections.abc import Callable, Mapping
 from typing import Any, Final
 
+import msgspec
 from msgspec.structs import replace
 from twisted.internet.defer import CancelledError, Deferred, ensureDeferred, succeed
 from twisted.logger import Logger
@@ -18,6 +19,7 @@ from twisted.python.failure import Failure
 from twisted_kv.errors import KVError
 from twisted_kv.hosts.messages import SILENT_SECONDS, Overview
 from twisted_kv.hosts.observer import ClusterObserver
+from twisted_kv.hosts.overview import judge
 from twisted_kv.hosts.registry import HostRegistry
 from twisted_kv.interfaces import Handler, LeaderCall
 from twisted_kv.placement import rules
@@ -75,6 +77,15 @@ class Arranger:
     def overview(self) -> Overview | None:
         """Return the hosts as this controller sees them; None unless it leads a cluster of hosts."""
         return self._registry.overview() if self._is_in_charge() else None
+
+    def add_to(self, status: Callable[[], dict[str, Any]]) -> Callable[[], dict[str, Any]]:
+        """Return a function for the status of this controller, which has ``placement`` while there is an overview."""
+
+        def with_placement() -> dict[str, Any]:
+            overview = self.overview()
+            return status() | ({} if overview is None else {"placement": msgspec.to_builtins(judge(overview))})
+
+        return with_placement
 
     def close(self) -> Deferred[None]:
         """Stop. A step that was sent may still take effect."""

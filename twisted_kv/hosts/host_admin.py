@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Sequence
+from math import inf
 from random import Random
 from typing import Any, Final
 
@@ -12,11 +13,13 @@ from twisted.internet.task import deferLater
 
 from twisted_kv.client.controller_clerk import ControllerClerk
 from twisted_kv.client.routing.leader_pool import LeaderPool
+from twisted_kv.cluster_status.collector import StatusCollector
+from twisted_kv.cluster_status.report import ClusterReport
 from twisted_kv.errors import Overloaded, Unavailable
 from twisted_kv.hosts.load_meter import LoadMeter
 from twisted_kv.hosts.messages import HOSTS_REQUESTS, HostsRequest, Overview, from_answer, hash_of
+from twisted_kv.hosts.overview import judge
 from twisted_kv.hosts.tokens import CLUSTER_CHARACTERS, JoinToken
-from twisted_kv.interfaces import INetwork
 from twisted_kv.placement.balance import Imbalance, find_imbalance
 from twisted_kv.state_machine.configuration import Configuration
 from twisted_kv.state_machine.controller.config_changes import moved_shards
@@ -36,10 +39,11 @@ class HostAdmin:
     """
 
     def __init__(
-        self, clerk: ControllerClerk, network: INetwork, clock: IReactorTime, seconds: float, caller: str = ""
+        self, clerk: ControllerClerk, network: Any, clock: IReactorTime, seconds: float, caller: str = ""
     ) -> None:
         self._clerk = clerk
         self._call_leader = LeaderPool(clock, Random(0), network)
+        self._network = network
         self._clock = clock
         self._seconds = seconds
         self._caller = caller
@@ -52,6 +56,12 @@ class HostAdmin:
     async def overview(self) -> Overview:
         """Return the hosts, and what is being done. A cluster that was laid out by hand has no hosts."""
         return await self._request("list")
+
+    async def report(self, overview: Overview) -> ClusterReport:
+        """Return the status of all servers, together with the findings in an overview."""
+        report = await StatusCollector(self._network, self.controllers).collect()
+        report.placement = judge(overview)
+        return report
 
     async def make_token(self, secret: str, seconds: float, fingerprint: bytes) -> JoinToken:
         """Return a token with which hosts can join for some time.
@@ -66,26 +76,31 @@ class HostAdmin:
         gateways = tuple([host.endpoint for host in hosts[:TOKEN_GATEWAYS_MAX]])
         return JoinToken(gateways, overview.cluster[:CLUSTER_CHARACTERS], fingerprint, secret)
 
-    async def remove(self, host: str) -> Overview:
-        """Let a host hand over its servers. Refused with BadRequest if they would have no place."""
-        return await self._request("remove", host=host)
+    async def remove(self, *hosts: str) -> Overview:
+        """Let hosts hand over their servers. Refused as a whole, with BadRequest, if one would have no place."""
+        return await self._request("remove", host=" ".join(hosts))
 
-    async def keep(self, host: str) -> Overview:
-        """Cancel the removal of a host."""
-        return await self._request("keep", host=host)
+    async def keep(self, *hosts: str) -> Overview:
+        """Cancel the removal of hosts."""
+        return await self._request("keep", host=" ".join(hosts))
 
     async def change_settings(self, **settings: int | None) -> Overview:
         """Change the fields of PlacementSettings that are not None."""
         return await self._request("set", **settings)
 
-    async def wait(self, is_done: Callable[[Overview], bool], on_progress: Callable[[Overview], None]) -> Overview:
-        """Return the first overview for which ``is_done`` holds; there is no time limit."""
+    async def wait(
+        self, is_done: Callable[[Overview], bool], on_progress: Callable[[Overview], None], seconds: float | None = None
+    ) -> Overview:
+        """Return the first overview for which ``is_done`` holds, or the last one after so many seconds."""
+        deadline = self._clock.seconds() + (seconds or inf)
         while True:
             try:
                 overview = await self.overview()
             except (Unavailable, Overloaded):  # the controllers change, too
+                if self._clock.seconds() >= deadline:
+                    raise
                 overview = await self.overview()
-            if is_done(overview):
+            if is_done(overview) or self._clock.seconds() >= deadline:
                 return overview
             on_progress(overview)
             await deferLater(self._clock, POLL_SECONDS)

@@ -19,6 +19,7 @@ from twisted_kv.client.controller_clerk import ControllerClerk
 from twisted_kv.consensus.quorum import is_quorum
 from twisted_kv.errors import CommandRefused, Unavailable
 from twisted_kv.hosts.host_directory import HostDirectory
+from twisted_kv.hosts.processes import STOP_SECONDS
 from twisted_kv.state_machine.hosts import ServerRow
 from twisted_kv.state_machine.members import CONTROLLERS
 from twisted_kv.storage.read_only import process_with_lock
@@ -68,8 +69,7 @@ class HostRecovery:
             some = [server for server in servers if (server.gid == CONTROLLERS) == are_controllers]
             for server in await self._find_lost(some):
                 with self._directory.pausing([server.name]):
-                    while process_with_lock(str(self._directory.path / server.name)) is not None:
-                        await deferLater(self._clock, POLL_SECONDS)
+                    await self._wait_until_stopped(server)
                     reports.append(await recover_directory(self._directory.path / server.name))
                 if not reports[-1]["recovered"]:
                     return reports
@@ -79,6 +79,13 @@ class HostRecovery:
                 else self._claim(some, reports, newer_servers_lost)
             )
         return reports
+
+    async def _wait_until_stopped(self, server: ServerRow) -> None:
+        deadline = self._clock.seconds() + self._seconds + STOP_SECONDS
+        while (pid := process_with_lock(str(self._directory.path / server.name))) is not None:
+            if self._clock.seconds() >= deadline:
+                raise CommandRefused(f"{server.name} was not recovered: the host has not stopped its process {pid}")
+            await deferLater(self._clock, POLL_SECONDS)
 
     async def _find_lost(self, servers: Sequence[ServerRow]) -> Sequence[ServerRow]:
         deadline = self._clock.seconds() + self._seconds

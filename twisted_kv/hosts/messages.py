@@ -113,7 +113,7 @@ class HostsRequest(Struct, frozen=True, array_like=True):
     Attributes:
         action: "list" changes nothing; "token" lets hosts join; "remove" lets a host leave, and "keep" cancels that;
             "set" changes the settings that are not None.
-        host: the address or id of the host to remove or keep.
+        host: the addresses or ids of the hosts to remove or keep, separated by spaces. All are changed, or none.
         token_hash, token_seconds: of the secret of the token, and for how long the token is valid.
     """
 
@@ -197,21 +197,10 @@ class Overview(Struct, frozen=True):
             f"Fewer than {ZONES_MIN} zones remain, so the cluster will no longer survive the failure of a whole zone."
         )
 
-    @property
-    def survival_text(self) -> str:
-        """Which failures the cluster survives, in one sentence."""
-        count = self.hosts_survived
-        if count < 0:
-            return "A group has no leader, so a part of the cluster does not serve."
-        if count == 0:
-            return "The cluster does not survive the failure of a host."
-        zone = {True: ", or of any one zone", False: ", but not of a whole zone", None: ""}[self.survives_zone]
-        return f"The cluster survives the failure of any {'one host' if count == 1 else f'{count} hosts'}{zone}."
-
 
 HOST_REPORTS: Final[Codec[SupervisorReport]] = Codec(SupervisorReport, 1 << 18)
 ENROLL_REQUESTS: Final[Codec[EnrollRequest]] = Codec(EnrollRequest, 1 << 13)
-HOSTS_REQUESTS: Final[Codec[HostsRequest]] = Codec(HostsRequest, 1 << 12)
+HOSTS_REQUESTS: Final[Codec[HostsRequest]] = Codec(HostsRequest, 1 << 16)
 
 
 def check_settings(settings: PlacementSettings) -> PlacementSettings:

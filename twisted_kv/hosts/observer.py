@@ -104,6 +104,14 @@ class ClusterObserver:
         """Return when a host has last reported, or else since when it could have."""
         return max(self.reported_at(id), self._listening_since)
 
+    def is_majority_lost(self) -> bool:
+        """Return whether half of the hosts or more have been silent for as long as it takes to replace a single one."""
+        seconds, now = self._machine.hosts.header.settings.replace_seconds, self._clock.seconds()
+        hosts = map(self._host_state, self._machine.hosts.hosts.values())
+        return seconds >= 0 and is_majority_silent(
+            [host._replace(answers=host.answers or now - self.heard_at(host.row.id) < seconds) for host in hosts]
+        )
+
     def _count_anew(self) -> None:
         self._counting_since = self._clock.seconds()
         self._silent_since.clear()

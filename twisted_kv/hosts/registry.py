@@ -36,6 +36,7 @@ from twisted_kv.hosts.observer import ClusterObserver
 from twisted_kv.hosts.overview import failures_survived, summarize_host
 from twisted_kv.interfaces import Handler
 from twisted_kv.placement import rules
+from twisted_kv.placement.layout import Action
 from twisted_kv.replica.handlers.base import NOT_READY_SECONDS, Handlers, unchanged
 from twisted_kv.replica.member import Member
 from twisted_kv.state_machine.commands import Done, Refused
@@ -275,18 +276,21 @@ class HostRegistry(Handlers):
             settings = check_settings(replace(header.settings, **given))
             text = "set " + ", ".join([f"{name} to {value}" for name, value in given.items()])
             return (None if settings == header.settings else HostsChange(replace(header, settings=settings))), text
-        row = self._find_host(request.host)
-        name = row.address.name
-        if request.action == "keep":
-            if row.state == "removed":
-                raise BadRequest(f"{name} was removed already: empty its directory, and start it with --join")
-            change = HostsChange(header, (replace(row, state="active"),))
-            return (change if row.state == "leaving" else None), f"keep {name}"
-        if row.state != "active":
+        rows = {row.id: row for row in map(self._find_host, request.host.split() or [""])}.values()
+        is_kept = request.action == "keep"
+        for row in rows:
+            if is_kept and row.state == "removed":
+                advice = "empty its directory, and start it with --join"
+                raise BadRequest(f"{row.address.name} was removed already: {advice}; nothing was changed")
+        changed = [row for row in rows if row.state == ("leaving" if is_kept else "active")]
+        if not changed:
             return None, ""
-        if obstacle := rules.find_obstacle(self._observer.layout(), row):
-            raise BadRequest(f"{name} cannot be removed: {obstacle}; nothing was changed")
-        return HostsChange(header, (replace(row, state="leaving"),)), f"let {name} leave"
+        named = ", ".join([row.address.name for row in changed])
+        if is_kept:
+            return HostsChange(header, tuple([replace(row, state="active") for row in changed])), f"keep {named}"
+        if obstacle := rules.find_obstacle(self._observer.layout(), {row.id for row in changed}):
+            raise BadRequest(f"{named} cannot be removed: {obstacle}; nothing was changed")
+        return HostsChange(header, tuple([replace(row, state="leaving") for row in changed])), f"let {named} leave"
 
     def _find_host(self, name: str) -> HostRow:
         rows = self._machine.hosts.hosts.values()
@@ -312,6 +316,8 @@ class HostRegistry(Handlers):
         ]
         found = rules.steps(layout) if hosts else ()
         steps = tuple([StepSummary(step.action, step.text, self.errors.get(step.text, "")) for step in found])
+        if observer.is_majority_lost():
+            steps = (replace(steps[0], action=Action.BLOCKED),)
         history = tuple(table.events.values())
         return Overview(
             observer.cluster, table.header.settings, tuple(hosts), steps, *failures_survived(layout), history

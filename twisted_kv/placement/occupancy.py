@@ -83,7 +83,10 @@ class Occupancy:
 
     def voters_wanted(self, gid: int) -> int:
         """Return how many voters a group should have. Silent hosts count: no group shrinks because of a failure."""
-        return self._voters_wanted[gid != CONTROLLERS]
+        state, replicas = self.layout.groups.get(gid), self.layout.header.settings.replicas
+        # Only a lower number of replicas takes copies away from a group, also if too few hosts have places.
+        kept = 0 if state is None else min(replicas, len(state.members.voters))
+        return max(kept, self._voters_wanted[gid != CONTROLLERS])
 
     @cached_property
     def _voters_wanted(self) -> tuple[int, int]:

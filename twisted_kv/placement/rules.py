@@ -12,7 +12,10 @@ from __future__ import annotations
 
 from collections import Counter
 from collections.abc import Callable, Collection, Iterator, Sequence
+from dataclasses import replace
 from typing import Final
+
+import msgspec
 
 from twisted_kv.constants import BEHIND_ENTRIES_MAX
 from twisted_kv.placement.balance import find_imbalance
@@ -29,7 +32,6 @@ from twisted_kv.placement.occupancy import Occupancy, Placed, strain, zone_of
 from twisted_kv.placement.room import RECEIVING_SHARE, find_overflow, find_relief
 from twisted_kv.state_machine.controller.config_changes import lost_configurations_text
 from twisted_kv.state_machine.controller.rebalance import rebalance
-from twisted_kv.state_machine.hosts import HostRow
 from twisted_kv.state_machine.members import CONTROLLERS, PAIR
 
 _UNUSED_GID: Final = -1
@@ -91,23 +93,35 @@ def _retirements(layout: Layout) -> Iterator[PlacementStep]:
             )
 
 
-def find_obstacle(layout: Layout, leaving: HostRow) -> str:
-    """Return why the servers of a host would have no place if it left; "" if they have one."""
-    occupancy = Occupancy(layout)
-    others = [host for host in occupancy.active if host.row.id != leaving.id]
-    if not others:
-        return "it is the last host"
+def find_obstacle(layout: Layout, ids: Collection[str]) -> str:
+    """Return why some servers would have no place if the hosts with these ids left together; "" if all have one."""
+    hosts = [
+        host._replace(row=msgspec.structs.replace(host.row, state="leaving")) if host.row.id in ids else host
+        for host in layout.hosts
+    ]
+    after = Occupancy(replace(layout, hosts=hosts))
+    if not after.active:
+        return "it is the last host" if len(ids) == 1 else "no host would remain"
+    # A host that is leaving already may need one of these as its successor.
+    earlier = [host for host in layout.hosts if host.row.state == "leaving"]
+    if _find_homeless(Occupancy(layout), earlier):
+        earlier = []
+    return _find_homeless(after, [*earlier, *[host for host in hosts if host.row.id in ids]])
+
+
+def _find_homeless(occupancy: Occupancy, leaving: Sequence[HostState]) -> str:
+    layout, others = occupancy.layout, occupancy.active
     room = {host.row.id: host.room_bytes for host in others}
-    for server in leaving.needed_servers:
+    for server in [server for host in leaving for server in host.row.needed_servers]:
         gid, state = server.gid, layout.groups.get(server.gid)
-        if state is not None and server.node not in state.members.incarnations:
+        if state is not None and state.members.find(server.node) is None:
             continue
         if occupancy.is_manual(gid):
             return f"{group_text(gid)} has members that run on no host: move {server.name} with twisted-kv member"
         # Other hosts of the group may be leaving too, and need a free host each.
         staying = {each.host.row.id for each in occupancy.needed(gid).values()} & room.keys()
         missing = min(layout.header.settings.replicas, len(occupancy.needed(gid))) - len(staying)
-        if gid == CONTROLLERS or missing <= 0:
+        if missing <= 0 or (gid == CONTROLLERS and len(others) >= len(staying) + missing):
             continue
         free = [host for host in others if host.answers and host.row.places and host.row.id not in staying]
         if len(free) < missing:
@@ -137,9 +151,8 @@ class _Repair:
             return self._step(Action.DISSOLVE, f"delete the servers of {self._name}, which {reason}")
         state = self._layout.groups.get(self._gid)
         if state is None:
-            founder = next((each for each in self._servers.values() if each.server.stage == "founds"), None)
-            return self._step(Action.WAIT, f"{founder.text} starts" if founder else f"{self._name} has no leader")
-        step = self._correct_endpoints(state) or self._delete_unused(state)
+            return self._explain_missing_leader()
+        step = self._remove_abandoned(state) or self._correct_endpoints(state) or self._delete_unused(state)
         if step or self._occupancy.is_manual(self._gid):
             return step
         return self._set_replicas(state) or self._admit(state) or self._shrink(state) or self._grow(state)
@@ -148,6 +161,27 @@ class _Repair:
         if placed is None:
             return PlacementStep(action, text, self._gid)
         return PlacementStep(action, text, self._gid, placed.server.node, placed.host.row.id, (placed.endpoint,))
+
+    def _explain_missing_leader(self) -> PlacementStep:
+        servers = self._occupancy.needed(self._gid).values()
+        lost = [each.host.name for each in servers if each.host.is_lost]
+        if 2 * len(lost) >= len(servers):
+            way_out = "run twisted-kv recover on one of its hosts" if len(lost) < len(servers) else "restore a backup"
+            text = f"{self._name} has no majority without {', '.join(lost)}: bring that back, or else {way_out}"
+            return self._step(Action.BLOCKED, text)
+        founder = next((each for each in servers if each.server.stage == "founds"), None)
+        return self._step(Action.WAIT, f"{founder.text} starts" if founder else f"{self._name} has no leader")
+
+    def _remove_abandoned(self, state: ObservedGroup) -> PlacementStep | None:
+        """An ADD can take effect after its server was deleted. That learner must not pass for one added by hand."""
+        for learner in state.members.learners:
+            if learner.node in self._servers or learner.node in state.answering or learner.is_spare or learner.returns:
+                continue
+            for row in [host.row for host in self._layout.hosts]:
+                if learner.endpoint in map(row.address.endpoint, range(1, row.places + len(row.servers) + 3)):
+                    text = f"remove node {learner.node} of {self._name}, which {row.address.name} has deleted"
+                    return PlacementStep(Action.REMOVE, text, self._gid, learner.node)
+        return None
 
     def _reason_to_dissolve(self) -> str:
         """A group outside the configuration holds nothing once the groups in it have all their shards."""
@@ -250,7 +284,8 @@ class _Repair:
             return _assignment(gid, target, reason)
         for voter in voters:
             # Its host is the only one for a successor, and can have but one server of the group.
-            if self._is_dead(state, voter) and voter.host.answers and voter.host.row.state == "active":
+            can_return = voter.host.row.state == "active" and (voter.host.row.places or gid == CONTROLLERS)
+            if self._is_dead(state, voter) and voter.host.answers and can_return:
                 return self._step(Action.REMOVE, f"remove {voter.text}, which is silent, to start it anew", voter)
         return self._explain_missing_host(reason)
 
@@ -262,6 +297,9 @@ class _Repair:
         if candidates := [*occupancy.candidates(self._gid)]:
             shortage = occupancy.shortage(occupancy.size_bytes(self._gid), candidates)
             return self._step(Action.BLOCKED, f"{need}; {shortage}: make room, or add a host")
+        if self._gid != CONTROLLERS and any(not host.row.places for host in occupancy.active):
+            advice = "add a host, give one more --servers, or lower --replicas"
+            return self._step(Action.BLOCKED, f"{need}; no other host that answers has a place for it: {advice}")
         return self._step(Action.BLOCKED, f"{need}; every other host that answers has one already: add a host")
 
     def _wait_for_silent(self, state: ObservedGroup) -> PlacementStep | None:

@@ -14,8 +14,8 @@ import msgspec
 from twisted_kv.cluster_status.hosts import dead_hosts, host_cells, host_of
 from twisted_kv.cluster_status.memory import fill_of, fullest_member
 from twisted_kv.cluster_status.poll import StatusSample
-from twisted_kv.cluster_status.problems import Problem, ProblemKind, problems
-from twisted_kv.cluster_status.redundancy import survived_texts
+from twisted_kv.cluster_status.problems import Problem, ProblemKind, Severity, problems
+from twisted_kv.cluster_status.redundancy import survival_text, survived_texts
 from twisted_kv.cluster_status.report import (
     ClusterReport,
     GroupName,
@@ -29,6 +29,7 @@ from twisted_kv.cluster_status.report import (
 )
 from twisted_kv.cluster_status.top import group_line
 from twisted_kv.hosts.messages import Overview
+from twisted_kv.hosts.overview import judge
 from twisted_kv.state_machine.members import PAIR
 
 _GROUP_TROUBLES: Final = (
@@ -81,6 +82,8 @@ def placement_part(overview: Overview, report: ClusterReport) -> Parts:
 
     A group with a member on no host is left to the administrators.
     """
+    report = msgspec.structs.replace(report, placement=judge(overview))
+    found = [each for each in problems(report) if each.kind is ProblemKind.PLACEMENT]
     hosted = {server.endpoint for host in overview.hosts for server in host.servers}
     groups = [("controller", [*leader_of(report.controller).peers.values()]), *report.config.groups.items()]
     return {
@@ -88,7 +91,8 @@ def placement_part(overview: Overview, report: ClusterReport) -> Parts:
         "hosts": msgspec.to_builtins([host for host in overview.hosts if host.state != "removed"]),
         "steps": msgspec.to_builtins(overview.steps),
         "history": [{"at": event.at, "text": event.text} for event in reversed(overview.history)],
-        "survives": overview.survival_text,
+        "survives": survival_text(report),
+        "troubles": [each.details for each in found if each.severity > Severity.NOTICE],
         "hosted_groups": [name for name, listed in groups if {*listed} - {""} <= hosted],
     }
 

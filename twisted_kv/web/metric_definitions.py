@@ -50,7 +50,8 @@ _OF_HOSTS: Final = (
     Metric("twisted_kv_host_silent_seconds", "gauge", "Time without a report, or 0 if the host answers.", ("host",)),
     Metric("twisted_kv_hosts_survived", "gauge", "Further hosts that may fail; -1: a group cannot serve."),
     Metric("twisted_kv_placement_steps", "gauge", "Steps of the placement that are in progress."),
-    Metric("twisted_kv_placement_blocked", "gauge", "Steps of the placement that need an administrator."),
+    Metric("twisted_kv_placement_blocked", "gauge", "Problems of the placement that need an administrator."),
+    Metric("twisted_kv_placement_warnings", "gauge", "Warnings of the placement: a group depends on one zone."),
 )
 _OF_MEMBERS: Final = (
     Metric("twisted_kv_formed", "gauge", "1: the group has formed."),

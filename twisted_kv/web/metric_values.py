@@ -20,6 +20,7 @@ from twisted_kv.cluster_status.redundancy import count_ready_spares
 from twisted_kv.cluster_status.report import MemberStatus, from_plain
 from twisted_kv.consensus.types import NOBODY, Role
 from twisted_kv.hosts.messages import Overview
+from twisted_kv.hosts.overview import judge
 from twisted_kv.placement.layout import Action
 from twisted_kv.replica.log.ready_loop import Replica
 from twisted_kv.replica.stats import Histogram, Stats
@@ -105,7 +106,9 @@ def _of_placement(overview: Overview) -> Values:
             yield "host_silent_seconds", (host.name,), host.silent_seconds
     yield "hosts_survived", (), max(-1, overview.hosts_survived)
     yield "placement_steps", (), sum(step.action not in (Action.BLOCKED, Action.NOTE) for step in overview.steps)
-    yield "placement_blocked", (), sum(step.action is Action.BLOCKED for step in overview.steps)
+    severities = [problem.severity for problem in judge(overview).problems]
+    yield "placement_blocked", (), severities.count("blocked")
+    yield "placement_warnings", (), severities.count("danger")
 
 
 def _of_refusals(guard: IRefusalCounters | None) -> Values:

@@ -70,8 +70,8 @@ def join(options: ConnectionOptions, groups: tuple[str, ...], unchecked: bool) -
 def leave(options: ConnectionOptions, gids: tuple[int, ...], yes: bool) -> int:
     """Remove groups; their shards move to the others.
 
-    Shut the servers of a group down only when status shows that it holds nothing more. Unknown groups are reported and
-    skipped. If no group would remain, no key could be read or written: on a terminal, this is asked first.
+    Shut the servers of a group down only when status shows that it holds nothing more. Groups that have left already
+    are skipped. If no group would remain, no key could be read or written: on a terminal, this is asked first.
 
     \b
     twisted-kv leave 100
@@ -79,6 +79,9 @@ def leave(options: ConnectionOptions, gids: tuple[int, ...], yes: bool) -> int:
 
     async def work(_: Any, admin: Any) -> Any:
         newest = await admin.query(-1, timeout=options.timeout_seconds)
+        mistyped = sorted({*gids} - newest.groups.keys() - {group.gid for group in newest.former})
+        if mistyped and newest.groups.keys() & gids:
+            raise CommandRefused(f"there is no group {', '.join(map(str, mistyped))}; nothing was changed")
         if newest.groups and newest.groups.keys() <= set(gids):
             write_error("warning: no group remains, so no key can be read or written until one joins")
             if sys.stdin.isatty() and not (yes or options.as_json or ask_for("leave", "to remove the last group")):
@@ -150,7 +153,7 @@ def readdress(options: ConnectionOptions, group: str, unchecked: bool, newer_ser
     """Change the endpoints of a group; no shard moves.
 
     Nothing is changed if one of the servers belongs to another group or cluster. If there is no answer at a new
-    address, on a terminal this is asked first.
+    address, a terminal is asked first, and a script needs --unchecked.
 
     If a group of another cluster was joined with this gid by mistake, new servers of this cluster can replace it:
     readdress first, then start them with empty directories.
@@ -164,9 +167,10 @@ def readdress(options: ConnectionOptions, group: str, unchecked: bool, newer_ser
     gid, endpoints = parse_group(group)
 
     def accept_missing(missing: Sequence[str]) -> bool:
+        text = f"no answer from {', '.join(missing)}: correct the address, or start the server"
         if options.as_json or not sys.stdin.isatty():
-            return True
-        write_error(f"warning: no answer from {', '.join(missing)}: correct the address, or start the server")
+            raise CommandRefused(f"{text}; nothing was changed; --unchecked skips this check")
+        write_error(f"warning: {text}")
         return ask_for("readdress", "to change the addresses all the same")
 
     async def work(reactor: Any, admin: Any) -> Any:
@@ -178,6 +182,7 @@ def readdress(options: ConnectionOptions, group: str, unchecked: bool, newer_ser
             gid,
             endpoints,
             options.timeout_seconds,
+            claim_seconds=options.timeout or group_changes.CLAIM_SECONDS,
             newer_servers_lost=newer_servers_lost,
             warn=write_error,
             on_wait=lambda line: write_error(line) if sys.stderr.isatty() else None,

@@ -23,9 +23,12 @@ from twisted_kv.cli.options import (
     pass_connection_options,
     with_clerk_and_network,
 )
+from twisted_kv.cluster_status.problems import Severity, problems, warning_lines, worst_severity
+from twisted_kv.cluster_status.redundancy import survival_text
+from twisted_kv.cluster_status.report import NO_REPORT
 from twisted_kv.constants import SHARDS_DEFAULT, SHARDS_MAX, VALUE_BYTES_CEILING
 from twisted_kv.credentials import load_security
-from twisted_kv.errors import CommandRefused
+from twisted_kv.errors import CommandRefused, Unavailable
 from twisted_kv.hosts.host_admin import HostAdmin
 from twisted_kv.hosts.host_directory import START_ADVICE, HostDirectory, InitRequest
 from twisted_kv.hosts.messages import REPLICAS_MAX, HostSummary, Overview, check_settings, is_named
@@ -115,22 +118,25 @@ def init_cluster(
     chosen: Any = {name: value for name, value in given.items() if value is not None}
     settings = check_settings(PlacementSettings(consensus=consensus, **chosen))
     first = {name: value for name, value in {"shards": shards, "value-bytes-max": value_bytes_max}.items() if value}
-    options = replace(options, timeout=options.timeout or INIT_SECONDS)
+    limit, options = options.timeout, replace(options, timeout=options.timeout or INIT_SECONDS)
     request = InitRequest(settings, label, first, str(authority.absolute()) if authority else "")
     _ask_to_found(HostDirectory(Path(expand_home(options.data or ""))), request, options.timeout_seconds)
 
     async def work(admin: HostAdmin) -> int:
-        overview = await admin.wait(lambda overview: overview.is_at_rest, _Progress().show)
+        overview = await admin.wait(lambda overview: overview.is_at_rest, _Progress().show, limit)
+        if not overview.is_at_rest:
+            raise _timed_out(options, overview, "the cluster is founded, but not ready")
         token = await _make_token(admin, options, VALID_SECONDS_DEFAULT)
         if options.as_json:
             render.write_json({"cluster": overview.cluster, "token": token})
         else:
-            _write_steps(overview)
+            for line in _lines_of(overview):
+                render.write_line(line)
             render.write_line(
                 "The cluster is founded. Within an hour, further hosts can join with --join and this token:"
             )
             render.write_line(token)
-        return _status_of(overview)
+        return ExitStatus.NO if _blocked_steps(overview) else ExitStatus.DONE
 
     return _with_admin(options, work)
 
@@ -203,7 +209,8 @@ async def _make_token(admin: HostAdmin, options: ConnectionOptions, seconds: flo
 def list_hosts(options: ConnectionOptions, waits: bool, count: int | None, history: bool) -> int:
     """Show the hosts, their servers, and what is being moved and why.
 
-    A * marks a leader. Exits with 1 if something needs an administrator.
+    A * marks a leader. Exits with 1 if something needs an administrator, as 'status --check' judges it, and with 4
+    if --timeout ends the waiting.
 
     \b
     twisted-kv host list --wait
@@ -214,9 +221,11 @@ def list_hosts(options: ConnectionOptions, waits: bool, count: int | None, histo
         return not (waits or count) or (overview.is_at_rest and overview.count_hosts() >= (count or 0))
 
     async def work(admin: HostAdmin) -> int:
-        overview = await admin.wait(has_ended, _Progress(count or 0).show)
+        overview = await admin.wait(has_ended, _Progress(count or 0).show, options.timeout)
+        report = await admin.report(overview) if overview.hosts else NO_REPORT
         if options.as_json:
-            render.write_json(msgspec.to_builtins(overview) | {"at_rest": overview.is_at_rest})
+            found = [{"severity": each.severity.name.lower(), "text": each.details} for each in problems(report)]
+            render.write_json(msgspec.to_builtins(overview) | {"at_rest": overview.is_at_rest, "problems": found})
         elif not overview.hosts:
             render.write_line("This cluster has no hosts: its servers were not started by twistd kv-host.")
         else:
@@ -224,14 +233,17 @@ def list_hosts(options: ConnectionOptions, waits: bool, count: int | None, histo
                 render.write_line(f"{time.strftime('%Y-%m-%d %H:%M:%S', time.localtime(event.at))} {event.text}")
             shown = [each for each in overview.hosts if each.state != "removed"]
             render.write_table(["host", "zone", "state", "places", "free MB", "servers"], [*map(_cells, shown)])
-            _write_steps(overview)
+            for line in dict.fromkeys([*_lines_of(overview), *warning_lines(report)]):
+                render.write_line(line)
             if overview.is_at_rest and (idle := [each.name for each in shown if _is_in_reserve(each)]):
                 render.write_line(
                     f"In reserve for a failure: {', '.join(idle)}. The cluster makes a further group when "
                     f"{overview.settings.replicas} places are free."
                 )
-            render.write_line(overview.survival_text)
-        return _status_of(overview)
+            render.write_line(survival_text(report))
+        if not has_ended(overview):
+            raise _timed_out(options, overview, f"the cluster is not complete ({overview.count_hosts()} hosts)")
+        return ExitStatus.NO if worst_severity(report) >= Severity.BLOCKED else ExitStatus.DONE
 
     return _with_admin(options, work)
 
@@ -244,7 +256,7 @@ def remove_host(options: ConnectionOptions, names: tuple[str, ...], cancel: bool
     """Move all servers away from a host, and wait until it may be switched off.
 
     HOST is its address, as 'host list' shows it. The host may be dead. The removal goes on if this command is
-    interrupted. It is refused if the data of the host would have no place.
+    interrupted, or ends at its --timeout. No host is removed if some of their data would have no place.
 
     \b
     twisted-kv host remove 10.0.0.2
@@ -252,11 +264,11 @@ def remove_host(options: ConnectionOptions, names: tuple[str, ...], cancel: bool
 
     async def work(admin: HostAdmin) -> int:
         name, named = ", ".join(names), set[str]()
+        before = await (admin.keep(*names) if cancel else admin.remove(*names))
         for each_name in names:
-            before = await (admin.keep(each_name) if cancel else admin.remove(each_name))
             for each in [each for each in before.hosts if is_named(each_name, each.id, each.name, each.endpoint)]:
                 named.add(each.id)
-                if not cancel:  # a later one may be refused
+                if not cancel:
                     write_error(f"{each_name} {'is leaving' if each.state == 'leaving' else 'was removed before'}")
         if not cancel and (warning := before.zone_warning(named)):
             write_error(f"{warning} To keep the host, repeat this command with --cancel.")
@@ -266,10 +278,12 @@ def remove_host(options: ConnectionOptions, names: tuple[str, ...], cancel: bool
 
         def has_ended(overview: Overview) -> bool:
             if hosts_in(overview, "leaving"):
-                return overview.is_at_rest and _status_of(overview) == ExitStatus.NO
+                return overview.is_at_rest and bool(_blocked_steps(overview))
             return all(each.silent_seconds or not each.servers for each in hosts_in(overview, "removed"))
 
-        overview = before if cancel else await admin.wait(has_ended, _Progress().show)
+        overview = before if cancel else await admin.wait(has_ended, _Progress().show, options.timeout)
+        if not (cancel or has_ended(overview)):
+            raise _timed_out(options, overview, f"the removal of {name} goes on, so do not switch anything off yet")
         kept, leaving = hosts_in(overview, "active"), hosts_in(overview, "leaving")
         if options.as_json:
             render.write_json({"hosts": names, "removed": not (kept or leaving)})
@@ -282,7 +296,10 @@ def remove_host(options: ConnectionOptions, names: tuple[str, ...], cancel: bool
         if kept:
             write_error(f"the removal of {', '.join([each.name for each in kept])} was cancelled")
         if leaving:
-            blocked = "; ".join([step.text for step in overview.steps if step.action is Action.BLOCKED])
+            blocked = "; ".join(_blocked_steps(overview))
+            if removed := hosts_in(overview, "removed"):
+                write_error(f"removed so far: {', '.join([each.name for each in removed])}")
+            name = ", ".join([each.name for each in leaving])
             write_error(f"the removal of {name} continues as soon as this is resolved: {blocked}")
         return ExitStatus.NO
 
@@ -350,8 +367,12 @@ def _with_admin(options: ConnectionOptions, work: Callable[[HostAdmin], Awaitabl
     )
 
 
-def _status_of(overview: Overview) -> int:
-    return ExitStatus.NO if any(step.action is Action.BLOCKED for step in overview.steps) else ExitStatus.DONE
+def _blocked_steps(overview: Overview) -> list[str]:
+    return [step.text for step in overview.steps if step.action is Action.BLOCKED]
+
+
+def _timed_out(options: ConnectionOptions, overview: Overview, state: str) -> Unavailable:
+    return Unavailable("; ".join([f"after --timeout {options.timeout:g}, {state}", *_lines_of(overview)[:1]]))
 
 
 def _is_in_reserve(host: HostSummary) -> bool:
@@ -374,11 +395,6 @@ def _lines_of(overview: Overview) -> list[str]:
     return [f"{each.name} on {host.name} does not run: {each.error}" for host, each in servers if each.error] + [
         f"{titles.get(step.action, 'next')}: {step.text}{step.error and f' ({step.error})'}" for step in overview.steps
     ]
-
-
-def _write_steps(overview: Overview) -> None:
-    for line in _lines_of(overview):
-        render.write_line(line)
 
 
 class _Progress:

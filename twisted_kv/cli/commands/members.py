@@ -82,7 +82,9 @@ def with_servers(
         try:
             call_leader = LeaderPool(reactor, Random(), network)
             reached = (options.endpoints, call_leader, reactor, options.timeout_seconds, write_error)
-            return await work(await open_group(admin, gid, *reached), StatusCollector(network, options.endpoints))
+            servers = await open_group(admin, gid, *reached)
+            servers.admin.catch_up_seconds = options.timeout or servers.admin.catch_up_seconds
+            return await work(servers, StatusCollector(network, options.endpoints))
         finally:
             await network.close()
 

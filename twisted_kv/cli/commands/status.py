@@ -24,7 +24,7 @@ from twisted_kv.cli.options import (
 )
 from twisted_kv.client.batching.pending_calls import SECONDS_MAX
 from twisted_kv.cluster_status import collector, poll, top
-from twisted_kv.cluster_status.problems import Severity, problems
+from twisted_kv.cluster_status.problems import Severity, worst_severity
 from twisted_kv.cluster_status.report import ClusterReport
 from twisted_kv.errors import Overloaded, Unavailable
 
@@ -48,16 +48,16 @@ INTERVAL = NumberRange(0.1, SECONDS_MAX)
 @click.option(
     "--check",
     is_flag=True,
-    help="Exit with 4 if the controllers or a group cannot serve, a shard has no group, or the controllers have lost a "
-    "configuration.",
+    help="Exit with 4 if some keys or the controllers are unavailable, and with 1 if something else needs an "
+    "administrator.",
 )
 @pass_connection_options
 def status(options: ConnectionOptions, every: float | None, check: bool) -> int:
     """Show the status of every server, also without a quorum.
 
     Exits with 4 if no controller answers. With --check, also if the controllers or a group have no leader, or no
-    majority of voters that answer, if shards belong to no group, or if the controllers have lost a configuration. With
-    --watch, this applies to the last round.
+    majority of voters that answer, if shards belong to no group, if a group is full, or if the controllers have lost a
+    configuration; and with 1 if a repair is blocked. With --watch, this applies to the last round.
 
     \b
     twisted-kv status
@@ -67,9 +67,10 @@ def status(options: ConnectionOptions, every: float | None, check: bool) -> int:
     """
 
     def outcome(report: ClusterReport) -> ExitStatus:
-        has_outage = any(problem.severity is Severity.OUTAGE for problem in problems(report))
-        failed = not report.controller or (check and has_outage)
-        return ExitStatus.UNAVAILABLE if failed else ExitStatus.DONE
+        severity = worst_severity(report) if check else Severity.NOTICE
+        if not report.controller or severity is Severity.OUTAGE:
+            return ExitStatus.UNAVAILABLE
+        return ExitStatus.NO if severity is Severity.BLOCKED else ExitStatus.DONE
 
     async def work(reactor: Any, network: Any, controllers: list[str]) -> int:
         report = await collector.cluster_status(network, reactor, controllers, options.timeout_seconds)

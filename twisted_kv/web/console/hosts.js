@@ -29,16 +29,8 @@ export function show(hosts, placement) {
 export function troubles(hosts, placement) {
   if (!placement?.is_current) return hosts.map((host) => host.trouble).filter(Boolean);
   const silent = placement.hosts.filter((host) => host.silent_seconds);
-  return [
-    ...silent.map((host) => `host ${host.name} is silent: start it again, or remove it if it is gone for good`),
-    ...hosts.filter((host) => !silent.some((each) => each.name === host.address)).map((host) => host.trouble).filter(Boolean),
-    ...placement.hosts.flatMap((host) => failing(host).map((server) => `${server.name} on ${host.name} does not run: ${server.error}`)),
-    ...placement.steps.filter((step) => step.action === "blocked").map((step) => `blocked: ${step.text}`),
-  ];
-}
-
-function failing(host) {
-  return host.servers.filter((server) => server.error && server.role !== "unneeded");
+  const answering = hosts.filter((host) => !silent.some((each) => each.name === host.address));
+  return [...placement.troubles, ...answering.map((host) => host.trouble).filter(Boolean)];
 }
 
 function showAddresses(hosts) {

@@ -41,7 +41,7 @@ groups:
           summary: "{{ $labels.instance }} cannot be scraped"
           description: A group serves as long as a majority of its members is up.
 
-      # The next five rules are for a cluster of kv-host. The leader of the controllers reports on all hosts.
+      # The next six rules are for a cluster of kv-host. The leader of the controllers reports on all hosts.
       - alert: TwistedKvHostSilent
         expr: max by (job, host) (twisted_kv_host_silent_seconds) > 0
         for: 1m
@@ -65,6 +65,14 @@ groups:
         annotations:
           summary: The cluster cannot replace or move a server without an administrator
           description: twisted-kv host list shows the reason. Usually the cluster needs a further host.
+
+      - alert: TwistedKvZoneCritical
+        expr: max by (job) (twisted_kv_placement_warnings) > 0
+        for: 15m
+        labels: {severity: warning}
+        annotations:
+          summary: The failure of one zone would stop a group
+          description: The cluster needs hosts with places in three zones. twisted-kv host list shows the zones.
 
       - alert: TwistedKvHostCannotReport
         expr: twisted_kv_host_reports == 0
