@@ -32,7 +32,7 @@ from email import message_from_bytes
 from pathlib import Path
 
 ROOT = Path(__file__).resolve().parent.parent
-SERVICES = ("kv-controller", "kv-group", "kv-node")
+SERVICES = ("kv-controller", "kv-group", "kv-host", "kv-node")
 GENERATED = re.compile(r"PKG-INFO|setup\.cfg|twisted_kv\.egg-info/.*|.*/")
 """What an sdist holds beyond the repository."""
 NOT_AUDITED = 4

@@ -133,3 +133,8 @@ def test_setuptools_creates_a_complete_sdist(releasing: ModuleType, tmp_path: Pa
     assert ended.returncode == 0, ended.stdout + ended.stderr
     [made] = tmp_path.glob("*.tar.gz")
     releasing.check_sdist(made, tracked, __version__)
+
+
+def test_the_check_of_a_release_looks_for_every_service(releasing: ModuleType) -> None:
+    plugins = "".join(path.read_text() for path in (ROOT / "twisted" / "plugins").glob("*.py"))
+    assert sorted(releasing.SERVICES) == sorted({*re.findall(r'"(kv-\w+)"', plugins)})
