@@ -210,3 +210,24 @@ def test_no_library_calls_a_function_of_a_script(client: Connection) -> None:
         pcall(struct.unpack, 'b', text) pcall(cmsgpack.unpack, text) pcall(cjson.decode, text) return seen"""
     assert run(client, script) == []
     assert run(client, "return cjson.decode(5)") == 5
+
+
+@pytest.mark.parametrize("count", [12, 16, 24])
+def test_the_garbage_of_earlier_scripts_takes_no_memory_from_a_script(
+    client: Connection, monkeypatch: pytest.MonkeyPatch, count: int
+) -> None:
+    monkeypatch.setattr(lua_processes, "SCRIPT_MEMORY_BYTES_MAX", 4_000_000)
+    for call in range(12):
+        arguments = [b"%d %d " % (call, number) + b"x" * 62_500 for number in range(count)]
+        assert (
+            run(client, "collectgarbage('stop') return #ARGV" if call % 6 == 5 else "return #ARGV", *arguments) == count
+        )
+
+
+def test_arguments_beyond_the_memory_of_a_script_are_refused(
+    client: Connection, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(lua_processes, "SCRIPT_MEMORY_BYTES_MAX", 1_000_000)
+    reply = run(client, "return 1", *[b"%d" % number * 100_000 for number in range(12)])
+    assert reply == "-ERR the script has needed more than 1000000 bytes of memory; it has changed nothing"
+    assert run(client, "return 1") == 1

@@ -74,7 +74,7 @@ def main(memory_bytes: int) -> None:
     lua.execute(b"math.randomseed(%d)" % secrets.randbits(31))
     libraries = Libraries(lua)
     sandbox = files(__package__).joinpath("sandbox.lua").read_bytes()
-    compile_, run = lua.execute(
+    prepare, compile_, run = lua.execute(
         sandbox,
         listener.call,
         lua.table_from(libraries.functions(), recursive=True),
@@ -85,6 +85,7 @@ def main(memory_bytes: int) -> None:
     )
     while True:
         verb, *words = listener.receive()
+        prepare()
         if verb == "run":
             digest, text, keys, arguments, protocol, seconds = words
             signal.setitimer(signal.ITIMER_PROF, seconds + 2)  # ends a script whose listener has died

@@ -2,12 +2,13 @@
 -- Source: https://redis.io/docs/latest/develop/programmability/lua-api/
 -- Arguments: the function that executes a command, the libraries of libraries.py, the value of cjson.null, the limit
 -- for the memory of Lua, the function that sets this limit, and one that recognises Python's MemoryError.
--- Returns the functions compile and run.
+-- Returns the functions prepare, compile and run.
 local call_listener, libraries, null, memory_bytes, limit_memory, is_memory_error = ...
 
 local DEPTH_MAX = 100
 local COMPILED_MAX = 500
 local COMPILED_BYTES_MAX = memory_bytes / 32 -- of their texts; compiled scripts take memory from the one that runs
+local GARBAGE_BYTES_MAX = memory_bytes / 32
 local READ_ONLY = "Attempt to modify a readonly table"
 local NO_MEMORY = "not enough memory"
 local concat, find, format, sub = table.concat, string.find, string.format, string.sub
@@ -217,8 +218,22 @@ function globals.pcall(...) return error_as_text(pcall(...)) end
 
 local compiled, compiled_count, compiled_bytes = {}, 0, 0
 
+local collected_kib = gcinfo()
+
+-- Frees what earlier scripts have left, and lifts the limit until compile or run is called. Python converts their
+-- arguments outside of any protected call, so Lua would end the process if it refused memory then.
+local function prepare()
+    limit_memory(0)
+    globals.KEYS, globals.ARGV = nil, nil
+    if 1024 * (gcinfo() - collected_kib) > GARBAGE_BYTES_MAX then
+        collectgarbage()
+        collected_kib = gcinfo()
+    end
+end
+
 -- Returns the error of a text, or "".
 local function compile(digest, text)
+    limit_memory(memory_bytes)
     if compiled_count >= COMPILED_MAX or compiled_bytes > COMPILED_BYTES_MAX then
         compiled, compiled_count, compiled_bytes = {}, 0, 0
         collectgarbage() -- Lua 5.1 does not do so before it refuses memory
@@ -241,6 +256,8 @@ end
 
 -- Returns the encoded reply; nil if the script has needed too much memory.
 local function run(digest, text, keys, arguments, protocol)
+    limit_memory(memory_bytes)
+    if 1024 * gcinfo() > memory_bytes then return nil end
     if not compiled[digest] then compile(digest, text) end
     script_protocol, client_protocol, globals.KEYS, globals.ARGV = 2, protocol, keys, arguments
     collectgarbage("restart")
@@ -251,4 +268,4 @@ local function run(digest, text, keys, arguments, protocol)
     return line("-", result[1] .. " script: " .. digest .. ", on @user_script" .. result[2] .. ".")
 end
 
-return compile, run
+return prepare, compile, run
