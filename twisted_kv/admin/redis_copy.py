@@ -2,22 +2,34 @@
 
 from __future__ import annotations
 
+import re
 import secrets
 from collections.abc import Callable, Iterator, Sequence
 from dataclasses import dataclass, field
+from itertools import chain
 from typing import Any, Final
 from urllib.parse import urlsplit
 
+from twisted_kv.constants import MIB
 from twisted_kv.errors import CommandRefused, Unavailable
 from twisted_kv.state_machine.quoting import quote
 
 KEYS_PER_STEP: Final = 200
 MEMBERS_PER_STEP: Final = 500
+BYTES_PER_STEP: Final = MIB
+"""A command adds members of about this size. The target limits what one command writes."""
+SLOTS: Final = 16384
 TIMEOUT_SECONDS: Final = 60.0
 
 _SCANS: Final = {b"hash": ("HSCAN", "HSET"), b"set": ("SSCAN", "SADD"), b"zset": ("ZSCAN", "ZADD")}
 
+_WORDS_PER_MEMBER: Final = {"HSET": 2, "ZADD": 2, "SADD": 1, "RPUSH": 1}
+_TOO_LARGE: Final = re.compile("this would (write|change) |the values that are read and written")
+"""The target has not executed the command, and may accept it with fewer members."""
+
 Words = Sequence[Any]
+Address = tuple[str, int] | None
+"""Of a node of a cluster; None: the address of the URL."""
 
 
 @dataclass
@@ -25,7 +37,7 @@ class RedisCopied:
     """The result of a copy.
 
     Attributes:
-        problems: a sentence for each key that was not copied, or not completely.
+        problems: a sentence for each key that was not copied, or not completely, and for a source that may lack keys.
     """
 
     copied: int = 0
@@ -34,6 +46,8 @@ class RedisCopied:
 
 class RedisCopy:
     """A copy from one URL to another one. Without a database in the first URL, all databases keep their numbers.
+
+    The nodes of a Redis Cluster are read one after the other, with the login of the first URL.
 
     Methods raise CommandRefused and Unavailable.
 
@@ -52,22 +66,33 @@ class RedisCopy:
         self._result = RedisCopied()
         if b"twisted_kv_version" not in self._ask("TARGET", ["INFO", "server"]):
             raise CommandRefused("TARGET is no server of twisted-kv: name Redis first, and then the port of --redis")
-        lines = self._ask("SOURCE", ["INFO", "keyspace"]).split()
-        sizes = {int(name[2:]): int(facts.split(b",")[0][5:]) for name, _, facts in _database_lines(lines)}
         source, target = (_database_in(url) for url in (source_url, target_url))
         if source is None and target is not None:
             raise CommandRefused("TARGET names a database, so SOURCE must name one too, as in redis://HOST:6379/0")
-        numbers = sizes if source is None else [source]
-        self._databases = {number: number if target is None else target for number in numbers}
-        self.total = sum([sizes.get(number, 0) for number in numbers])
+        facts = self._info()
+        self._is_twisted_kv = "twisted_kv_version" in facts
+        self._has_expiring_fields = False
+        # Each part is a node, its database, and the database of the target.
+        self._parts: list[tuple[Address, int, int]] = []
+        self.total = 0
+        for address in self._find_nodes(facts):
+            self._source.close()
+            self._source = self._connect("SOURCE", address=address)
+            databases = {int(name[2:]): text for name, text in self._info().items() if re.fullmatch(r"db\d+", name)}
+            for number in databases if source is None else [source]:
+                self._parts.append((address, number, number if target is None else target))
+                self.total += int(databases.get(number, "keys=0").split(",")[0][5:])
 
     def run(self, on_progress: Callable[[int], None]) -> RedisCopied:
         """Copy all keys; those that exist at the target are replaced."""
-        for source, target in self._databases.items():
-            self._source.close()
-            self._target.close()
-            self._source, self._target = self._connect("SOURCE", source), self._connect("TARGET", target)
-            self._check_that_they_differ()
+        for address, source, target in self._parts:
+            self.close()
+            self._source, self._target = self._connect("SOURCE", source, address), self._connect("TARGET", target)
+            if self._is_twisted_kv:
+                self._check_that_they_differ()
+            # Fields can expire from Redis 7.4 on, which counts such hashes. Valkey has its own name for the number.
+            counts = self._info().get(f"db{source}", "")
+            self._has_expiring_fields = bool(re.search("(subexpiry|keys_with_volatile_items)=[1-9]", counts))
             cursor, seen = None, set[bytes]()
             while cursor != b"0":
                 cursor, keys = self._ask("SOURCE", ["SCAN", cursor or 0, "COUNT", KEYS_PER_STEP])
@@ -81,20 +106,49 @@ class RedisCopy:
         self._source.close()
         self._target.close()
 
+    def _info(self) -> dict[str, str]:
+        lines = self._ask("SOURCE", ["INFO"]).decode(errors="replace").splitlines()
+        return dict(line.split(":", 1) for line in lines if ":" in line)
+
+    def _find_nodes(self, facts: dict[str, str]) -> list[Address]:
+        """Return the servers that have the keys of the source. Refuse it, or note a problem, if these may lack some."""
+        if "sentinel" in (facts.get("redis_mode"), facts.get("server_mode")):
+            raise CommandRefused("SOURCE is a Sentinel, which has no keys: name the master")
+        if facts.get("cluster_enabled") != "1":
+            if facts.get("master_link_status") == "down":
+                self._result.problems.append("SOURCE is a replica without contact to its master, so it may lack keys")
+            return [None]
+        ranges = self._ask("SOURCE", ["CLUSTER", "SLOTS"])
+        if lacking := SLOTS - sum(last - first + 1 for first, last, *_ in ranges):
+            raise CommandRefused(f"SOURCE is a Redis Cluster in which no node serves {lacking} of the {SLOTS} slots")
+        own_host = self._source.connection_pool.connection_kwargs.get("host", "localhost")
+        masters = [((host or b"").decode() or own_host, port) for _, _, (host, port, *_), *_ in ranges]
+        return [*dict.fromkeys(masters)]
+
     def _copy(self, keys: list[bytes]) -> None:
         questions = [[name, key] for key in keys for name in ("TYPE", "PTTL")]
-        (seconds, microseconds), *facts = self._ask_all("SOURCE", [["TIME"], *questions])
-        now = 1000 * int(seconds) + int(microseconds) // 1000
+        time, *facts = self._ask_all("SOURCE", [["TIME"], *questions])
+        if isinstance(time, Exception):
+            raise CommandRefused(f"SOURCE has refused TIME: {time}")
+        now = 1000 * int(time[0]) + int(time[1]) // 1000
         found = [each for each in zip(keys, facts[::2], facts[1::2], strict=True) if each[1] != b"none"]
         pages = self._ask_all("SOURCE", [_read(key, kind, None) for key, kind, _ in found])
         writes: list[Words] = []
         failed: dict[bytes, str] = {}
         for (key, kind, left_ms), page in zip(found, pages, strict=True):
+            if error := next((each for each in (kind, left_ms) if isinstance(each, Exception)), None):
+                failed[key] = str(error)
+                continue
             writes.append(["DEL", key])
             try:
-                for words in self._writes(key, kind, page):
+                steps = chain.from_iterable(map(_split, self._writes(key, kind, page)))
+                for number, words in enumerate(steps):
+                    if number and words[0] in _WORDS_PER_MEMBER:
+                        self._write(writes, failed)
+                        self._add_members(words)
+                        continue
                     writes.append(words)
-                    if len(writes) >= KEYS_PER_STEP or len(words) >= MEMBERS_PER_STEP:
+                    if len(writes) >= KEYS_PER_STEP or _size(words) >= BYTES_PER_STEP // 2:
                         self._write(writes, failed)
             except self._redis.ResponseError as error:
                 failed.setdefault(key, str(error))
@@ -116,6 +170,8 @@ class RedisCopy:
                 return
             if kind in _SCANS:
                 position, members = page
+                if kind == b"hash" and members and self._has_expiring_fields:
+                    self._refuse_expiring_fields(key, members[::2])
                 yield from [[_SCANS[kind][1], key, *members[:: -1 if kind == b"zset" else 1]]] if members else []
                 if position == b"0":
                     return
@@ -134,6 +190,24 @@ class RedisCopy:
             else:
                 raise self._redis.ResponseError(f"twisted-kv has no type {kind.decode(errors='replace')}")
             (page,) = self._ask_all("SOURCE", [_read(key, kind, position)])
+
+    def _refuse_expiring_fields(self, key: bytes, fields: Sequence[bytes]) -> None:
+        (times,) = self._ask_all("SOURCE", [["HPTTL", key, "FIELDS", len(fields), *fields]])
+        if isinstance(times, Exception):
+            raise times
+        if any(left_ms != -1 for left_ms in times):
+            raise self._redis.ResponseError("it has fields that expire, and in twisted-kv only whole keys do")
+
+    def _add_members(self, words: Words) -> None:
+        """Add to a collection. This rewrites the neighbours of the members, so the size of the write is not known."""
+        (reply,) = self._ask_all("TARGET", [words])
+        if isinstance(reply, Exception):
+            width = _WORDS_PER_MEMBER[words[0]]
+            middle = 2 + (len(words) - 2) // width // 2 * width
+            if middle == 2 or not _TOO_LARGE.search(str(reply)):
+                raise reply
+            self._add_members(words[:middle])
+            self._add_members([*words[:2], *words[middle:]])
 
     def _end_of_stream(self, key: bytes) -> Iterator[Words]:
         (words,) = self._ask_all("SOURCE", [["XINFO", "STREAM", key]])
@@ -162,7 +236,7 @@ class RedisCopy:
         if is_same:
             raise CommandRefused("SOURCE and TARGET are the same database")
 
-    def _connect(self, side: str, database: int | None = None) -> Any:
+    def _connect(self, side: str, database: int | None = None, address: Address = None) -> Any:
         redis = self._redis
         # A command that is repeated after a lost connection could add to a list twice.
         options = {
@@ -176,6 +250,10 @@ class RedisCopy:
             raise CommandRefused(f"{side} is no URL such as redis://HOST:6379: {error}") from None
         if database is not None:
             client.connection_pool.connection_kwargs["db"] = database
+        if address is not None and "path" not in client.connection_pool.connection_kwargs:
+            client.connection_pool.connection_kwargs.update(host=address[0], port=address[1])
+        elif address is not None:
+            raise CommandRefused("SOURCE is a node of a Redis Cluster: name it by its host and port")
         client.response_callbacks.clear()
         return client
 
@@ -210,8 +288,20 @@ def _read(key: bytes, kind: bytes, position: Any) -> Words:
     return ["GET" if kind == b"string" else "TYPE", key]
 
 
-def _database_lines(lines: Sequence[bytes]) -> list[tuple[bytes, bytes, bytes]]:
-    return [line.partition(b":") for line in lines if line.startswith(b"db")]
+def _split(words: Words) -> Iterator[Words]:
+    """Yield commands that together add the same members, each within the limits of a step or with one member."""
+    width = _WORDS_PER_MEMBER.get(words[0], len(words))
+    first, size = 2, 0
+    for place in range(2, len(words), width):
+        size += (own := _size(words[place : place + width]))
+        if place > first and (size > BYTES_PER_STEP or place - first >= width * MEMBERS_PER_STEP):
+            yield [*words[:2], *words[first:place]]
+            first, size = place, own
+    yield [*words[:2], *words[first:]]
+
+
+def _size(words: Words) -> int:
+    return sum(len(word) for word in words if isinstance(word, bytes))
 
 
 def _database_in(url: str) -> int | None:

@@ -1,0 +1,111 @@
+"""``copy-redis`` copies everything, or says what is missing. Databases of a simulated listener stand in for Redis."""
+
+from __future__ import annotations
+
+from types import SimpleNamespace
+from typing import Any
+
+import pytest
+import redis
+from simulated_redis import SimulatedRedis
+
+from twisted_kv.admin import redis_copy
+from twisted_kv.admin.redis_copy import RedisCopied, RedisCopy
+from twisted_kv.errors import CommandRefused
+from twisted_kv.redis.execution import commits
+
+TARGET, FIRST, SECOND = 1, 2, 3
+"""Each of these ports is the database with that number."""
+CLUSTER = {"INFO": b"cluster_enabled:1\r\ndb0:keys=1,expires=0"}
+
+
+class Client:
+    """What ``copy-redis`` uses of redis-py. The source has other replies to some commands."""
+
+    def __init__(self, server: SimulatedRedis, port: int, replies: dict[str, Any]) -> None:
+        self.connection_pool = SimpleNamespace(connection_kwargs={"host": "source", "port": port})
+        self.response_callbacks: dict[str, Any] = {}
+        self._server, self._replies = server, replies
+        self._commands: list[list[Any]] = []
+
+    def pipeline(self, transaction: bool) -> Client:
+        return self
+
+    def execute_command(self, *words: Any) -> None:
+        self._commands.append([*words])
+
+    def execute(self, raise_on_error: bool) -> list[Any]:
+        commands, self._commands = self._commands, []
+        replies = self._server.connect(self.connection_pool.connection_kwargs["port"]).ask_all(*commands)
+        return [as_redis_py(self._replies.get(words[0], reply)) for words, reply in zip(commands, replies, strict=True)]
+
+    def close(self) -> None: ...
+
+
+def as_redis_py(reply: Any) -> Any:
+    if isinstance(reply, str):
+        return redis.ResponseError(reply[1:]) if reply[0] == "-" else reply.encode()
+    return reply
+
+
+@pytest.fixture
+def copy(server: SimulatedRedis, monkeypatch: pytest.MonkeyPatch) -> Any:
+    def run(**replies: Any) -> RedisCopied:
+        def from_url(url: str, **_: Any) -> Client:
+            if url == "redis://target":
+                return Client(server, TARGET, {})
+            return Client(server, FIRST, {"INFO": b"db0:keys=1,expires=0", **replies})
+
+        monkeypatch.setattr(redis, "from_url", from_url)
+        return RedisCopy("redis://source", "redis://target").run(lambda _: None)
+
+    return run
+
+
+def test_all_nodes_of_a_cluster_are_copied(server: SimulatedRedis, copy: Any) -> None:
+    server.connect(FIRST).ask("SET first 1")
+    server.connect(SECOND).ask("SET second 2")
+    slots = [[0, 9, [b"", FIRST]], [10, 99, [b"other", SECOND]], [100, 16383, [None, FIRST]]]
+    assert copy(**CLUSTER, CLUSTER=slots) == RedisCopied(2)
+    assert server.connect(TARGET).ask("KEYS *") == [b"first", b"second"]
+    with pytest.raises(CommandRefused, match="no node serves 90 of the 16384 slots"):
+        copy(**CLUSTER, CLUSTER=slots[::2])
+
+
+def test_a_source_that_may_lack_keys_is_named(server: SimulatedRedis, copy: Any) -> None:
+    server.connect(FIRST).ask("SET k 1")
+    with pytest.raises(CommandRefused, match="is a Sentinel"):
+        copy(INFO=b"redis_mode:sentinel")
+    cut_off = copy(INFO=b"master_link_status:down\r\ndb0:keys=1")
+    assert cut_off == RedisCopied(1, ["SOURCE is a replica without contact to its master, so it may lack keys"])
+    assert copy(TYPE="-ASK 7 other:3", PTTL="-ASK 7 other:3") == RedisCopied(0, ["'k' was not copied: ASK 7 other:3"])
+
+
+def test_a_field_that_expires_does_not_become_permanent(server: SimulatedRedis, copy: Any) -> None:
+    server.connect(FIRST).ask("HSET tokens link 1 name 2")
+    info = b"db0:keys=1,expires=0,avg_ttl=0,subexpiry=1"
+    assert copy(INFO=info, HPTTL=[-1, -1]) == RedisCopied(1)
+    (problem,) = copy(INFO=info, HPTTL=[8000, -1]).problems
+    assert problem.startswith("'tokens' was not copied: it has fields that expire")
+    assert server.connect(TARGET).ask("EXISTS tokens") == 0
+
+
+@pytest.mark.parametrize(
+    ("add", "read"),
+    [
+        ("RPUSH k {}", "LRANGE k 0 -1"),
+        ("HSET k {0} {0}", "HGETALL k"),
+        ("SADD k {}", "SMEMBERS k"),
+        ("ZADD k 1 {}", "ZRANGE k 0 -1"),
+    ],
+)
+def test_a_collection_that_exceeds_one_transaction_is_copied(
+    server: SimulatedRedis, copy: Any, monkeypatch: pytest.MonkeyPatch, add: str, read: str
+) -> None:
+    """The first step fits into a transaction. Later ones do not, since they rewrite their neighbours."""
+    source, target = server.connect(FIRST), server.connect(TARGET)
+    source.ask_all(*[add.format(f"{number:02}" + "x" * 1000) for number in range(60)], "PEXPIRE k 9000")
+    monkeypatch.setattr(redis_copy, "BYTES_PER_STEP", 10_000)
+    monkeypatch.setattr(commits, "VALUE_BYTES_CEILING", 22_000 if "Z" in add else 14_000)
+    assert copy() == RedisCopied(1)
+    assert target.ask(read) == source.ask(read) and target.ask("PTTL k") > 0
