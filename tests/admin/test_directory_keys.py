@@ -66,3 +66,18 @@ def test_other_directories_are_refused(tmp_path):
     directory.close()
     with pytest.raises(CommandRefused, match="belongs to a controller"):
         list(read_keys(str(tmp_path / "c")))
+
+
+def test_shards_that_have_not_arrived_are_named_and_no_file_is_replaced(tmp_path):
+    with SimulatedCluster(seed=5, groups=2, members=1, controllers=1, shards=4) as cluster:
+        cluster.run(cluster.clerk().put_many(VALUES))
+        cluster.kill("g100-1")
+        cluster.run(cluster.controller_clerk().leave([100]))
+        command = [sys.executable, "-m", "twisted_kv.cli", "dump", "--from", stopped(cluster, "g101-1"), "keys"]
+        first = subprocess.run(command, capture_output=True, text=True, cwd=tmp_path)
+        assert first.returncode == 1 and "had not arrived here yet" in first.stderr
+        assert 0 < (tmp_path / "keys").read_text().count("\n") < len(VALUES)
+        (tmp_path / "keys").write_text("complete")
+        second = subprocess.run(command, capture_output=True, text=True, cwd=tmp_path)
+        assert second.returncode == 1 and "keys was not replaced" in second.stderr
+        assert (tmp_path / "keys").read_text() == "complete"

@@ -257,3 +257,63 @@ def test_csv_as_people_save_it(content: bytes) -> None:
 def test_the_key_of_a_lock_in_an_old_dump_has_a_lease() -> None:
     lines = [json.dumps({"key": key, "value": ""}) for key in ("lock/{a}/00000000000000ff", "lock/{a}/note")]
     assert [entry.has_lease for entry in EntryReader(lines)] == [True, False]
+
+
+@pytest.mark.parametrize(
+    "second",
+    [
+        "\ufeffkey,value\r\nb,2\r\n",
+        '\ufeff"Key","Value"\r\n"b","2"\r\n',
+        "value,key\n2,b\n",
+        "key;ttl;value\nb;;2\n",
+        "\ufeffSettings,\r\nkey,value\r\nb,2\r\n",
+    ],
+)
+def test_each_of_several_joined_tables_has_its_own_header(second: str) -> None:
+    lines = f"\ufeffSettings,\r\nkey,value\r\na,1\r\n{second}".splitlines(keepends=True)
+    assert [(entry.key, entry.value) for entry in EntryReader(lines)] == [("a", "1"), ("b", "2")]
+
+
+def test_a_joined_table_with_an_unknown_header_is_refused() -> None:
+    with pytest.raises(BadEntry, match="another file begins here") as raised:
+        list(EntryReader(["key,value\n", 'a,"1\n', 'key,value"\n', "\ufeffname,text\n", "b,2\n"]))
+    assert raised.value.number == 4
+
+
+@pytest.mark.parametrize(
+    ("delimiter", "ttl", "seconds"),
+    [
+        (";", "86.400", None),
+        ("\t", "1.234", None),
+        (",", "3.600", None),
+        (",", "1.234", 1.234),
+        (";", "0.500", 0.5),
+        (";", "86.4000", 86.4),
+    ],
+)
+def test_a_time_to_live_that_can_mean_two_numbers_is_refused(delimiter: str, ttl: str, seconds: float | None) -> None:
+    entries = EntryReader([delimiter.join(row) for row in (("key", "value", "ttl"), ("a", "1", ttl))])
+    if seconds is None:
+        with pytest.raises(BadEntry, match=f"write {ttl.replace('.', '')} or {ttl}0"):
+            list(entries)
+    else:
+        assert [entry.ttl for entry in entries] == [seconds]
+
+
+@pytest.mark.parametrize(
+    ("exports", "gaps"),
+    [
+        ([(2, {"more": True, "count": 50})], ["2 of 50"]),
+        ([(2, {"more": True})], ["2 of more"]),
+        ([(0, {"count": "50"})], ["0 of 50"]),
+        ([(2, {"more": True, "count": 3}), (1, {"count": 1})], []),
+        ([(2, {"more": True, "count": 9}), (1, {"count": 1})], ["2 of 9"]),
+    ],
+)
+def test_an_export_of_etcd_that_lacks_keys_is_a_problem(
+    exports: list[tuple[int, dict[str, object]]], gaps: list[str]
+) -> None:
+    pair = {"key": "YQ==", "create_revision": 2, "mod_revision": 2, "value": "Yg=="}
+    entries = EntryReader([json.dumps({"header": {}, "kvs": [pair] * count, **facts}) for count, facts in exports])
+    assert len(list(entries)) == sum(count for count, _ in exports)
+    assert [problem.partition("it has ")[2].partition(" keys")[0] for problem in entries.problems] == gaps

@@ -138,3 +138,10 @@ def test_an_empty_key_is_refused(command_line: CommandLine, line: list[str]) -> 
     errors = "twisted-kv: the key is empty; a key has 1 to 4096 bytes\n"
     assert command_line.run(line[0], "", *line[1:]) == (1, b"", errors)
     assert command_line.calls == []
+
+
+def test_load_exits_with_1_after_an_incomplete_export(command_line: CommandLine, tmp_path: Path) -> None:
+    pair = {"key": "YQ==", "create_revision": 2, "mod_revision": 2, "value": "Yg=="}
+    (file := tmp_path / "export.json").write_text(json.dumps({"header": {}, "kvs": [pair], "more": True, "count": 50}))
+    status, out, errors = command_line.run("load", str(file))
+    assert (status, out) == (1, b"1 keys loaded\n") and "it has 1 of 50 keys" in errors

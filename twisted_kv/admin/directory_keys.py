@@ -11,14 +11,18 @@ from contextlib import closing
 from twisted_kv.admin.backup_sources import is_complete
 from twisted_kv.admin.import_export import to_seconds
 from twisted_kv.admin.import_formats import StoredKey
+from twisted_kv.admin.redis_collections import Report, refuse
+from twisted_kv.cluster_status.number_ranges import format_ranges
 from twisted_kv.errors import CommandRefused, StartRefused
 from twisted_kv.replica.membership.recovery import read_survivor
 from twisted_kv.state_machine.group.shard_group import GroupMachine
 from twisted_kv.storage.directory import open_directory
 
 
-def read_keys(path: str) -> Iterator[StoredKey]:
+def read_keys(path: str, report: Report = refuse) -> Iterator[StoredKey]:
     """Yield the keys of the newest whole copy of each shard, also of one that the group was handing over.
+
+    ``report`` is called if the group was receiving shards of which it has no whole copy.
 
     Raises:
         CommandRefused: the directory is in use, damaged, or not that of a member of a group.
@@ -30,6 +34,8 @@ def read_keys(path: str) -> Iterator[StoredKey]:
     whole = sorted(
         [copy for copy in machine.copies if is_complete(copy.state)], key=lambda copy: (copy.shard, copy.num)
     )
+    if partial := sorted({copy.shard for copy in machine.copies} - {copy.shard for copy in whole}):
+        report(f"the shards {format_ranges(partial)} had not arrived here yet: their former group has their keys")
     for keys in {copy.shard: copy.contents.keys for copy in whole}.values():
         for key in sorted(keys):
             value, (remaining_ms, lease) = keys.get(key), keys.end_of(key)

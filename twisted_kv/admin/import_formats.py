@@ -83,12 +83,14 @@ class EntryReader:
 
     Attributes:
         noun: what ``KeyEntry.number`` counts: "line" or "entry".
+        problems: after the last entry, a sentence for each part of the file that says that it is incomplete.
     """
 
     def __init__(self, lines: Iterable[str | bytes]) -> None:
         self._lines = lines
         self._count = 0
         self.noun = "line"
+        self.problems: list[str] = []
 
     def __iter__(self) -> Iterator[KeyEntry]:
         """Iterate once; raises BadEntry."""
@@ -103,7 +105,7 @@ class EntryReader:
         numbered = ((self._count, line.rstrip("\r\n") + "\n") for line in unmarked if line.strip())
         if _starts_document(first):
             self.noun = "entry"
-            yield from _parse_document(next(numbered)[1], numbered)
+            yield from _parse_document(next(numbered)[1], numbered, self.problems)
         for number, line in numbered:
             yield _parse_numbered(number, line)
 
@@ -333,8 +335,8 @@ def _is_etcd_export(value: Any) -> bool:
     return isinstance(value, dict) and "key" not in value and "header" in value
 
 
-def _parse_document(line: str, following: Iterable[tuple[int, str]]) -> Iterator[KeyEntry]:
-    """Yield the entries of all JSON values from this line on."""
+def _parse_document(line: str, following: Iterable[tuple[int, str]], problems: list[str]) -> Iterator[KeyEntry]:
+    """Yield the entries of all JSON values from this line on; add to ``problems`` what the exports lack."""
     lines, size = [line], len(line)
     for _, text in following:
         lines.append(text)
@@ -346,6 +348,7 @@ def _parse_document(line: str, following: Iterable[tuple[int, str]]) -> Iterator
     if byte is not None:
         raise BadEntry(1, not_utf8_message(byte))
     number, position, decoder = 0, 0, json.JSONDecoder()
+    exports: list[Mapping[str, Any]] = []
     while position < len(text):
         try:
             value, position = decoder.raw_decode(text, position)
@@ -353,6 +356,8 @@ def _parse_document(line: str, following: Iterable[tuple[int, str]]) -> Iterator
             raise BadEntry(number + 1, _json_error_text(text, error)) from None
         while position < len(text) and text[position].isspace():
             position += 1
+        if _is_etcd_export(value):
+            exports.append(value)
         for fields in (
             value if isinstance(value, list) else (value.get("kvs") or ()) if _is_etcd_export(value) else (value,)
         ):
@@ -362,6 +367,22 @@ def _parse_document(line: str, following: Iterable[tuple[int, str]]) -> Iterator
             except ValueError as error:
                 raise BadEntry(number, str(error)) from None
             yield entry
+    problems += _gaps_in(exports)
+
+
+def _gaps_in(exports: list[Mapping[str, Any]]) -> Iterator[str]:
+    """Yield a sentence for each export of etcd that lacks keys, unless the next one has the rest.
+
+    etcd counts all keys of the range, also those beyond the limit. Some programs write the number as text.
+    """
+    counts = [int(text) if (text := str(export.get("count"))).isdecimal() else 0 for export in exports]
+    for export, count, next_count in zip(exports, counts, [*counts[1:], 0], strict=False):
+        present = len(export.get("kvs") or ())
+        if (export.get("more") or count > present) and not 0 < next_count == count - present:
+            yield (
+                f"the export of etcd is incomplete: it has {present} of {count if count > present else 'more'} keys; "
+                "export them again without --limit and --count-only"
+            )
 
 
 # ── JSON lines ─────────────────────────────────────────────────────────────────────────────────────
@@ -408,6 +429,8 @@ COLUMNS: Final = ("key", "value", "value_base64", "ttl")
 LINES_ABOVE_HEADER_MAX: Final = 20
 FIELD_CHARACTERS_MAX: Final = 32 * MIB
 """The largest value fits, also in base64."""
+_GROUPED_NUMBER: Final = re.compile(r"\+?[1-9][0-9]{0,2}\.[0-9]{3}")
+"""In many countries this point separates thousands."""
 
 
 # ── CSV and TSV ────────────────────────────────────────────────────────────────────────────────────
@@ -417,23 +440,22 @@ class CsvTable:
     """The rows below the header of a CSV or TSV file, with the quoting of RFC 4180.
 
     Nothing is guessed from the values. The header decides the delimiter: it is the first line that has a column ``key``
-    and a column for the value. Spreadsheets may put a title or a line ``sep=;`` above it.
+    and a column for the value. Spreadsheets may put a title or a line ``sep=;`` above it. Files that were joined have a
+    header each, which applies to the rows below it.
 
     Args:
-        header: the line of the header.
+        above: the lines above the header.
         lines: the following lines, each with its line end.
 
     Attributes:
         lines_read: how many of these lines the rows so far had.
     """
 
-    def __init__(self, header: str, delimiter: str, lines: Iterator[str]) -> None:
+    def __init__(self, header: _Header, above: Iterable[str], lines: Iterator[str]) -> None:
         csv.field_size_limit(FIELD_CHARACTERS_MAX)
-        self._names = _names_in(header, delimiter)
-        self._delimiter = delimiter
-        # A person who types a space after each delimiter does not mean it as a part of the values.
-        has_spaces = f"{delimiter} " in header
-        self._rows = csv.reader(lines, delimiter=delimiter, skipinitialspace=has_spaces, strict=True)
+        self._header = header
+        self._above = {line.strip() for line in above}
+        self._lines = lines
         self.lines_read = 0
 
     @classmethod
@@ -443,14 +465,15 @@ class CsvTable:
         Raises:
             ValueError: the header has a column that cannot be stored.
         """
+        above: list[str] = []
         for line in islice(lines, LINES_ABOVE_HEADER_MAX + 1):
-            for delimiter in DELIMITERS:
-                names = [name for name in _names_in(line, delimiter) if name]
-                if "key" in names and {"value", "value_base64"} & {*names}:
-                    others = [name for name in names if name not in COLUMNS or names.count(name) > 1]
-                    if others:
-                        raise ValueError(f'the header may have {", ".join(COLUMNS)}, each once: remove "{others[0]}"')
-                    return cls(line, delimiter, lines)
+            if (header := _parse_header(line)) is not None:
+                if header.others:
+                    raise ValueError(
+                        f'the header may have {", ".join(COLUMNS)}, each once: remove "{header.others[0]}"'
+                    )
+                return cls(header, above, lines)
+            above.append(line)
         return None
 
     def __iter__(self) -> Iterator[dict[str, Any]]:
@@ -459,29 +482,69 @@ class CsvTable:
         Raises:
             ValueError: the row after ``lines_read`` is invalid; the message says why.
         """
+        for line in self._lines:
+            unmarked = line.removeprefix("\ufeff")
+            header = _parse_header(unmarked)
+            if header is not None and not header.others:
+                self._header = header
+            elif unmarked.strip() and unmarked.strip() not in self._above:
+                if unmarked != line:
+                    raise ValueError("another file begins here, but not with a header such as key,value: load it alone")
+                yield from self._read_row(line)
+                continue
+            self.lines_read += 1
+
+    def _read_row(self, line: str) -> Iterator[dict[str, Any]]:
+        delimiter, has_spaces = self._header.delimiter, self._header.has_spaces
+        rows = csv.reader(chain([line], self._lines), delimiter=delimiter, skipinitialspace=has_spaces, strict=True)
         try:
-            for cells in self._rows:
-                # Files that were joined have a header each.
-                if any(cell.strip() for cell in cells) and [cell.strip().lower() for cell in cells] != self._names:
-                    yield self._fields_of(cells)
-                self.lines_read = self._rows.line_num
+            cells = next(rows)
         except csv.Error as error:
             raise ValueError(
                 f"not CSV ({error}): a value that begins with a quote must end with one, and have those inside doubled"
             ) from None
+        if any(cell.strip() for cell in cells):
+            yield self._fields_of(cells)
+        self.lines_read += rows.line_num
 
     def _fields_of(self, cells: list[str]) -> dict[str, Any]:
-        if any(cell.strip() for place, cell in enumerate(cells) if not any(self._names[place : place + 1])):
-            raise ValueError(f"the row has more cells than the header: write values with {self._delimiter!r} in quotes")
-        fields: dict[str, Any] = {name: cell for name, cell in zip(self._names, cells, strict=False) if name}
+        names, delimiter, _ = self._header
+        if any(cell.strip() for place, cell in enumerate(cells) if not any(names[place : place + 1])):
+            raise ValueError(f"the row has more cells than the header: write values with {delimiter!r} in quotes")
+        fields: dict[str, Any] = {name: cell for name, cell in zip(names, cells, strict=False) if name}
         if {"value", "value_base64"} <= fields.keys() and not (fields["value"] and fields["value_base64"]):
             del fields["value" if fields["value_base64"] else "value_base64"]
         ttl = fields.pop("ttl", "").strip()
+        # Where commas separate the cells, a point is a decimal one, unless a spreadsheet has added it with zeros.
+        if _GROUPED_NUMBER.fullmatch(ttl) and (delimiter != "," or ttl.endswith("0")):
+            raise ValueError(f'"ttl" is {ttl}, which can mean two numbers: write {ttl.replace(".", "")} or {ttl}0')
         try:
             return fields | ({"ttl": float(ttl)} if ttl else {})
         except ValueError:
             return fields | {"ttl": ttl}
 
 
-def _names_in(line: str, delimiter: str) -> list[str]:
-    return [cell.strip().strip('"').strip().lower() for cell in line.split(delimiter)]
+class _Header(NamedTuple):
+    """The header of a table.
+
+    Attributes:
+        has_spaces: a person who types a space after each delimiter does not mean it as a part of the values.
+    """
+
+    names: list[str]
+    delimiter: str
+    has_spaces: bool
+
+    @property
+    def others(self) -> list[str]:
+        """The columns that cannot be stored."""
+        return [name for name in self.names if name and (name not in COLUMNS or self.names.count(name) > 1)]
+
+
+def _parse_header(line: str) -> _Header | None:
+    """Return the header, if the line has a column ``key`` and a column for the value."""
+    for delimiter in DELIMITERS if "value" in line.lower() else "":
+        names = [cell.strip().strip('"').strip().lower() for cell in line.split(delimiter)]
+        if "key" in names and {"value", "value_base64"} & {*names}:
+            return _Header(names, delimiter, f"{delimiter} " in line)
+    return None

@@ -1,14 +1,16 @@
 """``twisted-kv restore``: writes the keys of a backup into a running cluster, which may have other groups and shards.
 
 Before the first write, the digest of every file, the size of every value and the keys of the cluster are checked. No
-key is deleted. Keys that already have the value of the backup are not written again, so after an interruption the same
-command continues. The cluster keeps its id, configurations and sessions. Its revisions continue above those that
-clients may have got from another cluster, as tokens of locks.
+key is deleted, except for the pages of a collection of Redis that is replaced. Keys that already have the value of the
+backup are not written again, so after an interruption the same command continues. The cluster keeps its id,
+configurations and sessions. Its revisions continue above those that clients may have got from another cluster, as
+tokens of locks.
 """
 
 from __future__ import annotations
 
-from collections.abc import Awaitable, Callable, Iterator
+from collections import Counter
+from collections.abc import Awaitable, Callable, Collection, Iterator
 from dataclasses import dataclass
 from datetime import datetime, timedelta
 from functools import partial
@@ -23,6 +25,7 @@ from twisted.internet.task import deferLater
 from twisted_kv.admin.backup_directory import Archive, DamagedBackup, Manifest
 from twisted_kv.admin.import_export import BYTES_IN_FLIGHT_MAX, PUTS_IN_FLIGHT_MAX, scan_shard
 from twisted_kv.admin.import_formats import StoredKey
+from twisted_kv.admin.redis_collections import Report, check_collections, refuse
 from twisted_kv.admin.waiting import wait_for_all
 from twisted_kv.client.clerk import Clerk
 from twisted_kv.client.controller_clerk import ControllerClerk
@@ -30,6 +33,7 @@ from twisted_kv.client.routing.leader_pool import LeaderPool
 from twisted_kv.constants import REDIS_PAGE_MARK, REDIS_REGISTER, UNKNOWN_NAME
 from twisted_kv.errors import BadRequest, CommandRefused, KVError, Unavailable
 from twisted_kv.interfaces import INetwork
+from twisted_kv.redis_values.paged_values import has_pages, owner_of_page
 from twisted_kv.state_machine.configuration import Configuration
 from twisted_kv.state_machine.keys.key_value_hash import hash_item
 from twisted_kv.state_machine.revisions import RAISE_REVISIONS, RaiseRevisions
@@ -54,7 +58,7 @@ class RestoreCounts:
         keys: all keys of the backup.
         written: written by this restore; ``replaced`` of them had another value.
         same: already had the value of the backup.
-        kept: had another value, and kept it.
+        kept: had another value, and kept it; with the pages of such collections.
         others: keys of the cluster that are not in the backup; they were not changed.
         leased: keys of locks in a backup of format 1; they were left out, and are not counted in ``keys``.
     """
@@ -77,6 +81,7 @@ async def restore(
     on_progress: Callable[[int], None],
     before_writes: Callable[[], Awaitable[None]],
     run_read: RunRead = call,
+    report: Report = refuse,
 ) -> RestoreCounts:
     """Write the keys of a backup. Nothing else should write to the cluster meanwhile.
 
@@ -88,6 +93,7 @@ async def restore(
         on_progress: called with the number of keys processed.
         before_writes: called when all checks are done.
         run_read: runs each read of the files, which blocks. A command line lets Ctrl-C interrupt it.
+        report: called for each collection that is not whole afterwards.
     Raises:
         CommandRefused: the text says why; nothing was written.
         KVError: the first put that failed; the text says how many keys are written.
@@ -95,7 +101,8 @@ async def restore(
     if not any(configuration.shards):
         raise CommandRefused("no group has joined this cluster: join one first; nothing was written")
     there = await _hash_values(clerk, configuration, timeout)
-    done: RestoreCounts = run_read(lambda: _count_keys(archive, there, configuration.value_bytes_max))
+    collections = _Collections(there, keeps_values=mode == "merge")
+    done: RestoreCounts = run_read(lambda: _count_keys(archive, there, collections, configuration.value_bytes_max))
     if mode == "empty" and (done.others or done.kept):
         raise CommandRefused(
             f"the cluster holds {done.others} keys that are not in the backup and {done.kept} with another value; "
@@ -103,8 +110,10 @@ async def restore(
         )
     if mode == "overwrite":
         done.kept, done.replaced = 0, done.kept
+    done.kept += collections.count_skipped_pages()
     await before_writes()
-    await _KeyWriter(clerk, archive, there, mode, done, timeout, on_progress).run(run_read)
+    await _KeyWriter(clerk, archive, there, collections, mode, done, timeout, on_progress).run(run_read)
+    done.others -= await check_collections(clerk, collections.former_pages(), timeout, report)
     return done
 
 
@@ -118,7 +127,53 @@ async def _hash_values(clerk: Clerk, configuration: Configuration, timeout: floa
     return there
 
 
-def _count_keys(archive: Archive, there: dict[str, int], value_bytes_max: int) -> RestoreCounts:
+class _Collections:
+    """Decides for each collection of Redis as a whole whether it is written, kept or replaced.
+
+    Args:
+        there: as of ``_hash_values``.
+        keeps_values: whether a key with another value is kept.
+    """
+
+    def __init__(self, there: dict[str, int], keeps_values: bool) -> None:
+        self._there = there
+        self._keeps_values = keeps_values
+        self._written: list[str] = []
+        self._kept: set[str] = set()
+        self._new_pages: Counter[str] = Counter()
+        # Key → its pages that only the cluster has.
+        self._other_pages: dict[str, set[str]] = {}
+        for key in there:
+            if (owner := owner_of_page(key)) is not None:
+                self._other_pages.setdefault(owner, set()).add(key)
+
+    def note(self, key: str, value: Value) -> None:
+        """Take note of a key of the backup."""
+        if (owner := owner_of_page(key)) is not None:
+            self._new_pages[owner] += key not in self._there
+            self._other_pages.get(owner, set()).discard(key)
+        elif key in self._other_pages or has_pages(key, value):
+            if self._keeps_values and key in self._there and self._there[key] != hash_item(key, value):
+                self._kept.add(key)
+            else:
+                self._written.append(key)
+
+    def is_skipped(self, key: str) -> bool:
+        """Return whether this is a page of a key that keeps another value."""
+        return owner_of_page(key) in self._kept
+
+    def count_skipped_pages(self) -> int:
+        """Return the number of such pages that the cluster does not have."""
+        return sum(self._new_pages[key] for key in self._kept)
+
+    def former_pages(self) -> dict[str, Collection[str] | None]:
+        """Return the argument of ``check_collections``."""
+        return {key: self._other_pages.get(key, ()) for key in self._written}
+
+
+def _count_keys(
+    archive: Archive, there: dict[str, int], collections: _Collections, value_bytes_max: int
+) -> RestoreCounts:
     """Read all files to the end, and return the numbers of keys that are equal or differ."""
     found = RestoreCounts()
     for facts in archive.manifest.shards:
@@ -127,6 +182,7 @@ def _count_keys(archive: Archive, there: dict[str, int], value_bytes_max: int) -
                 found.leased += 1
                 continue
             found.keys += 1
+            collections.note(key, value)
             if len(value) > value_bytes_max or (isinstance(value, str) and len(value.encode()) > value_bytes_max):
                 raise CommandRefused(
                     f"{facts.file}, line {line}: a value is larger than the {value_bytes_max} bytes "
@@ -159,6 +215,7 @@ class _KeyWriter:
         clerk: Clerk,
         archive: Archive,
         there: dict[str, int],
+        collections: _Collections,
         mode: RestoreMode,
         done: RestoreCounts,
         timeout: float,
@@ -167,6 +224,7 @@ class _KeyWriter:
         self._clerk = clerk
         self._archive = archive
         self._existing = there
+        self._collections = collections
         self._mode = mode
         self._counts = done
         self._timeout = timeout
@@ -210,7 +268,7 @@ class _KeyWriter:
 
     def _is_needed(self, key: str, value: Value) -> bool:
         if key not in self._existing:
-            return True
+            return not self._collections.is_skipped(key)
         return self._mode == "overwrite" and self._existing[key] != hash_item(key, value)
 
     async def _put(self, batch: list[StoredKey]) -> None:

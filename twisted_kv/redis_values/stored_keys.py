@@ -32,6 +32,7 @@ PREFIXES: Final = ("redis:", *[f"{{redis:{number}}}" for number in range(1, DATA
 
 PAGE_MARK: Final = REDIS_PAGE_MARK
 """Follows the key of a collection in the keys of its pages. Latin-1 has no such character."""
+GENERATION_LENGTH: Final = 12
 STRING: Final = "string"
 
 _MARK: Final = b"\0expires="

@@ -58,6 +58,20 @@ from twisted_kv.cluster_status.number_ranges import format_ranges
 from twisted_kv.errors import CommandRefused
 
 
+class _Problems(list[str]):
+    """The parts of its work that a command could not do."""
+
+    def report(self, problem: str) -> None:
+        """Write a problem to standard error, and keep it."""
+        self.append(problem)
+        write_error(problem)
+
+    @property
+    def status(self) -> int:
+        """The exit status of the command."""
+        return ExitStatus.NO if self else ExitStatus.DONE
+
+
 @DATA.command("load")
 @click.argument("file", type=FileParameter("rb"))
 @pass_connection_options
@@ -66,7 +80,8 @@ def load_command(options: ConnectionOptions, file: BinaryIO) -> int:
 
     Each line is {"key": ..., "value": ...}, or has "value_base64" for bytes; "ttl" are the seconds until the key
     expires. CSV and TSV have a header with the same names. Exports of etcd and Consul also work. Keys with a lease,
-    such as locks, are left out. If FILE is -, standard input is read.
+    such as locks, are left out. If FILE is -, standard input is read. The exit status is 1 if the file shows that it is
+    incomplete; its other keys are still loaded.
 
     \b
     twisted-kv load backup.jsonl
@@ -75,11 +90,13 @@ def load_command(options: ConnectionOptions, file: BinaryIO) -> int:
     consul kv export | twisted-kv load -
     """
 
+    problems = _Problems()
+
     async def work(clerk: Any) -> int:
         with render.progress_bar("loading", None) as on_progress:
             lines = read_lines(interruptible_file(file))
-            found = await import_export.load(clerk, lines, options.timeout_seconds, on_progress)
-        if not any(found):
+            found = await import_export.load(clerk, lines, options.timeout_seconds, on_progress, problems.report)
+        if not any(found) and not problems:
             write_error("the input has no keys; if it comes from another program, that one may have failed")
         if options.as_json:
             render.write_json({"loaded": found.copied, "leased": found.leased})
@@ -87,7 +104,7 @@ def load_command(options: ConnectionOptions, file: BinaryIO) -> int:
             render.write_line(f"{found.copied} keys loaded")
             if found.leased:
                 render.write_line(import_export.leased_text(found.leased))
-        return ExitStatus.DONE
+        return problems.status
 
     return with_clerk(options, work)
 
@@ -106,31 +123,36 @@ def dump_command(options: ConnectionOptions, file: str, directory: str | None) -
     """Write all keys and values as JSON lines, for load.
 
     Shards are read one after the other, so the result is not as of one moment. Keys with a lease, such as locks, are
-    left out: the clients that own them store them again. An existing FILE is replaced only when the new one is
-    complete.
+    left out: the clients that own them store them again. Each collection of Redis is as of one moment. The exit status
+    is 1 if something else was left out. An existing FILE is replaced only when the new one is complete.
 
     \b
     twisted-kv dump backup.jsonl
     twisted-kv dump --from /var/lib/kv/group-100-3 left-over.jsonl
     """
 
+    problems = _Problems()
+
     async def read_directory(_: Any) -> int:
-        with exiting_when_interrupted(), _open_output(file) as opened:
-            leased = sum(not import_export.write_key(stored, opened.write) for stored in read_keys(str(directory)))
+        with exiting_when_interrupted(), _open_output(file, problems) as opened:
+            keys = read_keys(str(directory), problems.report)
+            leased = sum(not import_export.write_key(stored, opened.write) for stored in keys)
         if leased:
             write_error(import_export.leased_text(leased))
-        return ExitStatus.DONE
+        return problems.status
 
     async def work(clerk: Any) -> int:
         configuration = await clerk.configuration(timeout=options.timeout_seconds)
         with (
-            _open_output(file) as opened,
+            _open_output(file, problems) as opened,
             render.progress_bar("dumping shards", len(configuration.shards)) as on_progress,
         ):
-            found = await import_export.dump(clerk, configuration, opened.write, options.timeout_seconds, on_progress)
+            found = await import_export.dump(
+                clerk, configuration, opened.write, options.timeout_seconds, on_progress, problems.report
+            )
         if found.leased:
             write_error(import_export.leased_text(found.leased))
-        return ExitStatus.DONE
+        return problems.status
 
     return with_clerk(options, work) if directory is None else with_reactor(read_directory)
 
@@ -143,8 +165,9 @@ def copy_redis_command(options: ConnectionOptions, source: str, target: str) -> 
     """Copy the keys of a running Redis, of all types and with their deadlines.
 
     SOURCE is the URL of Redis, and TARGET that of the option --redis of a server. If SOURCE names no database, all are
-    copied. Keys that exist at TARGET are replaced. Stop the programs that write to Redis first, since later changes are
-    not copied. The exit status is 1 if a key could not be copied; all others are still copied.
+    copied; if it is a node of a Redis Cluster, all nodes are. Keys that exist at TARGET are replaced. Stop the programs
+    that write to Redis first, since later changes are not copied. The exit status is 1 if a key could not be copied;
+    all others are still copied.
 
     \b
     twisted-kv copy-redis redis://old:6379 redis://127.0.0.1:6379
@@ -166,11 +189,13 @@ def copy_redis_command(options: ConnectionOptions, source: str, target: str) -> 
 
 
 @contextmanager
-def _open_output(file: str) -> Iterator[IO[str]]:
+def _open_output(file: str, problems: _Problems) -> Iterator[IO[str]]:
     """Yield a file that is replaced atomically, or standard output for ``-``."""
     with click.open_file(file, "w", encoding="utf-8") if file == "-" else write_atomically(file) as opened:
         yield opened
         opened.flush()
+        if problems and file != "-" and Path(file).is_file():
+            raise CommandRefused(f"{file} was not replaced, because the dump is incomplete: name a new file")
 
 
 def _utc_time() -> str:
@@ -247,7 +272,7 @@ def restore_command(options: ConnectionOptions, directory: Path, merge: bool, ov
     if merge and overwrite:
         raise click.UsageError("--merge and --overwrite exclude each other")
     mode: RestoreMode = "merge" if merge else "overwrite" if overwrite else "empty"
-    archive = open_backup(directory)
+    archive, problems = open_backup(directory), _Problems()
 
     async def work(reactor: Any, clerk: Any, network: Any, controllers: list[str]) -> int:
         async def continue_revisions() -> None:
@@ -265,6 +290,7 @@ def restore_command(options: ConnectionOptions, directory: Path, merge: bool, ov
                 on_progress,
                 continue_revisions,
                 call_interruptibly,
+                problems.report,
             )
         if archive.manifest.cluster not in ("", clerk.cluster):
             admin = ControllerClerk(controllers, reactor, Random(), network, own_cluster=lambda: clerk.cluster)
@@ -283,7 +309,7 @@ def restore_command(options: ConnectionOptions, directory: Path, merge: bool, ov
             render.write_line(f"{done.others} other keys are there, untouched")
             if leased:
                 render.write_line(leased_text(leased))
-        return ExitStatus.DONE
+        return problems.status
 
     return with_clerk_and_network(options, work, Clerk)
 

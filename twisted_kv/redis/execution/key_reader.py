@@ -20,10 +20,10 @@ from twisted_kv.entry import Entry
 from twisted_kv.errors import OutcomeUnknown, Unavailable
 from twisted_kv.redis.execution.caches import Guesses
 from twisted_kv.redis.execution.commits import Commit
-from twisted_kv.redis.execution.pages import NODES
 from twisted_kv.redis.execution.shard_reads import ShardReads
 from twisted_kv.redis.execution.shared import SharedParts
-from twisted_kv.redis.execution.view import KEYS_MAX, Found, Outdated, Pages, Version
+from twisted_kv.redis.execution.view import KEYS_MAX, Found, PageMissing, Pages, Version
+from twisted_kv.redis_values.paged_values import decode_page
 from twisted_kv.redis_values.stored_keys import FIRST_LINE_LENGTH_MAX, PAGE_MARK, Item, from_stored, values_of
 from twisted_kv.redis_values.tree import TreeNode
 from twisted_kv.state_machine.key_ranges import end_of_prefix
@@ -90,11 +90,11 @@ class KeyReader:
             stored = await _gather([self._clerk.get(key, None) for key in keys])
         pages: Pages = {}
         for key, data in zip(keys, stored, strict=True):
-            if data is not None:
-                pages[key] = NODES.decode(data), len(data)
+            if data is not None and (node := decode_page(data)) is not None:
+                pages[key] = node, len(data)
                 self._cache.add(key, *pages[key])
         if len(pages) < len(keys):
-            raise Outdated
+            raise PageMissing(next(key for key in keys if key not in pages))
         self.begin_turn()
         return pages
 

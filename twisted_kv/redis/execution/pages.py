@@ -9,21 +9,17 @@ import secrets
 from functools import partial
 from typing import Final
 
-import msgspec
 from msgspec.structs import replace
 
 from twisted_kv.redis.execution.jobs import spend
 from twisted_kv.redis.execution.view import View
-from twisted_kv.redis_values.stored_keys import Item, prefix_of_pages
+from twisted_kv.redis_values.stored_keys import GENERATION_LENGTH, Item, prefix_of_pages
 from twisted_kv.redis_values.tree import NUMBER_BYTES, Tree, TreeNode, each
 
-GENERATION_LENGTH: Final = 12
 PAGE_WORK: Final = 4
 """To write a page takes as long as to handle so many members."""
 REMOVED_MAX: Final = 10_000
 """If a collection loses more members, and most of them, the rest is copied and the sweeper deletes the old pages."""
-
-NODES: Final = msgspec.msgpack.Decoder(TreeNode)
 
 
 class PageChanges:

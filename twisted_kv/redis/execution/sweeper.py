@@ -15,8 +15,7 @@ from twisted_kv.constants import REDIS_REGISTER
 from twisted_kv.errors import Conflict, GroupFull, KVError, Unavailable
 from twisted_kv.redis.execution.background import ListenerTasks
 from twisted_kv.redis.execution.commits import Commit
-from twisted_kv.redis.execution.pages import GENERATION_LENGTH
-from twisted_kv.redis_values.stored_keys import from_stored, prefix_of_pages
+from twisted_kv.redis_values.stored_keys import GENERATION_LENGTH, from_stored, prefix_of_pages
 from twisted_kv.state_machine.key_ranges import end_of_prefix
 from twisted_kv.state_machine.transactions import Step
 
@@ -95,16 +94,15 @@ class Sweeper:
     async def _sweep(self, key: str) -> bool:
         """Delete the pages of former generations of a key; return whether it still has pages."""
         clerk, prefix = self._background.clerk(), prefix_of_pages(key)
-        start, has_pages = "", False
-        while pages := await self._first_keys(prefix, start, 1):
+        start, count, has_pages = "", 1, False
+        while pages := await self._first_keys(prefix, start, count):
             generation = pages[0][: len(prefix) + GENERATION_LENGTH]
-            # The key is read after the page. So if it has another generation, this one has ended and never returns.
+            # The key is read after the pages, and before each step: ``load`` and ``restore`` bring a generation back.
             if from_stored(key, await clerk.get(key)).pages == generation:
-                start, has_pages = end_of_prefix(generation) or "", True
+                start, count, has_pages = end_of_prefix(generation) or "", 1, True
                 continue
-            while pages := await self._first_keys(generation, "", PAGES_PER_STEP):
-                await clerk.delete_many(pages)
-            self._has_work = True
+            await clerk.delete_many([page for page in pages if page.startswith(generation)])
+            count, self._has_work = PAGES_PER_STEP, True
         return has_pages
 
     async def _first_keys(self, prefix: str, start: str, count: int) -> list[str]:

@@ -14,7 +14,8 @@ from typing import Any, Final, Protocol
 from twisted_kv.constants import MIB
 from twisted_kv.errors import BadRequest, ValueTooLarge
 from twisted_kv.redis.replies import WRONG_TYPE, RedisError
-from twisted_kv.redis_values.stored_keys import STRING, Item
+from twisted_kv.redis_values.paged_values import damage_text
+from twisted_kv.redis_values.stored_keys import PAGE_MARK, STRING, Item
 from twisted_kv.redis_values.tree import NotRead, TreeNode
 from twisted_kv.request_memory import request_memory
 from twisted_kv.state_machine.operations import size_of
@@ -42,6 +43,10 @@ class Outdated(Exception):
     """A page is gone or a guess was wrong, so the commands must run on a new view."""
 
 
+class PageMissing(Exception):
+    """The page with the key ``args[0]`` is not in the store."""
+
+
 class IViewSource(Protocol):
     """Reads for a view (redis/execution/key_reader)."""
 
@@ -49,7 +54,7 @@ class IViewSource(Protocol):
         """Return keys, none of which has expired at this time, and whether they are of one moment."""
 
     async def read_pages(self, keys: Sequence[str]) -> Pages:
-        """Return at least the first of these pages."""
+        """Return at least the first of these pages. Raises PageMissing."""
 
     def guess_key(self, key: str, now: int) -> tuple[Version, Item | None] | None:
         """Return a key as in Found, if it is probably still so (redis/execution/caches)."""
@@ -199,7 +204,7 @@ class View:
         self.changes[key] = None
 
     async def load(self) -> None:
-        """Read the keys and pages that commands have missed. Raises BadRequest if they are too many or too large."""
+        """Read the keys and pages that commands have missed. Raises BadRequest after a limit or damage."""
         keys, pages = [*self._wanted_keys], [*self._wanted_pages]
         self._wanted_keys.clear()
         self._wanted_pages.clear()
@@ -215,11 +220,22 @@ class View:
             self.guessed.difference_update(found)
             self.found.update(found)
         while pages:
-            read = await self.source.read_pages(pages)
+            try:
+                read = await self.source.read_pages(pages)
+            except PageMissing as missing:
+                raise await self._explain(missing) from None
             del pages[: len(read)]
             for key, (node, size) in read.items():
                 self._pages[key] = node
                 self.count_bytes(size)
+
+    async def _explain(self, missing: PageMissing) -> Exception:
+        """Return Outdated if the collection has changed. Otherwise it has lost a page, and no repetition can help."""
+        key = missing.args[0].partition(PAGE_MARK)[0]
+        found, _ = await self.source.read_keys([key], self.now)
+        if key not in self.found or found[key][1] != self.found[key][1]:
+            return Outdated()
+        return BadRequest(f"{damage_text(key)}; unless load or restore is writing it now, restore it or delete it")
 
     def count_bytes(self, size: int) -> None:
         """Raise ValueTooLarge if the commands have handled too much."""

@@ -1,0 +1,173 @@
+"""Lets ``dump``, ``load`` and ``restore`` treat a large collection of Redis and its pages as one value.
+
+Every change of a collection deletes some of its pages, so a reader may not find all pages of the value that it has
+read. It then watches the pages and reads the key again: the history of the shard has those that are deleted from then
+on. Writers are never held up.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Collection, Iterable, Iterator
+from contextlib import closing, suppress
+from itertools import islice
+from typing import Final, NamedTuple
+
+from twisted.internet.defer import Deferred
+
+from twisted_kv.admin.import_formats import KeyEntry, StoredKey
+from twisted_kv.admin.waiting import wait_for_all
+from twisted_kv.client.clerk import Clerk
+from twisted_kv.client.coordination.watches import KeyWatch
+from twisted_kv.constants import REDIS_REGISTER
+from twisted_kv.errors import CommandRefused, Conflict, NotAuthorized
+from twisted_kv.redis_values.paged_values import PagedValue, damage_text, has_pages, owner_of_page
+from twisted_kv.redis_values.stored_keys import prefix_of_pages
+from twisted_kv.state_machine.quoting import quote
+from twisted_kv.state_machine.rows import Value
+
+PAGES_PER_READ: Final = 128
+COLLECTIONS_AT_ONCE: Final = 16
+ATTEMPTS_MAX: Final = 5
+QUIET_SECONDS: Final = 1.0
+"""If a watch returns nothing for so long, it does not have the page that is looked for."""
+
+Report = Callable[[str], None]
+"""Is called with a sentence for each part of its work that a command cannot do. The command goes on."""
+
+
+def refuse(problem: str) -> None:
+    """A Report that ends the command."""
+    raise CommandRefused(problem)
+
+
+class UnreadableCollection(Exception):
+    """The pages of a collection cannot all be read; the text says why."""
+
+
+async def read_collection(clerk: Clerk, stored: StoredKey, timeout: float) -> list[StoredKey]:
+    """Return a key that was read, or a later value of it, followed by its pages; nothing if it was deleted.
+
+    Raises:
+        UnreadableCollection: it is damaged, or it changes faster than the servers keep its history.
+    """
+    value = PagedValue(stored.key, stored.value)
+    gone = await _read_pages(clerk, value, {}, None, timeout)
+    for _ in range(ATTEMPTS_MAX):
+        if not gone:
+            break
+        with closing(clerk.watch(prefix_of_pages(stored.key))) as watch:
+            await watch.wait_until_started(timeout)
+            if (entry := await clerk.entry(stored.key, timeout=timeout)) is None:
+                return []
+            stored = StoredKey(stored.key, entry.value, None if entry.ttl is None else max(entry.ttl, 0.001))
+            earlier, value = value, PagedValue(stored.key, stored.value)
+            value.take(value.missing, earlier.pages)
+            was_gone, gone = gone, await _read_pages(clerk, value, earlier.pages, watch, timeout, gone)
+            if gone & was_gone:  # the key refers to a page that was missing before the key was read
+                raise UnreadableCollection(damage_text(stored.key))
+    if gone:
+        raise UnreadableCollection(f"the collection {quote(stored.key)} changes too fast: use twisted-kv backup")
+    return [stored, *[StoredKey(*page) for page in sorted(value.pages.items())]]
+
+
+async def _read_pages(
+    clerk: Clerk,
+    value: PagedValue,
+    known: dict[str, Value],
+    watch: KeyWatch | None,
+    timeout: float,
+    was_gone: Collection[str] = (),
+) -> set[str]:
+    """Read the missing pages of a value; return those that are not there. What is read is added to ``known``."""
+    gone: set[str] = set()
+    while wanted := [*islice((key for key in value.missing if key not in gone), PAGES_PER_READ)]:
+        known |= await clerk.get_many(wanted, timeout=timeout)
+        value.take(wanted, known)
+        deadline = clerk._clock.seconds() + timeout
+        while watch is not None and any(key in value.missing and key not in was_gone for key in wanted):
+            changes = await watch.page(QUIET_SECONDS, PAGES_PER_READ)
+            known |= {change.key: change.previous for change in changes if change.previous is not None}
+            value.take(wanted, known)
+            if not changes or any(change.resync for change in changes) or clerk._clock.seconds() > deadline:
+                watch = None
+        gone.update(value.missing.intersection(wanted))
+    return gone
+
+
+async def check_collections(
+    clerk: Clerk, former_pages: dict[str, Collection[str] | None], timeout: float, report: Report
+) -> int:
+    """Report written collections that are not whole, and delete the pages that they have replaced.
+
+    Args:
+        former_pages: key → those of its pages that may be unused; None: any.
+    Returns:
+        the number of unused pages.
+    """
+
+    async def check(key: str) -> int:
+        pages = former_pages[key]
+        if pages is None:
+            pages = [page async for page in clerk.keys(prefix_of_pages(key), timeout=timeout) if owner_of_page(page)]
+        # The key is read after the pages. So a page that it does not refer to is never used again.
+        value = await clerk.get(key, None, timeout=timeout)
+        try:
+            used = [] if value is None else await read_collection(clerk, StoredKey(key, value), timeout)
+        except UnreadableCollection as error:
+            report(f"{error}; if the same command does not repair it, its source is damaged")
+            return 0
+        unused = sorted({*pages} - {stored.key for stored in used})
+        await clerk.delete_many(unused, timeout=timeout)
+        return len(unused)
+
+    keys, count = iter(former_pages), 0
+    while some := [*islice(keys, COLLECTIONS_AT_ONCE)]:
+        count += sum(await wait_for_all([Deferred.fromCoroutine(check(key)) for key in some]))
+    return count
+
+
+async def register(clerk: Clerk, key: str, timeout: float) -> None:
+    """Let the listeners find the pages of a key when it is gone (redis/execution/sweeper)."""
+    with suppress(Conflict, NotAuthorized):  # it is registered, or the user has only the right to the collection
+        await clerk.put(REDIS_REGISTER + key, "0", if_revision=0, timeout=timeout)
+
+
+class WholeEntry(NamedTuple):
+    """An entry of a file, with its pages if it is a large collection."""
+
+    entry: KeyEntry
+    pages: Collection[KeyEntry] = ()
+
+
+class CollectionJoiner:
+    """Joins the entries of a file to whole values. Pages that no collection of the file refers to are dropped.
+
+    It keeps a collection until its last page is read. In a dump the pages follow their key closely.
+    """
+
+    def __init__(self) -> None:
+        self._begun: dict[str, tuple[KeyEntry, PagedValue]] = {}
+        self._pages: dict[str, Value] = {}
+        self._numbers: dict[str, int] = {}
+
+    @property
+    def incomplete(self) -> Iterable[KeyEntry]:
+        """The collections whose pages were not all read."""
+        return [entry for entry, _ in self._begun.values()]
+
+    def add(self, entry: KeyEntry) -> Iterator[WholeEntry]:
+        """Yield the value that is whole with this entry, if there is one."""
+        if (key := owner_of_page(entry.key)) is not None:
+            self._pages[entry.key], self._numbers[entry.key] = entry.value, entry.number
+        elif has_pages(key := entry.key, entry.value):
+            self._begun[key] = entry, PagedValue(key, entry.value)
+        else:
+            self._begun.pop(key, None)
+            yield WholeEntry(entry)
+        if key in self._begun:
+            first, value = self._begun[key]
+            value.take(value.missing if entry is first else [entry.key], self._pages)
+            if not value.missing:
+                del self._begun[key]
+                pages = [KeyEntry(self._numbers.pop(page), page, self._pages.pop(page)) for page in value.pages]
+                yield WholeEntry(first, pages)
