@@ -9,7 +9,7 @@ from __future__ import annotations
 import gc
 import os
 import resource
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Iterator, Sequence
 from contextlib import suppress
 from pathlib import Path
 from typing import Final, NamedTuple
@@ -102,7 +102,7 @@ class ProcessMemory:
         self.share_bytes = 1 << 62
         self._root = root
         self._next_trim = 0.0
-        self._cgroups = [*self._find_cgroups()]
+        self._cgroups = [*find_cgroup_files(root, "memory", ["memory.limit_in_bytes"], ["memory.max", "memory.high"])]
 
     def read(self) -> MemoryReading:
         """Return the present figures. Memory that other processes use lowers only ``spare_bytes``."""
@@ -170,21 +170,23 @@ class ProcessMemory:
                     names = ("anon", "shmem") if "anon" in used else ("total_rss", "total_shmem")
                     yield limit, sum(used.get(name, 0) for name in names)
 
-    def _find_cgroups(self) -> Iterator[Path]:
-        """Yield the files with the limits of the control group of this process, and of those above it.
 
-        A container may have its own group mounted at the top, while the path names it as the machine sees it.
-        """
-        mounted = self._root / "sys/fs/cgroup"
-        with suppress(*_UNREADABLE):
-            for line in (self._root / "proc/self/cgroup").read_text().splitlines():
-                _, controllers, path = line.split(":", 2)
-                if controllers and "memory" not in controllers.split(","):
-                    continue
-                own = Path(path.lstrip("/"))
-                names = ("memory.limit_in_bytes",) if controllers else ("memory.max", "memory.high")
-                files = [mounted / controllers / each / name for each in (own, *own.parents) for name in names]
-                yield from filter(os.path.exists, files)
+def find_cgroup_files(
+    root: Path, controller: str, of_version_1: Sequence[str], of_version_2: Sequence[str]
+) -> Iterator[Path]:
+    """Yield the files with these names of the control group of this process, and of those above it.
+
+    A container may have its own group mounted at the top, while the path names it as the machine sees it.
+    """
+    mounted = root / "sys/fs/cgroup"
+    with suppress(*_UNREADABLE):
+        for line in (root / "proc/self/cgroup").read_text().splitlines():
+            _, controllers, path = line.split(":", 2)
+            if controllers and controller not in controllers.split(","):
+                continue
+            own, names = Path(path.lstrip("/")), of_version_1 if controllers else of_version_2
+            files = [mounted / controllers / each / name for each in (own, *own.parents) for name in names]
+            yield from filter(os.path.exists, files)
 
 
 def _figures(path: Path) -> dict[str, int]:

@@ -13,7 +13,7 @@ from twisted_kv.errors import Unavailable
 from twisted_kv.interfaces import LostAnswer, NotSent
 from twisted_kv.state_machine.configuration import empty_configuration
 from twisted_kv.state_machine.controller_commands import ConfigurationAnswer
-from twisted_kv.transport.protocol import ANSWERS, NotLeading, WrongCluster
+from twisted_kv.transport.protocol import ANSWERS, IAM, WHO, Iam, NotLeading, WrongCluster
 
 SILENT, REFUSED, NO_LEADER = "silent", "refused", "no leader"
 
@@ -101,3 +101,19 @@ def test_a_minority_is_trusted_with_a_warning(clusters: tuple[str, ...], counts:
     with capturedLogs() as events:
         vote(*clusters)
     assert [event["count"] for event in events if event["event"] == "cluster_unconfirmed"] == counts
+
+
+@pytest.mark.parametrize(("voters", "warns"), [(("c1", "c2", "c3"), False), (("c0",), True)])
+def test_slow_controllers_of_the_same_cluster_cause_no_warning(voters: tuple[str, ...], warns: bool) -> None:
+    """On a busy machine, only the host at c0 has answered within the second."""
+
+    class Slow(Network):
+        def call(self, endpoint: str, verb: str, body: bytes, timeout: float) -> Deferred[bytes]:
+            if verb == WHO:
+                return succeed(IAM.encode(Iam(0, 0, "", "ours", voters=tuple(enumerate(voters)))))
+            return super().call(endpoint, verb, body, timeout) if endpoint == "c0" else fail(LostAnswer("timeout"))
+
+    network: Any = Slow({"c0": "ours"})
+    with capturedLogs() as events:
+        assert ensureDeferred(find_cluster(network, ["c0", "c1", "c2", "c3"])).result == "ours"
+    assert bool(events) == warns

@@ -69,12 +69,17 @@ def test_process_and_stop_signal() -> None:
     assert settings_of(json.loads(last("CMD"))).insecure is False
 
 
-def test_the_health_check_is_a_valid_command() -> None:
-    matched = re.fullmatch(r'.* CMD exec twisted-kv (.*) "\$PROBED"', last("HEALTHCHECK"))
-    assert matched
+@pytest.mark.parametrize("data", ["", "/var/lib/twisted-kv/host"])
+def test_the_health_check_is_a_valid_command(data: str) -> None:
+    """A host is asked with the certificate in its directory, so without an endpoint."""
+    script = last("HEALTHCHECK").partition(" CMD ")[2].replace("exec twisted-kv", "echo")
     default = re.search(r"PROBED=(\S+)", last("ENV"))
     assert default
-    probe(*matched[1].split(), default[1])
+    words = subprocess.check_output(
+        ["/bin/sh", "-c", script], env={"PROBED": default[1], "TWISTED_KV_DATA": data}, text=True
+    )
+    assert (default[1] in words) == (not data)
+    probe(*words.split())
 
 
 def probe(*arguments: str) -> None:
@@ -143,9 +148,9 @@ def test_the_image_is_built_once() -> None:
     assert (ROOT / build["dockerfile"]).samefile(FILE)
 
 
-def test_the_image_has_what_tls_and_web_need() -> None:
+def test_the_image_has_what_all_listeners_need() -> None:
     [installed] = [rest for word, rest in instructions() if word == "RUN" and "pip install" in rest]
-    assert "'.[tls,metrics,redis]'" in installed
+    assert "'.[tls,metrics,redis,grpc]'" in installed
 
 
 def test_docker_compose_accepts_the_file() -> None:

@@ -83,6 +83,11 @@ def test_peers_find_each_other_before_they_are_ready(workload: dict[str, Any]) -
     assert port["port"] == bound[port["targetPort"]]
 
 
+def test_a_change_of_the_template_deletes_no_pod(workload: dict[str, Any]) -> None:
+    """With parallel starts, a rolling update does not wait for pods that are down already."""
+    assert workload["spec"]["updateStrategy"] == {"type": "OnDelete"}
+
+
 def test_labels_and_selectors_agree(workload: dict[str, Any]) -> None:
     spec = workload["spec"]
     own = {LABEL: workload["metadata"]["name"]}

@@ -85,7 +85,8 @@ def test_the_settings_of_a_unit(service: Path) -> None:
         "yes",
         "",
     )
-    assert "SIGTERM" in settings["SuccessExitStatus"]
+    assert "SIGTERM" in settings["SuccessExitStatus"] and settings["RestartForceExitStatus"] == "SIGHUP"
+    assert sections(service)["Unit"]["StartLimitIntervalSec"] == ["0"], "systemd would give up for good"
     assert int(settings["TimeoutStopSec"]) > STOP_SECONDS
     assert int(settings["WatchdogSec"]) > int(settings["TimeoutStopSec"])
 

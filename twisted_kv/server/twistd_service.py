@@ -10,9 +10,13 @@ import atexit
 import gc
 import os
 import re
+import resource
+import signal
 import sys
 import threading
 from collections.abc import Callable
+from contextlib import suppress
+from pathlib import Path
 from typing import Any, Final
 
 from twisted.application.service import Service
@@ -57,6 +61,23 @@ def freeze_gc() -> None:
     gc.collect()
     gc.freeze()
     gc.set_threshold(_YOUNG_OBJECTS_MAX)
+
+
+def keep_memory_out_of_dumps() -> None:
+    """If core dumps are forbidden, exclude all memory of this process and its children from them (core(5)).
+
+    The limit alone does not stop a dump that is piped to a program, such as systemd-coredump.
+    """
+    if resource.getrlimit(resource.RLIMIT_CORE)[0] == 0:
+        with suppress(OSError):  # not Linux
+            Path("/proc/self/coredump_filter").write_text("0")
+
+
+def ignore_stray_signals() -> None:
+    """Keep running after the signals with which other programs ask a service to reopen its log or read its files."""
+    for signum in (signal.SIGHUP, signal.SIGUSR1, signal.SIGUSR2):
+        if signal.getsignal(signum) is signal.SIG_DFL:
+            signal.signal(signum, signal.SIG_IGN)
 
 
 class ServerService(Service):
@@ -110,6 +131,7 @@ class ServerService(Service):
         """
         super().startService()
         use_one_arena()
+        keep_memory_out_of_dumps()
         self.log.info("{service} {version} starts", event="server_started", service=self.name, version=__version__)
         self._before_start()
         if os.geteuid() == 0:

@@ -42,6 +42,9 @@ spec:
   replicas: 3
   # A new host is not ready before it has joined, and a restarted one not before a majority runs.
   podManagementPolicy: Parallel
+  # With that policy, a rolling update would delete a pod while another one is down, and so stop the cluster.
+  updateStrategy:
+    type: OnDelete
   selector:
     matchLabels:
       app.kubernetes.io/name: kv-host
@@ -95,7 +98,7 @@ spec:
               containerPort: 7000
             - name: web
               containerPort: 9100
-          # Alive: the host answers. Ready: all its servers have caught up, and a rolling restart may go on.
+          # Alive: the host answers. Ready: all its servers have caught up, and the next host may be restarted.
           startupProbe:
             httpGet: &alive {path: /livez, port: web, scheme: HTTPS}
             periodSeconds: 5

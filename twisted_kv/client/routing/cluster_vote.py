@@ -2,7 +2,8 @@
 
 Another store can listen at the address of a controller, such as an old ``kv-node`` that was started again. It would
 acknowledge writes that no other client can read. So the majority of the given controllers decides. A minority is
-trusted with a warning if all others are silent, as they are after a replacement or a recovery.
+trusted with a warning if all others are silent, as they are after a replacement or a recovery. There is no warning if
+it names the others as its own controllers: then these are only slow or down.
 """
 
 from __future__ import annotations
@@ -16,9 +17,9 @@ from twisted.logger import Logger
 
 from twisted_kv.codec import Malformed
 from twisted_kv.errors import Unavailable
-from twisted_kv.interfaces import INetwork, LeaderCall
+from twisted_kv.interfaces import CallNotAuthorized, INetwork, LeaderCall, LostAnswer, NotSent
 from twisted_kv.state_machine.controller_commands import CONFIGURATION_QUERIES, ConfigurationAnswer, QueryConfiguration
-from twisted_kv.transport.protocol import ANSWERS, CTL_QUERY, cluster_of
+from twisted_kv.transport.protocol import ANSWERS, CTL_QUERY, IAM, WHO, WHO_REQUEST, Who, cluster_of
 
 log: Final = Logger("twisted_kv.client.cluster_vote")
 SECONDS_MAX: Final = 1.0
@@ -66,6 +67,9 @@ async def find_cluster(network: INetwork, endpoints: Sequence[str]) -> str:
                 f"the given controllers belong to different clusters, none with a majority: {named}; start the others, "
                 "or stop the wrong one"
             )
+        answering = [endpoints[place] for place in sorted(clusters) if clusters[place]]
+        if 2 * len({*answering, *await _ask_for_voters(network, answering[0])} & {*endpoints}) > len(endpoints):
+            return found
         log.warn(
             "Only {count} of {given} given controllers answered for cluster {cluster}: check that it is yours. If the "
             "others were removed, correct the list of addresses",
@@ -85,6 +89,14 @@ async def query_newest(
     answer = await call_leader(endpoints, CTL_QUERY, CONFIGURATION_QUERIES.encode(query), seconds)
     assert isinstance(answer, ConfigurationAnswer), answer
     return answer
+
+
+async def _ask_for_voters(network: INetwork, endpoint: str) -> list[str]:
+    try:
+        known = IAM.decode(await network.call(endpoint, WHO, WHO_REQUEST.encode(Who()), SECONDS_MAX))
+    except (NotSent, LostAnswer, CallNotAuthorized, Malformed):
+        return []
+    return [at for _, at in known.voters]
 
 
 def _cluster_in(result: Any) -> str:
