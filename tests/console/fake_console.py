@@ -57,7 +57,7 @@ def main() -> None:
     here = {"names": ["controller node 1"], "version": "test", "wrong": []}
     watch = ClusterWatch(FakeNetwork(groups, shards), lambda: ["tcp:c:1"], reactor, time.time, lambda: here)
     root = Root(lambda _: HttpAnswer(b"test\n"), {})
-    api = ConsoleApi(lambda: None, lambda caller: {}, lambda: NO_REPORT, reactor, lambda reason: None)
+    api = ConsoleApi(lambda: None, lambda caller: {}, lambda: NO_REPORT)
     root.putChild(b"console", Console(lambda: watch, reactor, api.pages))
     port = reactor.listenTCP(0, make_factory(root, reactor), interface="127.0.0.1")
     sys.stdout.write(f"{port.getHost().port}\n")

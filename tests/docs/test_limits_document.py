@@ -69,10 +69,10 @@ SOURCES = {
         "state_machine.users.PREFIXES_MAX",
     ),
     "Characters of such a prefix": ("state_machine.users.PREFIX_CHARACTERS_MAX",),
-    "Failed logins in a burst, for one user from one address": ("server.authentication.LOGINS_AT_ONCE",),
-    "Failed logins per second after that burst": ("server.authentication.LOGINS_PER_SECOND",),
-    "Refused requests in a burst": ("server.authentication.REFUSALS_AT_ONCE",),
-    "Refused requests per second after that burst": ("server.authentication.REFUSALS_PER_SECOND",),
+    "Failed logins in a burst, for one user from one address": ("access.login_throttle.LOGINS_AT_ONCE",),
+    "Failed logins per second after that burst": ("access.login_throttle.LOGINS_PER_SECOND",),
+    "Refused requests in a burst": ("access.broker.REFUSALS_AT_ONCE",),
+    "Refused requests per second after that burst": ("access.broker.REFUSALS_PER_SECOND",),
     "Connections to one port: the lowest default": ("transport.listener.CONNECTION_LIMITS.connections_max",),
     "Connections to one port: the highest default": ("constants.CONNECTIONS_DEFAULT_MAX",),
     "Connections that wait to be accepted": ("transport.endpoints.BACKLOG",),
@@ -125,16 +125,16 @@ SOURCES = {
     ),
     "Browsers that show the live console of one server": ("web.server_sent_events.WATCHERS_MAX",),
     "Time for which such a browser may read nothing": ("web.server_sent_events.UNREAD_SECONDS_MAX",),
-    "Console logins in progress from one address": ("web.login_throttle.PER_ADDRESS_MAX",),
-    "Console logins in progress from one address for one user": ("web.login_throttle.PER_NAME_MAX",),
-    "Passwords that a server hashes at the same time": ("web.login_throttle.HASHED_AT_ONCE",),
+    "Console logins in progress from one address": ("access.login_throttle.PER_ADDRESS_MAX",),
+    "Console logins in progress from one address for one user": ("access.login_throttle.PER_NAME_MAX",),
+    "Passwords that a server hashes at the same time": ("access.login_throttle.HASHED_AT_ONCE",),
     "Size of a request before the client has authenticated": ("etcd.http_server.UNAUTHENTICATED_BODY_BYTES_MAX",),
     "Size of all requests in progress at one server": ("etcd.http_server.BODIES_BYTES_MAX",),
     "gRPC calls on one connection": ("etcd.grpc_server.CALLS_MAX",),
     "Watches in one call": ("etcd.watch.WATCHES_MAX",),
     "Size of the metadata of a gRPC call": ("etcd.grpc_server.HEADERS_BYTES_MAX",),
     "Size of the answer to a range request": ("etcd.messages.ANSWER_BYTES_MAX",),
-    "Time for which a token stays valid at a server without being used there": ("etcd.access.TOKEN_SECONDS",),
+    "Time for which a token stays valid at a server without being used there": ("access.etcd_tokens.TOKEN_SECONDS",),
     "Words in one request": ("redis.requests.LIMITS.words_max",),
     "Size of one request, or of a whole `MULTI`": ("redis.requests.LIMITS.bytes_max",),
     "Size of a request before the login": ("redis.requests.UNAUTHENTICATED_LIMITS.bytes_max",),
@@ -250,8 +250,3 @@ def test_every_limit_of_a_connection_has_a_row() -> None:
         "constants.OUTBOX_BYTES_MAX",
     }
     assert fields | others <= NAMED
-
-
-def test_the_console_limits_logins_as_other_servers_do() -> None:
-    for name in ("LOGINS_AT_ONCE", "LOGINS_PER_SECOND"):
-        assert value_of(f"web.login_throttle.{name}") == value_of(f"server.authentication.{name}")

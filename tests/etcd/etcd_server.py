@@ -11,6 +11,7 @@ from collections.abc import Callable
 from random import Random
 from typing import Any
 
+from fake_access import fake_access
 from msgspec.structs import replace
 from twisted.internet.address import IPv4Address
 from twisted.internet.defer import Deferred, fail, succeed
@@ -160,16 +161,6 @@ class Admin:
         return succeed(None)
 
 
-class Security:
-    """The certificate of a server in the cluster "prod"."""
-
-    class _Identity:
-        label = "prod"
-
-    def identity(self) -> Any:
-        return self._Identity
-
-
 class Connection:
     """A connection of a client."""
 
@@ -220,13 +211,13 @@ class EtcdTestServer:
         self.users = Users(1, users)
         self.group.change(AdoptUsers(CLUSTER, self.users))
         self.clerks: dict[str, Clerk] = {}
-        self.http = EtcdServer("tcp:0", self.clock, Security() if is_closed else None, "default")  # type: ignore[arg-type]
-        self.http._run_in_thread = lambda work: succeed(work())  # type: ignore[method-assign]
+        access = fake_access(self.clock, lambda: self.users, is_closed)
+        self.http = EtcdServer("tcp:0", self.clock, None, "default", access)
         self.http._port = self
         self.http._factory.doStart()
         self.admin = Admin(self)
-        self.http.connect(self.clerk_of, lambda: self.users, self.admin.acting_for)
-        self.http._access._wall_time = self.clock.seconds  # type: ignore[union-attr]
+        self.http.connect(self.clerk_of, self.admin.acting_for)
+        self.http._tokens._wall_time = self.clock.seconds
 
     def getHost(self) -> str:
         return "here"

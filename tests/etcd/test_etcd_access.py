@@ -4,22 +4,23 @@ from __future__ import annotations
 
 import json
 from collections.abc import Iterator
-from types import SimpleNamespace
 from typing import Any
 
 import msgspec
 import pytest
 from etcd_server import CLUSTER, Connection, EtcdTestServer, b64
-from twisted.internet.defer import ensureDeferred, succeed
+from fake_access import fake_access
+from grpc_client import GrpcClient
+from twisted.internet.defer import ensureDeferred
 from twisted.internet.task import Clock
 
-from twisted_kv.etcd.access import TOKEN_SECONDS, EtcdAccess
-from twisted_kv.etcd.errors import EtcdError
+from twisted_kv.access import etcd_tokens
+from twisted_kv.access.etcd_tokens import TOKEN_SECONDS, EtcdTokens
+from twisted_kv.access.login_throttle import REFUSED_SECONDS
 from twisted_kv.state_machine.commands import AdoptUsers
-from twisted_kv.state_machine.users import OutdatedUsers, User, Users, Verifier
+from twisted_kv.state_machine.users import OutdatedUsers, User, Users
 from twisted_kv.transport import scram
-from twisted_kv.web import secret_checker
-from twisted_kv.web.login_throttle import REFUSED_SECONDS
+from twisted_kv.transport.rate_limit import TokenBuckets
 
 VERIFIER = scram.make_verifier("right", b"0123456789abcdef", 2)
 ANN = User("ann", reads=("{etcd:default}job/",), writes=("{etcd:default}job/",), verifier=VERIFIER)
@@ -27,8 +28,7 @@ PUT = {"key": b64("job/1"), "value": b64("x")}
 
 
 @pytest.fixture
-def closed(monkeypatch: pytest.MonkeyPatch) -> Iterator[EtcdTestServer]:
-    monkeypatch.setattr(secret_checker, "_DUMMY_VERIFIER", Verifier(bytes(16), 2, bytes(32), bytes(32)))
+def closed() -> Iterator[EtcdTestServer]:
     made = EtcdTestServer(ANN, is_closed=True)
     yield made
     made.close()
@@ -115,16 +115,12 @@ def test_without_a_valid_token_nothing_is_answered(closed: EtcdTestServer) -> No
     ("name", "secret", "text"),
     [
         ("ann", "wrong", "authentication failed, invalid user ID or password"),
-        ("eve", "right", "authentication failed, invalid user ID or password"),
         ("", "", "user name is empty"),
     ],
 )
 def test_failed_logins(closed: EtcdTestServer, name: str, secret: str, text: str) -> None:
-    refused: list[None] = []
-    closed.http._access._count_refusal = lambda: refused.append(None)  # type: ignore[union-attr]
     status, answer = log_in(closed, name, secret)
     assert (status, answer["code"], answer["message"]) == (400, 3, f"etcdserver: {text}")
-    assert len(refused) == bool(name)
 
 
 def test_a_failed_login_is_not_final_while_users_may_be_missing(closed: EtcdTestServer) -> None:
@@ -151,37 +147,29 @@ def test_a_token_cannot_be_changed(closed: EtcdTestServer) -> None:
         assert closed.post("/v3/kv/put", PUT, f"Authorization: {changed}")[0] == 401
 
 
-def test_a_token_ends_without_use_and_with_its_secret(closed: EtcdTestServer) -> None:
-    for change in ("time", "user"):
-        token = f"Authorization: {log_in(closed)[1]['token']}"
-        for _ in range(3):
-            closed.clock.advance(TOKEN_SECONDS - 10)
-            assert closed.post("/v3/kv/put", PUT, token)[0] == 200
-        if change == "time":
-            closed.clock.advance(TOKEN_SECONDS + 1)
-        else:
-            closed.users = Users(2, (msgspec.structs.replace(ANN, verifier=scram.make_verifier("new", b"0" * 16, 2)),))
-        assert closed.post("/v3/kv/put", PUT, token)[0] == 401
+def test_a_token_ends_without_use(closed: EtcdTestServer) -> None:
+    token = f"Authorization: {log_in(closed)[1]['token']}"
+    for seconds, status in (*[(TOKEN_SECONDS - 10, 200)] * 3, (TOKEN_SECONDS + 1, 401)):
+        closed.clock.advance(seconds)
+        assert closed.post("/v3/kv/put", PUT, token)[0] == status
 
 
-def test_certificates() -> None:
-    access = EtcdAccess("prod", lambda: Users(1, (ANN,)), Clock(), lambda work: succeed(work()))
-    for kind, label, caller in (("admin", "prod", "admin:x"), ("client", "prod", "user:x"), ("group", "prod", None)):
-        shown = SimpleNamespace(kind=kind, label=label, name="x")
-        if caller is not None:
-            assert access.caller_of("", shown) == caller
-            shown.label = "test"
-        with pytest.raises(EtcdError, match="user name is empty"):
-            access.caller_of("", shown)
+def test_the_requests_in_a_stream_wait_at_the_limit_of_their_user(closed: EtcdTestServer) -> None:
+    client = GrpcClient(closed, token=log_in(closed)[1]["token"])
+    closed.http.access._request_limits = TokenBuckets(closed.clock, 2, 0.1)
+    call = client.begin("LeaseKeepAlive")
+    assert [len(call.send({"ID": 7}).take()) for _ in range(2)] == [1, 0]
+    closed.run(10)
+    assert len(call.take()) == 1 and call.status is None
 
 
 def test_the_number_of_remembered_tokens_is_limited(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr("twisted_kv.etcd.access.TOKENS_MAX", 2)
+    monkeypatch.setattr(etcd_tokens, "TOKENS_MAX", 2)
     clock = Clock()
-    access = EtcdAccess("prod", lambda: Users(1, (ANN,)), clock, lambda work: succeed(work()), wall_time=clock.seconds)
-    tokens: list[str] = []
+    tokens = EtcdTokens(fake_access(clock, lambda: Users(1, (ANN,))), clock.seconds)
+    made: list[str] = []
     for _ in range(3):
         clock.advance(1)
-        ensureDeferred(access.authenticate("here", "ann", "right")).addCallback(tokens.append)
-        assert access.caller_of(tokens[-1], None) == "user:ann"
-    assert [*access._last_uses] == tokens[1:]
+        ensureDeferred(tokens.log_in("here", "ann", "right")).addCallback(made.append)
+        assert tokens.find(made[-1]).caller == "user:ann"
+    assert [*tokens._last_uses] == made[1:]

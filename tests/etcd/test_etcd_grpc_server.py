@@ -253,7 +253,7 @@ def test_without_the_libraries_json_is_served(monkeypatch: pytest.MonkeyPatch, m
     server.listen = lambda factory: succeed(server)  # type: ignore[attr-defined]
     monkeypatch.setattr("twisted_kv.etcd.server.server_endpoint", lambda *_: server)
     with capturedLogs() as logged:
-        EtcdServer("tcp:1", server.clock, None, "default").listen()
+        EtcdServer("tcp:1", server.clock, None, "default", server.http.access).listen()
     assert formatEvent(logged[-1]).endswith("pip install 'twisted-kv[grpc]'")
 
 

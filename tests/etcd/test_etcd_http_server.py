@@ -8,6 +8,7 @@ from typing import Any
 
 import pytest
 from etcd_server import Connection, EtcdTestServer
+from fake_access import fake_access
 from twisted.internet.interfaces import ITCPTransport
 from twisted.internet.protocol import Factory
 from twisted.internet.task import Clock
@@ -97,11 +98,17 @@ def test_the_size_of_all_bodies_is_limited(server: EtcdTestServer, monkeypatch: 
     first, second = Connection(server), Connection(server)
     for each in (first, second):
         each.protocol.dataReceived(head + b" " * 100_000)
-    assert (first.take(), second.take()[:12]) == (b"", b"HTTP/1.1 413")
+    assert server.http.held_bytes == 100_000
+    second.protocol.dataReceived(b"\r\n0\r\n\r\n")
+    answer = second.take()
+    assert answer.startswith(b"HTTP/1.1 429") and b'"code":8,"message":"etcdserver: too many requests"' in answer
+    second.send("/v3/kv/range", b'{"key":"AA=="}')
+    assert (first.take(), second.take()[:12]) == (b"", b"HTTP/1.1 200"), "its client can try again"
     first.close()
     third = Connection(server)
     third.protocol.dataReceived(head + b" " * 100_000)
-    assert third.take() == b""
+    assert server.http.held_bytes == 100_000
+    second.close()
     third.close()
 
 
@@ -160,5 +167,5 @@ def test_an_endpoint_in_use_is_named(server: EtcdTestServer) -> None:
             raise OSError("in use")
 
     refused: list[Any] = []
-    EtcdServer("tcp:1", Reactor(), None, "default").listen().addErrback(refused.append)
+    EtcdServer("tcp:1", Reactor(), None, "default", fake_access(Clock())).listen().addErrback(refused.append)
     assert refused[0].check(StartRefused) and "cannot listen on --etcd tcp:1: in use" in str(refused[0].value)

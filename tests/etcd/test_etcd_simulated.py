@@ -7,18 +7,18 @@ from typing import Any
 
 import pytest
 from etcd_server import b64
+from fake_access import fake_access
 from limited_cluster import CAPACITY, VALUE, limited_cluster
-from twisted.internet.defer import CancelledError, ensureDeferred, succeed
+from twisted.internet.defer import CancelledError, ensureDeferred
 
+from twisted_kv.access.etcd_tokens import EtcdTokens
 from twisted_kv.errors import GroupFull
-from twisted_kv.etcd.access import EtcdAccess
 from twisted_kv.etcd.errors import translated
 from twisted_kv.etcd.gateway import Asked, Gateway
 from twisted_kv.etcd.messages import Fields
 from twisted_kv.etcd.space import Space
 from twisted_kv.etcd.store import EtcdStore
 from twisted_kv.state_machine.configuration import shard_of
-from twisted_kv.state_machine.users import Users
 from twisted_kv.testing import SimulatedCluster
 
 SHARDS = 4
@@ -33,8 +33,8 @@ def cluster(new_seed: int) -> Iterator[SimulatedCluster]:
 
 def listener(cluster: SimulatedCluster, name: str) -> Gateway:
     clerk = cluster.clerk(name)
-    access = EtcdAccess(None, Users, cluster.clock, lambda work: succeed(work()))
-    return Gateway(EtcdStore(Space("default"), cluster.clock, lambda caller: clerk), access, name)
+    tokens = EtcdTokens(fake_access(cluster.clock, has_tls=False))
+    return Gateway(EtcdStore(Space("default"), cluster.clock, lambda caller: clerk), tokens, name)
 
 
 def test_a_full_group_exceeds_its_space_but_serves_locks_and_deletions() -> None:

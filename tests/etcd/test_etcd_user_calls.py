@@ -133,7 +133,7 @@ def test_a_table_that_may_be_old_is_not_changed(root: GrpcClient) -> None:
 def test_a_member_of_a_group_only_shows_users(root: GrpcClient) -> None:
     server = root.server
     server.http.disconnect()
-    server.http.connect(server.clerk_of, lambda: server.users)
+    server.http.connect(server.clerk_of)
     root = log_in(server, "root")
     assert root.ask("UserList")["users"] == ["ann", "root"]
     assert root.ask("UserDelete", name="ann")[1].endswith("use twisted-kv user set")

@@ -15,9 +15,9 @@ from fuzz_servers import Finding
 from fuzz_targets import Target, Verdict
 from fuzz_values import mutate, one_of, up_to
 
+from twisted_kv.access.control import Login
 from twisted_kv.constants import VALUE_BYTES_DEFAULT
 from twisted_kv.errors import BadRequest
-from twisted_kv.redis.access import Login
 from twisted_kv.redis.commands.known_scripts import SCRIPTS
 from twisted_kv.redis.commands.table import make_job, unknown_command
 from twisted_kv.redis.cursors import Cursors

@@ -10,11 +10,12 @@ from collections import defaultdict
 from random import Random
 from typing import Any
 
+from fake_access import fake_access
 from fuzz_port import HostileClient, Port
 from fuzz_servers import GROUP_PORTS, Finding
 
+from twisted_kv.access.broker import Authenticator
 from twisted_kv.credentials import LOGIN
-from twisted_kv.server.authentication import Authenticator, Realm
 from twisted_kv.state_machine.users import User, Users, Verifier
 from twisted_kv.transport.dispatcher import Dispatcher
 from twisted_kv.transport.listener import CONNECTION_LIMITS, ServerFactory
@@ -50,11 +51,11 @@ class Gate(Port):
         handlers, plain = factory.root._open_access.tables
         node = GROUP_PORTS.index(port) + 1 if port in GROUP_PORTS else 0
         own = Identity("prod", "group", f"100/{node}") if node else Identity("prod", "controller", "1")
-        authenticator = Authenticator(own, Realm(handlers, lambda caller: plain, lambda: USERS), lambda: USERS, reactor)
+        authenticator = Authenticator(fake_access(reactor, lambda: USERS), own, handlers, lambda caller: plain)
         listener = ServerFactory(
             Dispatcher(handlers, plain, reactor, authenticate=authenticator.authenticate), reactor, CONNECTION_LIMITS
         )
-        for logger in (listener._logger, listener._unauthenticated_logger, authenticator.logger):
+        for logger in (listener._logger, listener._unauthenticated_logger, authenticator.access.logger):
             logger._burst = logger._tokens = 1e12  # log every traceback
         reactor.listenTCP(port + self.offset, listener)
         return listener

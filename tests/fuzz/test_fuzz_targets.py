@@ -27,10 +27,10 @@ from fuzzer_cli import BY_NAME, TARGETS, main, shares
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
+from twisted_kv.access.broker import ConnectionPermissions
 from twisted_kv.codec import Codec, Malformed
 from twisted_kv.etcd.grpc_server import GrpcCall
 from twisted_kv.replica.handlers.group_handlers import GroupHandlers
-from twisted_kv.server.authentication import ConnectionPermissions
 from twisted_kv.state_machine import commands, move_commands
 from twisted_kv.transport import banana, chunks
 from twisted_kv.transport.banana import Budget, Decoder, ProtocolViolation
@@ -115,9 +115,7 @@ def test_a_read_that_writes_is_found(monkeypatch: pytest.MonkeyPatch, tmp_path: 
 
 @pytest.mark.usefixtures("quick")
 def test_a_handler_without_authentication_is_found(monkeypatch: pytest.MonkeyPatch, tmp_path: Path) -> None:
-    monkeypatch.setattr(
-        ConnectionPermissions, "handler", lambda self, name: self._authenticator.portal.realm._handlers.get(name)
-    )
+    monkeypatch.setattr(ConnectionPermissions, "handler", lambda self, name: self._authenticator.handlers.get(name))
     findings = findings_of(Gate, tmp_path)
     assert findings and ("got an answer" in findings[0] or ", but " in findings[0])
 

@@ -6,12 +6,12 @@ from io import BytesIO
 from random import Random
 from typing import Any
 
+from fake_access import fake_access
 from resp_client import pack, read_reply
-from twisted.internet.defer import succeed
 from twisted.internet.testing import StringTransportWithDisconnection
 
+from twisted_kv.access.control import Login
 from twisted_kv.client.clerk import Clerk
-from twisted_kv.redis.access import Login, RedisAccess
 from twisted_kv.redis.connection import RedisFactory
 from twisted_kv.redis.execution.background import ListenerTasks
 from twisted_kv.redis.execution.shared import SharedParts
@@ -87,21 +87,16 @@ class Connection:
 
 
 class SimulatedRedis:
-    """The listener of one server.
+    """The listener of one server."""
 
-    Args:
-        label: of its certificate; None: it has none.
-    """
-
-    def __init__(self, cluster: SimulatedCluster, name: str = "redis", label: str | None = None, **limits: int) -> None:
+    def __init__(self, cluster: SimulatedCluster, name: str = "redis", has_tls: bool = False) -> None:
         self.cluster, self.name = cluster, name
         self.now = NOW
         self.users = Users()
-        self.refusals: list[tuple[str, str]] = []
-        self.hash_count = self.thread_count = 0
+        self.thread_count = 0
         self.stores: dict[str, RedisStore] = {}
         self._host = cluster.clerk(name)
-        access = RedisAccess(label, lambda: self.users, cluster.clock, self._hash, self._count_refusal, **limits)
+        access = fake_access(cluster.clock, lambda: self.users, has_tls)
         self.shared = SharedParts(
             ListenerTasks(self._host._clock, lambda: self.now, lambda: self._make_clerk("", "own"), self._run_in_thread)
         )
@@ -148,13 +143,6 @@ class SimulatedRedis:
     def _run_in_thread(self, work: Any) -> Any:
         self.thread_count += 1
         return self.cluster.sleep(0.001).addCallback(lambda _: work())
-
-    def _hash(self, work: Any) -> Any:
-        self.hash_count += 1
-        return self.cluster.sleep(0.05).addCallback(lambda _: succeed(work()))
-
-    def _count_refusal(self, role: str, reason: str) -> None:
-        self.refusals.append((role, reason))
 
 
 class RunningRedis(SimulatedRedis):

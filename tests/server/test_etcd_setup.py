@@ -4,16 +4,15 @@ from pathlib import Path
 from typing import Any
 
 import pytest
+from fake_access import fake_access
 from twisted.internet.defer import Deferred, fail, succeed
 from twisted.internet.task import Clock
 
 from twisted_kv.server import client_cache
-from twisted_kv.server.auth_stats import RefusalCounters
 from twisted_kv.server.common_setup import CommonSetup
 from twisted_kv.server.etcd_setup import EtcdSetup
 from twisted_kv.server_settings import Settings
 from twisted_kv.state_machine.commands import ShardPosition
-from twisted_kv.state_machine.users import Users
 
 
 class Network:
@@ -30,7 +29,7 @@ class FakeServer:
         self.events.append("listen")
         return succeed(None) if self.error is None else fail(self.error)
 
-    def connect(self, clerk_of: Any, users: Any, admin_of: Any) -> None:
+    def connect(self, clerk_of: Any, admin_of: Any) -> None:
         self.clerk_of, self.admin_of = clerk_of, admin_of
 
     def disconnect(self) -> None:
@@ -42,18 +41,18 @@ class FakeServer:
 
 
 def test_without_the_option_nothing_happens(tmp_path: Path) -> None:
-    setup = EtcdSetup(Settings("group", tmp_path, "tcp:0"), Clock(), Network(), RefusalCounters())  # type: ignore[arg-type]
+    setup = EtcdSetup(Settings("group", tmp_path, "tcp:0"), Clock(), Network(), fake_access(Clock(), has_tls=False))  # type: ignore[arg-type]
     assert setup.listen(None).called and setup.close().called
-    setup.connect(Network(), lambda: ("tcp:c:1",), Users)
+    setup.connect(Network(), lambda: ("tcp:c:1",))
 
 
 def test_each_user_has_a_clerk_and_all_are_closed(tmp_path: Path) -> None:
     """First the calls end, so that their clients get answers."""
-    setup = EtcdSetup(Settings("group", tmp_path, "tcp:0"), Clock(), Network(), RefusalCounters())  # type: ignore[arg-type]
+    setup = EtcdSetup(Settings("group", tmp_path, "tcp:0"), Clock(), Network(), fake_access(Clock(), has_tls=False))  # type: ignore[arg-type]
     events: list[str] = []
     server = FakeServer(events)
     setup._server = server  # type: ignore[assignment]
-    setup.connect(Network(), lambda: ("tcp:c:1",), Users)
+    setup.connect(Network(), lambda: ("tcp:c:1",))
     bob, eve = server.clerk_of("user:bob"), server.clerk_of("user:eve")
     assert (bob.caller, eve.caller) == ("user:bob", "user:eve") and server.clerk_of("user:bob") is bob
     assert setup.close().called
@@ -65,19 +64,19 @@ def test_each_user_has_a_clerk_and_all_are_closed(tmp_path: Path) -> None:
 def test_users_are_changed_where_the_controllers_accept_it(tmp_path: Path, kind: Any, security: Any) -> None:
     network, server = Network(), FakeServer([])
     network.security = security
-    setup = EtcdSetup(Settings(kind, tmp_path, "tcp:0"), Clock(), network, RefusalCounters())  # type: ignore[arg-type]
+    setup = EtcdSetup(Settings(kind, tmp_path, "tcp:0"), Clock(), network, fake_access(Clock(), has_tls=False))  # type: ignore[arg-type]
     setup._server = server  # type: ignore[assignment]
-    setup.connect(Network(), lambda: ("tcp:c:1",), Users)
+    setup.connect(Network(), lambda: ("tcp:c:1",))
     assert (server.admin_of is None) == (kind == "group" and security is not None)
 
 
 def test_a_clerk_whose_user_waits_for_changes_stays_open(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     """Otherwise the watches of a user would end, and his places in queues for locks, because of other users."""
     monkeypatch.setattr(client_cache, "CALLERS_MAX", 1)
-    setup = EtcdSetup(Settings("group", tmp_path, "tcp:0"), Clock(), Network(), RefusalCounters())  # type: ignore[arg-type]
+    setup = EtcdSetup(Settings("group", tmp_path, "tcp:0"), Clock(), Network(), fake_access(Clock(), has_tls=False))  # type: ignore[arg-type]
     server = FakeServer([])
     setup._server = server  # type: ignore[assignment]
-    setup.connect(Network(), lambda: ("tcp:c:1",), Users)
+    setup.connect(Network(), lambda: ("tcp:c:1",))
     bob = server.clerk_of("user:bob")
     bob._watch_requests.wait({0: ShardPosition(0, 7)}, ("k", None), lambda answer: False)
     eve = server.clerk_of("user:eve")

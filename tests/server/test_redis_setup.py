@@ -6,12 +6,13 @@ from typing import Any
 
 import pytest
 import pytest_twisted
+from fake_access import fake_access
 from twisted.internet.defer import Deferred
 from twisted.internet.endpoints import TCP4ClientEndpoint, connectProtocol
 from twisted.internet.protocol import Protocol
+from twisted.internet.task import Clock
 
 from twisted_kv.errors import StartRefused
-from twisted_kv.server.auth_stats import RefusalCounters
 from twisted_kv.server.redis_setup import RedisSetup
 from twisted_kv.server_settings import Settings
 
@@ -36,7 +37,7 @@ def make_setup(path: Path, port: int | None) -> RedisSetup:
     from twisted.internet import reactor
 
     settings = Settings("group", path, "tcp:0", redis=None if port is None else f"tcp:{port}:interface=127.0.0.1")
-    return RedisSetup(settings, reactor, Network(), RefusalCounters())  # type: ignore[arg-type]
+    return RedisSetup(settings, reactor, Network(), fake_access(Clock(), has_tls=False))  # type: ignore[arg-type]
 
 
 def test_without_the_option_nothing_happens(tmp_path: Path) -> None:

@@ -8,6 +8,7 @@ from types import MappingProxyType
 from typing import Any
 
 import pytest
+from fake_access import fake_access
 from twisted.internet.defer import Deferred, succeed
 from twisted.internet.task import Clock
 
@@ -17,11 +18,11 @@ from twisted_kv.server_settings import Settings
 from twisted_kv.state_machine.controller.config_controller import ControllerMachine
 from twisted_kv.state_machine.group.shard_group import GroupMachine
 from twisted_kv.transport.protocol import KV_READ
-from twisted_kv.transport.tls import Identity
 from twisted_kv.web.monitor import other_servers
 from twisted_kv.web.server import controllers_of
 
 LISTEN = "tcp:0:interface=127.0.0.1"
+OPEN = fake_access(Clock(), has_tls=False)
 PEERS = MappingProxyType({1: "tcp:a:1", 2: "tcp:b:1"})
 
 
@@ -64,14 +65,14 @@ class ServingMember(Member):
 
 
 def test_without_the_option_nothing_happens() -> None:
-    setup = WebSetup(None, Clock(), None)  # type: ignore[arg-type]
+    setup = WebSetup(None, Clock(), None, OPEN)  # type: ignore[arg-type]
     assert setup.listen(None).called
     setup.set_members(None)  # type: ignore[arg-type]
     assert setup.close().called
 
 
 def test_the_web_server_gets_the_members(tmp_path: Path) -> None:
-    setup, web = WebSetup(None, Clock(), Network()), FakeWebServer()  # type: ignore[arg-type]
+    setup, web = WebSetup(None, Clock(), Network(), OPEN), FakeWebServer()  # type: ignore[arg-type]
     setup._web_server = web  # type: ignore[assignment]
     group = Settings("group", tmp_path, LISTEN, 1, PEERS, ("tcp:k:1",), 100)
     controller = Settings("controller", tmp_path, LISTEN, 2, PEERS)
@@ -84,7 +85,7 @@ def test_the_web_server_gets_the_members(tmp_path: Path) -> None:
 
 def test_a_controller_that_joins_follows_the_members(tmp_path: Path) -> None:
     """It knows none until it is added; changes in the console are refused meanwhile."""
-    setup, web = WebSetup(None, Clock(), Network()), FakeWebServer()  # type: ignore[arg-type]
+    setup, web = WebSetup(None, Clock(), Network(), OPEN), FakeWebServer()  # type: ignore[arg-type]
     setup._web_server = web  # type: ignore[assignment]
     member = Member(ControllerMachine(), {})
     setup.set_members(None, (Settings("controller", tmp_path, LISTEN, 4, joins=True), member))  # type: ignore[arg-type]
@@ -98,60 +99,50 @@ def test_a_controller_that_joins_follows_the_members(tmp_path: Path) -> None:
     assert setup.close().called
 
 
-class Security:
-    def __init__(self, name: str) -> None:
-        self.own = Identity("prod", *name.split("/", 1))
-
-    def identity(self) -> Identity:
-        return self.own
-
-
 @pytest.mark.parametrize(
-    ("listen", "security", "kind", "is_open", "label", "allows_changes", "shows_keys"),
+    ("listen", "has_tls", "kind", "is_open", "allows_changes", "shows_keys"),
     [
-        (LISTEN, None, "controller", True, None, True, True),
-        (LISTEN, None, "group", True, None, True, True),
-        ("tcp:0", None, "controller", False, None, True, False),
-        ("tcp:0", None, "group", False, None, False, False),
-        (LISTEN, Security("controller/1"), "controller", False, "prod", True, False),
-        ("tcp:0", Security("controller/1"), "controller", False, "prod", True, False),
-        (LISTEN, Security("group/100/1"), "group", False, "prod", False, True),
+        (LISTEN, False, "controller", True, True, True),
+        (LISTEN, False, "group", True, True, True),
+        ("tcp:0", False, "controller", False, True, False),
+        ("tcp:0", False, "group", False, False, False),
+        (LISTEN, True, "controller", False, True, False),
+        ("tcp:0", True, "controller", False, True, False),
+        (LISTEN, True, "group", False, False, True),
     ],
 )
 def test_who_may_log_in_to_the_console(
     tmp_path: Path,
     listen: str,
-    security: Any,
+    has_tls: bool,
     kind: Any,
     is_open: bool,
-    label: str | None,
     allows_changes: bool,
     shows_keys: bool,
 ) -> None:
     """Without TLS, all users of this machine. With TLS, controllers make changes, and groups show keys."""
-    setup, web = WebSetup(None, Clock(), Network()), FakeWebServer()  # type: ignore[arg-type]
+    setup, web = WebSetup(None, Clock(), Network(), OPEN), FakeWebServer()  # type: ignore[arg-type]
     setup._web_server, setup._endpoint = web, listen  # type: ignore[assignment]
-    setup._network.security = security  # type: ignore[misc]
+    setup._access = fake_access(Clock(), has_tls=has_tls)
     machine = GroupMachine(100) if kind == "group" else ControllerMachine()
     is_group = kind == "group"
     settings = Settings(kind, tmp_path, LISTEN, 1, PEERS, ("tcp:k:1",) if is_group else (), 100 if is_group else 0)
     setup.set_members(None, (settings, Member(machine)))  # type: ignore[arg-type]
-    assert (web.keys.open, web.keys.label, web.keys.users().users) == (is_open, label, machine.users.users)
-    assert (web.keys.allows_changes, web.keys.shows_keys) == (allows_changes, shows_keys)
+    assert (web.keys.is_open, web.keys.allows_changes, web.keys.shows_keys) == (is_open, allows_changes, shows_keys)
     assert web.names("user:root").keys() == {"query", "move", "leave", "servers", "change_servers"}
     assert web.readers("user:root").keys() == {"page", "entry"}
     assert setup.close().called
 
 
 def test_requests_are_not_measured_without_the_option() -> None:
-    setup, member = WebSetup(None, Clock(), None), Member(GroupMachine(100))  # type: ignore[arg-type]
+    setup, member = WebSetup(None, Clock(), None, OPEN), Member(GroupMachine(100))  # type: ignore[arg-type]
     assert setup.with_timing(member) is member  # type: ignore[arg-type, comparison-overlap]
     assert setup.slow_requests() is None
 
 
 def test_slow_requests_are_measured() -> None:
     clock = Clock()
-    setup, member = WebSetup(None, clock, None), ServingMember(GroupMachine(100))  # type: ignore[arg-type]
+    setup, member = WebSetup(None, clock, None, OPEN), ServingMember(GroupMachine(100))  # type: ignore[arg-type]
     setup._web_server = FakeWebServer()  # type: ignore[assignment]
     served = setup.with_timing(member)  # type: ignore[arg-type]
     assert (served.replica, served.status()) == (None, {"role": "forming"})
@@ -176,4 +167,4 @@ def test_without_the_library_the_start_is_refused(monkeypatch: pytest.MonkeyPatc
         monkeypatch.delitem(sys.modules, name)
     monkeypatch.setattr(builtins, "__import__", without)
     with pytest.raises(StartRefused, match=r"pip install 'twisted-kv\[metrics\]'"):
-        WebSetup(LISTEN, Clock(), Network())  # type: ignore[arg-type]
+        WebSetup(LISTEN, Clock(), Network(), OPEN)  # type: ignore[arg-type]

@@ -226,7 +226,7 @@ def test_clients_of_redis_beyond_loopback_need_an_option() -> None:
 
 
 def test_a_controller_with_tls_has_no_clients_of_etcd(tmp_path: Path) -> None:
-    """It may not read keys (server/authorization)."""
+    """It may not read keys (access/roles)."""
     files = {name: tmp_path / name for name in ("tls-ca", "tls-cert", "tls-key")}
     for file in files.values():
         file.write_text("")

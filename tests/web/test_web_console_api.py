@@ -10,12 +10,12 @@ from urllib.parse import quote
 
 import pytest
 from controller_machine import JOIN_1, JOIN_2, Controller
+from fake_access import fake_access
 from msgspec.structs import astuple
 from twisted.internet.address import IPv4Address
 from twisted.internet.defer import Deferred, succeed
 from twisted.internet.task import Clock
 from twisted.internet.testing import StringTransportWithDisconnection
-from twisted.logger import globalLogPublisher
 
 from twisted_kv.cluster_status.report import NO_REPORT
 from twisted_kv.entry import Entry
@@ -25,9 +25,8 @@ from twisted_kv.state_machine.controller_commands import Move
 from twisted_kv.state_machine.users import User, Users
 from twisted_kv.transport import scram
 from twisted_kv.web.console_api import POSTS, ConsoleApi
-from twisted_kv.web.console_auth import ConsoleAccess, ConsoleAuth
+from twisted_kv.web.console_auth import ConsoleAuth
 from twisted_kv.web.console_files import Console
-from twisted_kv.web.login_throttle import LOGINS_AT_ONCE, REFUSED_SECONDS
 from twisted_kv.web.restricted_http import HttpAnswer, Root, make_factory
 
 HOST = "127.0.0.1:9100"
@@ -50,19 +49,13 @@ class Env:
         self.controller = Controller(JOIN_1, JOIN_2)
         self.callers: list[str] = []
         self.error: Exception | None = None
-        self.counted: list[str] = []
         self.head = ""
         self.readers: dict[str, FakeReader] = {}
-        self.peer = "10.0.0.1"
-        self.gate: ConsoleAuth | None = ConsoleAuth(
-            ConsoleAccess(True, None, Users), self.clock, lambda work: succeed(work())
-        )
+        self.gate: ConsoleAuth | None = ConsoleAuth(fake_access(self.clock, has_tls=False), True)
         desk = ConsoleApi(
             lambda: self.gate,
             self.names,
             lambda: NO_REPORT,
-            self.clock,
-            self.counted.append,
             lambda caller: self.readers[caller],
         )
         root = Root(lambda _: HttpAnswer(b"index\n"), {})
@@ -92,7 +85,7 @@ class Env:
         """Send a request; return a function that returns the answer."""
         protocol: Any = self.factory.buildProtocol(None)
         transport = StringTransportWithDisconnection()
-        transport.peerAddr = IPv4Address("TCP", self.peer, 50000)
+        transport.peerAddr = IPv4Address("TCP", "10.0.0.1", 50000)
         transport.protocol = protocol
         transport.abortConnection = transport.loseConnection
         protocol.makeConnection(transport)
@@ -227,14 +220,6 @@ def test_status_codes_of_errors(env: Env) -> None:
 
 
 @pytest.fixture
-def closed(env: Env) -> Env:
-    """A server with TLS whose only administrator is root."""
-    users = Users(1, (User("root", admin=True, verifier=scram.make_verifier("right", SALT, 2)),))
-    env.gate = ConsoleAuth(ConsoleAccess(False, "prod", lambda: users), env.clock, lambda work: succeed(work()))
-    return env
-
-
-@pytest.fixture
 def mixed(env: Env) -> Env:
     """A kv-node with TLS, with an administrator, and a user who may read one prefix."""
     users = Users(
@@ -244,8 +229,7 @@ def mixed(env: Env) -> Env:
             User("root", admin=True, verifier=scram.make_verifier("right", SALT, 2)),
         ),
     )
-    keys = ConsoleAccess(False, "prod", lambda: users, shows_keys=True)
-    env.gate = ConsoleAuth(keys, env.clock, lambda work: succeed(work()))
+    env.gate = ConsoleAuth(fake_access(env.clock, lambda: users), False, shows_keys=True)
     env.readers = {"user:ann": FakeReader(), "user:root": FakeReader()}
     return env
 
@@ -281,57 +265,6 @@ def test_keys_need_a_login_and_a_server_that_can_read_them(env: Env) -> None:
         assert env.ask(path, {})[:2] == (403, {"error": "not logged in, or the login has expired"})
         status, refused, _ = env.ask(path, {}, cookie=env.log_in_locally())
         assert status == 403 and "use the console of a member of a group" in refused["error"]
-
-
-@pytest.fixture
-def captured() -> Any:
-    """The log events."""
-    events: list[dict[str, Any]] = []
-    globalLogPublisher.addObserver(events.append)
-    yield events
-    globalLogPublisher.removeObserver(events.append)
-
-
-def log_in(env: Env, name: str, secret: str) -> tuple[int, Any]:
-    found = env.later("login", {"name": name, "secret": secret})
-    env.clock.advance(REFUSED_SECONDS)
-    return found()[:2]
-
-
-def test_after_too_many_failed_logins_the_answer_has_a_retry_after(closed: Env) -> None:
-    for _ in range(LOGINS_AT_ONCE):
-        assert log_in(closed, "root", "wrong")[0] == 403
-    while (refused := log_in(closed, "root", "wrong"))[0] == 403:
-        pass
-    assert refused[0] == 429 and "too many failed logins by this name from this address" in refused[1]["error"]
-    [wait] = [line for line in closed.head.split("\r\n") if line.startswith("retry-after: ")]
-    assert 1 <= int(wait.partition(" ")[2]) <= 5
-    closed.peer = "10.0.0.2"
-    assert log_in(closed, "root", "right") == (200, {"name": "root"})
-
-
-def test_refusals_are_logged_at_a_limited_rate(closed: Env, captured: list[dict[str, Any]]) -> None:
-    """They have the address, and the name, which is escaped and shortened."""
-    name = "root\n\ud800" + "x" * 500
-    for _ in range(200):
-        log_in(closed, name, "wrong")
-        closed.clock.rightNow = 0.0
-    content = [event for event in captured if event.get("event") == "console_refused"]
-    assert 0 < len(content) <= 10
-    assert "10.0.0.1" in content[0]["peer"]
-    assert content[0]["name"] == "root\\n\\ud800" + "x" * 54 + "…"
-    assert closed.counted == ["login"] * 200
-    closed.clock.advance(60)
-    log_in(closed, "bob", "wrong")
-    assert captured[-1]["name"] == "bob" and captured[-1]["suppressed"] == 200 - len(content)
-
-
-def test_logins_beyond_the_limit_are_counted(closed: Env, captured: list[dict[str, Any]]) -> None:
-    tried = [closed.later("login", {"name": "root", "secret": "wrong"}) for _ in range(3)]
-    closed.clock.advance(REFUSED_SECONDS)
-    assert [answer()[0] for answer in tried] == [403, 403, 429]
-    assert sorted(closed.counted) == ["login", "login", "logins"]
-    assert [event["event"] for event in captured] == ["console_refused"] * 3
 
 
 def test_before_the_directories_are_open(env: Env) -> None:

@@ -1,217 +1,93 @@
+"""What only the console has: sessions, and servers where only administrators can log in."""
+
 from __future__ import annotations
 
-from collections.abc import Callable
-from dataclasses import replace
+from types import SimpleNamespace
 from typing import Any
 
 import pytest
-import pytest_twisted
-from twisted.internet.defer import Deferred, ensureDeferred, succeed
+from fake_access import fake_access
+from twisted.internet.defer import ensureDeferred
 from twisted.internet.task import Clock
 
-from twisted_kv.errors import NotAuthorized, Overloaded, Unavailable
-from twisted_kv.state_machine.users import OutdatedUsers, User, Users, Verifier
+from twisted_kv.access.control import Login
+from twisted_kv.access.login_throttle import REFUSED_SECONDS
+from twisted_kv.errors import NotAuthorized, Unavailable
+from twisted_kv.state_machine.users import OutdatedUsers, User, Users
 from twisted_kv.transport import scram
 from twisted_kv.transport.tls import Identity
-from twisted_kv.web import secret_checker
-from twisted_kv.web.console_auth import (
-    SESSION_SECONDS,
-    SESSIONS_MAX,
-    ConsoleAccess,
-    ConsoleAuth,
-    ConsoleUser,
-)
-from twisted_kv.web.login_throttle import LOGINS_AT_ONCE, REFUSED_SECONDS
+from twisted_kv.web.console_auth import SESSION_SECONDS, SESSIONS_MAX, ConsoleAuth
 
-SALT = b"0123456789abcdef"
-ROOT = User("root", admin=True, verifier=scram.make_verifier("right", SALT, 2))
-BOB = User("bob", verifier=scram.make_verifier("right", SALT, 2))
-EVE = User("eve", admin=True)
-VOID = User("void", admin=True, verifier=scram.make_verifier("", SALT, 2))
+VERIFIER = scram.make_verifier("right", bytes(16), 2)
+ROOT, BOB = User("root", admin=True, verifier=VERIFIER), User("bob", verifier=VERIFIER)
 
 
-class Env:
-    def __init__(self, is_open: bool, label: str | None) -> None:
-        self.clock = Clock()
-        self.users = Users(1, (BOB, EVE, ROOT, VOID))
-        self.hashes = 0
-        self.held: Deferred[None] | None = None
-        self.gate = ConsoleAuth(ConsoleAccess(is_open, label, lambda: self.users), self.clock, self.elsewhere)
+class Console:
+    def __init__(self, has_tls: bool = True, is_open: bool = False, **options: bool) -> None:
+        self.clock, self.users = Clock(), Users(1, (BOB, ROOT))
+        self.auth = ConsoleAuth(fake_access(self.clock, lambda: self.users, has_tls), is_open, **options)
 
-    def elsewhere(self, work: Callable[[], Verifier]) -> Deferred[Verifier]:
-        self.hashes += 1
-        if self.held is None:
-            return succeed(work())
-        return self.held.addCallback(lambda _: work())
+    def log_in(self, name: str = "", secret: str = "right") -> Any:
+        """Return the token, or the error."""
+        results: list[Any] = []
+        login = ensureDeferred(self.auth.log_in("10.0.0.1", name, secret))
+        login.addCallbacks(lambda found: found[1], lambda failure: failure.value).addCallback(results.append)
+        self.clock.advance(0 if results else REFUSED_SECONDS)
+        return results[0]
 
-    def log_in(self, name: str, secret: str, place: str = "10.0.0.1") -> Deferred[Any]:
-        return ensureDeferred(self.gate.log_in(place, name, secret))
-
-
-@pytest.fixture
-def closed(monkeypatch: pytest.MonkeyPatch) -> Env:
-    monkeypatch.setattr(secret_checker, "_DUMMY_VERIFIER", Verifier(bytes(16), 2, bytes(32), bytes(32)))
-    return Env(False, "prod")
-
-
-@pytest.fixture
-def open_() -> Env:
-    return Env(True, None)
-
-
-def refusal(asked: Deferred[Any]) -> str:
-    failures: list[Any] = []
-    asked.addErrback(failures.append)
-    assert failures[0].check(NotAuthorized)
-    return str(failures[0].value.text)
-
-
-def test_without_tls_no_secret_is_needed(open_: Env) -> None:
-    assert open_.gate.login_method() == "press"
-    person, token = open_.gate.log_in_locally()
-    assert person == ConsoleUser("", "")
-    assert open_.gate.find_by_token(token) == person
-    assert open_.gate.find_by_token("") is None
-    assert "wrong" in refusal(open_.log_in("root", "right"))
-
-
-def test_with_tls_a_secret_is_needed(closed: Env) -> None:
-    assert closed.gate.login_method() == "secret"
-    with pytest.raises(NotAuthorized, match="without TLS"):
-        closed.gate.log_in_locally()
-
-
-def test_servers_without_logins(open_: Env) -> None:
-    env = Env(False, None)
-    assert env.gate.login_method() is None
-    with pytest.raises(NotAuthorized):
-        env.gate.log_in_locally()
-    assert "wrong" in refusal(env.log_in("root", "right"))
-
-
-@pytest_twisted.ensureDeferred
-async def test_an_administrator_logs_in_with_name_and_secret(closed: Env) -> None:
-    person, token = await closed.log_in("root", "right")
-    assert person == ConsoleUser("user:root", "root")
-    assert closed.gate.find_by_token(token) == person
-    closed.gate.log_out(token)
-    assert closed.gate.find_by_token(token) is None
+    def find(self, token: str = "", *certificate: str) -> str | None:
+        login = self.auth.find(token, SimpleNamespace(identity=Identity("prod", *certificate) if certificate else None))
+        return login and login.caller
 
 
 @pytest.mark.parametrize(
-    ("name", "secret"),
-    [
-        ("root", "wrong"),
-        ("nobody", "right"),
-        ("bob", "right"),
-        ("eve", ""),
-        ("", ""),
-        ("a/b", "x"),
-        ("root", "\ud800"),
-        ("nobody", "\ud800"),
-        ("root", "right\udfff"),
-        ("void", "\ud800"),
-    ],
+    ("has_tls", "is_open", "method"), [(False, True, "press"), (True, False, "secret"), (False, False, None)]
 )
-def test_all_failed_logins_get_the_same_answer_after_a_delay(closed: Env, name: str, secret: str) -> None:
-    asked = closed.log_in(name, secret)
-    closed.clock.advance(REFUSED_SECONDS)
-    assert refusal(asked) == "the name or the password is wrong, or the user is not an administrator"
+def test_only_an_open_console_needs_no_secret(has_tls: bool, is_open: bool, method: str | None) -> None:
+    console = Console(has_tls, is_open)
+    assert console.auth.login_method() == method and console.find() is None
+    result = console.log_in()
+    assert console.find(result) == "" if is_open else isinstance(result, NotAuthorized)
 
 
-def test_a_failed_login_is_not_final_while_users_may_be_missing(closed: Env) -> None:
-    """Neither is the missing right of an administrator."""
-    for users in (OutdatedUsers(), OutdatedUsers(1, (BOB,))):
-        closed.users = users
-        asked = closed.log_in("bob", "right")
-        closed.clock.advance(REFUSED_SECONDS)
-        failures: list[Any] = []
-        asked.addErrback(failures.append)
-        assert failures[0].check(Unavailable)
+def test_where_no_keys_are_shown_only_administrators_can_log_in() -> None:
+    console = Console()
+    for name, secret in (("bob", "right"), ("root", "wrong")):
+        assert (
+            console.log_in(name, secret).text
+            == "the name or the password is wrong, or the user is not an administrator"
+        )
+    assert (console.find("", "admin", "ann"), console.find("", "client", "bob")) == ("admin:ann", None)
+    token = console.log_in("root")
+    assert console.find(token) == "user:root"
+    console.users = OutdatedUsers(2, (BOB, User("root", verifier=VERIFIER)))
+    assert console.find(token) is None and isinstance(console.log_in("root"), Unavailable)
+    console.users = Users(3, (ROOT,))
+    assert console.find(token) is None, "it stays invalid"
 
 
-def test_a_flood_of_logins_does_not_lock_out_others(closed: Env) -> None:
-    """Neither the owner of the name from another address, nor other users."""
-    for _ in range(LOGINS_AT_ONCE):
-        asked = closed.log_in("root", "wrong")
-        closed.clock.advance(REFUSED_SECONDS)
-        assert "wrong" in refusal(asked)
-    tried: list[Any] = [closed.log_in("root", "right") for _ in range(100)]
-    for each in tried[:90]:
-        each.addErrback(lambda failure: failure.trap(Overloaded))
-    assert [each.called for each in tried] == [True] * 100
-    for each in tried[90:]:
-        each.addErrback(lambda failure: failure.trap(Overloaded))
-    logged_in: list[Any] = []
-    closed.log_in("root", "right", "10.0.0.2").addCallback(logged_in.append)
-    assert logged_in[0][0].name == "root"
+def test_a_user_with_a_certificate_can_log_in_as_an_administrator() -> None:
+    console = Console(shows_keys=True)
+    token = console.log_in("root")
+    assert (console.find(token, "client", "bob"), console.find(token, "admin", "ann")) == ("user:root", "admin:ann")
+    console.auth.log_out(token)
+    assert console.find(token, "client", "bob") == "user:bob"
 
 
-def test_only_certificates_of_administrators_of_this_cluster_are_accepted(closed: Env) -> None:
-    assert closed.gate.find_by_certificate(Identity("prod", "admin", "alice")) == ConsoleUser("admin:alice", "alice")
-    assert closed.gate.find_by_certificate(Identity("test", "admin", "alice")) is None
-    assert closed.gate.find_by_certificate(Identity("prod", "client", "web")) is None
-    assert closed.gate.find_by_certificate(Identity("prod", "controller", "1")) is None
-    assert closed.gate.find_by_certificate(None) is None
+def test_only_administrators_make_changes_and_only_where_the_server_can() -> None:
+    assert [Console().auth.may_change(Login(f"user:{name}")) for name in ("root", "bob")] == [True, False]
+    assert not Console(allows_changes=False).auth.may_change(Login("admin:ann"))
 
 
-@pytest_twisted.ensureDeferred
-async def test_where_keys_are_shown_other_users_can_log_in(closed: Env) -> None:
-    """They cannot make changes, and their sessions end with their secrets."""
-    closed.gate.keys = replace(closed.gate.keys, shows_keys=True)
-    person, token = await closed.log_in("bob", "right")
-    root, _ = await closed.log_in("root", "right")
-    assert (person, closed.gate.may_change(person), closed.gate.may_change(root)) == (("user:bob", "bob"), False, True)
-    web = closed.gate.find_by_certificate(Identity("prod", "client", "web"))
-    assert web == ConsoleUser("user:web", "web") and not closed.gate.may_change(web)
-    assert closed.gate.find_by_certificate(Identity("prod", "controller", "1")) is None
-    assert closed.gate.find_by_token(token) == person
-    closed.users = Users(2, (User("bob", verifier=scram.make_verifier("other", SALT, 2)),))
-    assert closed.gate.find_by_token(token) is None
+def test_a_user_with_many_sessions_does_not_log_out_others() -> None:
+    console = Console(shows_keys=True)
+    tokens = [console.log_in(name) for name in ["root"] + ["bob"] * SESSIONS_MAX]
+    assert [*map(console.find, tokens[:3])] == ["user:root", None, "user:bob"] and len({*tokens}) == len(tokens)
 
 
-@pytest_twisted.ensureDeferred
-async def test_a_user_with_many_sessions_does_not_log_out_others(closed: Env) -> None:
-    closed.gate.keys = replace(closed.gate.keys, shows_keys=True)
-    _, token = await closed.log_in("root", "right")
-    tokens = [(await closed.log_in("bob", "right"))[1] for _ in range(SESSIONS_MAX)]
-    assert closed.gate.find_by_token(token) is not None
-    assert [closed.gate.find_by_token(each) is None for each in tokens[:2]] == [True, False]
-
-
-def test_no_changes_at_a_server_that_cannot_make_them(closed: Env) -> None:
-    closed.gate.keys = replace(closed.gate.keys, allows_changes=False)
-    assert not closed.gate.may_change(ConsoleUser("admin:alice", "alice"))
-
-
-def test_a_session_expires_without_use(open_: Env) -> None:
-    person, token = open_.gate.log_in_locally()
-    open_.clock.advance(SESSION_SECONDS * 0.9)
-    assert open_.gate.find_by_token(token) == person
-    open_.clock.advance(SESSION_SECONDS * 0.9)
-    assert open_.gate.find_by_token(token) == person
-    open_.clock.advance(SESSION_SECONDS + 1)
-    assert open_.gate.find_by_token(token) is None
-
-
-@pytest.mark.parametrize(
-    "users", [(), (User("root", False, verifier=ROOT.verifier),), (User("root", True, verifier=BOB.verifier),)],
-    ids=["removed", "not an administrator", "another secret"],
-)  # fmt: skip
-def test_a_session_ends_when_the_user_or_the_secret_changes(closed: Env, users: tuple[User, ...]) -> None:
-    if users and users[0].admin:
-        users = (User("root", True, verifier=scram.make_verifier("other", SALT, 2)),)
-    found: list[Any] = []
-    closed.log_in("root", "right").addCallback(found.append)
-    [(_, token)] = found
-    closed.users = Users(2, users)
-    assert closed.gate.find_by_token(token) is None
-    closed.users = Users(3, (ROOT,))
-    assert closed.gate.find_by_token(token) is None, "it stays invalid"
-
-
-def test_the_number_of_sessions_is_limited(open_: Env) -> None:
-    tokens = [open_.gate.log_in_locally()[1] for _ in range(SESSIONS_MAX + 1)]
-    assert open_.gate.find_by_token(tokens[0]) is None
-    assert open_.gate.find_by_token(tokens[1]) is not None
-    assert len(set(tokens)) == len(tokens)
+def test_a_session_expires_without_use() -> None:
+    console = Console()
+    token = console.log_in("root")
+    for share, caller in ((0.9, "user:root"), (0.9, "user:root"), (1.01, None)):
+        console.clock.advance(share * SESSION_SECONDS)
+        assert console.find(token) == caller

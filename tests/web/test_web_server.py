@@ -1,11 +1,9 @@
 from __future__ import annotations
 
-import json
 import socket
 import ssl
 from pathlib import Path
 from typing import Any
-from urllib.parse import quote
 
 import pytest
 import pytest_twisted
@@ -20,9 +18,6 @@ from twisted.python.failure import Failure
 
 from twisted_kv.credentials import load_security
 from twisted_kv.errors import StartRefused
-from twisted_kv.server.auth_stats import RefusalCounters
-from twisted_kv.state_machine.users import Users
-from twisted_kv.web.console_auth import ConsoleAccess
 from twisted_kv.web.health import Check
 from twisted_kv.web.server import WebServer, readiness
 from twisted_kv.web.server_view import HostView, ServerView
@@ -94,17 +89,6 @@ async def test_with_members_it_reports_their_state(env: Env, tmp_path: Path) -> 
     assert "not group 100 node 1: disk: the disk is full\n" in verbose
     _, text = await env.ask("/metrics")
     assert 'twisted_kv_disk_full{gid="100",kind="group",node="1"} 1.0' in text
-
-
-@pytest_twisted.ensureDeferred
-async def test_refused_logins_are_counted(env: Env, tmp_path: Path) -> None:
-    guard = RefusalCounters()
-    views, keys = [group_view(tmp_path, Replica())], ConsoleAccess(False, "prod", Users)
-    env.web.set_view(ServerView(views, Port(), env.links, ReactorLag(), guard), keys, lambda caller: {})
-    asked = quote(json.dumps({"name": "a/b", "secret": ""}))
-    headers = f"Host: 127.0.0.1\r\nOrigin: http://127.0.0.1\r\nX-Twisted-KV: {asked}\r\n"
-    assert (await env.ask("/console/login", "POST", headers))[0] == 403
-    assert guard.refused == {("stranger", "login"): 1}
 
 
 def test_peers_and_controllers_are_probed(env: Env, tmp_path: Path) -> None:

@@ -13,21 +13,25 @@ from typing import Any, Final, NamedTuple
 from twisted.internet.defer import Deferred, FirstError, gatherResults
 from twisted.internet.task import deferLater
 
+from twisted_kv.access.etcd_tokens import EtcdTokens
 from twisted_kv.client.controller_clerk import ControllerClerk
 from twisted_kv.entry import Entry
-from twisted_kv.errors import BadRequest, KVError, NotAuthorized, WrongType
+from twisted_kv.errors import BadRequest, KVError, NotAuthorized, Overloaded, Unavailable, WrongType
 from twisted_kv.etcd import large_results, operations
-from twisted_kv.etcd.access import EtcdAccess
 from twisted_kv.etcd.errors import (
     COMPACTED,
     FUTURE_REVISION,
     INVALID,
     LEASE_EXISTS,
+    LOGIN_FAILED,
+    NO_AUTHENTICATION,
     NO_LEADER,
     NO_LEASE,
     NO_OPERATION,
+    NO_USER,
     PERMISSION_DENIED,
     TOO_MANY_OPERATIONS,
+    TOO_MANY_REQUESTS,
     TTL_TOO_LARGE,
     EtcdError,
     unsupported,
@@ -107,12 +111,13 @@ class Gateway:
     def __init__(
         self,
         store: EtcdStore,
-        access: EtcdAccess,
+        tokens: EtcdTokens,
         member: str,
         admin_of: Callable[[str], ControllerClerk] | None = None,
     ) -> None:
         self._store = store
-        self._access = access
+        self._tokens = tokens
+        self._access = tokens.access
         self._member = member
         self.leader = store.leader
         self.calls: dict[str, Call] = {
@@ -133,7 +138,7 @@ class Gateway:
         locks = LockCalls(store, self._header)
         for path, call in locks.calls.items():
             self.calls[path] = partial(_call_as, call)
-        for path, user_call in UserCalls(store.space, access, admin_of).calls.items():
+        for path, user_call in UserCalls(store.space, self._access, admin_of).calls.items():
             self.calls[path] = partial(self._call_with_header, user_call)
         self.two_way_streams: Mapping[str, TwoWayStream] = {
             "/v3/watch": lambda caller, receive, send: WatchStream(store, caller, self._header, send).serve(receive),
@@ -213,7 +218,7 @@ class Gateway:
     async def _compact(self, asked: Asked) -> dict[str, Any]:
         """End the history that this listener serves. That concerns all keys, so the caller must have rights to all."""
         revision, space = asked.fields.number("revision"), self._store.space
-        if not self._access.users.may_write(asked.caller, space.prefix):
+        if not self._access.users().may_write(asked.caller, space.prefix):
             raise EtcdError(*PERMISSION_DENIED)
         present = await self._store.read_revision()
         if not self._store.compacted < revision <= present:
@@ -286,11 +291,18 @@ class Gateway:
 
     async def _authenticate(self, asked: Asked) -> dict[str, Any]:
         name, secret = asked.fields.text("name"), asked.fields.text("password")
-        token = await self._access.authenticate(asked.place, name, secret)
+        if not (self._access.is_enabled and name):
+            raise EtcdError(*(NO_USER if self._access.is_enabled else NO_AUTHENTICATION))
+        try:
+            token = await self._tokens.log_in(asked.place, name, secret)
+        except NotAuthorized:
+            raise EtcdError(*LOGIN_FAILED) from None
+        except (Overloaded, Unavailable) as error:
+            raise EtcdError(*(TOO_MANY_REQUESTS if isinstance(error, Overloaded) else NO_LEADER)) from None
         return {"header": await self._known_header()} | message(token=token)
 
     async def _authentication(self, _: Asked) -> dict[str, Any]:
-        enabled, revision = self._access.is_enabled, max(1, self._access.users.version)
+        enabled, revision = self._access.is_enabled, max(1, self._access.users().version)
         return {"header": await self._known_header()} | message(enabled=enabled, authRevision=revision)
 
     async def _list_members(self, asked: Asked) -> dict[str, Any]:

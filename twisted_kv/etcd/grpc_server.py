@@ -10,7 +10,8 @@ from __future__ import annotations
 
 import re
 from collections.abc import Awaitable, Mapping
-from contextlib import suppress
+from contextlib import nullcontext, suppress
+from functools import partial
 from struct import Struct
 from typing import Any, Final
 from urllib.parse import quote
@@ -364,7 +365,9 @@ class GrpcCall:
         if needs_leader:
             gateway.leader.check()
         if path in gateway.two_way_streams:
-            stream = gateway.two_way_streams[path](asked.caller, self.receive, self.send)
+            stream = gateway.two_way_streams[path](
+                asked.caller, partial(self._receive_in_turn, asked.caller), self.send
+            )
         else:
             asked = asked._replace(fields=await self._receive_only_request())
             if path not in gateway.streams:
@@ -375,6 +378,12 @@ class GrpcCall:
                 return
             stream = gateway.streams[path](asked, self.send)
         await self._handle(gateway.leader.run_with_leader(stream) if needs_leader else stream)
+
+    async def _receive_in_turn(self, caller: str) -> list[Fields]:
+        """Return the next requests of a stream, which count as one. An error would end its watches, so they wait."""
+        if requests := await self.receive():
+            await self._connection.listener.access.wait_for_turn(caller)
+        return requests
 
     async def _receive_only_request(self) -> Fields:
         requests = await self.receive(1)
@@ -405,12 +414,10 @@ class GrpcCall:
         if gateway is None:
             raise EtcdError(*STOPPED)  # after "no leader", clients would end their watches
         token = (headers.get(b"token") or headers.get(b"authorization", b"")).decode("latin-1")
-        try:
-            caller, self._is_known = connection.listener.caller_of(token, connection.transport), True
-        except EtcdError:
-            if self._method.path not in (*gateway.public_calls, WATCH_HEALTH):
-                raise
-            caller = ""
+        caller, is_public = "", self._method.path in (*gateway.public_calls, WATCH_HEALTH)
+        with suppress(EtcdError) if is_public else nullcontext():
+            identify = connection.listener.caller_of if is_public else connection.listener.admit
+            caller, self._is_known = identify(token, connection.transport), True
         self._admit(CALL_BYTES + sum(len(name) + len(value) for name, value in headers.items()))
         url = connection.url_for(headers.get(b":authority", b"").decode("latin-1"))
         return gateway, Asked(Fields({}), caller, url, connection.place)

@@ -24,9 +24,20 @@ from twisted.web.resource import Resource
 from twisted.web.server import NOT_DONE_YET, Request
 from zope.interface import implementer
 
+from twisted_kv.access.control import AccessControl
 from twisted_kv.constants import COMMAND_BYTES_MAX, KIB, MIB
 from twisted_kv.errors import KVError
-from twisted_kv.etcd.errors import BUG, CANCELLED, DENIED, NO_LEADER, OK, EtcdError, translated, unsupported
+from twisted_kv.etcd.errors import (
+    BUG,
+    CANCELLED,
+    DENIED,
+    NO_LEADER,
+    OK,
+    TOO_MANY_REQUESTS,
+    EtcdError,
+    translated,
+    unsupported,
+)
 from twisted_kv.etcd.gateway import KEEP_ALIVE, RANGE, VERSION, Asked, Gateway, Stream
 from twisted_kv.etcd.leader_probe import LeaderProbe
 from twisted_kv.etcd.messages import append_json, parse
@@ -71,6 +82,7 @@ class IListener(Protocol):
     """
 
     held_bytes: int
+    access: AccessControl
 
     @property
     def gateway(self) -> Gateway | None:
@@ -79,14 +91,22 @@ class IListener(Protocol):
     def caller_of(self, token: str, transport: Any) -> str:
         """Return the user who makes a call (state_machine/users); raises EtcdError."""
 
+    def admit(self, token: str, transport: Any) -> str:
+        """As ``caller_of``, for a call that counts towards the limit of its user."""
+
     def count_call(self, api: str, code: int) -> None:
         """Count a call that has ended, with its code of gRPC."""
 
 
 class EtcdRequest(PlainRequest):
-    """A request with a body of limited size."""
+    """A request with a body of limited size.
 
-    _received = 0
+    Attributes:
+        lacks_memory: whether its body was dropped. It is still read to its end, so that the client gets the answer.
+    """
+
+    lacks_memory = False
+    _received = _held_bytes = 0
     _is_refused = False
 
     def gotLength(self, length: int | None) -> None:
@@ -96,9 +116,10 @@ class EtcdRequest(PlainRequest):
         self._check_size(length or 0)
 
     def handleContentChunk(self, data: bytes) -> None:
-        self._check_size(self._received + len(data))
-        if not self._is_refused:
-            self._received += len(data)
+        self._received += len(data)
+        self._check_size(self._received)
+        if not (self._is_refused or self.lacks_memory):
+            self._held_bytes += len(data)
             self._listener.held_bytes += len(data)
             super().handleContentChunk(data)
 
@@ -107,26 +128,25 @@ class EtcdRequest(PlainRequest):
             super().process()
 
     def _check_size(self, size: int) -> None:
-        is_large = size > UNAUTHENTICATED_BODY_BYTES_MAX and (
-            size > BODY_BYTES_MAX
-            or request_memory.exceeds(self._listener.held_bytes + size, BODIES_BYTES_MAX)
-            or not self._is_known()
-        )
-        if is_large and not self._is_refused:
+        if size <= UNAUTHENTICATED_BODY_BYTES_MAX or self._is_refused:
+            return
+        if size > BODY_BYTES_MAX or not self._is_known():
             self._is_refused = True
             connection: Any = self.channel.transport
             connection.write(TOO_LARGE)
             connection.loseConnection()
+        elif request_memory.exceeds(self._listener.held_bytes - self._held_bytes + size, BODIES_BYTES_MAX):
+            self.lacks_memory = True
 
     def _is_known(self) -> bool:
         try:
-            _caller_of(self._listener, self)
+            self._listener.caller_of(*_credentials_of(self))
         except EtcdError:
             return False
         return True
 
     def _on_finished(self, _: object, listener: IListener) -> None:
-        listener.held_bytes -= self._received
+        listener.held_bytes -= self._held_bytes
 
     @property
     def _listener(self) -> IListener:
@@ -273,7 +293,7 @@ class Calls(Resource):
             if path.startswith(OTHER_SERVICES):
                 raise unsupported(path)
             return NOT_FOUND
-        asked = asked._replace(caller=_caller_of(self.listener, request))
+        asked = asked._replace(caller=self.listener.admit(*_credentials_of(request)))
         if call is not None:
             answer = await (
                 gateway.leader.run_with_leader(call(asked)) if needs_leader and path == RANGE else call(asked)
@@ -378,11 +398,13 @@ class MessageStream:
         """The connection is lost; ``notifyFinish`` reports this, too."""
 
 
-def _caller_of(listener: IListener, request: Any) -> str:
-    return listener.caller_of(header_text(request, "authorization"), request.channel.transport)
+def _credentials_of(request: Any) -> tuple[str, Any]:
+    return header_text(request, "authorization"), request.channel.transport
 
 
 def _body_of(request: Any) -> bytes:
+    if request.lacks_memory:
+        raise EtcdError(*TOO_MANY_REQUESTS)
     body: bytes = request.content.read()
     return body
 

@@ -8,22 +8,21 @@ from functools import partial
 from typing import Any, Final
 
 from twisted.internet.defer import Deferred, ensureDeferred, maybeDeferred
-from twisted.internet.interfaces import IProtocol, ISSLTransport
+from twisted.internet.interfaces import IProtocol
 from twisted.internet.task import deferLater
-from twisted.internet.threads import deferToThreadPool
 from twisted.logger import Logger
 
+from twisted_kv.access.control import AccessControl
+from twisted_kv.access.etcd_tokens import EtcdTokens
 from twisted_kv.client.clerk import Clerk
 from twisted_kv.client.controller_clerk import ControllerClerk
 from twisted_kv.constants import CONNECTIONS_DEFAULT_MIN
-from twisted_kv.errors import StartRefused
-from twisted_kv.etcd.access import EtcdAccess
-from twisted_kv.etcd.errors import INVALID_TOKEN, EtcdError
+from twisted_kv.errors import NotAuthorized, StartRefused, Unavailable
+from twisted_kv.etcd.errors import INVALID_TOKEN, NO_LEADER, NO_USER, TOO_MANY_REQUESTS, EtcdError
 from twisted_kv.etcd.gateway import Gateway
 from twisted_kv.etcd.http_server import EtcdFactory
 from twisted_kv.etcd.space import Space
 from twisted_kv.etcd.store import EtcdStore
-from twisted_kv.state_machine.users import Users
 from twisted_kv.transport.endpoints import server_endpoint
 from twisted_kv.transport.network import ITlsContext
 
@@ -41,7 +40,6 @@ class EtcdServer:
         reactor: for connections, timers and threads.
         security: certificate for HTTPS; None: plain HTTP.
         space: name of the space.
-        count_refusal: called after each failed login.
         connections_max: limit of connections.
 
     Attributes:
@@ -58,15 +56,15 @@ class EtcdServer:
         reactor: Any,
         security: ITlsContext | None,
         space: str,
-        count_refusal: Callable[[], None] = lambda: None,
+        access: AccessControl,
         connections_max: int = CONNECTIONS_DEFAULT_MIN,
     ) -> None:
         self._endpoint = endpoint
         self._reactor = reactor
         self._security: Any = security
         self._space = Space(space)
-        self._count_refusal = count_refusal
-        self._access: EtcdAccess | None = None
+        self.access = access
+        self._tokens = EtcdTokens(access)
         self.gateway: Gateway | None = None
         self.held_bytes = 0
         self.call_counts: Counter[tuple[str, int]] = Counter()
@@ -78,22 +76,16 @@ class EtcdServer:
         return ensureDeferred(self._listen())
 
     def connect(
-        self,
-        clerk_of: Callable[[str], Clerk],
-        users: Callable[[], Users],
-        admin_of: Callable[[str], ControllerClerk] | None = None,
+        self, clerk_of: Callable[[str], Clerk], admin_of: Callable[[str], ControllerClerk] | None = None
     ) -> None:
         """Serve requests from now on.
 
         Args:
             clerk_of: returns a Clerk that acts for a caller (state_machine/users).
-            users: returns the current table of users.
             admin_of: returns a ControllerClerk that acts for a caller; None: this server may not change users.
         """
-        label = None if self._security is None else self._security.identity().label
-        self._access = EtcdAccess(label, users, self._reactor, self._run_in_thread, self._count_refusal)
-        store = EtcdStore(self._space, self._reactor, clerk_of, users)
-        self.gateway = Gateway(store, self._access, str(self._port.getHost()), admin_of)
+        store = EtcdStore(self._space, self._reactor, clerk_of, lambda: self.access.users())
+        self.gateway = Gateway(store, self._tokens, str(self._port.getHost()), admin_of)
 
     def disconnect(self) -> None:
         """Refuse new requests; those in progress get their answers."""
@@ -120,14 +112,25 @@ class EtcdServer:
         Raises:
             EtcdError: the client must authenticate first.
         """
-        shown = None
-        if not token and ISSLTransport.providedBy(transport):
-            from twisted_kv.transport.tls import shown_by
+        try:
+            uses_token = token and self.access.is_enabled
+            login = self._tokens.find(token.rpartition(" ")[2]) if uses_token else self.access.certified(transport)
+        except (NotAuthorized, Unavailable) as error:
+            raise EtcdError(*(INVALID_TOKEN if isinstance(error, NotAuthorized) else NO_LEADER)) from None
+        if login is None:
+            raise EtcdError(*NO_USER)
+        return login.caller
 
-            shown = shown_by(transport)
-        if self._access is None:
-            raise EtcdError(*INVALID_TOKEN)
-        return self._access.caller_of(token.rpartition(" ")[2], shown)
+    def admit(self, token: str, transport: Any) -> str:
+        """As ``caller_of``, but count the call, and refuse it if its user has made too many."""
+        try:
+            caller = self.caller_of(token, transport)
+        except EtcdError:
+            self.access.count_unknown()
+            raise
+        if self.access.retry_after(caller):
+            raise EtcdError(*TOO_MANY_REQUESTS)
+        return caller
 
     def count_call(self, api: str, code: int) -> None:
         """Count a call that has ended."""
@@ -161,6 +164,3 @@ class EtcdServer:
             if self._factory.protocols:
                 await deferLater(self._reactor, CLOSING_SECONDS)
             self._factory.close_all()
-
-    def _run_in_thread(self, work: Callable[[], Any]) -> Deferred[Any]:
-        return deferToThreadPool(self._reactor, self._reactor.getThreadPool(), work)

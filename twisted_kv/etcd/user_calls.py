@@ -9,6 +9,7 @@ a call that has failed can be repeated, and leaves no right that cannot be revok
 
 from __future__ import annotations
 
+import os
 from collections.abc import Awaitable, Callable, Iterable, Mapping
 from functools import partial
 from typing import Any, Final
@@ -16,13 +17,14 @@ from typing import Any, Final
 from msgspec.structs import replace
 from twisted.internet.defer import DeferredLock
 
+from twisted_kv.access.control import SECRET_CHARACTERS_MAX, AccessControl
 from twisted_kv.client.controller_clerk import ControllerClerk
 from twisted_kv.errors import NotAuthorized
-from twisted_kv.etcd.access import EtcdAccess
 from twisted_kv.etcd.errors import INVALID, NO_LEADER, PERMISSION_DENIED, REFUSED, UNIMPLEMENTED, EtcdError
 from twisted_kv.etcd.messages import Fields, message
 from twisted_kv.etcd.space import FROM_KEY, Space
 from twisted_kv.state_machine.users import User, Users, Verifier
+from twisted_kv.transport import scram
 
 ROOT: Final = "root"
 ROLE_SUFFIX: Final = "@role"
@@ -53,7 +55,7 @@ class UserCalls:
         calls: path → function of caller and request, which returns the answer without its header.
     """
 
-    def __init__(self, space: Space, access: EtcdAccess, admin_of: Callable[[str], ControllerClerk] | None) -> None:
+    def __init__(self, space: Space, access: AccessControl, admin_of: Callable[[str], ControllerClerk] | None) -> None:
         self._space = space
         self._access = access
         self._admin_of = admin_of
@@ -99,7 +101,7 @@ class UserCalls:
         """Return the table. With authentication the controllers do not show it to servers, which have a copy."""
         if self._admin_of is not None and not self._access.is_enabled:
             return await self._admin_of(caller).users()
-        users = self._access.users
+        users = self._access.users()
         if not isinstance(users.refusal(""), NotAuthorized):
             raise EtcdError(*NO_LEADER)
         if not users.has_all_rights(caller):
@@ -154,7 +156,13 @@ class UserCalls:
         if asked.text("hashedPassword"):
             raise EtcdError(INVALID, "etcdserver: twisted-kv needs the password, not its hash")
         options, secret = asked.message("options") or Fields({}), asked.text("password")
-        return await self._access.make_verifier(secret) if secret and not options.flag("no_password") else None
+        if not secret or options.flag("no_password"):
+            return None
+        if len(secret) > SECRET_CHARACTERS_MAX:
+            raise EtcdError(INVALID, f"etcdserver: a password has at most {SECRET_CHARACTERS_MAX} characters")
+        salt = os.urandom(scram.SALT_BYTES)
+        verifier: Verifier = await self._access.run_in_thread(lambda: scram.make_verifier(secret, salt))
+        return verifier
 
     # ── roles ──────────────────────────────────────────────────────────────────────────────────────
 

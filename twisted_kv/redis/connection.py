@@ -82,7 +82,8 @@ class RedisConnection(Protocol):
         listener.accepted += 1
         addresses = transport.getPeer(), transport.getHost()
         self.client = RedisClient(listener, listener.accepted, *addresses, self._push, self.cut, self._update_reading)
-        self.client.login = self.client.certified = listener.access.first_login(None)
+        if not listener.access.is_enabled:
+            self.client.login = self.client.certified = listener.access.certified(transport)
         self._write = writer(transport)
         if hasattr(self.client.peer, "port"):
             transport.setTcpNoDelay(True)
@@ -122,10 +123,8 @@ class RedisConnection(Protocol):
     def dataReceived(self, data: bytes) -> None:
         if self.client.is_leaving:
             return
-        if not self._has_received and self._listener.access.is_enabled:
-            from twisted_kv.transport.tls import shown_by
-
-            self.client.login = self.client.certified = self._listener.access.first_login(shown_by(self.transport))
+        if not self._has_received:  # only now is the handshake of TLS complete
+            self.client.login = self.client.certified = self._listener.access.certified(self.transport)
         self._has_received = True
         self._active_at = self._listener.clock.seconds()
         self._parser.feed(data)
@@ -199,8 +198,8 @@ class RedisConnection(Protocol):
                 requests += self._parser.take(client.login is not None)
                 if not requests:
                     return
-                while client.login is not None and (wait := listener.access.wait_seconds(client.login)):
-                    await deferLater(listener.clock, wait)
+                if client.login is not None:  # Redis has no error after which its clients try again
+                    await listener.access.wait_for_turn(client.login.caller)
             elif listener.clock.seconds() - began > TURN_SECONDS:
                 await deferLater(listener.clock, 0)
                 began = listener.clock.seconds()

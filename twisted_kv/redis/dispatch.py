@@ -171,7 +171,7 @@ async def _execute_one(client: RedisClient, request: Request) -> list[Reply]:
         client.is_leaving = True
         return []
     if client.login is None and name not in _WITHOUT_LOGIN:
-        raise client.listener.access.refuse_unknown()
+        raise client.refuse_unknown()
     if _only_listens(client) and name not in _WHILE_SUBSCRIBED:
         return [_answer_subscriber(name, request)]
     try:

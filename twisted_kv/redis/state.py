@@ -9,14 +9,14 @@ from dataclasses import dataclass, field
 from twisted.internet.defer import Deferred
 from twisted.internet.interfaces import IReactorTime
 
-from twisted_kv.redis.access import Login, RedisAccess
+from twisted_kv.access.control import AccessControl, Login
 from twisted_kv.redis.cursors import Cursors
 from twisted_kv.redis.execution.jobs import QueuedCommand
 from twisted_kv.redis.execution.shared import SharedParts
 from twisted_kv.redis.execution.view import Version
 from twisted_kv.redis.execution.waiters import Waiter
 from twisted_kv.redis.lua.processes import LoadedScripts, LuaProcesses
-from twisted_kv.redis.replies import Reply
+from twisted_kv.redis.replies import RedisError, Reply
 from twisted_kv.redis.store import RedisStore
 from twisted_kv.redis_values.stored_keys import PREFIXES
 
@@ -31,7 +31,7 @@ class RedisListener:
         accepted, commands: numbers of connections and of commands since the start.
     """
 
-    access: RedisAccess
+    access: AccessControl
     store_of: Callable[[str], RedisStore]
     clock: IReactorTime
     shared: SharedParts
@@ -130,6 +130,11 @@ class RedisClient:
         """Return whether its user may read a stored key, as far as this server knows."""
         access = self.listener.access
         return self.login is not None and access.is_valid(self.login) and access.users().may_read(self.caller, key)
+
+    def refuse_unknown(self) -> RedisError:
+        """Return the error for a command before it has authenticated."""
+        self.listener.access.count_unknown()
+        return RedisError("NOAUTH Authentication required.")
 
     def unsubscribe_all(self) -> None:
         """End its subscriptions."""

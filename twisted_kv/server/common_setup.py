@@ -9,6 +9,7 @@ from typing import Any
 
 from twisted.internet.defer import Deferred, ensureDeferred
 
+from twisted_kv.access.control import AccessControl
 from twisted_kv.process_memory import ProcessMemory
 from twisted_kv.request_memory import request_memory
 from twisted_kv.server.directories import Directories
@@ -39,6 +40,7 @@ class CommonSetup:
     """The parts of a server that exist before its members.
 
     Attributes:
+        access: the logins and limits of all listeners.
         web, etcd, redis: the optional listeners, which start and stop with the server.
 
     Args:
@@ -46,17 +48,19 @@ class CommonSetup:
     """
 
     def __init__(self, settings: Settings, reactor: Any, failed: Failed, monitor: ServerMonitor | None = None) -> None:
-        self._settings, self._reactor, self._failed = settings, reactor, failed
+        self._settings, self._failed = settings, failed
         self.network = network = make_network(settings, reactor)
-        self.web = WebSetup(settings.web, reactor, network, monitor)
-        self.etcd = EtcdSetup(settings, reactor, network, self.web.refusal_counters)
-        self.redis = RedisSetup(settings, reactor, network, self.web.refusal_counters)
+        security: Any = network.security
+        self.access = AccessControl(reactor, security, settings.requests_per_second)
+        self.web = WebSetup(settings.web, reactor, network, self.access, monitor)
+        self.etcd = EtcdSetup(settings, reactor, network, self.access)
+        self.redis = RedisSetup(settings, reactor, network, self.access)
         self.directories = Directories(settings, reactor, disk_for_long_work(reactor), failed)
 
     def server(self, make_parts: Callable[[Any], ServerParts]) -> ListeningServer:
         """Return the server, which does not listen yet. ``make_parts`` makes its members, given the bound address."""
         settings, network = self._settings, self.network
-        authenticator = partial(make_authenticator, settings, self._reactor, network, self.web.refusal_counters)
+        authenticator = partial(make_authenticator, settings, network, self.access)
         return ListeningServer(
             settings.listen, network, make_parts, self._failed, authenticator, self, self.directories
         )

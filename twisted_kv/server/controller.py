@@ -61,8 +61,8 @@ def controller_server(
         unjoined, events = UnjoinedGroups(reactor.seconds), RecentEvents()
         arranger = make_arranger(member, reactor, network, failed)
         web.set_members(lag, (settings, member), redis=redis.listener, placement=arranger.overview)
-        etcd.connect(network, controllers, UserTable(member))
-        redis.connect(network, controllers, UserTable(member))
+        etcd.connect(network, controllers)
+        redis.connect(network, controllers)
         own = {"status": unjoined.add_to(lag.add_to(partial(controller_status, member)))}
         return ServerParts(
             (member,),

@@ -11,15 +11,13 @@ from typing import TYPE_CHECKING, Any
 
 from twisted.internet.defer import Deferred, succeed
 
+from twisted_kv.access.control import AccessControl
 from twisted_kv.interfaces import INetwork
-from twisted_kv.server import auth_stats
-from twisted_kv.server.auth_stats import RefusalCounters
 from twisted_kv.server.client_cache import ClientCache
 from twisted_kv.server.factory import controller_clerk, key_clerk
 from twisted_kv.server.open_files import connections_max
 from twisted_kv.server.server import close_in_order
 from twisted_kv.server_settings import Settings
-from twisted_kv.state_machine.users import Users
 from twisted_kv.transport.network import PBNetwork
 
 if TYPE_CHECKING:
@@ -31,10 +29,9 @@ class EtcdSetup:
 
     Args:
         network: its certificate is used for HTTPS, if it has one.
-        refusal_counters: counts failed logins.
     """
 
-    def __init__(self, settings: Settings, reactor: Any, network: PBNetwork, refusal_counters: RefusalCounters) -> None:
+    def __init__(self, settings: Settings, reactor: Any, network: PBNetwork, access: AccessControl) -> None:
         self._reactor = reactor
         self._clients: Sequence[ClientCache] = ()
         # With certificates, the controllers refuse changes that a member of a group asks for.
@@ -43,13 +40,8 @@ class EtcdSetup:
         if settings.etcd is not None:
             from twisted_kv.etcd.server import EtcdServer
 
-            self._server = refusal_counters.etcd = EtcdServer(
-                settings.etcd,
-                reactor,
-                network.security,
-                settings.etcd_space,
-                partial(refusal_counters.count, auth_stats.UNAUTHENTICATED, auth_stats.LOGIN),
-                connections_max(settings),
+            self._server = access.refusal_counters.etcd = EtcdServer(
+                settings.etcd, reactor, network.security, settings.etcd_space, access, connections_max(settings)
             )
 
     def listen(self, port: Any) -> Deferred[None]:
@@ -57,18 +49,13 @@ class EtcdSetup:
         return succeed(None) if self._server is None else self._server.listen()
 
     def connect(
-        self,
-        network: INetwork,
-        controllers: Callable[[], Sequence[str]],
-        users: Callable[[], Users],
-        cluster: Callable[[], str] = str,
+        self, network: INetwork, controllers: Callable[[], Sequence[str]], cluster: Callable[[], str] = str
     ) -> None:
         """Serve requests; the directories of the members are open.
 
         Args:
             network: for the calls to groups and controllers.
             controllers: returns the client endpoints of the controllers.
-            users: returns the current table of users.
             cluster: as for ``key_clerk``.
         """
         if self._server is not None:
@@ -82,7 +69,7 @@ class EtcdSetup:
             )
             self._clients = (clerks, admins)
             admin_of = partial(_clerk_of, admins) if self._changes_users else None
-            self._server.connect(partial(_clerk_of, clerks), users, admin_of)
+            self._server.connect(partial(_clerk_of, clerks), admin_of)
 
     def close(self) -> Deferred[None]:
         """End all calls, then stop listening."""

@@ -17,6 +17,8 @@ import msgspec
 from twisted.logger import Logger
 from twisted.python.failure import Failure
 
+from twisted_kv.access.control import AccessControl
+from twisted_kv.access.refusals import RefusalCounters
 from twisted_kv.client.clerk import Clerk
 from twisted_kv.client.controller_clerk import ControllerClerk
 from twisted_kv.client.routing.leader_pool import LeaderPool
@@ -39,7 +41,6 @@ from twisted_kv.replica.handlers.history_limits import HistoryLimits
 from twisted_kv.replica.handlers.long_poll import LongPolls
 from twisted_kv.replica.member import Member
 from twisted_kv.replica.member_parts import MemberParts
-from twisted_kv.server.auth_stats import RefusalCounters
 from twisted_kv.server.open_files import connections_max
 from twisted_kv.server.state_machine_events import event_logger
 from twisted_kv.server_settings import Settings
@@ -85,25 +86,26 @@ def make_network(settings: Settings, reactor: Any) -> PBNetwork:
 
 def make_authenticator(
     settings: Settings,
-    reactor: Any,
     network: PBNetwork,
-    refusal_counters: RefusalCounters,
+    access: AccessControl,
     handlers: Mapping[str, Handler],
     plain_functions: Callable[[str], Mapping[str, Callable[..., Any]]],
     users: Callable[[], Users],
 ) -> Authenticate | None:
-    """Return the function that authenticates connections; None without TLS: every client may make every call.
+    """Give all listeners the table of users, and return the function that authenticates clients of ``--listen``.
+
+    Without TLS that is None: every client may make every call.
 
     Raises:
         StartRefused: the certificate is not for this server.
     """
+    access.users = users
     if settings.credentials is None:
         return None
-    from twisted_kv.server.authentication import Authenticator, Realm
+    from twisted_kv.access.broker import Authenticator
     from twisted_kv.transport.tls import HOST_PREFIX
 
     security: Any = network.security
-    refusal_counters.certificate = security
     own = security.identity()
     wanted = {
         "controller": f"controller/{settings.node}",
@@ -115,9 +117,7 @@ def make_authenticator(
             f"--tls-cert {settings.tls_cert} is for {own or 'no server'}; this server needs one for "
             f"twisted-kv://LABEL/{wanted.get(settings.kind, 'node/1')}"
         )
-    realm = Realm(handlers, plain_functions, users)
-    limit = settings.requests_per_second
-    return Authenticator(own, realm, users, reactor, refusal_counters, limit, handlers).authenticate
+    return Authenticator(access, own, handlers, plain_functions).authenticate
 
 
 def _security(settings: Settings) -> TlsContext | None:

@@ -58,7 +58,7 @@ def group_server(
 
     def make_parts(_: Any) -> ServerParts:
         directory = setup.directories.open_or_create()[settings.data]
-        member = make_group_member(settings, reactor, network, failed, directory, web.refusal_counters, memory)
+        member = make_group_member(settings, reactor, network, failed, directory, setup.access.refusal_counters, memory)
         machine = group_machine(member)
         controllers = KnownControllers(machine, settings.controllers)
 
@@ -71,8 +71,8 @@ def group_server(
         web.set_members(lag, (settings, member), redis=redis.listener)
         timed = web.with_timing(member)
         local = LocalCalls(network, reactor, lambda: (member.peers.get(settings.node),), timed.handlers)
-        etcd.connect(local, lambda: controllers, UserTable(member), cluster)
-        redis.connect(local, lambda: controllers, UserTable(member), cluster)
+        etcd.connect(local, lambda: controllers, cluster)
+        redis.connect(local, lambda: controllers, cluster)
         own: dict[str, ScriptFunction] = {
             "status": lag.add_to(partial(group_status, member)),
             "loads": partial(group_loads, member, web.slow_requests),

@@ -195,7 +195,7 @@ class HostServer:
         )
         lag = ReactorLag(reactor, HOST_PROBE_SECONDS)
         for listener in (setup.etcd, setup.redis):
-            listener.connect(network, controllers, lambda: supervisor.users, cluster)
+            listener.connect(network, controllers, cluster)
         setup.web.set_host(lag, supervisor, self._children, setup.redis.listener)
         sign = (lambda answer, _: answer) if certificates is None else certificates.sign_for
         gateway = HostGateway(supervisor, network, call_leader, sign)

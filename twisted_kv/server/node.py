@@ -103,7 +103,9 @@ def node_server(settings: Settings, reactor: Any, failed: Callable[[Failure], No
         if refusal := refusal_of(opened[for_controller.data].log.identity(), is_node=True):
             raise StartRefused(refusal)
         controller = make_controller(for_controller, reactor, network, failed, opened[for_controller.data])
-        group = make_group_member(for_group, reactor, network, failed, opened[for_group.data], web.refusal_counters)
+        group = make_group_member(
+            for_group, reactor, network, failed, opened[for_group.data], setup.access.refusal_counters
+        )
         admin = controller_clerk((endpoint,), reactor, network)
         admins = ClientCache(partial(controller_clerk, (endpoint,), reactor, network), controller_functions)
         clerks = ClientCache(partial(key_clerk, (endpoint,), reactor, network), group_functions)
@@ -114,8 +116,8 @@ def node_server(settings: Settings, reactor: Any, failed: Callable[[Failure], No
         local = LocalCalls(
             network, reactor, lambda: (endpoint, settings.advertise), {**controller.handlers, **timed.handlers}
         )
-        etcd.connect(local, lambda: (endpoint,), UserTable(controller))
-        redis.connect(local, lambda: (endpoint,), UserTable(controller))
+        etcd.connect(local, lambda: (endpoint,))
+        redis.connect(local, lambda: (endpoint,))
         announcement = Announcement(admin, settings.advertise or endpoint, reactor, failed)
 
         controller_fields = unjoined.add_to(lag.add_to(partial(controller_status, controller)))

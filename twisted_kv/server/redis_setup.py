@@ -13,16 +13,15 @@ from twisted.internet.defer import Deferred, ensureDeferred, maybeDeferred, succ
 from twisted.internet.threads import deferToThreadPool
 from twisted.logger import Logger
 
+from twisted_kv.access.control import AccessControl
 from twisted_kv.client.clerk import Clerk
 from twisted_kv.errors import StartRefused
 from twisted_kv.interfaces import INetwork
-from twisted_kv.server.auth_stats import RefusalCounters
 from twisted_kv.server.client_cache import ClientCache
 from twisted_kv.server.factory import key_clerk
 from twisted_kv.server.open_files import connections_max
 from twisted_kv.server.server import close_in_order
 from twisted_kv.server_settings import Settings
-from twisted_kv.state_machine.users import OutdatedUsers, Users
 from twisted_kv.transport.endpoints import server_endpoint
 from twisted_kv.transport.network import PBNetwork
 
@@ -37,20 +36,18 @@ class RedisSetup:
 
     Args:
         network: its certificate is used for TLS, if it has one.
-        refusal_counters: counts refused clients.
     """
 
     log = Logger()
 
-    def __init__(self, settings: Settings, reactor: Any, network: PBNetwork, refusal_counters: RefusalCounters) -> None:
+    def __init__(self, settings: Settings, reactor: Any, network: PBNetwork, access: AccessControl) -> None:
         self._settings = settings
         self._reactor = reactor
         self._network = network
         self._calls: INetwork = network
-        self._refusal_counters = refusal_counters
+        self._access = access
         self._controllers: Callable[[], Sequence[str]] = tuple
         self._cluster: Callable[[], str] = str
-        self._users: Callable[[], Users] = OutdatedUsers
         self._stores = ClientCache(self._make_store, lambda store: {"store": lambda: store}, _is_used)
         self._factory: RedisFactory | None = None
         self._port: Any = None
@@ -65,21 +62,16 @@ class RedisSetup:
         return succeed(None) if self._settings.redis is None else ensureDeferred(self._listen(self._settings.redis))
 
     def connect(
-        self,
-        network: INetwork,
-        controllers: Callable[[], Sequence[str]],
-        users: Callable[[], Users],
-        cluster: Callable[[], str] = str,
+        self, network: INetwork, controllers: Callable[[], Sequence[str]], cluster: Callable[[], str] = str
     ) -> None:
         """Serve requests; the directories of the members are open.
 
         Args:
             network: for the calls to groups and controllers.
             controllers: returns the client endpoints of the controllers.
-            users: returns the current table of users.
             cluster: as for ``key_clerk``.
         """
-        self._calls, self._controllers, self._users, self._cluster = network, controllers, users, cluster
+        self._calls, self._controllers, self._cluster = network, controllers, cluster
 
     def close(self) -> Deferred[None]:
         """Stop listening, and end all connections and calls; also works after a failed start."""
@@ -90,7 +82,6 @@ class RedisSetup:
         return close_in_order(self._factory.listener.close, self._stores.close, lambda: stopped)
 
     async def _listen(self, endpoint: str) -> None:
-        from twisted_kv.redis.access import RedisAccess
         from twisted_kv.redis.connection import RedisFactory
         from twisted_kv.redis.execution.background import ListenerTasks
         from twisted_kv.redis.execution.shared import SharedParts
@@ -98,20 +89,12 @@ class RedisSetup:
 
         reactor = self._reactor
         security: Any = self._network.security
-        access = RedisAccess(
-            None if security is None else security.identity().label,
-            lambda: self._users(),
-            reactor,
-            self._run_in_thread,
-            self._refusal_counters.count,
-            self._settings.requests_per_second,
-        )
         shared = SharedParts(
             ListenerTasks(
                 reactor, lambda: time.time_ns() // 1_000_000, lambda: self._make_clerk(""), self._run_in_thread
             )
         )
-        listener = RedisListener(access, self._store_of, reactor, shared)
+        listener = RedisListener(self._access, self._store_of, reactor, shared)
         self._factory = RedisFactory(listener, connections_max(self._settings))
         try:
             server = server_endpoint(reactor, endpoint)

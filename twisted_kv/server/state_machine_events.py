@@ -10,7 +10,7 @@ from typing import Any, Final
 
 from twisted.logger import Logger
 
-from twisted_kv.server.auth_stats import RIGHTS, RefusalCounters
+from twisted_kv.access.refusals import RIGHTS, RefusalCounters
 from twisted_kv.state_machine.controller.config_controller import ConfigurationCreated
 from twisted_kv.state_machine.shards.status import AccessDenied, ConfigurationApplied, PhaseChanged
 from twisted_kv.transport.rate_limited_log import RateLimitedLogger

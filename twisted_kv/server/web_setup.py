@@ -12,6 +12,7 @@ from typing import TYPE_CHECKING, Any
 
 from twisted.internet.defer import Deferred, ensureDeferred, succeed
 
+from twisted_kv.access.control import AccessControl
 from twisted_kv.client.clerk import Clerk
 from twisted_kv.client.controller_clerk import ControllerClerk
 from twisted_kv.errors import StartRefused
@@ -23,16 +24,14 @@ from twisted_kv.interfaces import Handler
 from twisted_kv.replica.log.ready_loop import Replica
 from twisted_kv.replica.member import Member
 from twisted_kv.replica.tasks.known_controllers import KnownControllers
-from twisted_kv.server.auth_stats import RefusalCounters
 from twisted_kv.server.client_cache import ClientCache, IClosable
-from twisted_kv.server.factory import UserTable, controller_clerk, key_clerk
+from twisted_kv.server.factory import controller_clerk, key_clerk
 from twisted_kv.server.reactor_lag import ReactorLag
 from twisted_kv.server.server import IMember, close_in_order
 from twisted_kv.server.server_changes import ServerChanges
 from twisted_kv.server_settings import Settings
 from twisted_kv.state_machine.group.shard_group import GroupMachine
 from twisted_kv.state_machine.shards.status import ShardStats
-from twisted_kv.state_machine.users import Users
 from twisted_kv.transport.endpoints import loopback_only
 from twisted_kv.transport.network import PBNetwork
 from twisted_kv.web.monitor import ServerMonitor
@@ -52,9 +51,6 @@ MemberWithSettings = tuple[Settings, Member]
 class WebSetup:
     """Access to the web server; without ``--web`` and without a monitor, its methods do nothing.
 
-    Attributes:
-        refusal_counters: counts refusals, with or without a web server.
-
     Args:
         endpoint: server endpoint of the web server; None: there is none.
         network: its certificate is used for HTTPS, if it has one.
@@ -62,13 +58,18 @@ class WebSetup:
     """
 
     def __init__(
-        self, endpoint: str | None, reactor: Any, network: PBNetwork, monitor: ServerMonitor | None = None
+        self,
+        endpoint: str | None,
+        reactor: Any,
+        network: PBNetwork,
+        access: AccessControl,
+        monitor: ServerMonitor | None = None,
     ) -> None:
         self._monitor = monitor
         self._port: Any = None
         self._endpoint = endpoint
         self._network = network
-        self.refusal_counters = RefusalCounters()
+        self._access = access
         self._clients: list[IClosable] = []
         self._web_server: WebServer | None = (
             None if endpoint is None else make_web_server(endpoint, reactor, network.security)
@@ -105,11 +106,13 @@ class WebSetup:
             )
             for settings, member in members
         ]
-        view = ServerView(views, self._port, self._network, reactor_lag, self.refusal_counters, redis, None, placement)
+        view = ServerView(
+            views, self._port, self._network, reactor_lag, self._access.refusal_counters, redis, None, placement
+        )
         if self._monitor is not None:
             self._monitor.start(view)
         first = members[0][1]
-        self._open_console(view, partial(_controllers, members), lambda: first.cluster, UserTable(first))
+        self._open_console(view, partial(_controllers, members), lambda: first.cluster)
 
     def set_host(
         self, reactor_lag: ReactorLag, supervisor: Supervisor, children: ChildProcesses, redis: IRedisListener | None
@@ -144,15 +147,14 @@ class WebSetup:
             children.metrics,
             HostAdmin(clerk, network, reactor, OVERVIEW_SECONDS).overview,
         )
-        view = ServerView((), self._port, network, reactor_lag, self.refusal_counters, redis, host)
-        self._open_console(view, controllers, cluster, lambda: supervisor.users, host_functions)
+        view = ServerView((), self._port, network, reactor_lag, self._access.refusal_counters, redis, host)
+        self._open_console(view, controllers, cluster, host_functions)
 
     def _open_console(
         self,
         view: ServerView,
         controllers: Callable[[], tuple[str, ...]],
         cluster: Callable[[], str],
-        users: Callable[[], Users],
         host_functions: Callable[[str], Mapping[str, Callable[..., Any]]] = lambda caller: {},
     ) -> None:
         """Give the web server its view, and the clients that act for the users of the console.
@@ -162,7 +164,7 @@ class WebSetup:
         """
         if self._web_server is None:
             return
-        from twisted_kv.web.console_auth import ConsoleAccess
+        from twisted_kv.web.console_auth import ConsoleAuth
 
         reactor, network = self._reactor, self._network
         changes = ServerChanges(controllers, reactor, network)
@@ -179,13 +181,11 @@ class WebSetup:
             return {**administrators.names(caller), **host_functions(caller)}
 
         kinds = {member.kind for member in view.members} or {"controller", "group"}
-        security: Any = network.security
-        own = None if security is None else security.identity()
-        label = None if own is None else own.label
-        is_open = security is None and self._endpoint is not None and loopback_only(self._endpoint)
-        shows_keys = is_open or (label is not None and "group" in kinds)
-        access = ConsoleAccess(is_open, label, users, is_open or "controller" in kinds, shows_keys)
-        self._web_server.set_view(view, access, names, readers.names)
+        has_tls = self._access.is_enabled
+        is_open = not has_tls and self._endpoint is not None and loopback_only(self._endpoint)
+        shows_keys = is_open or (has_tls and "group" in kinds)
+        auth = ConsoleAuth(self._access, is_open, is_open or "controller" in kinds, shows_keys)
+        self._web_server.set_view(view, auth, names, readers.names)
 
     def with_timing(self, member: Member) -> IMember:
         """Return the member of a group with handlers that record slow requests, if a console can show them."""

@@ -4,7 +4,7 @@ Every verb has one message as argument and one as result. Expected refusals are 
 ``Busy``, ``Rejected``); an exception means a bug.
 
 Callers: ``peer_*`` members of the same group, ``shard_*`` servers of other groups, ``kv_*`` Clerks, ``ctl_*``
-ControllerClerks and groups, ``adm_*`` administrators' programs (server/authorization).
+ControllerClerks and groups, ``adm_*`` administrators' programs (access/roles).
 """
 
 from __future__ import annotations

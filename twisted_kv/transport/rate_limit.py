@@ -82,7 +82,7 @@ class HashedKeys:
 
     def of(self, *words: str) -> int:
         """Return the key for some words."""
-        text = "\0".join(words).encode()
+        text = "\0".join(words).encode(errors="replace")
         return int.from_bytes(hashlib.blake2b(text, digest_size=8, key=self._key).digest(), "big") % KEPT
 
 

@@ -1,7 +1,7 @@
 """TLS for both ends of a connection, and the identity that a certificate names.
 
 TLS 1.2 or newer. A server's certificate must be issued by a trusted authority and name the host that was dialled. A
-client may show none and log in instead (server/authorization); if it shows one, that must be issued by a trusted
+client may show none and log in instead (access/control); if it shows one, that must be issued by a trusted
 authority. Each connection uses the files as they are at that moment, so certificates are renewed without a restart.
 
 Needs pyOpenSSL and service-identity, the extra ``tls``.
@@ -30,6 +30,7 @@ from twisted.internet.interfaces import (
 from twisted.python.failure import Failure
 from zope.interface import implementer
 
+from twisted_kv.errors import NotAuthorized
 from twisted_kv.transport import tls_errors
 
 SCHEME: Final = "twisted-kv"
@@ -209,6 +210,22 @@ class TlsContext:
         if own is not None and own.label != shown.label:
             return f"TLS: the certificate names {shown}, which belongs to another cluster than {own}"
         return ""
+
+    def client_of(self, transport: Any) -> Identity | None:
+        """Return the identity of the client of a connection; None: it has shown no certificate.
+
+        Raises:
+            NotAuthorized: the certificate is valid, but not for this cluster.
+        """
+        if transport.getPeerCertificate() is None:
+            return None
+        shown, own = shown_by(transport), self.identity()
+        if shown is None or own is None or shown.label != own.label:
+            raise NotAuthorized(
+                f"the certificate names {shown or 'nobody'}, which this server ({own}) does not accept: "
+                "use a certificate that twisted-kv certs has made for this cluster"
+            )
+        return shown
 
     def _newest(self) -> tuple[Files, Context]:
         """The files as they are now, and the context for incoming connections made of them."""

@@ -13,16 +13,14 @@ from typing import Any, Final
 from urllib.parse import unquote
 
 from twisted.internet.defer import Deferred
-from twisted.internet.interfaces import IReactorTime
 from twisted.logger import Logger
 from twisted.web.server import Request
 
+from twisted_kv.access.control import Login
 from twisted_kv.cluster_status.report import ClusterReport
 from twisted_kv.errors import BadRequest, KVError, NotAuthorized, Overloaded
-from twisted_kv.transport.rate_limit import client_network
-from twisted_kv.transport.rate_limited_log import RateLimitedLogger, short_name
 from twisted_kv.web.console_actions import ControllerFunctions, list_servers, make_change, plan
-from twisted_kv.web.console_auth import ConsoleAuth, ConsoleUser
+from twisted_kv.web.console_auth import ConsoleAuth
 from twisted_kv.web.console_keys import KeyFunctions, read_keys, read_value
 from twisted_kv.web.restricted_http import HttpAnswer, Page, header_text
 
@@ -38,8 +36,6 @@ class ConsoleApi:
         get_auth: returns the sessions; None until the directories are open: nobody can log in.
         names: returns functions of a ControllerClerk, for a caller.
         report: returns the last known status of the cluster.
-        clock: for the limited rate of refusals in the log.
-        count_refusal: called with the reason (server/auth_stats) of each refused login.
         key_functions: returns functions that read keys, for a caller.
     """
 
@@ -50,15 +46,11 @@ class ConsoleApi:
         get_auth: Callable[[], ConsoleAuth | None],
         names: Callable[[str], ControllerFunctions],
         report: Callable[[], ClusterReport],
-        clock: IReactorTime,
-        count_refusal: Callable[[str], None],
         key_functions: Callable[[str], KeyFunctions] = lambda caller: {},
     ) -> None:
         self._get_auth = get_auth
         self._names = names
         self._report = report
-        self._logger = RateLimitedLogger(clock)
-        self._count_refusal = count_refusal
         self._key_functions = key_functions
 
     @property
@@ -83,7 +75,7 @@ class ConsoleApi:
                 "way_in": None if gate is None else gate.login_method(),
                 "name": None if person is None else person.name,
                 "may_change": gate is not None and person is not None and gate.may_change(person),
-                "shows_keys": gate is not None and gate.keys.shows_keys,
+                "shows_keys": gate is not None and gate.shows_keys,
             }
         )
 
@@ -101,12 +93,11 @@ class ConsoleApi:
             return _error_answer("the server has not opened its directories yet", 503)
         if header_text(request, "origin") != origin_of(request):
             return _error_answer("only the console's own page may send this request", 403)
-        asked: dict[str, Any] = {}
         try:
-            asked = _parse_arguments(request)
-            return _json_answer(await page(gate, request, asked))
+            return _json_answer(await page(gate, request, _parse_arguments(request)))
         except NotAuthorized as error:
-            self._log_refusal(request, asked.get("name"), error.text)
+            if page != self._log_in:  # a failed login was logged already
+                gate.access.log_refused_user("console", request.getClientAddress(), "", error.text)
             return _error_answer(error.text, 403)
         except Overloaded as error:
             request.setHeader(b"retry-after", b"%d" % math.ceil(error.retry_after))
@@ -115,38 +106,13 @@ class ConsoleApi:
             return _error_answer(f"{type(error).__name__}: {error.text}", 409 if error.definite else 502)
 
     async def _log_in(self, gate: ConsoleAuth, request: Request, asked: dict[str, Any]) -> dict[str, Any]:
-        if gate.login_method() == "press":
-            person, token = gate.log_in_locally()
-        else:
-            name, secret = asked.get("name"), asked.get("secret")
-            if not isinstance(name, str) or not isinstance(secret, str):
-                raise BadRequest("a login needs a name and a password")
-            person, token = await self._check_login(gate, request, name, secret)
+        name, secret = ("", "") if gate.is_open else (asked.get("name"), asked.get("secret"))
+        if not isinstance(name, str) or not isinstance(secret, str):
+            raise BadRequest("a login needs a name and a password")
+        person, token = await gate.log_in(request.getClientAddress(), name, secret)
         _set_cookie(request, token)
         self.log.info("{name} logged in to the console", event="console_login", name=person.name or "a local user")
         return {"name": person.name}
-
-    async def _check_login(
-        self, gate: ConsoleAuth, request: Request, name: str, secret: str
-    ) -> tuple[ConsoleUser, str]:
-        try:
-            return await gate.log_in(client_network(request.getClientAddress()), name, secret)
-        except NotAuthorized:
-            self._count_refusal("login")
-            raise
-        except Overloaded as error:
-            self._count_refusal("logins")
-            self._log_refusal(request, name, error.text)
-            raise
-
-    def _log_refusal(self, request: Request, name: object, why: str) -> None:
-        self._logger.warn(
-            "Refused {peer} at the console, user name '{name}': {why}",
-            event="console_refused",
-            peer=str(request.getClientAddress()),
-            name=short_name(name) if isinstance(name, str) else "",
-            why=why,
-        )
 
     async def _log_out(self, gate: ConsoleAuth, request: Request, _: dict[str, Any]) -> dict[str, Any]:
         gate.log_out(_token(request))
@@ -182,39 +148,33 @@ class ConsoleApi:
 
     async def _read_keys(self, gate: ConsoleAuth, request: Request, asked: dict[str, Any]) -> dict[str, Any]:
         caller = self._require_reader(gate, request).caller
-        return await read_keys(self._key_functions(caller), gate.keys.users(), caller, asked)
+        return await read_keys(self._key_functions(caller), gate.access.users(), caller, asked)
 
     async def _read_value(self, gate: ConsoleAuth, request: Request, asked: dict[str, Any]) -> dict[str, Any]:
         return await read_value(self._key_functions(self._require_reader(gate, request).caller), asked)
 
-    def _require_reader(self, gate: ConsoleAuth, request: Request) -> ConsoleUser:
+    def _require_reader(self, gate: ConsoleAuth, request: Request) -> Login:
         person = self._require_login(gate, request)
-        if not gate.keys.shows_keys:
+        if not gate.shows_keys:
             raise NotAuthorized("this server cannot read keys: use the console of a member of a group")
         return person
 
-    def _require_administrator(self, gate: ConsoleAuth, request: Request) -> ConsoleUser:
+    def _require_administrator(self, gate: ConsoleAuth, request: Request) -> Login:
         person = self._require_login(gate, request)
         if not gate.may_change(person):
             raise NotAuthorized("only an administrator may do this, at a controller")
         return person
 
-    def _require_login(self, gate: ConsoleAuth, request: Request) -> ConsoleUser:
+    def _require_login(self, gate: ConsoleAuth, request: Request) -> Login:
         person = self._find_login(gate, request)
         if person is None:
+            gate.access.count_unknown()
             raise NotAuthorized("not logged in, or the login has expired")
+        gate.access.admit(person.caller)
         return person
 
-    def _find_login(self, gate: ConsoleAuth, request: Any) -> ConsoleUser | None:
-        if request.isSecure():
-            from twisted_kv.transport.tls import shown_by
-
-            person = gate.find_by_certificate(shown_by(request.channel.transport))
-            if person is not None and gate.may_change(person):
-                return person
-            # A user with a certificate can log in with another name.
-            return gate.find_by_token(_token(request)) or person
-        return gate.find_by_token(_token(request))
+    def _find_login(self, gate: ConsoleAuth, request: Any) -> Login | None:
+        return gate.find(_token(request), request.channel.transport)
 
 
 def origin_of(request: Request) -> str:

@@ -11,167 +11,83 @@ from __future__ import annotations
 import ipaddress
 import secrets
 from collections import Counter, OrderedDict
-from collections.abc import Callable
-from dataclasses import dataclass
-from typing import TYPE_CHECKING, Final, NamedTuple
+from typing import Any, Final
 
-from twisted.internet.defer import Deferred
-from twisted.internet.interfaces import IReactorTime
-
+from twisted_kv.access.control import LOGIN_FAILED, AccessControl, Login
 from twisted_kv.errors import NotAuthorized
-from twisted_kv.state_machine.users import ADMIN_PREFIX, ANONYMOUS, NAME_PATTERN, USER_PREFIX, Users, Verifier
-from twisted_kv.web.login_throttle import LoginThrottle
-from twisted_kv.web.secret_checker import SECRET_CHARACTERS_MAX, SecretChecker
-
-if TYPE_CHECKING:  # it needs the extra tls
-    from twisted_kv.transport.tls import Identity
+from twisted_kv.state_machine.users import ANONYMOUS, USER_PREFIX
 
 SESSIONS_MAX: Final = 100
 SESSION_SECONDS: Final = 1800.0
 """Since the last use."""
-LOGIN_FAILED: Final = "the name or the password is wrong"
-NOT_ADMINISTRATOR: Final = ", or the user is not an administrator"
 
 
-class ConsoleUser(NamedTuple):
-    """An administrator, or another user, who may only see keys.
+class ConsoleAuth:
+    """The sessions of one console.
 
     Attributes:
-        caller: as in commands (state_machine/users).
-        name: to be shown; empty without TLS.
-    """
-
-    caller: str
-    name: str
-
-
-@dataclass(frozen=True)
-class ConsoleAccess:
-    """Who may log in at a server.
-
-    Attributes:
-        open: everybody, without a secret.
-        label: of the cluster, in certificates of its users; None: nobody has a certificate or secret.
-        users: returns the current table of users.
+        is_open: whether everybody may log in, without a secret.
         allows_changes: whether administrators can make changes at this server.
         shows_keys: whether this server can read keys for its users. If not, only administrators can log in.
     """
 
-    open: bool
-    label: str | None
-    users: Callable[[], Users]
-    allows_changes: bool = True
-    shows_keys: bool = False
-
-
-class _ConsoleSession(NamedTuple):
-    person: ConsoleUser
-    verifier: Verifier | None
-    ends: float
-
-
-class ConsoleAuth:
-    """Sessions of administrators.
-
-    Args:
-        run_in_thread: runs a function in a thread.
-    """
-
     def __init__(
-        self,
-        keys: ConsoleAccess,
-        clock: IReactorTime,
-        run_in_thread: Callable[[Callable[[], bytes]], Deferred[bytes]],
+        self, access: AccessControl, is_open: bool, allows_changes: bool = True, shows_keys: bool = False
     ) -> None:
-        self.keys = keys
-        self._clock = clock
-        self._secret_checker = SecretChecker(keys.users, run_in_thread)
-        self._sessions: OrderedDict[str, _ConsoleSession] = OrderedDict()
-        self._throttle = LoginThrottle(clock)
+        self.access = access
+        self.is_open = is_open
+        self.allows_changes = allows_changes
+        self.shows_keys = shows_keys
+        # Token → login, and the end of its session. The one that was used last is at the end.
+        self._sessions: OrderedDict[str, tuple[Login, float]] = OrderedDict()
 
     def login_method(self) -> str | None:
         """Return how to log in: "press" (a button), "secret", or None: not possible."""
-        if self.keys.open:
+        if self.is_open:
             return "press"
-        return None if self.keys.label is None else "secret"
+        return "secret" if self.access.is_enabled else None
 
-    def find_by_certificate(self, shown: Identity | None) -> ConsoleUser | None:
-        """Return the user with this certificate, if it is one who can log in."""
-        if shown is None or shown.label != self.keys.label:
-            return None
-        if shown.kind == "client" and self.keys.shows_keys:
-            return ConsoleUser(f"{USER_PREFIX}{shown.name}", shown.name)
-        return ConsoleUser(f"{ADMIN_PREFIX}{shown.name}", shown.name) if shown.kind == "admin" else None
-
-    def may_change(self, person: ConsoleUser) -> bool:
+    def may_change(self, login: Login) -> bool:
         """Return whether a user who is logged in may make changes at this server."""
-        return self.keys.allows_changes and self.keys.users().has_all_rights(person.caller)
+        return self.allows_changes and self.access.users().has_all_rights(login.caller)
 
-    def find_by_token(self, token: str) -> ConsoleUser | None:
-        """Return the user of a session, if it is still valid."""
-        session = self._sessions.pop(token, None)
-        if session is None or session.ends < self._clock.seconds() or not self._is_valid(session):
-            return None
-        self._store_session(token, session)
-        return session.person
+    def find(self, token: str, transport: Any) -> Login | None:
+        """Return the user of a request. One who cannot make changes by certificate can log in with another name."""
+        certified = self.access.certified(transport) if self.access.is_enabled else None
+        if certified is not None and certified.caller.startswith(USER_PREFIX) and not self.shows_keys:
+            certified = None
+        if certified is not None and self.may_change(certified):
+            return certified
+        login, ends = self._sessions.pop(token, (None, 0.0))
+        if login is None or ends < self.access.clock.seconds() or not self._is_valid(login):
+            return certified
+        return self._store_session(login, token)[0]
 
-    def log_in_locally(self) -> tuple[ConsoleUser, str]:
-        """Start a session without a secret, on a server without TLS.
-
-        Raises:
-            NotAuthorized: the server has TLS, or can be reached from other machines.
-        """
-        if not self.keys.open:
-            raise NotAuthorized("only a server without TLS, on a loopback address, allows changes without a password")
-        return self._start_session(ConsoleUser(ANONYMOUS, ""), None)
-
-    async def log_in(self, place: str, name: str, secret: str) -> tuple[ConsoleUser, str]:
-        """Start a session with name and secret; ``place`` is the client address (transport/rate_limit).
-
-        Raises:
-            NotAuthorized: a wrong secret, or a user who cannot log in here.
-            Overloaded: too many logins, or failed logins with this name, from this address.
-            Unavailable: this server may not know the user yet.
-        """
-        if self.keys.label is None or NAME_PATTERN.fullmatch(name) is None or len(secret) > SECRET_CHARACTERS_MAX:
-            raise NotAuthorized(self._login_failed)
-        return await self._throttle.run(place, name, lambda: self._check_secret(name, secret))
+    async def log_in(self, peer: object, name: str, secret: str) -> tuple[Login, str]:
+        """Start a session, and return its token too. The errors are those of ``AccessControl.log_in``."""
+        if self.is_open:
+            login = Login(ANONYMOUS)
+        elif self.access.is_enabled:
+            login = await self.access.log_in("console", peer, name, secret, admins_only=not self.shows_keys)
+        else:
+            raise NotAuthorized(LOGIN_FAILED)
+        return self._store_session(login, secrets.token_urlsafe(32))
 
     def log_out(self, token: str) -> None:
         """End a session."""
         self._sessions.pop(token, None)
 
-    @property
-    def _login_failed(self) -> str:
-        return LOGIN_FAILED if self.keys.shows_keys else LOGIN_FAILED + NOT_ADMINISTRATOR
-
-    async def _check_secret(self, name: str, secret: str) -> tuple[ConsoleUser, str]:
-        users = self.keys.users()
-        user = await self._secret_checker.find_user(name, secret)
-        person = ConsoleUser(f"{USER_PREFIX}{name}", name)
-        if user is None or not (self.keys.shows_keys or users.has_all_rights(person.caller)):
-            raise users.refusal(self._login_failed)
-        return self._start_session(person, user.verifier)
-
-    def _start_session(self, person: ConsoleUser, verifier: Verifier | None) -> tuple[ConsoleUser, str]:
-        token = secrets.token_urlsafe(32)
-        self._store_session(token, _ConsoleSession(person, verifier, 0.0))
-        return person, token
-
-    def _store_session(self, token: str, session: _ConsoleSession) -> None:
-        self._sessions[token] = session._replace(ends=self._clock.seconds() + SESSION_SECONDS)
+    def _store_session(self, login: Login, token: str) -> tuple[Login, str]:
+        self._sessions[token] = login, self.access.clock.seconds() + SESSION_SECONDS
         if len(self._sessions) > SESSIONS_MAX:
             # The user with the most sessions loses the one that was not used for longest, so nobody can log out others.
-            [(most, _)] = Counter(each.person for each in self._sessions.values()).most_common(1)
-            del self._sessions[next(each for each, held in self._sessions.items() if held.person == most)]
+            [(most, _)] = Counter(each.caller for each, _ in self._sessions.values()).most_common(1)
+            del self._sessions[next(each for each, (held, _) in self._sessions.items() if held.caller == most)]
+        return login, token
 
-    def _is_valid(self, session: _ConsoleSession) -> bool:
+    def _is_valid(self, login: Login) -> bool:
         """Return whether the user can still log in, with the same secret."""
-        users = self.keys.users()
-        if session.verifier is None:
-            return self.keys.open
-        user = users.find_user(session.person.caller)
-        return user is not None and (user.admin or self.keys.shows_keys) and user.verifier == session.verifier
+        return self.access.is_valid(login) and (self.shows_keys or self.access.users().has_all_rights(login.caller))
 
 
 def is_address_or_localhost(host: str) -> bool:

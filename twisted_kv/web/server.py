@@ -24,7 +24,7 @@ from twisted_kv.transport.endpoints import server_endpoint
 from twisted_kv.web.cluster_watch import ClusterWatch
 from twisted_kv.web.console_actions import ControllerFunctions
 from twisted_kv.web.console_api import POSTS, ConsoleApi
-from twisted_kv.web.console_auth import ConsoleAccess, ConsoleAuth
+from twisted_kv.web.console_auth import ConsoleAuth
 from twisted_kv.web.console_files import Console
 from twisted_kv.web.console_keys import KeyFunctions
 from twisted_kv.web.exposition import CONTENT_TYPE, Exposition, merge_texts
@@ -32,8 +32,6 @@ from twisted_kv.web.health import Check, all_passed
 from twisted_kv.web.monitor import ServerMonitor
 from twisted_kv.web.restricted_http import HttpAnswer, Page, Root, make_factory
 from twisted_kv.web.server_view import ServerView
-
-UNAUTHENTICATED: Final = "stranger"
 
 T = TypeVar("T")
 
@@ -81,8 +79,6 @@ class WebServer:
             lambda: self._auth,
             lambda caller: self._names(caller),
             self._report,
-            reactor,
-            self._count_refusal,
             lambda caller: self._key_functions(caller),
         )
         root.putChild(b"console", Console(lambda: self._watch, reactor, desk.pages))
@@ -95,22 +91,22 @@ class WebServer:
     def set_view(
         self,
         view: ServerView,
-        keys: ConsoleAccess | None = None,
+        auth: ConsoleAuth | None = None,
         names: Callable[[str], ControllerFunctions] | None = None,
         key_functions: Callable[[str], KeyFunctions] | None = None,
     ) -> None:
         """Add the parts of the server; its directories are open.
 
         Args:
-            keys: who may log in to the console; None: nobody.
+            auth: who may log in to the console; None: nobody.
             names: returns functions of a ControllerClerk, for a caller.
             key_functions: returns functions of a Clerk, for a caller.
         """
         if key_functions is not None:
             self._key_functions = key_functions
-        if keys is not None and names is not None:
+        if auth is not None and names is not None:
             self._names = names
-            self._auth = ConsoleAuth(keys, self._reactor, self._run_in_thread)
+            self._auth = auth
         self._monitor.start(view)
         overview = None if view.host is None else view.host.overview
         controllers = partial(controllers_of, view)
@@ -156,10 +152,6 @@ class WebServer:
 
     def _livez(self, request: Request) -> HttpAnswer:
         return HttpAnswer(b"alive\n")
-
-    def _count_refusal(self, reason: str) -> None:
-        if (view := self._monitor.view) is not None and view.refusal_counters is not None:
-            view.refusal_counters.count(UNAUTHENTICATED, reason)
 
     def _report(self) -> ClusterReport:
         return NO_REPORT if self._watch is None else self._watch.report

@@ -55,7 +55,7 @@ class IEtcdListener(Protocol):
 
 
 class IRefusalCounters(Protocol):
-    """Number of refusals (server/auth_stats)."""
+    """Number of refusals (access/refusals)."""
 
     @property
     def refused(self) -> Mapping[tuple[str, str], int]: ...
@@ -63,7 +63,6 @@ class IRefusalCounters(Protocol):
     def certificate(self) -> ICertificateState | None: ...
     @property
     def etcd(self) -> IEtcdListener | None: ...
-    def count(self, role: str, reason: str) -> None: ...
 
 
 @dataclass(frozen=True)

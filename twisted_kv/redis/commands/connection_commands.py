@@ -7,7 +7,7 @@ from collections.abc import Callable, Mapping
 from typing import Final
 
 from twisted_kv._version import __version__
-from twisted_kv.redis.access import DEFAULT_USER
+from twisted_kv.errors import NotAuthorized
 from twisted_kv.redis.arguments import integer
 from twisted_kv.redis.commands import client_commands
 from twisted_kv.redis.commands.key_commands import database_of
@@ -31,6 +31,9 @@ SETTINGS: Final = {
 }
 """Settings of Redis that describe this store."""
 
+WRONG_SECRET: Final = "WRONGPASS invalid username-password pair or user is disabled."
+DEFAULT_USER: Final = b"default"
+"""The user of a client that sends only a secret."""
 _NO_SECRET: Final = (
     "ERR AUTH <password> called without any password configured for the default user. "
     "Are you sure your configuration is correct?"
@@ -54,7 +57,7 @@ async def hello(client: RedisClient, *words: bytes) -> Reply:
     if b"AUTH" in options:
         await auth(client, *options[b"AUTH"])
     if client.login is None:
-        raise client.listener.access.refuse_unknown()
+        raise client.refuse_unknown()
     if b"SETNAME" in options:
         client_commands.set_name(client, *options[b"SETNAME"])
     client.protocol = protocol
@@ -70,7 +73,14 @@ async def auth(client: RedisClient, *words: bytes) -> Reply:
     if len(words) == 1 and not access.is_enabled:
         raise RedisError(_NO_SECRET)
     name, secret = (DEFAULT_USER, *words)[-2:]
-    client.login = await access.authenticate(client_network(client.peer), name, secret)
+    try:
+        if access.is_enabled:
+            texts = name.decode(errors="replace"), secret.decode(errors="surrogateescape")
+            client.login = await access.log_in("redis", client_network(client.peer), *texts)
+        elif name != DEFAULT_USER:
+            raise RedisError(WRONG_SECRET)
+    except NotAuthorized:
+        raise RedisError(WRONG_SECRET) from None
     return OK
 
 

@@ -1,6 +1,6 @@
 """Authenticated clients: the caller that a server writes into a command replaces the one that the client claims.
 
-A client is either a user in front of a server that authenticates it (server/authorization.py), or a server that calls
+A client is either a user in front of a server that authenticates it (access/roles.py), or a server that calls
 on behalf of a user and is trusted. Every call is reported to ``PermissionChecker`` when it is sent, so that its real
 caller is known whatever happens to it on the way.
 """

@@ -6,9 +6,7 @@ import pytest
 from twisted.internet.defer import Deferred, ensureDeferred
 from twisted.internet.task import Clock
 
-from twisted_kv.errors import NotAuthorized, Overloaded, Unavailable
-from twisted_kv.transport.rate_limit import SLOTS_KEY_BYTES, HashedKeys
-from twisted_kv.web.login_throttle import (
+from twisted_kv.access.login_throttle import (
     HASHED_AT_ONCE,
     IN_PROGRESS_MAX,
     LOGINS_AT_ONCE,
@@ -18,6 +16,7 @@ from twisted_kv.web.login_throttle import (
     REFUSED_SECONDS,
     LoginThrottle,
 )
+from twisted_kv.errors import NotAuthorized, Overloaded, Unavailable
 
 FLOOD, HOME = "10.0.0.66", "10.0.0.1"
 
@@ -28,8 +27,6 @@ class Env:
     def __init__(self) -> None:
         self.clock = Clock()
         self.attempts = LoginThrottle(self.clock)
-        # A fixed key: which addresses share a limit is the same in every run.
-        self.attempts._slots = HashedKeys(bytes(SLOTS_KEY_BYTES))
         self.checks: list[tuple[str, str, Deferred[str]]] = []
         self.results: list[tuple[str, str, Any]] = []
 

@@ -4,8 +4,8 @@ from __future__ import annotations
 
 import pytest
 
-from twisted_kv.server.auth_stats import REASONS, ROLES, UNAUTHENTICATED, RefusalCounters
-from twisted_kv.server.authorization import CallerRole
+from twisted_kv.access.refusals import REASONS, ROLES, UNAUTHENTICATED, RefusalCounters
+from twisted_kv.access.roles import CallerRole
 
 
 def test_counts_grow() -> None:

@@ -1,4 +1,4 @@
-"""Decides which client may make which call to a server with authentication: one table of calls and roles.
+"""Decides which client of Perspective Broker may make which call: one table of calls and roles.
 
 A call that is not in the table (``ALLOWED_ROLES``) is refused. Commands of users and administrators get the
 authenticated caller, whatever the client sent; the rights of a user to keys are checked when the command is applied
@@ -182,6 +182,7 @@ class RolePermissions:
     Attributes:
         role: of the client.
         title: role and name, for the log.
+        caller: whose rights apply; None for a server.
 
     Args:
         identity: from the certificate; None: the client has logged in.
@@ -205,7 +206,7 @@ class RolePermissions:
         self.title = f"{role.name.lower()} {name}"
         self.role = role
         self._identity = identity
-        self._caller = caller_of(role, name)
+        self.caller = caller_of(role, name)
         self._handlers = handlers
         self._plain_functions = plain_functions
         self._users = users
@@ -221,9 +222,9 @@ class RolePermissions:
         if handler is None:
             return None
         self._check_role(verb)
-        if self._caller is not None:
+        if self.caller is not None:
             codec = _COMMANDS_WITH_CALLER.get(verb)
-            return handler if codec is None else self._with_caller(handler, codec, self._caller)
+            return handler if codec is None else self._with_caller(handler, codec, self.caller)
         claim = _SENDERS.get(verb)
         if claim is None or self._identity is None:
             return handler
@@ -239,7 +240,7 @@ class RolePermissions:
             return None
         self._check_role(name)
         # Only now: this makes a Clerk for the caller, which may replace that of another caller.
-        return self._plain_functions(self._caller or ANONYMOUS).get(name)
+        return self._plain_functions(self.caller or ANONYMOUS).get(name)
 
     def _with_caller(self, handler: Handler, codec: Codec[Any], caller: str) -> Handler:
         """Return a handler that replaces the caller in a command, and adds a random pepper for the first user."""
@@ -261,10 +262,10 @@ class RolePermissions:
         if self.role in allowed:
             return
         text = f"{name} is not for {self.title}; an administrator can grant it"
-        if self._caller is None or CallerRole.ADMIN not in allowed:
+        if self.caller is None or CallerRole.ADMIN not in allowed:
             raise NotAuthorized(text)
         users = self._users()
-        if not users.has_all_rights(self._caller):
+        if not users.has_all_rights(self.caller):
             raise users.refusal(text)
 
 

@@ -1,4 +1,4 @@
-"""Authentication of connections by certificate or secret, and the limits of failed attempts."""
+"""What only Perspective Broker has: servers as clients, SCRAM, and a limit of refusals."""
 
 from __future__ import annotations
 
@@ -7,26 +7,20 @@ from types import SimpleNamespace
 from typing import Any
 
 import pytest
+from fake_access import fake_access
 from twisted.internet.defer import succeed
 from twisted.internet.task import Clock
 from twisted.logger import formatEvent, globalLogPublisher
 
+from twisted_kv.access import broker
+from twisted_kv.access.broker import LOGIN_FAILED, REFUSALS_AT_ONCE, Authenticator, ConnectionPermissions
+from twisted_kv.access.login_throttle import LOGINS_AT_ONCE
 from twisted_kv.credentials import LOGIN, PROVE
 from twisted_kv.errors import NotAuthorized, Overloaded, Unavailable
-from twisted_kv.server import authentication
-from twisted_kv.server.auth_stats import RefusalCounters
-from twisted_kv.server.authentication import (
-    LOGIN_FAILED,
-    LOGINS_AT_ONCE,
-    LOGINS_PER_SECOND,
-    REFUSALS_AT_ONCE,
-    Authenticator,
-    ConnectionPermissions,
-    Realm,
-)
 from twisted_kv.state_machine.users import OutdatedUsers, User, Users
 from twisted_kv.transport import scram
 from twisted_kv.transport.protocol import ANSWERS, Busy
+from twisted_kv.transport.rate_limit import TokenBuckets
 from twisted_kv.transport.scram import Challenge
 from twisted_kv.transport.tls import Identity
 
@@ -43,29 +37,20 @@ class AuthServer:
 
     def __init__(self, monkeypatch: pytest.MonkeyPatch) -> None:
         self.users = Users(1, (BOB, DAVE))
-        self.identity_shown: Identity | None = None
-        self.certificate: object | None = None
         self.authenticated: list[object] = []
         self.aborted: list[str] = []
         self.clock = Clock()
-        self.peer: Any = "10.0.0.9"
         handlers = {"kv_read": lambda body: succeed(b"read"), "peer_rows": lambda body: succeed(b"rows")}
-        self.realm = Realm(handlers, lambda caller: {"get": lambda key: (caller, key)}, lambda: self.users)
-        self.limit_requests(None)
-        monkeypatch.setattr(authentication, "shown_by", lambda transport: self.identity_shown)
-        self.binding: bytes | None = b"b" * 32
-        monkeypatch.setattr(authentication, "binding_of", lambda transport: self.binding)
-
-    def limit_requests(self, requests_per_second: int | None) -> None:
-        self.guard = RefusalCounters()
+        self.access = fake_access(self.clock, lambda: self.users)
+        self.guard = self.access.refusal_counters
         self.authenticator = Authenticator(
-            OWN, self.realm, lambda: self.users, self.clock, self.guard, requests_per_second
+            self.access, OWN, handlers, lambda caller: {"get": lambda key: (caller, key)}
         )
+        self.binding: bytes | None = b"b" * 32
+        monkeypatch.setattr(broker, "binding_of", lambda transport: self.binding)
 
-    def connect(self, identity: Identity | None = None, certificate: bool | None = None) -> ConnectionPermissions:
-        self.identity_shown = identity
-        identity_shown = object() if (identity is not None if certificate is None else certificate) else None
-        transport = SimpleNamespace(getPeerCertificate=lambda: identity_shown, getPeer=lambda peer=self.peer: peer)
+    def connect(self, identity: Identity | None = None) -> ConnectionPermissions:
+        transport = SimpleNamespace(identity=identity, getPeer=lambda: "10.0.0.9")
         connection: Any = SimpleNamespace(
             transport=transport, on_authenticated=lambda: self.authenticated.append(1), cut=self.aborted.append
         )
@@ -122,17 +107,12 @@ def test_a_certificate_authenticates(server: AuthServer) -> None:
         client.handler("peer_rows")
 
 
-@pytest.mark.parametrize("identity", [Identity("test", "admin", "alice"), Identity("prod", "robot", "x"), None])
-def test_a_certificate_of_another_cluster_or_kind_is_refused(
-    server: AuthServer, identity: Identity | None, logged_lines: list[str]
-) -> None:
-    """It is valid, but of another cluster or an unknown kind. A login is not possible either."""
-    client = server.connect(identity, certificate=True)
+def test_a_certificate_of_an_unknown_kind_is_refused(server: AuthServer) -> None:
+    """A login is not possible either."""
+    client = server.connect(Identity("prod", "robot", "x"))
     refused(client, "the certificate names")
-    client.plain_function(LOGIN)("bob", b"n")  # type: ignore[misc]
     with pytest.raises(NotAuthorized):
-        client.plain_function(PROVE)(b"p" * 32)  # type: ignore[misc]
-    assert any("refused 10.0.0.9" in line and "prod" in line for line in logged_lines)
+        log_in(client, "bob", SECRET)
 
 
 def test_a_secret_authenticates(server: AuthServer) -> None:
@@ -142,19 +122,6 @@ def test_a_secret_authenticates(server: AuthServer) -> None:
     log_in(client, "bob", SECRET)
     assert client.is_authenticated and server.authenticated == [1]
     assert client.plain_function("get")("k") == ("user:bob", "k")  # type: ignore[misc]
-
-
-@pytest.mark.parametrize(("name", "secret"), [("bob", "sesame open"), ("eve", SECRET), ("dave", SECRET), ("", SECRET)])
-def test_all_failed_logins_get_the_same_answer(
-    server: AuthServer, name: str, secret: str, logged_lines: list[str]
-) -> None:
-    """The answer does not tell which users exist, and the log does not contain the secret."""
-    client = server.connect()
-    with pytest.raises(NotAuthorized) as caught:
-        log_in(client, name, secret)
-    assert caught.value.text == LOGIN_FAILED
-    assert not client.is_authenticated and server.authenticated == []
-    assert not any(secret in line for line in logged_lines)
 
 
 def test_a_failed_login_is_not_final_while_users_may_be_missing(server: AuthServer) -> None:
@@ -168,33 +135,6 @@ def test_a_failed_login_is_not_final_while_users_may_be_missing(server: AuthServ
         with pytest.raises(Unavailable):
             client.plain_function(PROVE)(proof)  # type: ignore[misc]
     log_in(server.connect(), "bob", SECRET)
-
-
-def test_unknown_users_get_a_salt_too(server: AuthServer) -> None:
-    def salt(name: str) -> tuple[bytes, int]:
-        _, salt, cost = server.connect().plain_function(LOGIN)(name, b"n")  # type: ignore[misc]
-        return salt, cost
-
-    assert salt("eve") == salt("eve") != salt("mallory")
-    assert salt("dave") == salt("dave"), "a user without a secret"
-    assert len(salt("eve")[0]) == len(salt("bob")[0])
-    assert salt("eve")[1] == scram.COST
-
-
-def test_salts_of_unknown_users_are_the_same_on_all_servers(monkeypatch: pytest.MonkeyPatch) -> None:
-    """Otherwise a client that asks two servers would learn which users exist."""
-    servers = [AuthServer(monkeypatch), AuthServer(monkeypatch)]
-
-    def salts(name: str) -> set[bytes]:
-        return {server.authenticator.salt_and_cost(name)[0] for server in servers}
-
-    assert len(salts("bob")) == 1 and len(salts("eve")) == 2
-    for server in servers:
-        server.users = server.users.with_pepper(b"p" * 32)
-    assert len(salts("bob")) == len(salts("eve")) == len(salts("dave")) == 1
-    assert salts("eve") != salts("mallory")
-    servers[1].users = Users(1, (BOB, DAVE)).with_pepper(b"q" * 32)
-    assert len(salts("eve")) == 2, "they depend on a secret of the cluster"
 
 
 def test_a_recorded_login_cannot_be_replayed(server: AuthServer) -> None:
@@ -274,8 +214,7 @@ def test_requests_of_administrators_are_logged(server: AuthServer, logged_lines:
     """A backup reads every key without a change. It makes thousands of calls, but one line."""
     server.users = Users(2, (BOB, User("root", admin=True)))
     handlers = dict.fromkeys(("kv_read", "adm_rows", "ctl_change"), lambda body: succeed(b""))
-    server.realm = Realm(handlers, lambda caller: {"status": lambda: caller}, lambda: server.users)
-    server.limit_requests(None)
+    server.authenticator = Authenticator(server.access, OWN, handlers, lambda caller: {"status": lambda: caller})
     alice, root = server.connect(Identity("prod", "admin", "alice")), server.connect(Identity("prod", "client", "root"))
     peer = server.connect(Identity("prod", "group", "100/2"))
     for client, verb in ((alice, "adm_rows"), (root, "ctl_change"), (alice, "adm_rows"), (peer, "ctl_change")):
@@ -294,24 +233,6 @@ def fail_logins(server: AuthServer, name: str, times: int) -> None:
     for _ in range(times):
         with pytest.raises(NotAuthorized, match=LOGIN_FAILED):
             log_in(server.connect(), name, "a guess")
-
-
-def test_failed_logins_are_limited_by_name_and_address(server: AuthServer) -> None:
-    fail_logins(server, "bob", LOGINS_AT_ONCE)
-    with pytest.raises(Overloaded, match="try again later, or use a certificate") as caught:
-        log_in(server.connect(), "bob", "a guess")
-    assert caught.value.retry_after == pytest.approx(1 / LOGINS_PER_SECOND)
-    # Certificates, other names and other addresses are not affected.
-    assert server.connect(Identity("prod", "client", "bob")).is_authenticated
-    fail_logins(server, "eve", 1)
-    server.peer = "10.0.0.10"
-    for _ in range(3 * LOGINS_AT_ONCE):
-        log_in(server.connect(), "bob", SECRET)
-    assert len(server.authenticated) == 3 * LOGINS_AT_ONCE, "successful logins do not count"
-    # After a while, this address may try again.
-    server.peer = "10.0.0.9"
-    server.clock.advance(1 / LOGINS_PER_SECOND)
-    log_in(server.connect(), "bob", SECRET)
 
 
 def test_simultaneous_logins_count_when_they_begin(server: AuthServer) -> None:
@@ -367,30 +288,17 @@ def test_refusals_are_counted_by_role_and_reason(server: AuthServer) -> None:
     }
 
 
-def test_the_request_rate_of_a_user_is_limited_over_all_connections(server: AuthServer) -> None:
-    server.limit_requests(3)
-    bob, again = server.connect(Identity("prod", "client", "bob")), server.connect()
-    log_in(again, "bob", SECRET)
+def test_beyond_its_rate_a_clerk_is_told_to_wait_and_a_server_is_not(server: AuthServer) -> None:
+    server.access._request_limits = TokenBuckets(server.clock, 1, 3)
+    bob, peer = server.connect(Identity("prod", "client", "bob")), server.connect(Identity("prod", "group", "100/2"))
 
-    def read(client: ConnectionPermissions) -> Any:
-        handler = client.handler("kv_read")
-        assert handler is not None
-        return handler(b"").result  # type: ignore[attr-defined]
+    def read(client: Any) -> Any:
+        return client.handler("kv_read")(b"").result
 
-    assert [read(bob), read(again), again.plain_function("get")("k")] == [b"read", b"read", ("user:bob", "k")]  # type: ignore
+    assert bob.plain_function("no such name") is bob.handler("no such verb") is None and read(bob) == b"read"
     answer = ANSWERS.decode(read(bob))
-    assert isinstance(answer, Busy) and answer.leads, "a Clerk waits and retries"
-    assert answer.retry_after == pytest.approx(1 / 3)
-    with pytest.raises(Overloaded, match="too many requests by user bob"):
-        again.plain_function("get")
-    assert again.plain_function("no such name") is None and bob.handler("no such verb") is None, "nothing was called"
-    assert server.guard.refused == {("user", "requests"): 2}
-    server.clock.advance(answer.retry_after)
-    assert read(bob) == b"read"
-    for identity in (Identity("prod", "client", "dave"), Identity("prod", "admin", "bob")):
-        assert read(server.connect(identity)) == b"read"
-    peer = server.connect(Identity("prod", "group", "100/2"))
-    assert [read(peer) for _ in range(10)] == [b"read"] * 10, "servers are not limited: heartbeats are requests, too"
+    assert isinstance(answer, Busy) and answer.leads and answer.retry_after == pytest.approx(1 / 3)
+    assert [read(peer) for _ in range(10)] == [b"read"] * 10
 
 
 def test_requests_are_not_limited_by_default(server: AuthServer) -> None:

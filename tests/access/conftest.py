@@ -1,9 +1,9 @@
-"""Fixtures for the tests of the HTTP server and the console."""
+"""Fixtures for the tests of logins and limits."""
 
 import pytest
 
+from twisted_kv.access import login_throttle
 from twisted_kv.transport.rate_limit import HashedKeys
-from twisted_kv.web import login_throttle
 
 
 @pytest.fixture(autouse=True)

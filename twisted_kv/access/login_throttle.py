@@ -1,8 +1,8 @@
-"""Limits logins with a secret in the console, so that a flood from one address does not keep others out.
+"""Limits logins with a secret, so that guesses are slow, and a flood from one address does not keep others out.
 
-Checking a secret takes time and memory in a thread, so few are checked at once, in order of arrival. The number of
-logins in progress is limited per address, and per name and address; a failed one counts for REFUSED_SECONDS longer.
-Failed logins also use up a token bucket of this name and address, as at the main port (server/authentication).
+Failed logins use up a token bucket of their name and address. A client of Perspective Broker computes the hash of its
+secret itself. For the others that takes time and memory in a thread, so few are checked at once, in order of arrival.
+Their number in progress is limited per address, and per name and address; a failed one counts for REFUSED_SECONDS more.
 """
 
 from __future__ import annotations
@@ -42,6 +42,16 @@ class LoginThrottle:
         self._hash_slots = DeferredSemaphore(HASHED_AT_ONCE)
         self._in_progress: Counter[Hashable] = Counter()
 
+    def begin(self, place: str, name: str) -> None:
+        """Count a login as failed until it is forgiven. Raises Overloaded if too many have failed."""
+        if wait := self._logins.take(self._slots.of(place, name)):
+            text = "too many failed logins by this name from this address; try again later, or use a certificate"
+            raise Overloaded(text, wait)
+
+    def forgive(self, place: str, name: str) -> None:
+        """Do not count a login that has succeeded, or that could not be checked."""
+        self._logins.give_back(self._slots.of(place, name))
+
     async def run(self, place: str, name: str, check: Callable[[], Coroutine[Deferred[Any], Any, T]]) -> T:
         """Run one login in its turn; return its result.
 
@@ -50,28 +60,21 @@ class LoginThrottle:
             Unavailable: this server could not check it; also raised after a delay.
             Overloaded: too many logins; nothing was checked.
         """
-        slot = self._slots.of(place, name)
-        keys: tuple[Hashable, ...] = (None, place, slot)
-        self._check_limits(*keys)
-        wait = self._logins.take(slot)
-        if wait:
-            text = "too many failed logins by this name from this address; try again later, or use a certificate"
-            raise Overloaded(text, wait)
+        keys: tuple[Hashable, ...] = (None, place, self._slots.of(place, name))
+        limits = (IN_PROGRESS_MAX, PER_ADDRESS_MAX, PER_NAME_MAX)
+        if any(self._in_progress[key] >= limit for key, limit in zip(keys, limits, strict=True)):
+            raise Overloaded("too many logins in progress from this address; try again soon", REFUSED_SECONDS)
+        self.begin(place, name)
         self._in_progress.update(keys)
         try:
             found = await self._hash_slots.run(lambda: Deferred.fromCoroutine(check()))
-            self._logins.give_back(slot)
+            self.forgive(place, name)
             return found
         except (NotAuthorized, Unavailable) as error:
             await deferLater(self._clock, REFUSED_SECONDS)
             if isinstance(error, Unavailable):
-                self._logins.give_back(slot)
+                self.forgive(place, name)
             raise
         finally:
             self._in_progress.subtract(keys)
             self._in_progress = +self._in_progress
-
-    def _check_limits(self, *keys: Hashable) -> None:
-        limits = (IN_PROGRESS_MAX, PER_ADDRESS_MAX, PER_NAME_MAX)
-        if any(self._in_progress[key] >= limit for key, limit in zip(keys, limits, strict=True)):
-            raise Overloaded("too many logins in progress from this address; try again soon", REFUSED_SECONDS)

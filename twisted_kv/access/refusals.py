@@ -31,9 +31,9 @@ class RefusalCounters:
         etcd: the listener of ``--etcd``, which counts its calls itself; None: there is none.
     """
 
-    def __init__(self) -> None:
+    def __init__(self, certificate: ICertificate | None = None) -> None:
         self._refused: dict[tuple[str, str], int] = {}
-        self.certificate: ICertificate | None = None
+        self.certificate = certificate
         self.etcd: Any = None
 
     @property

@@ -1,0 +1,166 @@
+"""Who may do what, and how often. Each test runs against each listener, over real TLS."""
+
+from __future__ import annotations
+
+from collections.abc import AsyncIterator, Iterator
+from pathlib import Path
+from typing import Any
+
+import pytest
+import pytest_twisted
+from certificates import Certificates
+from listener_clients import CLIENTS, Answer, Client, Server
+from twisted.internet import reactor
+from twisted.internet.defer import succeed
+from twisted.logger import formatEvent, globalLogPublisher
+
+from twisted_kv.access import control
+from twisted_kv.access.control import AccessControl
+from twisted_kv.access.login_throttle import LOGINS_AT_ONCE, LOGINS_PER_SECOND
+from twisted_kv.credentials import Credentials
+from twisted_kv.server import common_setup
+from twisted_kv.state_machine.users import OutdatedUsers, User, Users
+from twisted_kv.transport.scram import make_verifier
+
+DONE, REFUSED, TOO_MANY, TRY_AGAIN = Answer
+RATE = 5
+CHEAP = 2
+BOB, EVE = (User(name, verifier=make_verifier("right", bytes(16), CHEAP)) for name in ("bob", "eve"))
+USERS = Users(1, (BOB, User("dave"), EVE))
+
+pytestmark = pytest.mark.parametrize("kind", CLIENTS)
+
+
+class SkippingClock:
+    """Time passes only when somebody waits, and then at once."""
+
+    now = 0.0
+
+    def seconds(self) -> float:
+        return self.now
+
+    def callLater(self, seconds: float, *call: Any) -> Any:
+        self.now += seconds
+        return reactor.callLater(0, *call)
+
+
+class Trial:
+    """A server, and the clients of one of its listeners."""
+
+    def __init__(self, server: Server, certificates: Certificates, kind: str) -> None:
+        self.server, self.certificates, self.kind = server, certificates, kind
+        self.clock = server.setup.access.clock
+        self.clients: list[Client] = []
+
+    async def connect(self, credentials: Credentials | None = None, kind: str = "") -> Any:
+        client = CLIENTS[kind or self.kind](self.server)
+        self.clients.append(await client.connect(credentials or Credentials(self.certificates.ca)))
+        return client
+
+    async def log_in(self, name: str, secret: str, kind: str = "") -> Answer:
+        return await (await self.connect(kind=kind)).log_in(name, secret)
+
+    async def request(self, certificate: str) -> Answer:
+        return await (await self.connect(self.certificates.of(certificate))).request()
+
+
+@pytest.fixture(scope="module")
+def certificates(tmp_path_factory: pytest.TempPathFactory) -> Certificates:
+    return Certificates(tmp_path_factory.mktemp("certificates"))
+
+
+@pytest_twisted.async_yield_fixture()
+async def trial(
+    kind: str, certificates: Certificates, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> AsyncIterator[Trial]:
+    monkeypatch.setattr(common_setup, "AccessControl", lambda _, *others: AccessControl(SkippingClock(), *others))
+    monkeypatch.setattr(AccessControl, "run_in_thread", lambda _, work: succeed(work()))
+    monkeypatch.setattr(control, "UNKNOWN_USER_COST", CHEAP)
+    made = Trial(Server(tmp_path / "data", certificates.of("node/1"), USERS, RATE), certificates, kind)
+    await made.server.start()
+    yield made
+    for client in made.clients:
+        await client.close()
+    await made.server.stop()
+
+
+@pytest.fixture
+def logged() -> Iterator[list[dict[str, Any]]]:
+    events: list[dict[str, Any]] = []
+    globalLogPublisher.addObserver(events.append)
+    yield events
+    globalLogPublisher.removeObserver(events.append)
+
+
+@pytest_twisted.ensureDeferred
+async def test_a_client_acts_as_the_user_of_its_secret_or_certificate(trial: Trial) -> None:
+    client = await trial.connect()
+    assert await client.request() is REFUSED
+    assert await client.log_in("bob", "right") is await client.request() is DONE
+    assert await trial.request("client/dave") is await trial.request("admin/ann") is DONE
+    assert trial.server.callers == ["user:bob", "user:dave", "admin:ann"]
+    assert trial.server.refused == {("stranger", "unknown"): 1}
+
+
+@pytest_twisted.ensureDeferred
+async def test_certificates_of_other_clusters_and_of_servers_are_not_those_of_users(trial: Trial) -> None:
+    other = Certificates(trial.certificates.directory, "test").of("admin/other")
+    assert await (await trial.connect(other)).request() is await trial.request("controller/1") is REFUSED
+    assert trial.server.callers == [] and trial.server.refused["stranger", "certificate"] == 1
+
+
+@pytest_twisted.ensureDeferred
+async def test_all_failed_logins_get_the_same_answer(trial: Trial, logged: list[dict[str, Any]]) -> None:
+    """A wrong secret, an unknown user, one without a secret, and an impossible name. The log has no secret."""
+    for name, secret in (("bob", "guess"), ("ann", "right"), ("dave", "guess"), ("a/b", "right")):
+        client = await trial.connect()
+        assert await client.log_in(name, secret) is REFUSED
+    refusals = [event for event in logged if event.get("event") == client.event]
+    assert len(refusals) == 4 and len({event["why"] for event in refusals}) == 1
+    assert not [event for event in logged if "guess" in formatEvent(event)]
+    assert await client.request() is REFUSED
+    assert trial.server.refused == {("stranger", "login"): 4, ("stranger", "unknown"): 1}
+
+
+@pytest_twisted.ensureDeferred
+async def test_a_failed_login_is_not_final_while_users_may_be_missing(trial: Trial) -> None:
+    trial.server.users = OutdatedUsers()
+    assert await trial.log_in("bob", "right") is TRY_AGAIN
+    trial.server.users = USERS
+    assert await trial.log_in("bob", "right") is DONE
+
+
+@pytest.mark.parametrize("users", [(), (User("bob", verifier=make_verifier("new", bytes(16), CHEAP)),)], ids=len)
+@pytest_twisted.ensureDeferred
+async def test_a_login_ends_with_its_user_or_secret(trial: Trial, users: tuple[User, ...]) -> None:
+    client = await trial.connect()
+    assert await client.log_in("bob", "right") is await client.request() is DONE
+    trial.server.users = Users(2, users)
+    assert await client.request() is await trial.log_in("bob", "right") is REFUSED
+    assert await trial.log_in("bob", "new") is (DONE if users else REFUSED)
+
+
+@pytest_twisted.ensureDeferred
+async def test_failed_logins_are_limited_at_all_listeners_together(trial: Trial) -> None:
+    """Then the right secret is not checked either, even if the server has accepted it before."""
+    assert await trial.log_in("bob", "right") is DONE
+    for _ in range(LOGINS_AT_ONCE - 1):
+        trial.server.setup.access.throttle.begin("127.0.0.1", "bob")
+    assert await trial.log_in("bob", "guess") is REFUSED, "the successful login has not counted"
+    assert [await trial.log_in("bob", "right", kind) for kind in CLIENTS] == [TOO_MANY] * len(CLIENTS)
+    assert trial.server.refused == {("stranger", "login"): 1, ("stranger", "logins"): len(CLIENTS)}
+    assert await trial.log_in("eve", "right") is await trial.request("client/bob") is DONE
+    trial.clock.now += 1 / LOGINS_PER_SECOND
+    assert await trial.log_in("bob", "right") is DONE
+
+
+@pytest_twisted.ensureDeferred
+async def test_the_requests_of_a_user_are_limited_at_all_listeners_together(trial: Trial) -> None:
+    for kind in [*CLIENTS][:RATE]:
+        assert await (await trial.connect(trial.certificates.of("client/bob"), kind)).request() is DONE
+    assert await trial.request("client/eve") is await trial.request("admin/bob") is DONE
+    client = await trial.connect()
+    assert await client.log_in("bob", "right") is DONE
+    assert await client.request() is TOO_MANY and trial.server.refused == {("user", "requests"): 1}
+    trial.clock.now += 1
+    assert await client.request() is DONE

@@ -1,0 +1,176 @@
+"""Upgrades three hosts of the last release one at a time, as docs/upgrade.md says: ``python run_upgrade.py``.
+
+The cluster has TLS and two groups. An application of each version (upgrade_client.py) runs all the time. One host
+returns to the old version on the way, and some are killed instead of stopped.
+"""
+
+from __future__ import annotations
+
+import json
+import os
+import signal
+import subprocess
+import sys
+import tempfile
+import time
+from collections import Counter
+from contextlib import ExitStack, chdir
+from pathlib import Path
+
+from real_hosts import LIMIT_SECONDS, RealHosts, wait_until
+from upgrade_client import ACCOUNTS, REDIS_PORT, add_to_collections, connect_to_redis
+
+from twisted_kv.blocking import Clerk
+from twisted_kv.client_environment import read_credentials_file
+from twisted_kv.state_machine.feature_level import FEATURE_LEVEL
+
+sys.path.append(str(Path(__file__).resolve().parent.parent))
+from old_versions import LEVEL_1, ROOT, extract
+
+CLIENT = Path(__file__).resolve().with_name("upgrade_client.py")
+HOSTS = (1, 2, 3)
+RESTARTS = (
+    (1, "new", signal.SIGTERM),
+    (2, "new", signal.SIGKILL),
+    (1, "old", signal.SIGTERM),
+    (3, "new", signal.SIGTERM),
+    (1, "new", signal.SIGKILL),
+)
+STORED_MEMBERS = [f"stored-{number}" for number in range(2000)]
+"""So many that each collection has several pages."""
+STORED_JOBS = [f"stored-{number}" for number in range(100)]
+CHANGES_PER_STEP = 10
+
+
+class Application:
+    """A process of upgrade_client.py."""
+
+    def __init__(self, name: str, file: Path, addresses: list[str]) -> None:
+        self.name, self._output = name, Path(f"{name}.out")
+        with self._output.open("w") as output:
+            command = [sys.executable, CLIENT, file, name, *addresses]
+            self.process = subprocess.Popen(command, stdin=subprocess.PIPE, stdout=output)
+
+    def acknowledged(self, kind: str) -> list[str]:
+        assert self.process.poll() in (None, 0), f"the {self.name} application has failed"
+        return [line.split()[1] for line in self._output.read_text().splitlines() if line.startswith(kind)]
+
+    def wait_for_more(self) -> None:
+        goals = {kind: len(self.acknowledged(kind)) + CHANGES_PER_STEP for kind in ("transfer", "member", "done")}
+        for kind, goal in (goals | {"holding": 1}).items():
+            wait_until(lambda k=kind, g=goal: len(self.acknowledged(k)) >= g, f"{self.name} has reported {kind}")
+
+
+def main() -> None:
+    with tempfile.TemporaryDirectory() as path, chdir(path), RealHosts(path) as hosts, ExitStack() as stack:
+        run_trial(hosts, {"old": extract(LEVEL_1, Path(path) / "old"), "new": ROOT}, stack)
+
+
+def run_trial(hosts: RealHosts, packages: dict[str, Path], stack: ExitStack) -> None:
+    def use(version: str) -> None:
+        os.environ["PYTHONPATH"] = str(packages[version])
+
+    def listener(number: int) -> tuple[str, str]:
+        return "--redis", f"tcp:{REDIS_PORT}:interface={hosts.address(number)}"
+
+    def levels() -> set[int]:
+        status = json.loads(hosts.kv("status", "--json", status=None))
+        return {member["level"] for group in (status["controller"], *status["groups"].values()) for member in group}
+
+    def report(text: str) -> None:
+        sys.stdout.write(f"{time.monotonic() - begun:4.0f} s  {text}\n")
+        sys.stdout.flush()
+
+    begun = time.monotonic()
+    use("old")
+    hosts.start(1, *listener(1), servers=2)
+    token = hosts.kv("host", "init").splitlines()[-1]
+    for number in HOSTS[1:]:
+        hosts.start(number, "--join", token, *listener(number), servers=2)
+    placed = hosts.settle(*HOSTS)
+    file, addresses = hosts.credentials(), [*map(hosts.address, HOSTS)]
+    controllers, credentials = read_credentials_file(str(file))
+    clerk = stack.enter_context(Clerk(controllers, credentials=credentials, timeout=LIMIT_SECONDS))
+    wait_until(lambda: hosts.run("--credentials", file, "put", "count", 0, status=None) == "", "the user is known")
+    clerk.put_many(dict.fromkeys(ACCOUNTS, "0"))
+    for job in STORED_JOBS:
+        clerk.queue("jobs").put(job)
+    with connect_to_redis(file, addresses[0]) as client:
+        for start in range(0, len(STORED_MEMBERS), 200):
+            add_to_collections(client, STORED_MEMBERS[start : start + 200])
+    applications = []
+    for version in packages:
+        use(version)
+        applications.append(Application(version, file, addresses))
+        stack.callback(applications[-1].process.kill)
+    report(f"three hosts of {LEVEL_1} run {placed}")
+
+    for number, version, signum in RESTARTS:
+        for application in applications:
+            application.wait_for_more()
+        assert levels() == {1}
+        hosts.kill(number, signum=signum)
+        for application in applications:
+            application.wait_for_more()
+        use(version)
+        hosts.restart(number, *listener(number))
+        hosts.admin = number
+        wait_until(lambda: is_serving(hosts), f"host {number} serves")
+        report(f"host {number} got {signum.name}, and runs the {version} version")
+    wait_until(lambda: levels() == {FEATURE_LEVEL}, "the feature level has risen")
+    report(f"all servers have feature level {FEATURE_LEVEL}")
+
+    for application in applications:
+        application.wait_for_more()
+        assert [*clerk.keys(f"lock/{{{application.name}}}/")], "it still holds its lock"
+        application.process.communicate(timeout=LIMIT_SECONDS)
+    counts = check_data(clerk, file, addresses, applications)
+    assert hosts.settle(*HOSTS) == placed
+    for version in packages:
+        use(version)
+        hosts.kv("status")
+        hosts.kv("hash")
+    for number in HOSTS:
+        assert not [line for line in hosts.log(number).splitlines() if "#critical" in line or "#error" in line]
+    report(f"all that was acknowledged is there: {counts}")
+
+
+def is_serving(hosts: RealHosts) -> bool:
+    command = [sys.executable, "-m", "twisted_kv.cli", "--data", hosts.data(hosts.admin), "probe", "--serving"]
+    return subprocess.run(command, capture_output=True, timeout=LIMIT_SECONDS, check=False).returncode == 0
+
+
+def check_data(clerk: Clerk, file: Path, addresses: list[str], applications: list[Application]) -> dict[str, int]:
+    """Check that the store has exactly what was acknowledged; return the number of changes of each kind."""
+    acknowledged = {
+        kind: [id for application in applications for id in application.acknowledged(kind)]
+        for kind in ("transfer", "member", "added", "done")
+    }
+    transfers, balances = dict(clerk.items("transfer/")), dict.fromkeys(ACCOUNTS, 0)
+    assert sorted(transfers) == sorted(f"transfer/{id}" for id in acknowledged["transfer"])
+    for source, target in map(str.split, transfers.values()):
+        balances[source] -= 1
+        balances[target] += 1
+    assert {account: int(value) for account, value in clerk.get_many(ACCOUNTS).items()} == balances
+    for application in applications:
+        assert [value for _, value in clerk.items(f"{application.name}/")] == ["written"] * len(ACCOUNTS)
+
+    queue, done = clerk.queue("jobs", ttl=LIMIT_SECONDS), [*acknowledged["done"]]
+    assert int(clerk.get("count")) == len(done) - len(applications), "the jobs that were held are not counted"
+    while queue.count():
+        with queue.next() as job:
+            done.append(job.value)
+    assert sorted(done) == sorted(STORED_JOBS + acknowledged["added"])
+
+    for address in addresses:
+        with connect_to_redis(file, address) as client:
+            members = client.lrange("list", 0, -1)
+            # A transaction whose connection was lost is there once or not at all, and in each collection alike.
+            assert Counter(STORED_MEMBERS + acknowledged["member"]) <= Counter(members) == Counter({*members})
+            assert [fields["id"] for _, fields in client.xrange("stream")] == members
+            assert client.smembers("set") == {*client.hkeys("hash")} == {*client.zrange("sorted", 0, -1)} == {*members}
+    return {kind: len(ids) for kind, ids in acknowledged.items()}
+
+
+if __name__ == "__main__":
+    main()

@@ -1,0 +1,243 @@
+"""Authenticates the clients of Perspective Broker: by a certificate of the cluster, or as a user with SCRAM.
+
+A connection can log in once. One with too many refused calls is closed. The first use of each administrators' call by a
+connection is logged.
+"""
+
+from __future__ import annotations
+
+import os
+from collections.abc import Callable, Mapping
+from typing import Any, Final
+
+from twisted.internet.defer import Deferred, succeed
+from twisted.logger import Logger
+
+from twisted_kv.access import refusals
+from twisted_kv.access.control import AccessControl, Login
+from twisted_kv.access.roles import SERVERS, CallerRole, RolePermissions, is_admin_call, role_of
+from twisted_kv.consensus.types import NOBODY
+from twisted_kv.credentials import LOGIN, PROVE
+from twisted_kv.errors import KVError, NotAuthorized, Overloaded
+from twisted_kv.interfaces import Handler
+from twisted_kv.state_machine.commands import Refused
+from twisted_kv.state_machine.users import NAME_PATTERN, Users
+from twisted_kv.transport import scram
+from twisted_kv.transport.dispatcher import ClientConnection
+from twisted_kv.transport.protocol import ANSWERS, HOST_ENROLL, Busy, Rejected
+from twisted_kv.transport.rate_limit import TokenBuckets, client_network
+from twisted_kv.transport.rate_limited_log import short_name
+from twisted_kv.transport.tls import Identity, binding_of
+
+REFUSALS_AT_ONCE: Final = 200
+REFUSALS_PER_SECOND: Final = 10.0
+NONCE_BYTES_MAX: Final = 64
+LOGIN_FAILED: Final = "the user name or the password is wrong"
+
+_log: Final = Logger("twisted_kv.server.authentication.ConnectionPermissions")
+
+
+class Authenticator:
+    """Authenticates the connections of one server.
+
+    Args:
+        own: identity of this server.
+        handlers, plain_functions: as for ``RolePermissions``. The handler of HOST_ENROLL needs no login: the request
+            itself has a token or a secret.
+    """
+
+    def __init__(
+        self,
+        access: AccessControl,
+        own: Identity,
+        handlers: Mapping[str, Handler],
+        plain_functions: Callable[[str], Mapping[str, Callable[..., Any]]],
+    ) -> None:
+        self.access = access
+        self.own = own
+        self.handlers = handlers
+        self._plain_functions = plain_functions
+        self.refusal_limits = TokenBuckets(access.clock, REFUSALS_AT_ONCE, REFUSALS_PER_SECOND)
+
+    def authenticate(self, connection: ClientConnection) -> ConnectionPermissions:
+        """Return the permissions of a new connection."""
+        return ConnectionPermissions(self, connection)
+
+    def permissions_of(self, role: CallerRole, identity: Identity | None, name: str) -> RolePermissions:
+        """Return the calls that a client may make."""
+        return RolePermissions(role, identity, name, self.handlers, self._plain_functions, self.access.users)
+
+
+class ConnectionPermissions:
+    """Permissions of one connection. Before it has logged in, it may do nothing else."""
+
+    def __init__(self, authenticator: Authenticator, connection: ClientConnection) -> None:
+        self._authenticator = authenticator
+        self._access = authenticator.access
+        self._connection = connection
+        self._place = client_network(connection.transport.getPeer())
+        self._permissions: RolePermissions | None = None
+        # Of a login that has begun: the user name, the data to prove upon (scram.proof_data), and the users then.
+        self._started_login: tuple[str, bytes, Users] | None = None
+        self._accepted_login: Login | None = None
+        self._refusal = ""
+        self._logged_verbs: set[str] = set()
+        try:
+            self._accept_certificate()
+        except NotAuthorized as error:
+            self._refusal = error.text
+
+    @property
+    def is_authenticated(self) -> bool:
+        """Whether the connection is authenticated."""
+        return self._permissions is not None
+
+    def handler(self, name: str) -> Handler | None:
+        """Return the handler of a verb; None if it does not exist."""
+        if self._permissions is None:
+            if name in (LOGIN, PROVE):
+                return None
+            if name == HOST_ENROLL and name in self._authenticator.handlers:
+                return self._enroll
+            raise self._not_authenticated(name)
+        handler = self._find_permitted(self._permissions, self._permissions.handler, name)
+        if handler is None:
+            return None
+        # Servers are not limited: heartbeats are requests, too.
+        if (caller := self._permissions.caller) is not None and (wait := self._access.retry_after(caller)):
+            return lambda body: succeed(ANSWERS.encode(Busy(NOBODY, wait, leads=True)))
+        return self._with_logged_refusals(handler)
+
+    def plain_function(self, name: str) -> Callable[..., Any] | None:
+        """Return the function of a plain name; None if it does not exist."""
+        if self._permissions is None:
+            if name in (LOGIN, PROVE):
+                return self._login if name == LOGIN else self._prove
+            raise self._not_authenticated(name)
+        plain: Callable[..., Any] | None = self._find_permitted(
+            self._permissions, self._permissions.plain_function, name
+        )
+        if plain is not None and self._permissions.caller is not None:
+            self._access.admit(self._permissions.caller)
+        return plain
+
+    def _accept_certificate(self) -> None:
+        if (identity := self._access.identity_of(self._connection.transport)) is None:
+            return
+        if (role := role_of(identity, self._authenticator.own)) is None:
+            text = f"the certificate names {identity}, which has no role at this server ({self._authenticator.own})"
+            raise self._refuse(NotAuthorized(text), refusals.CERTIFICATE)
+        self._permissions = self._authenticator.permissions_of(role, identity, identity.name)
+
+    def _login(self, user: str, nonce: bytes, flag: str = scram.UNBOUND) -> tuple[bytes, bytes, int]:
+        if not isinstance(user, str) or NAME_PATTERN.fullmatch(user) is None:
+            raise self._refuse(NotAuthorized(LOGIN_FAILED), refusals.LOGIN)
+        if not isinstance(nonce, bytes) or len(nonce) > NONCE_BYTES_MAX or self._started_login is not None:
+            text = "a connection can log in only once, and the login needs a nonce"
+            raise self._refuse(NotAuthorized(text), refusals.LOGIN)
+        binding = self._channel_binding(flag)
+        try:
+            # Before the proof: otherwise a client could begin many logins at once, and guess in all of them.
+            self._access.throttle.begin(self._place, user)
+        except Overloaded as error:
+            raise self._refuse(error, refusals.LOGINS) from None
+        verifier = self._access.verifier_for(user)
+        challenge = scram.Challenge(os.urandom(scram.NONCE_BYTES), verifier.salt, verifier.cost)
+        self._started_login = user, scram.proof_data(user, nonce, challenge, flag, binding), self._access.users()
+        return challenge.nonce, challenge.salt, challenge.cost
+
+    def _prove(self, proof: bytes) -> bytes:
+        if self._started_login is None or not isinstance(proof, bytes) or self._refusal:
+            raise self._refuse(NotAuthorized(self._refusal or "a proof must follow a login"), refusals.LOGIN)
+        user, seen, users = self._started_login
+        login, refusal = self._access.check_proof(user, seen, proof), users.refusal(LOGIN_FAILED)
+        if login is not None or not isinstance(refusal, NotAuthorized):
+            self._access.throttle.forgive(self._place, user)
+        if login is None or login.verifier is None:
+            self._refusal = refusal.text
+            raise self._refuse(refusal, refusals.LOGIN)
+        self._accepted_login = login
+        self._permissions = self._authenticator.permissions_of(CallerRole.USER, None, user)
+        self._connection.on_authenticated()
+        return scram.server_proof(login.verifier, seen)
+
+    def _enroll(self, body: bytes) -> Deferred[bytes]:
+        """Pass on the request of a host. Refused ones are limited like failed logins."""
+        try:
+            self._access.throttle.begin(self._place, "")
+        except Overloaded as error:
+            self._refuse(Overloaded("too many refused hosts from this address", error.retry_after), refusals.LOGINS)
+            return succeed(ANSWERS.encode(Busy(NOBODY, error.retry_after)))
+
+        def count(answer: bytes) -> bytes:
+            if isinstance(decoded := ANSWERS.decode(answer), Refused | Rejected):
+                self._refuse(NotAuthorized(decoded.text), refusals.LOGIN)
+            else:
+                self._access.throttle.forgive(self._place, "")
+            return answer
+
+        return self._authenticator.handlers[HOST_ENROLL](body).addCallback(count)
+
+    def _channel_binding(self, flag: str) -> bytes:
+        """Return the channel binding of a login.
+
+        If a client supports binding and believes that this server does not, a man in the middle has changed what the
+        server offered (RFC 5802 §6).
+        """
+        if flag == scram.UNBOUND:
+            return b""
+        binding = binding_of(self._connection.transport)
+        if flag != (scram.BINDABLE if binding is None else scram.BOUND):
+            text = "the login is not bound to the TLS connection, though it could be: possible man in the middle"
+            raise self._refuse(NotAuthorized(text), refusals.LOGIN)
+        return binding or b""
+
+    def _find_permitted(self, permissions: RolePermissions, find: Callable[[str], Any], name: str) -> Any:
+        if (login := self._accepted_login) is not None and not self._access.is_valid(login):
+            # A client that knows the new secret connects again.
+            self._connection.cut(f"user {login.name} was removed or has a new password")
+            raise NotAuthorized(LOGIN_FAILED)
+        try:
+            found = find(name)
+        except NotAuthorized as error:
+            raise self._refuse(error, refusals.VERB) from None
+        if found is not None and permissions.role not in SERVERS and is_admin_call(name):
+            self._log_administration(permissions, name)
+        return found
+
+    def _log_administration(self, permissions: RolePermissions, name: str) -> None:
+        """Log an administrators' call, once per connection: a backup makes thousands.
+
+        Changes are also in the audit records of the controllers.
+        """
+        if name in self._logged_verbs:
+            return
+        self._logged_verbs.add(name)
+        peer = str(self._connection.transport.getPeer())
+        sentence = "{caller} from {peer} calls {verb}"
+        _log.info(sentence, event="administrator_asks", peer=peer, caller=permissions.title, verb=name)
+
+    def _with_logged_refusals(self, handler: Handler) -> Handler:
+        """Return a handler that also logs and counts refusals because of the content of a request."""
+
+        def entered(body: bytes) -> Deferred[bytes]:
+            try:
+                return handler(body)
+            except NotAuthorized as error:
+                raise self._refuse(error, refusals.CLAIM) from None
+
+        return entered
+
+    def _not_authenticated(self, name: str) -> KVError:
+        why = self._refusal or "this connection has neither shown a certificate nor logged in"
+        return self._refuse(NotAuthorized(f"{short_name(name)}: {why}"), refusals.UNKNOWN)
+
+    def _refuse(self, error: KVError, reason: str) -> KVError:
+        """Log and count an error, and return it."""
+        permissions = self._permissions
+        role = refusals.UNAUTHENTICATED if permissions is None else permissions.role.name.lower()
+        self._access.refuse(self._connection.transport.getPeer(), error.text, reason, role)
+        if self._authenticator.refusal_limits.take(self._place if permissions is None else permissions.title):
+            # Only this connection: others from the same address or by the same user are not closed.
+            self._connection.cut("too many refused calls")
+        return error

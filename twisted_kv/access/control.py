@@ -1,0 +1,243 @@
+"""Decides as which user a client acts, and how often it may log in and make requests.
+
+A server without TLS serves everybody. With TLS, a client shows a certificate of the cluster, or proves that it knows
+the secret of a user. Each limit holds for all listeners of the server together.
+"""
+
+from __future__ import annotations
+
+import hmac
+import os
+from collections.abc import Callable
+from dataclasses import dataclass, field
+from typing import TYPE_CHECKING, Any, Final
+
+from twisted.internet.defer import Deferred, ensureDeferred
+from twisted.internet.task import deferLater
+from twisted.internet.threads import deferToThreadPool
+from twisted.python.failure import Failure
+
+from twisted_kv.access import refusals
+from twisted_kv.access.login_throttle import LoginThrottle
+from twisted_kv.errors import NotAuthorized, Overloaded
+from twisted_kv.state_machine.users import (
+    ADMIN_PREFIX,
+    ANONYMOUS,
+    NAME_PATTERN,
+    PEPPER_BYTES,
+    USER_PREFIX,
+    OutdatedUsers,
+    Users,
+    Verifier,
+)
+from twisted_kv.transport import scram
+from twisted_kv.transport.rate_limit import TokenBuckets, client_network
+from twisted_kv.transport.rate_limited_log import RateLimitedLogger, short_name
+
+if TYPE_CHECKING:  # it needs the extra tls
+    from twisted_kv.transport.tls import Identity, TlsContext
+
+SECRET_CHARACTERS_MAX: Final = 1024
+WAIT_SECONDS_MIN: Final = 0.001
+LOGIN_FAILED: Final = "the name or the password is wrong"
+NOT_ADMINISTRATOR: Final = ", or the user is not an administrator"
+UNKNOWN_USER_COST: Final = scram.COST
+
+_PREFIXES: Final = {"admin": ADMIN_PREFIX, "client": USER_PREFIX}
+
+
+@dataclass(frozen=True)
+class Login:
+    """An authenticated client.
+
+    Attributes:
+        caller: as in state_machine/users.
+        verifier: of the secret that the client knows; None: it needed none.
+        hashed_secret: if the client has sent the secret itself (transport/scram).
+    """
+
+    caller: str
+    verifier: Verifier | None = None
+    hashed_secret: bytes = field(default=b"", repr=False, compare=False)
+
+    @property
+    def name(self) -> str:
+        """The name of the user or administrator; empty without TLS."""
+        return self.caller.partition(":")[2]
+
+
+class AccessControl:
+    """The logins and limits of one server.
+
+    Args:
+        reactor: for timers and threads.
+        security: the certificates of the server; None: it has no TLS.
+        requests_per_second: limit of each user; None: no limit.
+
+    Attributes:
+        users: returns the current table of users. The server sets it.
+    """
+
+    def __init__(
+        self, reactor: Any, security: TlsContext | None = None, requests_per_second: int | None = None
+    ) -> None:
+        self.clock = reactor
+        self.users: Callable[[], Users] = OutdatedUsers
+        self.refusal_counters = refusals.RefusalCounters(security)
+        self.throttle = LoginThrottle(reactor)
+        self.logger = RateLimitedLogger(reactor)
+        self._security = security
+        rate = None if security is None else requests_per_second
+        self._request_limits = None if rate is None else TokenBuckets(reactor, rate, rate)
+        self._pepper = os.urandom(PEPPER_BYTES)
+        # A pool opens many connections at once, and each sends the secret. So equal logins share one check, and the
+        # slow hash is computed only for the first one.
+        self._waiting: dict[tuple[object, ...], list[Deferred[Login]]] = {}
+        self._accepted: dict[bytes, Login] = {}
+
+    @property
+    def is_enabled(self) -> bool:
+        """Whether clients must authenticate."""
+        return self._security is not None
+
+    def run_in_thread(self, work: Callable[[], Any]) -> Deferred[Any]:
+        """Run the slow hash of a secret."""
+        return deferToThreadPool(self.clock, self.clock.getThreadPool(), work)
+
+    # ── certificates ───────────────────────────────────────────────────────────────────────────────
+
+    def identity_of(self, transport: Any) -> Identity | None:
+        """Return the identity of a client; None: it has shown no certificate.
+
+        Raises:
+            NotAuthorized: the certificate is refused, which is logged and counted.
+        """
+        assert self._security is not None
+        try:
+            return self._security.client_of(transport)
+        except NotAuthorized as error:
+            self.refuse(transport.getPeer(), error.text, refusals.CERTIFICATE)
+            raise
+
+    def certified(self, transport: Any) -> Login | None:
+        """Return the login that a client has without a secret; None: it must send one."""
+        if self._security is None:
+            return Login(ANONYMOUS)
+        try:
+            shown = self.identity_of(transport)
+        except NotAuthorized:
+            return None
+        return Login(_PREFIXES[shown.kind] + shown.name) if shown is not None and shown.kind in _PREFIXES else None
+
+    def refuse(self, peer: object, why: str, reason: str, role: str = refusals.UNAUTHENTICATED) -> None:
+        """Count a refusal, and log it at a limited rate."""
+        self.logger.warn("refused {peer}: {why}", event="visitor_refused", peer=str(peer), why=why)
+        self.refusal_counters.count(role, reason)
+
+    def count_unknown(self) -> None:
+        """Count a request of a client that has not authenticated."""
+        self.refusal_counters.count(refusals.UNAUTHENTICATED, refusals.UNKNOWN)
+
+    # ── secrets ────────────────────────────────────────────────────────────────────────────────────
+
+    def verifier_for(self, name: str) -> Verifier:
+        """Return the verifier of a name. Without such a user it is one that accepts no proof.
+
+        Neither the salt nor the time of a check may tell which users exist. So an invented salt is the same on all
+        servers, once the cluster has a user, and with that a pepper.
+        """
+        users = self.users()
+        user = users.by_name.get(name)
+        if user is not None and user.verifier is not None:
+            return user.verifier
+        salt = hmac.digest(users.pepper or self._pepper, name.encode(), "sha256")[: scram.SALT_BYTES]
+        return Verifier(salt, UNKNOWN_USER_COST, bytes(32), bytes(32))
+
+    def check_proof(self, name: str, text: bytes, proof: bytes) -> Login | None:
+        """Return the login of a client whose proof over a text shows that it knows the secret (transport/scram)."""
+        verifier = self.verifier_for(name)
+        return Login(USER_PREFIX + name, verifier) if scram.check_client_proof(verifier, text, proof) else None
+
+    async def log_in(self, listener: str, peer: object, name: str, secret: str, admins_only: bool = False) -> Login:
+        """Check a secret that a client has sent to the listener "console", "etcd" or "redis".
+
+        Raises:
+            NotAuthorized: it is wrong.
+            Overloaded: there are too many logins, or too many have failed.
+            Unavailable: this server may not know the user yet.
+        """
+        digest = hmac.digest(self._pepper, ascii((name, secret)).encode(), "sha256")
+        place, done = client_network(peer), Deferred[Login]()
+        key = listener, place, digest
+
+        async def check() -> Login:
+            users, login = self.users(), await self._find_login(name, secret, digest)
+            if login is None or (admins_only and not users.has_all_rights(login.caller)):
+                raise users.refusal(LOGIN_FAILED + NOT_ADMINISTRATOR * admins_only)
+            return login
+
+        def on_checked(result: Login | Failure) -> None:
+            if isinstance(result, Failure) and isinstance(error := result.value, NotAuthorized | Overloaded):
+                reason = refusals.LOGIN if isinstance(error, NotAuthorized) else refusals.LOGINS
+                self.refusal_counters.count(refusals.UNAUTHENTICATED, reason)
+                self.log_refused_user(listener, peer, name, error.text)
+            for each in self._waiting.pop(key):
+                each.errback(result) if isinstance(result, Failure) else each.callback(result)
+
+        self._waiting.setdefault(key, []).append(done)
+        if len(self._waiting[key]) == 1:
+            # Also a known secret passes the throttle: otherwise guesses would not be limited.
+            ensureDeferred(self.throttle.run(place, name, check)).addBoth(on_checked)
+        return await done
+
+    def log_refused_user(self, listener: str, peer: object, name: str, why: str) -> None:
+        """Log a refusal at a limited rate."""
+        text, peer, name = "Refused {peer} at %s, user name '{name}': {why}", str(peer), short_name(name)
+        if listener == "console":
+            self.logger.warn(text % "the console", event="console_refused", peer=peer, name=name, why=why)
+        elif listener == "etcd":
+            self.logger.warn(text % "--etcd", event="etcd_refused", peer=peer, name=name, why=why)
+        else:
+            self.logger.warn(text % "--redis", event="redis_refused", peer=peer, name=name, why=why)
+
+    async def _find_login(self, name: str, secret: str, digest: bytes) -> Login | None:
+        if (known := self._accepted.get(digest)) is not None and self.is_valid(known):
+            return known
+        # JSON can contain a lone surrogate, and UTF-8 cannot.
+        is_possible = len(secret) <= SECRET_CHARACTERS_MAX and secret == secret.encode(errors="ignore").decode()
+        if NAME_PATTERN.fullmatch(name) is None or not is_possible:
+            return None
+        verifier = self.verifier_for(name)
+        hashed = await self.run_in_thread(lambda: scram.hash_secret(secret, verifier.salt, verifier.cost))
+        if (proven := self.check_proof(name, b"", scram.client_proof(hashed, b""))) is None:
+            return None
+        # One for each user that exists.
+        kept = [(key, each) for key, each in self._accepted.items() if each != proven and self.is_valid(each)]
+        self._accepted = dict(kept) | {digest: Login(proven.caller, proven.verifier, hashed)}
+        return self._accepted[digest]
+
+    # ── requests ───────────────────────────────────────────────────────────────────────────────────
+
+    def is_valid(self, login: Login) -> bool:
+        """Return False if the user was removed or has a new secret."""
+        if login.verifier is None:
+            return True
+        user = self.users().find_user(login.caller)
+        return user is not None and user.verifier == login.verifier
+
+    def retry_after(self, caller: str) -> float:
+        """Count a request. If the caller has made too many, return the seconds until the next one; otherwise 0.0."""
+        wait = 0.0 if self._request_limits is None else self._request_limits.take(caller)
+        if wait:
+            self.refusal_counters.count("admin" if self.users().has_all_rights(caller) else "user", refusals.REQUESTS)
+        return wait
+
+    def admit(self, caller: str) -> None:
+        """Count a request; raise Overloaded if the caller has made too many."""
+        if wait := self.retry_after(caller):
+            raise Overloaded(f"too many requests by {caller.replace(':', ' ', 1)}", wait)
+
+    async def wait_for_turn(self, caller: str) -> None:
+        """Count a request that cannot be refused; wait while the caller has made too many."""
+        while wait := self.retry_after(caller):
+            await deferLater(self.clock, max(wait, WAIT_SECONDS_MIN))

@@ -1,0 +1,57 @@
+"""The tokens that clients of etcd get for the name and secret of a user.
+
+A token is valid at every server, since clients send it to all of them: it contains the time of the login, the name, and
+a proof over both that the client has known the secret (transport/scram). Who has the table of users can check it, and
+cannot make one.
+"""
+
+from __future__ import annotations
+
+import re
+import time
+from base64 import urlsafe_b64decode, urlsafe_b64encode
+from collections import OrderedDict
+from collections.abc import Callable
+from typing import Final
+
+from twisted_kv.access.control import AccessControl, Login
+from twisted_kv.errors import NotAuthorized
+from twisted_kv.state_machine.users import NAME_PATTERN
+from twisted_kv.transport import scram
+
+TOKENS_MAX: Final = 1000
+"""For more, the last use is forgotten."""
+TOKEN_SECONDS: Final = 600.0
+"""Since the login, or the last use at this server. It is twice that of etcd, since the clocks of servers may differ."""
+
+_TOKEN: Final = re.compile(rf"(([0-9]{{1,12}})\.({NAME_PATTERN.pattern}))\.([A-Za-z0-9_-]{{43}}=)")
+"""Seconds since 1970, name, and the proof over the text before it."""
+
+
+class EtcdTokens:
+    """Makes and checks tokens. ``wall_time`` returns the seconds since 1970."""
+
+    def __init__(self, access: AccessControl, wall_time: Callable[[], float] = time.time) -> None:
+        self.access = access
+        self._wall_time = wall_time
+        self._last_uses: OrderedDict[str, float] = OrderedDict()
+
+    async def log_in(self, place: str, name: str, secret: str) -> str:
+        """Return a new token. The errors are those of ``AccessControl.log_in``."""
+        login = await self.access.log_in("etcd", place, name, secret)
+        text = f"{self._wall_time():.0f}.{name}"
+        return f"{text}.{urlsafe_b64encode(scram.client_proof(login.hashed_secret, text.encode())).decode()}"
+
+    def find(self, token: str) -> Login:
+        """Return the login of a token. Raises NotAuthorized, or Unavailable if the user may not be known yet."""
+        if (parts := _TOKEN.fullmatch(token)) is None:
+            raise NotAuthorized("this is not a token")
+        text, issued, name, proof = parts.groups()
+        if (login := self.access.check_proof(name, text.encode(), urlsafe_b64decode(proof))) is None:
+            raise self.access.users().refusal("the token is wrong")
+        if (now := self._wall_time()) > self._last_uses.pop(token, int(issued)) + TOKEN_SECONDS:
+            raise NotAuthorized("the token has expired")
+        self._last_uses[token] = now
+        if len(self._last_uses) > TOKENS_MAX:
+            self._last_uses.popitem(last=False)
+        return login
