@@ -3,12 +3,14 @@
 from __future__ import annotations
 
 from collections.abc import Iterator
+from operator import attrgetter
 from typing import Any
 
 import pytest
 
 from twisted_kv import BadRequest, Change, Closed, Delete, NotAuthorized, Put, Unavailable
 from twisted_kv.client.coordination.live_dict import LiveDict, PresentValues
+from twisted_kv.constants import WATCH_HELD_SECONDS
 from twisted_kv.state_machine.group import client_requests
 from twisted_kv.testing import SimulatedCluster
 
@@ -97,6 +99,7 @@ def test_each_use_after_a_final_error_raises_it() -> None:
 
     class Refused:
         is_drained = False
+        revision_of = attrgetter("revision")
 
         def __init__(self) -> None:
             self.changes = [Change("", None, 0, None, True, True), Change("a", "1", 1)]
@@ -154,28 +157,26 @@ def test_all_changes_of_a_transaction_appear_together(
         cluster.run(follower)
 
 
-@pytest.mark.parametrize("reads_on", [True, False])
+@pytest.mark.parametrize("is_read", [True, False])
 def test_a_revision_appears_at_once_if_its_rest_concerns_another_watch(
-    cluster: SimulatedCluster, monkeypatch: pytest.MonkeyPatch, reads_on: bool
+    monkeypatch: pytest.MonkeyPatch, is_read: bool
 ) -> None:
-    """Both share a request, whose answer ends after the key of the dictionary."""
-    monkeypatch.setattr(client_requests, "ROWS_CHUNK_BYTES", 1)
-    prefix = f"{{shared {reads_on}}}/"
+    """Both share a request. If the other watch is not read, it leaves the request after its first change."""
+    monkeypatch.setattr(client_requests, "ROWS_CHUNK_BYTES", 1 if is_read else 150)
 
-    async def work() -> None:
+    async def work(cluster: SimulatedCluster) -> None:
         clerk = cluster.clerk()
-        async with clerk.live_dict(f"{prefix}a") as keys, clerk.watch(f"{prefix}b") as other:
-            waiting = other.next().addErrback(lambda _: None)
-            await cluster.sleep(60)  # their requests become one
-            if not reads_on:
-                waiting.cancel()
-                other.on_progress = other.close
+        async with clerk.live_dict("a") as keys, clerk.watch("b") as other:
+            if is_read:
+                other.next().addErrback(lambda _: None)
+            await cluster.sleep(WATCH_HELD_SECONDS + 5)  # their requests become one
             begun = cluster.now
-            await clerk.put_many({f"{prefix}a": "1", f"{prefix}b": "1"}, atomic=True)
+            await clerk.put_many(dict.fromkeys(["a", "b1"] if is_read else ["a", "b1", "b2"], "x" * 100), atomic=True)
             await keys.changed()
-            assert keys.copy() == {f"{prefix}a": "1"} and cluster.now < begun + 1
+            assert "a" in keys and cluster.now < begun + 1
 
-    cluster.run(work())
+    with SimulatedCluster(members=1, controllers=1, shards=1) as cluster:
+        cluster.run(work(cluster))
 
 
 def test_another_thread_sees_no_part_of_a_change() -> None:

@@ -118,6 +118,7 @@ def test_the_tutorial(tmp_path: Path, kv_store: RealStore) -> None:
                 child.kill()
 
 
+@pytest.mark.long
 @pytest.mark.parametrize(
     "name", ["1e0e027 consensus.md 1", "c818954e testing.md 4", "087eefe5 testing.md 4", "087eefe5 testing.md 5"]
 )
@@ -234,6 +235,7 @@ def test_a_claimed_job_is_done_by_another_worker_after_a_partition(cluster: Simu
         stop(worker)
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("failure", ["error", "timeout inside", "timeout around", "death"])
 def test_a_job_that_always_fails_is_set_aside(
     cluster: SimulatedCluster, caplog: pytest.LogCaptureFixture, failure: str

@@ -9,7 +9,6 @@ from weakref import WeakKeyDictionary
 
 from twisted.internet.defer import Deferred, ensureDeferred, fail, succeed
 
-from twisted_kv.client.coordination.watched_changes import Change
 from twisted_kv.client.coordination.watches import KeyWatch
 from twisted_kv.client.occurrence import Occurrence
 from twisted_kv.errors import BadRequest, Closed
@@ -103,9 +102,9 @@ class LiveDict(LiveMapping):
         self._watch = watch
         self._seconds = seconds
         self._present = PresentValues()
-        # What the program does not see yet: all present keys after a resync, and later changes.
+        # What the program does not see yet: all present keys after a resync, and later changes by shard and revision.
         self._next: dict[str, Any] | None = None
-        self._held: list[Change] = []
+        self._held: dict[tuple[int, int], dict[str, Any]] = {}
         self._is_complete = False
         self._changes = 0
         self._changes_seen: WeakKeyDictionary[object, int] = WeakKeyDictionary()
@@ -175,9 +174,9 @@ class LiveDict(LiveMapping):
     async def _follow(self) -> None:
         async for change in self._watch:
             if not change.resync:
-                self._held.append(change)
+                self._held.setdefault(self._watch.revision_of(change), {})[change.key] = change.value
             elif not change.key:
-                self._next, self._held = {}, []
+                self._next, self._held = {}, {}
             elif self._next is not None:
                 self._next[change.key] = change.value
             self._publish()
@@ -186,9 +185,10 @@ class LiveDict(LiveMapping):
         """Show the program all revisions whose changes have arrived completely."""
         if not self._watch.is_drained or (self._next is None and not self._held):
             return
-        is_partial = self._watch.partial_revisions()
-        whole = {change.key: change.value for change in self._held if not is_partial(change.key, change.revision)}
-        self._held = [change for change in self._held if is_partial(change.key, change.revision)]
+        partial = self._watch.partial_revisions()
+        whole: dict[str, Any] = {}
+        for revision in [each for each in self._held if each not in partial]:
+            whole |= self._held.pop(revision)
         if self._next is not None:
             present = PresentValues()
             present.change(self._next | whole)

@@ -146,10 +146,13 @@ class KeyWatch:
         """Whether all changes up to its positions were returned, and all present keys after a resync."""
         return not self._found and self._present is None
 
-    def partial_revisions(self) -> Callable[[str, int], bool]:
-        """Return a function that tells, for a key and a revision, whether further changes of that revision may come."""
-        cut = {shard: at.revision for shard, at in highest(self._known_positions()).items() if at.key}
-        return lambda key, revision: bool(cut) and cut.get(shard_of(key, self._shard_count)) == revision
+    def partial_revisions(self) -> Collection[tuple[int, int]]:
+        """Return the shard and the number of each revision of which further changes may come."""
+        return {(shard, at.revision) for shard, at in highest(self._known_positions()).items() if at.key}
+
+    def revision_of(self, change: Change) -> tuple[int, int]:
+        """Return the shard and the revision of a change that this watch has returned."""
+        return shard_of(change.key, self._shard_count), change.revision
 
     async def __aenter__(self) -> KeyWatch:
         try:
@@ -511,7 +514,7 @@ class PresentKeys:
                 self._is_returned[key] = key in self._revisions or (key < self._start and change.old is not None)
             self._changes.append(change)
 
-    def finish(self, position: str, is_partial: Callable[[str, int], bool] = lambda *_: False) -> Iterable[Change]:
+    def finish(self, position: str, partial_revisions: Collection[tuple[int, int]] = ()) -> Iterable[Change]:
         """Return the last changes for the program; ``position`` is that after all of them.
 
         A deletion in a partial revision hides no earlier change, so that the state before that revision is known.
@@ -519,7 +522,7 @@ class PresentKeys:
         deleted = {
             change.key: place
             for place, change in enumerate(self._changes)
-            if change.new is None and not is_partial(change.key, change.revision)
+            if change.new is None and (change.shard, change.revision) not in partial_revisions
         }
         changes = [
             change
