@@ -247,6 +247,11 @@ def read_space(raw: Any) -> str:
 _SPACE_NAME: Final = re.compile(r"[A-Za-z0-9._-]{1,64}")
 
 
+def read_names(raw: Any) -> tuple[str, ...]:
+    """Return the addresses and DNS names in an array, or in a text with commas."""
+    return tuple(dict.fromkeys(map(read_address, raw.split(",") if isinstance(raw, str) else read_texts(raw))))
+
+
 def read_address(raw: Any) -> str:
     """Return the IP address or the DNS name of a host, in its usual spelling.
 
@@ -342,6 +347,8 @@ class Settings:
         address, port, zone, servers: of a host; None: as at its last start, or the default.
         join_token, join_file: the token with which a host joins, or the file that has it.
         contact: address and port of a host that knows the present addresses of the controllers.
+        certificate_names: for which the certificate of a host is valid, beside its address.
+        stored_options: name → raw value of the options that a host keeps for its next start.
         memory_max: the limit of the memory; None: as the machine, the control groups and the resource limits allow.
         host_id: of a host, once it has one.
     """
@@ -385,6 +392,8 @@ class Settings:
     contact: tuple[str, int | None] | None = None
     host_id: str = ""
     memory_max: int | None = None
+    certificate_names: tuple[str, ...] = ()
+    stored_options: Mapping[str, Any] = field(default_factory=dict, compare=False)
 
     @property
     def credentials(self) -> Credentials | None:
@@ -596,6 +605,7 @@ _OPTIONS: Final = (
         _HOST,
         None,
     ),
+    Option("certificate-names", read_names, "Further names for the certificate, separated by commas.", _HOST, ()),
     Option("listen", read_server_endpoint, "Endpoint to listen on, such as tcp:PORT:interface=ADDRESS.", _WITH_PEERS),
     Option("listen", read_server_endpoint, f"Endpoint to listen on (default {NODE_LISTEN}).", ("node",), NODE_LISTEN),
     Option("node", number(1), "Number of this replica among its peers, from 1.", _WITH_PEERS),

@@ -23,6 +23,7 @@ from twisted_kv.hosts.certificates import HostCertificates
 from twisted_kv.hosts.host_directory import FoundReplica, HostDirectory, InitRequest
 from twisted_kv.hosts.messages import (
     ENROLL_REQUESTS,
+    NAMES_CHARACTERS_MAX,
     Assignment,
     EnrollRequest,
     HostSummary,
@@ -60,7 +61,9 @@ def test_the_report_of_the_largest_host_needs_no_login(tmp_path):
     report = SupervisorReport(
         "i" * 16, "s" * 32, address, "z" * 64, 100, 2**40, servers, 2**50, 2**50, "c" * 32, "t" * 20
     )
-    body = ENROLL_REQUESTS.encode(EnrollRequest(report, HostCertificates(tmp_path).public_key()))
+    body = ENROLL_REQUESTS.encode(
+        EnrollRequest(report, HostCertificates(tmp_path).public_key(), ("n" * (NAMES_CHARACTERS_MAX - 254),))
+    )
     assert len(body) < UNAUTHENTICATED.bytes_max - 100
 
 

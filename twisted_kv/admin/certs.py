@@ -308,9 +308,9 @@ def private_pem(key: ec.EllipticCurvePrivateKey) -> bytes:
     )
 
 
-def names_host(certificate: x509.Certificate, host: str) -> bool:
-    """Return whether a certificate lists this name or address."""
-    return _parse_host(host) in _hosts_of(certificate)
+def names_exactly(certificate: x509.Certificate, hosts: Iterable[str]) -> bool:
+    """Return whether a certificate lists these names and addresses, and no others."""
+    return {*map(_parse_host, hosts)} == {*_hosts_of(certificate)}
 
 
 def _key_identifier_of(issuer: Any) -> x509.AuthorityKeyIdentifier:

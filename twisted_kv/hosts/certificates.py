@@ -9,8 +9,8 @@ from __future__ import annotations
 
 import datetime
 import re
-from collections.abc import Callable, Mapping
-from contextlib import suppress
+from collections.abc import Callable, Iterator, Mapping, Sequence
+from contextlib import contextmanager, suppress
 from pathlib import Path
 from typing import Any, Final
 
@@ -27,7 +27,7 @@ from twisted.logger import Logger
 from twisted.python.failure import Failure
 from zope.interface import implementer
 
-from twisted_kv.admin.certs import Authority, names_host, private_pem, utc_now
+from twisted_kv.admin.certs import Authority, names_exactly, private_pem, utc_now
 from twisted_kv.errors import CommandRefused, KVError, StartRefused, Unavailable
 from twisted_kv.hosts.host_directory import SERVER_NAME, tls_files, write_durably
 from twisted_kv.hosts.messages import ReportAnswer
@@ -41,6 +41,8 @@ VALID_DAYS: Final = 30
 RENEWAL_DAYS: Final = 20
 """A certificate is renewed when it has no more days left."""
 CHECK_SECONDS: Final = 600
+RETRY_SECONDS: Final = 30
+"""After new certificates that are due at once, as between hosts whose clocks differ."""
 CONNECT_SECONDS: Final = 5.0
 HOST: Final = "host"
 ADMIN: Final = "admin"
@@ -92,15 +94,18 @@ class HostCertificates:
 
     Args:
         now: returns the time in UTC.
+        names: for which the certificate of the host itself is valid, beside its address.
     """
 
     log = Logger()
 
-    def __init__(self, path: Path, now: Callable[[], datetime.datetime] = utc_now) -> None:
+    def __init__(self, path: Path, now: Callable[[], datetime.datetime] = utc_now, names: tuple[str, ...] = ()) -> None:
+        self._names = names
+        self._problem = ""
         self._path = path
         self._now = now
         self._authority_key = path / "ca.key"
-        self._checked: tuple[HostRow, datetime.datetime] | None = None
+        self._checked: tuple[HostRow, datetime.datetime, int] | None = None  # which row, when, and for how long
 
     def files(self, name: str) -> tuple[Path, Path, Path]:
         """Return the paths of the authority's certificate, of the one with this name, and of its key."""
@@ -147,7 +152,7 @@ class HostCertificates:
             self.trust(files[0] if files else None)
             if files is not None:
                 write_durably(self._authority_key, files[1])
-            self._store(self._sign(row, label, self.public_key()))
+            self._store(self._sign(row, label, self.public_key(), self._names))
         except (OSError, CommandRefused) as error:
             raise StartRefused(f"the certificate authority cannot be used: {error}") from None
         for name in ("ca.pem", "ca.key"):
@@ -162,7 +167,7 @@ class HostCertificates:
         with suppress(OSError):
             self._path.rmdir()
 
-    def sign_for(self, answer: ReportAnswer, public_key: bytes) -> ReportAnswer:
+    def sign_for(self, answer: ReportAnswer, public_key: bytes, names: Sequence[str] = ()) -> ReportAnswer:
         """Return an answer of the controllers with the certificates for its row; unchanged if this host cannot sign.
 
         Raises:
@@ -172,7 +177,7 @@ class HostCertificates:
         if not self._authority_key.exists():
             return answer
         try:
-            certificates = self._sign(row, self._label(), public_key)
+            certificates = self._sign(row, self._label(), public_key, names)
         except CommandRefused as error:
             raise ValueError(str(error)) from None
         key = self._authority_key.read_text() if _runs_controller(row) else ""
@@ -186,30 +191,41 @@ class HostCertificates:
 
     def sign_own(self, row: HostRow) -> None:
         """Renew the certificates that are due, if this host can sign. That needs no other host."""
-        if self._authority_key.exists() and self.has(HOST) and self._are_due(row):
-            self._store(self._sign(row, self._label(), self.public_key()))
+        with self._logging_failure():
+            if self._authority_key.exists() and self.has(HOST) and self._are_due(row):
+                self._store(self._sign(row, self._label(), self.public_key(), self._names))
 
     async def renew(self, supervisor: Supervisor) -> None:
         """Get the certificates that are missing or due. A failure is tried again with the next call."""
         row, now = supervisor.record.row, self._now()
-        if (
-            self._checked is not None
-            and self._checked[0] == row
-            and abs(now - self._checked[1]).total_seconds() < CHECK_SECONDS
-        ):
+        if self._checked and self._checked[0] == row and abs(now - self._checked[1]).total_seconds() < self._checked[2]:
             return
-        if not _runs_controller(row):
-            self._authority_key.unlink(missing_ok=True)
-        for server in row.servers:
-            if server.stage == "deletes":
-                self.files(server.name)[1].unlink(missing_ok=True)
-        self.sign_own(row)
-        for gateway in supervisor.gateways:
-            if self._are_due(row):
-                with suppress(KVError):
-                    self.accept(await supervisor.enroll(gateway, self.public_key()))
-        if not self._are_due(row):
-            self._checked = row, now
+        with self._logging_failure():
+            if not _runs_controller(row):
+                self._authority_key.unlink(missing_ok=True)
+            for server in row.servers:
+                if server.stage == "deletes":
+                    self.files(server.name)[1].unlink(missing_ok=True)
+            self.sign_own(row)
+            for gateway in supervisor.gateways:
+                if self._are_due(row):
+                    with suppress(KVError):
+                        answer = await supervisor.enroll(gateway, self.public_key(), self._names)
+                        self.accept(answer)
+                        self._checked = (row, now, RETRY_SECONDS) if answer.certificates else self._checked
+            if not self._are_due(row):
+                self._checked, self._problem = (row, now, CHECK_SECONDS), ""
+
+    @contextmanager
+    def _logging_failure(self) -> Iterator[None]:
+        """A full disk, a damaged file or a wrong clock must not end a host whose certificates may still be valid."""
+        try:
+            yield
+        except (OSError, ValueError, CommandRefused) as error:
+            if self._problem != str(error):
+                self._problem = str(error)
+                text = "This host cannot renew its certificates in {path}, and keeps trying: {error}"
+                self.log.warn(text, event="renewal_failed", path=str(self._path), error=self._problem)
 
     def _are_due(self, row: HostRow) -> bool:
         if _runs_controller(row) and not self._authority_key.exists():
@@ -226,7 +242,7 @@ class HostCertificates:
             # One that was signed while a clock was ahead begins in the future.
             if certificate.not_valid_after_utc < due or certificate.not_valid_before_utc > now:
                 return True
-            if name != ADMIN and not names_host(certificate, row.address.host):
+            if name != ADMIN and not names_exactly(certificate, _hosts_for(name, row, self._names)):
                 return True
         return False
 
@@ -235,14 +251,13 @@ class HostCertificates:
         assert identity is not None, "this module has signed it"
         return identity.label
 
-    def _sign(self, row: HostRow, label: str, public_key: bytes) -> dict[str, str]:
+    def _sign(self, row: HostRow, label: str, public_key: bytes, names: Sequence[str] = ()) -> dict[str, str]:
         key = serialization.load_pem_public_key(public_key)
         if not isinstance(key, ec.EllipticCurvePublicKey):
             raise ValueError("the key of a host is an elliptic-curve key")
         authority = Authority(self._path, label, VALID_DAYS, now=self._now)
-        # The name localhost is for probes and browsers on the machine itself.
-        hosts = (row.address.host, "localhost")
-        signed = {name: authority.sign(identity, hosts, key) for name, identity in identities_of(row, label).items()}
+        identities = identities_of(row, label).items()
+        signed = {name: authority.sign(identity, _hosts_for(name, row, names), key) for name, identity in identities}
         return {name: certificate.public_bytes(_PEM).decode() for name, certificate in signed.items()}
 
     def _store(self, certificates: Mapping[str, str]) -> None:
@@ -251,6 +266,11 @@ class HostCertificates:
         if certificates:
             names = ", ".join(certificates)
             self.log.info("This host has new certificates: {names}", event="certificates_renewed", names=names)
+
+
+def _hosts_for(name: str, row: HostRow, further: Sequence[str]) -> list[str]:
+    """The name localhost is for probes and browsers on the machine itself. Only the host has listeners for clients."""
+    return [row.address.host, "localhost", *(further if name == HOST else ())]
 
 
 def _runs_controller(row: HostRow) -> bool:

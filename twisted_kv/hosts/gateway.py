@@ -39,8 +39,8 @@ class HostGateway:
     """The handlers of a host.
 
     Args:
-        sign: adds the certificates for a public key to an answer, if this host can sign. Raises ValueError if the key
-            is not valid.
+        sign: adds the certificates for a public key and further names to an answer, if this host can sign. Raises
+            ValueError if these are not valid.
     """
 
     def __init__(
@@ -48,7 +48,7 @@ class HostGateway:
         supervisor: Supervisor,
         network: INetwork,
         call_leader: LeaderCall,
-        sign: Callable[[ReportAnswer, bytes], ReportAnswer],
+        sign: Callable[..., ReportAnswer],
     ) -> None:
         self._supervisor = supervisor
         self._network = network
@@ -93,7 +93,7 @@ class HostGateway:
             )
             if isinstance(answer, Refused) or not request.public_key:
                 return answer
-            return as_answer(self._sign(from_answer(answer, ReportAnswer), request.public_key))
+            return as_answer(self._sign(from_answer(answer, ReportAnswer), request.public_key, request.names))
         except ValueError as error:
             return Rejected(NOBODY, "BadRequest", str(error))
         except KVError:

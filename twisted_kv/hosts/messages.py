@@ -23,6 +23,8 @@ SILENT_SECONDS: Final = 6
 REPLACE_SECONDS_MIN: Final = 10
 """In a partition the hosts fall silent at different moments. None must be replaced before all have."""
 REPLICAS_MAX: Final = 7
+NAMES_CHARACTERS_MAX: Final = 300
+"""Of the address of a host together with its further names: a request without a login must be small."""
 ZONES_MIN: Final = 3
 """Of two zones, one has at least half of the voters."""
 
@@ -101,10 +103,12 @@ class EnrollRequest(Struct, frozen=True, array_like=True):
 
     Attributes:
         public_key: as PEM, if the sender wants certificates for it.
+        names: for which the certificate of the sender itself is to be valid, beside its address.
     """
 
     report: SupervisorReport
     public_key: bytes = b""
+    names: tuple[str, ...] = ()
 
 
 class HostsRequest(Struct, frozen=True, array_like=True):

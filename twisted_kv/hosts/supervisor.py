@@ -57,12 +57,14 @@ class HostRecord(Struct, frozen=True):
         assignment: the last one. Its row has the address, zone and places of the host's own options.
         founding: the settings of a new cluster, until its controller has stored them.
         first_options: the options with which that controller creates the cluster.
+        options: those of the host at its last start, by name, except what is in its row.
     """
 
     secret: str
     assignment: Assignment
     founding: PlacementSettings | None = None
     first_options: dict[str, int] = {}
+    options: dict[str, Any] = {}
 
     @property
     def row(self) -> HostRow:
@@ -162,19 +164,24 @@ class Supervisor:
         own = {server.node: row.address.endpoint(server.slot) for server in row.needed_servers if server.gid == gid}
         return dict(sorted((self.record.assignment.peers.get(gid, {}) | own).items()))
 
-    async def join(self, public_key: bytes = b"") -> ReportAnswer:
+    async def join(
+        self, public_key: bytes = b"", names: tuple[str, ...] = (), before_retry: Callable[[], None] = lambda: None
+    ) -> ReportAnswer:
         """Join the cluster through another host. Nothing is stored or started before the controllers have agreed.
 
+        Args:
+            before_retry: may raise an exception to end the attempts.
         Raises:
             StartRefused: they have refused this host.
         """
         while True:
             try:
-                answer = await self.enroll(self._next_gateway(), public_key)
+                answer = await self.enroll(self._next_gateway(), public_key, names)
             except (BadRequest, NotAuthorized) as error:
                 raise StartRefused(error.text) from None
             except KVError as error:
                 await self._on_failed_report(error)
+                before_retry()
             else:
                 self._store(answer.assignment)
                 return answer
@@ -198,25 +205,27 @@ class Supervisor:
         while self.record.row.state != "removed" or not all(self._deleted.values()):
             try:
                 answer = await self._report(call_leader)
+                self.users = answer.users or self.users
+                self._store(answer.assignment)
             except BadRequest as error:
                 raise StartRefused(error.text) from None
             except KVError as error:
-                await self._ask_contacts(network, contacts)
+                with suppress(OSError):
+                    await self._ask_contacts(network, contacts)
                 await self._on_failed_report(error)
-            else:
-                self.users = answer.users or self.users
-                self._store(answer.assignment)
+            except OSError as error:  # the servers of the stored row go on
+                await self._on_failed_report(Unavailable(f"its new row cannot be stored: {error}"))
             await prepare()
             self._follow_row()
             if self._is_busy():
                 await deferLater(self._clock, BUSY_PAUSE_SECONDS)
 
-    async def enroll(self, gateway: str, public_key: bytes = b"") -> ReportAnswer:
+    async def enroll(self, gateway: str, public_key: bytes = b"", names: tuple[str, ...] = ()) -> ReportAnswer:
         """Send a report through another host, which needs no certificate. Raises a KVError."""
         report = self._make_report()
         # A request without a login must be small.
         report = replace(report, servers=tuple([replace(server, error="") for server in report.servers]))
-        body = ENROLL_REQUESTS.encode(EnrollRequest(report, public_key))
+        body = ENROLL_REQUESTS.encode(EnrollRequest(report, public_key, names))
         try:
             answer = ANSWERS.decode(await self._call_as_guest(gateway, HOST_ENROLL, body, ENROLL_SECONDS))
         except (NotSent, LostAnswer, Malformed) as error:
@@ -285,18 +294,20 @@ class Supervisor:
             self._replace_record(replace(self.record, assignment=replace(assignment, peers=peers)))
 
     def _store(self, assignment: Assignment) -> None:
-        if self._warning_seconds != WARNING_SECONDS:
-            self.log.info("This host reports to the controllers again", event="report_succeeded")
-        self.problem, self._reached_at, self._warning_seconds = "", self._clock.seconds(), WARNING_SECONDS
-        # With a token, a host whose row was dropped would join again by itself.
-        self._token = ""
         own = self.record.row
         row = replace(assignment.row, address=own.address, zone=own.zone, places=own.places)
         if row.version != own.version:
             # A server that was taken over gets into the table only by a report that follows the newest row.
             listed = {server.id for server in row.servers}
             row = replace(row, servers=(*row.servers, *[each for each in own.needed_servers if each.id not in listed]))
-        self._replace_record(HostRecord(self.record.secret, replace(assignment, row=row)))
+        self._replace_record(
+            replace(self.record, assignment=replace(assignment, row=row), founding=None, first_options={})
+        )
+        if self._warning_seconds != WARNING_SECONDS:
+            self.log.info("This host reports to the controllers again", event="report_succeeded")
+        self.problem, self._reached_at, self._warning_seconds = "", self._clock.seconds(), WARNING_SECONDS
+        # With a token, a host whose row was dropped would join again by itself.
+        self._token = ""
 
     def _replace_record(self, record: HostRecord) -> None:
         if record != self.record:

@@ -63,7 +63,7 @@ def controller_server(
         web.set_members(lag, (settings, member), redis=redis.listener, placement=arranger.overview)
         etcd.connect(network, controllers)
         redis.connect(network, controllers)
-        own = {"status": unjoined.add_to(lag.add_to(partial(controller_status, member)))}
+        own = {"status": arranger.add_to(unjoined.add_to(lag.add_to(partial(controller_status, member))))}
         return ServerParts(
             (member,),
             (arranger, clerks, lag, events),

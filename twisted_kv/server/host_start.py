@@ -10,6 +10,8 @@ import ipaddress
 import os
 import secrets
 import socket
+from contextlib import suppress
+from dataclasses import replace as replace_settings
 from importlib.util import find_spec
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, Final
@@ -20,12 +22,14 @@ from twisted.internet.endpoints import quoteStringArgument
 from twisted.internet.error import CannotListenError
 from twisted.internet.protocol import Factory, Protocol
 from twisted.internet.task import deferLater
+from twisted.internet.threads import deferToThreadPool
 from twisted.logger import Logger
 
 from twisted_kv.constants import HOST_PORT_DEFAULT, PLACES_MAX
 from twisted_kv.errors import StartRefused, Unavailable
 from twisted_kv.hosts.host_directory import FoundReplica, HostDirectory, InitRequest
-from twisted_kv.hosts.messages import Assignment
+from twisted_kv.hosts.machine import count_cores, has_only_ipv6
+from twisted_kv.hosts.messages import NAMES_CHARACTERS_MAX, Assignment
 from twisted_kv.hosts.supervisor import HostRecord, Supervisor
 from twisted_kv.hosts.tokens import CHARACTERS_MAX, JoinToken, parse_token
 from twisted_kv.server_settings import Settings
@@ -39,6 +43,9 @@ if TYPE_CHECKING:  # it needs the extra tls
 
 POLL_SECONDS: Final = 0.2
 RETRY_SECONDS: Final = 1.0
+LOOKUP_SECONDS: Final = 30.0
+"""The name of a new container may get its address only after the start."""
+LISTENERS: Final = ("web", "etcd", "redis")
 LOOPBACK: Final = "127.0.0.1"
 
 
@@ -54,10 +61,49 @@ class HostStart:
         self._found: list[FoundReplica] = []
         self._certificates: HostCertificates | None = None
         self._joins = False
+        self._is_ipv6 = False
+        self._file_text = ""  # of --join-file, when it was last read
+        self._refused_text = ""
+
+    async def resolve_address(self) -> Settings:
+        """Find out where the name of the host points. Return the settings, whose listeners are bound accordingly."""
+        settings, stored = self._settings, self._directory.load()
+        name = settings.address or (stored.row.address.host if stored else LOOPBACK)
+        deadline, reactor = self._reactor.seconds() + LOOKUP_SECONDS, self._reactor
+        while not _interface(name):
+            try:
+                self._is_ipv6 = await deferToThreadPool(reactor, reactor.getThreadPool(), has_only_ipv6, name)
+                break
+            except OSError as error:
+                if reactor.seconds() >= deadline:
+                    text = "--address {name} cannot be resolved ({error}), so the host listens on IPv4"
+                    self.log.warn(text, event="address_unknown", name=name, error=error.strerror)
+                    break
+                await deferLater(reactor, RETRY_SECONDS)
+        bound: Any = {option: self._bind(at) for option in LISTENERS if (at := getattr(settings, option))}
+        return replace_settings(settings, **bound)
+
+    def listen_endpoint(self, address: HostAddress, slot: int = 0) -> str:
+        """Return the server endpoint of a slot. A host that is known by a name listens on all interfaces."""
+        interface = _interface(address.host)
+        return self._bind(f"tcp:{address.port + slot}" + (interface and f":interface={quoteStringArgument(interface)}"))
+
+    def _bind(self, endpoint: str) -> str:
+        """Without an interface, Twisted listens only on IPv4."""
+        is_open = endpoint.removeprefix("tcp:").isdecimal()
+        return f"{endpoint}:interface={quoteStringArgument('::')}" if self._is_ipv6 and is_open else endpoint
+
+    def give_up_token(self, refusal: StartRefused) -> None:
+        """Let ``find_record`` wait until ``--join-file`` has changed. Raises the refusal if that would not help."""
+        if not self._file_text or self._file_text == self._refused_text or self._directory.load() is not None:
+            raise refusal
+        self._ignore_file(refusal.text)
+        self._certificates, self._joins = None, False
 
     async def find_record(self) -> tuple[HostRecord, JoinToken | None]:
         """Return the record, and the token if one is given. A new host waits until it has a token or a request."""
-        stored, token = self._directory.load(), self._read_token()
+        stored = self._directory.load()
+        token = self._read_token(stored)
         self._found = self._directory.find_replicas(stored.row.servers if stored else ())
         if stored is not None:
             return self._resume(stored, token), token
@@ -71,7 +117,7 @@ class HostStart:
                 "This host belongs to no cluster. Found one with `twisted-kv --data {path} host init`, or start the "
                 "host with --join and a token of an existing one"
             )
-            if (file := self._settings.join_file) is not None:
+            if (file := self._settings.join_file) is not None and not self._file_text:
                 text = "--join-file {file} is missing or empty, so the host waits for a token there. " + text
             self.log.info(text, event="host_waits", path=str(self._directory.path), file=file and str(file))
         while token is None and (request := self._directory.take_init_request()) is None:
@@ -89,7 +135,8 @@ class HostStart:
         certificates = self._certificates
         if self._joins:
             try:
-                answer = await supervisor.join(b"" if certificates is None else certificates.public_key())
+                key = b"" if certificates is None else certificates.public_key()
+                answer = await supervisor.join(key, self._settings.certificate_names, self._check_file_unchanged)
             except StartRefused:
                 if certificates is not None:
                     certificates.delete()
@@ -120,7 +167,7 @@ class HostStart:
             raise StartRefused(f"this cluster uses TLS. {TLS_MISSING}")
         from twisted_kv.hosts.certificates import HostCertificates
 
-        return HostCertificates(self._directory.tls)
+        return HostCertificates(self._directory.tls, names=self._settings.certificate_names)
 
     def will_use_tls(self) -> bool:
         """Return whether the cluster of this host has TLS, as far as that is known before the host has joined."""
@@ -147,7 +194,11 @@ class HostStart:
             raise StartRefused("the cluster of this host uses TLS, which cannot be turned off: leave out --insecure")
         record = self._with_found(self._with_options(stored), cluster)
         certificates = self.certificates_of(record)
-        self._check(record, stored.row.address)
+        self._check(record, stored)
+        if record.options:
+            options = " ".join([f"--{name} {raw}" for name, raw in record.options.items()])
+            text = "This host keeps these options until one is given anew, or with the value none: {options}"
+            self.log.info(text, event="options_kept", options=options)
         if record != stored:
             self.save(record)
         if certificates is not None:
@@ -222,6 +273,7 @@ class HostStart:
                     error=refusals[0].text.rstrip("."),
                 )
             await deferLater(self._reactor, RETRY_SECONDS)
+            self._check_file_unchanged()
 
     # ── the record ─────────────────────────────────────────────────────────────────────────────────
 
@@ -229,8 +281,8 @@ class HostStart:
         return _has_tls() and not self._settings.insecure
 
     def _new_record(self, uses_tls: bool) -> HostRecord:
-        cores = len(os.sched_getaffinity(0)) if hasattr(os, "sched_getaffinity") else os.cpu_count() or 1
-        places = min(PLACES_MAX, max(1, cores - 1, sum(replica.gid != CONTROLLERS for replica in self._found)))
+        found = sum(replica.gid != CONTROLLERS for replica in self._found)
+        places = min(PLACES_MAX, max(1, count_cores() - 1, found))
         address = HostAddress("tls" if uses_tls else "tcp", LOOPBACK, HOST_PORT_DEFAULT)
         row = HostRow(secrets.token_hex(8), "", address, places=places)
         return self._with_options(HostRecord(secrets.token_urlsafe(24), Assignment("", row)))
@@ -242,6 +294,7 @@ class HostStart:
             row.address.scheme, settings.address or row.address.host, settings.port or row.address.port
         )
         places = row.places if settings.servers is None else settings.servers
+        record = replace(record, options=dict(settings.stored_options))
         return record.with_row(address=address, zone=settings.zone or row.zone, places=places)
 
     def _with_found(self, record: HostRecord, cluster: str) -> HostRecord:
@@ -255,16 +308,46 @@ class HostStart:
             row = row.with_server(replica.gid, replica.node, replica.consensus)
         return replace(record, assignment=replace(record.assignment, cluster=cluster, row=row))
 
-    def _read_token(self) -> JoinToken | None:
-        """Return the token. A file that is missing or empty has none yet: it may be mounted later."""
-        text, file = self._settings.join_token, self._settings.join_file
+    def _read_token(self, member: HostRecord | None = None) -> JoinToken | None:
+        """Return the token. A file may be mounted or corrected later, and a member can do without one."""
+        if self._settings.join_token is not None:
+            try:
+                return parse_token(self._settings.join_token)
+            except ValueError as error:
+                if member is None:
+                    raise StartRefused(f"--join: {error}") from None
+                return None
+        self._file_text, problem = self._read_file()
+        if self._file_text in ("", self._refused_text):
+            return None
         try:
-            if text is None and file is not None and file.exists():
-                text = read_text(str(file), 2 * CHARACTERS_MAX).strip() or None
-            return None if text is None else parse_token(text)
+            token = parse_token(self._file_text)
+            if member is None or token.is_for(member.assignment.cluster):
+                return token
+            self._ignore_file("the token belongs to another cluster than this host")
+        except ValueError as error:
+            self._ignore_file(problem or str(error))
+        return None
+
+    def _read_file(self) -> tuple[str, str]:
+        """Return the text of ``--join-file``, and why it cannot be read; in that case, both are the reason."""
+        file = self._settings.join_file
+        try:
+            with suppress(FileNotFoundError):
+                return "" if file is None else read_text(str(file), 2 * CHARACTERS_MAX).strip(), ""
         except (OSError, ValueError) as error:
-            reason = error.strerror if isinstance(error, OSError) else error
-            raise StartRefused(f"{'--join' if file is None else f'--join-file {file}'}: {reason}") from None
+            reason = str(error.strerror if isinstance(error, OSError) else error)
+            return reason, reason
+        return "", ""
+
+    def _ignore_file(self, reason: str) -> None:
+        self._refused_text = self._file_text
+        text = "--join-file {file} is ignored until it changes: {error}"
+        self.log.warn(text, event="token_ignored", file=str(self._settings.join_file), error=reason)
+
+    def _check_file_unchanged(self) -> None:
+        if self._read_file()[0] not in ("", self._file_text):
+            raise StartRefused("no host of its former token has answered")
 
     async def _check_further_ports(self) -> None:
         """These are opened only after the host has joined, which it must not do if it cannot run."""
@@ -278,18 +361,21 @@ class HostStart:
                     raise StartRefused(f"cannot listen on --{name} {endpoint}: {error}") from None
                 await maybeDeferred(port.stopListening)
 
-    def _check(self, record: HostRecord, before: HostAddress | None = None) -> None:
+    def _check(self, record: HostRecord, before: HostRecord | None = None) -> None:
         """Check that the host may listen, and that it finds its ports free unless it has had them ``before``."""
         settings, address = self._settings, record.row.address
-        is_new = address != before
+        is_new = before is None or address != before.row.address
         try:
             check_endpoint(address.endpoint())
         except ValueError as error:  # TLS allows fewer names than DNS, for example none with an underscore
             raise StartRefused(
                 f"--address {address.host} cannot be used ({error}): give another name, or an IP address"
             ) from None
+        if len(",".join([address.host, *settings.certificate_names])) > NAMES_CHARACTERS_MAX:
+            raise StartRefused(f"--address and --certificate-names have more than {NAMES_CHARACTERS_MAX} characters")
         if address.scheme == "tcp":
-            listeners = {"web": settings.web, "etcd": settings.etcd, "redis": settings.redis}
+            accepted = before.options if before else {}
+            listeners = {name: at for name in LISTENERS if (at := getattr(settings, name)) != accepted.get(name)}
             exposed = [f"--{name} {at}" for name, at in listeners.items() if at is not None and not loopback_only(at)]
             exposed += [f"--address {address.host}"] if is_new and not _is_loopback(address.host) else []
             if exposed and not settings.insecure:

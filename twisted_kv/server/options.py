@@ -7,12 +7,14 @@ help text first, on standard output.
 from __future__ import annotations
 
 import sys
+from functools import partial
 from typing import Any, ClassVar, NoReturn
 
 from twisted.logger import ILogObserver
 from twisted.python import usage
 
 from twisted_kv._version import __version__, program_name
+from twisted_kv.server.host_options import host_settings
 from twisted_kv.server.json_log import JsonLogUnsupported, json_observer
 from twisted_kv.server_settings import BadSettings, Kind, Settings, options_of, settings_from
 from twisted_kv.storage.text_files import read_toml
@@ -59,7 +61,8 @@ class ServiceOptions(usage.Options):
     def postOptions(self) -> None:
         try:
             config = _read_config(self["config"]) if self["config"] else {}
-            self.settings = settings_from(self.kind, self._given(), config, self["config"] or "")
+            read = host_settings if self.kind == "host" else partial(settings_from, self.kind)
+            self.settings = read(self._given(), config, self["config"] or "")
         except BadSettings as error:
             raise SystemExit(self._error_line(str(error))) from None
 

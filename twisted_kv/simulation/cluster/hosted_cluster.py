@@ -197,7 +197,7 @@ class SimulatedMachine:
             await supervisor.join()
         random = self._world.random_for(f"{process.name}/{next(self._cluster.numbers)}")
         call_leader = LeaderPool(clock, random, network)
-        gateway = HostGateway(supervisor, network, call_leader, lambda answer, _: answer)
+        gateway = HostGateway(supervisor, network, call_leader, lambda answer, *_: answer)
         self._cluster.hub.listen(self.address.endpoint(), process, gateway.handlers)
         await supervisor.run(network, call_leader, lambda: succeed(None))
         self._world.trace.record_notable(self.name, "was removed")
