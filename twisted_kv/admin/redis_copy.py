@@ -78,7 +78,9 @@ class RedisCopy:
         for address in self._find_nodes(facts):
             self._source.close()
             self._source = self._connect("SOURCE", address=address)
-            databases = {int(name[2:]): text for name, text in self._info().items() if re.fullmatch(r"db\d+", name)}
+            databases = {
+                int(name[2:]): text for name, text in self._info("keyspace").items() if re.fullmatch(r"db\d+", name)
+            }
             for number in databases if source is None else [source]:
                 self._parts.append((address, number, number if target is None else target))
                 self.total += int(databases.get(number, "keys=0").split(",")[0][5:])
@@ -91,7 +93,7 @@ class RedisCopy:
             if self._is_twisted_kv:
                 self._check_that_they_differ()
             # Fields can expire from Redis 7.4 on, which counts such hashes. Valkey has its own name for the number.
-            counts = self._info().get(f"db{source}", "")
+            counts = self._info("keyspace").get(f"db{source}", "")
             self._has_expiring_fields = bool(re.search("(subexpiry|keys_with_volatile_items)=[1-9]", counts))
             cursor, seen = None, set[bytes]()
             while cursor != b"0":
@@ -106,8 +108,8 @@ class RedisCopy:
         self._source.close()
         self._target.close()
 
-    def _info(self) -> dict[str, str]:
-        lines = self._ask("SOURCE", ["INFO"]).decode(errors="replace").splitlines()
+    def _info(self, *sections: str) -> dict[str, str]:
+        lines = self._ask("SOURCE", ["INFO", *sections]).decode(errors="replace").splitlines()
         return dict(line.split(":", 1) for line in lines if ":" in line)
 
     def _find_nodes(self, facts: dict[str, str]) -> list[Address]:
