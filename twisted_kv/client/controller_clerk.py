@@ -26,8 +26,8 @@ from twisted_kv.client.admin_arguments import (
     move_command,
 )
 from twisted_kv.client.batching.pending_calls import check_timeout, deadline_after, draw_nonce
+from twisted_kv.client.routing.controller_list import ControllersClient
 from twisted_kv.client.routing.failed_attempts import closed_error, outcome_unknown
-from twisted_kv.client.routing.leader_client import LeaderClient
 from twisted_kv.codec import Codec, Malformed
 from twisted_kv.constants import CALL_TIMEOUT_SECONDS
 from twisted_kv.errors import NotAuthorized, by_name
@@ -134,7 +134,7 @@ class ControllerClerk:
         self._clock = clock
         self._random = random
         self._network = network
-        self._controllers = LeaderClient(controllers, clock, random, network, cluster=lambda: self._cluster)
+        self._controllers = ControllersClient(controllers, clock, random, network, lambda: self._cluster)
         self._cluster = ""
         self._session = AdminSession(draw_nonce(self._random))
         self._probes: dict[Deferred[Any], None] = {}

@@ -8,6 +8,7 @@ from typing import Any, ClassVar
 
 from twisted.python.failure import Failure
 
+from twisted_kv.client.routing.current_endpoints import CurrentEndpoints
 from twisted_kv.server.client_cache import ClientCache
 from twisted_kv.server.common_setup import CommonSetup, make_service
 from twisted_kv.server.event_buffer import RecentEvents
@@ -55,7 +56,8 @@ def controller_server(
             return tuple(member.peers.values())
 
         clerks = ClientCache(
-            lambda caller: controller_clerk(controllers(), reactor, network, caller), controller_functions
+            lambda caller: controller_clerk(CurrentEndpoints(controllers), reactor, network, caller),
+            controller_functions,
         )
         lag = ReactorLag(reactor)
         unjoined, events = UnjoinedGroups(reactor.seconds), RecentEvents()

@@ -12,6 +12,7 @@ from typing import TYPE_CHECKING, Any
 from twisted.internet.defer import Deferred, succeed
 
 from twisted_kv.access.control import AccessControl
+from twisted_kv.client.routing.current_endpoints import CurrentEndpoints
 from twisted_kv.interfaces import INetwork
 from twisted_kv.server.client_cache import ClientCache
 from twisted_kv.server.factory import controller_clerk, key_clerk
@@ -59,13 +60,14 @@ class EtcdSetup:
             cluster: as for ``key_clerk``.
         """
         if self._server is not None:
+            current = CurrentEndpoints(controllers)
             clerks = ClientCache(
-                lambda caller: key_clerk(controllers(), self._reactor, network, caller, cluster),
+                lambda caller: key_clerk(current, self._reactor, network, caller, cluster),
                 _itself,
                 lambda clerk: clerk._is_busy,
             )
             admins = ClientCache(
-                lambda caller: controller_clerk(controllers(), self._reactor, network, caller, cluster), _itself
+                lambda caller: controller_clerk(current, self._reactor, network, caller, cluster), _itself
             )
             self._clients = (clerks, admins)
             admin_of = partial(_clerk_of, admins) if self._changes_users else None

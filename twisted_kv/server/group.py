@@ -8,6 +8,7 @@ from typing import Any, ClassVar
 
 from twisted.python.failure import Failure
 
+from twisted_kv.client.routing.current_endpoints import CurrentEndpoints
 from twisted_kv.process_memory import ProcessMemory
 from twisted_kv.replica.tasks.known_controllers import KnownControllers
 from twisted_kv.server.client_cache import ClientCache
@@ -65,7 +66,8 @@ def group_server(
         def cluster() -> str:
             return member.cluster
 
-        clerks = ClientCache(lambda caller: key_clerk(controllers, reactor, network, caller, cluster), group_functions)
+        current = CurrentEndpoints(lambda: controllers)
+        clerks = ClientCache(lambda caller: key_clerk(current, reactor, network, caller, cluster), group_functions)
         lag, events = ReactorLag(reactor), RecentEvents()
         announcer = UnjoinedAnnouncer(settings, member.peers, controllers, machine, network, reactor)
         web.set_members(lag, (settings, member), redis=redis.listener)

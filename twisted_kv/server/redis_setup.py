@@ -15,6 +15,7 @@ from twisted.logger import Logger
 
 from twisted_kv.access.control import AccessControl
 from twisted_kv.client.clerk import Clerk
+from twisted_kv.client.routing.current_endpoints import CurrentEndpoints
 from twisted_kv.errors import StartRefused
 from twisted_kv.interfaces import INetwork
 from twisted_kv.server.client_cache import ClientCache
@@ -118,7 +119,7 @@ class RedisSetup:
         return RedisStore(self._make_clerk(caller), self.listener.shared)
 
     def _make_clerk(self, caller: str) -> Clerk:
-        return key_clerk(self._controllers(), self._reactor, self._calls, caller, self._cluster)
+        return key_clerk(CurrentEndpoints(self._controllers), self._reactor, self._calls, caller, self._cluster)
 
 
 def _is_used(store: RedisStore) -> bool:

@@ -15,6 +15,7 @@ from twisted.internet.defer import Deferred, ensureDeferred, succeed
 from twisted_kv.access.control import AccessControl
 from twisted_kv.client.clerk import Clerk
 from twisted_kv.client.controller_clerk import ControllerClerk
+from twisted_kv.client.routing.current_endpoints import CurrentEndpoints
 from twisted_kv.errors import StartRefused
 from twisted_kv.hosts.host_admin import HostAdmin
 from twisted_kv.hosts.messages import Overview
@@ -123,8 +124,7 @@ class WebSetup:
         reactor, network, address = self._reactor, self._network, supervisor.record.row.address
 
         def controllers() -> tuple[str, ...]:
-            """A client that is idle while all controllers are replaced finds the new ones through this host."""
-            return (*supervisor.controllers, address.endpoint())
+            return supervisor.controllers
 
         def cluster() -> str:
             return supervisor.record.assignment.cluster
@@ -137,11 +137,11 @@ class WebSetup:
                 "keep_host": lambda id: ensureDeferred(admin.keep(id)),
             }
 
-        clerk = controller_clerk(controllers(), reactor, network, "", cluster)
+        clerk = controller_clerk(CurrentEndpoints(controllers), reactor, network, "", cluster)
         self._clients.append(clerk)
         host = HostView(
             address.name,
-            lambda: supervisor.controllers,
+            controllers,
             lambda: supervisor.problem,
             lambda: children.problems(supervisor.record.row),
             children.metrics,
@@ -167,14 +167,12 @@ class WebSetup:
         from twisted_kv.web.console_auth import ConsoleAuth
 
         reactor, network = self._reactor, self._network
-        changes = ServerChanges(controllers, reactor, network)
+        changes, current = ServerChanges(controllers, reactor, network), CurrentEndpoints(controllers)
         administrators = ClientCache(
-            lambda caller: controller_clerk(controllers(), reactor, network, caller, cluster),
+            lambda caller: controller_clerk(current, reactor, network, caller, cluster),
             lambda clerk: {**_controller_functions(clerk), **changes.functions(clerk)},
         )
-        readers = ClientCache(
-            lambda caller: key_clerk(controllers(), reactor, network, caller, cluster), _key_functions
-        )
+        readers = ClientCache(lambda caller: key_clerk(current, reactor, network, caller, cluster), _key_functions)
         self._clients += (changes, administrators, readers)
 
         def names(caller: str) -> Mapping[str, Callable[..., Any]]:

@@ -7,13 +7,14 @@ replaced, one after the other, and nobody would be left to name the others.
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterable
+from collections.abc import Callable, Iterable, Sequence
 from math import inf
 from typing import Any, Final
 
 from twisted.internet.defer import CancelledError, Deferred, ensureDeferred
 from twisted.internet.interfaces import IReactorTime
 
+from twisted_kv.client.routing.current_endpoints import CurrentEndpoints
 from twisted_kv.client.routing.leader_client import ATTEMPT_SECONDS, LeaderClient
 from twisted_kv.interfaces import INetwork, Random
 from twisted_kv.state_machine.controller_commands import CONFIGURATION_QUERIES, ConfigurationAnswer, QueryConfiguration
@@ -29,6 +30,34 @@ from twisted_kv.transport.protocol import (
 
 QUERY_SECONDS_MAX: Final = 10.0
 """A Clerk that makes calls asks the controllers again after this time."""
+
+
+class ControllersClient(LeaderClient):
+    """Client of the leader of the controllers. If its endpoints are CurrentEndpoints, it follows their changes."""
+
+    def __init__(
+        self,
+        endpoints: Sequence[str],
+        clock: IReactorTime,
+        random: Random,
+        network: INetwork,
+        cluster: Callable[[], str],
+        on_failed_round: Callable[[], None] = lambda: None,
+    ) -> None:
+        super().__init__(endpoints, clock, random, network, on_failed_round, cluster=cluster)
+        self._followed = self.endpoints
+        self._given: Sequence[str] = endpoints if isinstance(endpoints, CurrentEndpoints) else ()
+
+    def attempt(self, verb: str, body: bytes, seconds_max: float) -> Deferred[Any]:
+        present = tuple(self._given)
+        if present and present != self._followed:
+            self._followed = present
+            # Requests in flight refer to their servers by index.
+            if self.idle:
+                self.replace_endpoints(present)
+            else:
+                self.add_endpoints(present)
+        return super().attempt(verb, body, seconds_max)
 
 
 class ControllerList:
@@ -47,7 +76,7 @@ class ControllerList:
 
     def __init__(
         self,
-        endpoints: Iterable[str],
+        endpoints: Sequence[str],
         clock: IReactorTime,
         random: Random,
         network: INetwork,
@@ -55,9 +84,7 @@ class ControllerList:
         cluster: Callable[[], str],
         apply: Callable[[ConfigurationAnswer], None],
     ) -> None:
-        self.controllers = LeaderClient(
-            tuple(endpoints), clock, random, network, self._look_for_controllers, cluster=cluster
-        )
+        self.controllers = ControllersClient(endpoints, clock, random, network, cluster, self._look_for_controllers)
         self.queried_at = -inf
         self._clock = clock
         self._random = random
