@@ -66,7 +66,7 @@ class Server:
         settings = Settings("node", path, ANY_PORT, requests_per_second=requests_per_second, **files, **ports)
         self.setup = CommonSetup(settings, reactor, lambda failure: failure.raiseException())
         self._server = self.setup.server(self._make_parts)
-        self.start, self.stop = self._server.start, self._server.stop
+        self.start, self.stop, self.revoke = self._server.start, self._server.stop, self._server.revoke
 
     @property
     def refused(self) -> dict[tuple[str, str], int]:
@@ -253,8 +253,8 @@ class RedisClient(Client):
         before = self.server.setup.access.clock.seconds()
         if (answer := await self._ask("PING")) is not Answer.DONE:
             return answer
-        *_, newest = self.server.setup.redis.listener.clients.values()
-        self.server.callers.append(newest.caller)
+        clients = self.server.setup.redis.listener.clients.values()
+        self.server.callers += [each.caller for each in clients if each.peer == self.transport.getHost()]
         return answer if self.server.setup.access.clock.seconds() == before else Answer.TOO_MANY
 
     async def _ask(self, command: str) -> Answer:

@@ -110,6 +110,16 @@ async def test_certificates_of_other_clusters_and_of_servers_are_not_those_of_us
 
 
 @pytest_twisted.ensureDeferred
+async def test_the_certificates_of_a_removed_host_are_refused_also_on_open_connections(trial: Trial) -> None:
+    removed, other = [await trial.connect(trial.certificates.of(f"admin/host-{id}")) for id in "ab"]
+    assert await removed.request() is await other.request() is DONE
+    trial.server.revoke(["a"])
+    await removed.closed
+    assert await trial.request("admin/host-a") is REFUSED and await other.request() is DONE
+    assert trial.server.refused["stranger", "certificate"] == 1
+
+
+@pytest_twisted.ensureDeferred
 async def test_all_failed_logins_get_the_same_answer(trial: Trial, logged: list[dict[str, Any]]) -> None:
     """A wrong secret, an unknown user, one without a secret, and an impossible name. The log has no secret."""
     for name, secret in (("bob", "guess"), ("ann", "right"), ("dave", "guess"), ("a/b", "right")):

@@ -19,7 +19,7 @@ from h2.exceptions import H2Error
 from h2.settings import SettingCodes
 from twisted.logger import globalLogPublisher
 
-sys.path.append(str(Path(__file__).resolve().parents[1] / "etcd"))
+sys.path.extend([str(Path(__file__).resolve().parents[1] / folder) for folder in ("", "etcd")])
 
 from etcd_server import Connection, EtcdTestServer
 from grpc_client import GrpcClient, framed

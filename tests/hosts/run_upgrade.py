@@ -17,12 +17,14 @@ from collections import Counter
 from contextlib import ExitStack, chdir
 from pathlib import Path
 
+from cryptography.x509 import load_pem_x509_certificate
 from real_hosts import LIMIT_SECONDS, RealHosts, wait_until
 from upgrade_client import ACCOUNTS, REDIS_PORT, add_to_collections, connect_to_redis
 
 from twisted_kv.blocking import Clerk
 from twisted_kv.client_environment import read_credentials_file
 from twisted_kv.state_machine.feature_level import FEATURE_LEVEL
+from twisted_kv.transport.tls import HOST_ATTRIBUTE
 
 sys.path.append(str(Path(__file__).resolve().parent.parent))
 from old_versions import LEVEL_1, ROOT, extract
@@ -131,6 +133,9 @@ def run_trial(hosts: RealHosts, packages: dict[str, Path], stack: ExitStack) -> 
         hosts.kv("status")
         hosts.kv("hash")
     for number in HOSTS:
+        for name in ("host", "admin", *placed[number]):
+            pem = (hosts.data(number) / "tls" / f"{name}.pem").read_bytes()
+            assert load_pem_x509_certificate(pem).subject.get_attributes_for_oid(HOST_ATTRIBUTE), "it can be revoked"
         assert not [line for line in hosts.log(number).splitlines() if "#critical" in line or "#error" in line]
     report(f"all that was acknowledged is there: {counts}")
 

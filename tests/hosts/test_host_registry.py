@@ -8,7 +8,7 @@ import pytest
 from msgspec.structs import replace
 from twisted.internet.task import Clock
 
-from twisted_kv.errors import BadRequest
+from twisted_kv.errors import BadRequest, NotAuthorized
 from twisted_kv.hosts.messages import (
     HOST_REPORTS,
     HOSTS_REQUESTS,
@@ -16,16 +16,26 @@ from twisted_kv.hosts.messages import (
     HostsRequest,
     Overview,
     ReportAnswer,
+    ServerReport,
     SupervisorReport,
     from_answer,
     hash_of,
+    token_id,
 )
 from twisted_kv.hosts.observer import ClusterObserver
 from twisted_kv.hosts.registry import HostRegistry
-from twisted_kv.state_machine.commands import Done
+from twisted_kv.state_machine.commands import Done, RaiseLevel
 from twisted_kv.state_machine.controller.config_controller import ControllerMachine
 from twisted_kv.state_machine.controller_commands import CONTROLLER_COMMANDS, CreateCluster
-from twisted_kv.state_machine.hosts import HostAddress, HostRow, HostsChange, HostsHeader
+from twisted_kv.state_machine.hosts import (
+    DROPPED_HOSTS_LEVEL,
+    DROPPED_KEPT_SECONDS,
+    HostAddress,
+    HostRow,
+    HostsChange,
+    HostsHeader,
+    HostTable,
+)
 from twisted_kv.transport.protocol import ADM_HOSTS, ANSWERS, HOST_REPORT, Busy
 
 ADDRESS = HostAddress("tcp", "kv2", 7000)
@@ -57,9 +67,9 @@ class Leader(HostRegistry):
         answer = self.handlers[ADM_HOSTS](HOSTS_REQUESTS.encode(HostsRequest("remove", host)))
         return {each.id: each.state for each in from_answer(ANSWERS.decode(answer.result), Overview).hosts}
 
-    def report(self, id, address):
+    def report(self, id, address, version=0, *servers):
         """Return the row for the host; None if it has to try again."""
-        report = SupervisorReport(id, "secret", address, "", 1, 0, (), token="t")
+        report = SupervisorReport(id, "secret", address, "", 1, version, servers, token="t")
         answer = ANSWERS.decode(self.handlers[HOST_REPORT](HOST_REPORTS.encode(report)).result)
         return None if isinstance(answer, Busy) else from_answer(answer, ReportAnswer).assignment.row
 
@@ -100,6 +110,48 @@ def test_a_host_with_a_lost_disk_gets_its_servers_back_at_the_address_of_a_remov
     leader = Leader(HostRow("a", "", ADDRESS, state="removed"), moved)
     assert leader.report("c", ADDRESS).servers == moved.servers
     assert "b" not in leader.machine.hosts.hosts
+
+
+def test_removed_and_replaced_hosts_stay_revoked_when_their_rows_are_deleted():
+    leader = Leader(HostRow("removed", "", ADDRESS, state="removed"), HostRow("lost disk", "", OTHER))
+    assert leader.machine.hosts.revoked == ("removed",) and "dropped" not in str([*leader.machine.hosts.rows()])
+    leader.machine.apply(0, CONTROLLER_COMMANDS.encode(RaiseLevel(DROPPED_HOSTS_LEVEL, "")))
+    leader.report("a", ADDRESS), leader.report("b", OTHER)
+    restarted = HostTable()
+    for row in leader.machine.hosts.rows():
+        restarted.load(*row)
+    assert (restarted.hosts.keys(), restarted.revoked) == ({"a", "b"}, ("removed", "lost disk"))
+    leader.clock.advance(DROPPED_KEPT_SECONDS)
+    leader.report("c", OTHER)
+    assert leader.machine.hosts.revoked == ("b",), "the certificates of the others have expired"
+
+
+def test_before_its_feature_level_the_header_is_stored_as_by_older_versions():
+    leader = Leader(HostRow("a", "", ADDRESS, state="removed"))
+    leader.report("b", ADDRESS)
+    assert "dropped" not in str([*leader.machine.hosts.rows()])
+
+
+def test_a_removed_host_gets_no_server_by_reporting_one():
+    leader = Leader(HostRow("a", hash_of("secret"), ADDRESS, state="removed"))
+    assert leader.report("a", ADDRESS, 1, ServerReport(0, 9, 1, "raft")).servers == ()
+
+
+def test_a_revoked_token_lets_no_host_join():
+    leader = Leader(HostRow("a", "", OTHER))
+
+    def ask(action, **fields):
+        answer = leader.handlers[ADM_HOSTS](HOSTS_REQUESTS.encode(HostsRequest(action, **fields)))
+        return [token.id for token in from_answer(ANSWERS.decode(answer.result), Overview).tokens]
+
+    first, second = token_id(hash_of("t")), token_id(hash_of("u"))
+    ask("token", token_hash=hash_of("expired"), token_seconds=1)
+    leader.clock.advance(1)
+    assert ask("token", token_hash=hash_of("u"), token_seconds=9) == [first, second]
+    assert ask("revoke", token_hash=first) == ask("revoke", token_hash=first) == [second]
+    with pytest.raises(NotAuthorized, match="revoked"):
+        leader.report("b", ADDRESS)
+    assert ask("revoke") == []
 
 
 @pytest.fixture

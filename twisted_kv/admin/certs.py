@@ -22,7 +22,7 @@ from cryptography.x509.oid import ExtendedKeyUsageOID, NameOID
 
 from twisted_kv.errors import CommandRefused
 from twisted_kv.state_machine.users import NAME_PATTERN
-from twisted_kv.transport.tls import Identity, identity_of, is_issued_by
+from twisted_kv.transport.tls import HOST_ATTRIBUTE, HOST_PREFIX, Identity, identity_of, is_issued_by
 
 AUTHORITY: Final = "ca"
 AUTHORITY_DAYS: Final = 3652
@@ -156,8 +156,10 @@ class Authority:
         self._write(_file_name(identity), [self.sign(identity, [*hosts, *former], key.public_key())], key)
         return True
 
-    def sign(self, identity: Identity, hosts: Iterable[str], key: ec.EllipticCurvePublicKey) -> x509.Certificate:
-        """Return a certificate for a public key; the other arguments and errors are those of ``issue``."""
+    def sign(
+        self, identity: Identity, hosts: Iterable[str], key: ec.EllipticCurvePublicKey, host_id: str = ""
+    ) -> x509.Certificate:
+        """Return a certificate for a public key, which a host may own; otherwise as ``issue``."""
         assert self._issuer is not None
         serves = identity.kind in ("controller", "group", "node")
         uses = [ExtendedKeyUsageOID.CLIENT_AUTH, *([ExtendedKeyUsageOID.SERVER_AUTH] if serves else [])]
@@ -165,7 +167,7 @@ class Authority:
         if serves:
             names += dict.fromkeys(map(_parse_host, hosts))
         builder = (
-            self._builder(f"{identity.kind}/{identity.name}", key)
+            self._builder(f"{identity.kind}/{identity.name}", key, host_id)
             .issuer_name(self._issuer.subject)
             .add_extension(x509.SubjectAlternativeName(names), critical=False)
             .add_extension(x509.ExtendedKeyUsage(uses), critical=False)
@@ -244,7 +246,7 @@ class Authority:
         valid = [each for each in before if each.not_valid_after_utc > self._now()]
         self._write(AUTHORITY, [certificate, *valid], key)
 
-    def _builder(self, name: str, key: ec.EllipticCurvePublicKey) -> x509.CertificateBuilder:
+    def _builder(self, name: str, key: ec.EllipticCurvePublicKey, host_id: str = "") -> x509.CertificateBuilder:
         now = self._now()
         ends = now + datetime.timedelta(days=self._days)
         begins = now - _CLOCK_SKEW
@@ -258,7 +260,7 @@ class Authority:
             self._is_shortened = self._is_shortened or now + datetime.timedelta(days=self._days) > ends + _CLOCK_SKEW
         return (
             x509.CertificateBuilder()
-            .subject_name(_name(name))
+            .subject_name(_name(name, host_id))
             .public_key(key)
             .serial_number(x509.random_serial_number())
             .not_valid_before(begins)
@@ -391,5 +393,6 @@ def _parse_host(text: str) -> x509.GeneralName:
     return x509.DNSName(text)
 
 
-def _name(text: str) -> x509.Name:
-    return x509.Name([x509.NameAttribute(NameOID.COMMON_NAME, text[:64])])
+def _name(text: str, host_id: str = "") -> x509.Name:
+    host = [x509.NameAttribute(HOST_ATTRIBUTE, HOST_PREFIX + host_id)] if host_id else []
+    return x509.Name([*host, x509.NameAttribute(NameOID.COMMON_NAME, text[:64])])

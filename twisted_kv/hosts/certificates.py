@@ -35,7 +35,7 @@ from twisted_kv.hosts.supervisor import Supervisor
 from twisted_kv.state_machine.hosts import HostRow
 from twisted_kv.state_machine.members import CONTROLLERS
 from twisted_kv.transport.endpoints import client_endpoint
-from twisted_kv.transport.tls import HOST_PREFIX, Identity, identity_of
+from twisted_kv.transport.tls import HOST_PREFIX, Identity, host_of, identity_of
 
 VALID_DAYS: Final = 30
 RENEWAL_DAYS: Final = 20
@@ -242,6 +242,8 @@ class HostCertificates:
             # One that was signed while a clock was ahead begins in the future.
             if certificate.not_valid_after_utc < due or certificate.not_valid_before_utc > now:
                 return True
+            if host_of(certificate) != row.id:  # an older version has signed it, and it could not be revoked
+                return True
             if name != ADMIN and not names_exactly(certificate, _hosts_for(name, row, self._names)):
                 return True
         return False
@@ -257,7 +259,9 @@ class HostCertificates:
             raise ValueError("the key of a host is an elliptic-curve key")
         authority = Authority(self._path, label, VALID_DAYS, now=self._now)
         identities = identities_of(row, label).items()
-        signed = {name: authority.sign(identity, _hosts_for(name, row, names), key) for name, identity in identities}
+        signed = {
+            name: authority.sign(identity, _hosts_for(name, row, names), key, row.id) for name, identity in identities
+        }
         return {name: certificate.public_bytes(_PEM).decode() for name, certificate in signed.items()}
 
     def _store(self, certificates: Mapping[str, str]) -> None:

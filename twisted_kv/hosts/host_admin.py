@@ -76,6 +76,10 @@ class HostAdmin:
         gateways = tuple([host.endpoint for host in hosts[:TOKEN_GATEWAYS_MAX]])
         return JoinToken(gateways, overview.cluster[:CLUSTER_CHARACTERS], fingerprint, secret)
 
+    async def revoke_token(self, id: str) -> Overview:
+        """Let no further host join with the token of this id; "": with any token."""
+        return await self._request("revoke", token_hash=id)
+
     async def remove(self, *hosts: str) -> Overview:
         """Let hosts hand over their servers. Refused as a whole, with BadRequest, if one would have no place."""
         return await self._request("remove", host=" ".join(hosts))

@@ -23,6 +23,7 @@ SILENT_SECONDS: Final = 6
 REPLACE_SECONDS_MIN: Final = 10
 """In a partition the hosts fall silent at different moments. None must be replaced before all have."""
 REPLICAS_MAX: Final = 7
+TOKEN_ID_CHARACTERS: Final = 12
 NAMES_CHARACTERS_MAX: Final = 300
 """Of the address of a host together with its further names: a request without a login must be small."""
 ZONES_MIN: Final = 3
@@ -51,6 +52,7 @@ class SupervisorReport(Struct, frozen=True, array_like=True):
         founding: the settings, if the host founds the cluster. Only the first host can join in this way.
         users: version of the host's table of users; a later one is returned. None: none is.
         waits: whether the answer may be delayed until the row changes.
+        revoked_count: how many revoked hosts this one knows; the answer is not delayed if there are others.
     """
 
     id: str
@@ -67,6 +69,7 @@ class SupervisorReport(Struct, frozen=True, array_like=True):
     founding: PlacementSettings | None = None
     users: int | None = None
     waits: bool = False
+    revoked_count: int | None = None
 
 
 class Assignment(Struct, frozen=True):
@@ -75,12 +78,14 @@ class Assignment(Struct, frozen=True):
     Attributes:
         peers: gid → node → endpoint, of the groups on this host and of the controllers.
         gateways: endpoints of some other hosts. Those with a controller stand first, since they sign certificates.
+        revoked: ids of the hosts whose certificates must be refused; None from a controller of an older version.
     """
 
     cluster: str
     row: HostRow
     peers: dict[int, dict[int, str]] = {}
     gateways: tuple[str, ...] = ()
+    revoked: tuple[str, ...] | None = None
 
 
 class ReportAnswer(Struct, frozen=True):
@@ -118,10 +123,11 @@ class HostsRequest(Struct, frozen=True, array_like=True):
         action: "list" changes nothing; "token" lets hosts join; "remove" lets a host leave, and "keep" cancels that;
             "set" changes the settings that are not None.
         host: the addresses or ids of the hosts to remove or keep, separated by spaces. All are changed, or none.
-        token_hash, token_seconds: of the secret of the token, and for how long the token is valid.
+        token_hash, token_seconds: of the secret of the token, and for how long the token is valid. "revoke" ends the
+            tokens whose hashes begin with ``token_hash``.
     """
 
-    action: Literal["list", "token", "remove", "keep", "set"]
+    action: Literal["list", "token", "revoke", "remove", "keep", "set"]
     host: str = ""
     token_hash: str = ""
     token_seconds: float = 0.0
@@ -166,6 +172,13 @@ class StepSummary(Struct, frozen=True):
     error: str = ""
 
 
+class TokenSummary(Struct, frozen=True):
+    """A valid token, for people. ``ends_at`` is in seconds since 1970."""
+
+    id: str
+    ends_at: float
+
+
 class Overview(Struct, frozen=True):
     """What ``twisted-kv host list`` and the console show.
 
@@ -173,6 +186,7 @@ class Overview(Struct, frozen=True):
         hosts_survived: how many more hosts may fail, whichever they are; negative if a group cannot serve.
         survives_zone: whether any one zone may fail; None if there are no zones.
         history: the last events, oldest first.
+        tokens: None from a controller of an older version.
     """
 
     cluster: str
@@ -182,6 +196,7 @@ class Overview(Struct, frozen=True):
     hosts_survived: int
     survives_zone: bool | None
     history: tuple[HostEvent, ...]
+    tokens: tuple[TokenSummary, ...] | None = None
 
     @property
     def is_at_rest(self) -> bool:
@@ -227,6 +242,11 @@ def is_named(typed: str, id: str, name: str, endpoint: str) -> bool:
 def hash_of(secret: str) -> str:
     """Return what the controllers store of a secret. Secrets are random, so a fast hash is enough."""
     return hashlib.sha256(secret.encode()).hexdigest()
+
+
+def token_id(hash: str) -> str:
+    """Return the id of the token with this hash of its secret."""
+    return hash[:TOKEN_ID_CHARACTERS]
 
 
 def as_answer(value: Struct) -> Done:

@@ -27,10 +27,12 @@ from twisted_kv.hosts.messages import (
     ReportAnswer,
     StepSummary,
     SupervisorReport,
+    TokenSummary,
     as_answer,
     check_settings,
     hash_of,
     is_named,
+    token_id,
 )
 from twisted_kv.hosts.observer import ClusterObserver
 from twisted_kv.hosts.overview import failures_survived, summarize_host
@@ -48,7 +50,7 @@ from twisted_kv.state_machine.controller_commands import (
     QueryConfiguration,
 )
 from twisted_kv.state_machine.feature_level import HOSTS_LEVEL
-from twisted_kv.state_machine.hosts import HostEvent, HostRow, HostsChange
+from twisted_kv.state_machine.hosts import DROPPED_HOSTS_LEVEL, HostEvent, HostRow, HostsChange
 from twisted_kv.state_machine.members import CONTROLLERS
 from twisted_kv.transport.protocol import ADM_HOSTS, HOST_REPORT, Busy
 
@@ -111,6 +113,8 @@ class HostRegistry(Handlers):
     def command(self, change: HostsChange, text: str, caller: str | None = None) -> ChangeHosts:
         """Return the command for a change of the present table. ``text`` goes into the history, unless it is ""."""
         event = HostEvent(self._wall(), text) if text else None
+        if change.dropped and self._machine.level >= DROPPED_HOSTS_LEVEL:
+            change = replace(change, header=change.header.with_dropped(change.dropped, self._wall()))
         return ChangeHosts(change, self._machine.history[-1].num, None, event, caller)
 
     def _try_again(self, seconds: float = NOT_READY_SECONDS) -> Busy:
@@ -148,7 +152,12 @@ class HostRegistry(Handlers):
 
         def has_news() -> bool:
             present, users = self._machine.hosts.hosts.get(report.id), self._machine.users.version
-            return present is None or present.version != report.version or report.users not in (None, users)
+            if report.users not in (None, users) or report.revoked_count not in (
+                None,
+                len(self._machine.hosts.revoked),
+            ):
+                return True
+            return present is None or present.version != report.version
 
         if report.waits:
             await self._member.long_polls.wait_until(has_news, CONFIGURATION_HELD_SECONDS)
@@ -167,7 +176,8 @@ class HostRegistry(Handlers):
                 raise NotAuthorized("the cluster does not know this host: start it with --join and a token")
         elif (ends_at := dict(table.header.tokens).get(hash_of(report.token))) is None:
             raise NotAuthorized(
-                f"the cluster does not know this token, which is wrong or has long expired: {NEW_TOKEN}"
+                f"the cluster does not know this token, which is wrong or has long expired: {NEW_TOKEN}. "
+                "A token that was revoked is unknown, too"
             )
         elif ends_at <= self._wall():
             raise NotAuthorized(
@@ -229,7 +239,9 @@ class HostRegistry(Handlers):
         is_current = report.version >= row.version
         kept = [each for each in row.servers if each.stage != "deletes" or each.id in reported or not is_current]
         row = replace(row, servers=tuple(kept))
-        if unknown := is_current and reported.keys() - {server.id for server in row.servers}:
+        # A removed host gets no server: with a controller it would get the key of the authority.
+        may_add = is_current and row.state != "removed"
+        if unknown := may_add and reported.keys() - {server.id for server in row.servers}:
             others = [each for each in self._machine.hosts.hosts.values() if each.id not in dropped]
             for id in sorted(unknown - {server.id for other in others for server in other.servers}):
                 row = row.with_server(*id, reported[id].consensus)
@@ -243,7 +255,7 @@ class HostRegistry(Handlers):
             self._peers = moment, self._observer.peers()
         gids = {CONTROLLERS, *[server.gid for server in row.needed_servers]}
         peers = {gid: self._peers[1].get(gid, {}) for gid in sorted(gids)}
-        return Assignment(self._observer.cluster, row, peers, self._gateways())
+        return Assignment(self._observer.cluster, row, peers, self._gateways(), table.revoked)
 
     def _gateways(self) -> tuple[str, ...]:
         rows = [row for row in self._machine.hosts.hosts.values() if row.state != "removed"]
@@ -270,6 +282,10 @@ class HostRegistry(Handlers):
             latest = sorted(tokens.items(), key=lambda token: token[1])[-(TOKENS_MAX - 1) :]
             change = HostsChange(replace(header, tokens=(*latest, (request.token_hash, now + request.token_seconds))))
             return change, f"make a token for {request.token_seconds:.0f} s"
+        if request.action == "revoke":
+            kept = tuple([token for token in header.tokens if not token[0].startswith(request.token_hash)])
+            text = f"revoke the token {request.token_hash}" if request.token_hash else "revoke all tokens"
+            return (None if kept == header.tokens else HostsChange(replace(header, tokens=kept))), text
         if request.action == "set":
             names = "replicas", "replace_seconds", "balance_seconds"
             given = {name: getattr(request, name) for name in names if getattr(request, name) is not None}
@@ -319,6 +335,7 @@ class HostRegistry(Handlers):
         if observer.is_majority_lost():
             steps = (replace(steps[0], action=Action.BLOCKED),)
         history = tuple(table.events.values())
+        tokens = tuple([TokenSummary(token_id(hash), at) for hash, at in table.header.tokens if at > self._wall()])
         return Overview(
-            observer.cluster, table.header.settings, tuple(hosts), steps, *failures_survived(layout), history
+            observer.cluster, table.header.settings, tuple(hosts), steps, *failures_survived(layout), history, tokens
         )

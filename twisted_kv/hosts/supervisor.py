@@ -158,6 +158,11 @@ class Supervisor:
         known = dict.fromkeys([*self.record.assignment.gateways, *self._given_gateways])
         return [endpoint for endpoint in known if endpoint != self.record.row.address.endpoint()]
 
+    @property
+    def revoked(self) -> tuple[str, ...]:
+        """The ids of the hosts whose certificates must be refused."""
+        return self.record.assignment.revoked or ()
+
     def peers_of(self, gid: int) -> dict[int, str]:
         """Return node → endpoint of the servers of a group. This host knows best where its own servers are."""
         row = self.record.row
@@ -239,7 +244,8 @@ class Supervisor:
     async def _report(self, call_leader: LeaderCall) -> ReportAnswer:
         """Report to the controllers. Go through another host if they have changed, or the certificate has expired."""
         users = -1 if isinstance(self.users, OutdatedUsers) else self.users.version
-        body = HOST_REPORTS.encode(replace(self._make_report(), users=users, waits=not self._is_busy()))
+        report = replace(self._make_report(), users=users, waits=not self._is_busy(), revoked_count=len(self.revoked))
+        body = HOST_REPORTS.encode(report)
         try:
             answer = await call_leader(self.controllers, HOST_REPORT, body, REPORT_SECONDS)
         except KVError as error:
@@ -294,6 +300,8 @@ class Supervisor:
             self._replace_record(replace(self.record, assignment=replace(assignment, peers=peers)))
 
     def _store(self, assignment: Assignment) -> None:
+        if assignment.revoked is None:
+            assignment = replace(assignment, revoked=self.record.assignment.revoked)
         own = self.record.row
         row = replace(assignment.row, address=own.address, zone=own.zone, places=own.places)
         if row.version != own.version:

@@ -125,8 +125,9 @@ class HostServer:
             await self._start.complete(supervisor)
         setup = CommonSetup(self._own_settings(supervisor.record), self._reactor, self._failed)
         call_leader = LeaderPool(self._reactor, fresh_random(), setup.network)
-        self._server = setup.server(lambda _: self._make_parts(setup, supervisor, call_leader))
-        await self._server.start()
+        self._server = server = setup.server(lambda _: self._make_parts(setup, supervisor, call_leader))
+        server.revoke(supervisor.revoked)
+        await server.start()
         address = supervisor.record.row.address
         self.log.info("Clients use {endpoint}", event="host_listening", endpoint=address.endpoint())
         await deferToThreadPool(self._reactor, self._reactor.getThreadPool(), self._directory.empty_trash)
@@ -134,6 +135,7 @@ class HostServer:
         async def prepare() -> None:
             if self._is_stopping:  # some calls turn a cancellation into an ordinary failure
                 raise CancelledError
+            server.revoke(supervisor.revoked)
             if certificates is not None:
                 await certificates.renew(supervisor)
 
@@ -205,6 +207,8 @@ class HostServer:
         """Use a connection for one call: a server closes those that do not log in."""
         credentials = None if self._certificates is None else Credentials(self._certificates.files("host")[0])
         network = PBNetwork(self._reactor, security=load_security(credentials))
+        if network.security is not None and self._supervisor is not None:
+            network.security.revoke(self._supervisor.revoked)
         calling = network.call(endpoint, verb, body, timeout)
         return calling.addBoth(lambda result: network.close().addCallback(lambda _: result))
 
@@ -221,6 +225,7 @@ class HostServer:
             "peer": [f"{node}={at}" for node, at in addresses.peers.items()],
             "join": server.stage != "founds",
             "insecure": certificates is None,
+            "revoked": self._supervisor.revoked,
         }
         options |= {"gid": server.gid, "controller": [*addresses.controllers]} if server.gid else record.first_options
         options |= {name: getattr(self._settings, name.replace("-", "_")) for name in PASSED_ON}

@@ -78,7 +78,9 @@ def main(command: str) -> None:
     # Unbuffered: the interpreter cannot end while a thread holds the lock of a buffer.
     requests = open(0, "rb", buffering=0)  # noqa: SIM115
     reports = open(REPORT_FD, "w", encoding="utf-8", buffering=1)  # noqa: SIM115
-    given = settings_from(kind, json.loads(requests.readline()), {})
+    first = json.loads(requests.readline())
+    revoked = first.pop("revoked")
+    given = settings_from(kind, first, {})
     controllers: Any = [*given.controllers]
     servers: list[ListeningServer] = []
     monitor, memory = ServerMonitor(reactor), ProcessMemory(now=time.monotonic)
@@ -95,14 +97,17 @@ def main(command: str) -> None:
                 failed(failure)
 
         servers.append(make_server(replace(given, controllers=controllers), reactor, fail_unless_removed, monitor))
+        servers[0].revoke(revoked)
         return servers[0]
 
     def update(options: dict[str, Any]) -> None:
+        revoked[:] = options.pop("revoked")
         present = settings_from(kind, options, {})
         controllers[:] = present.controllers
         memory.share_bytes = present.memory_max or memory.share_bytes
         for server in servers:
             server.use_peers(present.peers)
+            server.revoke(revoked)
 
     def follow_host() -> None:
         for line in iter(requests.readline, b""):

@@ -6,7 +6,7 @@ leadership, close the listener, the helpers, the files and the connections.
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterator, Mapping, Sequence
+from collections.abc import Callable, Collection, Iterator, Mapping, Sequence
 from dataclasses import dataclass, field
 from typing import Any, Protocol
 
@@ -150,6 +150,11 @@ class ListeningServer:
         """Replace the option ``--peer`` of the members while they run."""
         for member in self._parts.members:
             member.use_peers(peers)
+
+    def revoke(self, hosts: Collection[str]) -> None:
+        """Refuse the certificates of the hosts with these ids, at all listeners and as those of other servers."""
+        if self._network.security is not None:
+            self._network.security.revoke(hosts)
 
     def stop(self) -> Deferred[None]:
         """Fires when everything is closed; also works after a failed start."""

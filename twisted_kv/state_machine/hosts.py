@@ -6,7 +6,7 @@ only if the table is still the one from which it was computed. So the rules can 
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterator, Mapping
+from collections.abc import Callable, Iterable, Iterator, Mapping
 from typing import Final, Literal, TypeVar
 
 import msgspec
@@ -21,6 +21,10 @@ HOST_SPACE: Final = "host"  # id → HostRow
 EVENT_SPACE: Final = "host_event"  # version of the table → HostEvent
 SPACES: Final = (HEADER_SPACE, HOST_SPACE, EVENT_SPACE)
 EVENTS_MAX: Final = 200
+DROPPED_HOSTS_LEVEL: Final = 2
+"""From this feature level on, the header has the field ``dropped``."""
+DROPPED_KEPT_SECONDS: Final = 60 * 86400
+"""Twice as long as the certificates of a host are valid, since clocks may differ."""
 
 ServerID = tuple[int, int]
 """(gid, node); the controllers have the gid 0."""
@@ -131,12 +135,20 @@ class HostsHeader(msgspec.Struct, frozen=True):
         version: grows with each change.
         last_gid: the highest gid that was founded on a host. No gid is founded twice.
         tokens: (SHA-256 of the secret, end in seconds since 1970) of the tokens with which hosts can join.
+        dropped: (id, time in seconds since 1970) of the rows that were deleted lately. Until there is one, the field is
+            not stored, so that versions without it store the same text.
     """
 
     version: int = 0
     settings: PlacementSettings = PlacementSettings()
     last_gid: int = 0
     tokens: tuple[tuple[str, float], ...] = ()
+    dropped: tuple[tuple[str, float], ...] | msgspec.UnsetType = msgspec.UNSET
+
+    def with_dropped(self, ids: Iterable[str], now: float) -> HostsHeader:
+        """Return the header with these further deleted rows, and without those whose certificates have expired."""
+        kept = [(id, at) for id, at in self.dropped or () if now - at < DROPPED_KEPT_SECONDS]
+        return msgspec.structs.replace(self, dropped=(*kept, *[(id, now) for id in ids]))
 
 
 class HostEvent(msgspec.Struct, frozen=True):
@@ -169,6 +181,7 @@ class HostTable:
     Attributes:
         hosts: id → row. A change replaces the mapping, so a reader may keep it.
         events: version → event, oldest first.
+        revoked: ids of the hosts that were removed or replaced, whose certificates every server must refuse.
     """
 
     def __init__(self, store: Callable[[str, str, str | None], None] = lambda *_: None) -> None:
@@ -176,6 +189,7 @@ class HostTable:
         self.header = HostsHeader()
         self.hosts: Mapping[str, HostRow] = {}
         self.events: dict[int, HostEvent] = {}
+        self.revoked: tuple[str, ...] = ()
 
     def apply(self, change: HostsChange, event: HostEvent | None = None) -> None:
         """Make a change that was computed from the present version."""
@@ -190,6 +204,7 @@ class HostTable:
             hosts[row.id] = msgspec.structs.replace(row, version=version)
             self._store(HOST_SPACE, row.id, _to_json(hosts[row.id]))
         self.hosts = dict(sorted(hosts.items()))
+        self._find_revoked()
         if event is not None:
             self.events[version] = event
             self._store(EVENT_SPACE, _event_name(version), _to_json(event))
@@ -219,6 +234,11 @@ class HostTable:
             self.hosts = {**self.hosts, name: _parse(text, HostRow)}
         else:
             self.events[int(name)] = _parse(text, HostEvent)
+        self._find_revoked()
+
+    def _find_revoked(self) -> None:
+        removed = [id for id, row in self.hosts.items() if row.state == "removed"]
+        self.revoked = (*removed, *[id for id, _ in self.header.dropped or ()])
 
 
 def _event_name(version: int) -> str:

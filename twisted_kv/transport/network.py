@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Collection, Mapping
 from functools import partial
 from typing import TYPE_CHECKING, Any, Protocol
 
@@ -26,6 +26,7 @@ class ITlsContext(ITlsClient, Protocol):
 
     def server_endpoint(self, endpoint: IStreamServerEndpoint) -> IStreamServerEndpoint: ...
     def problem_with(self, transport: Any) -> str: ...
+    def revoke(self, hosts: Collection[str]) -> None: ...
 
 
 class PBNetwork:

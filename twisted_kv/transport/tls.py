@@ -3,15 +3,17 @@
 TLS 1.2 or newer. A server's certificate must be issued by a trusted authority and name the host that was dialled. A
 client may show none and log in instead (access/control); if it shows one, that must be issued by a trusted
 authority. Each connection uses the files as they are at that moment, so certificates are renewed without a restart.
+The certificates of a host that was removed are refused in both directions (docs/placement.md).
 
 Needs pyOpenSSL and service-identity, the extra ``tls``.
 """
 
 from __future__ import annotations
 
-from collections.abc import Callable
+from collections.abc import Callable, Collection
 from typing import Any, Final, NamedTuple
 from urllib.parse import urlsplit
+from weakref import WeakKeyDictionary
 
 from cryptography import x509
 from cryptography.exceptions import InvalidSignature, UnsupportedAlgorithm
@@ -38,6 +40,8 @@ SERVERS: Final = frozenset({"controller", "group", "node"})
 """Kinds of identities."""
 HOST_PREFIX: Final = "host-"
 """A kv-host has the kind "node", which older clients accept as a server, and a name that begins with this."""
+HOST_ATTRIBUTE: Final = x509.NameOID.ORGANIZATIONAL_UNIT_NAME
+"""In the subject of each certificate of a kv-host and of its servers, with that name as its value."""
 
 
 class Files(NamedTuple):
@@ -105,6 +109,15 @@ def identity_of(certificate: x509.Certificate) -> Identity | None:
     return known[0] if len(known) == 1 else None
 
 
+def host_of(certificate: x509.Certificate) -> str:
+    """Return the id of the host that has the key of a certificate; "": it names none."""
+    names = [str(each.value) for each in certificate.subject.get_attributes_for_oid(HOST_ATTRIBUTE)]
+    # Certificates that commit 087eefe5 has signed lack the attribute.
+    if not names and (identity := identity_of(certificate)) is not None:
+        names = [identity.name]
+    return next((name.removeprefix(HOST_PREFIX) for name in names if name.startswith(HOST_PREFIX)), "")
+
+
 def is_issued_by(certificate: x509.Certificate, issuer: x509.Certificate) -> bool:
     """Whether the issuer's key has signed the certificate."""
     try:
@@ -151,6 +164,9 @@ class TlsContext:
         self._trouble = trouble
         self._files: Files | None = None
         self._context: Context | None = None
+        self._revoked: frozenset[str] = frozenset()
+        # The transport of each connection whose certificate was checked → the host at its other end.
+        self._hosts: WeakKeyDictionary[Any, str] = WeakKeyDictionary()
 
     def identity(self) -> Identity | None:
         """Return the identity of our own certificate; None: it names none, or there is none."""
@@ -209,13 +225,13 @@ class TlsContext:
             return f"TLS: the certificate names {shown}, which does not belong to the cluster {self._label}"
         if own is not None and own.label != shown.label:
             return f"TLS: the certificate names {shown}, which belongs to another cluster than {own}"
-        return ""
+        return (problem := self._problem_with_host(transport)) and f"TLS: {problem}"
 
     def client_of(self, transport: Any) -> Identity | None:
         """Return the identity of the client of a connection; None: it has shown no certificate.
 
         Raises:
-            NotAuthorized: the certificate is valid, but not for this cluster.
+            NotAuthorized: the certificate is valid, but for another cluster, or revoked.
         """
         if transport.getPeerCertificate() is None:
             return None
@@ -225,7 +241,21 @@ class TlsContext:
                 f"the certificate names {shown or 'nobody'}, which this server ({own}) does not accept: "
                 "use a certificate that twisted-kv certs has made for this cluster"
             )
+        if problem := self._problem_with_host(transport):
+            raise NotAuthorized(problem)
         return shown
+
+    def revoke(self, hosts: Collection[str]) -> None:
+        """Refuse the certificates of the hosts with these ids from now on, and close their open connections."""
+        added, self._revoked = frozenset(hosts) - self._revoked, frozenset(hosts)
+        for transport, host in [*self._hosts.items()] if added else ():
+            if host in added and transport.getHandle() is not None:  # otherwise it is closed already
+                transport.abortConnection()
+
+    def _problem_with_host(self, transport: Any) -> str:
+        if (host := self._hosts.get(transport)) is None:
+            host = self._hosts[transport] = host_of(transport.getPeerCertificate().to_cryptography())
+        return f"the certificate is revoked, because its host {host} was removed" if host in self._revoked else ""
 
     def _newest(self) -> tuple[Files, Context]:
         """The files as they are now, and the context for incoming connections made of them."""

@@ -2,10 +2,12 @@
 
 from __future__ import annotations
 
+import re
 import secrets
 import time
 from collections.abc import Awaitable, Callable
 from dataclasses import replace
+from functools import partial
 from pathlib import Path
 from typing import Any, Final
 
@@ -28,11 +30,20 @@ from twisted_kv.cluster_status.redundancy import survival_text
 from twisted_kv.cluster_status.report import NO_REPORT
 from twisted_kv.constants import SHARDS_DEFAULT, SHARDS_MAX, VALUE_BYTES_CEILING
 from twisted_kv.credentials import load_security
-from twisted_kv.errors import CommandRefused, Unavailable
+from twisted_kv.errors import CommandRefused, NotAuthorized, Unavailable
 from twisted_kv.hosts.host_admin import HostAdmin
 from twisted_kv.hosts.host_directory import START_ADVICE, HostDirectory, InitRequest
-from twisted_kv.hosts.messages import REPLICAS_MAX, HostSummary, Overview, check_settings, is_named
-from twisted_kv.hosts.tokens import VALID_SECONDS_DEFAULT
+from twisted_kv.hosts.messages import (
+    REPLICAS_MAX,
+    TOKEN_ID_CHARACTERS,
+    HostSummary,
+    Overview,
+    check_settings,
+    hash_of,
+    is_named,
+    token_id,
+)
+from twisted_kv.hosts.tokens import VALID_SECONDS_DEFAULT, parse_token
 from twisted_kv.placement.layout import Action
 from twisted_kv.state_machine.hosts import PlacementSettings
 from twisted_kv.state_machine.members import CONTROLLERS
@@ -172,15 +183,23 @@ def _ask_to_found(directory: HostDirectory, request: InitRequest, seconds: float
     metavar="SECONDS",
     help="For how long hosts can join with the token.",
 )
+@click.option("--list", "lists", is_flag=True, help="Show the ids of the valid tokens, and make none.")
+@click.option(
+    "--revoke", metavar="TOKEN", help="Let no further host join with this token, or that of this id, or 'all'."
+)
 @pass_connection_options
-def token_command(options: ConnectionOptions, seconds: float) -> int:
-    """Print a token with which any number of hosts can join.
+def token_command(options: ConnectionOptions, seconds: float, lists: bool, revoke: str | None) -> int:
+    """Print a token with which any number of hosts can join; or list or revoke tokens.
 
-    Keep it as secret as a password: a host can read all data.
+    Keep it as secret as a password: a host can read all data. Hosts that have joined stay when their token is revoked.
 
     \b
     twisted-kv host token --data /var/lib/kv
+    twisted-kv host token --list
+    twisted-kv host token --revoke all
     """
+    if lists or revoke is not None:
+        return _with_admin(options, partial(_list_tokens, options, None if revoke is None else _token_id_in(revoke)))
 
     async def work(admin: HostAdmin) -> int:
         token = await _make_token(admin, options, seconds)
@@ -188,6 +207,44 @@ def token_command(options: ConnectionOptions, seconds: float) -> int:
         return ExitStatus.DONE
 
     return _with_admin(options, work)
+
+
+def _token_id_in(text: str) -> str:
+    """Return the id that the value of ``--revoke`` means; "": all tokens."""
+    if (word := text.strip().lower()) == "all":
+        return ""
+    try:
+        return (
+            word
+            if re.fullmatch(f"[0-9a-f]{{{TOKEN_ID_CHARACTERS}}}", word)
+            else token_id(hash_of(parse_token(text).secret))
+        )
+    except ValueError as error:
+        raise click.BadParameter(
+            f"give a token, an id from --list, or 'all' ({error})", param_hint="--revoke"
+        ) from None
+
+
+async def _list_tokens(options: ConnectionOptions, revoked: str | None, admin: HostAdmin) -> int:
+    """Show the valid tokens, after the one with the id ``revoked`` was revoked."""
+    if (tokens := (await admin.overview()).tokens) is None:
+        raise CommandRefused("the leader of the controllers has an older version, which cannot do this: upgrade it")
+    if revoked and all(token.id != revoked for token in tokens):
+        raise CommandRefused(f"no valid token has the id {revoked}; host token --list shows the valid ones")
+    if revoked is not None:
+        tokens = (await admin.revoke_token(revoked)).tokens or ()
+        write_error(f"The token {revoked} is revoked." if revoked else "All tokens are revoked.")
+    if options.as_json:
+        render.write_json({"tokens": msgspec.to_builtins(tokens)})
+    elif tokens:
+        render.write_table(["id", "valid until"], [[token.id, _local_time(token.ends_at)] for token in tokens])
+    else:
+        render.write_line("No token is valid.")
+    return ExitStatus.DONE
+
+
+def _local_time(seconds: float) -> str:
+    return time.strftime("%Y-%m-%d %H:%M:%S", time.localtime(seconds))
 
 
 async def _make_token(admin: HostAdmin, options: ConnectionOptions, seconds: float) -> str:
@@ -230,7 +287,7 @@ def list_hosts(options: ConnectionOptions, waits: bool, count: int | None, histo
             render.write_line("This cluster has no hosts: its servers were not started by twistd kv-host.")
         else:
             for event in overview.history if history else ():
-                render.write_line(f"{time.strftime('%Y-%m-%d %H:%M:%S', time.localtime(event.at))} {event.text}")
+                render.write_line(f"{_local_time(event.at)} {event.text}")
             shown = [each for each in overview.hosts if each.state != "removed"]
             render.write_table(["host", "zone", "state", "places", "free MB", "servers"], [*map(_cells, shown)])
             for line in dict.fromkeys([*_lines_of(overview), *warning_lines(report)]):
@@ -281,7 +338,17 @@ def remove_host(options: ConnectionOptions, names: tuple[str, ...], cancel: bool
                 return overview.is_at_rest and bool(_blocked_steps(overview))
             return all(each.silent_seconds or not each.servers for each in hosts_in(overview, "removed"))
 
-        overview = before if cancel else await admin.wait(has_ended, _Progress().show, options.timeout)
+        try:
+            overview = before if cancel else await admin.wait(has_ended, _Progress().show, options.timeout)
+        except NotAuthorized as error:
+            # The command runs on the host that was removed, whose certificate the refusal names as revoked.
+            if not any(id in error.text for id in named):
+                raise
+            if len(named) > 1:
+                raise CommandRefused(
+                    "this host was removed, so it cannot see the others: repeat this on another one"
+                ) from None
+            overview = msgspec.structs.replace(before, hosts=())
         if not (cancel or has_ended(overview)):
             raise _timed_out(options, overview, f"the removal of {name} goes on, so do not switch anything off yet")
         kept, leaving = hosts_in(overview, "active"), hosts_in(overview, "leaving")
