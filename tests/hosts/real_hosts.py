@@ -109,7 +109,8 @@ class RealHosts:
 
     def kv(self, *arguments, **options):
         """Run twisted-kv as an administrator on the host ``admin``."""
-        return self.run("--data", self.data(self.admin), "--timeout", 60, *arguments, **options)
+        seconds = LIMIT_SECONDS - 20 if {"init", "remove", "--hosts", "--wait"} & {*arguments} else 60
+        return self.run("--data", self.data(self.admin), "--timeout", seconds, *arguments, **options)
 
     def found(self, *options, count=1, servers=1, host_options=()):
         """Start so many hosts as a cluster, and return the token."""

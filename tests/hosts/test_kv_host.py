@@ -7,6 +7,7 @@ import os
 import shutil
 import signal
 import socket
+import ssl
 import sys
 
 import pytest
@@ -54,6 +55,13 @@ def test_one_host_serves_an_application_and_restarts_with_only_its_directory(hos
     hosts.kill(1)
     hosts.restart(1)
     assert hosts.kv("get", "greeting") == "hello"
+    servers = hosts.server_pids(1)
+    for pid in (hosts.processes[1].pid, *servers.values()):
+        os.kill(pid, signal.SIGHUP)
+    with redis.Redis(hosts.address(1), username="app", password=password, ssl=True, ssl_ca_certs=str(file)) as client:
+        assert client.incr("visits") == 2
+    assert "The cluster does not survive the failure of a host" in hosts.kv("status", "--check")
+    assert hosts.server_pids(1) == servers
     assert "#critical" not in hosts.log(1) and "#error" not in hosts.log(1)
 
 
@@ -83,10 +91,13 @@ def test_a_host_that_is_refused_says_what_to_do_and_changes_nothing(hosts, tmp_p
     assert len(hosts.overview()["hosts"]) == 1
 
     file = tmp_path / "token"
-    hosts.start(2, "--join-file", file)
+    hosts.start(2, "--join-file", file, "--certificate-names", "kv.example.org")
     wait_until(lambda: f"--join-file {file} is missing or empty" in hosts.log(2), "it waits")
+    file.write_text(expiring)
+    wait_until(lambda: "is ignored until it changes: the token has expired" in hosts.log(2), "it waits again")
     file.write_text(f"{text}\r\n", encoding="utf-16")
     placed = hosts.settle(1, 2)
+    assert b"kv.example.org" in ssl.PEM_cert_to_DER_cert((hosts.data(2) / "tls" / "host.pem").read_text())
     assert "add a host first" in hosts.kv("host", "remove", hosts.address(2), status=1)
     hosts.kill(2, signum=signal.SIGTERM)
     hosts.restart(2, "--join", replace(token, cluster="0123456789ab").text)

@@ -18,7 +18,7 @@ PEERS = {1: "tcp:a:1", 2: "tcp:b:1", 3: "tcp:c:1"}
 class FakeParts:
     """A network, a member and a client in one."""
 
-    replica = None
+    replica = security = None
     peers = PEERS
 
     def __init__(self) -> None:
@@ -34,6 +34,9 @@ class FakeParts:
     def getHost(self) -> None: ...
 
     def overview(self) -> None: ...
+
+    def add_to(self, status: Any) -> Any:
+        return status
 
     def start(self) -> Deferred[None]:
         return succeed(None)
@@ -51,7 +54,9 @@ def test_the_parts_of_a_controller_server(tmp_path: Path, monkeypatch: pytest.Mo
         controller, "make_controller", lambda *args: made.append(args[:4]) or opened.append(args[4]) or parts
     )
     monkeypatch.setattr(controller, "make_arranger", lambda *args: parts)
-    monkeypatch.setattr(controller, "controller_clerk", lambda *args: made.append(args) or parts)
+    monkeypatch.setattr(
+        controller, "controller_clerk", lambda known, *args: made.append((tuple(known), *args)) or parts
+    )
     settings = Settings("controller", tmp_path / "d", "tcp:0:interface=127.0.0.1", node=2, peers=PEERS)
     clock = Clock()
     server = controller.controller_server(settings, clock, failures.append)

@@ -5,7 +5,7 @@ It also takes the reports of hosts that cannot reach the controllers themselves,
 
 from __future__ import annotations
 
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Mapping, Sequence
 from functools import partial
 from typing import Any, Final
 
@@ -48,7 +48,7 @@ class HostGateway:
         supervisor: Supervisor,
         network: INetwork,
         call_leader: LeaderCall,
-        sign: Callable[..., ReportAnswer],
+        sign: Callable[[ReportAnswer, bytes, Sequence[str]], ReportAnswer],
     ) -> None:
         self._supervisor = supervisor
         self._network = network

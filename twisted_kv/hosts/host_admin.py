@@ -27,6 +27,7 @@ from twisted_kv.state_machine.members import CONTROLLERS
 from twisted_kv.transport.protocol import ADM_HOSTS, ADM_LOAD, CUT_REQUEST, CutRequest, GroupLoad
 
 POLL_SECONDS: Final = 0.3
+SECOND_LOOK_SECONDS: Final = 1.0
 TOKEN_GATEWAYS_MAX: Final = 3
 
 
@@ -59,7 +60,11 @@ class HostAdmin:
 
     async def report(self, overview: Overview) -> ClusterReport:
         """Return the status of all servers, together with the findings in an overview."""
-        report = await StatusCollector(self._network, self.controllers).collect()
+        collector = StatusCollector(self._network, self.controllers)
+        report = await collector.collect()
+        if report.unserved and overview.hosts_survived >= 0:  # an election, or new connections on a busy machine
+            await deferLater(self._clock, SECOND_LOOK_SECONDS)
+            report = await collector.collect()
         report.placement = judge(overview)
         return report
 

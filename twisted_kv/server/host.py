@@ -16,8 +16,10 @@ from twisted.internet.threads import deferToThreadPool
 from twisted.logger import Logger
 from twisted.python.failure import Failure
 
+from twisted_kv.client.routing.current_endpoints import CurrentEndpoints
 from twisted_kv.client.routing.leader_pool import LeaderPool
 from twisted_kv.credentials import Credentials, load_security
+from twisted_kv.errors import StartRefused
 from twisted_kv.hosts.gateway import HostGateway
 from twisted_kv.hosts.host_directory import HostDirectory
 from twisted_kv.hosts.processes import ChildProcesses
@@ -25,12 +27,12 @@ from twisted_kv.hosts.supervisor import HostRecord, ServerAddresses, Supervisor
 from twisted_kv.server.client_cache import ClientCache
 from twisted_kv.server.common_setup import CommonSetup, make_service
 from twisted_kv.server.factory import Failed, controller_clerk, fresh_random, key_clerk
-from twisted_kv.server.host_start import HostStart, listen_endpoint
+from twisted_kv.server.host_start import HostStart
 from twisted_kv.server.options import ServiceOptions, flags_of, parameters_of
 from twisted_kv.server.reactor_lag import HOST_PROBE_SECONDS, ReactorLag
 from twisted_kv.server.script_api import controller_functions, group_functions
 from twisted_kv.server.server import ListeningServer, ServerParts, close_in_order
-from twisted_kv.server.twistd_service import ServerService
+from twisted_kv.server.twistd_service import ServerService, ignore_stray_signals
 from twisted_kv.server.web_setup import make_web_server
 from twisted_kv.server_settings import Kind, Settings
 from twisted_kv.state_machine.hosts import ServerRow
@@ -92,6 +94,7 @@ class HostServer:
 
     def start(self) -> Deferred[None]:
         """Open the directory, and go on in the background. Raises StartRefused."""
+        ignore_stray_signals()
         self._directory.open()
         self._running = ensureDeferred(self._run()).addErrback(self._on_failed)
         return succeed(None)
@@ -115,14 +118,10 @@ class HostServer:
             self._failed(failure)
 
     async def _run(self) -> None:
+        self._settings = await self._start.resolve_address()
         async with self._answering_health_checks():
-            record, token = await self._start.find_record()
-            self._certificates = certificates = self._start.certificates_of(record)
-            secret, gateways = (token.secret, token.gateways) if token else ("", ())
-            self._supervisor = supervisor = Supervisor(
-                record, self._start.save, self._children, self._call_as_guest, self._reactor, secret, gateways
-            )
-            await self._start.complete(supervisor)
+            supervisor = await self._become_member()
+        certificates = self._certificates
         setup = CommonSetup(self._own_settings(supervisor.record), self._reactor, self._failed)
         call_leader = LeaderPool(self._reactor, fresh_random(), setup.network)
         self._server = server = setup.server(lambda _: self._make_parts(setup, supervisor, call_leader))
@@ -146,6 +145,20 @@ class HostServer:
         self.log.info(text, event="host_removed")
         self._reactor.stop()
 
+    async def _become_member(self) -> Supervisor:
+        while True:
+            try:
+                record, token = await self._start.find_record()
+                self._certificates = self._start.certificates_of(record)
+                secret, gateways = (token.secret, token.gateways) if token else ("", ())
+                self._supervisor = Supervisor(
+                    record, self._start.save, self._children, self._call_as_guest, self._reactor, secret, gateways
+                )
+                await self._start.complete(self._supervisor)
+                return self._supervisor
+            except StartRefused as refusal:
+                self._start.give_up_token(refusal)
+
     @asynccontextmanager
     async def _answering_health_checks(self) -> AsyncIterator[None]:
         """Serve ``--web`` while the host waits for its cluster: it is alive, and not ready."""
@@ -165,7 +178,9 @@ class HostServer:
             await web.close()
 
     def _own_settings(self, record: HostRecord) -> Settings:
-        settings = replace(self._settings, listen=listen_endpoint(record.row.address), host_id=record.row.id)
+        settings = replace(
+            self._settings, listen=self._start.listen_endpoint(record.row.address), host_id=record.row.id
+        )
         if self._certificates is None:
             return settings
         authority, certificate, key = self._certificates.files("host")
@@ -189,17 +204,16 @@ class HostServer:
         def plain(caller: str) -> dict[str, Any]:
             return {**admins.names(caller), **clerks.names(caller), "status": status}
 
+        current = CurrentEndpoints(controllers)
         admins = ClientCache(
-            lambda caller: controller_clerk(controllers(), reactor, network, caller, cluster), controller_functions
+            lambda caller: controller_clerk(current, reactor, network, caller, cluster), controller_functions
         )
-        clerks = ClientCache(
-            lambda caller: key_clerk(controllers(), reactor, network, caller, cluster), group_functions
-        )
+        clerks = ClientCache(lambda caller: key_clerk(current, reactor, network, caller, cluster), group_functions)
         lag = ReactorLag(reactor, HOST_PROBE_SECONDS)
         for listener in (setup.etcd, setup.redis):
             listener.connect(network, controllers, cluster)
         setup.web.set_host(lag, supervisor, self._children, setup.redis.listener)
-        sign = (lambda answer, _: answer) if certificates is None else certificates.sign_for
+        sign = (lambda answer, *_: answer) if certificates is None else certificates.sign_for
         gateway = HostGateway(supervisor, network, call_leader, sign)
         return ServerParts((), (admins, clerks, lag), plain, lambda: supervisor.users, gateway.handlers)
 
@@ -219,7 +233,7 @@ class HostServer:
             return None
         options: dict[str, Any] = {
             "data": str(self._directory.path / server.name),
-            "listen": listen_endpoint(record.row.address, server.slot),
+            "listen": self._start.listen_endpoint(record.row.address, server.slot),
             "node": server.node,
             "consensus": server.consensus,
             "peer": [f"{node}={at}" for node, at in addresses.peers.items()],

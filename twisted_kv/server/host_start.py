@@ -398,16 +398,6 @@ class HostStart:
                 ) from None
 
 
-def listen_endpoint(address: HostAddress, slot: int = 0) -> str:
-    """Return the server endpoint of a slot. A host that is known by a name listens on all interfaces.
-
-    >>> listen_endpoint(HostAddress("tls", "10.0.0.1", 7000), 2), listen_endpoint(HostAddress("tls", "kv1", 7000))
-    ('tcp:7002:interface=10.0.0.1', 'tcp:7000')
-    """
-    interface = _interface(address.host)
-    return f"tcp:{address.port + slot}" + (f":interface={quoteStringArgument(interface)}" if interface else "")
-
-
 def _interface(host: str) -> str:
     try:
         return str(ipaddress.ip_address(LOOPBACK if host == "localhost" else host))

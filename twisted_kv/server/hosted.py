@@ -29,7 +29,7 @@ from twisted_kv.server.group import group_server
 from twisted_kv.server.json_log import format_event
 from twisted_kv.server.sd_notify import WATCHDOG_MESSAGES, SupervisorNotifier, one_line
 from twisted_kv.server.server import ListeningServer
-from twisted_kv.server.twistd_service import ServerService, freeze_gc
+from twisted_kv.server.twistd_service import ServerService, freeze_gc, ignore_stray_signals
 from twisted_kv.server_settings import Kind, settings_from
 from twisted_kv.web.monitor import ServerMonitor
 
@@ -72,6 +72,7 @@ def main(command: str) -> None:
     """Run the server until a signal ends it, or its host has ended."""
     from twisted.internet import reactor as installed
 
+    ignore_stray_signals()
     reactor: Any = installed
     reactor.seconds = time.monotonic
     kind: Kind = "group" if command == "kv-group" else "controller"
