@@ -35,6 +35,7 @@ from twisted_kv.state_machine.hosts import (
     HostsChange,
     HostsHeader,
     HostTable,
+    ServerRow,
 )
 from twisted_kv.transport.protocol import ADM_HOSTS, ANSWERS, HOST_REPORT, Busy
 
@@ -113,14 +114,20 @@ def test_a_host_with_a_lost_disk_gets_its_servers_back_at_the_address_of_a_remov
 
 
 def test_removed_and_replaced_hosts_stay_revoked_when_their_rows_are_deleted():
-    leader = Leader(HostRow("removed", "", ADDRESS, state="removed"), HostRow("lost disk", "", OTHER))
-    assert leader.machine.hosts.revoked == ("removed",) and "dropped" not in str([*leader.machine.hosts.rows()])
+    servers = (ServerRow(1, 2, 2, stage="deletes"),)
+    leader = Leader(
+        HostRow("removed", "", ADDRESS, state="removed", servers=servers),
+        HostRow("lost disk", "", OTHER).with_server(1, 3, "raft"),
+    )
+    assert leader.machine.hosts.revoked == ("removed", "group/1/2") and "dropped" not in str(
+        [*leader.machine.hosts.rows()]
+    )
     leader.machine.apply(0, CONTROLLER_COMMANDS.encode(RaiseLevel(DROPPED_HOSTS_LEVEL, "")))
     leader.report("a", ADDRESS), leader.report("b", OTHER)
     restarted = HostTable()
     for row in leader.machine.hosts.rows():
         restarted.load(*row)
-    assert (restarted.hosts.keys(), restarted.revoked) == ({"a", "b"}, ("removed", "lost disk"))
+    assert (restarted.hosts.keys(), restarted.revoked) == ({"a", "b"}, ("removed", "group/1/2", "lost disk"))
     leader.clock.advance(DROPPED_KEPT_SECONDS)
     leader.report("c", OTHER)
     assert leader.machine.hosts.revoked == ("b",), "the certificates of the others have expired"

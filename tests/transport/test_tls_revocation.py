@@ -17,23 +17,26 @@ from twisted_kv.transport.network import PBNetwork
 from twisted_kv.transport.tls import Identity
 
 
+@pytest.mark.parametrize(("host_id", "owner"), [("a", "a"), ("", "group/1/1")], ids=["present", "older"])
 @pytest_twisted.ensureDeferred
-async def test_the_connection_to_a_removed_host_is_closed_and_not_made_again(tmp_path: Path) -> None:
+async def test_the_connection_to_a_removed_host_is_closed_and_not_made_again(
+    tmp_path: Path, host_id: str, owner: str
+) -> None:
     certificates = Certificates(tmp_path)
     files = certificates.of("group/1/1")
     key = load_pem_private_key(Path(files.key).read_bytes(), None).public_key()
-    signed = certificates.authority.sign(Identity("prod", "group", "1/1"), ["127.0.0.1"], key, host_id="a")
+    signed = certificates.authority.sign(Identity("prod", "group", "1/1"), ["127.0.0.1"], key, host_id)
     Path(files.certificate).write_bytes(signed.public_bytes(Encoding.PEM))
     removed, own = (PBNetwork(reactor, security=load_security(each)) for each in (files, certificates.of("group/1/2")))
     port = await removed.listen("tcp:0:interface=127.0.0.1", {"echo": succeed}, {})
     endpoint, lost = f"tls:127.0.0.1:{port.getHost().port}", Deferred()
     try:
-        own.security.revoke(["c"])
+        own.security.revoke(["c", "group/1/1"] if host_id else ["c"])
         assert await own.call(endpoint, "echo", b"x", 120) == b"x"
         own.watch(endpoint, lambda: lost.called or lost.callback(None))
-        own.security.revoke(["c", "a"])
+        own.security.revoke(["c", owner])
         await lost
-        with pytest.raises(NotSent, match="revoked, because its host a was removed"):
+        with pytest.raises(NotSent, match="revoked, because its host was removed"):
             await own.call(endpoint, "echo", b"x", 120)
     finally:
         await own.close()

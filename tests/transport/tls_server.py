@@ -8,7 +8,7 @@ from pb_testing import LoopbackServer, echo
 
 from twisted_kv.credentials import Credentials, load_security
 from twisted_kv.transport.network import PBNetwork
-from twisted_kv.transport.tls import Identity, binding_of, shown_by
+from twisted_kv.transport.tls import Identity, binding_of, identity_of
 
 
 class TLSServer:
@@ -34,7 +34,8 @@ class TLSServer:
         await self.served.__aexit__(*ignored)
 
     def authenticate(self, connection: Any) -> Any:
-        self.identities.append(shown_by(connection.transport))
+        shown = connection.transport.getPeerCertificate()
+        self.identities.append(shown and identity_of(shown.to_cryptography()))
         self.bindings.append(binding_of(connection.transport))
 
         class Session:

@@ -35,7 +35,7 @@ from twisted_kv.hosts.supervisor import Supervisor
 from twisted_kv.state_machine.hosts import HostRow
 from twisted_kv.state_machine.members import CONTROLLERS
 from twisted_kv.transport.endpoints import client_endpoint
-from twisted_kv.transport.tls import HOST_PREFIX, Identity, host_of, identity_of
+from twisted_kv.transport.tls import HOST_PREFIX, Identity, identity_of, owner_of
 
 VALID_DAYS: Final = 30
 RENEWAL_DAYS: Final = 20
@@ -242,7 +242,7 @@ class HostCertificates:
             # One that was signed while a clock was ahead begins in the future.
             if certificate.not_valid_after_utc < due or certificate.not_valid_before_utc > now:
                 return True
-            if host_of(certificate) != row.id:  # an older version has signed it, and it could not be revoked
+            if owner_of(certificate) != row.id:  # an older version has signed it, without the id of the host
                 return True
             if name != ADMIN and not names_exactly(certificate, _hosts_for(name, row, self._names)):
                 return True

@@ -52,7 +52,7 @@ class SupervisorReport(Struct, frozen=True, array_like=True):
         founding: the settings, if the host founds the cluster. Only the first host can join in this way.
         users: version of the host's table of users; a later one is returned. None: none is.
         waits: whether the answer may be delayed until the row changes.
-        revoked_count: how many revoked hosts this one knows; the answer is not delayed if there are others.
+        revoked_count: the length of ``revoked`` in its assignment; the answer is not delayed if that has changed.
     """
 
     id: str
@@ -78,7 +78,7 @@ class Assignment(Struct, frozen=True):
     Attributes:
         peers: gid → node → endpoint, of the groups on this host and of the controllers.
         gateways: endpoints of some other hosts. Those with a controller stand first, since they sign certificates.
-        revoked: ids of the hosts whose certificates must be refused; None from a controller of an older version.
+        revoked: the owners of the certificates that must be refused; None from a controller of an older version.
     """
 
     cluster: str

@@ -114,7 +114,9 @@ class HostRegistry(Handlers):
         """Return the command for a change of the present table. ``text`` goes into the history, unless it is ""."""
         event = HostEvent(self._wall(), text) if text else None
         if change.dropped and self._machine.level >= DROPPED_HOSTS_LEVEL:
-            change = replace(change, header=change.header.with_dropped(change.dropped, self._wall()))
+            rows = [row for row in self._machine.hosts.hosts.values() if row.id in change.dropped]
+            owners = [owner for row in rows for owner in row.certificate_owners]
+            change = replace(change, header=change.header.with_dropped(owners, self._wall()))
         return ChangeHosts(change, self._machine.history[-1].num, None, event, caller)
 
     def _try_again(self, seconds: float = NOT_READY_SECONDS) -> Busy:

@@ -160,7 +160,7 @@ class Supervisor:
 
     @property
     def revoked(self) -> tuple[str, ...]:
-        """The ids of the hosts whose certificates must be refused."""
+        """The owners of the certificates that must be refused."""
         return self.record.assignment.revoked or ()
 
     def peers_of(self, gid: int) -> dict[int, str]:

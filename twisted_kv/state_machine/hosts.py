@@ -104,6 +104,15 @@ class HostRow(msgspec.Struct, frozen=True):
         """The servers except those that are to be deleted."""
         return [server for server in self.servers if server.stage != "deletes"]
 
+    @property
+    def certificate_owners(self) -> list[str]:
+        """The names by which its certificates are revoked (transport/tls): its id, and for older ones its servers.
+
+        A host that was not removed is revoked when another one replaces it, which then runs these servers.
+        """
+        servers = self.servers if self.state == "removed" else ()
+        return [self.id, *[f"group/{s.gid}/{s.node}" if s.gid else f"controller/{s.node}" for s in servers]]
+
     def with_server(self, gid: int, node: int, consensus: str, founds: bool = False) -> HostRow:
         """Return the row with another server, in the lowest free slot. Slot 1 is kept for a controller."""
         used = {server.slot for server in self.servers}
@@ -135,8 +144,8 @@ class HostsHeader(msgspec.Struct, frozen=True):
         version: grows with each change.
         last_gid: the highest gid that was founded on a host. No gid is founded twice.
         tokens: (SHA-256 of the secret, end in seconds since 1970) of the tokens with which hosts can join.
-        dropped: (id, time in seconds since 1970) of the rows that were deleted lately. Until there is one, the field is
-            not stored, so that versions without it store the same text.
+        dropped: (owner of certificates, time in seconds since 1970) of the rows that were deleted lately. Until there
+            is one, the field is not stored, so that versions without it store the same text.
     """
 
     version: int = 0
@@ -145,10 +154,10 @@ class HostsHeader(msgspec.Struct, frozen=True):
     tokens: tuple[tuple[str, float], ...] = ()
     dropped: tuple[tuple[str, float], ...] | msgspec.UnsetType = msgspec.UNSET
 
-    def with_dropped(self, ids: Iterable[str], now: float) -> HostsHeader:
-        """Return the header with these further deleted rows, and without those whose certificates have expired."""
-        kept = [(id, at) for id, at in self.dropped or () if now - at < DROPPED_KEPT_SECONDS]
-        return msgspec.structs.replace(self, dropped=(*kept, *[(id, now) for id in ids]))
+    def with_dropped(self, owners: Iterable[str], now: float) -> HostsHeader:
+        """Return the header with these further owners, and without those whose certificates have expired."""
+        kept = [(owner, at) for owner, at in self.dropped or () if now - at < DROPPED_KEPT_SECONDS]
+        return msgspec.structs.replace(self, dropped=(*kept, *[(owner, now) for owner in owners]))
 
 
 class HostEvent(msgspec.Struct, frozen=True):
@@ -181,7 +190,7 @@ class HostTable:
     Attributes:
         hosts: id → row. A change replaces the mapping, so a reader may keep it.
         events: version → event, oldest first.
-        revoked: ids of the hosts that were removed or replaced, whose certificates every server must refuse.
+        revoked: the ``certificate_owners`` of the hosts that were removed or replaced.
     """
 
     def __init__(self, store: Callable[[str, str, str | None], None] = lambda *_: None) -> None:
@@ -237,8 +246,8 @@ class HostTable:
         self._find_revoked()
 
     def _find_revoked(self) -> None:
-        removed = [id for id, row in self.hosts.items() if row.state == "removed"]
-        self.revoked = (*removed, *[id for id, _ in self.header.dropped or ()])
+        removed = [name for row in self.hosts.values() if row.state == "removed" for name in row.certificate_owners]
+        self.revoked = (*removed, *[owner for owner, _ in self.header.dropped or ()])
 
 
 def _event_name(version: int) -> str:

@@ -11,6 +11,7 @@ Needs pyOpenSSL and service-identity, the extra ``tls``.
 from __future__ import annotations
 
 from collections.abc import Callable, Collection
+from functools import lru_cache
 from typing import Any, Final, NamedTuple
 from urllib.parse import urlsplit
 from weakref import WeakKeyDictionary
@@ -42,6 +43,7 @@ HOST_PREFIX: Final = "host-"
 """A kv-host has the kind "node", which older clients accept as a server, and a name that begins with this."""
 HOST_ATTRIBUTE: Final = x509.NameOID.ORGANIZATIONAL_UNIT_NAME
 """In the subject of each certificate of a kv-host and of its servers, with that name as its value."""
+REVOKED: Final = "the certificate is revoked, because its host was removed from the cluster ({})"
 
 
 class Files(NamedTuple):
@@ -109,13 +111,17 @@ def identity_of(certificate: x509.Certificate) -> Identity | None:
     return known[0] if len(known) == 1 else None
 
 
-def host_of(certificate: x509.Certificate) -> str:
-    """Return the id of the host that has the key of a certificate; "": it names none."""
-    names = [str(each.value) for each in certificate.subject.get_attributes_for_oid(HOST_ATTRIBUTE)]
-    # Certificates that commit 087eefe5 has signed lack the attribute.
-    if not names and (identity := identity_of(certificate)) is not None:
-        names = [identity.name]
-    return next((name.removeprefix(HOST_PREFIX) for name in names if name.startswith(HOST_PREFIX)), "")
+def owner_of(certificate: x509.Certificate) -> str:
+    """Return the name by which a certificate is revoked: the id of its host.
+
+    Certificates that commit 087eefe5 has signed name no host. For those of servers the result is KIND/NAME.
+    """
+    if named := certificate.subject.get_attributes_for_oid(HOST_ATTRIBUTE):
+        return str(named[0].value).removeprefix(HOST_PREFIX)
+    if (identity := identity_of(certificate)) is None:
+        return ""
+    is_of_host = identity.name.startswith(HOST_PREFIX)
+    return identity.name.removeprefix(HOST_PREFIX) if is_of_host else f"{identity.kind}/{identity.name}"
 
 
 def is_issued_by(certificate: x509.Certificate, issuer: x509.Certificate) -> bool:
@@ -125,12 +131,6 @@ def is_issued_by(certificate: x509.Certificate, issuer: x509.Certificate) -> boo
     except (ValueError, TypeError, InvalidSignature, UnsupportedAlgorithm):
         return False
     return True
-
-
-def shown_by(transport: Any) -> Identity | None:
-    """Return the identity of the peer of a TLS connection; None: it has no certificate, or one without an identity."""
-    shown = transport.getPeerCertificate()
-    return None if shown is None else identity_of(shown.to_cryptography())
 
 
 def binding_of(transport: Any) -> bytes | None:
@@ -165,13 +165,13 @@ class TlsContext:
         self._files: Files | None = None
         self._context: Context | None = None
         self._revoked: frozenset[str] = frozenset()
-        # The transport of each connection whose certificate was checked → the host at its other end.
-        self._hosts: WeakKeyDictionary[Any, str] = WeakKeyDictionary()
+        # The transport of each connection whose certificate was checked → its identity and its owner.
+        self._peers: WeakKeyDictionary[Any, tuple[Identity | None, str]] = WeakKeyDictionary()
 
     def identity(self) -> Identity | None:
         """Return the identity of our own certificate; None: it names none, or there is none."""
         files = self._read()
-        return identity_of(x509.load_pem_x509_certificate(files.certificate)) if files.certificate else None
+        return _identity_in(files.certificate) if files.certificate else None
 
     def authorities(self) -> str:
         """Return the certificates of the trusted authorities as PEM, without any other text of their file."""
@@ -218,14 +218,14 @@ class TlsContext:
         A valid certificate for the host is not enough: the authority may serve other clusters, on the same host too.
         Without a certificate of our own and without a label every server is accepted.
         """
-        shown, own = shown_by(transport), self.identity()
+        (shown, owner), own = self._peer_of(transport), self.identity()
         if shown is None or shown.kind not in SERVERS:
             return f"TLS: the certificate names {shown or 'nobody'}, which is not a server"
         if self._label not in (None, shown.label):
             return f"TLS: the certificate names {shown}, which does not belong to the cluster {self._label}"
         if own is not None and own.label != shown.label:
             return f"TLS: the certificate names {shown}, which belongs to another cluster than {own}"
-        return (problem := self._problem_with_host(transport)) and f"TLS: {problem}"
+        return f"TLS: {REVOKED.format(owner)}" if owner in self._revoked else ""
 
     def client_of(self, transport: Any) -> Identity | None:
         """Return the identity of the client of a connection; None: it has shown no certificate.
@@ -233,29 +233,32 @@ class TlsContext:
         Raises:
             NotAuthorized: the certificate is valid, but for another cluster, or revoked.
         """
-        if transport.getPeerCertificate() is None:
+        if transport not in self._peers and transport.getPeerCertificate() is None:
             return None
-        shown, own = shown_by(transport), self.identity()
+        (shown, owner), own = self._peer_of(transport), self.identity()
         if shown is None or own is None or shown.label != own.label:
             raise NotAuthorized(
                 f"the certificate names {shown or 'nobody'}, which this server ({own}) does not accept: "
                 "use a certificate that twisted-kv certs has made for this cluster"
             )
-        if problem := self._problem_with_host(transport):
-            raise NotAuthorized(problem)
+        if owner in self._revoked:
+            raise NotAuthorized(REVOKED.format(owner))
         return shown
 
-    def revoke(self, hosts: Collection[str]) -> None:
-        """Refuse the certificates of the hosts with these ids from now on, and close their open connections."""
-        added, self._revoked = frozenset(hosts) - self._revoked, frozenset(hosts)
-        for transport, host in [*self._hosts.items()] if added else ():
-            if host in added and transport.getHandle() is not None:  # otherwise it is closed already
+    def revoke(self, owners: Collection[str]) -> None:
+        """Refuse the certificates of these owners (``owner_of``) from now on, and close their open connections."""
+        added, self._revoked = frozenset(owners) - self._revoked, frozenset(owners)
+        for transport, (_, owner) in [*self._peers.items()] if added else ():
+            if owner in added and transport.getHandle() is not None:  # otherwise it is closed already
                 transport.abortConnection()
 
-    def _problem_with_host(self, transport: Any) -> str:
-        if (host := self._hosts.get(transport)) is None:
-            host = self._hosts[transport] = host_of(transport.getPeerCertificate().to_cryptography())
-        return f"the certificate is revoked, because its host {host} was removed" if host in self._revoked else ""
+    def _peer_of(self, transport: Any) -> tuple[Identity | None, str]:
+        if transport not in self._peers:
+            if (shown := transport.getPeerCertificate()) is None:
+                return None, ""
+            certificate = shown.to_cryptography()
+            self._peers[transport] = identity_of(certificate), owner_of(certificate)
+        return self._peers[transport]
 
     def _newest(self) -> tuple[Files, Context]:
         """The files as they are now, and the context for incoming connections made of them."""
@@ -319,6 +322,11 @@ class _Outgoing:
 
         tls_errors.explain(protocol, explained)
         return protocol
+
+
+@lru_cache(maxsize=8)
+def _identity_in(pem: bytes) -> Identity | None:
+    return identity_of(x509.load_pem_x509_certificate(pem))
 
 
 def _context_of(files: Files) -> Context:

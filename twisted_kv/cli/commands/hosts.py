@@ -213,16 +213,13 @@ def _token_id_in(text: str) -> str:
     """Return the id that the value of ``--revoke`` means; "": all tokens."""
     if (word := text.strip().lower()) == "all":
         return ""
+    if re.fullmatch("[0-9a-f]" * TOKEN_ID_CHARACTERS, word):
+        return word
     try:
-        return (
-            word
-            if re.fullmatch(f"[0-9a-f]{{{TOKEN_ID_CHARACTERS}}}", word)
-            else token_id(hash_of(parse_token(text).secret))
-        )
+        return token_id(hash_of(parse_token(text).secret))
     except ValueError as error:
-        raise click.BadParameter(
-            f"give a token, an id from --list, or 'all' ({error})", param_hint="--revoke"
-        ) from None
+        advice = f"give a token, an id from --list, or 'all' ({error})"
+        raise click.BadParameter(advice, param_hint="--revoke") from None
 
 
 async def _list_tokens(options: ConnectionOptions, revoked: str | None, admin: HostAdmin) -> int:
