@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+from types import SimpleNamespace
+
 import pytest
 from click.testing import CliRunner
 from msgspec.structs import replace
@@ -11,7 +13,7 @@ from twisted.internet.task import Clock
 from twisted_kv.cli.command_groups import cli
 from twisted_kv.cli.command_runner import ExitStatus
 from twisted_kv.cli.commands import hosts, status
-from twisted_kv.cluster_status.report import NO_REPORT, MemberStatus
+from twisted_kv.cluster_status.report import NO_REPORT, MemberStatus, Outage
 from twisted_kv.errors import Unavailable
 from twisted_kv.hosts.host_admin import HostAdmin
 from twisted_kv.hosts.messages import HostSummary, Overview, ServerSummary, StepSummary
@@ -125,3 +127,11 @@ def test_a_timeout_ends_the_waiting(monkeypatch, words):
     shown = three_hosts(StepSummary(Action.WAIT, "group 1 has no leader"), third="leaving")
     with pytest.raises(Unavailable, match=r"after --timeout 5, .*; waiting: group 1 has no leader"):
         run_with(monkeypatch, shown, "--timeout", "5", "host", *words)
+
+
+def test_the_list_looks_again_before_it_reports_an_outage_that_the_controllers_do_not_see(monkeypatch):
+    reports, clock = [replace(NO_REPORT, unserved=[Outage(1, 3, 3, False)]), replace(NO_REPORT)], Clock()
+    monkeypatch.setattr(status.collector.StatusCollector, "collect", lambda _: succeed(reports.pop(0)))
+    asking = ensureDeferred(HostAdmin(SimpleNamespace(controllers=()), None, clock, 1).report(three_hosts()))
+    clock.advance(1)
+    assert not asking.result.unserved

@@ -248,7 +248,8 @@ def test_a_server_that_is_killed_is_started_again_and_its_error_is_shown(hosts):
         wait_until(lambda: "group-1-1" not in hosts.server_pids(1), "it is stopped")
         blocker = socket.create_server((hosts.address(1), 7002))
     with blocker:
-        wait_until(lambda: "does not run: kv-group: cannot listen on" in hosts.kv("host", "list"), "it is shown")
+        shown = "does not run: kv-group: cannot listen on"
+        wait_until(lambda: shown in hosts.kv("host", "list", status=1), "it is shown")
     assert hosts.kv("get", "a") == "1"
     os.kill(hosts.server_pids(1)["group-1-1"], signal.SIGKILL)
     assert hosts.kv("get", "a") == "1" and "group-1-1 has ended, and is started again" in hosts.log(1)
