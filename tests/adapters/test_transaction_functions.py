@@ -106,3 +106,50 @@ def test_the_jobs_of_a_transaction_keep_their_order(node: str) -> None:
         for value in values:
             with queue.next() as job:
                 assert job.value == value
+
+
+def test_a_coroutine_function_scans(node: str) -> None:
+    async def scan(tx):
+        tx.put("{sa}/b", "2")
+        return (
+            [key async for key in tx.keys("{sa}/")],
+            [item async for item in tx.items("{sa}/", reverse=True, limit=1)],
+            await tx.count("{sa}/"),
+        )
+
+    async def main() -> None:
+        async with Clerk([node]) as clerk:
+            await clerk.put("{sa}/a", "1")
+            assert await clerk.transaction(scan) == (["{sa}/a", "{sa}/b"], [("{sa}/b", "2")], 2)
+
+    asyncio.run(main())
+
+
+def test_a_function_of_a_thread_scans(node: str) -> None:
+    def scan(tx):
+        tx.put("{sb}/b", "2")
+        return [*tx.keys("{sb}/")], [*tx.items("{sb}/", reverse=True, limit=1)], tx.count("{sb}/")
+
+    with blocking.Clerk([node]) as clerk:
+        clerk.put("{sb}/a", "1")
+        assert clerk.transaction(scan) == (["{sb}/a", "{sb}/b"], [("{sb}/b", "2")], 2)
+
+
+def test_an_endless_coroutine_function_lets_other_tasks_run_and_ends(node: str) -> None:
+    async def endless(tx):
+        while True:
+            await tx.get("endless")
+            has_read.set()
+
+    async def main() -> None:
+        async with Clerk([node]) as clerk:
+            await clerk.get("endless")
+            running = asyncio.ensure_future(clerk.transaction(endless, timeout=120))
+            await has_read.wait()
+            assert not running.done()
+            running.cancel()
+            with pytest.raises(Unavailable):
+                await clerk.transaction(endless, timeout=0.05)
+
+    has_read = asyncio.Event()
+    asyncio.run(main())

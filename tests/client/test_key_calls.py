@@ -88,7 +88,7 @@ def test_steps_may_come_from_a_generator(cluster: SimulatedCluster, clerk: Simul
         ({"then": 5}, WrongType),
         ({"when": None, "then": [Get("a")]}, WrongType),
         ({"when": [Is("a", exists="no")]}, WrongType),
-        ({"then": [Get("a")] * 1001}, BadRequest),
+        ({"then": [Get("a")] * 50_001}, BadRequest),
     ],
 )
 def test_invalid_transactions_fail_before_they_are_sent(
@@ -216,7 +216,7 @@ def test_a_transaction_takes_one_branch(cluster: SimulatedCluster, clerk: Simula
     [
         (([], []), BadRequest, "at least one condition or step"),
         (([], [Put("a", "1"), Put("b", "1"), Get("a")]), BadRequest, "several shards cannot read 'a' after writing it"),
-        (([], [Put(key, b"x" * 2**21) for key in "ab"]), ValueTooLarge, "several shards has at most 4194304 bytes"),
+        (([], [Put(key, b"x" * 2**21) for key in "abcdefgh"]), ValueTooLarge, "the limit is 16777216"),
         (([Is("a")], []), BadRequest, "says nothing"),
         (([], [Put("", "1")]), KeyTooLong, ""),
         (([], [Put("a", 1)]), WrongType, "not int"),
@@ -224,7 +224,7 @@ def test_a_transaction_takes_one_branch(cluster: SimulatedCluster, clerk: Simula
         (([], [Put("a", b"x" * 2**21)] * 8), ValueTooLarge, "the transaction has 16777"),
         (([], ["a"]), WrongType, "a step must be a Put"),
         ((["a"], []), WrongType, "a condition must be an instance of Is"),
-        (([], [Get("a")] * 1001), BadRequest, "at most 1000 conditions and as many steps"),
+        (([], [Get("a")] * 50_001), BadRequest, "at most 50,000 conditions and as many steps"),
     ],
 )
 def test_invalid_transactions(

@@ -29,10 +29,11 @@ SOURCES = {
     "Size of a value with the highest `--value-bytes-max`": ("constants.VALUE_BYTES_CEILING",),
     "Size of a value in a [plain script](perspective-broker.md#large-values)": ("transport.jelly.STRING_BYTES_MAX",),
     "Steps of a transaction; the same limit applies to its conditions": ("state_machine.transactions.STEPS_MAX",),
-    "Size of a transaction within one shard; the same limit applies to its results": ("constants.VALUE_BYTES_CEILING",),
-    "Size of a transaction over several shards; the same limit applies to its results": (
-        "state_machine.transactions.SPANNING_BYTES_MAX",
+    "Size of a transaction, with about 15 bytes for each step; the same limit applies to its results": (
+        "constants.VALUE_BYTES_CEILING",
     ),
+    "Size of the undecided transactions of one group": ("state_machine.group.spanning_transactions.OPEN_BYTES_MAX",),
+    "Length of a [turn](keys.md#keys-that-many-clients-change)": ("state_machine.commit_commands.TURN_SECONDS_MAX",),
     "Undecided transactions over several groups whose first keys are in one shard": (
         "state_machine.group.spanning_transactions.OPEN_MAX",
     ),
@@ -147,8 +148,8 @@ SOURCES = {
         "constants.VALUE_BYTES_CEILING",
     ),
     "Keys and pages that it changes in several shards, and their size": (
-        "state_machine.transactions.STEPS_MAX",
-        "state_machine.transactions.SPANNING_BYTES_MAX",
+        "state_machine.transactions.LEVEL_1_STEPS_MAX",
+        "state_machine.transactions.LEVEL_1_SPANNING_BYTES_MAX",
     ),
     "Size of all values and pages that it reads and writes": ("redis.execution.view.HANDLED_BYTES_MAX",),
     "Members of collections that one command reads or writes": ("redis.commands.containers.MEMBERS_MAX",),

@@ -7,6 +7,7 @@ cluster about as it found it. To add a call, add a row to each dimension on whic
 from __future__ import annotations
 
 from collections.abc import Callable, Iterable, Sequence
+from functools import partial
 from itertools import count
 from typing import Any, Literal, NamedTuple
 
@@ -116,6 +117,11 @@ async def put_keys(c: Cluster, numbers: range, prefix: str = KEYS, **options: An
 async def read_all(iterator: Any) -> None:
     async for _ in iterator:
         pass
+
+
+async def scan_and_put(limit: int, tx: Any) -> None:
+    await (read_all(tx.items(KEYS, limit=limit)) if limit else tx.count(KEYS))
+    tx.put(OTHER_KEY, "1")
 
 
 async def enter(manager: Any) -> None:
@@ -541,6 +547,8 @@ TABLE = [
             Row("update", lambda c: c.clerk.update(KEY, lambda _: "1")),
             Row("transact", lambda c: c.clerk.transact([Is(KEY, exists=True)], [Put(KEY, "1"), Get(KEY)])),
             Row("transaction: in two groups", lambda c: c.clerk.transaction(transfer)),
+            Row("transaction: count", lambda c: c.clerk.transaction(partial(scan_and_put, 0))),
+            Row("transaction: ten items", lambda c: c.clerk.transaction(partial(scan_and_put, 10))),
             Row("get_many", lambda c: c.clerk.get_many([KEY, OTHER_KEY], atomic=True)),
             Row("put_many, delete_many", put_and_delete_many),
             Row("count", lambda c: c.clerk.count(KEYS)),

@@ -3,6 +3,7 @@ from __future__ import annotations
 from types import SimpleNamespace
 
 import pytest
+from request_checks import check_transaction
 
 from twisted_kv.errors import BadRequest, ValueTooLarge
 from twisted_kv.redis.execution.commits import CHANGES_MAX, Commit
@@ -10,7 +11,6 @@ from twisted_kv.redis.execution.view import HANDLED_BYTES_MAX, KEYS_MAX, View
 from twisted_kv.redis_values.stored_keys import Item
 from twisted_kv.redis_values.tree import NotRead
 from twisted_kv.state_machine.keys.key_table import KeyTable
-from twisted_kv.state_machine.keys.transaction_checks import check_transaction
 from twisted_kv.state_machine.keys.transaction_execution import execute_transaction
 from twisted_kv.state_machine.slices import finish
 from twisted_kv.state_machine.transactions import TRANSACTIONS, Step

@@ -10,6 +10,7 @@ from twisted.internet.task import Clock
 
 from twisted_kv.consensus.types import Role, SoftState
 from twisted_kv.replica.handlers.backup_pauses import BackupPauses
+from twisted_kv.replica.handlers.lock_ages import LockAges
 from twisted_kv.replica.handlers.long_poll import LongPolls
 from twisted_kv.replica.stats import Stats
 from twisted_kv.replica.tasks.group_tasks import GroupTasks
@@ -106,14 +107,15 @@ class Env:
         self.asked_at = {}
         self.counts = Stats()
         self.machine = FakeMachine(self)
-        self.pauses = BackupPauses(1, 7, lambda: self.replica, self.machine, LongPolls(self.clock), bool)
+        self.ages = LockAges(self.machine.spanning)
+        self.pauses = BackupPauses(1, 7, lambda: self.replica, self.machine, LongPolls(self.clock), self.ages, bool)
         self.use(FakeLeader())
 
     def use(self, replica):
         """Run the tasks at this replica."""
         self.replica = replica
         parts = some_parts(clock=self.clock, stats=self.counts, ask_controllers=partial(self.client, ["c"]))
-        others = (self.client, self.asked_at, None, self.refusals.append, None, self.pauses)
+        others = (self.client, self.asked_at, None, self.refusals.append, None, self.pauses, self.ages)
         self.group = group = GroupTasks(parts, replica, self.machine, *others)
         group._claim._is_confirmed = True
         group._reporter._next_report = float("inf")  # a FakeLeader has no committed entry to report

@@ -2,13 +2,12 @@
 
 from __future__ import annotations
 
-from contextlib import contextmanager
 from functools import partial
-from itertools import count
 from random import Random
 from types import SimpleNamespace
 
 import pytest
+from bank_cluster import SHARDS, opened_bank
 from msgspec.structs import replace
 from twisted.internet.defer import DeferredList, fail, gatherResults
 
@@ -38,57 +37,6 @@ from twisted_kv.transport.protocol import (
     Outcomes,
 )
 
-SHARDS = 6
-
-
-class Bank:
-    """A cluster with the accounts ``ann``, ``bob`` and ``eve`` in the groups 100, 101 and 102; each has 10.
-
-    Attributes:
-        withheld: verbs whose requests are lost, and collected in ``requests``.
-    """
-
-    def __init__(self, cluster):
-        self.cluster, self.clerk, self.withheld, self.requests = cluster, cluster.clerk(), set(), []
-        self._owners = cluster.run(self.clerk.configuration()).shards
-        self.accounts = self.ann, self.bob, self.eve = [self.key_in(gid) for gid in cluster.groups]
-        cluster.run(self.clerk.put_many(dict.fromkeys(self.accounts, "10")))
-        hub = cluster._open_cluster.hub
-        self._send = hub.send_request
-        hub.send_request = lambda each: self.requests.append(each) if each.verb in self.withheld else self._send(each)
-
-    def key_in(self, gid, name="account"):
-        return next(key for each in count() if self._owners[shard_of(key := f"{name}{each}", SHARDS)] == gid)
-
-    def transfer(self, source, target, clerk=None, timeout=10.0):
-        return (clerk or self.clerk).transact((), [Increment(source, -1), Increment(target, 1)], timeout=timeout)
-
-    def deliver(self):
-        """Deliver the withheld requests, and all later ones."""
-        self.withheld.clear()
-        for request in self.requests:
-            self._send(request)
-
-    def state_of(self, gid):
-        return self.cluster._open_cluster.machine(self.cluster.leader(gid)).spanning
-
-    def is_locked(self, gid):
-        return self.state_of(gid).has_locks
-
-    def wait_until(self, condition, seconds=5.0):
-        assert self.cluster._pass_until(condition, seconds)
-
-    def balances(self):
-        """Return the balances, after a check that no lock and no row is left."""
-        self.cluster.settle()
-        return [int(self.cluster.run(self.clerk.get(key))) for key in self.accounts]
-
-
-@contextmanager
-def opened_bank(members=1):
-    with SimulatedCluster(groups=3, members=members, controllers=1, shards=SHARDS) as cluster:
-        yield Bank(cluster)
-
 
 @pytest.fixture
 def bank():
@@ -111,8 +59,8 @@ SUITE = [
     lambda clerk: clerk.transact([Is(A, value="6")], [Increment(B)], [Append(C, "refused if it were taken")]),
     lambda clerk: clerk.transact([], [Put(A, "lost"), Put(B, "lost"), Get(A)]),
     lambda clerk: clerk.transact([], [Put(f"many{number}", "") for number in range(STEPS_MAX + 1)]),
-    lambda clerk: clerk.put_many({f"large{number}": bytes(1 << 20) for number in range(5)}, atomic=True),
-    lambda clerk: clerk.put_many({f"many{number}": "" for number in range(STEPS_MAX)}, atomic=True),
+    lambda clerk: clerk.put_many({f"large{number}": bytes(1 << 20) for number in range(16)}, atomic=True),
+    lambda clerk: clerk.put_many({f"many{number}": "" for number in range(1001)}, atomic=True),
     lambda clerk: clerk.transact([], [Put(D, "ordered"), Enqueue("mail", "job")]),
     lambda clerk: clerk.delete_many([A, D, "no"], atomic=True),
     lambda clerk: clerk.get_many([A, B, C, D], atomic=True),
@@ -140,8 +88,8 @@ def test_one_group_and_three_give_equal_results():
     assert results == results_of_suite(1)
     errors = [result for result in results if type(result) is tuple]
     assert [kind for kind, _ in errors] == [WrongType, WrongType, BadRequest, BadRequest, ValueTooLarge]
-    assert str(STEPS_MAX) in errors[3][1] and str(4 << 20) in errors[4][1]
-    assert results[-2:] == [{B: "4", C: b"\xff"}, STEPS_MAX]
+    assert "50,000" in errors[3][1] and str(16 << 20) in errors[4][1]
+    assert results[-2:] == [{B: "4", C: b"\xff"}, 1001]
 
 
 # ── faults ─────────────────────────────────────────────────────────────────────────────────────────

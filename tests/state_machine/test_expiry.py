@@ -8,15 +8,15 @@ import pytest
 from group_examples import K0, K1, serving_both
 from hypothesis import given, settings
 from hypothesis import strategies as st
+from request_checks import check_whole
 from scripted_groups import VALUE_BYTES_MAX, Group, History, append, put, put_steps, put_ttl, settle
 
 from twisted_kv.entry import Entry
 from twisted_kv.simulation.checkers.model_keys import ModelKeys
 from twisted_kv.state_machine.commands import AdvanceClock, Done, Read, Refused
 from twisted_kv.state_machine.keys.expiry import EXPIRED_AT_ONCE, ExpiryTable
-from twisted_kv.state_machine.keys.transaction_checks import check_request
 from twisted_kv.state_machine.slices import finish
-from twisted_kv.state_machine.transactions import STEPS_MAX, Step
+from twisted_kv.state_machine.transactions import LEVEL_1_STEPS_MAX, Step
 
 
 def ready() -> tuple[History, dict[int, Group]]:
@@ -76,8 +76,10 @@ def test_a_put_replaces_the_time_to_live_and_an_append_keeps_it() -> None:
 def test_a_large_number_of_keys_expires_in_parts() -> None:
     _, groups = ready()
     group = groups[1]
-    for sequence, first in enumerate(range(0, EXPIRED_AT_ONCE + 1, STEPS_MAX), 2):
-        steps = tuple(Step("p", f"{{{K0}}}{number}", "x", None, 10) for number in range(first, first + STEPS_MAX))
+    for sequence, first in enumerate(range(0, EXPIRED_AT_ONCE + 1, LEVEL_1_STEPS_MAX), 2):
+        steps = tuple(
+            Step("p", f"{{{K0}}}{number}", "x", None, 10) for number in range(first, first + LEVEL_1_STEPS_MAX)
+        )
         group.write(put_steps(f"{{{K0}}}", steps, sequence))
     group.apply(AdvanceClock(0, 1))
     count = sum(shard["keys"] for shard in group.machine.shards_status())
@@ -186,7 +188,7 @@ def test_a_restarted_replica_numbers_the_changes_alike() -> None:
 @pytest.mark.parametrize(("verb", "ttl_ms"), [("p", -1), ("p", 10**15), ("a", 5), ("g", 5)])
 def test_wrong_times_to_live_are_refused(verb: str, ttl_ms: int) -> None:
     steps = (Step(verb, K0, None if verb == "g" else "x", None, ttl_ms),)
-    refused = check_request(put_steps(K0, steps, 1), VALUE_BYTES_MAX, 2, 0)
+    refused = check_whole(put_steps(K0, steps, 1), VALUE_BYTES_MAX, 2, 0)
     assert isinstance(refused, Refused) and "time to live" in refused.text
 
 

@@ -6,13 +6,13 @@ from typing import Any
 
 import pytest
 from group_examples import K0, serving_both
+from request_checks import check_whole
 from scripted_groups import Group, History, append, opened, put, settle
 
 from twisted_kv.entry import Entry
 from twisted_kv.state_machine.commands import AdvanceClock, Done, Operation, Read, Refused
 from twisted_kv.state_machine.keys import expiry, transaction_execution
 from twisted_kv.state_machine.keys.leases import LEASE_CHANGES, LEASE_MAX, LeaseChange, check_lease_change
-from twisted_kv.state_machine.keys.transaction_checks import check_request
 from twisted_kv.state_machine.shards.shard import Shard
 from twisted_kv.state_machine.slices import finish
 from twisted_kv.state_machine.transactions import TRANSACTION_RESULTS, TRANSACTIONS, Step, Transaction
@@ -184,5 +184,5 @@ def test_wrong_changes_are_refused(value: Any) -> None:
 
 def test_only_a_put_without_a_time_to_live_can_have_a_lease() -> None:
     for step in (Step("p", K0, "a", None, 5, 7), Step("a", K0, "a", lease=7), Step("p", K0, "a", lease=-1)):
-        refused = check_request(steps(1, step), LIMIT, 2, 0)
+        refused = check_whole(steps(1, step), LIMIT, 2, 0)
         assert refused is not None and "lease" in refused.text

@@ -10,29 +10,27 @@ from itertools import count, product
 from typing import get_args
 
 import pytest
+from committing_groups import ABORT, ID, OTHER_ID, TO_BOB, TO_BOTH, Store, operation
 from group_examples import K0 as ANN
 from group_examples import K1 as BOB
-from group_examples import serving_both
-from scripted_groups import CLUSTER, key_in, put, put_steps, put_ttl, settle
+from request_checks import check_transaction
+from scripted_groups import CLUSTER, key_in, put, put_steps, put_ttl
 
 from twisted_kv.state_machine.commands import (
     LOCKED,
     UNDECIDED,
     AdoptUsers,
-    AdvanceClock,
     CloseSessions,
     Done,
     Expired,
     Open,
     Operation,
     ReadSteps,
-    Refused,
     Scan,
     Write,
     WrongGroup,
 )
 from twisted_kv.state_machine.commit_commands import (
-    ABORTED,
     VOTES,
     AskHome,
     Begun,
@@ -47,60 +45,11 @@ from twisted_kv.state_machine.commit_commands import (
 from twisted_kv.state_machine.group import spanning_transactions
 from twisted_kv.state_machine.key_shards import shard_of
 from twisted_kv.state_machine.keys.leases import CHANGE_LEASE, LEASE_CHANGES, LeaseChange
-from twisted_kv.state_machine.keys.transaction_checks import check_spanning
 from twisted_kv.state_machine.move_commands import PullRows
 from twisted_kv.state_machine.rows import BEGINNING
 from twisted_kv.state_machine.slices import finish
-from twisted_kv.state_machine.transactions import TRANSACT_SPANNING, TRANSACTIONS, Condition, Step, Transaction
+from twisted_kv.state_machine.transactions import TRANSACTIONS, Condition, Step, Transaction
 from twisted_kv.state_machine.users import User, Users
-
-ID, OTHER_ID = (0, 1, 2), (0, 1, 3)
-TO_BOB = Transaction((), (Step("a", BOB, "+"),))
-TO_BOTH = Transaction((), (Step("a", ANN, "+"), Step("a", BOB, "+")))
-ABORT = Refused(ABORTED, "too slow")
-
-
-def operation(transaction=TO_BOTH, sequence=2, key=ANN, session=1):
-    return Operation(TRANSACT_SPANNING, key, TRANSACTIONS.encode(transaction), session, sequence, 1)
-
-
-class Store:
-    """Two groups, whose steps a test takes in place of their leaders. Both keys have the value "v"."""
-
-    def __init__(self):
-        self.history, self.groups = serving_both()
-        self.assign(1, 2)
-
-    def assign(self, *gids):
-        self.history.assign(*gids)
-        settle(self.groups, self.history)
-        self.home, self.other = (self.groups[gid] for gid in gids)
-
-    def begin(self, *arguments):
-        return self.home.write(operation(*arguments))[0]
-
-    def at_home(self, step):
-        return self.home.apply(CommitSteps((step,)))[0]
-
-    def at_other(self, step):
-        return self.other.apply(CommitSteps((step,)))[0]
-
-    def lock(self, part=TO_BOB, id_=ID):
-        return self.at_other(LockPart(id_, TRANSACTIONS.encode(part), ""))
-
-    def finish(self, branch="then"):
-        return self.at_other(FinishPart(ID, self.tokens, branch))
-
-    def pass_time(self, now):
-        self.other.apply(AdvanceClock(self.other.machine.clock, now))
-
-    @property
-    def tokens(self):
-        return tuple([(lock.shard, lock.token) for lock in self.other.machine.spanning.locks()])
-
-    @property
-    def row(self):
-        return self.home.machine.spanning.row_of(ID)
 
 
 @pytest.fixture
@@ -155,7 +104,7 @@ def test_one_group_executes_a_transaction_as_one_entry(store):
 
 def test_a_decision_finishes_the_locks_of_its_group_and_names_the_others(store):
     store.begin()
-    store.at_home(LockPart(ID, TRANSACTIONS.encode(TO_BOTH.select({ANN})), ""))
+    store.at_home(LockPart(ID, TRANSACTIONS.encode(TO_BOTH.split({ANN: 0})[0]), ""))
     [own] = store.home.machine.spanning.locks()
     store.at_home(Decide(ID, ((own.shard, own.token), (1, 7)), "then", b"result"))
     assert store.home.get(ANN) == Done("v+") and store.row == Decided(((1, 7),), "then")
@@ -279,7 +228,7 @@ def test_a_range_needs_a_tag():
     """Otherwise it would be locked only in the shard of its first key."""
 
     def check(start, end):
-        return check_spanning(TRANSACTIONS.encode(Transaction((), (Step("g", start, end=end),))), 100, 2)
+        return check_transaction(None, TRANSACTIONS.encode(Transaction((), (Step("g", start, end=end),))), 100, 2)
 
     assert check("{a}/1", "{a}/2") is None and "different shards" in check("{a}/1", "{b}/2").text
 

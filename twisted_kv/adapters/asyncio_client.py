@@ -135,6 +135,35 @@ class Tx(optimistic.TransactionWrites):
         values: dict[str, Any] = await self._read(keys)
         return values
 
+    @copied_from(optimistic.Tx.items, "AsyncIterator[{}]")
+    def items(
+        self,
+        prefix: str,
+        *,
+        start: str | None = None,
+        end: str | None = None,
+        reverse: bool = False,
+        limit: int | None = None,
+    ) -> AsyncIterator[tuple[str, Any]]:
+        return self._scan("items", prefix, start, end, reverse, limit)
+
+    @copied_from(optimistic.Tx.keys, "AsyncIterator[{}]")
+    def keys(
+        self,
+        prefix: str,
+        *,
+        start: str | None = None,
+        end: str | None = None,
+        reverse: bool = False,
+        limit: int | None = None,
+    ) -> AsyncIterator[str]:
+        return self._scan("keys", prefix, start, end, reverse, limit)
+
+    @copied_from(optimistic.Tx.count)
+    async def count(self, prefix: str, *, start: str | None = None, end: str | None = None) -> int:
+        count: int = await self._count(prefix, start, end)
+        return count
+
 
 TxFunction = Callable[[Tx], Awaitable[T]]
 

@@ -7,7 +7,6 @@ Arguments, timeouts and retries are handled by the wrapped Deferred client.
 from __future__ import annotations
 
 import sys
-import time
 from collections.abc import Callable, Iterable, Iterator
 from concurrent.futures import Future
 from contextlib import suppress
@@ -28,13 +27,11 @@ from twisted_kv.adapters.blocking_collections import JobQueue, LiveDict
 from twisted_kv.adapters.blocking_coordination import Lease, Lock, Once, Watch
 from twisted_kv.adapters.client_base import ClientBase
 from twisted_kv.adapters.signatures import ClerkOptions, ClientOptions, copied_from, copy_signature
-from twisted_kv.client.batching.pending_calls import check_timeout
 from twisted_kv.client.calls import optimistic
 from twisted_kv.client.calls.key_scans import KeyIterator
-from twisted_kv.client.calls.leases import SECONDS_LEFT_MIN
 from twisted_kv.client.coordination import locks
 from twisted_kv.client.routing.failed_attempts import closed_error
-from twisted_kv.errors import Closed, Conflict, Unavailable, WrongType
+from twisted_kv.errors import Closed, WrongType
 from twisted_kv.state_machine.rows import Value
 from twisted_kv.transport.endpoints import Endpoints
 
@@ -245,6 +242,11 @@ def with_listed_keys(method: F) -> F:
     return cast(F, call)
 
 
+def _iterate(found: KeyIterator[T], read_page: Callable[..., Any]) -> Iterator[T]:
+    while found.scan.request is not None:
+        yield from found.scan.take(read_page(found.scan.request, timeout=found.timeout))
+
+
 def as_iterator(
     method: Callable[Concatenate[C_co, P], KeyIterator[T]],
 ) -> Callable[Concatenate[Clerk, P], Iterator[T]]:
@@ -252,12 +254,7 @@ def as_iterator(
 
     def call(self: Clerk, /, *args: P.args, **kwargs: P.kwargs) -> Iterator[T]:
         found = method(self._validator, *args, **kwargs)  # type: ignore[arg-type]  # the class of this Clerk
-
-        def read() -> Iterator[T]:
-            while found.scan.request is not None:
-                yield from found.scan.take(self._read_page(found.scan.request, timeout=found.timeout))
-
-        return read()
+        return _iterate(found, self._read_page)
 
     return copy_signature(call, method, "Iterator[{}]")
 
@@ -283,6 +280,35 @@ class Tx(optimistic.TransactionWrites):
     def get_many(self, keys: Iterable[str]) -> dict[str, Any]:
         values: dict[str, Any] = self._read(optimistic.listed_keys(keys))
         return values
+
+    @copied_from(optimistic.Tx.items, "Iterator[{}]")
+    def items(
+        self,
+        prefix: str,
+        *,
+        start: str | None = None,
+        end: str | None = None,
+        reverse: bool = False,
+        limit: int | None = None,
+    ) -> Iterator[tuple[str, Any]]:
+        return _iterate(self._scan("items", prefix, start, end, reverse, limit), self._read_page)
+
+    @copied_from(optimistic.Tx.keys, "Iterator[{}]")
+    def keys(
+        self,
+        prefix: str,
+        *,
+        start: str | None = None,
+        end: str | None = None,
+        reverse: bool = False,
+        limit: int | None = None,
+    ) -> Iterator[str]:
+        return _iterate(self._scan("keys", prefix, start, end, reverse, limit), self._read_page)
+
+    @copied_from(optimistic.Tx.count)
+    def count(self, prefix: str, *, start: str | None = None, end: str | None = None) -> int:
+        count: int = self._count(prefix, start, end)
+        return count
 
 
 TxFunction = Callable[[Tx], T]
@@ -350,7 +376,6 @@ class Clerk(BlockingClient[twisted_kv.Clerk]):
     put_hash = as_blocking(twisted_kv.Clerk.put_hash)
     entry = as_blocking(twisted_kv.Clerk.entry)
     increment = as_blocking(twisted_kv.Clerk.increment)
-    _replace = as_blocking(twisted_kv.Clerk._replace)
     transact = as_blocking(twisted_kv.Clerk.transact)
     get_many = with_listed_keys(as_blocking(twisted_kv.Clerk.get_many))
     put_many = as_blocking(twisted_kv.Clerk.put_many)
@@ -377,25 +402,14 @@ class Clerk(BlockingClient[twisted_kv.Clerk]):
     @copied_from(twisted_kv.Clerk.update)
     def update(self, key: str, function: Callable[[Any], Value | None], *, timeout: float | None = None) -> Any:
         # In this thread. In that of the event loop, ``function`` would delay all other calls, and could make none.
-        if timeout is None:
-            timeout = self._validator.timeout
-        invalid = check_timeout(timeout)
-        if invalid is not None:
-            raise invalid
-        ends_at = time.monotonic() + timeout
-        left = timeout
-        while left > 0:
-            entry = self.entry(key, timeout=left)
-            changed = function(None if entry is None else entry.value)
-            with suppress(Conflict):
-                self._replace(key, entry, changed, timeout=max(SECONDS_LEFT_MIN, ends_at - time.monotonic()))
-                return changed
-            left = ends_at - time.monotonic()
-        raise Unavailable(f"others changed {key!r} all the time")
+        return self._transaction(lambda tx: optimistic.store_update(tx, key, tx.get(key, None), function), timeout, key)
 
     @copied_from(twisted_kv.Clerk.transaction)
     def transaction(self, function: TxFunction[T], *, timeout: float | None = None) -> T:
-        attempts = self._call(lambda wrapped: succeed(wrapped._begin_attempts(function, timeout)))
+        return self._transaction(function, timeout)
+
+    def _transaction(self, function: TxFunction[T], timeout: float | None, key: str | None = None) -> T:
+        attempts = self._call(lambda wrapped: succeed(wrapped._begin_attempts(function, timeout, key)))
         while True:
             attempt = Tx(attempts, lambda call: self._call(lambda _: call()))
             try:

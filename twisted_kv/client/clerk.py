@@ -32,6 +32,7 @@ from twisted_kv.client.batching.pending_calls import (
 from twisted_kv.client.calls.follower_pages import FollowerPages
 from twisted_kv.client.calls.leases import RELEASE_SECONDS
 from twisted_kv.client.calls.range_reader import RangeReader
+from twisted_kv.client.calls.turns import HotKeys
 from twisted_kv.client.coordination.coordination_calls import CoordinationCalls
 from twisted_kv.client.coordination.watch_requests import WatchRequests
 from twisted_kv.client.occurrence import Occurrence
@@ -104,6 +105,7 @@ class Clerk(CoordinationCalls):
         self._calls = PendingCalls(clock, self._describe_other_cluster)
         self._followers = FollowerPages(network, clock)
         self._reader = RangeReader(self, clock, self._followers)
+        self._hot_keys = HotKeys(clock)
         self._watch_requests = WatchRequests(self, clock)
         self._configuration: Configuration | None = None
         self._value_bytes_max = VALUE_BYTES_CEILING
@@ -326,9 +328,19 @@ class Clerk(CoordinationCalls):
 
     def session_of(self, shard: int) -> Session:
         session = self._sessions.get(shard)
+        if session is not None and session.is_held_up:
+            # The calls in it keep it until they end. With the same nonce, the servers would return its number again.
+            self._nonce = draw_nonce(self._random)
+            session.retire(self._close_retired)
+            session = None
         if session is None:
             session = self._sessions[shard] = Session(shard, self._nonce, self.route)
         return session
+
+    def _close_retired(self, session: Session) -> None:
+        group = self._group_of_shard[session.shard] if session.shard < len(self._group_of_shard) else None
+        if group is not None:
+            group.close_sessions([session], self.caller, self.cluster)
 
     def unopened_sessions(self, gid: int, count: int) -> list[Session]:
         group = self._client_of(gid)

@@ -18,9 +18,11 @@ from twisted_kv.replica.handlers.group_handlers import GroupHandlers
 from twisted_kv.replica.handlers.hash_handlers import HashHandlers
 from twisted_kv.replica.handlers.history_limits import DEFAULT_LIMITS, HistoryLimits
 from twisted_kv.replica.handlers.load_handlers import LoadHandlers
+from twisted_kv.replica.handlers.lock_ages import LockAges
 from twisted_kv.replica.handlers.lock_queue import LockQueue
 from twisted_kv.replica.handlers.long_poll import LongPolls
 from twisted_kv.replica.handlers.transaction_handlers import TransactionHandlers
+from twisted_kv.replica.handlers.turns import Turns
 from twisted_kv.replica.handlers.watch_handlers import WatchHandlers
 from twisted_kv.replica.log.ready_loop import Replica
 from twisted_kv.replica.member import Member
@@ -94,6 +96,7 @@ def assemble_group(
     parts = replace(parts, ask_controllers=partial(call_controllers, KnownControllers(machine, controllers)))
     check = ConsistencyCheck(parts, machine, compare_seconds, lambda failure: member.on_failed(failure))
     asked_at: dict[int, float] = {}
+    ages = LockAges(machine.spanning)
     pauses: BackupPauses
     transactions: TransactionHandlers
 
@@ -104,10 +107,11 @@ def assemble_group(
         nonlocal pauses, transactions
         node, gid, clock, stats = parts.node, parts.gid, parts.clock, parts.stats
         reads = FollowerReads(node, gid, replica, parts.peers, parts.network, clock, stats)
-        pauses = BackupPauses(node, gid, replica, machine, long_polls, lambda: queue.is_locking(), stats)
-        queue: LockQueue = LockQueue(machine.spanning, long_polls, is_leader, pauses.is_paused)
-        keys = GroupHandlers(node, gid, replica, machine, clock, asked_at, stats, reads)
-        transactions = TransactionHandlers(node, replica, machine, keys, queue, long_polls, stats)
+        pauses = BackupPauses(node, gid, replica, machine, long_polls, ages, lambda: queue.is_locking(), stats)
+        queue: LockQueue = LockQueue(machine.spanning, ages, long_polls, is_leader, pauses.is_paused)
+        turns = Turns(queue, ages, long_polls, is_leader)
+        keys = GroupHandlers(node, gid, replica, machine, clock, asked_at, stats, reads, turns)
+        transactions = TransactionHandlers(node, replica, machine, keys, queue, ages, turns, long_polls, stats)
         hashes = HashHandlers(node, gid, replica, machine, clock, long_polls, stats)
         watches = WatchHandlers(node, replica, machine, clock, long_polls, stats, history_limits)
         handlers = {**keys.handlers, **reads.handlers, **transactions.handlers, **watches.handlers}
@@ -116,7 +120,7 @@ def assemble_group(
 
     def make_tasks(replica: Replica) -> GroupTasks:
         tasks = GroupTasks(
-            parts, replica, machine, make_leader_call(), asked_at, check, stop, transactions.take_steps, pauses
+            parts, replica, machine, make_leader_call(), asked_at, check, stop, transactions.take_steps, pauses, ages
         )
         member.long_polls.observe(tasks.coordinator.poke)
         return tasks

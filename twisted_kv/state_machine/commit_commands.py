@@ -15,6 +15,9 @@ from twisted_kv.constants import COMMAND_BYTES_MAX, SHARDS_MAX
 from twisted_kv.state_machine.outcomes import Refused
 
 BATCH_STEPS_MAX: Final = 10_000
+TURN_KEYS_MAX: Final = 50_000
+TURN_RANGES_MAX: Final = 100
+TURN_SECONDS_MAX: Final = 5.0
 ABORTED: Final = "Aborted"
 """The error of the refusal that is stored for an aborted transaction. The Clerk repeats it with a new number."""
 
@@ -98,12 +101,16 @@ CommitStep = LockPart | FinishPart | Decide | Forget | AskHome
 class CommitSteps(msgspec.Struct, frozen=True, array_like=True, tag="t"):
     """Steps of one kind: a command of the log, or a query if they are AskHome. Result: an Outcome for each.
 
-    ``seconds``: the leader may hold a request of LockParts so long, until one of them can be locked.
+    Attributes:
+        seconds: the leader may hold a request of LockParts so long, until one of them can be locked.
+        is_probe: the LockParts take no lock. The outcome of each is Done(None), or LOCKED if it would meet an old lock.
+            A server that does not know this field locks them.
     """
 
     steps: Annotated[tuple[CommitStep, ...], msgspec.Meta(min_length=1, max_length=BATCH_STEPS_MAX)]
     cluster: str = ""
     seconds: float = 0.0
+    is_probe: bool = False
 
 
 class BranchResults(msgspec.Struct, frozen=True, array_like=True):
@@ -168,14 +175,42 @@ class ReadDecisions(msgspec.Struct, frozen=True, array_like=True, tag="rd"):
     cluster: str = ""
 
 
-HeldKind = Literal["write", "read", "decisions", "scan"]
+_Keys = Annotated[tuple[str, ...], msgspec.Meta(max_length=TURN_KEYS_MAX)]
+_Ranges = Annotated[tuple[tuple[str, str], ...], msgspec.Meta(max_length=TURN_RANGES_MAX)]
+
+
+class TakeTurn(msgspec.Struct, frozen=True, array_like=True):
+    """Ask a leader to delay other writes of some keys for a while (replica/handlers/turns). It is not logged.
+
+    Outcome: Done(whether it had to wait for another turn); Done(None) if no turn is given; LOCKED: ask again.
+
+    Attributes:
+        number: random, and the same in all requests of one attempt and in its commit.
+        seconds: how long the turn may last; 0 ends it.
+        age: seconds since the call began. The oldest call gets the next turn.
+        delays_locks: whether the locks of two-phase commit wait too.
+        read, read_ranges: others may read these, and take turns to read them.
+        written, written_ranges: others may take no turns on these.
+    """
+
+    number: int
+    seconds: float = 0.0
+    age: float = 0.0
+    delays_locks: bool = True
+    read: _Keys = ()
+    written: _Keys = ()
+    read_ranges: _Ranges = ()
+    written_ranges: _Ranges = ()
+
+
+HeldKind = Literal["write", "read", "decisions", "scan", "turn"]
 
 
 class HeldRequest(msgspec.Struct, frozen=True, array_like=True):
     """Repeats calls that met a lock or were Undecided. The leader holds it until one of them can be answered.
 
     Attributes:
-        body: an encoded Write, Read, ReadDecisions or query of KV_SCAN, as ``kind`` says.
+        body: an encoded Write, Read, ReadDecisions, TakeTurn or query of KV_SCAN, as ``kind`` says.
         seconds: it is held so long at most, and at most for LOCK_HELD_SECONDS.
         caller: replaces the caller in the body.
     """
@@ -189,4 +224,5 @@ class HeldRequest(msgspec.Struct, frozen=True, array_like=True):
 COMMIT_STEPS: Codec[CommitSteps] = Codec(CommitSteps, COMMAND_BYTES_MAX)
 VOTES: Codec[Vote] = Codec(Vote)
 DECISION_READS: Codec[ReadDecisions] = Codec(ReadDecisions, 1 << 20)
+TURNS: Codec[TakeTurn] = Codec(TakeTurn, COMMAND_BYTES_MAX)
 HELD_REQUESTS: Codec[HeldRequest] = Codec(HeldRequest, COMMAND_BYTES_MAX + (1 << 12))

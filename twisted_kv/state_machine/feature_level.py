@@ -31,6 +31,10 @@ MEMORY_LEVEL: Final = 2
 """A group can be full, and then refuses growth."""
 JOBS_LEVEL: Final = 2
 """One operation takes or finishes a job of a queue."""
+SHARING_LEVEL: Final = 2
+"""Transactions that only read a key can lock it together."""
+LARGE_LEVEL: Final = 2
+"""Transactions can have STEPS_MAX steps and 16 MiB, and a condition can count the keys of a range."""
 
 LEVEL_SPACE: Final = "level"
 LEVEL_ROW: Final = "current"
@@ -49,6 +53,11 @@ def check_level(level: int, source: str = "") -> None:
             f"this directory has feature level {level}{source}; version {__version__} understands levels up to "
             f"{FEATURE_LEVEL}: start a newer version"
         )
+
+
+def lacks_transaction_rules(level: int, source_level: int) -> bool:
+    """Return whether a group may be unable to continue the locks and the open transactions of another group."""
+    return level < SPANNING_LEVEL or level < LARGE_LEVEL <= source_level
 
 
 class LevelState:

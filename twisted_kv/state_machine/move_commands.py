@@ -39,7 +39,7 @@ class Freeze(msgspec.Struct, frozen=True, array_like=True, tag="f", omit_default
     """Stop serving a copy: HANDING becomes LEAVING.
 
     ``spares_transactions``: the command is ignored while the copy has a lock or is the home of a transaction. A
-    destination of level 0 cannot take those rows, and nothing could delete them from a frozen copy.
+    destination of a lower level cannot take those rows, and nothing could delete them from a frozen copy.
     """
 
     shard: int

@@ -10,14 +10,15 @@ has keys of several shards (state_machine/group/spanning_transactions).
 
 from __future__ import annotations
 
-from collections.abc import Container, Iterable, Iterator
-from typing import Annotated, Any, Final, Literal
+from collections.abc import Iterable, Iterator, Mapping
+from typing import Annotated, Any, Final, Literal, TypeVar
 
 import msgspec
 
-from twisted_kv.codec import Codec
+from twisted_kv.codec import Codec, Malformed
 from twisted_kv.constants import COMMAND_BYTES_MAX, MIB, VALUE_BYTES_CEILING
 from twisted_kv.state_machine.commands import Operation
+from twisted_kv.state_machine.feature_level import LARGE_LEVEL, SPANNING_LEVEL
 from twisted_kv.state_machine.key_ranges import common_prefix
 from twisted_kv.state_machine.operations import (
     CHANGE_JOB,
@@ -27,15 +28,20 @@ from twisted_kv.state_machine.operations import (
 from twisted_kv.state_machine.operations import TRANSACT as TRANSACT
 from twisted_kv.state_machine.operations import TRANSACT_SPANNING as TRANSACT_SPANNING
 from twisted_kv.state_machine.rows import Value
+from twisted_kv.state_machine.slices import KEY_WORK, Work
+
+K = TypeVar("K")
 
 READ_STEP: Final = "g"
 READ_LEASE: Final = "q"
 TRANSACTION_VERBS: Final = frozenset({TRANSACT, TRANSACT_SPANNING})
-STEPS_MAX: Final = 1000
+STEPS_MAX: Final = 50_000
 """Of each branch, and of the conditions."""
 LEVEL_0_STEPS_MAX: Final = 128
-SPANNING_BYTES_MAX: Final = 4 * MIB
-"""Of an encoded spanning transaction, and of its encoded results."""
+LEVEL_1_STEPS_MAX: Final = 1000
+LEVEL_1_SPANNING_BYTES_MAX: Final = 4 * MIB
+PARTS_MAX: Final = 4 * STEPS_MAX
+"""Of all conditions and steps together, with those of inner transactions."""
 DEPTH_MAX: Final = 8
 OLD_SERVERS: Final = "not every server of the group has a version that knows this call; it works when all are upgraded"
 
@@ -48,19 +54,29 @@ NEW_VERBS: Final = frozenset(LEVELS.keys() - {*"padh"})
 """Verbs that the first release does not know."""
 
 
-class Condition(msgspec.Struct, frozen=True, array_like=True):
+def steps_max(level: int) -> int:
+    """Return how many conditions, and how many steps of each branch, a group of this feature level can decode."""
+    return STEPS_MAX if level >= LARGE_LEVEL else LEVEL_1_STEPS_MAX if level >= SPANNING_LEVEL else LEVEL_0_STEPS_MAX
+
+
+def spanning_bytes_max(level: int) -> int:
+    """Return the limit of an encoded spanning transaction, and of its encoded results."""
+    return VALUE_BYTES_CEILING if level >= LARGE_LEVEL else LEVEL_1_SPANNING_BYTES_MAX
+
+
+class Condition(msgspec.Struct, frozen=True, array_like=True, gc=False):
     """Compares a fact about a key. All numbers of an absent key are 0, and its value differs from every value.
 
     Attributes:
-        number: compared with revision, created, version or lease.
+        number: compared with revision, created, version, lease or count.
         text, data: compared with the value, whichever is not None. If ``fact`` is "bytes", ``data`` is compared with
             the value in bytes, text in UTF-8; this never holds for an absent key.
         end: not None: the condition is about all keys from ``key`` on and before this one. If there are none, it is
-            about an absent key.
+            about an absent key. The fact "count" needs such a range, and is the number of its keys.
     """
 
     key: str
-    fact: Literal["revision", "created", "version", "lease", "value", "bytes"]
+    fact: Literal["revision", "created", "version", "lease", "value", "bytes", "count"]
     relation: Literal["=", "!=", "<", ">"]
     number: int = 0
     text: str | None = None
@@ -119,6 +135,7 @@ class Step(msgspec.Struct, frozen=True, array_like=True, omit_defaults=True, gc=
 
 _Conditions = Annotated[tuple[Condition, ...], msgspec.Meta(max_length=STEPS_MAX)]
 _Steps = Annotated[tuple[Step, ...], msgspec.Meta(max_length=STEPS_MAX)]
+_RawParts = Annotated[tuple[msgspec.Raw, ...], msgspec.Meta(max_length=STEPS_MAX)]
 
 
 class Transaction(msgspec.Struct, frozen=True, array_like=True):
@@ -140,13 +157,30 @@ class Transaction(msgspec.Struct, frozen=True, array_like=True):
             else:
                 yield step
 
-    def select(self, keys: Container[str]) -> Transaction:
-        """Return the conditions and steps on these keys. No step uses another key, so they can be executed alone."""
-        return Transaction(
-            tuple([condition for condition in self.when if condition.key in keys]),
-            tuple([step for step in self.then if step.key in keys]),
-            tuple([step for step in self.otherwise if step.key in keys]),
-        )
+    def split(self, places: Mapping[str, K]) -> dict[K, Transaction]:
+        """Return the conditions and steps for each place, in the order in which the places are first used.
+
+        No step uses another key, so each part can be executed alone. Keys without a place are left out.
+        """
+        lists: dict[K, tuple[list[Any], list[Any], list[Any]]] = {}
+        own: tuple[tuple[Condition | Step, ...], ...] = (self.when, self.then, self.otherwise)
+        for number, parts in enumerate(own):
+            for part in parts:
+                place = places.get(part.key)
+                if place is not None:
+                    if place not in lists:
+                        lists[place] = ([], [], [])
+                    lists[place][number].append(part)
+        return {place: Transaction(*map(tuple, some)) for place, some in lists.items()}
+
+
+class _InTurn(msgspec.Struct, frozen=True, array_like=True):
+    """A Transaction with the number of its turn (replica/handlers/turns). Its own decoder ignores that field."""
+
+    when: msgspec.Raw = msgspec.Raw()
+    then: msgspec.Raw = msgspec.Raw()
+    otherwise: msgspec.Raw = msgspec.Raw()
+    turn: int = 0
 
 
 class TransactionResult(msgspec.Struct, frozen=True, array_like=True):
@@ -176,6 +210,82 @@ class LeaseFacts(msgspec.Struct, frozen=True, array_like=True):
 
 TRANSACTIONS: Codec[Transaction] = Codec(Transaction, COMMAND_BYTES_MAX)
 TRANSACTION_RESULTS: Codec[TransactionResult] = Codec(TransactionResult, 2 * VALUE_BYTES_CEILING)
+_IN_TURN: Final[Codec[Any]] = Codec(_InTurn, COMMAND_BYTES_MAX)
+
+
+def encode_in_turn(transaction: Transaction, turn: int) -> bytes:
+    """Return an encoded transaction that need not wait for the turn with this number; 0: it has no turn.
+
+    >>> encoded = encode_in_turn(Transaction(), 7)
+    >>> turn_of(encoded), TRANSACTIONS.decode(encoded) == Transaction()
+    (7, True)
+    """
+    if not turn:
+        return TRANSACTIONS.encode(transaction)
+    return _IN_TURN.encode((transaction.when, transaction.then, transaction.otherwise, turn))
+
+
+def turn_of(encoded: Any) -> int:
+    """Return the number of the turn of a valid encoded transaction; 0 if it has none."""
+    try:
+        turn: int = _IN_TURN.decode(encoded).turn
+    except Malformed:
+        return 0
+    return turn
+
+
+class _Outline(msgspec.Struct, frozen=True, array_like=True):
+    """A Transaction whose conditions and steps are not decoded."""
+
+    when: _RawParts = ()
+    then: _RawParts = ()
+    otherwise: _RawParts = ()
+
+    @property
+    def count(self) -> int:
+        return len(self.when) + len(self.then) + len(self.otherwise)
+
+
+class _StepOutline(msgspec.Struct, frozen=True, array_like=True):
+    """The fields of a Step up to ``steps``."""
+
+    verb: msgspec.Raw
+    key: msgspec.Raw
+    text: msgspec.Raw = msgspec.Raw()
+    data: msgspec.Raw = msgspec.Raw()
+    ttl_ms: int = 0
+    lease: int = 0
+    end: msgspec.Raw = msgspec.Raw()
+    tells_old: bool = False
+    steps: _Outline | None = None
+
+
+_OUTLINES: Final[Codec[_Outline]] = Codec(_Outline, COMMAND_BYTES_MAX)
+_decode_step_outline: Final = msgspec.msgpack.Decoder(_StepOutline).decode
+
+
+def count_parts(encoded: bytes) -> Work[int]:
+    """Count the conditions and steps of an encoded transaction, up to somewhat more than PARTS_MAX.
+
+    Raises:
+        Malformed: it is no transaction.
+    """
+    outlines = [_OUTLINES.decode(encoded)]
+    count = outlines[0].count
+    while outlines:
+        outline = outlines.pop()
+        for step in outline.then + outline.otherwise:
+            yield KEY_WORK + len(step)
+            try:
+                inner = _decode_step_outline(step).steps
+            except (msgspec.DecodeError, RecursionError) as error:
+                raise Malformed(str(error)) from None
+            if inner is not None:
+                outlines.append(inner)
+                count += inner.count
+                if count > PARTS_MAX:
+                    return count
+    return count
 
 
 def keys_read(operation: Operation) -> Iterable[str]:

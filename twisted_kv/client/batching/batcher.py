@@ -29,7 +29,7 @@ from twisted_kv.state_machine.commands import Outcome, WrongGroup
 from twisted_kv.state_machine.commit_commands import HELD_REQUESTS, HeldKind, HeldRequest
 from twisted_kv.state_machine.keys.leases import CHANGE_LEASE
 from twisted_kv.state_machine.operations import CHANGE_JOB
-from twisted_kv.state_machine.transactions import NEW_VERBS, OLD_SERVERS
+from twisted_kv.state_machine.transactions import LEVEL_1_SPANNING_BYTES_MAX, LEVEL_1_STEPS_MAX, NEW_VERBS, OLD_SERVERS
 from twisted_kv.transport.protocol import KV_WAIT, Busy, Outcomes, Rejected
 
 BATCH_CALLS_MAX: Final = 128
@@ -43,6 +43,13 @@ DEADLINE_MARGIN_SECONDS: Final = 0.01
 RETRY_MARGIN_SECONDS: Final = 0.05
 """While the leader is unknown, a call with less time left than this is not retried."""
 KEY_LOCKED: Final = "a transaction has locked a key"
+_UNKNOWN_TO_OLD_SERVERS: Final = (
+    "Invalid enum value",
+    "not a transaction: Invalid enum value",
+    f"not a transaction: Expected `array` of length <= {LEVEL_1_STEPS_MAX} ",
+    f"a transaction with keys of several shards has at most {LEVEL_1_SPANNING_BYTES_MAX} bytes",
+)
+"""How earlier releases reject a new verb, a new condition, and a transaction above their limits."""
 _BY_NUMBER: Final = attrgetter("number")
 
 
@@ -99,8 +106,7 @@ class Request(msgspec.Struct, frozen=True):
 
 def is_too_new(verb: str, answer: Rejected) -> bool:
     """Return whether a call was rejected because some server of the group has a version that does not know it."""
-    # The first release says that the verb is no valid one.
-    return answer.error == "Unavailable" or (verb in NEW_VERBS and answer.text.startswith("Invalid enum value"))
+    return answer.error == "Unavailable" or (verb in NEW_VERBS and answer.text.startswith(_UNKNOWN_TO_OLD_SERVERS))
 
 
 class Batcher(ABC):
@@ -294,6 +300,8 @@ class Batcher(ABC):
         now = self._clock.seconds()
         for call in calls:
             call.last_failure, call.retry_after = reason, None
+            if not call.is_held and not call.settled:
+                call.hold()
         # The answer must come before the deadline, or a write that was never executed would have an unknown outcome.
         calls = [call for call in calls if not call.settled and call.deadline > now + RETRY_MARGIN_SECONDS]
         if self._stopped or any(call.is_withdrawn and not call.maybe_executed for call in calls):

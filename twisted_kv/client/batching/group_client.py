@@ -34,7 +34,7 @@ class GroupClient:
         Changes of leases need not wait for the others, so that a busy program keeps its locks.
         """
         estimator = self._read_estimator if call.verb in READ_VERBS else self._write_estimator
-        if call.estimator is not estimator:
+        if call.estimator is not estimator and not call.is_held:
             if call.estimator is not None:
                 call.estimator.waiting -= 1
             elif call.verb != CHANGE_LEASE and (retry_after := estimator.retry_after(call.deadline)) is not None:

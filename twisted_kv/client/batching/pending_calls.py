@@ -122,6 +122,7 @@ class Call:
         session, sequence: ids by which servers recognise a repeated write; None and 0 until assigned, and for reads.
         in_flight: whether an attempt is in flight.
         maybe_executed: whether an attempt with these ids may have been executed, or may be later.
+        is_held: whether it has had to wait for a lock or for other groups, so that it may take long.
         is_withdrawn: whether it ends in place of another attempt, unless it may have been executed.
         last_failure: why the last attempt failed.
         retry_after: ``retry_after`` of the last answer if a server was overloaded, else None.
@@ -138,6 +139,7 @@ class Call:
         "deferred",
         "estimator",
         "in_flight",
+        "is_held",
         "is_withdrawn",
         "key",
         "last_failure",
@@ -179,6 +181,7 @@ class Call:
         self.sequence = 0
         self.in_flight = False
         self.maybe_executed = False
+        self.is_held = False
         self.is_withdrawn = False
         self.settled = False
         self.last_failure = ""
@@ -230,6 +233,15 @@ class Call:
         self.is_withdrawn = True
         if not self.is_outcome_unknown:
             self.give_up("the call was withdrawn")
+
+    def hold(self) -> None:
+        """Note that the call waits for a lock or for other groups, and so is no longer in the queue of its group."""
+        self.is_held = True
+        if self.estimator is not None:
+            self.estimator.waiting -= 1
+            self.estimator = None
+        if self.session is not None:
+            self.session.release_waiting()
 
     def clear_ids(self) -> None:
         """Remove session and sequence number. Only allowed if no attempt with them can have been executed."""
@@ -327,7 +339,18 @@ class Session:
         waiting: calls without a sequence number.
     """
 
-    __slots__ = ("_floor", "_in_flight", "_next_sequence", "_send", "nonce", "number", "opening", "shard", "waiting")
+    __slots__ = (
+        "_floor",
+        "_in_flight",
+        "_next_sequence",
+        "_on_empty",
+        "_send",
+        "nonce",
+        "number",
+        "opening",
+        "shard",
+        "waiting",
+    )
 
     def __init__(self, shard: int, nonce: bytes, send: Callable[[Call], None]) -> None:
         self.shard = shard
@@ -339,6 +362,7 @@ class Session:
         self._next_sequence = 1
         self._floor = 1
         self._in_flight: dict[int, Call] = {}
+        self._on_empty: Callable[[Session], None] | None = None
 
     @property
     def floor(self) -> int:
@@ -346,6 +370,24 @@ class Session:
         while self._floor < self._next_sequence and self._floor not in self._in_flight:
             self._floor += 1
         return self._floor
+
+    @property
+    def is_held_up(self) -> bool:
+        """Whether it is full until a call has ended that may take long. New calls then get another session."""
+        if self._next_sequence - self._floor < SEQUENCES_IN_FLIGHT_MAX:
+            return False
+        floor = self.floor
+        return self._next_sequence - floor >= SEQUENCES_IN_FLIGHT_MAX and self._in_flight[floor].is_held
+
+    def retire(self, on_empty: Callable[[Session], None]) -> None:
+        """Take no further calls, and call ``on_empty`` when the last one has ended."""
+        self._on_empty = on_empty
+
+    def release_waiting(self) -> None:
+        """Send the waiting calls to another session if this one is held up."""
+        if self.waiting and self.is_held_up:
+            for call in self.take_waiting():
+                self._send(call)
 
     def assign_sequence(self, call: Call) -> bool:
         """Assign the next sequence number to the call; return False if too many are in flight."""
@@ -371,6 +413,9 @@ class Session:
         del self._in_flight[call.sequence]
         if self.waiting:
             self._send_waiting()
+            self.release_waiting()
+        if self._on_empty is not None and not self._in_flight:
+            self._on_empty(self)
 
     def take_waiting(self) -> list[Call]:
         """Remove and return the calls without a sequence number, to send them elsewhere."""

@@ -8,20 +8,25 @@ from __future__ import annotations
 from abc import abstractmethod
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from itertools import islice
-from typing import Any, Final, TypeVar
+from typing import Any, Final, TypeVar, cast
 
-from twisted.internet.defer import Deferred, DeferredList, ensureDeferred, fail, succeed
+from twisted.internet.defer import Deferred, DeferredList, ensureDeferred, fail
 
 from twisted_kv.client.batching.pending_calls import deadline_after
+from twisted_kv.client.calls.attempts import Attempts, too_many_conflicts
 from twisted_kv.client.calls.key_calls import KeyCalls
 from twisted_kv.client.calls.leases import AnyLease
-from twisted_kv.client.calls.optimistic import Attempts, Tx, TxFunction, check_function, listed_keys, run_attempts
-from twisted_kv.client.calls.transactions import AnyStep, Delete, Get, Is, Put, encode_transaction
+from twisted_kv.client.calls.optimistic import Tx, TxFunction, check_function, listed_keys, run_attempts, store_update
+from twisted_kv.client.calls.range_reader import Routes
+from twisted_kv.client.calls.transactions import AnyStep, Delete, Enqueue, Get, Put, encode_transaction
+from twisted_kv.client.calls.turns import HotKeys, Turn
 from twisted_kv.entry import Entry
-from twisted_kv.errors import KVError, WrongType, by_name
+from twisted_kv.errors import KVError, Unavailable, WrongType, by_name
+from twisted_kv.state_machine.commands import PageAt, ReadAt
+from twisted_kv.state_machine.commit_commands import TakeTurn
 from twisted_kv.state_machine.operations import check_key
 from twisted_kv.state_machine.rows import Value
-from twisted_kv.state_machine.transactions import READ_STEP, Step, Transaction
+from twisted_kv.state_machine.transactions import READ_STEP, Condition, Step, Transaction
 
 T = TypeVar("T")
 
@@ -33,6 +38,8 @@ _ABSENT: Final[Any] = object()
 class BulkCalls(KeyCalls):
     """These calls."""
 
+    _hot_keys: HotKeys
+
     @abstractmethod
     def _pause_up_to(self, seconds: float) -> Deferred[None]:
         """Wait for a random time, or until ``close``."""
@@ -42,7 +49,7 @@ class BulkCalls(KeyCalls):
 
         Args:
             function: gets a Tx, and reads and writes with it. If a key that it has read was changed meanwhile, it is
-                called again, so it should have no other effects.
+                called again, so it should have no other effects. Other writers of its keys then wait for it.
             timeout: for all attempts together.
 
         Fires with the result of the function when its writes are committed. If the function raises an exception,
@@ -50,20 +57,69 @@ class BulkCalls(KeyCalls):
         """
         return ensureDeferred(self._transaction(function, timeout))
 
-    async def _transaction(self, function: Callable[[Tx], Any], timeout: float | None) -> Any:
-        attempts = self._begin_attempts(function, timeout)
+    def update(
+        self, key: str, function: Callable[[Any], Value | None], *, timeout: float | None = None
+    ) -> Deferred[Any]:
+        """Read a value, compute a new one, and store it if nobody changed it meanwhile; repeat until that is so.
+
+        The key keeps its time to live or lease.
+
+        Args:
+            function: gets the value, None if the key is absent, and returns the new one; None deletes the key. It may
+                be called several times.
+
+        Fires with the new value.
+        """
+
+        async def change(tx: Tx) -> Any:
+            return store_update(tx, key, await tx.get(key, None), function)
+
+        return ensureDeferred(self._transaction(change, timeout, key))
+
+    async def _transaction(self, function: Callable[[Tx], Any], timeout: float | None, key: str | None = None) -> Any:
+        attempts = self._begin_attempts(function, timeout, key)
         return await run_attempts(lambda: Tx(attempts), function)
 
-    def _begin_attempts(self, function: object, timeout: float | None) -> Attempts:
+    def _begin_attempts(self, function: object, timeout: float | None, key: str | None = None) -> Attempts:
+        """``key``: the call is an update of this key, and then does not fail with Conflict."""
         check_function(function)
-        return Attempts(self, self._clock, deadline_after(self._clock, timeout, self.timeout))
+
+        def give_up(attempts: int) -> KVError:
+            if key is None:
+                return too_many_conflicts(attempts)
+            return Unavailable(
+                f"other clients changed {key!r} during every attempt, until the call timed out; try again"
+            )
+
+        code: Any = getattr(getattr(function, "func", function), "__code__", type(function))  # also that of a partial
+        return Attempts(self, self._clock, deadline_after(self._clock, timeout, self.timeout), code, give_up)
 
     def _read_entries(self, keys: Sequence[str], timeout: float) -> Deferred[dict[str, Entry | None]]:
-        return self._for_each(keys, lambda key: self.entry(key, timeout=timeout))
+        deadline = self._clock.seconds() + timeout
+        return self._for_each(keys, lambda key: self.entry(key, timeout=self._seconds_until(deadline)))
 
-    def _still_hold(self, when: Sequence[Is], timeout: float) -> Deferred[bool]:
+    async def _read_together(self, keys: Sequence[str], timeout: float | None) -> dict[str, Entry | None]:
+        if not keys:
+            return {}
+        first, transaction, _ = encode_transaction((), [Get(key) for key in keys], (), self._value_bytes_max)
+        found = (await self._read_steps(first, transaction, timeout)).results
+        return {key: None if entry is None else Entry(*entry) for key, entry in zip(keys, found, strict=True)}
+
+    async def _read_range(self, query: ReadAt, timeout: float) -> PageAt:
+        return await self._reader.read_at(query, self._clock.seconds() + timeout)
+
+    async def _commit(
+        self, when: Sequence[Condition], steps: Sequence[AnyStep | Enqueue], turn: int, timeout: float
+    ) -> bool:
+        """Execute steps if the conditions hold; return whether they do."""
+        if steps:
+            return bool(await self._transact(when, self._without_jobs(steps), (), timeout, turn))
         key, transaction, _ = encode_transaction(when, (), (), self._value_bytes_max)
-        return self._read_steps(key, transaction, timeout).addCallback(lambda result: result.succeeded)
+        return (await self._read_steps(key, transaction, timeout)).succeeded
+
+    def _new_turn(self, seconds: float, delays_locks: bool, began: float) -> Turn:
+        request = TakeTurn(1 + self._random.getrandbits(62), seconds, delays_locks=delays_locks)
+        return Turn(cast(Routes, self), self._clock, request, began)
 
     def get_many(
         self, keys: Iterable[str], *, atomic: bool = False, timeout: float | None = None
@@ -122,24 +178,21 @@ class BulkCalls(KeyCalls):
         The value is written again, so a watch returns a change. The key does not end with a lease any more.
         """
 
-        def put_again(entry: Entry | None, left: float) -> Deferred[bool]:
-            if entry is None:
-                return succeed(False)
-            return self._change_if(entry.revision, Put(key, entry.value, ttl), left).addCallback(lambda _: True)
+        async def put_again(tx: Tx) -> bool:
+            value = await tx.get(key, None)
+            if value is not None:
+                tx.put(key, value, ttl=ttl)
+            return value is not None
 
-        return ensureDeferred(self._change_entry(key, put_again, timeout))
+        return ensureDeferred(self._transaction(put_again, timeout, key))
 
     def _for_each(self, keys: Iterable[str], call: Callable[[str], Deferred[T]]) -> Deferred[dict[str, T]]:
         """Make a call for each key. Fires with the results by key when all have ended."""
         return ensureDeferred(self._call_for_each(keys, call))
 
     async def _get_together(self, given: Iterable[str], timeout: float | None) -> dict[str, Any]:
-        keys = listed_keys(given)
-        if not keys:
-            return {}
-        first, transaction, _ = encode_transaction((), [Get(key) for key in keys], (), self._value_bytes_max)
-        found = (await self._read_steps(first, transaction, timeout)).results
-        return {key: Entry(*entry).value for key, entry in zip(keys, found, strict=True) if entry is not None}
+        found = await self._read_together(listed_keys(given), timeout)
+        return {key: entry.value for key, entry in found.items() if entry is not None}
 
     async def _change_together(
         self, keys: Iterable[str], step_of: Callable[[str], AnyStep], timeout: float | None

@@ -5,8 +5,7 @@ from __future__ import annotations
 from abc import ABC, abstractmethod
 from collections.abc import Callable, Sequence
 from functools import partial
-from inspect import iscoroutine
-from typing import Any, Final, TypeVar
+from typing import Any, Final
 
 from twisted.internet.defer import Deferred, ensureDeferred, fail, succeed
 from twisted.internet.interfaces import IReactorTime
@@ -38,16 +37,16 @@ from twisted_kv.state_machine.key_shards import shards_of
 from twisted_kv.state_machine.keys.leases import CHANGE_LEASE, LEASE_CHANGES, LeaseChange
 from twisted_kv.state_machine.keys.transaction_checks import check_spanning_limits
 from twisted_kv.state_machine.rows import Value
+from twisted_kv.state_machine.slices import finish
 from twisted_kv.state_machine.transactions import (
     TRANSACT,
     TRANSACT_SPANNING,
     TRANSACTION_RESULTS,
     TRANSACTIONS,
+    Condition,
     Transaction,
     TransactionResult,
 )
-
-T = TypeVar("T")
 
 _SECONDS_LEFT_MIN: Final = 1e-3
 
@@ -92,7 +91,7 @@ class ShardCalls(ABC):
             return ensureDeferred(self._send_when_configured(key, transaction, encoded, timeout))
         if len(keys) == 1 or len({*shards_of([*keys], self.known_shards)}) == 1:
             return self._begin(TRANSACT, key, encoded, None, timeout)
-        if refused := check_spanning_limits(transaction, len(encoded), self.known_shards):
+        if refused := finish(check_spanning_limits(transaction, len(encoded), self.known_shards)):
             return fail(by_name(refused.error, refused.text))
         return self._begin(TRANSACT_SPANNING, key, encoded, None, timeout)
 
@@ -229,21 +228,6 @@ class KeyCalls(ShardCalls):
             return fail(WrongType("an increment must be a whole number of at most 64 bits"))
         return self._begin("i", key, str(int(by)), None, timeout).addCallback(int)
 
-    def update(
-        self, key: str, function: Callable[[Any], Value | None], *, timeout: float | None = None
-    ) -> Deferred[Any]:
-        """Read a value, compute a new one, and store it if nobody changed it meanwhile; repeat until that is so.
-
-        The key keeps its time to live or lease.
-
-        Args:
-            function: gets the value, None if the key is absent, and returns the new one; None deletes the key. It may
-                be called several times.
-
-        Fires with the new value.
-        """
-        return ensureDeferred(self._update(key, function, timeout))
-
     def transact(
         self,
         when: Sequence[Is] = (),
@@ -256,11 +240,11 @@ class KeyCalls(ShardCalls):
 
         Args:
             when: conditions; without any, ``then`` is executed.
-            then: steps to execute if all conditions hold: Put, Append, Delete, Increment, Get, Enqueue; at most 1,000.
+            then: steps to execute if all conditions hold: Put, Append, Delete, Increment, Get, Enqueue; at most 50,000.
             otherwise: steps to execute if not.
 
-        If a step is refused, the call fails and changes nothing. With keys of several shards, the request and the
-        results have at most 4 MiB, and a Get cannot follow a write of its key. Keys with the same tag, such as
+        If a step is refused, the call fails and changes nothing. The request and the results have at most 16 MiB
+        each. With keys of several shards, a Get cannot follow a write of its key. Keys with the same tag, such as
         ``{42}/stock`` and ``{42}/cart``, are in one shard.
         """
         try:
@@ -370,10 +354,15 @@ class KeyCalls(ShardCalls):
         return done.addCallback(_check_conflict, change.key, revision)
 
     def _transact(
-        self, when: Sequence[Is], then: Sequence[AnyStep], otherwise: Sequence[AnyStep], timeout: float | None
+        self,
+        when: Sequence[Is | Condition],
+        then: Sequence[AnyStep],
+        otherwise: Sequence[AnyStep],
+        timeout: float | None,
+        turn: int = 0,
     ) -> Deferred[Transacted]:
         try:
-            key, transaction, encoded = encode_transaction(when, then, otherwise, self._value_bytes_max)
+            key, transaction, encoded = encode_transaction(when, then, otherwise, self._value_bytes_max, turn)
         except KVError as error:
             return fail(error)
         puts = [step for step in (*then, *otherwise) if isinstance(step, Put)]
@@ -393,38 +382,6 @@ class KeyCalls(ShardCalls):
         for lease, leased_key in leased:
             await lease.include(leased_key, deadline)
         return await send(self._seconds_until(deadline))
-
-    async def _update(self, key: str, function: Callable[[Any], Value | None], timeout: float | None) -> Any:
-        def replace(entry: Entry | None, left: float) -> Deferred[Any]:
-            changed = function(None if entry is None else entry.value)
-            return self._replace(key, entry, changed, timeout=left).addCallback(lambda _: changed)
-
-        return await self._change_entry(key, replace, timeout)
-
-    async def _change_entry(
-        self, key: str, change: Callable[[Entry | None, float], Deferred[T]], timeout: float | None
-    ) -> T:
-        """Read a key and change it, again if others have changed it meanwhile. ``change`` gets the seconds left."""
-        deadline = deadline_after(self._clock, timeout, self.timeout)
-        left = partial(self._seconds_until, deadline)
-        while True:
-            changing = change(await self.entry(key, timeout=left()), left())
-            try:
-                return await changing
-            except Conflict:
-                if self._clock.seconds() >= deadline:
-                    raise Unavailable(
-                        f"other clients changed {key!r} during every attempt, until the call timed out; try again"
-                    ) from None
-
-    def _replace(self, key: str, entry: Entry | None, changed: Any, *, timeout: float | None) -> Deferred[Any]:
-        """Store the value that an update has computed; None: delete the key. Conflict: ``entry`` is outdated."""
-        if iscoroutine(changed):
-            changed.close()
-            return fail(WrongType("the function of an update must not be async: it returns the new value"))
-        if changed is not None:
-            return self._change_if(0 if entry is None else entry.revision, Put(key, changed, keep_ttl=True), timeout)
-        return succeed(None) if entry is None else self.delete(key, if_revision=entry.revision, timeout=timeout)
 
     async def _scan(self, scan: Scan, timeout: float | None) -> Scanned:
         invalid = check_scan(scan)
@@ -459,8 +416,9 @@ def _one_result_per_step(
     done: Transacted, then: Sequence[AnyStep | Enqueue], otherwise: Sequence[AnyStep | Enqueue]
 ) -> Transacted:
     """Remove the second result of each Enqueue, which was sent as two steps."""
-    results = [*done.results]
-    for place, step in enumerate(then if done.succeeded else otherwise):
+    found, results = iter(done.results), []
+    for step in then if done.succeeded else otherwise:
+        results.append(next(found))
         if isinstance(step, Enqueue):
-            del results[place]
+            next(found)
     return Transacted(done.succeeded, tuple(results), done.revision)

@@ -25,10 +25,10 @@ from twisted_kv.state_machine.rows import Value
 from twisted_kv.state_machine.transactions import (
     STEPS_MAX,
     TRANSACTION_RESULTS,
-    TRANSACTIONS,
     Condition,
     Step,
     Transaction,
+    encode_in_turn,
 )
 
 
@@ -120,14 +120,18 @@ AnyStep = Put | Append | Delete | Increment | Get
 """A step on one key."""
 
 _VERBS: Final[dict[type, str]] = {Put: "p", Append: "a", Delete: "d", Increment: "i", Get: "g"}
-_TOO_MANY_PARTS: Final = (
-    f"a transaction can have at most {STEPS_MAX} conditions and as many steps. "
-    f"So it can read {STEPS_MAX} keys and write {STEPS_MAX}; a job counts as two steps"
+TOO_MANY_PARTS: Final = (
+    f"a transaction can have at most {STEPS_MAX:,} conditions and as many steps. "
+    f"So it can read {STEPS_MAX:,} keys and write {STEPS_MAX:,}; a job counts as two steps"
 )
 
 
 def encode_transaction(
-    when: Sequence[Is], then: Sequence[AnyStep], otherwise: Sequence[AnyStep], value_bytes_max: int
+    when: Sequence[Is | Condition],
+    then: Sequence[AnyStep],
+    otherwise: Sequence[AnyStep],
+    value_bytes_max: int,
+    turn: int = 0,
 ) -> tuple[str, Transaction, bytes]:
     """Return one of the keys of a transaction, its form in a request, and that encoded.
 
@@ -143,6 +147,8 @@ def encode_transaction(
     several = max(len(when), len(then), len(otherwise)) > 1
     lists: list[tuple[Any, ...]] = []
     for name, given, convert in converters:
+        if len(given) > STEPS_MAX:
+            raise BadRequest(TOO_MANY_PARTS)
         converted: list[Any] = []
         for number, each in enumerate(given):
             try:
@@ -154,12 +160,12 @@ def encode_transaction(
                 place = f"{name}[{number}]{_about_key(each)}: " if several else ""
                 raise type(error)(place + error.text) from None
             if len(converted) > STEPS_MAX:
-                raise BadRequest(_TOO_MANY_PARTS)
+                raise BadRequest(TOO_MANY_PARTS)
         lists.append(tuple(converted))
     transaction = Transaction(*lists)
     for part in transaction.parts():
         try:
-            encoded = TRANSACTIONS.encode(transaction)
+            encoded = encode_in_turn(transaction, turn)
         except Malformed:  # all other text was checked
             raise WrongType("a condition has a value with a lone surrogate, which UTF-8 cannot encode") from None
         check_size(len(encoded))
@@ -187,7 +193,9 @@ def decode_result(encoded: bytes, then: Sequence[AnyStep], otherwise: Sequence[A
     return Transacted(answer.succeeded, tuple(results), answer.revision)
 
 
-def _conditions(part: Is) -> Sequence[Condition]:
+def _conditions(part: Is | Condition) -> Sequence[Condition]:
+    if type(part) is Condition:  # of an attempt
+        return (part,)
     if not isinstance(part, Is):
         raise WrongType(f"a condition must be an instance of Is, not {type(part).__name__}")
     key, found = plain_text(part.key), []

@@ -130,6 +130,11 @@ class LeaderClient:
         return not self._in_flight
 
     @property
+    def gid(self) -> int:
+        """As given."""
+        return self._gid
+
+    @property
     def endpoints(self) -> tuple[str, ...]:
         """The endpoints of all servers."""
         return self._endpoints

@@ -22,8 +22,8 @@ from twisted_kv.state_machine.keys.growth import from_reserve
 from twisted_kv.state_machine.keys.leases import TTL_MS_MAX
 from twisted_kv.state_machine.transactions import (
     LEVEL_0_STEPS_MAX,
-    SPANNING_BYTES_MAX,
-    STEPS_MAX,
+    LEVEL_1_SPANNING_BYTES_MAX,
+    LEVEL_1_STEPS_MAX,
     TRANSACT,
     TRANSACT_SPANNING,
     TRANSACTION_RESULTS,
@@ -61,7 +61,9 @@ class Commit:
         elif not versions and len(steps) == 1 and steps[0].verb == "p" and not steps[0].ttl_ms:  # faster
             self._verb, self._argument = "p", steps[0].argument
             return
-        limits = (STEPS_MAX, SPANNING_BYTES_MAX) if self.is_spanning else (CHANGES_MAX, VALUE_BYTES_CEILING)
+        limits = (
+            (LEVEL_1_STEPS_MAX, LEVEL_1_SPANNING_BYTES_MAX) if self.is_spanning else (CHANGES_MAX, VALUE_BYTES_CEILING)
+        )
         what = "a transaction over several shards" if self.is_spanning else "a transaction"
         if len(steps) > limits[0]:
             raise BadRequest(f"this would change {len(steps)} keys and pages; {what} can change {limits[0]}")

@@ -15,6 +15,7 @@ from twisted.internet.defer import Deferred, ensureDeferred
 
 from twisted_kv.interfaces import Handler
 from twisted_kv.replica.handlers.base import Handlers, IRequestReplica, unchanged
+from twisted_kv.replica.handlers.lock_ages import LockAges
 from twisted_kv.replica.handlers.long_poll import LongPolls
 from twisted_kv.replica.stats import Stats
 from twisted_kv.state_machine.commands import Done, Read
@@ -41,6 +42,7 @@ class BackupPauses(Handlers):
         replica: Callable[[], IRequestReplica | None],
         machine: GroupMachine,
         long_polls: LongPolls,
+        ages: LockAges,
         is_locking: Callable[[], bool],
         counts: Stats | None = None,
     ) -> None:
@@ -48,6 +50,7 @@ class BackupPauses(Handlers):
         self._gid = gid
         self._machine = machine
         self._long_polls = long_polls
+        self._ages = ages
         self._is_locking = is_locking
         self._ends: dict[int, float] = {}
         self._copying = 0
@@ -86,6 +89,8 @@ class BackupPauses(Handlers):
         return self._counts(self._term()) if request.ends else ensureDeferred(self._begin(request.number))
 
     async def _begin(self, number: int) -> Any:
+        if self._ages.has_silent_home:  # that lock will stay, so a pause would only stop other transactions
+            return Done(False)
         term, self._ends[number] = self._term(), self._long_polls.clock.seconds() + PAUSE_SECONDS
         # The log of a new leader can contain locks that it has not applied yet.
         confirmed = await self._read(Read(()), unchanged)

@@ -6,8 +6,9 @@ applied (state_machine/users), so that all members decide alike.
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterable, Mapping
+from collections.abc import Callable, Iterable, Mapping, Sequence
 from contextlib import suppress
+from functools import partial
 from typing import Any, Final, Protocol
 
 import msgspec
@@ -17,20 +18,26 @@ from twisted.internet.task import deferLater
 from twisted.logger import Logger
 
 from twisted_kv.consensus.types import NotLeader
-from twisted_kv.constants import VALUE_BYTES_CEILING
+from twisted_kv.constants import KIB, VALUE_BYTES_CEILING
 from twisted_kv.errors import Overloaded
 from twisted_kv.interfaces import Handler
 from twisted_kv.replica.handlers.base import NOT_READY_SECONDS, AnswerFunction, Handlers, IRequestReplica, unchanged
 from twisted_kv.replica.handlers.follower_reads import FollowerReads
 from twisted_kv.replica.handlers.load_shedding import LoadLimiter
+from twisted_kv.replica.handlers.lock_queue import QueuedCall
+from twisted_kv.replica.handlers.turns import Turns
 from twisted_kv.replica.log.pending import LeadershipLost, Overwritten, ReadAbandoned
+from twisted_kv.replica.log.work_queue import in_turns
 from twisted_kv.replica.stats import Stats
 from twisted_kv.state_machine.commands import (
     CLOSE_SESSIONS,
     GROUP_COMMANDS,
+    LOCKED,
     OPENS,
     READS,
     SCANS,
+    Done,
+    Operation,
     Outcome,
     RangePage,
     ReadAt,
@@ -43,10 +50,11 @@ from twisted_kv.state_machine.commands import (
     decode_write,
 )
 from twisted_kv.state_machine.configuration import Configuration, shard_of
-from twisted_kv.state_machine.feature_level import SPANNING_LEVEL
+from twisted_kv.state_machine.feature_level import lacks_transaction_rules
 from twisted_kv.state_machine.group.group_state import Controllers
-from twisted_kv.state_machine.group.range_preparation import NeededRange, ranges_of_transaction, ranges_of_writes
-from twisted_kv.state_machine.keys.transaction_checks import check_request, check_spanning, check_transaction
+from twisted_kv.state_machine.group.range_preparation import NeededRange, range_of_jobs, ranges_of_transaction
+from twisted_kv.state_machine.keys.footprints import access_of_write
+from twisted_kv.state_machine.keys.transaction_checks import check_request, check_steps
 from twisted_kv.state_machine.move_commands import (
     DROPS,
     OTHER_FORMAT,
@@ -57,9 +65,9 @@ from twisted_kv.state_machine.move_commands import (
     PullAnswer,
     PullRows,
 )
-from twisted_kv.state_machine.operations import check_key
-from twisted_kv.state_machine.slices import SLICE_WORK, one_slice
-from twisted_kv.state_machine.transactions import OLD_SERVERS
+from twisted_kv.state_machine.operations import CHANGE_JOB, check_key
+from twisted_kv.state_machine.slices import SLICE_WORK, Work, finish, one_slice
+from twisted_kv.state_machine.transactions import OLD_SERVERS, TRANSACT, TRANSACTION_VERBS, turn_of
 from twisted_kv.transport.protocol import (
     KV_CLOSE,
     KV_CONTROLLERS,
@@ -81,6 +89,8 @@ from twisted_kv.transport.protocol import (
 _log: Final = Logger("twisted_kv.replica.old_owners.OlderGroups")
 _CHUNK_WORK: Final = SLICE_WORK // 2
 """To read a chunk of a moving shard, or to sort some of its keys. Several groups ask for several shards at a time."""
+CHECKED_AT_ONCE_BYTES: Final = 32 * KIB
+"""The transactions of a longer request are checked in slices."""
 
 
 class IGroupMachine(Protocol):
@@ -118,6 +128,7 @@ class GroupHandlers(Handlers):
         asked_at: gid of a group that gets shards of this one → when it last asked for one.
             The background task of the hand-over adds and removes the keys.
         follower_reads: answers pages of scans while this member follows; None: only the leader does.
+        turns: delay the writes of others; None: there are none.
     """
 
     def __init__(
@@ -130,9 +141,11 @@ class GroupHandlers(Handlers):
         asked_at: dict[int, float],
         counts: Stats | None = None,
         follower_reads: FollowerReads | None = None,
+        turns: Turns | None = None,
     ) -> None:
         super().__init__(node, replica, counts, lambda: machine.cluster)
         self._follower_reads = follower_reads
+        self._turns = turns
         self._gid = gid
         self._machine = machine
         self._clock = clock
@@ -172,15 +185,12 @@ class GroupHandlers(Handlers):
     def write(self, body: bytes) -> Deferred[Any]:
         """Handle KV_WRITE: the body becomes the log command."""
         command = decode_write(body)
-        if refused := self.refuse_write(command):
-            return refused
-        if ranges := ranges_of_writes(command.operations):
-            prepared = ensureDeferred(self._prepare(ranges))  # the shards may move away meanwhile
-            return prepared.addCallback(lambda _: self.refuse_write(command) or self._submit(body, self._outcomes))
-        return self._submit(body, self._outcomes)
+        return self.check_write(command, body, self.submit_write)
 
-    def refuse_write(self, command: Write) -> Deferred[Any] | None:
-        """Return the answer to a batch of writes that must not be logged; None if it must."""
+    def check_write(
+        self, command: Write, body: bytes, proceed: Callable[[Write, bytes], Deferred[Any]]
+    ) -> Deferred[Any]:
+        """Refuse a batch of writes that must not be logged. Otherwise order the keys of its ranges, and proceed."""
         if foreign := self._wrong_cluster(command.cluster):
             return foreign
         if not command.operations:
@@ -188,13 +198,74 @@ class GroupHandlers(Handlers):
         if referred := self._refer_to_leader():
             return referred
         (value_bytes_max, shards), level = self._limits(), self._machine.level
+        composite: list[Operation] = []
         for operation in command.operations:
             refused = check_request(operation, value_bytes_max, shards, level)
             if refused is not None:
-                is_level = refused.text == OLD_SERVERS
-                return self._reject_level() if is_level else self._reject(refused.text, refused.error)
+                return self.refuse(refused)
+            if operation.verb != "p" and (operation.verb in TRANSACTION_VERBS or operation.verb == CHANGE_JOB):
+                composite.append(operation)
+        if not composite:
+            return proceed(command, body)
+        checking, then = self._check_composite(composite), partial(proceed, command, body)
+        if len(body) <= CHECKED_AT_ONCE_BYTES:
+            return self._after_check(finish(checking), then)
+        return ensureDeferred(in_turns(checking, self._clock)).addCallback(self._after_check, then)
+
+    def _check_composite(self, operations: Sequence[Operation]) -> Work[Refused | set[NeededRange]]:
+        """Check the steps of transactions. Return the ranges that they and the changes of jobs need."""
+        (value_bytes_max, shards), level = self._limits(), self._machine.level
+        ranges: set[NeededRange] = set()
+        for operation in operations:
+            if operation.verb == CHANGE_JOB:
+                ranges.add(range_of_jobs(operation.key))
+                continue
+            key = operation.key if operation.verb == TRANSACT else None
+            checked = yield from check_steps(key, operation.value, value_bytes_max, shards, level=level)
+            if isinstance(checked, Refused):
+                return checked
+            ranges |= ranges_of_transaction(checked)
+        return ranges
+
+    def _after_check(self, found: Refused | set[NeededRange], then: Callable[[], Deferred[Any]]) -> Deferred[Any]:
+        if isinstance(found, Refused):
+            return self.refuse(found)
+        if not found:
+            return then()
+        return ensureDeferred(self._prepare(found)).addCallback(lambda _: self._refer_to_leader() or then())
+
+    def refuse(self, refused: Refused) -> Deferred[Any]:
+        """Answer a request that has failed its check."""
+        return self._reject_level() if refused.text == OLD_SERVERS else self._reject(refused.text, refused.error)
+
+    def submit_write(self, command: Write, body: bytes, calls: Sequence[QueuedCall] = ()) -> Deferred[Any]:
+        """Log a checked batch, unless its shards have left meanwhile. ``calls``: its operations in the queue."""
         turned_away = self._machine.wrong_group_outcomes(command)
-        return None if turned_away is None else self._answer(self._outcomes(turned_away))
+        if turned_away is not None:
+            return self._answer(self._outcomes(turned_away))
+        turns = self._turns
+        if turns is None or not turns.reserved:
+            return self._submit(body, self._outcomes)
+        calls = calls or [turns.mark(call_of_write(operation)) for operation in command.operations]
+        passing = [place for place, call in enumerate(calls) if not call.is_behind_turn]
+        answer = partial(self._outcomes_beside_turns, turns, calls, passing)
+        if not passing:
+            return self._answer(answer(()))
+        if len(passing) < len(calls):
+            operations = tuple([command.operations[place] for place in passing])
+            body = GROUP_COMMANDS.encode(Write(operations, command.caller, command.cluster))
+        return self._submit(body, answer)
+
+    def _outcomes_beside_turns(
+        self, turns: Turns, calls: Sequence[QueuedCall], passing: Sequence[int], executed: Sequence[Outcome]
+    ) -> Outcomes:
+        """Answer LOCKED for the operations that were left out, and end the turns of the commits."""
+        outcomes: list[Outcome] = [LOCKED] * len(calls)
+        for place, outcome in zip(passing, executed, strict=True):
+            outcomes[place] = outcome
+            if isinstance(outcome, Done | Refused):
+                turns.end(calls[place].turn)
+        return self._outcomes(tuple(outcomes))
 
     def _limits(self) -> tuple[int, int]:
         """Return the limit of a value, and the number of shards; 0: the group has no configuration yet."""
@@ -243,13 +314,12 @@ class GroupHandlers(Handlers):
         if isinstance(query, ReadSteps):
             if referred := self._refer_to_leader():
                 return await referred
-            if query.is_spanning:
-                refused = check_spanning(query.transaction, *self._limits(), only_reads=True)
-            else:
-                refused = check_transaction(query.key, query.transaction, *self._limits(), only_reads=True)
-            if refused is not None:
-                return Rejected(self._node, refused.error, refused.text)
-            if ranges := ranges_of_transaction(query.transaction):
+            (value_bytes_max, shards), key = self._limits(), None if query.is_spanning else query.key
+            checking = check_steps(key, query.transaction, value_bytes_max, shards, only_reads=True)
+            checked = await in_turns(checking, self._clock)
+            if isinstance(checked, Refused):
+                return Rejected(self._node, checked.error, checked.text)
+            if ranges := ranges_of_transaction(checked):
                 await self._prepare(ranges)
         elif isinstance(query, ReadAt):
             await self._sort((shard_of(query.start, len(self._machine.configuration.shards)),))
@@ -315,8 +385,8 @@ class GroupHandlers(Handlers):
             if answer.state == "sorting":
                 await deferLater(self._clock, 0)
             elif answer.state == "handing" and not frozen:
-                frozen = True
-                freeze = Freeze(query.shard, query.num, query.level < SPANNING_LEVEL <= self._machine.level)
+                frozen, level = True, self._machine.level
+                freeze = Freeze(query.shard, query.num, level > 0 and lacks_transaction_rules(query.level, level))
                 try:
                     await replica.submit(GROUP_COMMANDS.encode(freeze))
                 except (NotLeader, Overloaded) as error:
@@ -331,6 +401,12 @@ class GroupHandlers(Handlers):
         command = DROPS.decode(body)
         wrong = self._wrong_server(self._gid, command.gid or self._gid) or self._wrong_cluster(command.cluster)
         return wrong or self._submit(body, unchanged)
+
+
+def call_of_write(operation: Operation) -> QueuedCall:
+    """Return the call of a valid operation, without its shards."""
+    turn = turn_of(operation.value) if operation.verb in TRANSACTION_VERBS else 0
+    return QueuedCall(access_of_write(operation), turn=turn)
 
 
 class OlderGroups:

@@ -1,7 +1,8 @@
 """The leader's queue of requests that wait for the locks of transactions. It is in memory only.
 
 A new lock waits behind all earlier requests that conflict with it, and reads and writes go before waiting locks. So a
-key that is locked again and again can still be read and written.
+key that is locked again and again can still be read and written. A request that waits for an old lock delays nobody,
+since it may wait for as long as a group is down.
 
 The queue is needed for fairness and for backups; the state machine checks the locks itself.
 """
@@ -10,15 +11,24 @@ from __future__ import annotations
 
 from collections.abc import Callable, Collection, Sequence
 from dataclasses import dataclass
-from typing import Any
+from typing import Any, Final, Protocol
 
 from twisted.internet.defer import Deferred
 from twisted.internet.interfaces import IDelayedCall
 
+from twisted_kv.replica.handlers.lock_ages import LockAges
 from twisted_kv.replica.handlers.long_poll import HELD_MAX, LongPolls
 from twisted_kv.state_machine.commit_commands import TransactionId
 from twisted_kv.state_machine.group.spanning_transactions import SpanningTransactions
-from twisted_kv.state_machine.keys.footprints import Footprint, FootprintSet
+from twisted_kv.state_machine.keys.footprints import Access, AccessSet
+
+_COPIED_NAMES_MAX: Final = 100
+
+
+class ITurn(Protocol):
+    """The turn of an attempt (replica/handlers/turns)."""
+
+    has_ended: bool
 
 
 @dataclass(slots=True)
@@ -27,14 +37,48 @@ class QueuedCall:
 
     Attributes:
         locks_for: the transaction for which it takes a lock; None: it takes none.
-        is_admitted: whether it is its turn.
+        is_turn: whether it begins a turn, for which it waits like a lock.
+        turn: the number of the attempt to which it belongs; 0: none.
+        has_turn: whether that attempt has a turn here. It then passes the waiting calls, which may wait for this turn.
+        behind: the turns of others for which it waits.
+        is_admitted: whether it is executed now.
     """
 
-    footprint: Footprint
-    shards: Collection[int]
-    is_read: bool = False
+    access: Access
+    shards: Collection[int] = ()
     locks_for: TransactionId | None = None
+    is_turn: bool = False
+    turn: int = 0
+    has_turn: bool = False
+    behind: Sequence[ITurn] = ()
     is_admitted: bool = False
+    own_set: AccessSet | None = None
+
+    @property
+    def is_behind_turn(self) -> bool:
+        return any(not turn.has_ended for turn in self.behind)
+
+    @property
+    def is_quick(self) -> bool:
+        """Whether it leaves nothing for which others must wait."""
+        return self.locks_for is None and not self.is_turn
+
+
+class _Calls:
+    """The accesses of some calls. Those of a large call are not copied, since this is built after each log entry."""
+
+    def __init__(self) -> None:
+        self._sets = [AccessSet()]
+
+    def add(self, call: QueuedCall) -> None:
+        if len(call.access.used.names) <= _COPIED_NAMES_MAX:
+            self._sets[0].add(call.access)
+        else:
+            call.own_set = call.own_set or AccessSet(call.access)
+            self._sets.append(call.own_set)
+
+    def excludes(self, call: QueuedCall) -> bool:
+        return any(each.excludes(call.access) for each in self._sets)
 
 
 class LockQueue:
@@ -47,11 +91,13 @@ class LockQueue:
     def __init__(
         self,
         spanning: SpanningTransactions,
+        ages: LockAges,
         long_polls: LongPolls,
         is_leader: Callable[[], bool],
         is_paused: Callable[[], bool],
     ) -> None:
         self._spanning = spanning
+        self._ages = ages
         self._long_polls = long_polls
         self._is_leader = is_leader
         self._requests: dict[Deferred[Any], Sequence[QueuedCall]] = {}
@@ -91,34 +137,39 @@ class LockQueue:
         """Admit the calls that take no lock, since they are quick, and then the locks that overtake nothing."""
         calls = [(request, call) for request, some in self._requests.items() for call in some]
         ready: dict[Deferred[Any], None] = {}
-        ahead, spanning = FootprintSet(), self._spanning
+        running, waiting = _Calls(), _Calls()
         for _, call in calls:
-            if call.is_admitted and call.locks_for is not None:
-                ahead.add(call.footprint)
+            if call.is_admitted and not call.is_quick:
+                running.add(call)
         for request, call in calls:
-            if call.locks_for is None and not call.is_admitted and not ahead.overlaps(call.footprint):
-                call.is_admitted = not spanning.is_locked(call.footprint, call.shards, call.is_read)
-                if call.is_admitted:
-                    ready[request] = None
+            if call.is_quick and not call.is_admitted and self._is_free(call, running):
+                call.is_admitted = True
+                ready[request] = None
         for _, call in calls:
-            if call.is_admitted and call.locks_for is None:
-                ahead.add(call.footprint)
-        is_paused = self._is_paused()
+            if call.is_admitted and call.is_quick:
+                running.add(call)
         for request, call in calls:
             if call.is_admitted:
                 continue
-            if call.locks_for is not None and self._may_lock(call, call.locks_for, ahead, is_paused):
+            if not call.is_quick and self._may_begin(call, running, waiting):
                 call.is_admitted = True
                 ready[request] = None
-            ahead.add(call.footprint)
+            if call is not calls[-1][1] and (call.is_admitted or not self._ages.is_behind_old_lock(call.access)):
+                (running if call.is_admitted else waiting).add(call)
         return [*ready]
 
-    def _may_lock(self, call: QueuedCall, id_: TransactionId, ahead: FootprintSet, is_paused: bool) -> bool:
-        if not self._spanning.needs_lock(id_, call.shards):
-            return True  # it is answered without a log entry
-        if is_paused or ahead.overlaps(call.footprint):
+    def _may_begin(self, call: QueuedCall, running: _Calls, waiting: _Calls) -> bool:
+        if call.locks_for is not None:
+            if not self._spanning.needs_lock(call.locks_for, call.shards):
+                return True  # it is answered without a log entry
+            if self._is_paused():
+                return False
+        return (call.has_turn or not waiting.excludes(call)) and self._is_free(call, running)
+
+    def _is_free(self, call: QueuedCall, running: _Calls) -> bool:
+        if call.is_behind_turn or running.excludes(call):
             return False
-        return self._spanning.can_lock(id_, call.footprint, call.shards)
+        return not self._spanning.is_locked(call.access, call.shards, call.locks_for)
 
     def _start(self, request: Deferred[Any]) -> None:
         if request not in self._timers:

@@ -7,14 +7,18 @@ from functools import partial
 from typing import Any, Final
 
 from msgspec.structs import replace
-from twisted.internet.defer import Deferred
+from twisted.internet.defer import Deferred, ensureDeferred, succeed
 
+from twisted_kv.consensus.types import NotLeader
 from twisted_kv.constants import LOCK_HELD_SECONDS
 from twisted_kv.interfaces import Handler
 from twisted_kv.replica.handlers.base import AnswerFunction, Handlers, IRequestReplica
-from twisted_kv.replica.handlers.group_handlers import GroupHandlers
+from twisted_kv.replica.handlers.group_handlers import GroupHandlers, call_of_write
+from twisted_kv.replica.handlers.lock_ages import LockAges
 from twisted_kv.replica.handlers.lock_queue import LockQueue, QueuedCall
 from twisted_kv.replica.handlers.long_poll import LongPolls
+from twisted_kv.replica.handlers.turns import Turns
+from twisted_kv.replica.log.work_queue import in_turns
 from twisted_kv.replica.stats import Stats
 from twisted_kv.state_machine.commands import (
     GROUP_COMMANDS,
@@ -22,30 +26,37 @@ from twisted_kv.state_machine.commands import (
     READS,
     SCANS,
     UNDECIDED,
+    Done,
     Outcome,
+    Read,
     ReadAt,
     ReadRange,
     ReadSteps,
+    Refused,
     Scan,
+    Write,
     decode_write,
 )
 from twisted_kv.state_machine.commit_commands import (
     COMMIT_STEPS,
     DECISION_READS,
     HELD_REQUESTS,
+    TURNS,
     AskHome,
     CommitSteps,
     FinishPart,
     LockPart,
     ReadDecisions,
+    TakeTurn,
 )
-from twisted_kv.state_machine.feature_level import SPANNING_LEVEL
+from twisted_kv.state_machine.feature_level import SHARING_LEVEL, SPANNING_LEVEL
 from twisted_kv.state_machine.group.shard_group import GroupMachine
+from twisted_kv.state_machine.key_ranges import common_prefix
 from twisted_kv.state_machine.key_shards import shards_of
-from twisted_kv.state_machine.keys.footprints import Footprint, footprint_of, footprint_of_write
-from twisted_kv.state_machine.keys.transaction_checks import check_spanning
-from twisted_kv.state_machine.slices import Work
-from twisted_kv.state_machine.transactions import TRANSACTIONS
+from twisted_kv.state_machine.keys.footprints import Access, Footprint, access_of, footprint_of
+from twisted_kv.state_machine.keys.transaction_checks import check_steps
+from twisted_kv.state_machine.slices import KEY_WORK, Work
+from twisted_kv.state_machine.transactions import TRANSACTIONS, Transaction, turn_of
 from twisted_kv.transport.protocol import KV_WAIT, SHARD_ASK, SHARD_FINISH, SHARD_LOCK
 
 STEP_VERBS: Final[Mapping[type, str]] = {LockPart: SHARD_LOCK, FinishPart: SHARD_FINISH, AskHome: SHARD_ASK}
@@ -56,7 +67,7 @@ class TransactionHandlers(Handlers):
     """Request handlers of one member of a group.
 
     Args:
-        keys: executes reads and writes when it is their turn.
+        keys: executes the reads and writes that the queue admits.
     """
 
     def __init__(
@@ -66,6 +77,8 @@ class TransactionHandlers(Handlers):
         machine: GroupMachine,
         keys: GroupHandlers,
         queue: LockQueue,
+        ages: LockAges,
+        turns: Turns,
         long_polls: LongPolls,
         counts: Stats | None = None,
     ) -> None:
@@ -73,6 +86,8 @@ class TransactionHandlers(Handlers):
         self._machine = machine
         self._keys = keys
         self._queue = queue
+        self._ages = ages
+        self._turns = turns
         self._long_polls = long_polls
 
     @property
@@ -94,24 +109,74 @@ class TransactionHandlers(Handlers):
         if held.kind == "decisions":
             query = replace(DECISION_READS.decode(held.body), caller=held.caller)
             return self._wrong_cluster(query.cluster) or self._wait_for_decision(query, seconds)
+        if held.kind == "turn":
+            return ensureDeferred(self._take_turn(TURNS.decode(held.body), held.caller, seconds))
         if held.kind == "read":
             read = replace(READS.decode(held.body), caller=held.caller)
-            calls = [self._queued(Footprint((key,)), is_read=True) for key in read.keys]
+            calls = [self._located(QueuedCall(Access(Footprint((key,))))) for key in read.keys]
             return self._queue.run(calls, seconds, partial(self._keys.read, READS.encode(read)))
         if held.kind == "scan":
             scan = replace(SCANS.decode(held.body), caller=held.caller)
-            call = QueuedCall(_footprint_of_scan(scan), range(len(self._machine.configuration.shards)), is_read=True)
+            call = QueuedCall(Access(_footprint_of_scan(scan)), range(len(self._machine.configuration.shards)))
             return self._queue.run([call], seconds, partial(self._keys.scan, SCANS.encode(scan)))
         write = replace(decode_write(held.body), caller=held.caller)
-        if refused := self._keys.refuse_write(write):
-            return refused
-        calls = [self._queued(footprint_of_write(operation), operation.key) for operation in write.operations]
-        return self._queue.run(calls, seconds, partial(self._keys.write, GROUP_COMMANDS.encode(write)))
+        return self._keys.check_write(write, GROUP_COMMANDS.encode(write), partial(self._queue_write, seconds))
 
-    def _queued(self, footprint: Footprint, *keys: str, is_read: bool = False) -> QueuedCall:
-        """Return a call in the shards of a footprint, and of further keys."""
-        names = [name for name in footprint.names if isinstance(name, str)] + [start for start, _ in footprint.ranges]
-        return QueuedCall(footprint, {*shards_of([*keys, *names], len(self._machine.configuration.shards))}, is_read)
+    def _queue_write(self, seconds: float, write: Write, body: bytes) -> Deferred[Any]:
+        calls = [self._exclusive(call_of_write(operation), operation.key) for operation in write.operations]
+        return self._queue.run(calls, seconds, partial(self._keys.submit_write, write, body, calls))
+
+    def _located(self, call: QueuedCall, *keys: str) -> QueuedCall:
+        """Set the shards of a call to those of its keys and of further ones; return it."""
+        names, ranges = call.access.used
+        all_keys = [*keys, *[name for name in names if isinstance(name, str)], *[start for start, _ in ranges]]
+        call.shards = {*shards_of(all_keys, len(self._machine.configuration.shards))}
+        return call
+
+    def _exclusive(self, call: QueuedCall, *keys: str) -> QueuedCall:
+        """Prepare a write or a lock for the queue. Below SHARING_LEVEL it excludes others also from what it reads."""
+        if self._machine.level < SHARING_LEVEL:
+            call.access = Access.exclusive(call.access.used)
+        return self._turns.mark(self._located(call, *keys))
+
+    async def _take_turn(self, request: TakeTurn, caller: str, seconds: float) -> Any:
+        if referred := self._refer_to_leader():
+            return await referred
+        if not request.seconds > 0 or not request.age >= 0:
+            self._turns.end(request.number)
+            return self._outcomes((Done(None),))
+        call = await in_turns(self._call_of_turn(request, caller), self._long_polls.clock)
+        if call is None:
+            return self._outcomes((Done(None),))
+        outcome = await self._turns.take(request, call.access, call.shards, seconds, self._after_commands)
+        return self._outcomes((outcome,))
+
+    def _call_of_turn(self, request: TakeTurn, caller: str) -> Work[QueuedCall | None]:
+        """Return what a turn covers; None if the caller lacks a right, or the group has no configuration."""
+        users = self._machine.users
+        for may, keys, ranges in (
+            (users.may_read, request.read, request.read_ranges),
+            (users.may_write, request.written, request.written_ranges),
+        ):
+            for key in (*keys, *[common_prefix(*bounds) for bounds in ranges]):
+                if not may(caller, key):
+                    return None
+                yield KEY_WORK
+        if not self._machine.configuration.num:
+            return None
+        written = Footprint(frozenset(request.written), request.written_ranges)
+        used = Footprint(frozenset(request.read + request.written), request.read_ranges + request.written_ranges)
+        return self._located(QueuedCall(Access(used, written)))
+
+    def _after_commands(self) -> Deferred[Any]:
+        """Fire when the commands that wait in the log now are applied, or this member no longer leads."""
+        replica = self._replica()
+        if replica is None or not replica.last_waiting_index:
+            return succeed(None)
+        try:
+            return replica.read_at(replica.last_waiting_index, Read(())).addErrback(self._on_failed, replica)
+        except NotLeader:
+            return succeed(None)
 
     def _wait_for_decision(self, query: ReadDecisions, seconds: float) -> Deferred[Any]:
         spanning = self._machine.spanning
@@ -138,14 +203,10 @@ class TransactionHandlers(Handlers):
                 return self._reject(f"the request can contain only {kind.__name__}")
             if not 0 <= step.id[0] < len(configuration.shards):
                 return self._reject(f"there is no shard {step.id[0]}")
-            if type(step) is LockPart:
-                invalid = check_spanning(step.part, configuration.value_bytes_max, len(configuration.shards))
-                if invalid is not None:
-                    return self._reject(invalid.text, invalid.error)
         return self.take_steps(command)
 
     def take_steps(self, command: CommitSteps) -> Deferred[Any]:
-        """Execute valid steps of one kind, of another group or of this one. Fires with Outcomes or a refusal."""
+        """Execute steps of one kind, of another group or of this one. Fires with Outcomes or a refusal."""
         steps: Sequence[Any] = command.steps
         if type(steps[0]) is AskHome:
             # A deposed leader may lack the row of an open transaction, and would abort its locks.
@@ -153,23 +214,54 @@ class TransactionHandlers(Handlers):
         if self._machine.level < SPANNING_LEVEL:
             return self._reject_level()
         if type(steps[0]) is LockPart:
-            return self._lock(steps, _limited(command.seconds))
+            return ensureDeferred(in_turns(self._check_parts(steps), self._long_polls.clock)).addCallback(
+                self._lock, command
+            )
         return self._submit(GROUP_COMMANDS.encode(command), self._outcomes)
 
-    def _lock(self, steps: Sequence[LockPart], seconds: float) -> Deferred[Any]:
+    def _check_parts(self, steps: Sequence[LockPart]) -> Work[Refused | list[tuple[Transaction, QueuedCall]]]:
+        """Return the decoded parts with their calls, or why one is invalid. This group may be older than the home."""
+        configuration, level = self._machine.configuration, self._machine.level
+        checked = []
+        for step in steps:
+            part = yield from check_steps(
+                None, step.part, configuration.value_bytes_max, len(configuration.shards), level=level
+            )
+            if isinstance(part, Refused):
+                return part
+            parts = part.when + part.then + part.otherwise
+            yield len(parts) * KEY_WORK
+            call = QueuedCall(access_of(parts), locks_for=step.id)
+            yield len(parts) * KEY_WORK
+            checked.append((part, call))
+        return checked
+
+    def _lock(self, checked: Refused | list[tuple[Transaction, QueuedCall]], command: CommitSteps) -> Deferred[Any]:
         """Wait until one of the parts can be locked. Log those that can, and answer with their votes."""
+        if isinstance(checked, Refused):
+            return self._keys.refuse(checked)
+        if command.is_probe:
+            behind = [self._ages.is_behind_old_lock(call.access) for _, call in checked]
+            return self._answer(self._outcomes(tuple([LOCKED if each else Done(None) for each in behind])))
         spanning = self._machine.spanning
-        parts = [TRANSACTIONS.decode(step.part) for step in steps]
-        calls = [self._queued(footprint_of(part.when + part.then + part.otherwise)) for part in parts]
+        steps: Sequence[Any] = command.steps
+        calls = [call for _, call in checked]
         for step, call in zip(steps, calls, strict=True):
-            call.locks_for = step.id
+            call.turn = turn_of(step.part) if self._turns.reserved else 0
+            self._exclusive(call)
 
         def vote() -> Work[Any]:
             votes: list[Outcome] = []
-            for step, part, call in zip(steps, parts, calls, strict=True):
+            for step, (part, call) in zip(steps, checked, strict=True):
                 outcome = yield from spanning.vote(step, part, sorted(call.shards))
                 votes.append(outcome or LOCKED)
             return self._outcomes(tuple(votes))
+
+        def end_turns(answer: Any) -> Any:
+            for call in calls:
+                if call.is_admitted:  # from now on its lock keeps the others away
+                    self._turns.end(call.turn)
+            return answer
 
         def log() -> Deferred[Any]:
             needed = [
@@ -181,7 +273,7 @@ class TransactionHandlers(Handlers):
                 return self._submit(GROUP_COMMANDS.encode(CommitSteps(tuple(needed))), lambda _: self._run(vote()))
             return self._refer_to_leader() or self._run(vote())
 
-        return self._queue.run(calls, seconds, log)
+        return self._queue.run(calls, _limited(command.seconds), log).addCallback(end_turns)
 
 
 def _limited(seconds: float) -> float:

@@ -52,6 +52,11 @@ class PendingCommands:
     def __len__(self) -> int:
         return len(self._pending)
 
+    @property
+    def last_index(self) -> int:
+        """The index of the newest of these commands; 0 if there is none."""
+        return next(reversed(self._pending), (0, 0))[0]
+
     def check_capacity(self, size: int) -> None:
         """Raise Overloaded if a command of this many bytes must not be appended now."""
         if len(self._pending) >= COMMANDS_WAITING_MAX or (

@@ -167,6 +167,11 @@ class Replica:
         return len(self._commands)
 
     @property
+    def last_waiting_index(self) -> int:
+        """Index of the newest command that is not answered; 0 if there is none."""
+        return self._commands.last_index
+
+    @property
     def reads_waiting(self) -> int:
         """Number of reads that are not answered."""
         return len(self._reads)

@@ -8,16 +8,19 @@ from __future__ import annotations
 
 from collections.abc import Callable, Coroutine, Iterable, Sequence
 from dataclasses import dataclass, field
+from math import inf
 from typing import Any, Final
 
-from twisted.internet.defer import CancelledError, Deferred, ensureDeferred
+from twisted.internet.defer import CancelledError, Deferred, FirstError, ensureDeferred, gatherResults
 from twisted.internet.interfaces import IDelayedCall, IReactorTime
 from twisted.internet.task import deferLater
 from twisted.logger import Logger
 from twisted.python.failure import Failure
 
-from twisted_kv.replica.tasks.step_sender import StepSender
-from twisted_kv.state_machine.commands import Done, Refused, WrongGroup
+from twisted_kv.replica.handlers.lock_ages import LockAges, SeenLock
+from twisted_kv.replica.log.work_queue import in_turns
+from twisted_kv.replica.tasks.step_sender import StepSender, seconds_for
+from twisted_kv.state_machine.commands import Done, Outcome, Refused, WrongGroup
 from twisted_kv.state_machine.commit_commands import (
     ABORTED,
     VOTES,
@@ -33,9 +36,10 @@ from twisted_kv.state_machine.commit_commands import (
     Vote,
 )
 from twisted_kv.state_machine.group.shard_group import GroupMachine
-from twisted_kv.state_machine.key_shards import shard_of
+from twisted_kv.state_machine.group.spanning_transactions import OPEN_MAX
 from twisted_kv.state_machine.keys.transaction_execution import spanning_outcome
-from twisted_kv.state_machine.transactions import TRANSACTIONS, Transaction
+from twisted_kv.state_machine.slices import KEY_WORK, Work
+from twisted_kv.state_machine.transactions import TRANSACTIONS, Transaction, encode_in_turn, turn_of
 
 _log: Final = Logger("twisted_kv.replica.coordinator.Coordinator")
 CHECK_SECONDS: Final = 0.1
@@ -43,12 +47,20 @@ RETRY_SECONDS: Final = 0.05
 FIRST_VOTE_SECONDS = 2.0
 """A transaction is aborted if no group has voted after this time."""
 OTHER_VOTES_SECONDS = 1.0
-"""It is also aborted so long after its first vote: a group may be down, and a move can cause a deadlock."""
+"""It is also aborted so long after each vote: a group may be down, and a move can cause a deadlock."""
 VOTE_SECONDS: Final = 0.2
 """A part stops waiting for a lock so long before the abort. Otherwise a long queue would give each lock to a
 transaction that is aborted before its vote arrives."""
-ASK_AFTER_SECONDS = 0.5
-"""The home is asked about a lock that is so old."""
+DOUBT_SECONDS: Final = 30.0
+"""For so long after a group has not voted in time, a transaction probes it before it locks any other group."""
+PROBE_SECONDS: Final = 0.1
+DOUBTING_MAX = OPEN_MAX // 2
+"""So many transactions wait for doubted groups. Further ones are aborted, so that their homes have room for others."""
+IN_ORDER_SECONDS_MAX = 1.5
+"""If it would take longer to ask the remaining groups one after the other, all are asked at once."""
+
+_SILENT: Final = "it has not answered"
+_LOCKED: Final = "other transactions have locked them"
 
 
 @dataclass(slots=True)
@@ -56,32 +68,58 @@ class _Voting:
     """The votes of an open transaction.
 
     Attributes:
+        shards: key → shard.
+        extra_seconds: the time that its size adds to each limit.
         votes: shard → the vote of its group.
-        waits_for: the group that is asked, and why it has not voted.
+        parts: the shards of one group → their step.
+        waits_for: each group that is asked → why it has not voted.
+        probed: the groups whose probe has succeeded.
+        vote_seconds: how long each vote has taken that did not wait in a queue.
     """
 
-    abort_at: float
+    id: TransactionId
+    transaction: Transaction
+    shards: dict[str, int]
+    extra_seconds: float
+    abort_at: float = inf
     votes: dict[int, Vote] = field(default_factory=dict)
-    waits_for: tuple[int, str] = (0, "")
+    parts: dict[tuple[int, ...], LockPart] = field(default_factory=dict)
+    waits_for: dict[int, str] = field(default_factory=dict)
+    probed: set[int] = field(default_factory=set)
+    vote_seconds: list[float] = field(default_factory=list)
 
     @property
     def tokens(self) -> Tokens:
         return tuple(sorted({token for vote in self.votes.values() for token in vote.tokens}))
 
+    def divide(self, row: Begun, groups: Sequence[tuple[int, ...]]) -> Work[None]:
+        """Make the steps for these groups of shards."""
+        places = {shard: number for number, shards in enumerate(groups) for shard in shards}
+        turn = turn_of(row.transaction)
+        yield len(self.shards) * KEY_WORK
+        parts = self.transaction.split({key: places[shard] for key, shard in self.shards.items() if shard in places})
+        self.parts = {}
+        for number, part in parts.items():
+            yield (len(part.when) + len(part.then) + len(part.otherwise)) * KEY_WORK
+            self.parts[groups[number]] = LockPart(self.id, encode_in_turn(part, turn), row.caller)
 
-@dataclass(slots=True)
-class _SeenLock:
-    """A lock: since when this leader knows it, and whether its home has answered the last question."""
-
-    since: float
-    is_home_silent: bool = False
+    def is_slow_in_order(self, groups_left: int) -> bool:
+        """Return whether the remaining groups should be asked at once. One slow vote may be an accident."""
+        seconds = sorted(self.vote_seconds)
+        return len(seconds) > 2 and groups_left > 1 and groups_left * seconds[1] > IN_ORDER_SECONDS_MAX
 
 
 class Coordinator:
     """The two-phase commits of one member of a group."""
 
     def __init__(
-        self, gid: int, machine: GroupMachine, sender: StepSender, is_leader: Callable[[], bool], clock: IReactorTime
+        self,
+        gid: int,
+        machine: GroupMachine,
+        sender: StepSender,
+        ages: LockAges,
+        is_leader: Callable[[], bool],
+        clock: IReactorTime,
     ) -> None:
         self._gid = gid
         self._machine = machine
@@ -91,7 +129,9 @@ class Coordinator:
         self._clock = clock
         self._running: dict[tuple[Any, Any], Deferred[None]] = {}
         self._votings: dict[TransactionId, _Voting] = {}
-        self._locks: dict[AskHome, _SeenLock] = {}
+        self._ages = ages
+        self._doubted_until: dict[int, float] = {}
+        self._doubting = 0
         self._next: IDelayedCall | None = None
 
     def start(self) -> None:
@@ -119,7 +159,7 @@ class Coordinator:
             its ``shard`` and its age in ``seconds``; the shard that is the ``home`` of its transaction, and that
             shard's group ``home_gid``; ``waits_for``: "home" if that group does not answer, else "decision".
         """
-        for lock, seen in self._locks.items():
+        for lock, seen in self._ages.seen.items():
             return {
                 "shard": lock.shard,
                 "seconds": round(self._clock.seconds() - seen.since, 1),
@@ -138,14 +178,9 @@ class Coordinator:
         now = self._clock.seconds()
         for id_, voting in [*self._votings.items()]:
             if now >= voting.abort_at and self._is_open(id_):
-                self._run(self._abort, id_, voting)
-        # The known ones come first, so they stay in the order of their age.
-        present = dict.fromkeys(self._spanning.locks())
-        self._locks = {lock: seen for lock, seen in self._locks.items() if lock in present}
-        for lock in present:
-            seen = self._locks.setdefault(lock, _SeenLock(now))
-            if now - seen.since >= ASK_AFTER_SECONDS:
-                self._run(self._resolve, lock, seen)
+                self._run(self._time_out, id_, voting)
+        for lock, seen in self._ages.update(now):
+            self._run(self._resolve, lock, seen)
 
     def _continue(self, ids: list[TransactionId]) -> None:
         for id_ in ids:
@@ -168,55 +203,125 @@ class Coordinator:
         self._sender.cancel()
         for running in [*self._running.values()]:
             running.cancel()
-        self._locks.clear()
+        self._ages.clear()
 
     # ── the home ───────────────────────────────────────────────────────────────────────────────────
 
     async def _collect_votes(self, id_: TransactionId, row: Begun) -> None:
         """Lock the parts, and log the decision. Groups are locked in ascending order, which prevents deadlocks."""
-        transaction, count = TRANSACTIONS.decode(row.transaction), len(self._machine.configuration.shards)
-        shards = {part.key: shard_of(part.key, count) for part in transaction.parts()}
-        voting = self._votings[id_] = _Voting(self._clock.seconds() + FIRST_VOTE_SECONDS)
-        is_queued = False
+        voting = self._votings[id_] = await in_turns(self._begin_voting(id_, row), self._clock)
+        voting.abort_at = self._clock.seconds() + FIRST_VOTE_SECONDS + voting.extra_seconds
+        all_shards = sorted({*voting.shards.values()})
         try:
             while self._is_open(id_):
-                gids = {key: self._sender.gid_of(shard) for key, shard in shards.items() if shard not in voting.votes}
-                if not gids:
-                    await self._decide(decision(id_, transaction, shards, voting.votes, voting.tokens))
-                    continue
-                gid = min(gids.values())
-                part = transaction.select({key for key in gids if gids[key] == gid})
-                if gid != voting.waits_for[0]:
-                    voting.waits_for, is_queued = (gid, "it has not answered"), False
-                seconds = voting.abort_at - VOTE_SECONDS - self._clock.seconds() if is_queued else 0.0
-                if is_queued and seconds < RETRY_SECONDS:
-                    voting.waits_for = (gid, "other transactions have locked them")
-                    await self._abort(id_, voting)
-                    continue
-                outcome = await self._sender.send(gid, LockPart(id_, TRANSACTIONS.encode(part), row.caller), seconds)
-                if type(outcome) is Done:
-                    await self._count_vote(id_, voting, gid, VOTES.decode(outcome.value))
-                elif type(outcome) is WrongGroup and outcome.is_locked:
-                    is_queued = True
+                groups = self._groups_of([shard for shard in all_shards if shard not in voting.votes])
+                if not groups:
+                    await self._decide(await in_turns(self._decision(voting), self._clock))
+                elif any(shards not in voting.parts for shards in groups.values()):
+                    await in_turns(voting.divide(row, [*groups.values()]), self._clock)
                 else:
-                    voting.waits_for = (gid, outcome.text if type(outcome) is Refused else "a shard is moving")
-                    await deferLater(self._clock, RETRY_SECONDS)
+                    await self._ask(voting, {gid: voting.parts[shards] for gid, shards in sorted(groups.items())})
         finally:
             del self._votings[id_]
 
-    async def _count_vote(self, id_: TransactionId, voting: _Voting, gid: int, vote: Vote) -> None:
-        if not voting.votes:
-            voting.abort_at = self._clock.seconds() + OTHER_VOTES_SECONDS
+    def _begin_voting(self, id_: TransactionId, row: Begun) -> Work[_Voting]:
+        yield len(row.transaction)
+        transaction = TRANSACTIONS.decode(row.transaction)
+        shards = yield from self._spanning.shards_of(transaction)
+        return _Voting(id_, transaction, shards, seconds_for(len(row.transaction)))
+
+    def _groups_of(self, shards: Iterable[int]) -> dict[int, tuple[int, ...]]:
+        groups: dict[int, list[int]] = {}
+        for shard in shards:
+            groups.setdefault(self._sender.gid_of(shard), []).append(shard)
+        return {gid: tuple(some) for gid, some in groups.items()}
+
+    async def _ask(self, voting: _Voting, steps: dict[int, LockPart]) -> None:
+        """Take the next step with the groups that have not voted, which are given in ascending order."""
+        now, gids = self._clock.seconds(), [*steps]
+        doubted = [gid for gid in gids if self._doubted_until.get(gid, 0.0) > now and gid not in voting.probed]
+        # To wait for the first group costs others nothing, since the transaction has no lock until that has voted.
+        unprobed = [gid for gid in doubted if voting.votes or gid != gids[0]]
+        is_slow = voting.is_slow_in_order(len(gids))
+        asked = unprobed or (gids if is_slow else gids[:1])
+        voting.waits_for = {gid: voting.waits_for.get(gid, _SILENT) for gid in asked}
+        is_crowded = bool(doubted) and self._doubting >= DOUBTING_MAX
+        if (unprobed and voting.votes) or (is_crowded and not self._sender.silent.isdisjoint(asked)):
+            await self._abort(voting)
+            return
+        self._doubting += bool(doubted)
+        try:
+            if unprobed:
+                await self._probe(voting, {gid: steps[gid] for gid in unprobed}, is_crowded)
+            elif len(asked) == 1:
+                await self._lock(voting, asked[0], steps[asked[0]], is_slow)
+            else:
+                locking = [ensureDeferred(self._lock(voting, gid, steps[gid], is_slow)) for gid in asked]
+                await gatherResults(locking, consumeErrors=True)
+        except FirstError as error:
+            error.subFailure.raiseException()
+        finally:
+            self._doubting -= bool(doubted)
+
+    async def _probe(self, voting: _Voting, steps: dict[int, LockPart], is_crowded: bool) -> None:
+        """Ask groups whether they answer, and whether their parts are free of old locks."""
+        for gid, answer in [(gid, self._sender.send(gid, step, is_probe=True)) for gid, step in steps.items()]:
+            outcome = await answer
+            if type(outcome) is not Done:
+                voting.waits_for[gid] = _reason(outcome)
+                continue
+            voting.probed.add(gid)
+            del voting.waits_for[gid]
+            if outcome.value is not None:  # an older server has locked the part
+                await self._count_vote(voting, gid, outcome.value, is_slow=False)
+        if not voting.waits_for:
+            voting.abort_at = self._clock.seconds() + FIRST_VOTE_SECONDS + voting.extra_seconds
+        elif is_crowded:
+            await self._time_out(voting.id, voting)
+        else:
+            await deferLater(self._clock, PROBE_SECONDS + voting.extra_seconds / 10)
+
+    async def _lock(self, voting: _Voting, gid: int, step: LockPart, is_slow: bool) -> None:
+        """Ask one group for its vote, once. Only a part that has met a lock waits in the queue of that group."""
+        began, is_queued = self._clock.seconds(), voting.waits_for[gid] == _LOCKED
+        seconds = voting.abort_at - VOTE_SECONDS - began if is_queued else 0.0
+        if is_queued and seconds < RETRY_SECONDS:
+            await self._time_out(voting.id, voting)
+            return
+        outcome = await self._sender.send(gid, step, seconds)
+        if type(outcome) is Done:
+            if not is_queued:
+                voting.vote_seconds.append(self._clock.seconds() - began)
+            voting.waits_for.pop(gid, None)
+            await self._count_vote(voting, gid, outcome.value, is_slow)
+            return
+        voting.waits_for[gid] = _reason(outcome)
+        if voting.waits_for[gid] != _LOCKED:
+            await deferLater(self._clock, RETRY_SECONDS)
+
+    async def _count_vote(self, voting: _Voting, gid: int, encoded: bytes, is_slow: bool) -> None:
+        """``is_slow``: the transaction locks out of order, so in a deadlock it must outlast the other one."""
+        vote, id_ = VOTES.decode(encoded), voting.id
+        voting.abort_at = self._clock.seconds() + (1 + is_slow) * OTHER_VOTES_SECONDS + voting.extra_seconds
         voting.votes.update({shard: vote for shard, _ in vote.tokens})
         if not self._is_open(id_):
             # The vote came too late. Without this, its keys would stay locked until their leader asks.
             unused = [each for each in vote.tokens if self._spanning.answer(AskHome(id_, *each)) == Done("abort")]
             await self._sender.send(gid, FinishPart(id_, tuple(unused), "abort"))
 
-    async def _abort(self, id_: TransactionId, voting: _Voting) -> None:
-        gid, reason = voting.waits_for
+    def _decision(self, voting: _Voting) -> Work[Decide]:
+        return decision(voting.id, voting.transaction, voting.shards, voting.votes, voting.tokens, self._machine.level)
+
+    async def _time_out(self, _: TransactionId, voting: _Voting) -> None:
+        """Abort a transaction because of the groups for which it waits, and doubt these."""
+        if voting.waits_for:  # else all have voted
+            self._doubted_until.update(dict.fromkeys(voting.waits_for, self._clock.seconds() + DOUBT_SECONDS))
+            await self._abort(voting)
+
+    async def _abort(self, voting: _Voting) -> None:
+        gid, reason = min(voting.waits_for.items())
         refusal = Refused(ABORTED, f"group {gid} did not lock the keys of the transaction in time: {reason}")
-        await self._decide(Decide(id_, voting.tokens, "abort", refusal=refusal))
+        await self._decide(Decide(voting.id, voting.tokens, "abort", refusal=refusal))
 
     async def _decide(self, step: Decide) -> None:
         if type(await self._sender.send(self._gid, step)) is not Done:
@@ -246,7 +351,7 @@ class Coordinator:
 
     # ── old locks ──────────────────────────────────────────────────────────────────────────────────
 
-    async def _resolve(self, lock: AskHome, seen: _SeenLock) -> None:
+    async def _resolve(self, lock: AskHome, seen: SeenLock) -> None:
         """Finish a lock as its home says. It is never released because of its age: the home may have committed."""
         outcome = await self._sender.send(self._sender.gid_of(lock.id[0]), lock)
         seen.is_home_silent = type(outcome) is not Done
@@ -254,9 +359,21 @@ class Coordinator:
             await self._sender.send(self._gid, FinishPart(lock.id, ((lock.shard, lock.token),), outcome.value))
 
 
+def _reason(outcome: Outcome) -> str:
+    """Return why a group has not voted."""
+    if type(outcome) is WrongGroup:
+        return _LOCKED if outcome.is_locked else "a shard is moving"
+    return outcome.text if type(outcome) is Refused else _SILENT
+
+
 def decision(
-    id_: TransactionId, transaction: Transaction, shards: dict[str, int], votes: dict[int, Vote], tokens: Tokens
-) -> Decide:
+    id_: TransactionId,
+    transaction: Transaction,
+    shards: dict[str, int],
+    votes: dict[int, Vote],
+    tokens: Tokens,
+    level: int,
+) -> Work[Decide]:
     """Return the decision after all votes: the result that one group with all the shards would have computed.
 
     Args:
@@ -265,15 +382,16 @@ def decision(
     """
     holds = all(vote.holds for vote in votes.values())
     results: list[Any] = []
-    taken: dict[Tokens, int] = {}
+    taken: dict[int, int] = {}
     for step in transaction.then if holds else transaction.otherwise:
         vote = votes[shards[step.key]]
         branch = vote.then if holds else vote.otherwise
-        place = taken[vote.tokens] = taken.get(vote.tokens, -1) + 1
+        place = taken[id(vote)] = taken.get(id(vote), -1) + 1
         if place == len(branch.results):
             return Decide(id_, tokens, "abort", refusal=branch.refusal)
         results.append(branch.results[place])
-    outcome = spanning_outcome(holds, results)
+        yield KEY_WORK
+    outcome = spanning_outcome(holds, results, level)
     if isinstance(outcome, Refused):
         return Decide(id_, tokens, "abort", refusal=outcome)
     return Decide(id_, tokens, "then" if holds else "otherwise", outcome.value)

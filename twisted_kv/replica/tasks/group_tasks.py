@@ -17,6 +17,7 @@ from twisted_kv.errors import StartRefused
 from twisted_kv.interfaces import LeaderCall
 from twisted_kv.replica.handlers.backup_pauses import BackupPauses
 from twisted_kv.replica.handlers.group_reports import NO_CONFIGURATION
+from twisted_kv.replica.handlers.lock_ages import LockAges
 from twisted_kv.replica.log.ready_loop import Replica
 from twisted_kv.replica.member_parts import MemberParts
 from twisted_kv.replica.tasks.claim_check import ClaimCheck
@@ -89,6 +90,7 @@ class GroupTasks(Tasks):
         on_failed: Callable[[StartRefused], None],
         take_steps: Callable[[CommitSteps], Deferred[Any]],
         pauses: BackupPauses,
+        ages: LockAges,
     ) -> None:
         gid, clock, ask_controllers = parts.gid, parts.clock, parts.ask_controllers
         assert ask_controllers is not None
@@ -114,7 +116,7 @@ class GroupTasks(Tasks):
         )
         self._reporter = Reporter(gid, replica, ask_controllers, partial(self._configuration, -1, gid), clock)
         sender = StepSender(gid, machine, take_steps, ask, self._newest_configuration, clock)
-        self.coordinator = Coordinator(gid, machine, sender, lambda: replica.is_leader, clock)
+        self.coordinator = Coordinator(gid, machine, sender, ages, lambda: replica.is_leader, clock)
         # (gid, joined) of the old owner of each shard that is being copied, and of those that waited at the last check.
         self._copying: list[tuple[int, int]] = []
         self._waiting: set[tuple[int, int]] = set()

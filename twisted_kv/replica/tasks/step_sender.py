@@ -12,7 +12,7 @@ from typing import Any, Final
 from twisted.internet.defer import CancelledError, Deferred, ensureDeferred
 from twisted.internet.interfaces import IDelayedCall, IReactorTime
 
-from twisted_kv.constants import ENTRY_BYTES_MAX, LOCK_HELD_SECONDS
+from twisted_kv.constants import ENTRY_BYTES_MAX, KIB, LOCK_HELD_SECONDS
 from twisted_kv.errors import KVError
 from twisted_kv.fast_deferred import FastDeferred
 from twisted_kv.interfaces import LeaderCall
@@ -27,12 +27,19 @@ from twisted_kv.transport.protocol import Outcomes, Rejected
 
 REQUEST_SECONDS: Final = LOCK_HELD_SECONDS + 1.0
 REQUEST_STEPS_MAX: Final = 256
+LOCKED_BYTES_PER_SECOND: Final = 128 * KIB
+LARGE_SECONDS_MAX: Final = 20.0
 FORGET_SECONDS: Final = 0.1
 """Nobody waits for a Forget, so many of them share a log entry."""
 REFRESH_SECONDS: Final = 0.2
 """The controllers are asked for the newest configuration at most so often."""
 
 _Batch = list[tuple[CommitStep, "Deferred[Outcome]"]]
+
+
+def seconds_for(size: int) -> float:
+    """Return how much longer than for a small part a slow group may need to vote on one of this many bytes."""
+    return min(size / LOCKED_BYTES_PER_SECOND, LARGE_SECONDS_MAX)
 
 
 class StepSender:
@@ -42,6 +49,9 @@ class StepSender:
         take_steps: executes steps in this group (replica/handlers/transaction_handlers).
         ask: sends a request to the leader among some endpoints.
         newest: fetches the newest configuration. The applied one can be old, while a move blocks the next one.
+
+    Attributes:
+        silent: the groups that have not answered their last request.
     """
 
     def __init__(
@@ -63,8 +73,9 @@ class StepSender:
         self._fetched_at = -REFRESH_SECONDS
         # Shard → the group that another one has named, and the configuration that was known then.
         self._hints: dict[int, tuple[int, int]] = {}
-        self._batches: dict[tuple[int, type], tuple[_Batch, IDelayedCall]] = {}
+        self._batches: dict[tuple[int, type, bool], tuple[_Batch, IDelayedCall]] = {}
         self._requests: dict[Deferred[None], None] = {}
+        self.silent: set[int] = set()
 
     def gid_of(self, shard: int) -> int:
         """Return the group that probably serves a shard; 0: none."""
@@ -74,21 +85,22 @@ class StepSender:
         gid, num = self._hints.get(shard, (0, -1))
         return gid if num == configuration.num else configuration.shards[shard]
 
-    def send(self, gid: int, step: CommitStep, seconds: float = 0.0) -> Deferred[Outcome]:
+    def send(self, gid: int, step: CommitStep, seconds: float = 0.0, is_probe: bool = False) -> Deferred[Outcome]:
         """Send a step once. Fires with its outcome, or with a Refused that says why there is none.
 
         Args:
             seconds: how long a LockPart may wait in the queue of the leader. It then has a request of its own.
+            is_probe: as in CommitSteps.
         """
         outcome: Deferred[Outcome] = FastDeferred()
         kind = type(step)
         if seconds:
             self._start(self._request(gid, [(step, outcome)], seconds))
-        elif (gid, kind) in self._batches:
-            self._batches[gid, kind][0].append((step, outcome))
+        elif (gid, kind, is_probe) in self._batches:
+            self._batches[gid, kind, is_probe][0].append((step, outcome))
         else:
-            timer = self._clock.callLater(FORGET_SECONDS if kind is Forget else 0, self._flush, gid, kind)
-            self._batches[gid, kind] = ([(step, outcome)], timer)
+            timer = self._clock.callLater(FORGET_SECONDS if kind is Forget else 0, self._flush, gid, kind, is_probe)
+            self._batches[gid, kind, is_probe] = ([(step, outcome)], timer)
         return outcome
 
     def cancel(self) -> None:
@@ -104,17 +116,17 @@ class StepSender:
         applied = self._machine.configuration
         return self._fetched if self._fetched.num > applied.num else applied
 
-    def _flush(self, gid: int, kind: type) -> None:
+    def _flush(self, gid: int, kind: type, is_probe: bool) -> None:
         batch: _Batch = []
         size = 0
-        for step, outcome in self._batches.pop((gid, kind))[0]:
+        for step, outcome in self._batches.pop((gid, kind, is_probe))[0]:
             more = len(step.part) if type(step) is LockPart else len(step.result) if type(step) is Decide else 0
             if batch and (size + more > ENTRY_BYTES_MAX or len(batch) == REQUEST_STEPS_MAX):
-                self._start(self._request(gid, batch))
+                self._start(self._request(gid, batch, is_probe=is_probe))
                 batch, size = [], 0
             batch.append((step, outcome))
             size += more
-        self._start(self._request(gid, batch))
+        self._start(self._request(gid, batch, is_probe=is_probe))
 
     def _start(self, work: Any) -> None:
         request: Deferred[None] = ensureDeferred(work)
@@ -122,10 +134,13 @@ class StepSender:
         request.addErrback(lambda failure: failure.trap(CancelledError) and None)
         request.addBoth(lambda result: self._requests.pop(request) or result)
 
-    async def _request(self, gid: int, batch: _Batch, seconds: float = 0.0) -> None:
-        answer = await self._call(gid, CommitSteps(tuple([step for step, _ in batch]), self._machine.cluster, seconds))
+    async def _request(self, gid: int, batch: _Batch, seconds: float = 0.0, is_probe: bool = False) -> None:
+        steps = tuple([step for step, _ in batch])
+        answer = await self._call(gid, CommitSteps(steps, self._machine.cluster, seconds, is_probe))
         outcomes = answer.outcomes if isinstance(answer, Outcomes) else ()
+        self.silent.discard(gid)
         if not outcomes:
+            self.silent.add(gid)
             self._hints = {shard: hint for shard, hint in self._hints.items() if hint[0] != gid}
             self._refresh()
         text = answer.text if isinstance(answer, Rejected | KVError) else "it has not answered"
@@ -140,9 +155,10 @@ class StepSender:
         if gid == self._gid:
             return await self._take_steps(command)
         member, verb = newest_member(self._configuration, gid), STEP_VERBS[type(command.steps[0])]
+        body = COMMIT_STEPS.encode(command)
         try:
             return await self._ask(
-                member.endpoints if member else (), verb, COMMIT_STEPS.encode(command), REQUEST_SECONDS
+                member.endpoints if member else (), verb, body, REQUEST_SECONDS + seconds_for(len(body))
             )
         except KVError as error:
             return error

@@ -95,6 +95,7 @@ class ModelKeys:
         changed: keys that the last command has changed.
         history: all changes.
         locks: by the id of their transaction.
+        shares_locks: whether the group that serves it lets readers of a key lock it together.
         lease_owners: users who ever had a lease → a key of this shard.
     """
 
@@ -102,6 +103,7 @@ class ModelKeys:
         self.present: dict[str, ModelKey] = {}
         self.leases: dict[int, ModelLease] = {}
         self.locks: dict[Any, ModelLock] = {}
+        self.shares_locks = True
         self.revision = 1
         self.changed: set[str] = set()
         self.history = ModelHistory()
@@ -153,10 +155,8 @@ class ModelKeys:
     def _expire(self) -> None:
         """Delete what has no time left and is not locked."""
         before = self.begin()
-        ended = [number for number, lease in self.leases.items() if lease.left_ms is not None and lease.left_ms <= 0]
-        due = [
-            key for key, found in before.items() if found.ttl_ms and found.left_ms is not None and found.left_ms <= 0
-        ]
+        ended = [number for number, lease in self.leases.items() if _is_overdue(lease)]
+        due = [key for key, found in before.items() if _is_overdue(found)]
         self._delete([key for key in due if not self.must_wait([Step("d", key)])])
         self._end_leases([number for number in ended if not self.must_wait((), [number])])
         self.conclude(before)
@@ -164,17 +164,37 @@ class ModelKeys:
     # ── locks ──────────────────────────────────────────────────────────────────────────────────────
 
     def must_wait(self, parts: Iterable[Condition | Step], leases: Iterable[int] = (), is_read: bool = False) -> bool:
-        """Return whether a lock has one of these keys or leases. A read waits only for keys that may be written."""
+        """Return whether a lock has one of these keys or leases.
+
+        What is only read waits only for keys that may be written, in a read or if locks are shared.
+        """
         if not self.locks:
             return False
         wanted = [*parts]
         numbers = {*leases, *[part.lease for part in wanted if isinstance(part, Step)]} - {0}
         wanted = [part for part in wanted if not isinstance(part, Step) or part.verb != "q"]
-        for lock in self.locks.values():
-            held = [part for part in lock.part.parts() if not is_read or (isinstance(part, Step) and part.verb != "g")]
-            if numbers & lock.leases or any(_have_common_key(one, other) for one in held for other in wanted):
-                return True
-        return False
+        shares = is_read or self.shares_locks
+        return any(
+            numbers & lock.leases
+            or any(
+                _have_common_key(one, other) and not (shares and _only_reads(one) and _only_reads(other))
+                for one in lock.part.parts()
+                for other in wanted
+            )
+            for lock in self.locks.values()
+        )
+
+    def can_lock(self, lock: ModelLock) -> bool:
+        """Return whether a lock can be taken. It never joins others on a key or a lease that has no time left."""
+        if not self.shares_locks:
+            return not self.must_wait(lock.part.parts(), lock.leases)
+        overdue = [
+            Step("d", key)
+            for key, found in self.present.items()
+            if _is_overdue(found) and any(_have_common_key(Step("g", key), each) for each in lock.part.parts())
+        ]
+        leases = [number for number in lock.leases if number in self.leases and _is_overdue(self.leases[number])]
+        return not self.must_wait([*lock.part.parts(), *overdue], leases)
 
     def leases_used(self, part: Transaction) -> frozenset[int]:
         """Return the leases of the keys and the puts of a part."""
@@ -426,6 +446,8 @@ class ModelKeys:
         if condition.end is None:
             return _compare(condition, self.present.get(condition.key, _ABSENT))
         found = [self.present[key] for key in self._between(condition.key, condition.end)]
+        if condition.fact == "count":
+            return (len(found) > condition.number) - (len(found) < condition.number) in _ORDERS[condition.relation]
         return all(_compare(condition, each) for each in found or [_ABSENT])
 
 
@@ -436,6 +458,14 @@ def _job_steps(queue: str, name: str) -> list[Step]:
 def _have_common_key(one: Condition | Step, other: Condition | Step) -> bool:
     first, second = ((part.key, part.key + "\0" if part.end is None else part.end) for part in (one, other))
     return first[0] <= second[0] < first[1] or second[0] <= first[0] < second[1]
+
+
+def _only_reads(part: Condition | Step) -> bool:
+    return isinstance(part, Condition) or part.verb == "g"
+
+
+def _is_overdue(ends: ModelKey | ModelLease) -> bool:
+    return bool(ends.ttl_ms) and ends.left_ms is not None and ends.left_ms <= 0
 
 
 def _left_after(ends: ModelKey | ModelLease, passed: int) -> int:

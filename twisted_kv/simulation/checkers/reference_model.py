@@ -46,7 +46,7 @@ from twisted_kv.state_machine.commands import (
     WrongGroup,
 )
 from twisted_kv.state_machine.commit_commands import CommitSteps, Decide, FinishPart, LockPart
-from twisted_kv.state_machine.transactions import READ_LEASE, STEPS_MAX, TRANSACTIONS, Step, Transaction
+from twisted_kv.state_machine.transactions import LEVEL_1_STEPS_MAX, READ_LEASE, TRANSACTIONS, Step, Transaction
 from twisted_kv.state_machine.users import Users
 
 Request = tuple[str, str, Any]
@@ -137,6 +137,7 @@ class ReferenceModel:
             if shards & self._forgotten:
                 self.forget(shards)  # it is unknown what the transaction writes to the others
                 continue
+            self._follow_level(shards & serving, machine)
             allowed = may_execute(machine.users, write.caller, operation)
             limit = configuration.value_bytes_max
             expected = self._shard(shard).execute(operation, limit, write.caller, allowed, run, machine.full)
@@ -180,12 +181,17 @@ class ReferenceModel:
         shards = {shard_of_key(each.key, len(machine.configuration.shards)) for each in part.parts()}
         locks = new_locks(step.id, part, partial(self._keys_of, machine), step.caller)
         if not shards & self._forgotten:
-            is_free = not any(keys.must_wait(lock.part.parts(), lock.leases) for keys, lock in locks.items())
+            self._follow_level(shards & machine.serving, machine)
+            is_free = all(keys.can_lock(lock) for keys, lock in locks.items())
             is_taken = is_free and shards <= machine.serving
             self._compare(is_taken == isinstance(outcome, Done), step, outcome, f"locked: {is_taken}", name)
         if isinstance(outcome, Done):
             for keys, lock in locks.items():
                 keys.locks[step.id] = lock
+
+    def _follow_level(self, shards: Iterable[int], machine: Any) -> None:
+        for shard in shards:
+            self._shard(shard).keys.shares_locks = machine.level >= 2
 
     def _check_decision(self, step: Decide, outcome: Outcome, machine: Any, name: str) -> None:
         if step.id[0] in self._forgotten:
@@ -270,8 +276,8 @@ class ReferenceModel:
         for caller, key in keys.lease_owners.items():
             own = [number for number, lease in keys.leases.items() if lease.owner == caller]
             steps = tuple([Step(READ_LEASE, key, lease=number) for number in (0, *own)])
-            for first in range(0, len(steps), STEPS_MAX):
-                some = TRANSACTIONS.encode(Transaction((), steps[first : first + STEPS_MAX]))
+            for first in range(0, len(steps), LEVEL_1_STEPS_MAX):
+                some = TRANSACTIONS.encode(Transaction((), steps[first : first + LEVEL_1_STEPS_MAX]))
                 self._compare_steps(ReadSteps(key, some, caller), machine, name)
 
     def _compare_steps(self, query: ReadSteps, machine: Any, name: str) -> None:

@@ -114,6 +114,7 @@ class ClientRequests:
         configuration = self._group_state.applied.configuration
         shards, value_bytes_max = len(configuration.shards), configuration.value_bytes_max
         serving, caller, full = self._shard_table.serving, command.caller, self._group_state.full
+        level = self._group_state.levels.level
         self.writes += len(command.operations)
         outcomes: list[Outcome] = []
         denied = puts = 0
@@ -136,11 +137,13 @@ class ClientRequests:
                 self.transactions += 1
             elif operation.verb == CHANGE_LEASE:
                 self.lease_changes += 1
-            refused = self._check_rights(operation, caller) if caller else None
+            refused: Refused | None = None
+            if caller:
+                refused = yield from self._check_rights(operation, caller)
             if operation.verb == TRANSACT_SPANNING:
                 outcome = yield from self.spanning.execute(operation, shard, refused, caller)
             else:
-                outcome = yield from copy.contents.execute(operation, value_bytes_max, refused, caller, full)
+                outcome = yield from copy.contents.execute(operation, value_bytes_max, refused, caller, full, level)
             denied += outcome is refused
             outcomes.append(outcome)
         if denied:
@@ -220,7 +223,7 @@ class ClientRequests:
         page = copy.contents.scan(query.after, min(query.bytes_max, ROWS_CHUNK_BYTES), readable)
         yield len(page.keys) * 2 * KEY_WORK + sum(map(len, page.values))
         covered = Footprint((), [(query.after or "", None if page.last else page.keys[-1])])
-        is_locked = copy.contents.keys.locks.blocks(covered._replace(names=page.keys[-1:]), is_read=True)
+        is_locked = copy.contents.keys.locks.blocks_read(covered._replace(names=page.keys[-1:]))
         return LOCKED if is_locked else page
 
     def read_range(self, query: ReadRange) -> Work[RangePage]:
@@ -246,7 +249,7 @@ class ClientRequests:
         if query.is_spanning:
             return (yield from self.spanning.read(transaction, caller))
         locks = copy.contents.keys.locks
-        if locks.rows and locks.blocks(footprint_of(transaction.parts()), is_read=True):
+        if locks.rows and locks.blocks_read(footprint_of(transaction.parts())):
             return LOCKED
         effect = yield from execute_transaction(transaction, copy.contents.keys, configuration.value_bytes_max, caller)
         return effect.outcome
@@ -260,7 +263,7 @@ class ClientRequests:
         if caller and not self._group_state.users.may_read(caller, common_prefix(query.start, query.end)):
             self._on_event(AccessDenied(caller, "read", 1))
             return Refused("NotAuthorized", missing_right_text(caller, "read this key"))
-        if not query.revision and copy.contents.keys.locks.blocks(Footprint((), [(query.start, query.end)]), True):
+        if not query.revision and copy.contents.keys.locks.blocks_read(Footprint((), [(query.start, query.end)])):
             return LOCKED
         page = yield from read_at(query, copy.contents.keys)
         return page
@@ -316,13 +319,17 @@ class ClientRequests:
             return self._wrong_group(shard)
         return Done(copy.contents.sessions.open(command.nonce, command.caller))
 
-    def _check_rights(self, operation: Operation, caller: str) -> Refused | None:
+    def _check_rights(self, operation: Operation, caller: str) -> Work[Refused | None]:
         users = self._group_state.users
-        if not all(users.may_write(caller, key) for key in keys_written(operation)):
-            return Refused("NotAuthorized", missing_right_text(caller, "write this key"))
-        if not all(users.may_read(caller, key) for key in keys_read(operation)):
-            needs = _NEEDS_TO_READ.get(operation.verb, "read this key")
-            return Refused("NotAuthorized", missing_right_text(caller, needs))
+        for key in keys_written(operation):
+            if not users.may_write(caller, key):
+                return Refused("NotAuthorized", missing_right_text(caller, "write this key"))
+            yield KEY_WORK
+        for key in keys_read(operation):
+            if not users.may_read(caller, key):
+                needs = _NEEDS_TO_READ.get(operation.verb, "read this key")
+                return Refused("NotAuthorized", missing_right_text(caller, needs))
+            yield KEY_WORK
         return None
 
     def _wrong_group(self, shard: int) -> WrongGroup:

@@ -5,15 +5,12 @@ After a restart or a move, that takes seconds in a large shard. A request that d
 
 from __future__ import annotations
 
-from collections.abc import Iterable
 from typing import NamedTuple
 
-from twisted_kv.state_machine.commands import Operation
 from twisted_kv.state_machine.keys.jobs import range_of_kind
 from twisted_kv.state_machine.keys.key_table import KeyTable
-from twisted_kv.state_machine.operations import CHANGE_JOB
 from twisted_kv.state_machine.slices import Work
-from twisted_kv.state_machine.transactions import TRANSACTION_VERBS, TRANSACTIONS, Step
+from twisted_kv.state_machine.transactions import Step, Transaction
 
 
 class NeededRange(NamedTuple):
@@ -30,23 +27,15 @@ class NeededRange(NamedTuple):
             yield from keys.creation_orders.prepare(keys, self.start, self.end)
 
 
-def ranges_of_transaction(encoded: object) -> set[NeededRange]:
+def ranges_of_transaction(transaction: Transaction) -> set[NeededRange]:
     """Return the ranges of a valid transaction."""
     return {
         NeededRange(part.key, part.end, isinstance(part, Step) and part.by_age is not None)
-        for part in TRANSACTIONS.decode(encoded).parts()
+        for part in transaction.parts()
         if part.end is not None
     }
 
 
-def ranges_of_writes(operations: Iterable[Operation]) -> set[NeededRange]:
-    """Return the ranges of valid operations."""
-    ranges: set[NeededRange] = set()
-    for operation in operations:
-        if operation.verb == "p":
-            continue
-        if operation.verb in TRANSACTION_VERBS:
-            ranges |= ranges_of_transaction(operation.value)
-        elif operation.verb == CHANGE_JOB:
-            ranges.add(NeededRange(*range_of_kind(operation.key, "waiting"), is_by_age=True))
-    return ranges
+def range_of_jobs(queue: str) -> NeededRange:
+    """Return the range from which the jobs of a queue are taken."""
+    return NeededRange(*range_of_kind(queue, "waiting"), is_by_age=True)

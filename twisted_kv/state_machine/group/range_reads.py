@@ -120,7 +120,7 @@ class _ShardReader:
         covered = (query.start, query.end)
         if page.rest is not None:
             covered = (page.rest[1] or "", query.end) if query.reverse else (query.start, page.rest[0])
-        if any(locks.blocks(Footprint((), [covered]), is_read=True) for locks in self._locks):
+        if any(locks.blocks_read(Footprint((), [covered])) for locks in self._locks):
             return RangePage((), (), 0, None, tuple(sorted([*self._served, *self._missing])), is_locked=True)
         return page
 

@@ -15,7 +15,7 @@ import msgspec
 from twisted_kv.constants import ROWS_CHUNK_BYTES
 from twisted_kv.state_machine.commands import Configure, Done, Outcome, Refused
 from twisted_kv.state_machine.configuration import NO_GROUP
-from twisted_kv.state_machine.feature_level import SPANNING_LEVEL
+from twisted_kv.state_machine.feature_level import lacks_transaction_rules
 from twisted_kv.state_machine.group.group_state import AppliedConfiguration, GroupState, PendingDrop
 from twisted_kv.state_machine.keys.lock_table import HOME_SPACE, LOCK_SPACE
 from twisted_kv.state_machine.leader_tasks import (
@@ -267,7 +267,7 @@ class ShardMoves:
         if not copy.export.sort_some():
             return PullAnswer("sorting")
         batches, cursor, level = copy.export.chunk(query.cursor, bytes_max)
-        if query.level < SPANNING_LEVEL:
+        if lacks_transaction_rules(query.level, self._group_state.levels.level):
             # The destination waits while there are such rows. So it has none that it would have to delete.
             if any(any(batch.values.values()) for batch in batches if batch.space in _SPANNING_SPACES):
                 return PullAnswer("wait", last=True)

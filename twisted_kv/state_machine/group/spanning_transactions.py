@@ -11,6 +11,7 @@ from typing import Any, Final
 
 from msgspec.structs import replace
 
+from twisted_kv.constants import KIB, MIB
 from twisted_kv.state_machine.commands import LOCKED, UNDECIDED, Done, Operation, Outcome, Refused, WrongGroup
 from twisted_kv.state_machine.commit_commands import (
     ABORTED,
@@ -31,9 +32,10 @@ from twisted_kv.state_machine.commit_commands import (
     TransactionId,
     Vote,
 )
+from twisted_kv.state_machine.feature_level import LARGE_LEVEL, SHARING_LEVEL
 from twisted_kv.state_machine.group.group_state import GroupState
-from twisted_kv.state_machine.key_shards import shard_of
-from twisted_kv.state_machine.keys.footprints import Footprint, FootprintSet, footprint_of
+from twisted_kv.state_machine.key_shards import shard_of, shards_of
+from twisted_kv.state_machine.keys.footprints import Access, Footprint, access_of
 from twisted_kv.state_machine.keys.key_table import KeyTable
 from twisted_kv.state_machine.keys.leases import End
 from twisted_kv.state_machine.keys.transaction_execution import Effect, execute_spanning, try_part
@@ -48,9 +50,13 @@ from twisted_kv.state_machine.transactions import TRANSACTIONS, Transaction
 
 OPEN_MAX = 256
 """Open transactions of one home. Tests lower it."""
+OPEN_BYTES_MAX = 64 * MIB
+"""A large transaction does not begin while the open ones of the group have so many bytes. Tests lower it."""
+_LARGE_BYTES: Final = 16 * KIB
 
 _DONE: Final = Done()
 _TOO_MANY_OPEN: Final = Refused("Overloaded", f"{OPEN_MAX} transactions of this shard wait for other groups")
+_TOO_LARGE_OPEN: Final = Refused("Overloaded", "too many large transactions of this group wait for other groups")
 
 
 class SpanningTransactions:
@@ -98,19 +104,21 @@ class SpanningTransactions:
         if refused is not None:
             home.sessions.record(operation.session, operation.sequence, digest, refused)
             return refused
+        assert isinstance(operation.value, bytes)
         transaction = TRANSACTIONS.decode(operation.value)
-        tables = self._tables_of(transaction)
+        tables = yield from self._tables_of(transaction)
         if isinstance(tables, WrongGroup):
             if len(rows) >= OPEN_MAX and sum(type(row) is Begun for row in rows.values()) >= OPEN_MAX:
                 return _TOO_MANY_OPEN
-            assert isinstance(operation.value, bytes)
+            if len(operation.value) > _LARGE_BYTES and self._level >= LARGE_LEVEL and self._is_full_of_open():
+                return _TOO_LARGE_OPEN
             home.keys.homed.set(id_, Begun(operation.value, caller, digest))
             self.begun += 1
             self.changed.append(id_)
             return UNDECIDED
-        if _is_blocked(transaction, tables):
+        if (yield from _is_blocked(transaction, tables, self._level)):
             return LOCKED
-        effect = yield from execute_spanning(transaction, tables, self._value_bytes_max, caller)
+        effect = yield from execute_spanning(transaction, tables, self._value_bytes_max, caller, self._level)
         if refusal := self._refuse_growth(transaction, effect, tables):
             effect = Effect({}, {}, refusal)
         if type(effect.outcome) is Done and not home.sessions.has_room_for(id_[1], len(effect.outcome.value)):
@@ -119,14 +127,17 @@ class SpanningTransactions:
         home.sessions.record(operation.session, operation.sequence, digest, effect.outcome)
         return effect.outcome
 
+    def _is_full_of_open(self) -> bool:
+        return sum([len(row.transaction) for _, row in self.homed() if type(row) is Begun]) >= OPEN_BYTES_MAX
+
     def read(self, transaction: Transaction, caller: str) -> Work[Outcome]:
         """Execute a transaction that only reads, if the group serves all its shards."""
-        tables = self._tables_of(transaction)
+        tables = yield from self._tables_of(transaction)
         if isinstance(tables, WrongGroup):
             return tables
-        if _is_blocked(transaction, tables, is_read=True):
+        if (yield from _is_blocked(transaction, tables, SHARING_LEVEL)):  # reads have never waited for readers
             return LOCKED
-        effect = yield from execute_spanning(transaction, tables, self._value_bytes_max, caller)
+        effect = yield from execute_spanning(transaction, tables, self._value_bytes_max, caller, self._level)
         return effect.outcome
 
     def read_decisions(self, query: ReadDecisions) -> tuple[Outcome, ...]:
@@ -154,26 +165,30 @@ class SpanningTransactions:
 
     def _lock(self, step: LockPart) -> Work[Outcome]:
         whole = TRANSACTIONS.decode(step.part)
-        by_shard = self._by_shard([each.key for each in whole.when + whole.then + whole.otherwise])
-        locks: list[tuple[KeyTable, LockedPart]] = []
-        for shard, names in by_shard.items():
+        shards = yield from self.shards_of(whole)
+        parts = whole.split(shards)
+        locks: list[tuple[KeyTable, LockedPart, int]] = []
+        for shard, part in parts.items():
             contents = self._served(shard)
             if contents is None:
                 return self._wrong_group(shard)
-            keys = contents.keys
+            keys, steps = contents.keys, part.when + part.then + part.otherwise
             if step.id in keys.locks.rows:
                 continue
-            part = whole if len(by_shard) == 1 else whole.select({*names})
-            footprint = footprint_of(part.when + part.then + part.otherwise)
-            yield len(names) * STEP_WORK
-            if keys.locks.blocks(footprint):
+            yield len(steps) * STEP_WORK
+            access = access_of(steps)
+            if keys.locks.blocks(access, self._level):
                 return LOCKED
-            leases = yield from _leases_of(keys, footprint)
-            if keys.locks.blocks(Footprint(leases)):
+            leases = yield from _leases_of(keys, access.used)
+            if self._level < SHARING_LEVEL:
+                if keys.locks.locked.overlaps(Footprint(leases)):
+                    return LOCKED
+            elif (yield from _prolongs_overdue(keys, access.used, leases)):
                 return LOCKED
-            encoded = step.part if part is whole else TRANSACTIONS.encode(part)
-            locks.append((keys, LockedPart(keys.revision, encoded, step.caller, leases)))
-        for keys, lock in locks:
+            encoded = step.part if len(parts) == 1 else TRANSACTIONS.encode(part)
+            locks.append((keys, LockedPart(keys.revision, encoded, step.caller, leases), len(steps)))
+        for keys, lock, count in locks:
+            yield count * STEP_WORK
             keys.locks.set(step.id, lock)
         self.locked += len(locks)
         return _DONE
@@ -183,7 +198,7 @@ class SpanningTransactions:
 
         Locked keys do not change, so only the leader computes the vote, at any time after the lock was taken.
         """
-        tables = self._tables_of(part)
+        tables = yield from self._tables_of(part)
         if isinstance(tables, WrongGroup):
             return tables
         tokens = []
@@ -192,12 +207,11 @@ class SpanningTransactions:
             if lock is None:
                 return None
             tokens.append((shard, lock.token))
-        holds, then, otherwise = yield from try_part(part, tables, self._value_bytes_max, step.caller)
-        results = [then, otherwise]
+        holds, results = yield from try_part(part, tables, self._value_bytes_max, step.caller, self._level)
         if self._group_state.full is not None:  # a part is refused now or never: a decided transaction must finish
             for place, steps in enumerate((part.then, part.otherwise)):
                 branch = Transaction((), steps)
-                effect = yield from execute_spanning(branch, tables, self._value_bytes_max, step.caller)
+                effect = yield from execute_spanning(branch, tables, self._value_bytes_max, step.caller, self._level)
                 if refusal := self._refuse_growth(branch, effect, tables):
                     results[place] = BranchResults((), refusal)
         return Done(VOTES.encode(Vote(tuple(tokens), holds, *results)))
@@ -263,11 +277,12 @@ class SpanningTransactions:
 
     # ── for the leader ─────────────────────────────────────────────────────────────────────────────
 
-    def is_locked(self, footprint: Footprint, shards: Collection[int], is_read: bool) -> bool:
-        """Return whether a call in these shards must wait for a lock."""
+    def is_locked(self, access: Access, shards: Collection[int], own: TransactionId | None = None) -> bool:
+        """Return whether a call in these shards must wait for a lock. ``own``: the transaction that the call locks."""
         serving = self._shard_table.serving
         for shard in shards:
-            if shard in serving and serving[shard].contents.keys.locks.blocks(footprint, is_read):
+            locks = serving[shard].contents.keys.locks if shard in serving else None
+            if locks is not None and locks.rows and own not in locks.rows and locks.blocks(access, SHARING_LEVEL):
                 return True
         return False
 
@@ -280,10 +295,9 @@ class SpanningTransactions:
             is_missing = is_missing or id_ not in serving[shard].contents.keys.locks.rows
         return is_missing
 
-    def can_lock(self, id_: TransactionId, footprint: Footprint, shards: Collection[int]) -> bool:
-        """Return whether no other transaction has locked anything of a part, whose shards are served here."""
-        tables = [self._shard_table.serving[shard].contents.keys for shard in shards]
-        return all(id_ in keys.locks.rows or _can_lock(keys, footprint) for keys in tables)
+    def access_of(self, lock: AskHome) -> Access:
+        """Return what one of ``locks`` covers."""
+        return self._shard_table.serving[lock.shard].contents.keys.locks.part_of(lock.id)[1]
 
     def are_open(self, ids: Iterable[TransactionId]) -> bool:
         """Return whether all these transactions are open, in a home that is served here."""
@@ -315,12 +329,17 @@ class SpanningTransactions:
     def _value_bytes_max(self) -> int:
         return self._group_state.applied.configuration.value_bytes_max
 
-    def _by_shard(self, keys: Iterable[str]) -> dict[int, list[str]]:
-        shards = len(self._group_state.applied.configuration.shards)
-        by_shard: dict[int, list[str]] = {}
-        for key in keys:
-            by_shard.setdefault(shard_of(key, shards), []).append(key)
-        return by_shard
+    @property
+    def _level(self) -> int:
+        return self._group_state.levels.level
+
+    def shards_of(self, transaction: Transaction) -> Work[dict[str, int]]:
+        """Return the shard of each key of a spanning transaction."""
+        keys = [part.key for part in transaction.when + transaction.then + transaction.otherwise]
+        yield len(keys) * KEY_WORK
+        shards = shards_of(keys, len(self._group_state.applied.configuration.shards))
+        yield len(keys) * KEY_WORK
+        return dict(zip(keys, shards, strict=True))
 
     def _wrong_group(self, shard: int) -> WrongGroup:
         return replace(self._not_served(shard), shard=shard)
@@ -329,15 +348,15 @@ class SpanningTransactions:
         copy = self._shard_table.serving.get(shard)
         return None if copy is None else copy.contents
 
-    def _tables_of(self, transaction: Transaction) -> dict[str, KeyTable] | WrongGroup:
+    def _tables_of(self, transaction: Transaction) -> Work[dict[str, KeyTable] | WrongGroup]:
         """Return the table of each key of a transaction, or the outcome for a shard that is not served here."""
-        serving, shards = self._shard_table.serving, len(self._group_state.applied.configuration.shards)
+        shards = yield from self.shards_of(transaction)
+        serving = self._shard_table.serving
         tables: dict[str, KeyTable] = {}
-        for part in transaction.when + transaction.then + transaction.otherwise:
-            shard = shard_of(part.key, shards)
+        for key, shard in shards.items():
             if shard not in serving:
                 return self._wrong_group(shard)
-            tables[part.key] = serving[shard].contents.keys
+            tables[key] = serving[shard].contents.keys
         return tables
 
     def _store(self, effect: Effect) -> Work[None]:
@@ -358,28 +377,27 @@ class SpanningTransactions:
             yield from self._shard_table.serving[shard].contents.change_keys(records, ends[shard])
 
 
-def _is_blocked(transaction: Transaction, tables: Mapping[str, KeyTable], is_read: bool = False) -> bool:
-    for part in transaction.when + transaction.then + transaction.otherwise:
-        locks = tables[part.key].locks
-        if locks.rows and locks.blocks(footprint_of((part,)), is_read):
-            return True
+def _is_blocked(transaction: Transaction, tables: Mapping[str, KeyTable], level: int) -> Work[bool]:
+    if locks := {key: keys.locks for key, keys in tables.items() if keys.locks.rows}:
+        for table, part in transaction.split(locks).items():
+            steps = part.when + part.then + part.otherwise
+            yield len(steps) * KEY_WORK
+            if table.blocks(access_of(steps), level):
+                return True
     return False
 
 
-def _can_lock(keys: KeyTable, footprint: Footprint) -> bool:
-    """Return what ``_lock`` would find, without visiting the keys of a range, which may be very many."""
-    locks, expiries = keys.locks, keys.expiries
-    if not locks.rows:
-        return True
-    named = [expiries.lease_of(name) for name in footprint.names if isinstance(name, str)]
-    if locks.blocks(footprint) or locks.blocks(Footprint(named)):
+def _prolongs_overdue(keys: KeyTable, footprint: Footprint, leases: Iterable[int]) -> Work[bool]:
+    """Return whether a lock would join others on a key or a lease that waits for their end in order to expire.
+
+    Readers that overlap in time would otherwise keep it for ever.
+    """
+    locked = keys.locks.locked
+    if not keys.locks.rows or not keys.expiries.entries:
         return False
-    if not footprint.ranges:
+    if any(lease in locked and keys.leases.is_overdue(str(lease)) for lease in leases):
         return True
-    ranges = FootprintSet()
-    ranges.add(Footprint((), footprint.ranges))
-    leases = {name for id_ in locks.rows for name in locks.part_of(id_)[1].names if isinstance(name, int)}
-    return not any(key in ranges for lease in leases for key in expiries.keys_of(lease))
+    return bool((yield from keys.find_in(footprint, lambda key: keys.expiries.is_overdue(key) and key in locked)))
 
 
 def _leases_of(keys: KeyTable, footprint: Footprint) -> Work[tuple[int, ...]]:

@@ -1,15 +1,23 @@
-"""The keys, ranges and leases that a call uses. Two calls conflict if their footprints overlap."""
+"""The keys, ranges and leases that a call uses. Two calls conflict if one writes what the other uses."""
 
 from __future__ import annotations
 
-from collections.abc import Collection, Iterable
+from collections.abc import Collection, Iterable, Sequence
 from typing import NamedTuple
 
 from twisted_kv.state_machine.commands import KeyRange, Operation
+from twisted_kv.state_machine.key_ranges import merge_ranges, range_of
 from twisted_kv.state_machine.keys.jobs import JOB_CHANGES, FinishJob, job_keys
 from twisted_kv.state_machine.keys.leases import CHANGE_LEASE, LEASE_CHANGES
 from twisted_kv.state_machine.operations import CHANGE_JOB
-from twisted_kv.state_machine.transactions import READ_LEASE, TRANSACTION_VERBS, TRANSACTIONS, Condition, Step
+from twisted_kv.state_machine.transactions import (
+    READ_LEASE,
+    READ_VERBS,
+    TRANSACTION_VERBS,
+    TRANSACTIONS,
+    Condition,
+    Step,
+)
 
 
 class Footprint(NamedTuple):
@@ -19,35 +27,56 @@ class Footprint(NamedTuple):
     ranges: Collection[KeyRange] = ()
 
 
+class Access(NamedTuple):
+    """All that a call uses, and the part of it that the call may change."""
+
+    used: Footprint
+    written: Footprint = Footprint()
+
+    @classmethod
+    def exclusive(cls, footprint: Footprint) -> Access:
+        """Return the access of a call that may change all that it uses."""
+        return cls(footprint, footprint)
+
+
 def footprint_of(parts: Iterable[Condition | Step], leases: Iterable[int] = ()) -> Footprint:
     """Return the footprint of conditions and steps, with further leases.
 
     >>> footprint_of([Step("p", "a", "1", lease=7), Step("d", "b", end="c")])
-    Footprint(names=['a', 7], ranges=[('b', 'c')])
+    Footprint(names=dict_keys(['a', 7]), ranges=[('b', 'c')])
     """
     names: list[str | int] = [*leases]
     ranges: list[KeyRange] = []
     for part in parts:
         if part.end is not None:
             ranges.append((part.key, part.end))
-        elif not isinstance(part, Step) or part.verb != READ_LEASE:
+        elif type(part) is not Step or part.verb != READ_LEASE:
             names.append(part.key)
-        if isinstance(part, Step) and part.lease:
+        if type(part) is Step and part.lease:
             names.append(part.lease)
-    return Footprint(names, ranges)
+    # Unlike a set, these have the same order in every process. Like sets, they are compared by the smaller one.
+    return Footprint(dict.fromkeys(names).keys(), ranges)
 
 
-def footprint_of_write(operation: Operation) -> Footprint:
-    """Return the footprint of an operation. The renewal of a lease has none: a lock must not let a lease expire."""
+def access_of(parts: Sequence[Condition | Step], leases: Collection[int] = ()) -> Access:
+    """Return the access of conditions and steps. The further leases count as written."""
+    writes = [part for part in parts if type(part) is Step and part.verb not in READ_VERBS]
+    used = footprint_of(parts, leases)
+    return Access(used, used if len(writes) == len(parts) else footprint_of(writes, leases))
+
+
+def access_of_write(operation: Operation) -> Access:
+    """Return the access of an operation. The renewal of a lease has none: a lock must not let a lease expire."""
     if operation.verb in TRANSACTION_VERBS:
-        return footprint_of(TRANSACTIONS.decode(operation.value).parts())
+        return access_of([*TRANSACTIONS.decode(operation.value).parts()])
+    names: tuple[str | int, ...] = (operation.key,)
     if operation.verb == CHANGE_LEASE:
         change = LEASE_CHANGES.decode(operation.value)
-        return Footprint(() if change.action == "renew" else (change.lease,))
-    if operation.verb == CHANGE_JOB:
+        names = () if change.action == "renew" else (change.lease,)
+    elif operation.verb == CHANGE_JOB:
         job = JOB_CHANGES.decode(operation.value)
-        return Footprint((job.lease, *(job_keys(operation.key, job.name) if isinstance(job, FinishJob) else ())))
-    return Footprint((operation.key,))
+        names = (job.lease, *(job_keys(operation.key, job.name) if isinstance(job, FinishJob) else ()))
+    return Access.exclusive(Footprint(names))
 
 
 class FootprintSet:
@@ -57,40 +86,68 @@ class FootprintSet:
 
     def __init__(self) -> None:
         self._names: dict[str | int, int] = {}
-        self._ranges: list[KeyRange] = []
+        # Of each footprint that has ranges: these as they were given, and merged.
+        self._ranges: list[tuple[Collection[KeyRange], Sequence[KeyRange]]] = []
 
     def add(self, footprint: Footprint) -> None:
         """Add a footprint."""
+        names = self._names
         for name in footprint.names:
-            self._names[name] = self._names.get(name, 0) + 1
-        self._ranges += footprint.ranges
+            names[name] = names.get(name, 0) + 1
+        if footprint.ranges:
+            self._ranges.append((footprint.ranges, merge_ranges(footprint.ranges)))
 
     def remove(self, footprint: Footprint) -> None:
         """Remove a footprint that was added."""
         for name in footprint.names:
             if count := self._names.pop(name) - 1:
                 self._names[name] = count
-        for bounds in footprint.ranges:
-            self._ranges.remove(bounds)
+        if footprint.ranges:
+            self._ranges.remove((footprint.ranges, merge_ranges(footprint.ranges)))
 
     def __contains__(self, name: str | int) -> bool:
         if name in self._names:
             return True
-        return bool(self._ranges) and any(_contains(bounds, name) for bounds in self._ranges)
+        return bool(self._ranges) and any(_has_any(merged, (name,)) for _, merged in self._ranges)
 
     def overlaps(self, footprint: Footprint) -> bool:
         """Return whether a footprint has a key or a lease in common with these; keys need not exist."""
-        for name in footprint.names:
-            if name in self:
+        if not self._names.keys().isdisjoint(footprint.names):
+            return True
+        for _, merged in self._ranges:
+            if _has_any(merged, footprint.names) or _has_any(merged, [start for start, _ in footprint.ranges]):
                 return True
-        for bounds in footprint.ranges:
-            if any(_contains(bounds, name) for name in self._names):
-                return True
-            if any(_contains(bounds, other[0]) or _contains(other, bounds[0]) for other in self._ranges):
-                return True
-        return False
+        if not footprint.ranges:
+            return False
+        merged, starts = merge_ranges(footprint.ranges), [start for given, _ in self._ranges for start, _ in given]
+        return _has_any(merged, self._names) or _has_any(merged, starts)
 
 
-def _contains(bounds: KeyRange, name: str | int) -> bool:
-    start, end = bounds
-    return isinstance(name, str) and start <= name and (end is None or name < end)
+class AccessSet:
+    """The accesses of several calls."""
+
+    __slots__ = ("used", "written")
+
+    def __init__(self, *accesses: Access) -> None:
+        self.used = FootprintSet()
+        self.written = FootprintSet()
+        for access in accesses:
+            self.add(access)
+
+    def add(self, access: Access) -> None:
+        """Add an access."""
+        self.used.add(access.used)
+        self.written.add(access.written)
+
+    def remove(self, access: Access) -> None:
+        """Remove an access that was added."""
+        self.used.remove(access.used)
+        self.written.remove(access.written)
+
+    def excludes(self, access: Access) -> bool:
+        """Return whether a call writes something that these use, or uses something that these write."""
+        return self.used.overlaps(access.written) or self.written.overlaps(access.used)
+
+
+def _has_any(merged: Sequence[KeyRange], names: Iterable[str | int]) -> bool:
+    return any(type(name) is str and range_of(merged, name) is not None for name in names)

@@ -11,9 +11,10 @@ from typing import Final, Generic, TypeVar
 
 from twisted_kv.codec import Codec
 from twisted_kv.state_machine.commit_commands import Begun, Decided, LockedPart, TransactionId
-from twisted_kv.state_machine.keys.footprints import Footprint, FootprintSet, footprint_of
+from twisted_kv.state_machine.feature_level import SHARING_LEVEL
+from twisted_kv.state_machine.keys.footprints import Access, AccessSet, Footprint, access_of
 from twisted_kv.state_machine.rows import Value
-from twisted_kv.state_machine.transactions import READ_VERBS, TRANSACTIONS, Transaction
+from twisted_kv.state_machine.transactions import TRANSACTIONS, Transaction
 
 LOCK_SPACE: Final = "lock"
 HOME_SPACE: Final = "transaction"
@@ -91,39 +92,41 @@ class LockTable(TransactionRows[LockedPart]):
     """The locks of a shard copy.
 
     Attributes:
-        locked: what the locks cover. Writes and other locks wait for it.
+        locked: what the locks cover. Writes wait for it.
         written: the part of it that a transaction may change. Reads wait for it, since the client of the transaction
             may have its result already.
     """
 
     def __init__(self) -> None:
         super().__init__(_LOCK_ROWS)
-        self.locked = FootprintSet()
-        self.written = FootprintSet()
-        self._decoded: dict[TransactionId, tuple[Transaction, Footprint, Footprint]] = {}
+        self._held = AccessSet()
+        self.locked = self._held.used
+        self.written = self._held.written
+        self._decoded: dict[TransactionId, tuple[Transaction, Access]] = {}
 
-    def blocks(self, footprint: Footprint, is_read: bool = False) -> bool:
-        """Return whether a call with this footprint must wait."""
-        return bool(self.rows) and (self.written if is_read else self.locked).overlaps(footprint)
+    def blocks_read(self, footprint: Footprint) -> bool:
+        """Return whether a read with this footprint must wait."""
+        return bool(self.rows) and self.written.overlaps(footprint)
 
-    def part_of(self, id_: TransactionId) -> tuple[Transaction, Footprint]:
+    def blocks(self, access: Access, level: int) -> bool:
+        """Return whether an operation or another lock must wait, in a group of this feature level."""
+        if level < SHARING_LEVEL:
+            return self.locked.overlaps(access.used)
+        return bool(self.rows) and self._held.excludes(access)
+
+    def part_of(self, id_: TransactionId) -> tuple[Transaction, Access]:
         """Return the conditions and steps of a lock, and what it covers."""
-        return self._decoded[id_][:2]
+        return self._decoded[id_]
 
     def _replace(self, id_: TransactionId, row: LockedPart | None) -> None:
         super()._replace(id_, row)
         if id_ in self._decoded:
-            _, locked, written = self._decoded.pop(id_)
-            self.locked.remove(locked)
-            self.written.remove(written)
+            self._held.remove(self._decoded.pop(id_)[1])
         if row is not None:
             part = TRANSACTIONS.decode(row.part)
-            steps = part.then + part.otherwise
-            writes = [step for step in steps if step.verb not in READ_VERBS]
-            locked, written = footprint_of(part.when + steps, row.leases), footprint_of(writes, row.leases)
-            self._decoded[id_] = (part, locked, written)
-            self.locked.add(locked)
-            self.written.add(written)
+            access = access_of(part.when + part.then + part.otherwise, row.leases)
+            self._decoded[id_] = (part, access)
+            self._held.add(access)
 
 
 def _name_of(id_: TransactionId) -> str:

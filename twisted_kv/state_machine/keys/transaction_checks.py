@@ -1,12 +1,18 @@
-"""The checks of a write and of a transaction before it is logged. Clients make some of them before they send it."""
+"""The checks of a write and of a transaction before it is logged. Clients make some of them before they send it.
+
+A transaction can be large, so its check is work in slices (state_machine/slices).
+"""
 
 from __future__ import annotations
 
+from collections.abc import Callable, Sequence
+from functools import partial
 from typing import Any, Final
 
 from twisted_kv.codec import Malformed
+from twisted_kv.constants import KIB
 from twisted_kv.state_machine.commands import Operation, Refused
-from twisted_kv.state_machine.feature_level import FEATURE_LEVEL, SPANNING_LEVEL
+from twisted_kv.state_machine.feature_level import FEATURE_LEVEL, LARGE_LEVEL
 from twisted_kv.state_machine.key_ranges import common_prefix
 from twisted_kv.state_machine.key_shards import has_whole_tag, shards_of
 from twisted_kv.state_machine.keys.footprints import FootprintSet, footprint_of
@@ -21,39 +27,48 @@ from twisted_kv.state_machine.operations import (
     check_write,
 )
 from twisted_kv.state_machine.quoting import quote
+from twisted_kv.state_machine.slices import KEY_WORK, STEP_WORK, Work, finish
 from twisted_kv.state_machine.transactions import (
     DEPTH_MAX,
-    LEVEL_0_STEPS_MAX,
     NEW_VERBS,
     OLD_SERVERS,
+    PARTS_MAX,
     READ_LEASE,
     READ_STEP,
     READ_VERBS,
-    SPANNING_BYTES_MAX,
-    TRANSACT,
-    TRANSACT_SPANNING,
+    TRANSACTION_VERBS,
     TRANSACTIONS,
     Condition,
     Step,
     Transaction,
+    count_parts,
+    spanning_bytes_max,
+    steps_max,
 )
 
 TAGS_ADVICE: Final = "a transaction needs keys with the same tag, such as {42}/stock and {42}/cart"
 _ONLY_READS: Final = Refused("BadRequest", "this call can only read")
 _SPANNING: Final = "a transaction with keys of several shards"
+_TOO_NEW: Final = Refused("Unavailable", OLD_SERVERS)
+_TOO_DEEP: Final = Refused("BadRequest", f"at most {DEPTH_MAX} transactions can stand within each other")
+_TOO_MANY: Final = Refused("BadRequest", f"a transaction has at most {PARTS_MAX} conditions and steps in all")
+_DECODED_AT_ONCE_BYTES: Final = 256 * KIB
+"""The parts of a longer transaction are counted before it is decoded: it could have millions."""
+_CHECKED_AT_ONCE: Final = 500
+
+_Parts = Sequence[Condition | Step]
 
 
 def check_request(operation: Operation, value_bytes_max: int, shards: int, level: int) -> Refused | None:
-    """Return why an operation must not be logged by a group of this feature level, or None if it may."""
+    """Return why an operation must not be logged by a group of this feature level, or None if it may.
+
+    The value of a transaction is left to ``check_steps``.
+    """
     if operation.verb in NEW_VERBS:
         if level < LEVELS[operation.verb]:
-            return Refused("Unavailable", OLD_SERVERS)
-        if operation.verb == TRANSACT:
-            refused = check_transaction(operation.key, operation.value, value_bytes_max, shards, level=level)
-            return refused or check_numbers(operation)
-        if operation.verb == TRANSACT_SPANNING:
-            refused = check_key(operation.key) or check_spanning(operation.value, value_bytes_max, shards)
-            return refused or check_numbers(operation)
+            return _TOO_NEW
+        if operation.verb in TRANSACTION_VERBS:
+            return check_key(operation.key) or check_numbers(operation)
         if operation.verb == CHANGE_LEASE:
             return check_lease_change(operation)
         if operation.verb == CHANGE_JOB:
@@ -61,109 +76,136 @@ def check_request(operation: Operation, value_bytes_max: int, shards: int, level
     return check_operation(operation, value_bytes_max)
 
 
-def check_transaction(
-    key: str, encoded: Any, value_bytes_max: int, shards: int, only_reads: bool = False, level: int = FEATURE_LEVEL
-) -> Refused | None:
-    """Return why a transaction must not be executed, or None if it may.
+def check_steps(
+    key: str | None,
+    encoded: Any,
+    value_bytes_max: int,
+    shards: int,
+    only_reads: bool = False,
+    level: int = FEATURE_LEVEL,
+) -> Work[Transaction | Refused]:
+    """Return a decoded transaction, or why it must not be executed.
 
     Args:
-        key: any key of the shard to which it was sent.
+        key: any key of the shard to which it was sent; None: it is spanning.
         shards: the number of shards of the cluster; 0: unknown.
-        level: the feature level of the group, which must know the verbs of all steps.
+        level: the feature level of the group, whose members must be able to execute it.
     """
     try:
+        if isinstance(encoded, bytes) and len(encoded) > _DECODED_AT_ONCE_BYTES:
+            count = yield from count_parts(encoded)
+            if count > PARTS_MAX:
+                return _TOO_MANY
         transaction = TRANSACTIONS.decode(encoded)
     except Malformed as error:
         return Refused("BadRequest", f"not a transaction: {error}")
+    yield len(encoded)
     parts: list[Condition | Step] = []
-    too_deep = _flatten(transaction, parts, 1)
-    if only_reads and _writes(parts):
-        return _ONLY_READS
-    if level < SPANNING_LEVEL and not too_deep and _longest_list(transaction) > LEVEL_0_STEPS_MAX:
-        return Refused("Unavailable", OLD_SERVERS)
-    if level < FEATURE_LEVEL and any(isinstance(part, Step) and LEVELS.get(part.verb, 0) > level for part in parts):
-        return Refused("Unavailable", OLD_SERVERS)
-    return too_deep or _check_all(parts, value_bytes_max) or _check_shard(key, parts, shards)
+    longest = _flatten(transaction, parts, 1)
+    refused = _TOO_DEEP if longest < 0 else _TOO_NEW if longest > steps_max(level) else None
+    if refused is None:
+        refused = yield from _first_refusal(
+            parts, partial(_check_some, key, value_bytes_max, shards, only_reads, level)
+        )
+    if refused is None and key is None:
+        refused = yield from check_spanning_limits(transaction, len(encoded), shards, level)
+    return refused or transaction
 
 
-def check_spanning(encoded: Any, value_bytes_max: int, shards: int, only_reads: bool = False) -> Refused | None:
-    """Return why a transaction with keys of several shards must not be executed, or None if it may."""
-    try:
-        transaction = TRANSACTIONS.decode(encoded)
-    except Malformed as error:
-        return Refused("BadRequest", f"not a transaction: {error}")
-    parts: list[Condition | Step] = [*transaction.when, *transaction.then, *transaction.otherwise]
-    if not parts:
-        return Refused("BadRequest", "a transaction needs at least one condition or step")
-    if only_reads and _writes(parts):
-        return _ONLY_READS
-    return check_spanning_limits(transaction, len(encoded), shards) or _check_all(parts, value_bytes_max)
-
-
-def check_spanning_limits(transaction: Transaction, size: int, shards: int) -> Refused | None:
+def check_spanning_limits(
+    transaction: Transaction, size: int, shards: int, level: int = FEATURE_LEVEL
+) -> Work[Refused | None]:
     """Return which limit for keys of several shards a transaction of this encoded size exceeds, or None.
 
     The limits also hold while one group has all the shards, so that a program still works when another group joins.
     """
-    if size > SPANNING_BYTES_MAX:
-        return Refused("ValueTooLarge", f"{_SPANNING} has at most {SPANNING_BYTES_MAX} bytes; this one has {size}")
-    for part in transaction.when + transaction.then + transaction.otherwise:
+    parts = transaction.when + transaction.then + transaction.otherwise
+    if not parts:
+        return Refused("BadRequest", "a transaction needs at least one condition or step")
+    if size > (limit := spanning_bytes_max(FEATURE_LEVEL)):
+        return Refused("ValueTooLarge", f"{_SPANNING} has at most {limit} bytes; this one has {size}")
+    if size > spanning_bytes_max(level):
+        return _TOO_NEW
+    for part in parts:
         if isinstance(part, Step) and (part.steps is not None or part.verb == READ_LEASE):
             return Refused("BadRequest", f"{_SPANNING} cannot contain another transaction, or read a lease")
-        if part.end is not None and (refused := _check_range(part, shards)):
-            return refused
-    return _check_order(transaction.then) or _check_order(transaction.otherwise)
-
-
-def _check_order(steps: tuple[Step, ...]) -> Refused | None:
-    """Refuse to return an entry that an earlier step has written: its revision is not known before the commit."""
-    written: FootprintSet | None = None
-    for number, step in enumerate(steps):
-        if step.verb == READ_STEP or step.tells_old:
-            if written is None:
-                written = FootprintSet()
-                written.add(footprint_of([each for each in steps[:number] if each.verb != READ_STEP]))
-            if written.overlaps(footprint_of((step,))._replace(names=(step.key,))):
-                advice = "read it before the write, or give all keys the same tag"
-                return Refused("BadRequest", f"{_SPANNING} cannot read {quote(step.key)} after writing it: {advice}")
-        if written is not None and step.verb != READ_STEP:
-            written.add(footprint_of((step,)))
+        if part.end is not None:
+            if refused := _check_range(part, shards):
+                return refused
+            yield STEP_WORK
+    for steps in (transaction.then, transaction.otherwise):
+        if len(steps) > 1 and any(step.verb == READ_STEP or step.tells_old for step in steps):
+            refused = yield from _check_order(steps)
+            if refused is not None:
+                return refused
     return None
 
 
-def _writes(parts: list[Condition | Step]) -> bool:
-    return any(isinstance(part, Step) and part.verb not in READ_VERBS for part in parts)
-
-
-def _longest_list(transaction: Transaction) -> int:
-    inner = [_longest_list(step.steps) for step in transaction.then + transaction.otherwise if step.steps is not None]
-    return max(len(transaction.when), len(transaction.then), len(transaction.otherwise), *inner)
+def _check_order(steps: tuple[Step, ...]) -> Work[Refused | None]:
+    """Refuse to return an entry that an earlier step has written: its revision is not known before the commit."""
+    written, ranges = FootprintSet(), 0
+    for number, step in enumerate(steps):
+        footprint = footprint_of((step,))
+        if (step.verb == READ_STEP or step.tells_old) and written.overlaps(footprint._replace(names=(step.key,))):
+            advice = "read it before the write, or give all keys the same tag"
+            return Refused("BadRequest", f"{_SPANNING} cannot read {quote(step.key)} after writing it: {advice}")
+        if step.verb != READ_STEP:
+            written.add(footprint)
+            ranges += step.end is not None
+        yield STEP_WORK + (ranges if step.end is None else number) * KEY_WORK
+    return None
 
 
 def check_parts(transaction: Transaction, value_bytes_max: int) -> Refused | None:
     """Return why a condition or a step is invalid, or None."""
     parts: list[Condition | Step] = []
-    return _flatten(transaction, parts, 1) or _check_all(parts, value_bytes_max)
+    if _flatten(transaction, parts, 1) < 0:
+        return _TOO_DEEP
+    return finish(_first_refusal(parts, partial(_check_some, None, value_bytes_max, 0, False, FEATURE_LEVEL)))
 
 
-def _flatten(transaction: Transaction, parts: list[Condition | Step], depth: int) -> Refused | None:
-    """Add ``transaction.parts()`` to a list; return a refusal if it has too many levels."""
+def _flatten(transaction: Transaction, parts: list[Condition | Step], depth: int) -> int:
+    """Add ``transaction.parts()`` to a list. Return the length of its longest list; -1 if it has too many levels."""
     if depth > DEPTH_MAX:
-        return Refused("BadRequest", f"at most {DEPTH_MAX} transactions can stand within each other")
+        return -1
     parts += transaction.when
+    longest = max(len(transaction.when), len(transaction.then), len(transaction.otherwise))
     for step in transaction.then + transaction.otherwise:
         if step.steps is None:
             parts.append(step)
-        elif too_deep := _flatten(step.steps, parts, depth + 1):
-            return too_deep
+        elif (inner := _flatten(step.steps, parts, depth + 1)) < 0:
+            return -1
+        else:
+            longest = max(longest, inner)
+    return longest
+
+
+def _first_refusal(parts: _Parts, check: Callable[[_Parts], Refused | None]) -> Work[Refused | None]:
+    for first in range(0, len(parts), _CHECKED_AT_ONCE):
+        some = parts[first : first + _CHECKED_AT_ONCE]
+        if refused := check(some):
+            return refused
+        yield len(some) * STEP_WORK
     return None
 
 
-def _check_all(parts: list[Condition | Step], value_bytes_max: int) -> Refused | None:
+def _check_some(
+    key: str | None, value_bytes_max: int, shards: int, only_reads: bool, level: int, parts: _Parts
+) -> Refused | None:
     for part in parts:
+        if only_reads and isinstance(part, Step) and part.verb not in READ_VERBS:
+            return _ONLY_READS
+        if level < FEATURE_LEVEL and level < _level_of(part):
+            return _TOO_NEW
         if refused := check_part(part, value_bytes_max):
             return refused
-    return None
+    return None if key is None else _check_shard(key, parts, shards)
+
+
+def _level_of(part: Condition | Step) -> int:
+    if isinstance(part, Step):
+        return LEVELS.get(part.verb, 0)
+    return LARGE_LEVEL if part.fact == "count" else 0
 
 
 def check_part(part: Condition | Step, value_bytes_max: int) -> Refused | None:
@@ -176,6 +218,8 @@ def _check_condition(condition: Condition) -> Refused | None:
     given = condition.text if condition.data is None and condition.fact != "bytes" else condition.data
     if condition.fact in ("value", "bytes") and given is None:
         return check_key(condition.key) or Refused("BadRequest", "a condition on a value needs a value")
+    if condition.fact == "count" and condition.end is None:
+        return Refused("BadRequest", "only the keys of a range can be counted")
     return check_key(condition.key)
 
 
@@ -207,7 +251,7 @@ def _check_end(part: Condition | Step) -> Refused | None:
     return check_key(part.end)
 
 
-def _check_shard(key: str, parts: list[Condition | Step], shards: int) -> Refused | None:
+def _check_shard(key: str, parts: _Parts, shards: int) -> Refused | None:
     if not shards:
         return None
     shard, *others = shards_of([key, *[part.key for part in parts]], shards)

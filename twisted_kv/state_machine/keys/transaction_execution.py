@@ -26,13 +26,13 @@ from twisted_kv.state_machine.slices import KEY_WORK, STEP_WORK, Work
 from twisted_kv.state_machine.transactions import (
     READ_LEASE,
     READ_STEP,
-    SPANNING_BYTES_MAX,
     TRANSACTION_RESULTS,
     Condition,
     LeaseFacts,
     Step,
     Transaction,
     TransactionResult,
+    spanning_bytes_max,
 )
 
 _RELATIONS: Final = {"=": eq, "!=": ne, "<": lt, ">": gt}
@@ -41,9 +41,6 @@ _NO_NUMBERS: Final = (0, 0, 0)
 RESULT_BYTES_MAX: Final = VALUE_BYTES_CEILING + 32 * KIB
 """Of an encoded result. It is stored in the session, and must fit into a command when the shard moves."""
 RESULTS_TOO_LARGE: Final = f"the results have more than {VALUE_BYTES_CEILING} bytes"
-_SPANNING_TOO_LARGE: Final = Refused(
-    "ValueTooLarge", f"the results have more than {SPANNING_BYTES_MAX} bytes, the limit for keys of several shards"
-)
 
 
 class Effect(NamedTuple):
@@ -120,31 +117,46 @@ def execute_transaction(
 
 
 def execute_spanning(
-    transaction: Transaction, tables: Mapping[str, KeyTable], value_bytes_max: int, caller: str
+    transaction: Transaction, tables: Mapping[str, KeyTable], value_bytes_max: int, caller: str, level: int
 ) -> Work[Effect]:
     """Return the effect of a transaction in several shards. ``tables``: the table of each of its keys."""
     execution = _Execution(next(iter(tables.values())), value_bytes_max, caller)
     holds = yield from execution.hold_in(tables, transaction.when)
-    results, refusal = yield from execution.execute_in(tables, transaction.then if holds else transaction.otherwise)
-    outcome = refusal or spanning_outcome(holds, results)
+    steps = transaction.then if holds else transaction.otherwise
+    results, refusal = yield from execution.execute_in(tables, steps, level)
+    outcome = refusal or spanning_outcome(holds, results, level)
     return Effect(execution.changed, execution.ends, outcome) if type(outcome) is Done else Effect({}, {}, outcome)
 
 
 def try_part(
-    part: Transaction, tables: Mapping[str, KeyTable], value_bytes_max: int, caller: str
-) -> Work[tuple[bool, BranchResults, BranchResults]]:
-    """Return whether the conditions of a part hold, and what each branch would return if all parts chose it."""
+    part: Transaction, tables: Mapping[str, KeyTable], value_bytes_max: int, caller: str, level: int
+) -> Work[tuple[bool, list[BranchResults]]]:
+    """Return whether the conditions of a part hold, and what each branch would return if all parts chose it.
+
+    One answer carries the results of both branches, so they share the largest size.
+    """
     keys = next(iter(tables.values()))
     holds = yield from _Execution(keys, value_bytes_max, caller).hold_in(tables, part.when)
-    then = yield from _Execution(keys, value_bytes_max, caller).try_in(tables, part.then if holds else ())
-    otherwise = yield from _Execution(keys, value_bytes_max, caller).try_in(tables, part.otherwise)
-    return holds, then, otherwise
+    branches, bytes_left = [], VALUE_BYTES_CEILING
+    for steps in (part.then if holds else (), part.otherwise):
+        results, refusal = yield from _Execution(keys, value_bytes_max, caller).execute_in(tables, steps, level)
+        size = len(_pack(results)) if results else 0
+        if size > min(bytes_left, spanning_bytes_max(level)):
+            results, refusal, size = [], _spanning_too_large(level), 0
+        bytes_left -= size
+        branches.append(BranchResults(tuple(results), refusal))
+    return holds, branches
 
 
-def spanning_outcome(succeeded: bool, results: Sequence[Any]) -> Done | Refused:
+def spanning_outcome(succeeded: bool, results: Sequence[Any], level: int) -> Done | Refused:
     """Return the outcome of a spanning transaction whose steps have these results."""
     encoded = TRANSACTION_RESULTS.encode(TransactionResult(succeeded, tuple(results), 0))
-    return Done(encoded) if len(encoded) <= SPANNING_BYTES_MAX else _SPANNING_TOO_LARGE
+    return Done(encoded) if len(encoded) <= spanning_bytes_max(level) else _spanning_too_large(level)
+
+
+def _spanning_too_large(level: int) -> Refused:
+    text = f"the results have more than {spanning_bytes_max(level)} bytes, the limit for keys of several shards"
+    return Refused("ValueTooLarge", text)
 
 
 class _Execution:
@@ -198,7 +210,7 @@ class _Execution:
         return True
 
     def execute_in(
-        self, tables: Mapping[str, KeyTable], steps: Sequence[Step]
+        self, tables: Mapping[str, KeyTable], steps: Sequence[Step], level: int
     ) -> Work[tuple[list[Any], Refused | None]]:
         """Execute each step in the table of its key; return the results up to the first refusal, and that."""
         results: list[Any] = []
@@ -209,15 +221,8 @@ class _Execution:
                 result = yield from self._execute_step(step)
                 results.append(result)
         except _StepRefused as refused:
-            return results, _SPANNING_TOO_LARGE if refused.refusal.text == RESULTS_TOO_LARGE else refused.refusal
+            return results, _spanning_too_large(level) if refused.refusal.text == RESULTS_TOO_LARGE else refused.refusal
         return results, None
-
-    def try_in(self, tables: Mapping[str, KeyTable], steps: Sequence[Step]) -> Work[BranchResults]:
-        """As ``execute_in``, for a vote."""
-        results, refusal = yield from self.execute_in(tables, steps)
-        if len(_pack(results)) > SPANNING_BYTES_MAX:
-            return BranchResults((), _SPANNING_TOO_LARGE)
-        return BranchResults(tuple(results), refusal)
 
     def _execute_step(self, step: Step) -> Work[Any]:
         counted = self._result_bytes
@@ -389,7 +394,11 @@ class _Execution:
         keys: Iterable[str] = (condition.key,)
         if condition.end is not None:
             keys = yield from self._range(condition.key, condition.end)
-            if not self._keys.order.count(condition.key, condition.end):
+            count = self._keys.order.count(condition.key, condition.end)
+            yield STEP_WORK
+            if condition.fact == "count":
+                return bool(_RELATIONS[condition.relation](count, condition.number))
+            if not count:
                 return self._compare(condition, None, 0)
         for key in keys:
             record = self._keys.record(key)

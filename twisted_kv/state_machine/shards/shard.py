@@ -14,7 +14,8 @@ from typing import Final
 from twisted_kv.constants import SESSION_RESULTS_MAX, SESSIONS_PER_SHARD_MAX
 from twisted_kv.state_machine.commands import LOCKED, Done, Expired, KeyRange, Operation, Outcome, Refused, Scanned
 from twisted_kv.state_machine.commit_commands import Branch, TransactionId
-from twisted_kv.state_machine.keys.footprints import footprint_of_write
+from twisted_kv.state_machine.feature_level import FEATURE_LEVEL
+from twisted_kv.state_machine.keys.footprints import access_of_write
 from twisted_kv.state_machine.keys.growth import FullGroup
 from twisted_kv.state_machine.keys.history import HISTORY_SPACE, row_name
 from twisted_kv.state_machine.keys.job_execution import finish_job, take_job
@@ -163,6 +164,7 @@ class Shard:
         refused: Refused | None = None,
         caller: str = "",
         full: FullGroup | None = None,
+        level: int = FEATURE_LEVEL,
     ) -> Work[Outcome]:
         """Execute an operation once; a retry gets the outcome of the first attempt.
 
@@ -174,6 +176,7 @@ class Shard:
             caller: the user who requests the operation. Sessions of other users count as unknown, since their numbers
                 can be guessed.
             full: given while the group refuses growth.
+            level: the feature level of the group.
         """
         sessions, session, sequence = self.sessions, operation.session, operation.sequence
         digest = request_digest(operation)
@@ -183,7 +186,7 @@ class Shard:
         if refused is not None:
             sessions.record(session, sequence, digest, refused)
             return refused
-        if self.keys.locks.rows and self.keys.locks.blocks(footprint_of_write(operation)):
+        if self.keys.locks.rows and self.keys.locks.blocks(access_of_write(operation), level):
             return LOCKED
         if operation.verb == TRANSACT:
             outcome = yield from self._transact(operation, value_bytes_max, caller, full)
@@ -205,17 +208,19 @@ class Shard:
         return self.sessions.recall(operation.session, operation.sequence, operation.floor, digest)
 
     def finish(self, id_: TransactionId, branch: Branch, value_bytes_max: int) -> Work[None]:
-        """Execute a branch of a locked part, and release the lock. Then delete what has expired meanwhile."""
+        """Execute a branch of a locked part, and release the lock. Then delete what is overdue and not locked."""
         keys = self.keys
-        part, footprint = keys.locks.part_of(id_)
+        part, (footprint, _) = keys.locks.part_of(id_)
         if branch != "abort":
             steps = Transaction((), part.then if branch == "then" else part.otherwise)
             effect = yield from execute_transaction(steps, keys, value_bytes_max, keys.locks.rows[id_].caller)
             yield from self.change_keys(effect.changed, effect.ends)
         keys.locks.set(id_, None)
         if keys.expiries.entries or keys.leases.entries:
-            leases = {str(name) for name in footprint.names if isinstance(name, int)}
-            due = yield from keys.find_in(footprint, lambda key: key if keys.expiries.is_overdue(key) else None)
+            locked = keys.locks.locked
+            leases = {str(name) for name in footprint.names if isinstance(name, int) and name not in locked}
+            overdue = yield from keys.find_in(footprint, lambda key: key if keys.expiries.is_overdue(key) else None)
+            due = [key for key in overdue if key not in locked]
             yield from self._expire(due, sorted([lease for lease in leases if keys.leases.is_overdue(lease)]))
 
     def _change_key(self, operation: Operation, value_bytes_max: int, full: FullGroup | None) -> Work[Outcome]:

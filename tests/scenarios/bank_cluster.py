@@ -1,0 +1,61 @@
+"""A simulated cluster of three groups with an account in each, for the tests of transactions."""
+
+from contextlib import contextmanager
+from itertools import count
+
+from twisted_kv import Increment
+from twisted_kv.state_machine.key_shards import shard_of
+from twisted_kv.testing import SimulatedCluster
+
+SHARDS = 6
+
+
+class Bank:
+    """A cluster with the accounts ``ann``, ``bob`` and ``eve`` in the groups 100, 101 and 102; each has 10.
+
+    Attributes:
+        withheld: verbs whose requests are lost, and collected in ``requests``.
+        background: work that a test has started, and that ends with it.
+    """
+
+    def __init__(self, cluster):
+        self.cluster, self.clerk, self.withheld, self.requests = cluster, cluster.clerk(), set(), []
+        self.background = []
+        self._owners = cluster.run(self.clerk.configuration()).shards
+        self.accounts = self.ann, self.bob, self.eve = [self.key_in(gid) for gid in cluster.groups]
+        cluster.run(self.clerk.put_many(dict.fromkeys(self.accounts, "10")))
+        hub = cluster._open_cluster.hub
+        self._send = hub.send_request
+        hub.send_request = lambda each: self.requests.append(each) if each.verb in self.withheld else self._send(each)
+
+    def key_in(self, gid, name="account"):
+        return next(key for each in count() if self._owners[shard_of(key := f"{name}{each}", SHARDS)] == gid)
+
+    def transfer(self, source, target, clerk=None, timeout=10.0):
+        return (clerk or self.clerk).transact((), [Increment(source, -1), Increment(target, 1)], timeout=timeout)
+
+    def deliver(self):
+        """Deliver the withheld requests, and all later ones."""
+        self.withheld.clear()
+        for request in self.requests:
+            self._send(request)
+
+    def state_of(self, gid):
+        return self.cluster._open_cluster.machine(self.cluster.leader(gid)).spanning
+
+    def is_locked(self, gid):
+        return self.state_of(gid).has_locks
+
+    def wait_until(self, condition, seconds=5.0):
+        assert self.cluster._pass_until(condition, seconds)
+
+    def balances(self):
+        """Return the balances, after a check that no lock and no row is left."""
+        self.cluster.settle()
+        return [int(self.cluster.run(self.clerk.get(key))) for key in self.accounts]
+
+
+@contextmanager
+def opened_bank(members=1):
+    with SimulatedCluster(groups=3, members=members, controllers=1, shards=SHARDS) as cluster:
+        yield Bank(cluster)

@@ -1,0 +1,58 @@
+"""Two groups for the steps of two-phase commit. The home is shard 0 in group 1, with ANN; BOB is in shard 1."""
+
+from group_examples import K0 as ANN
+from group_examples import K1 as BOB
+from group_examples import serving_both
+from scripted_groups import settle
+
+from twisted_kv.state_machine.commands import AdvanceClock, Operation, Refused
+from twisted_kv.state_machine.commit_commands import ABORTED, CommitSteps, FinishPart, LockPart
+from twisted_kv.state_machine.transactions import TRANSACT_SPANNING, TRANSACTIONS, Step, Transaction
+
+ID, OTHER_ID = (0, 1, 2), (0, 1, 3)
+TO_BOB = Transaction((), (Step("a", BOB, "+"),))
+TO_BOTH = Transaction((), (Step("a", ANN, "+"), Step("a", BOB, "+")))
+ABORT = Refused(ABORTED, "too slow")
+
+
+def operation(transaction=TO_BOTH, sequence=2, key=ANN, session=1):
+    return Operation(TRANSACT_SPANNING, key, TRANSACTIONS.encode(transaction), session, sequence, 1)
+
+
+class Store:
+    """Two groups, whose steps a test takes in place of their leaders. Both keys have the value "v"."""
+
+    def __init__(self):
+        self.history, self.groups = serving_both()
+        self.assign(1, 2)
+
+    def assign(self, *gids):
+        self.history.assign(*gids)
+        settle(self.groups, self.history)
+        self.home, self.other = (self.groups[gid] for gid in gids)
+
+    def begin(self, *arguments):
+        return self.home.write(operation(*arguments))[0]
+
+    def at_home(self, step):
+        return self.home.apply(CommitSteps((step,)))[0]
+
+    def at_other(self, step):
+        return self.other.apply(CommitSteps((step,)))[0]
+
+    def lock(self, part=TO_BOB, id_=ID):
+        return self.at_other(LockPart(id_, TRANSACTIONS.encode(part), ""))
+
+    def finish(self, branch="then"):
+        return self.at_other(FinishPart(ID, self.tokens, branch))
+
+    def pass_time(self, now):
+        self.other.apply(AdvanceClock(self.other.machine.clock, now))
+
+    @property
+    def tokens(self):
+        return tuple([(lock.shard, lock.token) for lock in self.other.machine.spanning.locks()])
+
+    @property
+    def row(self):
+        return self.home.machine.spanning.row_of(ID)

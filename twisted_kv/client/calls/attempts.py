@@ -1,0 +1,382 @@
+"""The attempts of one call of ``Clerk.transaction``: what each has read, whether that still holds, and what follows.
+
+This is optimistic concurrency control (Kung and Robinson, 1981). The first attempt takes no locks. After a conflict,
+the next one reads the keys of the last one at one moment if that wrote nothing, and takes a turn on them otherwise.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Hashable, Sequence
+from typing import Any, Final, Protocol
+
+from twisted.internet.defer import Deferred
+from twisted.internet.interfaces import IReactorTime
+
+from twisted_kv.client.calls.key_scans import PageRequest
+from twisted_kv.client.calls.transactions import TOO_MANY_PARTS, AnyStep, Enqueue, encode_transaction
+from twisted_kv.client.calls.turns import HotKeys, Turn, Wanted
+from twisted_kv.constants import VALUE_BYTES_CEILING
+from twisted_kv.entry import Entry
+from twisted_kv.errors import BadRequest, Conflict, KVError, Unavailable, ValueTooLarge, by_name
+from twisted_kv.state_machine.commands import PageAt, RangePage, ReadAt, Refused
+from twisted_kv.state_machine.commit_commands import TURN_SECONDS_MAX
+from twisted_kv.state_machine.key_ranges import merge_ranges, rest_after
+from twisted_kv.state_machine.key_shards import has_whole_tag
+from twisted_kv.state_machine.operations import OPERATIONS, check_key
+from twisted_kv.state_machine.quoting import quote
+from twisted_kv.state_machine.rows import Value
+from twisted_kv.state_machine.transactions import STEPS_MAX, Condition
+
+PAUSE_SECONDS: Final = 0.004
+PAUSE_SECONDS_MAX: Final = 0.25
+"""Without a turn, the pause after a conflict is random, up to a limit that doubles from the first to the second."""
+TURN_SECONDS: Final = 0.2
+"""A turn lasts so long, and three times as long as the function has run. That doubles whenever it was too short."""
+FURTHER_TURNS_MAX: Final = 32
+"""So many reads of an attempt take a turn on keys that the last attempt has not read."""
+REREADS_MAX: Final = 100
+"""After so many reads of what it has read before, an attempt is validated: it may be in an endless loop."""
+MARGIN_SECONDS_MIN: Final = 0.05
+MARGIN_SECONDS_MAX: Final = 1.0
+"""After a conflict the call ends three commits early: a commit that meets the deadline has an unknown outcome."""
+
+_TIMED_OUT: Final = (
+    "the timeout of the transaction has passed; nothing was written. The time of its function counts too"
+)
+_INCONSISTENT: Final = (
+    "other clients have changed what this attempt has read; it is repeated when the function has ended"
+)
+
+
+class AttemptCalls(Protocol):
+    """What the attempts need of the Clerk."""
+
+    _hot_keys: HotKeys
+
+    def _read_entries(self, keys: Sequence[str], timeout: float) -> Deferred[dict[str, Entry | None]]: ...
+
+    async def _read_together(self, keys: Sequence[str], timeout: float | None) -> dict[str, Entry | None]: ...
+
+    async def _read_range(self, query: ReadAt, timeout: float) -> PageAt: ...
+
+    async def _commit(
+        self, when: Sequence[Condition], steps: Sequence[AnyStep | Enqueue], turn: int, timeout: float
+    ) -> bool: ...
+
+    def _new_turn(self, seconds: float, delays_locks: bool, began: float) -> Turn: ...
+
+    def _pause_up_to(self, seconds: float) -> Deferred[None]: ...
+
+
+def too_many_conflicts(attempts: int) -> KVError:
+    """Return the error of a transaction that has no time for another attempt."""
+    return Conflict(
+        f"other clients changed the keys that the transaction read during each of its {attempts} attempts; "
+        "nothing was written. Try again, or give it a longer timeout"
+    )
+
+
+class Attempt:
+    """What one run of the function has read and written.
+
+    Attributes:
+        fetched: entries that were read for it in advance. ``is_snapshot``: all are of one moment.
+        entries: of the keys that it has read.
+        pages: the part of a range that it has read → the conditions under which that is unchanged.
+        is_invalid: whether what it has read is known to have changed.
+    """
+
+    def __init__(self, began: float) -> None:
+        self.began = began
+        self.fetched: dict[str, Entry | None] = {}
+        self.is_snapshot = False
+        self.turn: Turn | None = None
+        self.further_turns = 0
+        self.hot_keys: list[str] = []
+        self.entries: dict[str, Entry | None] = {}
+        self.pages: dict[tuple[Condition, ...], tuple[str, str]] = {}
+        self.steps: list[AnyStep | Enqueue] = []
+        self.written: dict[str, list[AnyStep]] = {}
+        self.rereads = 0
+        self.validated = 0
+        self.validated_at = began
+        self.is_invalid = False
+        # Key → how many of its steps were applied, and the value after them.
+        self._values: dict[str, tuple[int, Value | None]] = {}
+
+    @property
+    def read_count(self) -> int:
+        return len(self.entries) + len(self.pages)
+
+    @property
+    def is_of_one_moment(self) -> bool:
+        """Whether all that it has read is known to have existed together."""
+        if self.read_count < 2 or self.read_count == self.validated:
+            return True
+        return self.is_snapshot and not self.pages and self.entries.keys() <= self.fetched.keys()
+
+    def add(self, step: AnyStep | Enqueue) -> None:
+        """Collect a write."""
+        if len(self.steps) >= STEPS_MAX:
+            raise BadRequest(TOO_MANY_PARTS)
+        self.steps.append(step)
+        if not isinstance(step, Enqueue) and isinstance(step.key, str):
+            self.written.setdefault(str.__str__(step.key), []).append(step)
+
+    def conditions(self) -> list[Condition]:
+        """Return the conditions under which nothing that it has read has changed."""
+        keys = [Condition(key, "revision", "=", _revision(entry)) for key, entry in self.entries.items()]
+        return keys + [condition for some in self.pages for condition in some]
+
+    def value_of(self, key: str) -> Value | None:
+        """Return the value of a key that was read, after the writes so far."""
+        entry, steps = self.entries[key], self.written.get(key, ())
+        applied, value = self._values.get(key) or (0, None if entry is None else entry.value)
+        if applied < len(steps):
+            for step in encode_transaction((), steps[applied:], (), VALUE_BYTES_CEILING)[1].then:
+                value, outcome = OPERATIONS[step.verb].execute(value, step.argument, VALUE_BYTES_CEILING)
+                if isinstance(outcome, Refused):
+                    raise by_name(outcome.error, f"{quote(key)}: {outcome.text}")
+            self._values[key] = (len(steps), value)
+        return value
+
+    def written_in(self, start: str, end: str) -> list[str]:
+        """Return the keys of a range that it has written."""
+        return [key for key in self.written if start <= key < end]
+
+    def wanted(self, is_whole: bool) -> Wanted:
+        """Return the turn for another attempt that does the same. ``is_whole``: also on keys that it only writes."""
+        written = [key for key in self.written if key in self.entries or (is_whole and check_key(key) is None)]
+        ranges: Any = merge_ranges(self.pages.values())
+        changed = [bounds for bounds in ranges if self.written_in(*bounds)]
+        read = [key for key in self.entries if key not in self.written]
+        return Wanted(read, written, [bounds for bounds in ranges if bounds not in changed], changed)
+
+
+class Attempts:
+    """Makes the requests of one attempt after the other, until the deadline.
+
+    Args:
+        function: identifies the function among the hot keys.
+        give_up: returns the error after this number of conflicts.
+
+    Attributes:
+        present: the attempt that runs now.
+    """
+
+    def __init__(
+        self,
+        clerk: AttemptCalls,
+        clock: IReactorTime,
+        deadline: float,
+        function: Hashable,
+        give_up: Callable[[int], KVError] = too_many_conflicts,
+    ) -> None:
+        self._clerk = clerk
+        self._clock = clock
+        self._began = clock.seconds()
+        self._deadline = deadline
+        self._function = function
+        self._give_up = give_up
+        self._conflicts = self._lost_turns = 0
+        self._margin = self._work_seconds = 0.0
+        self.present = Attempt(self._began)
+
+    def timeout(self) -> float:
+        """Return the timeout for the next request; raise the error of the call if no time is left."""
+        if (left := self._deadline - self._clock.seconds()) <= self._margin:
+            raise self._give_up(max(1, self._conflicts)) if self._margin else Unavailable(_TIMED_OUT)
+        return left
+
+    # ── reads ──────────────────────────────────────────────────────────────────────────────────────
+
+    async def read(self, attempt: Attempt, keys: Sequence[str]) -> dict[str, Any]:
+        """Return the values of the keys that exist, as an attempt sees them. Each key is fetched once."""
+        new = [key for key in keys if key not in attempt.entries]
+        await self._before_read(attempt, len(new))
+        missing = [key for key in new if key not in attempt.fetched]
+        found = {}
+        if missing:
+            await self._take_further_turn(attempt, Wanted(read=missing))
+            found = await self._clerk._read_entries(missing, self.timeout())
+        for key in new:
+            # Another read of the same key may have returned meanwhile.
+            attempt.entries.setdefault(key, found[key] if key in found else attempt.fetched[key])
+        return {key: value for key in keys if (value := attempt.value_of(key)) is not None}
+
+    async def count(self, attempt: Attempt, request: PageRequest) -> int:
+        """Return the number of keys in a range, as an attempt sees them."""
+        start, end = await self._before_range(attempt, request)
+        page = await self._clerk._read_range(ReadAt(start, end), self.timeout())
+        self._add_page(attempt, (start, end), Condition(start, "count", "=", page.count, end=end))
+        if not (written := attempt.written_in(start, end)):
+            return page.count
+        present = await self.read(attempt, written)
+        return page.count + len(present) - sum(attempt.entries[key] is not None for key in written)
+
+    async def read_page(self, attempt: Attempt, request: PageRequest) -> RangePage:
+        """Return the next page of a scan, as an attempt sees it."""
+        start, end = await self._before_range(attempt, request)
+        is_keys, reverse, keys_max = request.what == "keys", request.reverse, request.keys_max
+        page = await self._clerk._read_range(ReadAt(start, end, 0, keys_max, reverse, is_keys), self.timeout())
+        entries, rest = page.entries, None
+        if len(entries) < page.count or len(entries) == keys_max:
+            rest = rest_after(entries[-1].key, (start, end), reverse)
+            start, end = (entries[-1].key, end) if reverse else (start, rest[0])
+        # The range is unchanged if it has as many keys, and none of them is newer than the newest that was read.
+        fact: Any = "created" if is_keys else "revision"
+        newest = max([getattr(entry, fact) for entry in entries], default=0)
+        counted = Condition(start, "count", "=", len(entries), end=end)
+        self._add_page(attempt, (start, end), counted, Condition(start, fact, "<", newest + 1, end=end))
+        items = {entry.key: entry.value for entry in entries}
+        if written := attempt.written_in(start, end):
+            items = {key: items[key] for key in items if key not in attempt.written} | await self.read(attempt, written)
+        keys = sorted(items, reverse=reverse)
+        if len(keys) > keys_max:
+            keys = keys[:keys_max]
+            rest = rest_after(keys[-1], request.bounds, reverse)
+        if rest is not None and rest[1] is not None and rest[0] >= rest[1]:
+            rest = None
+        return RangePage(tuple(keys), () if is_keys else tuple([items[key] for key in keys]), len(keys), rest)
+
+    async def _before_range(self, attempt: Attempt, request: PageRequest) -> tuple[str, str]:
+        start, end = request.bounds
+        if end is None or not has_whole_tag(request.prefix):
+            raise BadRequest(
+                f"a transaction cannot scan the prefix {quote(request.prefix)}, whose keys are spread over all shards. "
+                "Give these keys a tag, which is a part in braces, and scan a prefix that contains the whole tag, such "
+                "as 'booking/{ann}/': keys with the same tag are stored together"
+            )
+        await self._before_read(attempt, 2)
+        await self._take_further_turn(attempt, Wanted(read_ranges=[(start, end)]))
+        return start, end
+
+    def _add_page(self, attempt: Attempt, bounds: tuple[str, str], *conditions: Condition) -> None:
+        attempt.rereads += conditions in attempt.pages
+        attempt.pages[conditions] = bounds
+
+    async def _before_read(self, attempt: Attempt, new_conditions: int) -> None:
+        """End an attempt that has no time left, or that may loop for ever because its values never existed together."""
+        attempt.rereads += attempt.is_invalid or not new_conditions
+        is_looping = attempt.rereads >= REREADS_MAX << min(2 * self._conflicts, 8)
+        if is_looping:
+            attempt.rereads = 0
+            await self._clerk._pause_up_to(PAUSE_SECONDS / 4)  # such reads wait for nothing, so nothing else would run
+        timeout = self.timeout()
+        if not attempt.is_invalid and (is_looping or self._clock.seconds() - attempt.validated_at > timeout / 2):
+            attempt.is_invalid = not await self._validate(attempt)
+        if attempt.is_invalid:
+            raise Conflict(_INCONSISTENT)
+        if len(attempt.entries) + 2 * len(attempt.pages) + new_conditions > STEPS_MAX:
+            raise BadRequest(TOO_MANY_PARTS)
+
+    async def _validate(self, attempt: Attempt) -> bool:
+        attempt.validated_at, count = self._clock.seconds(), attempt.read_count
+        if not attempt.is_of_one_moment:
+            if not await self._clerk._commit(attempt.conditions(), (), 0, self.timeout()):
+                return False
+            attempt.validated = count
+        return True
+
+    async def _take_further_turn(self, attempt: Attempt, wanted: Wanted) -> None:
+        """Take a turn on keys that an attempt is about to read, if it has one for others, or if they are hot."""
+        if attempt.further_turns >= FURTHER_TURNS_MAX:
+            return
+        if not self._conflicts:
+            hot = self._clerk._hot_keys.find(self._function, wanted.read)
+            if not hot:
+                return
+            # Its commit may need keys that a waiting lock of another transaction would keep, so locks do not wait.
+            attempt.turn = attempt.turn or self._new_turn(max(hot.values()), delays_locks=False)
+            attempt.hot_keys += hot
+            wanted = Wanted(written=hot)
+        elif attempt.turn is None or attempt.turn.is_refused:
+            return
+        attempt.further_turns += 1
+        await self._take(
+            attempt, attempt.turn, wanted._replace(read=[key for key in wanted.read if not check_key(key)])
+        )
+
+    def _new_turn(self, work_seconds: float, delays_locks: bool) -> Turn:
+        seconds = min((TURN_SECONDS + 3 * work_seconds) * 2 ** min(self._lost_turns, 8), TURN_SECONDS_MAX)
+        return self._clerk._new_turn(seconds, delays_locks, self._began)
+
+    async def _take(self, attempt: Attempt, turn: Turn, wanted: Wanted) -> None:
+        began = self._clock.seconds()
+        await turn.take(wanted, self._deadline - max(self._margin, MARGIN_SECONDS_MIN))
+        if turn.has_waited:
+            self._margin = max(self._margin, MARGIN_SECONDS_MIN)
+        waited = self._clock.seconds() - began  # that is not the time of the function
+        attempt.began += waited
+        attempt.validated_at += waited
+
+    # ── the end of an attempt ──────────────────────────────────────────────────────────────────────
+
+    async def end(self, attempt: Attempt, commits: bool) -> bool:
+        """End an attempt, with its writes or without. Return False, and prepare the next one, if it must be repeated.
+
+        An attempt without writes is validated too: its result or its exception may come from values that never
+        existed together.
+        """
+        ended, turn = self._clock.seconds(), attempt.turn
+        self._work_seconds = max(self._work_seconds, ended - attempt.began)
+        try:
+            if attempt.is_invalid:
+                is_valid = False
+            elif commits and attempt.steps:
+                number = 0 if turn is None else turn.number
+                is_valid = await self._clerk._commit(attempt.conditions(), attempt.steps, number, self.timeout())
+                if turn is not None:
+                    turn.end(attempt.entries)
+            else:
+                is_valid = await self._validate(attempt)
+        finally:
+            if turn is not None:
+                turn.end()
+        if attempt.hot_keys and turn is not None and turn.has_waited:
+            self._clerk._hot_keys.add(self._function, attempt.hot_keys, ended - attempt.began)
+        if not is_valid:
+            self._lost_turns += turn is not None and self._conflicts > 0
+            self._conflicts += 1
+            self._margin = min(max(3 * (self._clock.seconds() - ended), MARGIN_SECONDS_MIN), MARGIN_SECONDS_MAX)
+            self.present = await self._snapshot_after(attempt) or await self._turn_after(attempt)
+        return is_valid
+
+    async def _snapshot_after(self, last: Attempt) -> Attempt | None:
+        """Return an attempt that has the keys of the last one from one moment; None if that would not help."""
+        if last.steps or last.pages or last.is_snapshot:
+            return None
+        try:
+            fetched = await self._clerk._read_together([*last.entries], self.timeout())
+        except ValueTooLarge:
+            return None
+        attempt = Attempt(self._clock.seconds())
+        attempt.fetched, attempt.is_snapshot = fetched, True
+        return attempt
+
+    async def _turn_after(self, last: Attempt) -> Attempt:
+        """Return an attempt that has a turn on the keys of the last one, and their entries.
+
+        The first turn is usually enough, and leaves out the keys that are only written, such as a common counter. A
+        later one has all keys, so locks can wait for it without keeping a key that its commit needs.
+        """
+        self.timeout()
+        attempt = Attempt(self._clock.seconds())
+        is_whole = self._lost_turns > 0 or last.written.keys() <= last.entries.keys()
+        turn = attempt.turn = self._new_turn(self._work_seconds, delays_locks=is_whole)
+        try:
+            await self._take(attempt, turn, last.wanted(is_whole))
+            if turn.is_refused:
+                pause = min(PAUSE_SECONDS * 2 ** min(self._conflicts, 16), PAUSE_SECONDS_MAX)
+                await self._clerk._pause_up_to(min(pause, self.timeout() - self._margin))
+            attempt.fetched = await self._clerk._read_entries([*last.entries], self.timeout())
+        except BaseException:
+            turn.end()
+            raise
+        changed = [key for key, entry in last.entries.items() if _revision(entry) != _revision(attempt.fetched[key])]
+        self._clerk._hot_keys.add(self._function, [key for key in changed if key in last.written], self._work_seconds)
+        return attempt
+
+
+def _revision(entry: Entry | None) -> int:
+    return 0 if entry is None else entry.revision

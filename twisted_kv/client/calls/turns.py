@@ -1,0 +1,139 @@
+"""Asks leaders for a turn on the keys of an attempt, so that other writers wait (replica/handlers/turns)."""
+
+from __future__ import annotations
+
+from collections.abc import Collection, Container, Hashable, Iterable
+from typing import Any, Final, NamedTuple
+
+from msgspec.structs import replace
+from twisted.internet.interfaces import IReactorTime
+
+from twisted_kv.client.calls.range_reader import ATTEMPT_SECONDS, Routes
+from twisted_kv.client.routing.leader_client import LeaderClient
+from twisted_kv.constants import LOCK_HELD_SECONDS
+from twisted_kv.errors import Closed, KVError
+from twisted_kv.state_machine.commands import Done
+from twisted_kv.state_machine.commit_commands import (
+    HELD_REQUESTS,
+    TURN_KEYS_MAX,
+    TURN_RANGES_MAX,
+    TURNS,
+    HeldRequest,
+    TakeTurn,
+)
+from twisted_kv.state_machine.key_shards import shard_of
+from twisted_kv.transport.protocol import KV_WAIT, Outcomes
+
+HOT_SECONDS: Final = 5.0
+HOT_KEYS_MAX: Final = 1000
+
+
+class Wanted(NamedTuple):
+    """The keys and ranges of a turn, as in TakeTurn. A range is in one shard."""
+
+    read: Collection[str] = ()
+    written: Collection[str] = ()
+    read_ranges: Collection[tuple[str, str]] = ()
+    written_ranges: Collection[tuple[str, str]] = ()
+
+
+class Turn:
+    """The turn of one attempt, in any number of groups.
+
+    Args:
+        request: has its number, its length and ``delays_locks``.
+        began: when the call began.
+
+    Attributes:
+        has_waited: whether another turn was in the way.
+        is_refused: whether a group has given no turn, for example because its leader is too old for that.
+    """
+
+    def __init__(self, routes: Routes, clock: IReactorTime, request: TakeTurn, began: float) -> None:
+        self._routes = routes
+        self._clock = clock
+        self._request = request
+        self._began = began
+        self._taken: dict[LeaderClient, list[str]] = {}
+        self.number = request.number
+        self.has_waited = self.is_refused = False
+
+    async def take(self, wanted: Wanted, deadline: float) -> None:
+        """Wait for the turn on further keys, at most until the deadline.
+
+        The groups are asked in the order in which transactions lock them, so that the two cannot wait for each other.
+        """
+        shards = await self._routes.count_shards(deadline)
+        parts: dict[LeaderClient, tuple[list[Any], ...]] = {}
+        for number, items in enumerate(wanted):
+            for item in items:
+                leader = self._routes.leader_of(shard_of(item if isinstance(item, str) else item[0], shards))
+                if leader is not None:
+                    parts.setdefault(leader, ([], [], [], []))[number].append(item)
+        for leader in sorted(parts, key=lambda each: each.gid):
+            read, written, read_ranges, written_ranges = parts[leader]
+            request = replace(
+                self._request,
+                read=tuple(read[:TURN_KEYS_MAX]),
+                written=tuple(written[:TURN_KEYS_MAX]),
+                read_ranges=tuple(read_ranges[:TURN_RANGES_MAX]),
+                written_ranges=tuple(written_ranges[:TURN_RANGES_MAX]),
+            )
+            if await self._ask(leader, request, deadline):
+                self._taken.setdefault(leader, []).extend(read + written)
+            else:
+                self.is_refused = True
+
+    def end(self, committed: Container[str] = ()) -> None:
+        """End the turn. A commit has done that in the groups of its keys, ``committed``."""
+        taken, self._taken = self._taken, {}
+        for leader, keys in taken.items():
+            if not any(key in committed for key in keys):
+                leader.send(KV_WAIT, self._encode(TakeTurn(self.number), 0.0))
+
+    async def _ask(self, leader: LeaderClient, request: TakeTurn, deadline: float) -> bool:
+        while (now := self._clock.seconds()) < deadline:
+            body = self._encode(replace(request, age=now - self._began), deadline - now)
+            try:
+                answer, _ = await leader.call(
+                    KV_WAIT, body, min(deadline, now + LOCK_HELD_SECONDS + ATTEMPT_SECONDS), False
+                )
+            except Closed:
+                raise
+            except KVError:  # if it lasts, the reads of the attempt report it
+                return False
+            outcome = answer.outcomes[0] if type(answer) is Outcomes and answer.outcomes else Done()
+            self.has_waited |= outcome != Done(False) and outcome != Done()
+            if type(outcome) is Done:
+                return outcome.value is not None
+        return False
+
+    def _encode(self, request: TakeTurn, seconds: float) -> bytes:
+        return HELD_REQUESTS.encode(HeldRequest("turn", TURNS.encode(request), seconds, self._routes.caller))
+
+
+class HotKeys:
+    """The keys for which a function has had to take turns lately. Its next calls do so from their first attempt on.
+
+    That attempt would most likely fail, and its commit would delay the one that has the turn.
+    """
+
+    def __init__(self, clock: IReactorTime) -> None:
+        self._clock = clock
+        # (function, key) → until when it is hot, and how long the function took. The oldest come first.
+        self._known: dict[tuple[Hashable, str], tuple[float, float]] = {}
+
+    def add(self, function: Hashable, keys: Iterable[str], work_seconds: float) -> None:
+        """Remember keys for HOT_SECONDS from now."""
+        for key in keys:
+            self._known.pop((function, key), None)
+            self._known[function, key] = (self._clock.seconds() + HOT_SECONDS, work_seconds)
+            if len(self._known) > HOT_KEYS_MAX:
+                del self._known[next(iter(self._known))]
+
+    def find(self, function: Hashable, keys: Iterable[str]) -> dict[str, float]:
+        """Return those of the keys that are hot, each with the time that the function took."""
+        known = self._known
+        while known and next(iter(known.values()))[0] <= self._clock.seconds():
+            del known[next(iter(known))]
+        return {key: known[function, key][1] for key in keys if (function, key) in known} if known else {}

@@ -1,0 +1,69 @@
+"""How long the leader has known each lock of two-phase commit. This is in memory only.
+
+Most locks last for a few commits. An *old* lock may stay for long, because its home is down. So the leader asks the
+home about it, and lets no call that waits for it delay other calls.
+"""
+
+from __future__ import annotations
+
+from dataclasses import dataclass
+
+from twisted_kv.state_machine.commit_commands import AskHome
+from twisted_kv.state_machine.group.spanning_transactions import SpanningTransactions
+from twisted_kv.state_machine.keys.footprints import Access, AccessSet
+
+OLD_SECONDS = 0.5
+
+
+@dataclass(slots=True)
+class SeenLock:
+    """A lock that the leader knows.
+
+    Attributes:
+        access: what it covers; None until it is old.
+        is_home_silent: whether its home has not answered the last question.
+    """
+
+    since: float
+    access: Access | None = None
+    is_home_silent: bool = False
+
+
+class LockAges:
+    """The locks of one member of a group.
+
+    Attributes:
+        seen: the oldest first.
+    """
+
+    def __init__(self, spanning: SpanningTransactions) -> None:
+        self._spanning = spanning
+        self._old = AccessSet()
+        self.seen: dict[AskHome, SeenLock] = {}
+
+    @property
+    def has_silent_home(self) -> bool:
+        """Whether a lock waits for a group that does not answer."""
+        return any(seen.is_home_silent for seen in self.seen.values())
+
+    def is_behind_old_lock(self, access: Access) -> bool:
+        """Return whether a call conflicts with a lock that was old at the last update."""
+        return bool(self.seen) and self._old.excludes(access)
+
+    def update(self, now: float) -> list[tuple[AskHome, SeenLock]]:
+        """Compare the known locks with those of the state machine, and return the old ones."""
+        present = dict.fromkeys(self._spanning.locks())
+        for lock in [lock for lock in self.seen if lock not in present]:
+            if (access := self.seen.pop(lock).access) is not None:
+                self._old.remove(access)
+        for lock in present:
+            seen = self.seen.setdefault(lock, SeenLock(now))
+            if seen.access is None and now - seen.since >= OLD_SECONDS:
+                seen.access = self._spanning.access_of(lock)
+                self._old.add(seen.access)
+        return [(lock, seen) for lock, seen in self.seen.items() if seen.access is not None]
+
+    def clear(self) -> None:
+        """Forget all locks: this member does not lead."""
+        if self.seen:
+            self._old, self.seen = AccessSet(), {}

@@ -1,0 +1,166 @@
+"""Lets the functions of transactions take turns on keys that many clients change (docs/two-phase-commit.md, "Turns").
+
+While an attempt has its turn, the leader delays the writes of others to its keys, so the attempt is likely to commit.
+Turns are in the memory of the leader only, and end after a time. A turn that is lost costs another attempt, and never
+a wrong result: every commit checks what its function has read.
+"""
+
+from __future__ import annotations
+
+from bisect import insort
+from collections.abc import Callable, Collection
+from dataclasses import dataclass, field
+from operator import attrgetter
+from typing import Any, Final
+
+from twisted.internet.defer import Deferred
+
+from twisted_kv.replica.handlers.lock_ages import LockAges
+from twisted_kv.replica.handlers.lock_queue import LockQueue, QueuedCall
+from twisted_kv.replica.handlers.long_poll import LongPolls
+from twisted_kv.state_machine.commands import LOCKED, Done, Outcome
+from twisted_kv.state_machine.commit_commands import TURN_SECONDS_MAX, TakeTurn
+from twisted_kv.state_machine.keys.footprints import Access, AccessSet
+
+TURNS_MAX = 2000
+"""Further requests get no turn. Tests lower it."""
+_NO_TURN: Final = Done(None)
+
+
+@dataclass(slots=True, eq=False)
+class _Turn:
+    """One request of an attempt.
+
+    Attributes:
+        since: when its call began.
+        has_delayed: whether a write has waited for it. Readers then no longer join it, so that the write gets through.
+    """
+
+    request: TakeTurn
+    access: Access
+    since: float
+    keys: AccessSet = field(init=False)
+    is_reserved: bool = False
+    has_delayed: bool = False
+    has_ended: bool = False
+
+    def __post_init__(self) -> None:
+        self.keys = AccessSet(self.access)
+
+    def excludes(self, other: _Turn) -> bool:
+        if other.request.number == self.request.number:
+            return False
+        return self.keys.used.overlaps(other.access.used) if self.has_delayed else self.keys.excludes(other.access)
+
+
+class Turns:
+    """The turns that one member of a group has given, and the requests that wait for one.
+
+    Attributes:
+        reserved: the number of an attempt → its turns that delay others.
+    """
+
+    def __init__(self, queue: LockQueue, ages: LockAges, long_polls: LongPolls, is_leader: Callable[[], bool]) -> None:
+        self._queue = queue
+        self._ages = ages
+        self._long_polls = long_polls
+        self._is_leader = is_leader
+        self._waiting: list[_Turn] = []
+        self._reserved_keys = AccessSet()
+        self._count = 0
+        self.reserved: dict[int, list[_Turn]] = {}
+
+    def mark(self, call: QueuedCall) -> QueuedCall:
+        """Note in a write or a lock that arrives now for which turns it must wait; return it."""
+        if call.turn in self.reserved:
+            call.has_turn = True
+        elif self._reserved_keys.excludes(call.access):
+            turns = [
+                turn
+                for turn in self._all_reserved()
+                if (call.locks_for is None or turn.request.delays_locks) and turn.keys.excludes(call.access)
+            ]
+            for turn in turns:
+                turn.has_delayed = True
+            call.behind = turns
+        return call
+
+    async def take(
+        self,
+        request: TakeTurn,
+        access: Access,
+        shards: Collection[int],
+        seconds: float,
+        after_commands: Callable[[], Deferred[Any]],
+    ) -> Outcome:
+        """Wait for a turn for at most ``seconds``, and return the outcome of the request.
+
+        Args:
+            after_commands: fires when the commands that are in the log now have been applied.
+        """
+        if self._count >= TURNS_MAX or self._ages.is_behind_old_lock(access):
+            return _NO_TURN
+        polls, began = self._long_polls, self._long_polls.clock.seconds()
+        call = QueuedCall(access, shards, is_turn=True, has_turn=request.number in self.reserved)
+        turn = _Turn(request, access, began - request.age)
+        self._count += 1
+        insort(self._waiting, turn, key=attrgetter("since"))
+        self._reserve()
+        has_waited = not turn.is_reserved
+        try:
+            await polls.wait_until(lambda: turn.is_reserved or not self._is_leader(), seconds)
+            if turn.is_reserved:
+                # The writes that came earlier must be over before the attempt reads.
+                await self._queue.run([call], began + seconds - polls.clock.seconds(), after_commands)
+        finally:
+            if not call.is_admitted:
+                self._end([turn])
+        if not call.is_admitted:
+            return LOCKED
+        ending = polls.wait_until(lambda: turn.has_ended, min(request.seconds, TURN_SECONDS_MAX))
+        ending.addCallback(lambda _: self._end([turn]))
+        return Done(has_waited)
+
+    def end(self, number: int) -> None:
+        """End the turns of an attempt."""
+        if number in self.reserved:
+            self._end([*self.reserved[number]])
+
+    def _all_reserved(self) -> list[_Turn]:
+        return [turn for turns in self.reserved.values() for turn in turns]
+
+    def _end(self, turns: list[_Turn]) -> None:
+        turns = [turn for turn in turns if not turn.has_ended]
+        for turn in turns:
+            turn.has_ended = True
+            self._count -= 1
+            if not turn.is_reserved:
+                self._waiting.remove(turn)
+                continue
+            self._reserved_keys.remove(turn.access)
+            self.reserved[turn.request.number].remove(turn)
+            if not self.reserved[turn.request.number]:
+                del self.reserved[turn.request.number]
+        if turns:
+            self._reserve()
+
+    def _reserve(self) -> None:
+        """Give their turn to the requests that conflict with no other turn, and with no request of an older call."""
+        older, waiting = AccessSet(), []
+        for turn in self._waiting:
+            # An attempt that has a turn may be the reason why the older ones wait.
+            is_first = turn.request.number in self.reserved or not older.excludes(turn.access)
+            if is_first and not self._is_excluded(turn):
+                turn.is_reserved = True
+                self._reserved_keys.add(turn.access)
+                self.reserved.setdefault(turn.request.number, []).append(turn)
+            else:
+                older.add(turn.access)
+                waiting.append(turn)
+        self._waiting = waiting
+        self._long_polls.check()
+
+    def _is_excluded(self, turn: _Turn) -> bool:
+        if not self._reserved_keys.used.overlaps(turn.access.used):
+            return False
+        return any(other.excludes(turn) for other in self._all_reserved())
