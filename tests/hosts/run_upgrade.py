@@ -136,7 +136,8 @@ def run_trial(hosts: RealHosts, packages: dict[str, Path], stack: ExitStack) -> 
         for name in ("host", "admin", *placed[number]):
             pem = (hosts.data(number) / "tls" / f"{name}.pem").read_bytes()
             assert load_pem_x509_certificate(pem).subject.get_attributes_for_oid(HOST_ATTRIBUTE), "it can be revoked"
-        assert not [line for line in hosts.log(number).splitlines() if "#critical" in line or "#error" in line]
+        errors = [line for line in hosts.log(number).splitlines() if "#critical" in line or "#error" in line]
+        assert not errors, errors
     report(f"all that was acknowledged is there: {counts}")
 
 

@@ -20,7 +20,7 @@ from twisted_kv.client_environment import read_credentials_file
 
 ACCOUNTS = [f"account/{number}" for number in range(16)]
 SECONDS = 120
-PAUSE_SECONDS = 0.1
+PAUSE_SECONDS = 0.25
 REDIS_PORT = 6379
 
 
