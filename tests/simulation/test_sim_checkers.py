@@ -28,6 +28,7 @@ from twisted_kv.replica.handlers.group_handlers import GroupHandlers
 from twisted_kv.replica.log import checkpoints
 from twisted_kv.replica.log.peer_messages import PeerMessenger
 from twisted_kv.replica.log.ready_loop import Replica
+from twisted_kv.replica.tasks import coordinator
 from twisted_kv.replica.tasks.group_tasks import GroupTasks
 from twisted_kv.replica.tasks.reconciler import NotReady
 from twisted_kv.simulation.checkers import checkers
@@ -60,6 +61,7 @@ from twisted_kv.state_machine.shards import migration
 from twisted_kv.state_machine.shards.migration import ChunkReceived, Leaving, Pulling
 from twisted_kv.state_machine.shards.shard import Shard
 from twisted_kv.state_machine.shards.shard_table import ShardTable
+from twisted_kv.state_machine.slices import returning
 from twisted_kv.state_machine.users import Users
 from twisted_kv.storage import data_store
 from twisted_kv.storage.log_store import LogStore
@@ -206,7 +208,7 @@ def answer_before_saving(monkeypatch):
 def leave_rows_out(monkeypatch):
     """A checkpoint lacks rows of its index."""
     slices = checkpoints.slices
-    monkeypatch.setattr(checkpoints, "slices", lambda changes: (rows[1:] for rows in slices(changes)))
+    monkeypatch.setattr(checkpoints, "slices", lambda *given: (rows[1:] for rows in slices(*given)))
     return run(monkeypatch, "crashes", log_bytes_max=300)
 
 
@@ -239,7 +241,7 @@ def serve_nothing_while_a_shard_moves(monkeypatch):
     def wrote(self, command):
         if not any(type(copy.state) in migration.BLOCKING_STATES for copy in self._shard_table):
             return write(self, command)
-        return tuple(self._wrong_group(shard) for shard in [0] * len(command.operations))
+        return returning(tuple(self._wrong_group(shard) for shard in [0] * len(command.operations)))
 
     monkeypatch.setattr(ClientRequests, "write", wrote)
     return run(monkeypatch, "churn")
@@ -256,7 +258,7 @@ def install_chunks_in_any_order(monkeypatch):
 
 def let_everybody_write(monkeypatch):
     """Permissions are checked where an operation is applied."""
-    monkeypatch.setattr(ClientRequests, "_check_rights", lambda self, operation, caller: None)
+    monkeypatch.setattr(ClientRequests, "_check_rights", lambda self, operation, caller: returning(None))
     return run(monkeypatch, "rights")
 
 
@@ -398,13 +400,13 @@ def scan_an_unwritten_key(monkeypatch):
 
 
 def break_in_apply(monkeypatch):
-    apply = GroupMachine.apply
+    apply = GroupMachine.apply_in_slices
 
     def applied(self, index, command):
         assert index != 20, "injected error"
         return apply(self, index, command)
 
-    monkeypatch.setattr(GroupMachine, "apply", applied)
+    monkeypatch.setattr(GroupMachine, "apply_in_slices", applied)
     monkeypatch.setattr(recovery, "RECOVERY_SECONDS", 3.0)
     return run(monkeypatch, "calm", seconds=1.0)
 
@@ -422,12 +424,24 @@ def forget_sessions(monkeypatch):
     return run(monkeypatch, "lossy", single_writer_clients=3)
 
 
+def first_violations(plan):
+    reports = (run_seed(seed, PLANS[plan]) for seed in range(1, 7))
+    return next((report.violations for report in reports if report.violations), ())
+
+
 def read_keys_one_by_one(monkeypatch):
     """Each read is linearizable, but together they see half of a transaction."""
-    get_many = Clerk.get_many
-    monkeypatch.setattr(Clerk, "get_many", lambda self, keys, atomic=False, **named: get_many(self, keys, **named))
-    reports = (run_seed(seed, PLANS["transactions"]) for seed in range(1, 7))
-    return next((report.violations for report in reports if report.violations), ())
+
+    async def read_together(self, keys, timeout):
+        return {key: await self.entry(key, timeout=timeout) for key in keys}
+
+    monkeypatch.setattr(Clerk, "_read_together", read_together)
+    return first_violations("transactions")
+
+
+def lock_keys_for_a_group_that_is_down(monkeypatch):
+    monkeypatch.setattr(coordinator, "DOUBT_SECONDS", 0.0)
+    return first_violations("outages")
 
 
 def change_what_is_read(monkeypatch):
@@ -568,6 +582,7 @@ FAULTS = {
     checkers.CHANGED_ONCE: call_a_change_refused,
     checkers.LINEARIZABLE: forget_sessions,
     checkers.SERIALIZABLE: read_keys_one_by_one,
+    checkers.FAILURE_STAYS: lock_keys_for_a_group_that_is_down,
     checkers.EXACTLY_ONCE: store_a_token_twice,
     checkers.READ_YOUR_WRITES: change_what_is_read,
     checkers.DECIDED: give_up_searching,

@@ -14,6 +14,7 @@ from twisted_kv.simulation.world.rare_events import (
     COUNTED_EVENTS,
     LIKELY_PLANS,
     MEMORY_EVENTS,
+    OUTAGE_EVENTS,
     PAXOS_EVENTS,
     RAFT_EVENTS,
     RARE_EVENTS,
@@ -50,7 +51,9 @@ def test_the_likely_plans_exist():
 
 
 @pytest.mark.long
-@pytest.mark.parametrize(("plan", "events"), [("transactions", TRANSACTION_EVENTS), ("memory", MEMORY_EVENTS)])
+@pytest.mark.parametrize(
+    ("plan", "events"), [("transactions", TRANSACTION_EVENTS), ("outages", OUTAGE_EVENTS), ("memory", MEMORY_EVENTS)]
+)
 def test_a_plan_reaches_its_own_events(plan, events):
     missing = set(events)
     for seed in range(30):

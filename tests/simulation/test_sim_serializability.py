@@ -101,3 +101,33 @@ def test_a_serial_execution_is_accepted_in_whatever_order_it_was_recorded():
         lists |= {key: lists[key] + item for key in written}
         transactions.append((" ".join(key + item for key in written), reads))
     concurrent(*random.sample(transactions, len(transactions))).check()
+
+
+def range_history(*transactions):
+    """Return the anomalies of overlapping transactions, each given as what it has read of a range, and its new key."""
+    history = TransactionHistory()
+    with ExitStack() as stack:
+        for read, added in transactions:
+            recorded = stack.enter_context(history.transaction())
+            if added:
+                recorded.adds("p/", added)
+            if read is not None:
+                recorded.read_range("p/", read)
+    return "\n".join(history.anomalies())
+
+
+@pytest.mark.parametrize(
+    ("transactions", "anomaly"),
+    [
+        ([([], "p/a"), (["p/a"], "p/b"), (1, ""), (2, "p/c"), (None, "p/d")], ""),
+        ([([], "p/a"), ([], "p/b")], "in a cycle"),
+        ([(0, "p/a"), (0, "p/b")], "in a cycle"),
+        ([(None, "p/a"), (None, "p/b"), (["p/a"], ""), (["p/b"], "")], "in a cycle"),
+        ([(["p/a"], "")], "which nobody has added"),
+        ([(None, "p/a"), (2, "")], "should have found 0 to 1 keys"),
+    ],
+    ids=["serial", "a phantom", "a phantom of a count", "two orders", "an unknown key", "too many"],
+)
+def test_reads_of_ranges(transactions, anomaly):
+    found = range_history(*transactions)
+    assert anomaly in found and bool(found) == bool(anomaly)

@@ -51,7 +51,7 @@ OTHER_VOTES_SECONDS = 1.0
 VOTE_SECONDS: Final = 0.2
 """A part stops waiting for a lock so long before the abort. Otherwise a long queue would give each lock to a
 transaction that is aborted before its vote arrives."""
-DOUBT_SECONDS: Final = 30.0
+DOUBT_SECONDS = 30.0
 """For so long after a group has not voted in time, a transaction probes it before it locks any other group."""
 PROBE_SECONDS: Final = 0.1
 DOUBTING_MAX = OPEN_MAX // 2

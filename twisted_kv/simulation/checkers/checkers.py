@@ -51,6 +51,7 @@ NEWEST_CONFIGURATION: Final = "newest configuration"
 CHANGED_ONCE: Final = "changed once"
 LINEARIZABLE: Final = "linearizable"
 SERIALIZABLE: Final = "serializable"
+FAILURE_STAYS: Final = "a failure stays where it is"
 DECIDED: Final = "decided"
 EXACTLY_ONCE: Final = "exactly once"
 DURABLE: Final = "durable"
@@ -111,6 +112,7 @@ CHECKERS: Final[Mapping[str, str]] = {
     CHANGED_ONCE: "a change reported as done was made once, and one reported as refused was never made",
     LINEARIZABLE: "the calls on each key have an order in which one register would return the same results",
     SERIALIZABLE: "transactions over several keys have a serial order, and every read and backup has the whole sum",
+    FAILURE_STAYS: "while a group is down, calls that need neither it nor its locked keys succeed in bounded time",
     DECIDED: "the search for this order ended within its limit of steps",
     EXACTLY_ONCE: "an appended token is stored once at most, and the tokens of a client are in the order of its calls",
     DURABLE: "every acknowledged token is stored at the end",

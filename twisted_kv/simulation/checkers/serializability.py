@@ -4,6 +4,8 @@ The transactions append unique items to lists, and read whole lists. Every read 
 before it, so the order that any serial execution must have can be derived, and searched for a cycle. This needs linear
 time, where a search over all orders needs exponential time.
 
+Transactions can also add unique keys to ranges, and scan or count these. Such a read is compared with each addition.
+
 Source: Kingsbury and Alvaro, "Elle: Inferring Isolation Anomalies from Experimental Observations" (2020).
 """
 
@@ -38,6 +40,8 @@ class RecordedTransaction:
         self._ended = 0
         self._appends: list[tuple[str, Hashable]] = []
         self._reads: dict[str, tuple[Hashable, ...]] = {}
+        self._added: list[tuple[str, str]] = []
+        self._ranges: dict[str, frozenset[str] | int] = {}
         self._sum: int | None = None
 
     def appends(self, key: str, item: Hashable) -> None:
@@ -48,6 +52,18 @@ class RecordedTransaction:
         """Record the list that a key had before this transaction's own appends; an absent key has an empty one."""
         self._reads[key] = tuple(items)
 
+    def adds(self, prefix: str, key: str) -> None:
+        """Record that a new key with this prefix is put, before it is sent. No key of the prefix may be deleted."""
+        self._added.append((prefix, key))
+
+    def read_range(self, prefix: str, keys: Iterable[str] | int) -> None:
+        """Record the keys that a prefix had before this transaction's own additions, or only their number."""
+        self._ranges[prefix] = keys if isinstance(keys, int) else frozenset(keys)
+
+    def _count_of(self, prefix: str) -> int:
+        keys = self._ranges[prefix]
+        return keys if isinstance(keys, int) else len(keys)
+
     def read_balances(self, balances: Iterable[int]) -> None:
         """Record the balances of all accounts, between which other transactions transfer amounts."""
         self._sum = sum(balances)
@@ -55,6 +71,8 @@ class RecordedTransaction:
     def __str__(self) -> str:
         parts = [f"read {key!r} up to {items[-1:]!r}" for key, items in self._reads.items()]
         parts += [f"append {item!r} to {key!r}" for key, item in self._appends]
+        parts += [f"read {self._count_of(prefix)} keys of {prefix!r}" for prefix in self._ranges]
+        parts += [f"add {key!r}" for _, key in self._added]
         return f"{self.client} #{self._begun} ({self.outcome}: {', '.join(parts)})"
 
 
@@ -121,10 +139,13 @@ class TransactionHistory:
         for each in committed:
             orders |= {key: items for key, items in each._reads.items() if len(items) >= len(orders.get(key, ()))}
         found = [*_wrong_sums(committed, total), *_impossible_reads(committed, orders, writers)]
-        return found or _cycle(_dependencies(committed, orders, writers))
+        adders = {added: each for each in self._transactions for added in each._added}
+        found += _impossible_ranges(committed, adders)
+        return found or _cycle(_dependencies(committed, orders, writers, adders))
 
 
 _Writers = Mapping[tuple[str, Hashable], RecordedTransaction]
+_Adders = Mapping[tuple[str, str], RecordedTransaction]
 _Orders = Mapping[str, tuple[Hashable, ...]]
 """Key → the longest list that was read."""
 
@@ -154,14 +175,55 @@ def _impossible_reads(committed: list[RecordedTransaction], orders: _Orders, wri
                 yield f"{each} read a list of {key!r} that is not the beginning of {orders[key]!r}"
 
 
+def _scanned(committed: list[RecordedTransaction]) -> dict[tuple[str, str], None]:
+    """Return each prefix and key that some scan has returned."""
+    scans = [(prefix, keys) for each in committed for prefix, keys in each._ranges.items() if not isinstance(keys, int)]
+    return dict.fromkeys([(prefix, key) for prefix, keys in scans for key in sorted(keys)])
+
+
+def _impossible_ranges(committed: list[RecordedTransaction], adders: _Adders) -> Iterator[str]:
+    for prefix, key in _scanned(committed):
+        adder = adders.get((prefix, key))
+        if adder is None or adder.outcome == "failed":
+            yield f"{prefix!r} has the key {key!r}" + (", which nobody has added" if adder is None else f" of {adder}")
+    for reader in committed:
+        for prefix in reader._ranges:
+            others = [each for (of, _), each in adders.items() if of == prefix and each is not reader]
+            least = sum(each.outcome == "committed" and each._ended < reader._begun for each in others)
+            most = sum(each.outcome != "failed" and each._begun < reader._ended for each in others)
+            if not least <= reader._count_of(prefix) <= most:
+                yield f"{reader} should have found {least} to {most} keys of {prefix!r}"
+
+
+def _add_ranges(
+    before: defaultdict[_Node, dict[_Node, str]], committed: list[RecordedTransaction], adders: _Adders
+) -> None:
+    """Order each read of a range and each addition to it. Numbers show an order if the adder has counted too."""
+    for reader in committed:
+        for (prefix, key), adder in adders.items():
+            keys = reader._ranges.get(prefix)
+            if keys is None or adder is reader:
+                continue
+            if not isinstance(keys, int):
+                has_seen = key in keys
+            elif adder.outcome == "committed" and prefix in adder._ranges:
+                has_seen = adder._count_of(prefix) < keys
+            else:
+                continue
+            if has_seen:
+                before[reader][adder] = f"added a key of {prefix!r} that was read by"
+            else:
+                before[adder][reader] = f"read {prefix!r} without the key of"
+
+
 def _dependencies(
-    committed: list[RecordedTransaction], orders: _Orders, writers: _Writers
+    committed: list[RecordedTransaction], orders: _Orders, writers: _Writers, adders: _Adders
 ) -> dict[_Node, dict[_Node, str]]:
     """Return node → those that must come before it, with the reasons."""
     before: defaultdict[_Node, dict[_Node, str]] = defaultdict(dict)
     # A transaction with an unknown outcome has committed if any of its items was read.
     observed = {(key, item): writers[key, item] for key, order in orders.items() for item in order}
-    effective = dict.fromkeys([*committed, *observed.values()])
+    effective = dict.fromkeys([*committed, *observed.values(), *[adders[each] for each in _scanned(committed)]])
     # Items that nobody has read follow all others of their key, in an unknown order.
     unread: defaultdict[str, list[RecordedTransaction]] = defaultdict(list)
     for each in effective:
@@ -186,6 +248,7 @@ def _dependencies(
         # It may append several items to a key, and read the key before that; but it cannot have read its own item.
         if not any(items and writers[key, items[-1]] is each for key, items in each._reads.items()):
             before[each].pop(each, None)
+    _add_ranges(before, committed, {added: each for added, each in adders.items() if each in effective})
     _add_real_time(before, committed, effective)
     return before
 

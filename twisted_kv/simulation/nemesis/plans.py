@@ -62,6 +62,7 @@ class ShapeHints(msgspec.Struct, frozen=True):
         users: clients are users with permissions, which administrators change.
         coordination: probability that some clients use watches, leases and locks.
         spanning: some clients use transactions over several shards, and one takes backups.
+        bystanders: a client checks that a group that is down delays no other calls. All limits have their defaults.
         replacements: an operator replaces servers by new ones.
         recoveries: groups and controllers lose a majority of their servers for good, and an operator recovers them.
         old_directories: they are recovered from directories that may be old. So acknowledged writes can be lost, and no
@@ -98,6 +99,7 @@ class ShapeHints(msgspec.Struct, frozen=True):
     is_short: bool = False
     self_changing: float = 0.2
     spanning: bool = False
+    bystanders: bool = False
     seconds: tuple[float, ...] = (4.0, 8.0, 12.0)
 
 
@@ -387,6 +389,24 @@ PLANS: Final[Mapping[str, Plan]] = {
                 chunk_bytes=(250, 1000, ROWS_CHUNK_BYTES),
                 coordination=0.2,
                 spanning=True,
+            ),
+            consensus=MIXED,
+        ),
+        Plan(
+            "outages",
+            {"outage": 1.0},
+            (0.2, 0.6),
+            (5.0, 5.0),
+            shape=ShapeHints(
+                controllers=(1,),
+                groups=(3,),
+                members=(1, 1, 3),
+                seconds=(6.0,),
+                log_bytes_max=(1 << 20,),
+                coordination=0.0,
+                self_changing=0.0,
+                spanning=True,
+                bystanders=True,
             ),
             consensus=MIXED,
         ),

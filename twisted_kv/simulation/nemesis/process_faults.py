@@ -7,7 +7,7 @@ from collections.abc import Callable, Sequence
 from twisted_kv.simulation.nemesis.fault_base import Faults
 from twisted_kv.simulation.nemesis.fault_sequences import fail_once
 from twisted_kv.simulation.world.disk import SimulatedDisk
-from twisted_kv.simulation.world.world import between
+from twisted_kv.simulation.world.world import between, one_of
 
 
 class ProcessFaults(Faults):
@@ -20,6 +20,14 @@ class ProcessFaults(Faults):
     def pause_leader(self) -> None:
         """Pause a leader for some time."""
         self._pause_member(self._choose_leader())
+
+    def outage(self) -> float:
+        """Kill or pause all members of a group other than the controllers. No other fault comes meanwhile."""
+        members = self._cluster.groups[one_of(self._random, [gid for gid in self._cluster.groups if gid > 0])]
+        stop = one_of(self._random, (self._kill, self._pause_member))
+        for name in members:
+            stop(name)
+        return 2 * self._plan.lasting_seconds[1]
 
     def suspend(self) -> None:
         """Pause a member together with its clock, as on a suspended machine."""

@@ -9,7 +9,7 @@ from math import inf
 from typing import Any, Final
 
 from twisted_kv.client.clerk import Clerk
-from twisted_kv.simulation.checkers.checkers import KEYS_EXPIRE, LEASES, LOCKS, READ_YOUR_WRITES, WATCHES
+from twisted_kv.simulation.checkers.checkers import FAILURE_STAYS, KEYS_EXPIRE, LEASES, LOCKS, READ_YOUR_WRITES, WATCHES
 from twisted_kv.simulation.checkers.history import CallHistory
 from twisted_kv.simulation.checkers.serializability import TransactionHistory
 from twisted_kv.simulation.checkers.watched_changes import WatchedChanges
@@ -19,6 +19,7 @@ from twisted_kv.simulation.nemesis.plans import Plan
 from twisted_kv.simulation.runner.run_parameters import TIMEOUT_SECONDS_MAX, Shape
 from twisted_kv.simulation.workloads.actor import Actor, ClientContext, IClerk, ReplaceableClerk
 from twisted_kv.simulation.workloads.administrators import Administrator, CheckedControllerClerk
+from twisted_kv.simulation.workloads.bystanders import Bystander
 from twisted_kv.simulation.workloads.coordination import (
     TTL_SECONDS,
     LeaseClient,
@@ -47,6 +48,7 @@ from twisted_kv.simulation.workloads.spanning import (
     BackupClient,
     ListClient,
     RandomStepsClient,
+    RangeClient,
     TransferClient,
 )
 from twisted_kv.simulation.workloads.users import UserWorkload
@@ -70,6 +72,7 @@ _CHECKERS: Final[dict[type, str]] = {
     LeaseClient: LEASES,
     LockClient: LOCKS,
     QueueClient: LOCKS,
+    Bystander: FAILURE_STAYS,
 }
 
 
@@ -206,6 +209,10 @@ class RunClients:
             yield ListClient(self._context(f"lister-{number}", number), self.transactions)
             yield TransferClient(self._context(f"payer-{number}", number + 1), self.transactions)
             yield RandomStepsClient(self._context(f"stepper-{number}", number + 2), self.transactions, self._keys)
+            yield RangeClient(self._context(f"booker-{number}", number), self.transactions)
+        if self._plan.shape.bystanders:
+            on_checked = partial(self._world.reach, "call beside a group that is down")
+            yield Bystander(self._context("bystander"), self._cluster, on_checked)
         controllers = partial(self._cluster.endpoints, CONTROLLERS)
         yield BackupClient(self._context("backup"), self.transactions, controllers, self._cluster.path, self._on_backup)
 

@@ -1,13 +1,14 @@
-"""Clients with transactions over several shards: appends to lists, transfers, random steps, and backups of them.
+"""Clients with transactions over several shards: appends to lists, transfers, scans, random steps, and backups.
 
-A ``TransactionHistory`` checks the first two from outside, and the reference model checks all where they are executed.
+A ``TransactionHistory`` checks the first three from outside, and the reference model checks all where they are
+executed.
 """
 
 from __future__ import annotations
 
 import re
 import tempfile
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from contextlib import suppress
 from functools import partial
 from pathlib import Path
@@ -34,6 +35,10 @@ LISTS: Final = [f"{PREFIX}list{number}" for number in range(6)]
 ACCOUNTS: Final = [f"{PREFIX}account{number}" for number in range(5)]
 """All begin with 0, and can be overdrawn."""
 TAGS: Final = [f"{PREFIX}{{key{number}}}/" for number in range(4)]
+RANGES: Final = [f"{PREFIX}{{range{number}}}/" for number in range(3)]
+"""Keys are only added to these."""
+COINS: Final = f"{PREFIX}{{coins}}/"
+"""Keys whose values have the sum 0, and which are replaced by others."""
 PAUSE_SECONDS: Final = (0.0, 0.15)
 TTL_MS: Final = (50, 300, 1500)
 BACKUP_PAUSE_SECONDS: Final = (0.2, 2.5)
@@ -120,6 +125,51 @@ async def _transfer(source: str, target: str, amount: int, tx: Tx) -> None:
 
 async def _read_one_by_one(tx: Tx) -> dict[str, str]:
     return {key: await tx.get(key, "0") for key in ACCOUNTS}
+
+
+class RangeClient(SpanningClient):
+    """Scans and counts ranges in the functions of transactions, while it adds and replaces their keys."""
+
+    _count = 0
+
+    async def _transact(self) -> None:
+        self._count += 1
+        name = f"{one_of(self._random, 'amz')}-{self._name}.{self._count}"
+        with self._history.transaction(self._name) as recorded:
+            if chance(self._random, 0.3):
+                function = partial(_replace_coin, name if chance(self._random, 0.6) else "")
+                recorded.read_balances(await self._clerk.transaction(function, timeout=self._timeout))
+                return
+            read = {prefix: chance(self._random, 0.5) for prefix in self._some(RANGES, 1, 2)}
+            added = [prefix + name for prefix in self._some(RANGES, 0, 1)]
+            for key in added:
+                recorded.adds(key.removesuffix(name), key)
+            found = await self._clerk.transaction(partial(_scan_and_add, read, added), timeout=self._timeout)
+            for prefix, keys in found.items():
+                recorded.read_range(prefix, keys)
+
+
+async def _scan_and_add(read: Mapping[str, bool], added: Sequence[str], tx: Tx) -> dict[str, list[str] | int]:
+    """``read``: prefix → whether its keys are only counted."""
+    found: dict[str, list[str] | int] = {}
+    for prefix, is_counted in read.items():
+        found[prefix] = await tx.count(prefix) if is_counted else [key async for key in tx.keys(prefix)]
+    for key in added:
+        tx.put(key, "")
+    return found
+
+
+async def _replace_coin(name: str, tx: Tx) -> list[int]:
+    """Move the first value to a key of this name, if one is given. Return all values, which are read in two scans."""
+    first = [item async for item in tx.items(COINS, limit=1)]
+    if name and not first:
+        tx.put(COINS + name, "5")
+        tx.put(f"{COINS}{name}-change", "-5")
+    elif name:
+        tx.delete(first[0][0])
+        tx.put(COINS + name, first[0][1])
+    halves = (tx.items(COINS, end=COINS + "n"), tx.items(COINS, start=COINS + "n"))
+    return [int(value) for half in halves async for _, value in half]
 
 
 class RandomStepsClient(SpanningClient):

@@ -150,6 +150,11 @@ TRANSACTION_EVENTS: Final[Mapping[str, str]] = {
 }
 """Counted too. They are not rare in the plan "transactions", and a test demands them of it."""
 
+OUTAGE_EVENTS: Final[Mapping[str, str]] = {
+    "call beside a group that is down": "A call that needed only healthy groups and keys was checked for its time.",
+}
+"""Counted too, in the plan "outages"."""
+
 MEMORY_EVENTS: Final[Mapping[str, str]] = {
     "write refused by a full group": "A write was refused, because it needed more memory than its group had.",
     "write executed by a full group": "A group that was full executed a write, or returned its stored result.",
@@ -159,7 +164,7 @@ MEMORY_EVENTS: Final[Mapping[str, str]] = {
 }
 """Likewise, of the plan "memory"."""
 
-COUNTED_EVENTS: Final = frozenset({*RARE_EVENTS, *MISTAKE_EVENTS, *TRANSACTION_EVENTS, *MEMORY_EVENTS})
+COUNTED_EVENTS: Final = frozenset({*RARE_EVENTS, *MISTAKE_EVENTS, *TRANSACTION_EVENTS, *OUTAGE_EVENTS, *MEMORY_EVENTS})
 
 LIKELY_PLANS: Final[Mapping[str, str]] = {
     "leader with a hung disk": "clocks",
