@@ -27,8 +27,8 @@ from twisted_kv.hosts.registry import HostRegistry
 from twisted_kv.state_machine.commands import Done, RaiseLevel
 from twisted_kv.state_machine.controller.config_controller import ControllerMachine
 from twisted_kv.state_machine.controller_commands import CONTROLLER_COMMANDS, CreateCluster
+from twisted_kv.state_machine.feature_level import DROPPED_HOSTS_LEVEL
 from twisted_kv.state_machine.hosts import (
-    DROPPED_HOSTS_LEVEL,
     DROPPED_KEPT_SECONDS,
     HostAddress,
     HostRow,

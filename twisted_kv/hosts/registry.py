@@ -49,8 +49,8 @@ from twisted_kv.state_machine.controller_commands import (
     ConfigurationAnswer,
     QueryConfiguration,
 )
-from twisted_kv.state_machine.feature_level import HOSTS_LEVEL
-from twisted_kv.state_machine.hosts import DROPPED_HOSTS_LEVEL, HostEvent, HostRow, HostsChange
+from twisted_kv.state_machine.feature_level import DROPPED_HOSTS_LEVEL, HOSTS_LEVEL
+from twisted_kv.state_machine.hosts import HostEvent, HostRow, HostsChange
 from twisted_kv.state_machine.members import CONTROLLERS
 from twisted_kv.transport.protocol import ADM_HOSTS, HOST_REPORT, Busy
 

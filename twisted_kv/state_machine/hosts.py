@@ -21,8 +21,6 @@ HOST_SPACE: Final = "host"  # id → HostRow
 EVENT_SPACE: Final = "host_event"  # version of the table → HostEvent
 SPACES: Final = (HEADER_SPACE, HOST_SPACE, EVENT_SPACE)
 EVENTS_MAX: Final = 200
-DROPPED_HOSTS_LEVEL: Final = 2
-"""From this feature level on, the header has the field ``dropped``."""
 DROPPED_KEPT_SECONDS: Final = 60 * 86400
 """Twice as long as the certificates of a host are valid, since clocks may differ."""
 
