@@ -27,7 +27,7 @@ COMPILED = {
     "twisted_kv/consensus/raft": "dispatch election log node progress replication roles snapshots state transfer",
     "twisted_kv/redis": "connection dispatch replies requests store",
     "twisted_kv/redis/commands": "table",
-    "twisted_kv/redis/execution": "command_queue commits key_reader shard_reads view",
+    "twisted_kv/redis/execution": "batches command_queue commits key_reader shard_reads view",
     "twisted_kv/replica": "stats",
     "twisted_kv/replica/handlers": "base group_handlers load_shedding",
     "twisted_kv/replica/log": "log_writer peer_messages pending ready_loop",

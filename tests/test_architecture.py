@@ -50,7 +50,7 @@ ENTRY_POINTS = (
     "twisted_kv.asyncio",
     "twisted_kv.blocking",
     "twisted_kv.dask",
-    "twisted_kv.redis.lua.child",
+    "twisted_kv.redis.script_process",
     "twisted_kv.server.host",
     "twisted_kv.server.hosted",
     "twisted_kv.mapreduce.examples.word_count",

@@ -143,13 +143,9 @@ SOURCES = {
     "Size of one reply": ("redis.replies.REPLY_BYTES_MAX",),
     "Cursors of `SCAN` at one server": ("redis.cursors.CURSORS_MAX",),
     "Keys that a command, a `MULTI` or a script reads": ("redis.execution.view.KEYS_MAX",),
-    "Keys and pages that it changes in one shard, and their size": (
-        "redis.execution.commits.CHANGES_MAX",
+    "Keys and pages that it changes, and their size": (
+        "state_machine.transactions.STEPS_MAX",
         "constants.VALUE_BYTES_CEILING",
-    ),
-    "Keys and pages that it changes in several shards, and their size": (
-        "state_machine.transactions.LEVEL_1_STEPS_MAX",
-        "state_machine.transactions.LEVEL_1_SPANNING_BYTES_MAX",
     ),
     "Size of all values and pages that it reads and writes": ("redis.execution.view.HANDLED_BYTES_MAX",),
     "Members of collections that one command reads or writes": ("redis.commands.containers.MEMBERS_MAX",),
@@ -161,10 +157,14 @@ SOURCES = {
         "redis.commands.channel_commands.PATTERNS_MAX",
     ),
     "Size of the messages that a subscriber has not read": ("redis.connection.UNREAD_BYTES_MAX",),
-    "Size, time and memory of a script": (
+    "Size of a script, its time without commands, and its memory": (
         "redis.commands.script_commands.SCRIPT_BYTES_MAX",
         "redis.lua.processes.SCRIPT_SECONDS_MAX",
         "redis.lua.processes.SCRIPT_MEMORY_BYTES_MAX",
+    ),
+    "Commands of a script, and its time with these": (
+        "redis.lua.processes.CALLS_MAX",
+        "redis.lua.processes.TOTAL_SECONDS_MAX",
     ),
     "Scripts that run at a time at one server": ("redis.lua.processes.PROCESSES_MAX",),
     "Loaded scripts at one server, and their size": (

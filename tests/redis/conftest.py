@@ -5,6 +5,9 @@ from collections.abc import Iterator
 import pytest
 from simulated_redis import SHARDS, Connection, RunningRedis, SimulatedRedis
 
+from twisted_kv.redis import store
+from twisted_kv.redis.commands import script_runs, transaction_commands
+from twisted_kv.redis.execution import view
 from twisted_kv.redis_values import tree
 from twisted_kv.testing import SimulatedCluster
 
@@ -41,3 +44,11 @@ def listeners(cluster: SimulatedCluster) -> Iterator[list[SimulatedRedis]]:
 def small_nodes(monkeypatch: pytest.MonkeyPatch) -> None:
     """A few members make a tree of several levels."""
     monkeypatch.setattr(tree, "ENTRIES_MAX", 4)
+
+
+@pytest.fixture
+def keys_max(monkeypatch: pytest.MonkeyPatch) -> int:
+    """A lower limit for the keys of a command, which is still above those of earlier releases. Needs the mark pure."""
+    for module in (view, store, script_runs, transaction_commands):
+        monkeypatch.setattr(module, "KEYS_MAX", 1100)
+    return 1100

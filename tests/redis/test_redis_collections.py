@@ -9,7 +9,7 @@ from simulated_redis import Connection, SimulatedRedis
 from twisted.internet.defer import ensureDeferred, gatherResults
 
 from twisted_kv.redis.commands import containers
-from twisted_kv.redis.execution import jobs, pages, sweeper
+from twisted_kv.redis.execution import jobs, sweeper
 from twisted_kv.redis_values.stored_keys import PAGE_MARK
 
 pytestmark = pytest.mark.usefixtures("small_nodes")
@@ -73,17 +73,6 @@ def test_the_register_forgets_keys_without_pages(server: SimulatedRedis, client:
             key[len(sweeper.REGISTER) + 9 :] for key in server.stored_keys() if sweeper.REGISTER in key
         ] == remaining
         server.now += sweeper.ENTRY_MS_MIN + 1
-
-
-def test_to_remove_most_members_copies_the_rest(
-    server: SimulatedRedis, client: Connection, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    monkeypatch.setattr(pages, "REMOVED_MAX", 10)
-    client.ask(["RPUSH", "k", *MEMBERS])
-    before = pages_of(server)
-    assert client.ask("LTRIM k 0 9") == "OK"
-    server.cluster.pass_time(1)
-    assert not {*before} & {*pages_of(server)} and members_of(client, "list") == MEMBERS[:10]
 
 
 def test_listeners_that_share_a_list_lose_and_repeat_nothing(listeners: list[SimulatedRedis]) -> None:

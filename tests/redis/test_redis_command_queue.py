@@ -9,7 +9,6 @@ import pytest
 from simulated_redis import SHARDS, Connection, SimulatedRedis
 from twisted.internet.defer import ensureDeferred, gatherResults, succeed
 
-from twisted_kv.redis.execution.jobs import QueuedCommand
 from twisted_kv.state_machine.configuration import shard_of
 from twisted_kv.testing import SimulatedCluster
 
@@ -56,18 +55,13 @@ def test_only_one_client_gets_a_lock(servers: list[SimulatedRedis]) -> None:
         assert [client.replies() for client in clients].count(["OK"]) == 1
 
 
-@pytest.mark.pure
 def test_a_busy_listener_lets_others_change_a_key(servers: list[SimulatedRedis]) -> None:
-    cluster = servers[0].cluster
     busy, other = servers[0].connect(1), servers[1].connect(1)
     other.ask("INCR n")
     busy.ask("INCR n")
-    queue = servers[0].stores[""]._queue_for([QueuedCommand(print, (), ["{redis:1}n"])])
-    ends, count_streak = [], queue._count_streak
-    queue._count_streak = lambda view, began: ends.append((began, cluster.now)) or count_streak(view, began)
-    busy.ask_all(*["INCR n"] * 256 * 10)
-    (began, ended), (next_began, _) = ends[6:8]
-    assert next_began - ended >= 2 * (ended - began) > 0
+    busy.send(*["INCR n"] * 256 * 30)
+    servers[0].cluster.pass_time(0.03)
+    assert other.ask("INCR n") < 256 * 25 and busy.replies()[-1] == 256 * 30 + 3
 
 
 @pytest.mark.pure

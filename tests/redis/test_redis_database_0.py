@@ -11,6 +11,7 @@ from twisted.internet.defer import ensureDeferred, gatherResults
 from twisted_kv.redis import dispatch
 from twisted_kv.replica.handlers import group_handlers
 from twisted_kv.state_machine.key_shards import shard_of
+from twisted_kv.state_machine.keys import transaction_checks
 
 
 def keys_of_groups(server: SimulatedRedis) -> list[str]:
@@ -59,6 +60,7 @@ def test_a_group_that_is_down_does_not_stop_the_keys_of_another(server: Simulate
 
 def test_a_busy_key_does_not_starve_a_transaction_over_groups(server: SimulatedRedis) -> None:
     a, b = keys_of_groups(server)
+    server.connect().ask(f"MSET {a} 0 {b} 0")  # the first transaction over groups also opens connections
     busy = [ensureDeferred(repeat(server.connect(), [[f"INCR {a}"]] * 60)) for _ in range(3)]
     client = server.connect()
     counted, _ = client.ask_all("MULTI", f"INCR {a}", f"INCR {b}", "EXEC")[-1]
@@ -114,3 +116,14 @@ def test_pushes_do_not_starve_a_pop_of_keys_in_several_groups(server: SimulatedR
     popping = ensureDeferred(repeat(popper, [[f"BRPOP {a} {b} 0"]] * 20))
     assert 20 * dispatch.TOGETHER_MAX - pusher.replies()[-1] >= 12, "so many pops have succeeded meanwhile"
     server.cluster.run(popping)
+
+
+@pytest.mark.pure
+@pytest.mark.parametrize("database", [0, 1])
+def test_large_commands_are_divided_for_older_servers(
+    server: SimulatedRedis, monkeypatch: pytest.MonkeyPatch, database: int
+) -> None:
+    monkeypatch.setattr(transaction_checks, "steps_max", lambda level: 1000)
+    client, keys = server.connect(database), range(1200)
+    assert client.ask_all(["MSET", *[word for key in keys for word in (key, 1)]], ["DEL", *keys]) == ["OK", 1200]
+    assert "when all are upgraded" in client.ask(["MSETNX", *range(2400)]) and client.ask("MSETNX a 1 b 1 c 1") == 1

@@ -5,6 +5,9 @@ from __future__ import annotations
 import pytest
 from limited_cluster import CAPACITY, limited_cluster
 
+from twisted_kv.redis.commands import containers
+from twisted_kv.redis.execution import pages
+
 pytestmark = pytest.mark.usefixtures("small_nodes")
 
 
@@ -51,6 +54,13 @@ def test_commands_that_remove_or_move_data_go_on(client):
         ("DEL list scores", 2),
         ("FLUSHDB", "OK"),
     )
+
+
+@pytest.mark.pure
+def test_large_ranges_are_removed(client, monkeypatch):
+    monkeypatch.setattr(pages, "DELETED_MAX", 0)
+    monkeypatch.setattr(containers, "MEMBERS_MAX", 8)
+    client.check(("LTRIM list 30 -1", "OK"), ("ZREMRANGEBYRANK scores 0 8", 9), ("LLEN list", 10), ("FLUSHALL", "OK"))
 
 
 def test_each_command_of_a_pipeline_is_judged_by_itself(client):

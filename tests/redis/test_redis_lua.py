@@ -89,7 +89,7 @@ def test_a_script_reaches_nothing_but_its_libraries(client: Connection) -> None:
     [
         "while true do pcall(function() while true do end end) end",
         "string.find(string.rep('a', 9999), string.rep('a-', 20) .. 'b')",
-        "while true do redis.call('ping') end",
+        "while true do redis.call('ping') for i = 1, 1e6 do end end",
     ],
 )
 def test_a_script_is_stopped_in_time_and_never_holds_the_reactor(

@@ -3,10 +3,10 @@ from __future__ import annotations
 import pytest
 from simulated_redis import SimulatedRedis
 
-from twisted_kv.redis.execution.view import KEYS_MAX
 
-
-@pytest.mark.parametrize(("database", "count"), [(0, 20), (1, 2 * KEYS_MAX + 1)])
+@pytest.mark.pure
+@pytest.mark.usefixtures("keys_max")
+@pytest.mark.parametrize(("database", "count"), [(0, 20), (1, 1800)])
 def test_commands_on_many_keys_are_divided(server: SimulatedRedis, database: int, count: int) -> None:
     client, keys = server.connect(database), range(count)
     mset = ["MSET", *[word for key in keys for word in (key, -key)]]
@@ -20,10 +20,11 @@ def test_commands_on_many_keys_are_divided(server: SimulatedRedis, database: int
     assert client.ask("DBSIZE") == 0
 
 
-def test_atomic_commands_are_not_divided(server: SimulatedRedis) -> None:
+@pytest.mark.pure
+def test_atomic_commands_are_not_divided(server: SimulatedRedis, keys_max: int) -> None:
     client = server.connect()
     assert client.ask_all(["MSETNX", *range(40)], ["MSETNX", *range(38, 80)], "DBSIZE") == [1, 0, 20]
-    assert client.ask(["MSETNX", *range(2 * KEYS_MAX + 2)]).startswith("-ERR a command, a MULTI or a script can read")
+    assert client.ask(["MSETNX", *range(2 * keys_max + 2)]).startswith("-ERR a command, a MULTI or a script can read")
 
 
 def test_the_error_of_a_part_is_that_of_the_command(server: SimulatedRedis) -> None:

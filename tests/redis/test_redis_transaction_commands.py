@@ -4,7 +4,6 @@ import pytest
 from simulated_redis import Connection, SimulatedRedis
 
 from twisted_kv.redis import dispatch
-from twisted_kv.redis.execution.view import KEYS_MAX
 from twisted_kv.redis.requests import RequestLimits
 
 ABORTED = "-EXECABORT Transaction discarded because of previous errors."
@@ -61,12 +60,11 @@ def test_a_watched_key_expires(server: SimulatedRedis, client: Connection) -> No
     assert client.ask_all("MULTI", "EXEC")[-1] == "no array"
 
 
-def test_a_transaction_over_several_shards_has_a_lower_limit(server: SimulatedRedis) -> None:
-    client = server.connect()
-    sets = [f"SET {number} 1" for number in range(1001)]
-    refusal = "-ERR this would change 1001 keys and pages; a transaction over several shards can change 1000"
-    assert client.ask_all("MULTI", *sets, "EXEC", "DBSIZE")[-2:] == [refusal, 0]
-    assert client.ask_all("MULTI", *sets[1:], "EXEC", "DBSIZE")[-2:] == [["OK"] * 1000, 1000]
+def test_a_transaction_has_thousands_of_keys_in_several_shards(server: SimulatedRedis) -> None:
+    """So RQ moves the jobs that are due together."""
+    client, keys = server.connect(), range(2000)
+    assert client.ask_all(["WATCH", *keys], "MULTI", *[f"INCR {key}" for key in keys], "EXEC")[-1] == [1] * len(keys)
+    assert client.ask(["DEL", *keys]) == len(keys)
 
 
 def test_a_transaction_sees_its_own_keys_and_can_change_the_database(client: Connection) -> None:
@@ -77,21 +75,23 @@ def test_a_transaction_sees_its_own_keys_and_can_change_the_database(client: Con
     assert client.ask_all("KEYS *", "SELECT 1", "KEYS *") == [[b"d"], "OK", []]
 
 
-def test_large_transactions(client: Connection) -> None:
+@pytest.mark.pure
+def test_large_transactions(client: Connection, keys_max: int) -> None:
     """The first one is how Django stores many keys."""
-    keys = range(2 * KEYS_MAX)
+    keys = range(2 * keys_max)
     mset = ["MSET", *[word for key in keys for word in (key, 1)]]
     assert client.ask_all("MULTI", mset, *[f"EXPIRE {key} 9" for key in keys], "EXEC")[-1] == ["OK", *[1] * len(keys)]
     increments = [f"INCR {key}" for key in keys]
-    assert client.ask_all("MULTI", *increments[:KEYS_MAX], "EXEC")[-1] == [2] * KEYS_MAX
-    refusal = "-ERR a command, a MULTI or a script can read at most 896 keys"
+    assert client.ask_all("MULTI", *increments[:keys_max], "EXEC")[-1] == [2] * keys_max
+    refusal = "-ERR a command, a MULTI or a script can read at most 1100 keys"
     assert client.ask_all("MULTI", *increments, "EXEC")[-1] == refusal
-    assert client.ask(["WATCH", *keys]) == "-ERR a connection can watch 896 keys"
+    assert client.ask(["WATCH", *keys]) == "-ERR a connection can watch 1100 keys"
 
 
-def test_a_transaction_that_only_deletes_is_divided(client: Connection) -> None:
+@pytest.mark.pure
+def test_a_transaction_that_only_deletes_is_divided(client: Connection, keys_max: int) -> None:
     """So django-redis deletes the keys of a pattern."""
-    keys = range(2 * KEYS_MAX)
+    keys = range(2 * keys_max)
     assert client.ask(["MSET", *[word for key in keys[1:] for word in (key, 1)]]) == "OK"
     assert client.ask_all("MULTI", *[f"DEL {key}" for key in keys], "EXEC")[-1] == [0, *[1] * len(keys[1:])]
     assert client.ask("DBSIZE") == 0

@@ -6,17 +6,17 @@ import pytest
 from request_checks import check_transaction
 
 from twisted_kv.errors import BadRequest, ValueTooLarge
-from twisted_kv.redis.execution.commits import CHANGES_MAX, Commit
-from twisted_kv.redis.execution.view import HANDLED_BYTES_MAX, KEYS_MAX, View
+from twisted_kv.redis.execution.commits import Commit
+from twisted_kv.redis.execution.view import BATCH_KEYS, HANDLED_BYTES_MAX, View
 from twisted_kv.redis_values.stored_keys import Item
 from twisted_kv.redis_values.tree import NotRead
 from twisted_kv.state_machine.keys.key_table import KeyTable
 from twisted_kv.state_machine.keys.transaction_execution import execute_transaction
 from twisted_kv.state_machine.slices import finish
-from twisted_kv.state_machine.transactions import TRANSACTIONS, Step
+from twisted_kv.state_machine.transactions import STEPS_MAX, TRANSACTIONS, Step
 
 
-@pytest.mark.parametrize(("count", "changed"), [(1, 0), (128, 127), (129, 0), (129, 128), (KEYS_MAX, 300)])
+@pytest.mark.parametrize(("count", "changed"), [(1, 0), (128, 127), (129, 0), (129, 128), (BATCH_KEYS, 300)])
 def test_nothing_is_written_if_any_used_key_has_changed(count: int, changed: int) -> None:
     keys, table = [*map(str, range(count))], KeyTable()
     commit = Commit(dict.fromkeys(keys, 0), [Step("p", key, "new") for key in keys], 1)
@@ -37,7 +37,7 @@ def test_a_key_that_was_put_need_not_be_read() -> None:
 
 
 def test_limits() -> None:
-    steps = [Step("d", str(number)) for number in range(CHANGES_MAX + 1)]
+    steps = [Step("d", str(number)) for number in range(STEPS_MAX + 1)]
     TRANSACTIONS.decode(Commit({}, steps[1:], 1)._argument)
     with pytest.raises(BadRequest):
         Commit({}, steps, 1)

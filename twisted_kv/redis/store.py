@@ -1,7 +1,7 @@
 """Executes the commands of one user through a Clerk.
 
-There is a queue for each group, and one for commands whose keys are in several groups. The commands that a client sends
-together go into the same queue, so they keep their order.
+There is a queue for each set of groups that commands need. The commands that a client sends together go into the same
+queue, so they keep their order.
 """
 
 from __future__ import annotations
@@ -17,19 +17,21 @@ from twisted.internet.interfaces import IDelayedCall
 from twisted_kv.client.clerk import Clerk
 from twisted_kv.constants import CALL_TIMEOUT_SECONDS, MIB
 from twisted_kv.redis.commands import key_commands, string_commands
-from twisted_kv.redis.execution.command_queue import CommandQueue, Queued, Replies
+from twisted_kv.redis.execution.command_queue import CommandQueue, Queued, QueueName, Replies
+from twisted_kv.redis.execution.flushing import delete_prefixes
 from twisted_kv.redis.execution.jobs import QueuedCommand
 from twisted_kv.redis.execution.key_reader import KeyReader
 from twisted_kv.redis.execution.shared import SharedParts
-from twisted_kv.redis.execution.view import KEYS_MAX, Version, View
+from twisted_kv.redis.execution.view import BATCH_KEYS, KEYS_MAX, Version, View
 from twisted_kv.redis.replies import OK, RedisError, Reply
 from twisted_kv.state_machine.key_shards import shards_of
-from twisted_kv.state_machine.transactions import OLD_SERVERS
+from twisted_kv.state_machine.transactions import LEVEL_1_SPANNING_BYTES_MAX, OLD_SERVERS
 
 CONTENDED_SECONDS: Final = 5.0
-BY_SHARD_SECONDS: Final = 10.0
-MSET_BYTES_MAX: Final = 3 * MIB
-"""A larger MSET is divided, since it would not fit into a transaction over several shards."""
+OLD_SERVERS_SECONDS: Final = 10.0
+"""For so long after a refusal by older servers, commands are divided as these need it."""
+MSET_BYTES_MAX: Final = 14 * MIB
+"""A larger MSET is divided, since it would not fit into a transaction."""
 
 
 class RedisStore:
@@ -37,6 +39,7 @@ class RedisStore:
 
     Attributes:
         user_count: connections that are using it; it must not be closed meanwhile.
+        commit_seconds: the usual time of a write.
     """
 
     def __init__(self, clerk: Clerk, shared: SharedParts) -> None:
@@ -45,12 +48,14 @@ class RedisStore:
         self._clock = shared.background.clock
         self._now = shared.background.now
         self._reader = KeyReader(clerk, shared)
-        self._queues: dict[object, CommandQueue] = {}
+        self._queues: dict[QueueName, CommandQueue] = {}
+        self._aside: set[CommandQueue] = set()
         self._ready: list[CommandQueue] = []
         self._timer: IDelayedCall | None = None
         self._shards = 0
-        self._contended: set[str] = set()
-        self._contended_until = self._by_shard_until = 0.0
+        self._contended: dict[str, QueueName] = {}
+        self._contended_until = self._by_shard_until = self._small_until = 0.0
+        self.commit_seconds = 0.0
         self.user_count = 0
 
     def close(self) -> Deferred[None]:
@@ -67,26 +72,32 @@ class RedisStore:
         values = await self._reader.read_strings(keys, self._now())
         return values or await self.execute([QueuedCommand(string_commands.get, (key,), (key,)) for key in keys])
 
-    async def execute(self, jobs: Sequence[QueuedCommand]) -> list[Reply]:
+    async def execute(self, jobs: Sequence[QueuedCommand], is_shared: bool = True) -> list[Reply]:
         """Return the replies to some jobs, as in ``Replies``. They are executed in their order.
 
         If this is cancelled, the jobs are not executed, unless they may have reached a leader already.
+
+        Args:
+            is_shared: whether they may share a batch with those of other clients.
         """
         if not jobs:
             return []
         queue: CommandQueue | None = None
         if any(job.keys for job in jobs):
             self._shards = await self._reader.count_shards()
-            queue = self._queue_for(jobs)
+            queue = self._queue_for(jobs, is_shared)
         replies = Replies(len(jobs), self._clock.seconds() + CALL_TIMEOUT_SECONDS, self.withdraw_cancelled)
         for place, job in enumerate(jobs):
             self._route(job, replies, place, queue)
         return await replies.done
 
     async def read_revisions(self, keys: Sequence[str]) -> dict[str, Version]:
-        """Return key → revision, 0 for an absent key; of at most KEYS_MAX keys."""
-        found, _ = await self._reader.read_keys(keys, self._now())
-        return {key: revision for key, (revision, _) in found.items()}
+        """Return key → revision, 0 for an absent key."""
+        return (await self._reader.read_revisions(keys, self._now()))[0]
+
+    async def delete_prefixes(self, prefixes: Sequence[str]) -> None:
+        """Delete all keys with these prefixes."""
+        await delete_prefixes(self._clerk, self._reader, self._clock, prefixes)
 
     async def count(self, prefix: str) -> int:
         """Return the number of keys with a prefix, including those that have just expired."""
@@ -95,7 +106,7 @@ class RedisStore:
         start: str | None = ""
         count = 0
         while start is not None:  # pages must not be counted
-            keys, start = await self.scan(prefix, start, KEYS_MAX, with_expired=True)
+            keys, start = await self.scan(prefix, start, BATCH_KEYS, with_expired=True)
             count += len(keys)
         return count
 
@@ -108,7 +119,7 @@ class RedisStore:
     # Called by queues and waiters.
 
     def withdraw_cancelled(self) -> None:
-        for queue in [*self._queues.values()]:
+        for queue in [*self._queues.values(), *self._aside]:
             queue.withdraw_cancelled()
 
     def start_soon(self, queue: CommandQueue) -> None:
@@ -121,22 +132,51 @@ class RedisStore:
         if self._timer is None:
             self._timer = self._clock.callLater(0, self._after_turn)
 
-    def on_conflict(self, queue: CommandQueue, keys: Sequence[str]) -> None:
-        """The queue for several groups is slower than that of one group, and would lose against it again.
+    def queue_of(self, name: QueueName, is_shared: bool = True) -> CommandQueue:
+        queue = self._queues.get(name) if is_shared else None
+        if queue is None:
+            queue = CommandQueue(self, self._clerk, self._reader, self._shared, name, is_shared)
+            if is_shared:
+                self._queues[name] = queue
+            else:
+                self._aside.add(queue)
+        return queue
 
-        So all commands on these keys share the slower queue for a while.
+    def on_stalled(self, queue: CommandQueue) -> None:
+        del self._queues[queue.name]
+        self._aside.add(queue)
+        self._contended.clear()
+
+    def on_idle(self, queue: CommandQueue) -> None:
+        if queue.is_shared:
+            del self._queues[queue.name]
+        self._aside.discard(queue)
+
+    def on_conflict(self, queue: CommandQueue, keys: Sequence[str]) -> None:
+        """A transaction over several groups is slower than that of one group, and would lose against it again.
+
+        So all commands on these keys share its queue for a while.
         """
-        if queue is self._queues.get(None) or self._group_of(keys) is None:
-            self._contended.update(keys)
+        if not isinstance(queue.name, int) and len(queue.name | self._groups_of(keys)) > 1:
+            self._contended.update(dict.fromkeys(keys, queue.name))
             self._contended_until = self._clock.seconds() + CONTENDED_SECONDS
 
-    def on_old_servers(self, queue: CommandQueue, jobs: Iterable[Queued]) -> bool:
-        """Until all servers are upgraded, each shard has its own queue."""
-        if any(each is queue and type(name) is int for name, each in self._queues.items()):
+    def on_old_servers(self, queue: CommandQueue, jobs: Iterable[Queued], is_large: bool) -> bool:
+        """Until all servers are upgraded, large commands are divided, or each shard has its own queue."""
+        now, queued = self._clock.seconds(), [*jobs]
+        if is_large:
+            self._small_until = now + OLD_SERVERS_SECONDS
+            if not self._must_divide(queued[0][0], False):
+                return False
+        elif isinstance(queue.name, int):
             return False
-        self._by_shard_until = self._clock.seconds() + BY_SHARD_SECONDS
-        for job, replies, place in jobs:
-            self._route(job, replies, place, None)
+        else:
+            self._by_shard_until = now + OLD_SERVERS_SECONDS
+        queues: dict[Replies, CommandQueue] = {}
+        for job, replies, place in queued:
+            if is_large and replies.whole not in queues:
+                queues[replies.whole] = self.queue_of(queue.name, is_shared=False)
+            self._route(job, replies, place, queues.get(replies.whole))
         return True
 
     def _after_turn(self) -> None:
@@ -147,47 +187,45 @@ class RedisStore:
         for queue in ready:
             queue.start()
 
-    def _queue_for(self, jobs: Sequence[QueuedCommand]) -> CommandQueue | None:
+    def _queue_for(self, jobs: Sequence[QueuedCommand], is_shared: bool) -> CommandQueue | None:
         """Return the queue for jobs that keep their order; None: each goes to that of its shard."""
         now = self._clock.seconds()
         if now < self._by_shard_until:
             return None
-        if self._contended and (now > self._contended_until or len(self._contended) > 10 * KEYS_MAX):
+        if self._contended and (now > self._contended_until or len(self._contended) > 10 * BATCH_KEYS):
             self._contended.clear()
-        if len(self._clerk.leaders_of(range(self._shards))) == 1:
-            return self._queue_of(None)
-        keys = [key for job in jobs for key in job.keys]
-        return self._queue_of(self._group_of(keys) if self._contended.isdisjoint(keys) else None)
+        keys, groups = [key for job in jobs for key in job.keys], self._clerk.leaders_of(range(self._shards))
+        name: QueueName = frozenset(groups) if len(groups) == 1 else self._groups_of(keys)
+        if self._contended:
+            name = next((self._contended[key] for key in keys if key in self._contended), name)
+        return self.queue_of(name, is_shared and len(keys) <= BATCH_KEYS)
 
-    def _group_of(self, keys: Sequence[str]) -> object:
-        """Return what stands for the group of some keys; None if they have several."""
-        groups = {self._clerk.leader_of(shard) for shard in {*shards_of(keys, self._shards)}}
-        return groups.pop() if len(groups) == 1 else None
-
-    def _queue_of(self, name: object) -> CommandQueue:
-        queue = self._queues.get(name)
-        if queue is None:
-            queue = self._queues[name] = CommandQueue(self, self._clerk, self._reader, self._shared)
-        return queue
+    def _groups_of(self, keys: Sequence[str]) -> frozenset[object]:
+        return frozenset([self._clerk.leader_of(shard) for shard in {*shards_of(keys, self._shards)}])
 
     def _route(self, job: QueuedCommand, replies: Replies, place: int, queue: CommandQueue | None) -> None:
         if not job.keys:
             replies.set(place, job.reply(View(self._reader, self._now())))
-        elif len(job.keys) > 1 and job.run in _COMBINATIONS and self._must_divide(job, queue is None):
+        elif len(job.keys) > 1 and self._must_divide(job, queue is None):
             self._divide(job, replies, place, queue)
         elif queue is not None:
             queue.add(job, replies, place)
         elif len(shards := {*shards_of(job.keys, self._shards)}) == 1:
-            self._queue_of(shards.pop()).add(job, replies, place)
+            self.queue_of(shards.pop()).add(job, replies, place)
         else:
             replies.set(place, RedisError(f"CROSSSLOT Keys in request don't hash to the same slot, and {OLD_SERVERS}"))
 
     def _must_divide(self, job: QueuedCommand, is_by_shard: bool) -> bool:
-        if job.run is string_commands.mset and len(job.arguments) % 2:
+        is_mset = job.run is string_commands.mset
+        if job.run not in _COMBINATIONS or (is_mset and len(job.arguments) % 2):
             return False
-        if is_by_shard or (job.run is string_commands.mset and sum(map(len, job.arguments)) > MSET_BYTES_MAX):
-            return len(job.keys) > KEYS_MAX or len({*shards_of(job.keys, self._shards)}) > 1
-        return len(job.keys) > KEYS_MAX
+        is_small = is_by_shard or self._clock.seconds() < self._small_until
+        if len(job.keys) > (BATCH_KEYS if is_small else KEYS_MAX):
+            return True
+        bytes_max = LEVEL_1_SPANNING_BYTES_MAX - MIB if is_small else MSET_BYTES_MAX
+        if is_by_shard or (is_mset and sum(map(len, job.arguments)) > bytes_max):
+            return len(job.keys) > BATCH_KEYS or len({*shards_of(job.keys, self._shards)}) > 1
+        return False
 
     def _divide(self, job: QueuedCommand, replies: Replies, place: int, queue: CommandQueue | None) -> None:
         """Execute MGET, MSET, DEL or EXISTS in parts, each within one shard."""
@@ -197,10 +235,10 @@ class RedisStore:
         keys = [*dict.fromkeys(job.keys)] if job.run is string_commands.mget else job.keys
         for number, shard in enumerate(shards_of(keys, self._shards)):
             by_shard.setdefault(shard, []).extend((keys[number], job.arguments[width * number + width - 1])[:width])
-        size = width * KEYS_MAX
+        size = width * BATCH_KEYS
         lists = [words[first : first + size] for words in by_shard.values() for first in range(0, len(words), size)]
         parts = [QueuedCommand(job.run, words, words[::width]) for words in lists]
-        of_parts = Replies(len(parts), replies.deadline, self.withdraw_cancelled, replies)
+        of_parts = Replies(len(parts), replies.deadline, self.withdraw_cancelled, replies.whole)
         of_parts.done.addCallback(_combine, job, parts).addCallback(partial(replies.set, place))
         for number, part in enumerate(parts):
             self._route(part, of_parts, number, queue)

@@ -22,7 +22,7 @@ from typing import Final
 import msgspec
 
 from twisted_kv.constants import REDIS_PAGE_MARK
-from twisted_kv.redis_values.tree import TreeNode
+from twisted_kv.redis_values.tree import NUMBER_BYTES, TreeNode
 from twisted_kv.state_machine.key_shards import has_whole_tag
 from twisted_kv.state_machine.rows import Value
 
@@ -72,6 +72,14 @@ def prefix_of_pages(key: str) -> str:
     ('redis:a\uffff{redis:a}', '{redis:1}a\uffff')
     """
     return key + PAGE_MARK if has_whole_tag(key) else f"{key}{PAGE_MARK}{{{key}}}"
+
+
+def garbage_mark(key: str) -> str:
+    """Return the key that exists while a collection has pages in its generation to which it no longer refers.
+
+    It has the form of a page of another generation, so older servers delete it, and a dump leaves it out.
+    """
+    return prefix_of_pages(key) + "0" * (GENERATION_LENGTH + 2 * NUMBER_BYTES)
 
 
 def to_stored(key: str, item: Item) -> Value:

@@ -146,6 +146,9 @@ class Tree:
 
     def splice(self, start: int, stop: int, values: Sequence[bytes] = ()) -> Tree:
         """Return the tree with other values in place of those at some positions. They have empty keys."""
+        is_push = start == stop and len(values) == 1 and start in (0, len(self))
+        if is_push and (root := self._push(self.root, -1 if start else 0, values[0])) is not None:  # faster
+            return Tree(root, self._load)
         return self._with_root(self._splice(self.root, start, stop, values))
 
     def flush(self) -> Tree:
@@ -186,6 +189,21 @@ class Tree:
         children = enumerate(node.values if node.height else ())
         places = [place for place, child in children if type(child) is not bytes or len(child) > PATCH_BYTES_MAX]
         return _with_children(node, places, lambda place: self._flush(self._child(node, place)))
+
+    def _push(self, node: TreeNode, end: int, value: bytes) -> TreeNode | None:
+        """Return a node with a value added at an end, which is 0 or -1; None if its leaf would have to be split."""
+        if not node.height:
+            keys = [*node.keys, b""] if end else [b"", *node.keys]
+            values = [*node.values, value] if end else [value, *node.values]
+            leaf = TreeNode(0, keys, values, [])
+            return None if _is_too_large(leaf) else leaf
+        child = self._push(self._child(node, end), end, value)
+        if child is None:
+            return None
+        values, counts = [*node.values], [*node.counts]
+        values[end] = child
+        counts[end] += 1
+        return TreeNode(node.height, node.keys, values, counts)
 
     def _splice(self, node: TreeNode, start: int, stop: int, values: Sequence[bytes]) -> TreeNode:
         if not node.height:

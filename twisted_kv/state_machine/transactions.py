@@ -133,6 +133,19 @@ class Step(msgspec.Struct, frozen=True, array_like=True, omit_defaults=True, gc=
         return self.data if self.text is None else self.text
 
 
+def deletion_in_shard(start: str, end: str) -> Step:
+    """Return a step that deletes those keys of a range that are in the shard of its transaction. It needs no tag.
+
+    The mark is the field ``lacks_values``. Older leaders refuse the step, but all members execute it alike.
+    """
+    return Step("d", start, end=end, lacks_values=True)
+
+
+def is_in_any_shard(part: Condition | Step) -> bool:
+    """Return whether this is a ``deletion_in_shard``."""
+    return part.end is not None and isinstance(part, Step) and part.verb == "d" and part.lacks_values
+
+
 _Conditions = Annotated[tuple[Condition, ...], msgspec.Meta(max_length=STEPS_MAX)]
 _Steps = Annotated[tuple[Step, ...], msgspec.Meta(max_length=STEPS_MAX)]
 _RawParts = Annotated[tuple[msgspec.Raw, ...], msgspec.Meta(max_length=STEPS_MAX)]

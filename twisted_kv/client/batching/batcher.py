@@ -23,7 +23,7 @@ from twisted.python.failure import Failure
 from twisted_kv.client.batching.pending_calls import Call, Session
 from twisted_kv.client.routing.failed_attempts import MAYBE_EXECUTED, busy_retry_after, failure_text, outcome_unknown
 from twisted_kv.client.routing.leader_client import LeaderClient
-from twisted_kv.constants import KIB, LOCK_HELD_SECONDS
+from twisted_kv.constants import KIB
 from twisted_kv.errors import by_name
 from twisted_kv.state_machine.commands import Outcome, WrongGroup
 from twisted_kv.state_machine.commit_commands import HELD_REQUESTS, HeldKind, HeldRequest
@@ -309,7 +309,7 @@ class Batcher(ABC):
         elif calls:
             for call in calls:
                 call.in_flight = True
-            seconds = min(LOCK_HELD_SECONDS, (min([call.deadline for call in calls]) - now) / 2)
+            seconds = min([min(call.held_seconds_max, (call.deadline - now) / 2) for call in calls])
             body = HELD_REQUESTS.encode(HeldRequest(kind, encode(calls), seconds, self._router.caller))
             request = self._make_request(KV_WAIT, body, calls)
             attempt = self._leader.attempt(KV_WAIT, body, request.seconds_max)

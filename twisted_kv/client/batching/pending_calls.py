@@ -20,7 +20,7 @@ from twisted.internet.interfaces import IReactorTime
 
 from twisted_kv.client.batching.load_shedding import RETRY_SECONDS_MAX
 from twisted_kv.client.routing.failed_attempts import closed_error, outcome_unknown
-from twisted_kv.constants import SESSION_RESULTS_MAX
+from twisted_kv.constants import LOCK_HELD_SECONDS, SESSION_RESULTS_MAX
 from twisted_kv.deadlines import Deadlines
 from twisted_kv.errors import BadRequest, KVError, Overloaded, Unavailable, WrongType, by_name
 from twisted_kv.fast_deferred import FastDeferred
@@ -123,6 +123,7 @@ class Call:
         in_flight: whether an attempt is in flight.
         maybe_executed: whether an attempt with these ids may have been executed, or may be later.
         is_held: whether it has had to wait for a lock or for other groups, so that it may take long.
+        held_seconds_max: for how long a leader may hold one of its attempts.
         is_withdrawn: whether it ends in place of another attempt, unless it may have been executed.
         last_failure: why the last attempt failed.
         retry_after: ``retry_after`` of the last answer if a server was overloaded, else None.
@@ -138,6 +139,7 @@ class Call:
         "default",
         "deferred",
         "estimator",
+        "held_seconds_max",
         "in_flight",
         "is_held",
         "is_withdrawn",
@@ -182,6 +184,7 @@ class Call:
         self.in_flight = False
         self.maybe_executed = False
         self.is_held = False
+        self.held_seconds_max = LOCK_HELD_SECONDS
         self.is_withdrawn = False
         self.settled = False
         self.last_failure = ""
@@ -304,6 +307,11 @@ class PendingCalls:
         """Withdraw the call that has this Deferred, if it is pending."""
         for call in [call for call in self.pending.waiting if call.deferred is deferred]:
             call.withdraw()
+
+    def limit_holding(self, deferred: Deferred[Any], seconds: float) -> None:
+        """Let the call that has this Deferred wait for a lock in short attempts, so that it can be withdrawn soon."""
+        for call in [call for call in self.pending.waiting if call.deferred is deferred]:
+            call.held_seconds_max = seconds
 
     def end_all(self, but: str = "") -> None:
         """End the pending calls, except those with the verb ``but``.

@@ -76,6 +76,11 @@ def too_many_conflicts(attempts: int) -> KVError:
     )
 
 
+def turn_seconds(work_seconds: float, lost_turns: int) -> float:
+    """Return how long the next turn must last."""
+    return min((TURN_SECONDS + 3 * work_seconds) * (1 << min(lost_turns, 8)), TURN_SECONDS_MAX)
+
+
 class Attempt:
     """What one run of the function has read and written.
 
@@ -298,8 +303,7 @@ class Attempts:
         )
 
     def _new_turn(self, work_seconds: float, delays_locks: bool) -> Turn:
-        seconds = min((TURN_SECONDS + 3 * work_seconds) * 2 ** min(self._lost_turns, 8), TURN_SECONDS_MAX)
-        return self._clerk._new_turn(seconds, delays_locks, self._began)
+        return self._clerk._new_turn(turn_seconds(work_seconds, self._lost_turns), delays_locks, self._began)
 
     async def _take(self, attempt: Attempt, turn: Turn, wanted: Wanted) -> None:
         began = self._clock.seconds()

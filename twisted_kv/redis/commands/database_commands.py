@@ -1,4 +1,4 @@
-"""The commands on all keys of a database. They read page by page, so they are not atomic."""
+"""The commands on all keys of a database. Most read page by page, so they are not atomic."""
 
 from __future__ import annotations
 
@@ -7,10 +7,12 @@ from collections.abc import AsyncIterator, Callable, Sequence
 from functools import partial
 from typing import Final
 
+from twisted.internet.defer import Deferred, ensureDeferred
+
 from twisted_kv.errors import NotAuthorized
 from twisted_kv.redis.cursors import scan_options
-from twisted_kv.redis.execution.jobs import Command, QueuedCommand
-from twisted_kv.redis.execution.view import KEYS_MAX, View
+from twisted_kv.redis.execution.jobs import Command
+from twisted_kv.redis.execution.view import BATCH_KEYS, View
 from twisted_kv.redis.patterns import Pattern
 from twisted_kv.redis.replies import OK, SYNTAX, RedisError, Reply
 from twisted_kv.redis.state import RedisClient
@@ -66,26 +68,30 @@ async def _flush(client: RedisClient, prefixes: list[str], words: Sequence[bytes
     # Keys that the user may not read would be left without an error.
     if not all(map(client.may_read, prefixes)):
         raise NotAuthorized(missing_right_text(client.caller, "read all keys that would be deleted"))
+    if view is None:
+        done: Deferred[None] = Deferred()
+        # If the client leaves, only its wait is cancelled.
+        ensureDeferred(_flush_all(client, prefixes)).chainDeferred(done)
+        await done
+        return OK
     for prefix in prefixes:
         async for page in _read_pages(client, prefix, with_expired=True):
-            if view is not None:
-                view.changes.update(dict.fromkeys(page))
-                continue
-            with client.using_store() as store:
-                for reply in await store.execute([QueuedCommand(View.delete, (key,), (key,)) for key in page]):
-                    if reply is not None:
-                        raise reply
-        if view is not None:
-            view.changes.update(dict.fromkeys([key for key in view.changes if key.startswith(prefix)]))
+            view.changes.update(dict.fromkeys(page))
+        view.changes.update(dict.fromkeys([key for key in view.changes if key.startswith(prefix)]))
     return OK
 
 
+async def _flush_all(client: RedisClient, prefixes: list[str]) -> None:
+    with client.using_store() as store:
+        await store.delete_prefixes(prefixes)
+
+
 async def _read_pages(client: RedisClient, prefix: str, with_expired: bool = False) -> AsyncIterator[list[str]]:
-    """Yield all keys with a prefix, at most KEYS_MAX at a time."""
+    """Yield all keys with a prefix, at most BATCH_KEYS at a time."""
     start: str | None = ""
     while start is not None:
         with client.using_store() as store:
-            kinds, start = await store.scan(prefix, start, KEYS_MAX, with_expired)
+            kinds, start = await store.scan(prefix, start, BATCH_KEYS, with_expired)
         yield [*kinds]
 
 

@@ -1,28 +1,25 @@
 """EVAL, EVALSHA and SCRIPT (https://redis.io/docs/latest/develop/programmability/eval-intro/).
 
-A script runs in another process (redis/lua/processes), and its commands run here on the view of its job. So it is
-atomic as a MULTI is, and it runs again after a conflict.
+A script runs in another process (redis/lua/processes), and its commands act on the view of its job
+(redis/commands/script_runs). So it is atomic as a MULTI is, and it runs again after a conflict.
 """
 
 from __future__ import annotations
 
 import hashlib
 import re
-from collections.abc import Callable, Mapping, Sequence
-from dataclasses import replace
+from collections.abc import Callable, Mapping
 from functools import partial
 from typing import Final
 
 from twisted_kv.constants import MIB
 from twisted_kv.redis.arguments import integer
-from twisted_kv.redis.commands.connection_commands import info, select
 from twisted_kv.redis.commands.known_scripts import SCRIPTS
-from twisted_kv.redis.commands.table import NESTED_COMMANDS, make_job, unknown_command
-from twisted_kv.redis.execution.jobs import Blocked, Command, is_long, run_all
+from twisted_kv.redis.commands.script_runs import run_script
+from twisted_kv.redis.execution.jobs import Command
 from twisted_kv.redis.execution.view import View
-from twisted_kv.redis.lua.processes import HAS_LUA, ScriptStopped
-from twisted_kv.redis.replies import OK, Encoded, RedisError, Reply, encode, shown
-from twisted_kv.redis.requests import Request
+from twisted_kv.redis.lua.processes import HAS_LUA, ScriptCall
+from twisted_kv.redis.replies import OK, RedisError, Reply, shown
 from twisted_kv.redis.state import RedisClient
 
 SCRIPT_BYTES_MAX: Final = 1 * MIB
@@ -30,10 +27,6 @@ NO_LUA: Final = "ERR this script needs Lua, which the server lacks: pip install 
 
 _SHEBANG: Final = re.compile(rb"#!(.*)")
 _FLAGS: Final = {b"no-writes", b"allow-oom", b"allow-stale", b"no-cluster", b"allow-cross-slot-keys"}
-_NOT_IN_SCRIPTS: Final = frozenset(
-    b"auth client cluster command config discard eval eval_ro evalsha evalsha_ro exec function hello multi psubscribe "
-    b"punsubscribe quit reset script ssubscribe subscribe sunsubscribe unsubscribe unwatch watch".split()
-)
 
 
 def evaluate(
@@ -52,7 +45,7 @@ def evaluate(
         return known.run(view, *keys, *words[count:])
     if text is None:
         raise RedisError("NOSCRIPT No matching script. Please use EVAL.")
-    return _run(client, view, digest, text, words[:count], words[count:], only_reads)
+    return _run(client, view, ScriptCall(digest, text, words[:count], words[count:]), only_reads)
 
 
 async def load(client: RedisClient, text: bytes) -> Reply:
@@ -120,65 +113,10 @@ def _flags_of(text: bytes) -> set[bytes]:
     return flags
 
 
-async def _run(
-    client: RedisClient,
-    view: View,
-    digest: bytes,
-    text: bytes,
-    keys: Sequence[bytes],
-    arguments: Sequence[bytes],
-    only_reads: bool,
-) -> Reply:
-    await _compile(client, digest, text)
-    only_reads = only_reads or b"no-writes" in _flags_of(text)
-    inner, changes, message_count = replace(client), {**view.changes}, len(view.messages)
-
-    def undo() -> None:
-        view.changes = {**changes}
-        del view.messages[message_count:]
-
-    async def call(request: Request, protocol: int) -> bytes:
-        view.count_bytes(sum(map(len, request)))
-        try:
-            reply = await _call(inner, view, request)
-        except RedisError as error:
-            reply = error
-        if only_reads and (view.changes != changes or len(view.messages) > message_count):
-            undo()
-            reply = RedisError("ERR Write commands are not allowed from read-only scripts.")
-        if is_long(reply):
-            encoded: bytes = await view.source.run_in_thread(partial(encode, reply, protocol))
-            return encoded
-        return encode(reply, protocol)
-
-    try:
-        lua = client.listener.lua
-        return Encoded(await lua.run(client.caller, digest, text, keys, arguments, client.protocol, call))
-    except ScriptStopped as stopped:
-        undo()
-        return RedisError(f"ERR {stopped}; it has changed nothing")
-
-
-async def _call(client: RedisClient, view: View, request: Request) -> Reply:
-    """Return the reply to a command of a script."""
-    name = request[0].lower()
-    command = NESTED_COMMANDS.get(name)
-    if name == b"select" and len(request) == 2:
-        return select(client, request[1])
-    if name == b"info":
-        return await info(client, *request[1:])
-    if name in _NOT_IN_SCRIPTS or (command is not None and command.can_block and name != b"xread"):
-        return RedisError("ERR This Redis command is not allowed from script")
-    if command is None:
-        return RedisError(f"ERR Unknown Redis command called from script: {str(unknown_command(request))[4:]}")
-    if len(request) != command.arity and not 0 < -command.arity <= len(request):
-        return RedisError("ERR Wrong number of args calling Redis command from script")
-    (reply,) = await run_all(view, [make_job(command, request, client)])
-    return (
-        RedisError("ERR xread command is not allowed with BLOCK option from scripts")
-        if type(reply) is Blocked
-        else reply
-    )
+async def _run(client: RedisClient, view: View, script: ScriptCall, only_reads: bool) -> Reply:
+    await _compile(client, script.digest, script.text)
+    only_reads = only_reads or b"no-writes" in _flags_of(script.text)
+    return await run_script(client, view, script, only_reads)
 
 
 COMMANDS: Final[dict[bytes, Command]] = {

@@ -9,10 +9,14 @@ from __future__ import annotations
 import math
 import struct
 from collections.abc import Callable, Mapping, Sequence
+from dataclasses import dataclass, replace
 from functools import partial
+from itertools import chain
 from typing import Any, Final
 
+from twisted_kv.errors import ValueTooLarge
 from twisted_kv.redis.arguments import NOT_POSITIVE, at_least, double, integer, positions, timeout_of
+from twisted_kv.redis.commands import containers
 from twisted_kv.redis.commands import set_commands as sets
 from twisted_kv.redis.commands.containers import (
     Container,
@@ -23,17 +27,19 @@ from twisted_kv.redis.commands.containers import (
     scan,
 )
 from twisted_kv.redis.commands.key_commands import type_
-from twisted_kv.redis.execution.jobs import ALL_BUT_LAST, TWO_KEYS, Blocked, Command, first_of
+from twisted_kv.redis.execution.jobs import ALL_BUT_LAST, TWO_KEYS, Blocked, Command, Divisible, first_of
 from twisted_kv.redis.execution.view import View
 from twisted_kv.redis.replies import SYNTAX, RedisError, Reply, Shaped
 from twisted_kv.redis.state import RedisClient
-from twisted_kv.redis_values.stored_keys import name_of
+from twisted_kv.redis_values.stored_keys import Item, name_of
 from twisted_kv.redis_values.tree import TreeNode, each
 
 ZSET: Final = "zset"
 RANK: Final = b"BYRANK"
 SCORE: Final = b"BYSCORE"
 LEX: Final = b"BYLEX"
+COPIED_MAX: Final = 10_000
+"""If a removal leaves fewer members than this, and than it removes, they are copied to a new set."""
 
 _DOUBLE: Final = struct.Struct(">d")
 _SIGN: Final = 1 << 63
@@ -92,6 +98,27 @@ class SortedSet(Container):
         added = {stored + member: b"" for member, stored in changes.items() if stored is not None}
         self.order = self.order.update({**removed, **added}, removed)
         return old
+
+    def remove_between(self, start: int, stop: int) -> int:
+        """Remove the members at some positions, and save the set; return their number."""
+        count = stop - start
+        if count <= 0:
+            return 0
+        if len(self) - count < min(count, COPIED_MAX):
+            kept = chain(*each(lambda ends: self.between(*ends), ((0, start), (stop, len(self)))))
+            self.item = self.item and Item(b"", self.item.deadline)
+            self.tree = self.order = self.open_tree(0)
+            self.change(dict(kept))
+            return count
+        if count > containers.MEMBERS_MAX:
+            raise ValueTooLarge(
+                f"in a MULTI or a script, a command can remove {containers.MEMBERS_MAX} members of a sorted set, and "
+                f"this one has {count}; send it by itself"
+            )
+        members = dict.fromkeys([key[8:] for key in entries_of(self.order, start, stop)[0]])
+        self.tree, self.order = self.tree.update(members, members), self.order.splice(start, stop)
+        self.save()
+        return count
 
     def roots(self) -> tuple[TreeNode, ...]:
         return self.tree.root, self.order.root
@@ -182,10 +209,40 @@ def count_range(by: bytes, view: View, key: str, lowest: bytes, highest: bytes) 
     return stop - start
 
 
-def remove_range(by: bytes, view: View, key: str, lowest: bytes, highest: bytes) -> Reply:
-    """ZREMRANGEBYRANK, ZREMRANGEBYSCORE and ZREMRANGEBYLEX key lowest highest"""
-    bounds, zset = _bounds(by, lowest, highest), SortedSet(view, key)
-    return zset.remove([member for member, _ in zset.between(*bounds(zset))])
+@dataclass(frozen=True)
+class RangeRemoval(Divisible):
+    """ZREMRANGEBYRANK, ZREMRANGEBYSCORE and ZREMRANGEBYLEX key lowest highest
+
+    Each member is also removed from the tree of members, so a large range can be too much for one transaction.
+
+    Attributes:
+        part_max: the most members that a part removes; 0: the command is not divided.
+        removed, left: how many members the parts so far have removed, and how many the range had besides.
+        ends: the keys in ``order`` of the first and the last of these.
+    """
+
+    by: bytes
+    part_max: int = 0
+    removed: int = 0
+    left: int = 0
+    ends: tuple[bytes, bytes] = (b"", b"")
+
+    def __call__(self, view: View, *arguments: Any) -> Reply:
+        key, lowest, highest = arguments
+        bounds, zset = _bounds(self.by, lowest, highest), SortedSet(view, key)
+        if self.removed:
+            start, stop = each(zset.order.rank, (self.ends[0], self.ends[1] + b"\0"))
+            stop = min(stop, start + self.left)
+        else:
+            start, stop = bounds(zset)
+        end = min(stop, start + (self.part_max or stop))
+        ends = each(lambda place: zset.order.slice(place, place + 1)[0][0], (end, stop - 1)) if end < stop else None
+        removed = self.removed + zset.remove_between(start, end)
+        return removed if ends is None else replace(self, removed=removed, left=stop - end, ends=(ends[0], ends[1]))
+
+    def smaller(self) -> Divisible | None:
+        part_max = self.part_max // 4 if self.part_max else containers.MEMBERS_MAX // 4
+        return replace(self, part_max=part_max) if part_max else None
 
 
 def zrange(fixed: tuple[bytes, bool] | None, view: View, key: str, *words: bytes) -> Reply:
@@ -385,9 +442,9 @@ COMMANDS: Final[dict[bytes, Command]] = {
     b"zscan": Command(partial(scan, ZSET, lambda stored: b"%.17g" % unpack(stored)), -3, None),
     b"zcount": Command(partial(count_range, SCORE), 4),
     b"zlexcount": Command(partial(count_range, LEX), 4),
-    b"zremrangebyrank": Command(partial(remove_range, RANK), 4),
-    b"zremrangebyscore": Command(partial(remove_range, SCORE), 4),
-    b"zremrangebylex": Command(partial(remove_range, LEX), 4),
+    b"zremrangebyrank": Command(RangeRemoval(RANK), 4),
+    b"zremrangebyscore": Command(RangeRemoval(SCORE), 4),
+    b"zremrangebylex": Command(RangeRemoval(LEX), 4),
     b"zrange": Command(partial(zrange, None), -4),
     b"zrevrange": Command(partial(zrange, (RANK, True)), -4),
     b"zrangebyscore": Command(partial(zrange, (SCORE, False)), -4),

@@ -11,10 +11,11 @@ from dataclasses import replace
 
 from twisted_kv.redis.commands.key_commands import delete
 from twisted_kv.redis.execution.jobs import QueuedCommand, run_all, try_all, without_waiting
-from twisted_kv.redis.execution.view import KEYS_MAX, Version, View
+from twisted_kv.redis.execution.view import BATCH_KEYS, KEYS_MAX, Version, View
 from twisted_kv.redis.replies import NO_ARRAY, OK, RedisError, Reply
 from twisted_kv.redis.state import Multi, RedisClient
 from twisted_kv.redis_values.tree import NotRead
+from twisted_kv.state_machine.transactions import OLD_SERVERS
 
 
 def multi(client: RedisClient) -> Reply:
@@ -43,13 +44,14 @@ async def exec_(client: RedisClient) -> Reply:
         raise RedisError("EXECABORT Transaction discarded because of previous errors.")
     keys = {*watched, *[key for job in queued.jobs for key in job.keys]}
     with client.using_store() as store:
-        # Divided, as one DEL of these keys is: django-redis deletes all keys of a pattern so.
-        if len(keys) > KEYS_MAX and not watched and all(job.run is delete for job in queued.jobs):
-            replies = await store.execute(queued.jobs)
-            return next((reply for reply in replies if isinstance(reply, Exception)), replies)
         (reply,) = await store.execute(
             [QueuedCommand(_begin, (watched, queued.jobs, keys), [*keys] or [client.prefix])]
         )
+        # Divided, as one DEL of too many keys is: django-redis deletes all keys of a pattern so.
+        is_refused = type(reply) is RedisError and (str(reply).startswith("ERR") or OLD_SERVERS in str(reply))
+        if is_refused and len(keys) > BATCH_KEYS and not watched and all(job.run is delete for job in queued.jobs):
+            replies = await store.execute(queued.jobs)
+            return next((reply for reply in replies if isinstance(reply, Exception)), replies)
     if type(reply) is list:
         client.database = queued.client.database
     return reply

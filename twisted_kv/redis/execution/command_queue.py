@@ -1,37 +1,38 @@
-"""Executes commands of one user in their order, many at a time.
+"""Executes commands of one user in their order, many at a time (redis/execution/batches).
 
-The commands that have arrived, from all connections, run on one view. The keys that they need are read or
-guessed, and their changes are written by one transaction. If somebody else has changed one of these keys meanwhile, all
-of this is repeated. No reply is returned before the transaction has succeeded.
+The commands that have arrived, from all connections, form a batch. So one of them can delay all others: by its own
+work, or by waiting for a locked key or for a group that is down. Therefore a batch that makes no progress is *set
+aside*: each of its clients continues in a queue of its own, and a new queue takes the other commands.
 """
 
 from __future__ import annotations
 
 from collections import deque
 from collections.abc import Callable, Iterable, Sequence
-from functools import partial
-from typing import Any, Final, Protocol
+from typing import Final, Protocol
 
 from twisted.internet.defer import CancelledError, Deferred, ensureDeferred
+from twisted.internet.interfaces import IDelayedCall
 
 from twisted_kv.client.clerk import Clerk
-from twisted_kv.constants import CALL_TIMEOUT_SECONDS, ENTRY_BYTES_MAX
-from twisted_kv.errors import BadRequest, GroupFull, KVError, NotAuthorized, Unavailable, ValueTooLarge
-from twisted_kv.redis.execution.commits import Commit, ViewChanges
-from twisted_kv.redis.execution.full_groups import run_without_growth
-from twisted_kv.redis.execution.jobs import QueuedCommand, run_all, run_one
+from twisted_kv.errors import BadRequest, GroupFull, KVError, NotAuthorized, Unavailable
+from twisted_kv.redis.execution.batches import CommandBatch
+from twisted_kv.redis.execution.jobs import Divisible, QueuedCommand
 from twisted_kv.redis.execution.key_reader import KeyReader
 from twisted_kv.redis.execution.shared import SharedParts
-from twisted_kv.redis.execution.view import KEYS_MAX, Outdated, View
+from twisted_kv.redis.execution.view import BATCH_KEYS, View
 from twisted_kv.redis.execution.waiters import IUserStore
 from twisted_kv.redis.replies import Reply, translated
 from twisted_kv.state_machine.transactions import OLD_SERVERS
 
-STREAK_MAX: Final = 8
-"""After so many transactions in a row that have changed the same key, the queue pauses for twice the time of the last
-one. Otherwise the transactions of other servers on this key could fail for ever."""
-PAUSE_SECONDS_MAX: Final = 0.2
-OLD_SERVERS_SECONDS: Final = 1.0
+STALL_SECONDS: Final = 0.1
+"""A batch is set aside if it makes no progress for so long, and for twice the usual time of a write."""
+FINISHED_SECONDS: Final = 1.0
+"""A command that has worked for so long is finished even if its client leaves. Otherwise a script that takes longer
+than the client's timeout would never succeed."""
+
+QueueName = frozenset[object] | int
+"""The leaders of the groups that the commands of a queue need; or a shard, while servers are being upgraded."""
 
 
 class Replies:
@@ -44,6 +45,7 @@ class Replies:
     Attributes:
         done: fires with the list when it is complete.
         deadline: the jobs must begin before this time of the clock.
+        has_returned: whether the jobs have come back from a queue of their own to a shared one.
     """
 
     def __init__(
@@ -52,15 +54,28 @@ class Replies:
         self._replies: list[Reply] = [None] * count
         self._missing = count
         self._on_cancelled = on_cancelled
+        self._is_cancelled = self._is_begun = self.has_returned = False
         self._whole = whole
-        self._is_cancelled = False
         self.deadline = deadline
         self.done: Deferred[list[Reply]] = Deferred(self._cancel)
 
     @property
+    def whole(self) -> Replies:
+        """All replies that the client waits for."""
+        return self._whole or self
+
+    @property
     def is_cancelled(self) -> bool:
-        """Whether nobody waits for the replies any more."""
-        return self._is_cancelled if self._whole is None else self._whole.is_cancelled
+        """Whether the jobs are dropped, since nobody waits for their replies any more."""
+        return self._is_cancelled and not self._is_begun if self._whole is None else self._whole.is_cancelled
+
+    def is_late(self, now: float) -> bool:
+        """Return whether the jobs may not begin any more."""
+        return now >= self.deadline and not self.whole._is_begun
+
+    def finish_anyway(self) -> None:
+        """Execute the remaining jobs also if the client leaves, and after the deadline."""
+        self.whole._is_begun = True
 
     def set(self, place: int, reply: Reply) -> None:
         """Store a reply."""
@@ -79,39 +94,57 @@ Queued = tuple[QueuedCommand, Replies, int]
 
 
 class IQueueOwner(IUserStore, Protocol):
-    """The store of a user (redis/store)."""
+    """The store of a user (redis/store).
+
+    Attributes:
+        commit_seconds: the usual time of a write.
+    """
+
+    commit_seconds: float
+
+    def queue_of(self, name: QueueName, is_shared: bool = True) -> CommandQueue:
+        """Return the shared queue with a name, or a new one for a single client."""
 
     def start_soon(self, queue: CommandQueue) -> None:
         """Jobs wait; ``start`` must follow."""
 
+    def on_stalled(self, queue: CommandQueue) -> None:
+        """A shared queue takes no further jobs."""
+
+    def on_idle(self, queue: CommandQueue) -> None:
+        """A queue has no jobs."""
+
     def on_conflict(self, queue: CommandQueue, keys: Sequence[str]) -> None:
         """A transaction with these keys has failed, because one of them was changed."""
 
-    def on_old_servers(self, queue: CommandQueue, jobs: Iterable[Queued]) -> bool:
-        """A group has no transactions over several shards. Queue the jobs again and return True, if that can help."""
+    def on_old_servers(self, queue: CommandQueue, jobs: Iterable[Queued], is_large: bool) -> bool:
+        """A group is too old for a transaction. Queue the jobs again and return True, if that can help."""
 
 
 class CommandQueue:
-    """The queue."""
+    """The queue.
 
-    def __init__(self, store: IQueueOwner, clerk: Clerk, reader: KeyReader, shared: SharedParts) -> None:
+    Attributes:
+        is_shared: whether it takes the jobs of all clients.
+    """
+
+    def __init__(
+        self, store: IQueueOwner, clerk: Clerk, reader: KeyReader, shared: SharedParts, name: QueueName, is_shared: bool
+    ) -> None:
         self._store = store
         self._clerk = clerk
         self._reader = reader
         self._shared = shared
         self._clock = shared.background.clock
         self._waiting: deque[Queued] = deque()
-        self._batch: list[Queued] = []
-        self._view = View(reader, 0)
-        self._committing: Deferred[Any] | None = None
-        # Gid → error, of the groups that have refused the present batch because they are full.
-        self._full: dict[int, GroupFull] = {}
-        self._jobs_max = KEYS_MAX
+        self._jobs: list[Queued] = []
+        self._batch: CommandBatch | None = None
+        self._timer: IDelayedCall | None = None
+        self._jobs_max = BATCH_KEYS
         self._serves_waiters = True
         self._is_running = False
-        self._streak = 0
-        self._streak_keys: set[str] = set()
-        self._paused_until = 0.0
+        self.name = name
+        self.is_shared = is_shared
 
     def add(self, job: QueuedCommand, replies: Replies, place: int) -> None:
         """Queue a job whose reply belongs at this place."""
@@ -122,195 +155,199 @@ class CommandQueue:
 
     def start(self) -> None:
         """Execute the next jobs."""
-        now = self._clock.seconds()
-        if now < self._paused_until:
-            self._clock.callLater(self._paused_until - now, self.start)
-        else:
-            self._take_batch(now)
-            self._reader.begin_turn()
-            ensureDeferred(self._execute(now + CALL_TIMEOUT_SECONDS))
+        self._take_jobs(self._clock.seconds())
+        self._reader.begin_turn()
+        serve = self._serve if self._shared.waiters.by_key and self._serves_waiters else None
+        groups = () if isinstance(self.name, int) else self.name
+        self._batch = batch = CommandBatch(self._clerk, self._reader, self._shared, groups, serve, self._is_given_up)
+        batch.view.is_shared = self.is_shared
+        ensureDeferred(self._execute(batch))
+        if self.is_shared and self._batch is batch:
+            self._watch(batch, None)
 
     def withdraw_cancelled(self) -> None:
         """Take back a write that still waits for a leader, if some of its clients have gone.
 
         A write that may have been executed is sent again to learn its outcome, unless nobody waits for that.
         """
-        if self._committing is None or not self._has_lost_clients():
+        batch = self._batch
+        if batch is None or batch.committing is None or not self._is_given_up():
             return
-        if all(replies.is_cancelled for _, replies, _ in self._batch) and not self._view.served:
-            self._committing.cancel()
+        if all(replies.is_cancelled for _, replies, _ in self._jobs) and not batch.view.served:
+            batch.committing.cancel()
         else:
-            self._clerk._calls.withdraw(self._committing)
+            batch.withdraw()
 
-    def _has_lost_clients(self) -> bool:
-        return any(each.is_cancelled for _, each, _ in self._batch) or any(each.is_gone for each in self._view.served)
+    def _is_given_up(self) -> bool:
+        assert self._batch is not None
+        view = self._batch.view
+        if view.work_seconds > FINISHED_SECONDS and not self._batch.has_company and self._jobs:
+            self._jobs[0][1].finish_anyway()
+        return any(each.is_cancelled for _, each, _ in self._jobs) or any(each.is_gone for each in view.served)
 
-    def _take_batch(self, now: float) -> None:
-        batch, waiting, keys = self._batch, self._waiting, 0
-        while waiting and len(batch) < self._jobs_max:
+    async def _serve(self, view: View) -> None:
+        if view.is_shared:
+            await self._shared.waiters.serve(self._store, view)
+
+    def _take_jobs(self, now: float) -> None:
+        jobs, waiting, keys = self._jobs, self._waiting, 0
+        while waiting and len(jobs) < self._jobs_max:
             job, replies, place = queued = waiting.popleft()
             keys += len(job.keys)
-            if batch and keys > KEYS_MAX:
+            if jobs and keys > BATCH_KEYS:
                 waiting.appendleft(queued)
                 break
-            if replies.deadline > now:
-                batch.append(queued)
+            if replies.deadline > now or not replies.is_late(now):
+                jobs.append(queued)
             else:
                 replies.set(place, translated(Unavailable("earlier commands took too long")))
 
-    async def _execute(self, deadline: float) -> None:
-        known: list[str] = []
+    async def _execute(self, batch: CommandBatch) -> None:
         try:
-            while (results := await self._attempt(known)) is None:
-                self._shared.waiters.settle(self._view.served, has_succeeded=False)
-                self._view.served, self._streak_keys, known = [], set(), [*self._view.used]
-                self._reader.guesses.forget([*known, *self._view.guessed])
-                self._store.on_conflict(self, known)
-                if self._clock.seconds() >= deadline:
-                    raise Unavailable("others changed these keys all the time")
+            while True:
+                self._jobs = jobs = [queued for queued in self._jobs if not queued[1].is_cancelled]
+                batch.has_company = bool(jobs) and jobs[0][1].whole is not jobs[-1][1].whole
+                results = await batch.attempt([job for job, _, _ in jobs])
+                if results is not None or batch.view.is_abandoned or not self._on_conflict(batch):
+                    break
         except Exception as error:
-            self._on_failed(error)
-            return
-        view, self._jobs_max, self._serves_waiters = self._view, min(2 * self._jobs_max, KEYS_MAX), True
-        for number, (_, replies, place) in enumerate(self._end_batch()):
-            replies.set(place, results[number])
+            if not batch.view.is_abandoned:
+                self._on_failed(batch, error)
+        else:
+            if results is not None:
+                self._on_succeeded(batch, results)
+
+    def _on_succeeded(self, batch: CommandBatch, results: list[Reply]) -> None:
+        store, view = self._store, batch.view
+        if batch.commit_seconds and self.is_shared:
+            store.commit_seconds += (batch.commit_seconds - store.commit_seconds) / 4
+        if self._jobs:  # only the last client can have further jobs
+            self._jobs[-1][1].finish_anyway()
+        if results and isinstance(results[0], Divisible):
+            self._continue_with(results[0])
+        else:
+            self._jobs_max, self._serves_waiters = min(2 * self._jobs_max, BATCH_KEYS), True
+            for number, (_, replies, place) in enumerate(self._end_batch()):
+                replies.set(place, results[number])
         self._shared.waiters.settle(view.served, has_succeeded=True)
         self._shared.channels.deliver(view.messages)
 
-    async def _attempt(self, known: list[str]) -> list[Reply] | None:
-        """Run the batch and write its changes; return its replies, or None if it must be repeated.
+    def _continue_with(self, run: Divisible) -> None:
+        """Execute the next part of the only job of the batch. Other clients do not wait for all the parts."""
+        job, replies, place = self._jobs[0]
+        self._jobs, self._jobs_max = [(QueuedCommand(run, job.arguments, job.keys), replies, place)], 1
+        self._stop_sharing()
+        self._repeat_batch()
 
-        Args:
-            known: keys that it will probably need.
+    def _on_conflict(self, batch: CommandBatch) -> bool:
+        """Return whether the batch is repeated here.
+
+        Clients that were set aside together, as in an election, may write the same keys. One batch does so faster.
         """
-        shared, began = self._shared, self._clock.seconds()
-        # The time of a view is before its reads, so that no key expires between two commands of a MULTI.
-        self._view = view = View(self._reader, shared.background.now())
-        self._batch = [queued for queued in self._batch if not queued[1].is_cancelled]
-        serve = partial(shared.waiters.serve, self._store) if shared.waiters.by_key and self._serves_waiters else None
-        try:
-            if known:
-                await run_one(view, View.require, known)
-            jobs = [job for job, _, _ in self._batch]
-            if self._full:
-                results = await run_without_growth(view, jobs, self._refusal_for, serve)
-            else:
-                results = await run_all(view, jobs, serve)
-            changes: ViewChanges = await run_one(view, ViewChanges, shared.channels.sender)
-            if view.guessed and not changes.steps:
-                await run_one(view, View.require_read, [*view.used])
-        except Outdated:
-            return None
-        if not changes.steps:
-            return results if await self._is_unchanged(view) and not self._has_lost_clients() else None
-        try:
-            if not await self._write(view, changes):
-                return None
-        except GroupFull as error:
-            if error.gid in self._full:  # its reserve is used up, too
-                raise
-            self._full[error.gid] = error
-            return None
-        shared.sweeper.sweep_soon(changes.abandoned)
-        self._count_streak(view, began)
-        return results
-
-    def _refusal_for(self, key: str) -> GroupFull | None:
-        return self._full.get(self._clerk._gid_of(key))
-
-    async def _is_unchanged(self, view: View) -> bool:
-        """Return whether the keys that were used have had their revisions at one moment."""
-        if view.is_snapshot or len(view.used) < 2:
+        if self.is_shared:
+            self._store.on_conflict(self, [*batch.view.used])
             return True
-        found, is_snapshot = await self._reader.read_keys([*view.used], view.now)
-        if {key: revision for key, (revision, _) in found.items()} != view.used:
-            return False
-        # All keys had their revisions between the two reads, but one that is absent may have existed meanwhile.
-        if is_snapshot or all(view.used.values()):
+        if not self._jobs or self._jobs_max == 1:
             return True
-        try:
-            return await self._send(Commit(view.used, (), await self._reader.count_shards()))
-        except KVError as error:
-            raise error if error.definite else Unavailable(error.text) from None
+        whole = self._jobs[0][1].whole
+        if batch.has_company:
+            self._divide_batch()
+        elif batch.is_long or whole.has_returned or len(batch.view.used) > BATCH_KEYS or self._waiting:
+            return True
+        else:
+            whole.has_returned, shared = True, self._store.queue_of(self.name)
+            for queued in self._take_all():
+                shared.add(*queued)
+        return False
 
-    async def _write(self, view: View, changes: ViewChanges) -> bool:
-        if changes.size > ENTRY_BYTES_MAX and len(self._batch) > 1:
-            raise ValueTooLarge("too much for one entry of the log")
-        commit = Commit(view.used, changes.steps, await self._reader.count_shards(), bool(self._full))
-        if changes.paged:
-            await self._shared.sweeper.register(changes.paged)
-        if self._has_lost_clients() or not await self._send(commit):
-            return False
-        changes.remember(self._shared.pages, self._reader.guesses)
-        return True
+    # ── setting aside ──────────────────────────────────────────────────────────────────────────────
 
-    async def _send(self, commit: Commit) -> bool:
-        self._committing = committing = commit.send(self._clerk)
-        timer = self._clock.callLater(OLD_SERVERS_SECONDS, self._check_level) if commit.is_spanning else None
-        try:
-            return await committing
-        finally:
-            self._committing = None
-            if timer is not None and timer.active():
-                timer.cancel()
+    def _watch(self, batch: CommandBatch, progress: object) -> None:
+        if progress != batch.progress:
+            seconds = STALL_SECONDS + 2 * self._store.commit_seconds
+            self._timer = self._clock.callLater(seconds, self._watch, batch, batch.progress)
+            return
+        self._stop_sharing()
+        batch.view.is_shared = False
+        if batch.is_shared and batch.committing is not None:
+            batch.withdraw()
+        elif batch.is_shared:
+            batch.abandon()
+            self._divide_batch()
 
-    def _check_level(self) -> None:
-        """Take back a transaction that waits for the end of an upgrade."""
-        for call in [*self._clerk._calls.pending.waiting]:
-            if call.deferred is self._committing and OLD_SERVERS in call.last_failure:
-                call.withdraw()
+    def _stop_sharing(self) -> None:
+        """Pass the jobs of clients that are not in the batch to a new queue."""
+        if not self.is_shared:
+            return
+        self.is_shared = False
+        self._store.on_stalled(self)
+        clients, waiting, self._waiting = {replies.whole for _, replies, _ in self._jobs}, self._waiting, deque()
+        for queued in waiting:
+            (self if queued[1].whole in clients else self._store.queue_of(self.name)).add(*queued)
 
-    def _on_failed(self, error: Exception) -> None:
-        served, has_lost_clients = self._view.served, self._has_lost_clients()
+    def _divide_batch(self) -> None:
+        queues: dict[Replies, CommandQueue] = {}
+        for queued in self._take_all():
+            if (whole := queued[1].whole) not in queues:
+                queues[whole] = self._store.queue_of(self.name, is_shared=False)
+            queues[whole].add(*queued)
+
+    # ── the end of a batch ─────────────────────────────────────────────────────────────────────────
+
+    def _on_failed(self, batch: CommandBatch, error: Exception) -> None:
+        view, has_lost_clients = batch.view, self._is_given_up()
         is_unknown = isinstance(error, KVError) and not error.definite
         is_refused = isinstance(error, (BadRequest, GroupFull, NotAuthorized))
-        batch, later = self._batch, self._waiting
-        self._shared.waiters.settle(served, False, error if is_unknown else None)
-        self._reader.guesses.forget(self._view.guessed)
-        if isinstance(error, (Unavailable, CancelledError)) and has_lost_clients:
+        run = self._jobs[0][0].run if self._jobs else None
+        self._shared.waiters.settle(view.served, False, error if is_unknown else None)
+        self._reader.guesses.forget(view.guessed)
+        if batch.is_withdrawn and batch.is_shared and isinstance(error, Unavailable) and not self.is_shared:
+            self._divide_batch()
+        elif isinstance(error, (Unavailable, CancelledError)) and has_lost_clients:
             # Nothing of the other jobs was written, so they are tried again without the cancelled ones.
             self._repeat_batch()
-        elif is_refused and self._view.guessed:
+        elif is_refused and view.guessed:
             self._repeat_batch()  # the real values may be smaller than the guesses
-        elif is_refused and len(batch) > 1:
+        elif is_refused and len(self._jobs) > 1:
             # Find the job that is refused, by halving.
-            self._jobs_max = len(batch) // 2
+            self._jobs_max = len(self._jobs) // 2
             self._repeat_batch()
-        elif is_refused and served and self._serves_waiters:
+        elif is_refused and view.served and self._serves_waiters:
             self._serves_waiters = False  # the command of a waiter may be the one that is refused
             self._repeat_batch()
+        elif isinstance(error, BadRequest) and isinstance(run, Divisible) and (smaller := run.smaller()):
+            self._continue_with(smaller)
         elif is_refused:
             self._serves_waiters = True
             _fail(self._end_batch(), error)
         else:
-            self._waiting = deque()
-            self._end_batch()
-            if is_unknown or OLD_SERVERS not in str(error) or not self._store.on_old_servers(self, [*batch, *later]):
+            count, jobs = len(self._jobs), self._take_all()
+            is_too_new = not is_unknown and OLD_SERVERS in str(error)
+            if not is_too_new or not self._store.on_old_servers(self, jobs, batch.is_large):
                 # A write with an unknown outcome could take effect after later commands of its connection.
-                _fail(batch, error)
-                _fail(later, Unavailable("an earlier command has failed"))
+                _fail(jobs[:count], error)
+                _fail(jobs[count:], Unavailable("an earlier command has failed"))
 
     def _repeat_batch(self) -> None:
-        self._waiting.extendleft(reversed(self._batch))
+        self._waiting.extendleft(reversed(self._jobs))
         self._end_batch()
 
-    def _end_batch(self) -> list[Queued]:
-        """Return the batch, and go on with the jobs that wait."""
-        batch, self._batch, self._view = self._batch, [], View(self._reader, 0)
-        self._full.clear()
-        self._is_running = bool(self._waiting)
-        if self._is_running:
-            self._store.start_soon(self)
-        return batch
+    def _take_all(self) -> list[Queued]:
+        """End the batch; remove and return its jobs and those that wait."""
+        waiting, self._waiting = self._waiting, deque()
+        return [*self._end_batch(), *waiting]
 
-    def _count_streak(self, view: View, began: float) -> None:
-        self._streak += 1
-        self._streak_keys = {key for key in view.changes if key in self._streak_keys}
-        if not self._streak_keys:
-            self._streak, self._streak_keys = 1, set(view.changes)
-        elif self._streak % STREAK_MAX == 0:
-            now = self._clock.seconds()
-            self._paused_until = now + min(2 * (now - began), PAUSE_SECONDS_MAX)
+    def _end_batch(self) -> list[Queued]:
+        """Return the jobs of the batch, and go on with those that wait."""
+        jobs, self._jobs, self._batch = self._jobs, [], None
+        if self._timer is not None and self._timer.active():
+            self._timer.cancel()
+        if not self.is_shared and len({replies.whole for _, replies, _ in self._waiting}) > 1:
+            self._divide_batch()  # it was set aside during the write of several clients
+            return jobs
+        self._is_running = bool(self._waiting)
+        (self._store.start_soon if self._is_running else self._store.on_idle)(self)
+        return jobs
 
 
 def _fail(jobs: Iterable[Queued], error: Exception) -> None:

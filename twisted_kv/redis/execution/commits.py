@@ -13,8 +13,9 @@ from twisted_kv.constants import VALUE_BYTES_CEILING
 from twisted_kv.errors import BadRequest, ValueTooLarge
 from twisted_kv.redis.execution.caches import Guesses, SizedCache
 from twisted_kv.redis.execution.channels import MESSAGE_TTL_MS, rows_of_messages
+from twisted_kv.redis.execution.jobs import spend
 from twisted_kv.redis.execution.pages import PageChanges
-from twisted_kv.redis.execution.view import Version, View
+from twisted_kv.redis.execution.view import BATCH_KEYS, Version, View
 from twisted_kv.redis_values.stored_keys import Item, to_stored
 from twisted_kv.redis_values.tree import TreeNode, each
 from twisted_kv.state_machine.key_shards import shards_of
@@ -24,17 +25,18 @@ from twisted_kv.state_machine.transactions import (
     LEVEL_0_STEPS_MAX,
     LEVEL_1_SPANNING_BYTES_MAX,
     LEVEL_1_STEPS_MAX,
+    STEPS_MAX,
     TRANSACT,
     TRANSACT_SPANNING,
     TRANSACTION_RESULTS,
-    TRANSACTIONS,
     Condition,
     Step,
     Transaction,
+    encode_in_turn,
 )
 
-CHANGES_MAX: Final = LEVEL_0_STEPS_MAX * LEVEL_0_STEPS_MAX
-"""Keys and pages that a transaction within one shard can change."""
+NESTED_STEPS_MAX: Final = LEVEL_0_STEPS_MAX * LEVEL_0_STEPS_MAX
+"""Keys and pages that servers of every version can change in one shard."""
 
 
 class Commit:
@@ -42,37 +44,46 @@ class Commit:
 
     Args:
         uses_reserve: whether a full group may execute it from its reserve.
+        turn: the number of the turn in which it is sent; 0: none.
 
     Attributes:
+        shards: each of its shards → one of its keys there.
         is_spanning: whether it has keys of several shards.
+        is_large: whether it is too large for groups below LARGE_LEVEL.
 
     Raises:
         BadRequest: it has too many steps, or is too large.
     """
 
     def __init__(
-        self, versions: Mapping[str, Version], steps: Sequence[Step], shard_count: int, uses_reserve: bool = False
+        self,
+        versions: Mapping[str, Version],
+        steps: Sequence[Step],
+        shard_count: int,
+        uses_reserve: bool = False,
+        turn: int = 0,
     ) -> None:
         keys = [*versions, *[step.key for step in steps]]
         self._key, self._depth, self._has_conditions = keys[0], 0, bool(versions)
-        self.is_spanning = len({*shards_of(keys, shard_count)}) > 1
+        self.shards = dict(zip(shards_of(keys, shard_count), keys, strict=True))
+        self.is_spanning, self.is_large = len(self.shards) > 1, False
         if uses_reserve:
             steps = [from_reserve(step) for step in steps]
-        elif not versions and len(steps) == 1 and steps[0].verb == "p" and not steps[0].ttl_ms:  # faster
+        elif not (versions or turn) and len(steps) == 1 and steps[0].verb == "p" and not steps[0].ttl_ms:  # faster
             self._verb, self._argument = "p", steps[0].argument
             return
-        limits = (
-            (LEVEL_1_STEPS_MAX, LEVEL_1_SPANNING_BYTES_MAX) if self.is_spanning else (CHANGES_MAX, VALUE_BYTES_CEILING)
-        )
-        what = "a transaction over several shards" if self.is_spanning else "a transaction"
-        if len(steps) > limits[0]:
-            raise BadRequest(f"this would change {len(steps)} keys and pages; {what} can change {limits[0]}")
+        if len(steps) > STEPS_MAX:
+            raise BadRequest(f"this would change {len(steps)} keys and pages; a transaction can change {STEPS_MAX}")
         conditions = tuple([_condition(key, version) for key, version in versions.items()])
-        transaction = Transaction(conditions, tuple(steps)) if self.is_spanning else self._nest(conditions, steps)
+        is_nested = not self.is_spanning and len(conditions) <= BATCH_KEYS and len(steps) <= NESTED_STEPS_MAX
+        transaction = self._nest(conditions, steps) if is_nested else Transaction(conditions, tuple(steps))
         self._verb = TRANSACT_SPANNING if self.is_spanning else TRANSACT
-        self._argument = encoded = TRANSACTIONS.encode(transaction)
-        if len(encoded) > limits[1]:
-            raise ValueTooLarge(f"this would write {len(encoded)} bytes; {what} can write {limits[1]}")
+        self._argument = encoded = encode_in_turn(transaction, turn)
+        if len(encoded) > VALUE_BYTES_CEILING:
+            raise ValueTooLarge(f"this would write {len(encoded)} bytes; a transaction can write {VALUE_BYTES_CEILING}")
+        self.is_large = not is_nested and (
+            max(len(conditions), len(steps)) > LEVEL_1_STEPS_MAX or len(encoded) > LEVEL_1_SPANNING_BYTES_MAX
+        )
 
     def send(self, clerk: Clerk) -> Deferred[bool]:
         """Fires with whether all keys had their versions. The Clerk can withdraw this Deferred."""
@@ -121,6 +132,7 @@ class ViewChanges:
     """
 
     def __init__(self, view: View, sender: bytes) -> None:
+        spend(len(view.changes) // 2)
         self._view = view
         self._written: list[tuple[str, TreeNode, int]] = []
         self._deleted: list[str] = []
@@ -153,7 +165,7 @@ class ViewChanges:
         item: Item | None = view.changes[key]
         old = view.found[key][1] if key in view.used else None
         if item is not None and item.roots:
-            item = self._collections[key] = self._add_pages(key, PageChanges(view, key, old, item), old)
+            item = self._collections[key] = self._add_pages(key, PageChanges(view, key, old, item))
         elif old is not None and old.pages:
             self.abandoned.append(key)
         if item is not None:
@@ -162,7 +174,7 @@ class ViewChanges:
         elif old is not None or key not in view.used:
             self.steps.append(Step("d", key))
 
-    def _add_pages(self, key: str, pages: PageChanges, old: Item | None) -> Item:
+    def _add_pages(self, key: str, pages: PageChanges) -> Item:
         for page, node in pages.written.items():
             data = msgspec.msgpack.encode(node)
             self._put(page, data, 0)
@@ -171,7 +183,7 @@ class ViewChanges:
         self._deleted += pages.deleted
         if pages.is_copy and pages.written:
             self.paged.append(key)
-        if pages.is_copy and old is not None and old.pages:
+        if pages.leaves_pages:
             self.abandoned.append(key)
         return pages.item
 

@@ -22,9 +22,9 @@ async def run_without_growth(
     jobs: Sequence[QueuedCommand],
     refusal_for: Callable[[str], GroupFull | None],
     on_filled: Callable[[View], Any] | None,
-) -> list[Reply]:
+    replies: list[Reply],
+) -> None:
     """As ``run_all``, but undo each job that adds data to a key for which ``refusal_for`` returns an error."""
-    replies: list[Reply] = []
     for job in jobs:
         before, message_count = {**view.changes}, len(view.messages)
         (reply,) = await run_all(view, [job])
@@ -36,7 +36,6 @@ async def run_without_growth(
         elif view.filled and on_filled is not None:
             await on_filled(view)
         replies.append(reply)
-    return replies
 
 
 def _former(view: View, before: Mapping[str, Item | None], key: str) -> Item | None:

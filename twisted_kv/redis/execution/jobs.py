@@ -4,12 +4,14 @@ from __future__ import annotations
 
 import math
 import threading
+import time
+from abc import ABC, abstractmethod
 from collections.abc import Callable, Collection, Sequence
 from functools import partial
 from types import CoroutineType
 from typing import Any, Final, NamedTuple
 
-from twisted_kv.redis.execution.view import View
+from twisted_kv.redis.execution.view import BATCH_KEYS, View
 from twisted_kv.redis.replies import NO_ARRAY, RedisError, Reply, Shaped
 from twisted_kv.redis_values.tree import NotRead
 
@@ -101,6 +103,18 @@ class QueuedCommand:
             return error.with_traceback(None)
 
 
+class Divisible(ABC):
+    """The ``run`` of a command that takes several transactions if it is too large for one, and is not in a MULTI."""
+
+    @abstractmethod
+    def __call__(self, view: View, *arguments: Any) -> Reply:
+        """Execute the next part. The reply of each but the last is the Divisible for the others."""
+
+    @abstractmethod
+    def smaller(self) -> Divisible | None:
+        """Return the same command with smaller parts; None if they cannot be smaller."""
+
+
 def first_of(view: View, blocked: Blocked) -> Reply:
     """Return the reply of a blocking command from the first of its keys that exists; ``blocked`` if none does."""
     view.require(blocked.keys)
@@ -126,8 +140,8 @@ def _items_of(reply: Reply) -> Collection[Reply]:
 
 
 def try_all(trial: View, jobs: Sequence[QueuedCommand]) -> None:
-    """Run jobs on a trial view, so that one read gets what all of them need first."""
-    for job in jobs:
+    """Run the first jobs on a trial view, so that one read gets what all of them need first."""
+    for job in jobs[:BATCH_KEYS]:
         try:
             reply = _reply_soon(job, trial)
         except NotRead:
@@ -139,19 +153,28 @@ def try_all(trial: View, jobs: Sequence[QueuedCommand]) -> None:
 
 
 async def run_all(
-    view: View, jobs: Sequence[QueuedCommand], on_filled: Callable[[View], Any] | None = None
+    view: View,
+    jobs: Sequence[QueuedCommand],
+    on_filled: Callable[[View], Any] | None = None,
+    replies: list[Reply] | None = None,
 ) -> list[Reply]:
-    """Return the replies of jobs. ``on_filled`` is awaited after each job that has stored a collection."""
-    replies: list[Reply] = []
+    """Return the replies of jobs.
+
+    Args:
+        on_filled: is awaited after each job that has stored a collection.
+        replies: an empty list that gets them one by one.
+    """
+    replies = [] if replies is None else replies
     while len(replies) < len(jobs):
+        view.check_abandoned()
         try:
             try:
                 reply = _reply_soon(jobs[len(replies)], view)
             except NeedsThread:
-                reply = await view.source.run_in_thread(partial(jobs[len(replies)].reply, view))
+                reply = await view.source.run_in_thread(partial(_reply_in_thread, jobs[len(replies)], view))
         except NotRead:
             if len(jobs) > len(replies) + 1:
-                try_all(view.trial(), jobs[len(replies) + 1 :])
+                try_all(view.trial(), jobs[len(replies) + 1 : len(replies) + BATCH_KEYS])
             await view.load()
             continue
         if type(reply) is CoroutineType:
@@ -162,7 +185,7 @@ async def run_all(
         replies.append(reply)
         if view.filled and on_filled is not None:
             await on_filled(view)
-        if view.used and view.source.is_turn_over():
+        if (view.used or len(replies) > BATCH_KEYS) and view.source.is_turn_over():
             await view.source.next_turn()
     return replies
 
@@ -175,6 +198,14 @@ def _reply_soon(job: QueuedCommand, view: View) -> Reply:
         return job.reply(view)
     finally:
         _work.left = math.inf
+
+
+def _reply_in_thread(job: QueuedCommand, view: View) -> Reply:
+    began = time.monotonic()
+    try:
+        return job.reply(view)
+    finally:
+        view.work_seconds += time.monotonic() - began
 
 
 async def run_one(view: View, run: Callable[..., Reply], *arguments: Any) -> Reply:

@@ -22,7 +22,7 @@ from twisted_kv.redis.execution.caches import Guesses
 from twisted_kv.redis.execution.commits import Commit
 from twisted_kv.redis.execution.shard_reads import ShardReads
 from twisted_kv.redis.execution.shared import SharedParts
-from twisted_kv.redis.execution.view import KEYS_MAX, Found, PageMissing, Pages, Version
+from twisted_kv.redis.execution.view import BATCH_KEYS, Found, PageMissing, Pages, Version
 from twisted_kv.redis_values.paged_values import decode_page
 from twisted_kv.redis_values.stored_keys import FIRST_LINE_LENGTH_MAX, PAGE_MARK, Item, from_stored, values_of
 from twisted_kv.redis_values.tree import TreeNode
@@ -68,7 +68,7 @@ class KeyReader:
         while True:
             fields, is_snapshot = await self._entries.read(keys, shards)
             if fields is None:
-                entries = await _gather([self._clerk.entry(key) for key in keys])
+                entries = await gather([self._clerk.entry(key) for key in keys])
             else:
                 entries = [each and Entry(*each) for each in fields]
             found: Found = {}
@@ -83,11 +83,20 @@ class KeyReader:
                 return found, len(keys) == 1 or (fields is not None and is_snapshot)
             await self._delete_if_unchanged([*expired.values()], shard_count)
 
+    async def read_revisions(self, keys: Sequence[str], now: int) -> tuple[dict[str, Version], bool]:
+        """As ``read_keys``, for any number of keys, but return only their revisions."""
+        revisions: dict[str, Version] = {}
+        is_snapshot = True
+        for first in range(0, len(keys), BATCH_KEYS):
+            found, is_snapshot = await self.read_keys(keys[first : first + BATCH_KEYS], now)
+            revisions |= {key: revision for key, (revision, _) in found.items()}
+        return revisions, is_snapshot and len(keys) <= BATCH_KEYS
+
     async def read_pages(self, keys: Sequence[str]) -> Pages:
         keys = keys[:PAGES_PER_READ]
         stored, _ = await self._values.read(keys, shards_of(keys, await self.count_shards()))
         if stored is None:
-            stored = await _gather([self._clerk.get(key, None) for key in keys])
+            stored = await gather([self._clerk.get(key, None) for key in keys])
         pages: Pages = {}
         for key, data in zip(keys, stored, strict=True):
             if data is not None and (node := decode_page(data)) is not None:
@@ -137,8 +146,8 @@ class KeyReader:
         stored = zip(page.keys, page.values, strict=True)
         items = {key: from_stored(key, value, is_cut=True) for key, value in stored if PAGE_MARK not in key}
         expired = [key for key, item in items.items() if item.has_expired(now)]
-        for first in range(0, len(expired), KEYS_MAX):
-            found, _ = await self.read_keys(expired[first : first + KEYS_MAX], now)
+        for first in range(0, len(expired), BATCH_KEYS):
+            found, _ = await self.read_keys(expired[first : first + BATCH_KEYS], now)
             for key in [key for key, (revision, _) in found.items() if not revision]:
                 del items[key]
         start = None if page.rest is None else page.rest[0]
@@ -150,12 +159,12 @@ class KeyReader:
         """The server does this, since the user may have only the right to read."""
         commits = [Commit(revisions, [Step("d", key) for key in revisions], shard_count) for revisions in by_shard]
         try:
-            await _gather([commit.send(self._background.clerk()) for commit in commits])
+            await gather([commit.send(self._background.clerk()) for commit in commits])
         except OutcomeUnknown as error:
             raise Unavailable(f"an expired key could not be deleted: {error.text}") from None
 
 
-async def _gather(calls: list[Deferred[Any]]) -> list[Any]:
+async def gather(calls: list[Deferred[Any]]) -> list[Any]:
     """Return all results, or raise the first error, when all calls have ended."""
     ended: Any = await DeferredList(calls, consumeErrors=True)
     return [result if succeeded else result.raiseException() for succeeded, result in ended]

@@ -6,6 +6,7 @@ A new node gets a new random number, so a page never changes.
 from __future__ import annotations
 
 import secrets
+from collections.abc import Sequence
 from functools import partial
 from typing import Final
 
@@ -13,13 +14,14 @@ from msgspec.structs import replace
 
 from twisted_kv.redis.execution.jobs import spend
 from twisted_kv.redis.execution.view import View
-from twisted_kv.redis_values.stored_keys import GENERATION_LENGTH, Item, prefix_of_pages
-from twisted_kv.redis_values.tree import NUMBER_BYTES, Tree, TreeNode, each
+from twisted_kv.redis_values.stored_keys import GENERATION_LENGTH, Item, garbage_mark, prefix_of_pages
+from twisted_kv.redis_values.tree import EMPTY, NUMBER_BYTES, Tree, TreeNode, each
 
 PAGE_WORK: Final = 4
 """To write a page takes as long as to handle so many members."""
-REMOVED_MAX: Final = 10_000
-"""If a collection loses more members, and most of them, the rest is copied and the sweeper deletes the old pages."""
+READ_TOGETHER: Final = 32
+DELETED_MAX = 2000
+"""If a collection loses more pages, the sweeper deletes the others. Tests lower it."""
 
 
 class PageChanges:
@@ -30,6 +32,7 @@ class PageChanges:
         written: key of a page → its node.
         deleted: keys of pages.
         is_copy: whether it keeps no page of the old value, and deletes none: its pages begin a new generation.
+        leaves_pages: whether pages of the old value remain for the sweeper.
     """
 
     def __init__(self, view: View, key: str, old: Item | None, item: Item) -> None:
@@ -40,12 +43,14 @@ class PageChanges:
         self.deleted: list[str] = []
         # After RENAME or COPY, the pages are those of another key, and all of them are copied.
         before = old.roots if old is not None and item.pages and old.pages == item.pages else ()
-        if before and before[0].size - item.roots[0].size > max(REMOVED_MAX, item.roots[0].size):
-            before = ()
         self.is_copy = not before
         self._prefix = item.pages if before else prefix_of_pages(key) + secrets.token_hex(GENERATION_LENGTH // 2)
         roots = tuple(each(lambda root: self._save(Tree(root, self._load).flush().root), item.roots))
-        each(self._delete_children, before)
+        self.leaves_pages = self.is_copy and old is not None and bool(old.pages)
+        # As many as are written in any case, so that a full group gets its room back.
+        if not self._delete_below(before, DELETED_MAX + len(self.written)):
+            self.leaves_pages = True
+            self.written[garbage_mark(key)] = EMPTY
         self.item = replace(item, roots=roots, pages=self._prefix if any(root.height for root in roots) else "")
 
     def _save(self, node: TreeNode) -> TreeNode:
@@ -68,10 +73,16 @@ class PageChanges:
         self.written[self._prefix + number.hex()] = node
         return number
 
-    def _delete_children(self, node: TreeNode) -> None:
-        """Delete the pages below an old node that the new trees do not have."""
-        references = node.values if node.height else ()
-        numbers = [number for reference in references if (number := reference[:NUMBER_BYTES]) not in self._kept]
-        self.deleted += [self._prefix + number.hex() for number in numbers]
-        if node.height > 1:
-            each(lambda number: self._delete_children(self._load(number)), numbers)
+    def _delete_below(self, nodes: Sequence[TreeNode], count_max: int) -> bool:
+        """Delete about so many pages below old nodes that the new trees do not have; return whether these are all."""
+        inner: list[bytes] = []
+        while nodes:
+            for node in nodes:
+                references = node.values if node.height else ()
+                numbers = [number for child in references if (number := child[:NUMBER_BYTES]) not in self._kept]
+                self.deleted += [self._prefix + number.hex() for number in numbers]
+                inner += numbers * (node.height > 1)
+            if len(self.deleted) >= count_max:
+                break
+            nodes, inner = each(self._load, inner[-READ_TOGETHER:]), inner[:-READ_TOGETHER]
+        return not inner

@@ -7,10 +7,10 @@ after any failure the caller uses the Clerk, which also finds the new leader or 
 from __future__ import annotations
 
 from collections.abc import Sequence
-from itertools import chain
+from dataclasses import dataclass
 from typing import Any, Final
 
-from twisted.internet.defer import Deferred, gatherResults, succeed
+from twisted.internet.defer import Deferred, succeed
 from twisted.internet.interfaces import IDelayedCall, IReactorTime
 
 from twisted_kv.client.calls.range_reader import ATTEMPT_SECONDS
@@ -26,6 +26,17 @@ _FAILED: Final = object()
 
 Results = tuple[list[Any] | None, bool]
 """The result of each key, None for an absent one, or None if some key was not read; and whether one group had all."""
+
+
+@dataclass(slots=True)
+class _Read:
+    """A call of ``read`` in a turn that asks several groups. It has the keys from ``start`` on and before ``end``."""
+
+    done: Deferred[Results]
+    start: int
+    end: int
+    missing: int
+    is_snapshot: bool
 
 
 class ShardReads:
@@ -63,15 +74,21 @@ class ShardReads:
         keys, shards, waiting = self._keys, self._shards, self._waiting
         self._keys, self._shards, self._waiting, self._timer = [], [], [], None
         leaders = {shard: self._clerk.leader_of(shard) for shard in set(shards)}
-        places: dict[LeaderClient | None, list[int]] = {leader: [] for leader in leaders.values()}
-        if len(places) == 1:
-            self._ask(leaders[shards[0]], keys).addCallback(_deliver, waiting, [])
+        if len({*leaders.values()}) == 1:
+            self._ask(leaders[shards[0]], keys).addCallback(_deliver, waiting)
             return
-        for place, shard in enumerate(shards):
-            places[leaders[shard]].append(place)
-        asked = [self._ask(leader, [keys[place] for place in some]) for leader, some in places.items()]
-        merged = gatherResults(asked).addCallback(_merge, [*chain(*places.values())])
-        merged.addCallback(_deliver, waiting, [leaders[shard] for shard in shards])
+        # Each read waits only for its own groups.
+        by_leader: dict[LeaderClient | None, list[tuple[_Read, int]]] = {}
+        results: list[Any] = [None] * len(keys)
+        start = 0
+        for done, end in waiting:
+            own = [leaders[shard] for shard in shards[start:end]]
+            read = _Read(done, start, end, end - start, len({*own}) == 1)
+            for place, leader in enumerate(own, start):
+                by_leader.setdefault(leader, []).append((read, place))
+            start = end
+        for leader, places in by_leader.items():
+            self._ask(leader, [keys[place] for _, place in places]).addCallback(_collect, places, results)
 
     def _ask(self, leader: LeaderClient | None, keys: list[str]) -> Deferred[list[Any]]:
         if leader is None or not leader.leader_known or self._clerk.is_closed:
@@ -80,19 +97,20 @@ class ShardReads:
         return leader.attempt(KV_READ, READS.encode(query), ATTEMPT_SECONDS).addCallback(_results_of, len(keys))
 
 
-def _merge(answers: list[list[Any]], places: list[int]) -> list[Any]:
-    results: list[Any] = [None] * len(places)
-    for place, result in zip(places, chain(*answers), strict=True):
+def _collect(answer: list[Any], places: list[tuple[_Read, int]], results: list[Any]) -> None:
+    for (read, place), result in zip(places, answer, strict=True):
         results[place] = result
-    return results
+        read.missing -= 1
+        if not read.missing:
+            own = results[read.start : read.end]
+            read.done.callback((None if _FAILED in own else own, read.is_snapshot))
 
 
-def _deliver(results: list[Any], waiting: list[tuple[Deferred[Results], int]], groups: list[Any]) -> None:
-    """``groups``: of each key; none: all keys have the same."""
+def _deliver(results: list[Any], waiting: list[tuple[Deferred[Results], int]]) -> None:
     start = 0
     for done, end in waiting:
         own = results[start:end]
-        done.callback((None if _FAILED in own else own, len({*groups[start:end]}) < 2))
+        done.callback((None if _FAILED in own else own, True))
         start = end
 
 

@@ -16,14 +16,19 @@ from twisted_kv.errors import BadRequest, ValueTooLarge
 from twisted_kv.redis.replies import WRONG_TYPE, RedisError
 from twisted_kv.redis_values.paged_values import damage_text
 from twisted_kv.redis_values.stored_keys import PAGE_MARK, STRING, Item
-from twisted_kv.redis_values.tree import NotRead, TreeNode
+from twisted_kv.redis_values.tree import NUMBER_BYTES, NotRead, TreeNode
 from twisted_kv.request_memory import request_memory
 from twisted_kv.state_machine.operations import size_of
+from twisted_kv.state_machine.transactions import STEPS_MAX
 
-KEYS_MAX: Final = 896
+KEYS_MAX: Final = STEPS_MAX
 """Keys that are read for one transaction; each is a condition."""
+BATCH_KEYS: Final = 896
+"""Keys of one read, and of the commands that share a transaction. Servers of every version accept so many."""
 HANDLED_BYTES_MAX: Final = 128 * MIB
 """Of all values and pages that the commands get and put; it limits their time and memory."""
+AHEAD_BYTES_MAX: Final = HANDLED_BYTES_MAX // 4
+"""Pages are read ahead only until so many bytes of them were read."""
 COLLECTION_KEY_BYTES_MAX: Final = 2000
 """Of the stored key. The key of a page contains it twice."""
 CHANGED: Final = -1
@@ -40,7 +45,7 @@ Message = tuple[str, bytes, bytes]
 
 
 class Outdated(Exception):
-    """A page is gone or a guess was wrong, so the commands must run on a new view."""
+    """A page is gone, a guess was wrong or the view was abandoned, so the commands must run on a new view."""
 
 
 class PageMissing(Exception):
@@ -92,6 +97,11 @@ class View:
         seed: for the next random choice of a command.
         is_snapshot: whether all keys that were read are of one moment.
         is_trial: whether commands run on it only to learn what they need.
+        is_shared: whether the commands of several clients may run on it.
+        work_seconds: for how long scripts, and commands in threads, have run on it.
+        is_abandoned: whether its commands are repeated on other views. They then get Outdated.
+        pages: those that the commands have used, or that were read.
+        wanted_keys, wanted_pages: what the next ``load`` reads.
     """
 
     def __init__(self, source: IViewSource, now: int) -> None:
@@ -106,23 +116,25 @@ class View:
         self.served: list[Any] = []
         self.seed = random.getrandbits(64)
         self.is_snapshot = True
-        self.is_trial = False
-        self._pages: dict[str, TreeNode] = {}
-        self._wanted_keys: dict[str, None] = {}
-        self._wanted_pages: dict[str, None] = {}
-        self._handled_bytes = 0
+        self.is_trial = self.is_abandoned = False
+        self.work_seconds = 0.0
+        self.is_shared = True
+        self.pages: dict[str, TreeNode] = {}
+        self.wanted_keys: dict[str, None] = {}
+        self.wanted_pages: dict[str, None] = {}
+        self._handled_bytes = self._read_bytes = self._page_count = self._page_bytes = 0
 
     @property
     def must_load(self) -> bool:
         """Whether commands have missed keys or pages."""
-        return bool(self._wanted_keys or self._wanted_pages)
+        return bool(self.wanted_keys or self.wanted_pages)
 
     def trial(self) -> View:
         """Return a copy whose changes are dropped. What its commands need is read by the next ``load`` of this view."""
         copy = View(self.source, self.now)
         copy.found, copy.changes, copy.seed, copy.is_trial = self.found, {**self.changes}, self.seed, True
         copy.guessed = self.guessed
-        copy._pages, copy._wanted_keys, copy._wanted_pages = self._pages, self._wanted_keys, self._wanted_pages
+        copy.pages, copy.wanted_keys, copy.wanted_pages = self.pages, self.wanted_keys, self.wanted_pages
         return copy
 
     def require(self, keys: Iterable[str]) -> None:
@@ -133,7 +145,7 @@ class View:
         """Return whether a key can be used without a read."""
         if key in self.found or key in self.changes:
             return True
-        if key in self._wanted_keys or len(self.found) >= KEYS_MAX:
+        if key in self.wanted_keys or len(self.found) >= BATCH_KEYS:
             return False
         guess = self.source.guess_key(key, self.now)
         if guess is not None:
@@ -145,7 +157,7 @@ class View:
         """As ``require``, but a guess is not enough."""
         missing = [key for key in keys if key in self.guessed or not (key in self.found or key in self.changes)]
         if missing:
-            self._wanted_keys.update(dict.fromkeys(missing))
+            self.wanted_keys.update(dict.fromkeys(missing))
             raise NotRead
 
     def get(self, key: str, kind: str = "") -> Item | None:
@@ -154,7 +166,7 @@ class View:
             item = self.changes[key]
         else:
             if not self.has(key):
-                self._wanted_keys[key] = None
+                self.wanted_keys[key] = None
                 raise NotRead
             self.used[key], item = self.found[key]
         if item is not None:
@@ -173,15 +185,21 @@ class View:
             return CHANGED
         return 0 if self.get(key) is None else self.used[key]
 
+    def has_page(self, key: str) -> bool:
+        """Return whether a page is among ``pages``. If not, the next ``load`` reads it."""
+        node = self.pages.get(key) or self.source.cached_page(key)
+        if node is None:
+            self.wanted_pages[key] = None
+        else:
+            self.pages[key] = node
+        return node is not None
+
     def page(self, prefix: str, number: bytes) -> TreeNode:
         """Return a page of a collection."""
         key = prefix + number.hex()
-        node = self._pages.get(key) or self.source.cached_page(key)
-        if node is None:
-            self._wanted_pages[key] = None
+        if key not in self.pages and not self.has_page(key):
             raise NotRead
-        self._pages[key] = node
-        return node
+        return self.pages[key]
 
     def put(self, key: str, value: bytes, deadline: int = 0) -> None:
         """Store a string; delete the key if the deadline has passed."""
@@ -205,13 +223,14 @@ class View:
 
     async def load(self) -> None:
         """Read the keys and pages that commands have missed. Raises BadRequest after a limit or damage."""
-        keys, pages = [*self._wanted_keys], [*self._wanted_pages]
-        self._wanted_keys.clear()
-        self._wanted_pages.clear()
-        if len({*self.found, *keys}) > KEYS_MAX:
+        keys, pages = [*self.wanted_keys], [*self.wanted_pages]
+        self.wanted_keys.clear()
+        self.wanted_pages.clear()
+        if len(self.found) + sum([key not in self.found for key in keys]) > KEYS_MAX:
             raise BadRequest(f"a command, a MULTI or a script can read at most {KEYS_MAX} keys")
-        if keys:
-            found, is_snapshot = await self.source.read_keys(keys, self.now)
+        for first in range(0, len(keys), BATCH_KEYS):
+            self.check_abandoned()
+            found, is_snapshot = await self.source.read_keys(keys[first : first + BATCH_KEYS], self.now)
             self.is_snapshot = is_snapshot and len(self.found) == len(self.guessed)
             for key in self.used.keys() & found.keys():
                 if found[key][1] != self.found[key][1]:
@@ -219,15 +238,38 @@ class View:
                 self.used[key] = found[key][0]
             self.guessed.difference_update(found)
             self.found.update(found)
+            # The commands count a value when they use it, which is too late for the memory of many keys.
+            self._read_bytes += sum([len(item.value) for _, item in found.values() if item is not None])
+            self._check_size(self._read_bytes)
         while pages:
+            self.check_abandoned()
             try:
                 read = await self.source.read_pages(pages)
             except PageMissing as missing:
                 raise await self._explain(missing) from None
             del pages[: len(read)]
             for key, (node, size) in read.items():
-                self._pages[key] = node
+                self.pages[key] = node
+                self._page_count += 1
+                self._page_bytes += size
                 self.count_bytes(size)
+
+    def want_further_pages(self, count: int) -> None:
+        """Let the next ``load`` read up to so many other pages of the collections whose pages it reads."""
+        wanted, page_bytes = self.wanted_pages, self._page_bytes // self._page_count + 1 if self._page_count else MIB
+        count = len(wanted) + min(count, (AHEAD_BYTES_MAX - self._page_bytes) // page_bytes)
+        for key in {page.partition(PAGE_MARK)[0] for page in wanted} & self.found.keys():
+            item = self.found[key][1] or Item(b"")
+            nodes = [root for root in item.roots if root.height]
+            while nodes and len(wanted) < count:
+                pages = [item.pages + child[:NUMBER_BYTES].hex() for child in nodes.pop().values]
+                present = [self.pages[page] for page in pages if len(wanted) < count and self.has_page(page)]
+                nodes += [node for node in present if node.height]
+
+    def check_abandoned(self) -> None:
+        """Raise Outdated if it is abandoned."""
+        if self.is_abandoned:
+            raise Outdated
 
     async def _explain(self, missing: PageMissing) -> Exception:
         """Return Outdated if the collection has changed. Otherwise it has lost a page, and no repetition can help."""
@@ -240,7 +282,11 @@ class View:
     def count_bytes(self, size: int) -> None:
         """Raise ValueTooLarge if the commands have handled too much."""
         self._handled_bytes += size
-        if self._handled_bytes > HANDLED_BYTES_MAX:
+        self._check_size(self._handled_bytes)
+
+    @staticmethod
+    def _check_size(size: int) -> None:
+        if size > HANDLED_BYTES_MAX:
             raise ValueTooLarge(f"the values that are read and written have more than {HANDLED_BYTES_MAX} bytes")
-        if request_memory.exceeds(self._handled_bytes, HANDLED_BYTES_MAX):
+        if request_memory.exceeds(size, HANDLED_BYTES_MAX):
             raise ValueTooLarge("the server has too little free memory for the values that are read and written")

@@ -40,6 +40,8 @@ KEYS_MAX: Final = 2000
 """For which the clients of a listener wait. Each has a request at its leader."""
 SERVED_MAX: Final = 64
 """By one transaction."""
+RESERVED_MS: Final = 1000
+"""A member is left for so long for a waiter that has stalled a batch. The group of its destination may be down."""
 
 _Arrivals = dict[str, list[int]]
 """Type and key → since when clients wait for it, in ms since 1970, ascending."""
@@ -49,7 +51,7 @@ _ANNOUNCEMENTS: Final = msgspec.msgpack.Decoder(tuple[int, _Arrivals])
 class IUserStore(Protocol):
     """The store of a user (redis/store)."""
 
-    async def execute(self, jobs: Sequence[QueuedCommand]) -> list[Reply]:
+    async def execute(self, jobs: Sequence[QueuedCommand], is_shared: bool = True) -> list[Reply]:
         """Return the replies to some jobs."""
 
     def withdraw_cancelled(self) -> None:
@@ -61,6 +63,7 @@ class Waiter:
 
     Attributes:
         reply: what it gets if the transaction that is under way succeeds; None: no transaction serves it.
+        stalled_at: when its command has made a batch wait, so that no shared batch serves it again; 0: never.
         is_overdue: whether its timeout has passed.
         is_gone: whether it waits no longer.
         done: fires with a list of its reply, as ``RedisStore.execute``; it can be cancelled.
@@ -73,6 +76,7 @@ class Waiter:
         self.blocked = blocked
         self.arrival = arrival
         self.reply: Reply = None
+        self.stalled_at = 0
         self.is_overdue = self.is_gone = False
         self.timeout: IDelayedCall | None = None
         self.done: Deferred[list[Reply]] = Deferred(lambda _: on_cancelled(self))
@@ -145,23 +149,32 @@ class Waiters:
                 self._held.update(waiter.blocked.keys)
                 self._release(waiter)
 
+    def note_stall(self, served: Sequence[Waiter]) -> None:
+        """A batch that serves these waiters makes no progress."""
+        if served and served[-1].reply is NO_ARRAY:  # its command has not ended
+            served[-1].stalled_at = self._background.now()
+
     async def _serve_key(self, store: IUserStore, view: View, key: str, served_max: int) -> None:
         ahead = 0
         for waiter in [*self.by_key[key]]:
             item, kind = await run_one(view, View.get, key), waiter.blocked.kind
+            view.check_abandoned()
             if item is None:
                 return
             if waiter.is_gone or item.kind != kind or waiter in view.served:
                 continue
             is_first = kind == "stream" or item.roots[0].size > ahead + self._count_elsewhere(key, waiter)
-            if waiter.store is not store or waiter.reply is not None or not is_first or len(view.served) >= served_max:
-                ahead += 1
+            is_free = waiter.store is store and waiter.reply is None and not (waiter.stalled_at and view.is_shared)
+            if not is_free or not is_first or len(view.served) >= (served_max if view.is_shared else 1):
+                ahead += not waiter.stalled_at or self._background.now() - waiter.stalled_at < RESERVED_MS
                 self._held.add(key)
                 continue
             waiter.reply = NO_ARRAY  # no other transaction may serve it while this one reads
             view.served.append(waiter)
-            waiter.reply = await run_one(view, waiter.blocked.take, key)
-            if waiter.reply is None:
+            reply = await run_one(view, waiter.blocked.take, key)
+            view.check_abandoned()  # then it has been released
+            waiter.reply = reply
+            if reply is None:
                 self._release(view.served.pop())
 
     def _count_elsewhere(self, key: str, waiter: Waiter) -> int:
@@ -215,7 +228,9 @@ class Waiters:
             view.filled[key] = None
             return self.serve(store, view, served_max)
 
-        (error,) = await store.execute([QueuedCommand(serve, (), (key,))])
+        waiters = self.by_key.get(key, ())
+        is_shared = not any(each.stalled_at and each.store is store and each.reply is None for each in waiters)
+        (error,) = await store.execute([QueuedCommand(serve, (), (key,))], is_shared)
         if error is not None:
             self._waking.discard((store, key))
             first = next(

@@ -1,4 +1,4 @@
-"""The processes in which a listener runs Lua (redis/lua/child), and the scripts that its clients have loaded.
+"""The processes in which a listener runs Lua (redis/script_process), and the scripts that its clients have loaded.
 
 A process can be killed, whatever its script does: a single search for a pattern can take hours, and Lua cannot
 interrupt it. Each process serves one user, so nothing that a script leaves behind reaches another user.
@@ -6,6 +6,7 @@ interrupt it. Each process serves one user, so nothing that a script leaves behi
 
 from __future__ import annotations
 
+import math
 import os
 import select
 import socket
@@ -14,23 +15,29 @@ import sys
 import time
 from collections import OrderedDict
 from collections.abc import Awaitable, Callable, Sequence
+from contextlib import suppress
 from importlib.util import find_spec
 from subprocess import DEVNULL
-from typing import Any, Final
+from typing import Any, Final, NamedTuple, Protocol
 
 import msgspec
-from twisted.internet.defer import DeferredSemaphore
+from twisted.internet.defer import Deferred, DeferredLock, TimeoutError
 from twisted.internet.interfaces import IReactorTime
 from twisted.internet.task import deferLater
 
-from twisted_kv.constants import CALL_TIMEOUT_SECONDS, MIB
+from twisted_kv.constants import MIB
 from twisted_kv.redis.execution.key_reader import TURN_SECONDS
 from twisted_kv.redis.replies import RedisError
-from twisted_kv.redis.requests import Request
 
 HAS_LUA = find_spec("lupa") is not None
 SCRIPT_SECONDS_MAX = 4.0
-"""After 5 s, redis-py would send the script again and never get the error."""
+"""The time that a script has at its start, and the most that it ever has left. After 5 s, redis-py would send it again
+and never get the error."""
+CALL_SECONDS: Final = 0.0005
+"""Each command gives a script so much more time."""
+CALLS_MAX = 500_000
+TOTAL_SECONDS_MAX: Final = 120.0
+"""With the time for which it waits for the store."""
 SCRIPT_MEMORY_BYTES_MAX = 64 * MIB
 START_SECONDS_MAX: Final = 30.0
 PROCESSES_MAX: Final = 8
@@ -38,20 +45,46 @@ PROCESSES_MAX: Final = 8
 POLL_SECONDS: Final = 0.002
 """The reactor waits so long for a process before it does other work. Most answers come much sooner."""
 WAITED_SECONDS_MIN: Final = 0.25
-"""A command that takes longer has waited for the store, as in an election. That does not count for its script."""
+"""A command that takes longer has waited for the store, as in an election. That does not count for its script,
+which also gives up its process if another script needs one."""
 ABORT_SECONDS: Final = 0.1
 LOADED_MAX = 10_000
 LOADED_BYTES_MAX = 64 * MIB
-
-_ABORTED: Final = b"-ERR this run of the script is aborted\r\n"
 
 
 class ScriptStopped(RedisError):
     """A script has not ended by itself."""
 
 
+class LimitExceeded(ScriptStopped):
+    """A script has needed too much time or memory."""
+
+
+class ScriptEvicted(ScriptStopped):
+    """A script has lost its process while it waited for the store. It can begin again."""
+
+
+class ScriptCall(NamedTuple):
+    """A call of a script."""
+
+    digest: bytes
+    text: bytes
+    keys: Sequence[bytes]
+    arguments: Sequence[bytes]
+
+
+class IScriptHost(Protocol):
+    """Serves one run of a script (redis/commands/script_runs)."""
+
+    async def answer(self, verb: str, *words: Any) -> list[Any]:
+        """Answer a message of the process. An exception aborts the run."""
+
+    def count_work(self, seconds: float) -> None:
+        """The process has worked for so long."""
+
+
 def _out_of_memory() -> ScriptStopped:
-    return ScriptStopped(f"the script has needed more than {SCRIPT_MEMORY_BYTES_MAX} bytes of memory")
+    return LimitExceeded(f"the script has needed more than {SCRIPT_MEMORY_BYTES_MAX} bytes of memory")
 
 
 class LoadedScripts:
@@ -89,15 +122,19 @@ class _Process:
 
     Attributes:
         stop_reason: why it was killed; "": it was not.
+        waits_since: when it has sent a message that the listener is still answering, by the listener's clock.
+        is_evicted: whether it was killed meanwhile, to make room.
     """
 
     def __init__(self, caller: str, clock: IReactorTime) -> None:
         self.caller = caller
         self.stop_reason = ""
+        self.waits_since = math.inf
+        self.is_evicted = False
         self._clock = clock
         self._turn_began = time.monotonic()
         self._socket, other = socket.socketpair()
-        command = [sys.executable, "-P", "-m", "twisted_kv.redis.lua.child", str(SCRIPT_MEMORY_BYTES_MAX)]
+        command = [sys.executable, "-P", "-m", "twisted_kv.redis.script_process", str(SCRIPT_MEMORY_BYTES_MAX)]
         variables = {**os.environ, "PYTHONPATH": os.pathsep.join(sys.path)}
         with other:
             try:
@@ -115,7 +152,7 @@ class _Process:
         """Whether it still runs."""
         return self._child.poll() is None
 
-    async def ask(self, message: list[Any], deadline: float) -> list[Any]:
+    async def ask(self, message: list[Any] | None, deadline: float) -> list[Any]:
         """Send a message, and return the answer. ``deadline``: by ``time.monotonic``."""
         data = msgspec.msgpack.encode(message)
         unsent, received = memoryview(len(data).to_bytes(4) + data), bytearray()
@@ -146,7 +183,7 @@ class _Process:
         while not self.stop_reason:
             now = time.monotonic()
             if now > deadline:
-                raise ScriptStopped(f"the script has run for more than {SCRIPT_SECONDS_MAX:g} s")
+                raise LimitExceeded(f"the script has run for more than {SCRIPT_SECONDS_MAX:g} s")
             is_turn_over = now - self._turn_began > TURN_SECONDS
             self._poll.register(self._socket, event)
             if not is_turn_over and self._poll.poll(1000 * POLL_SECONDS):
@@ -163,7 +200,8 @@ class LuaProcesses:
         self._clock = clock
         self._idle: list[_Process] = []
         self._busy: list[_Process] = []
-        self._places = DeferredSemaphore(PROCESSES_MAX)
+        self._entrance = DeferredLock()
+        self._freed: Deferred[None] | None = None
         self._is_closed = False
 
     async def compile(self, caller: str, digest: bytes, text: bytes) -> None:
@@ -180,40 +218,42 @@ class LuaProcesses:
         if error:
             raise RedisError(f"ERR Error compiling script (new function): {error.decode('latin-1')}")
 
-    async def run(
-        self,
-        caller: str,
-        digest: bytes,
-        text: bytes,
-        keys: Sequence[bytes],
-        arguments: Sequence[bytes],
-        protocol: int,
-        call: Callable[[Request, int], Awaitable[bytes]],
-    ) -> bytes:
-        """Run a script; return its reply, encoded in this protocol.
+    async def run(self, caller: str, script: ScriptCall, protocol: int, local_after: int, host: IScriptHost) -> bytes:
+        """Run a script; return its reply, encoded in this protocol. Raises the exception of the host, if it has one.
 
         Args:
-            call: executes a command of the script, and returns its reply, encoded in the given protocol. Its exception
-                aborts the script, and is raised here.
+            local_after: so many commands are sent to the host, before the process executes them itself.
         """
-
         failure: Exception | None = None
 
         async def talk(process: _Process, deadline: float) -> bytes:
             nonlocal failure
-            last_deadline = deadline + CALL_TIMEOUT_SECONDS
-            message = ["run", digest, text, keys, arguments, protocol, SCRIPT_SECONDS_MAX]
-            while (answer := await process.ask(message, deadline))[0] == "call":
+            last_deadline, calls = time.monotonic() + TOTAL_SECONDS_MAX, 0
+            message: list[Any] | None = ["run", *script, protocol, local_after, SCRIPT_SECONDS_MAX]
+            while True:
+                asked = time.monotonic()
+                verb, *words = await process.ask(message, deadline)
                 began = time.monotonic()
+                host.count_work(began - asked)
+                if verb in ("reply", "memory"):
+                    break
+                new_calls = words.pop() - calls if verb == "progress" else 0
+                if (calls := calls + new_calls) > CALLS_MAX:
+                    raise LimitExceeded(f"the script has called more than {CALLS_MAX} commands")
+                process.waits_since = self._clock.seconds()
                 try:
-                    message = [_ABORTED if failure else await call(*answer[1:])]
-                except Exception as error:  # most scripts end at this error, which keeps their process
-                    failure, message, deadline = error, [_ABORTED], min(deadline, time.monotonic() + ABORT_SECONDS)
-                if failure is None and (waited := time.monotonic() - began) > WAITED_SECONDS_MIN:
-                    deadline = min(deadline + waited, last_deadline)
-            if answer[0] == "memory":
+                    message = await host.answer(verb, *words)
+                except Exception as error:  # most scripts end at the error that they get, which keeps their process
+                    failure, message, deadline = error, None, min(deadline, time.monotonic() + ABORT_SECONDS)
+                process.waits_since, now = math.inf, time.monotonic()
+                if process.is_evicted:
+                    raise ScriptEvicted
+                if failure is None:
+                    deadline += now - began if verb != "call" or now - began > WAITED_SECONDS_MIN else 0
+                    deadline = min(deadline + new_calls * CALL_SECONDS, now + SCRIPT_SECONDS_MAX, last_deadline)
+            if verb == "memory":
                 raise _out_of_memory()
-            reply: bytes = answer[1]
+            reply: bytes = words[0]
             return reply
 
         try:
@@ -238,26 +278,43 @@ class LuaProcesses:
             process.stop("the server stops")
 
     async def _use(self, caller: str, talk: Callable[[_Process, float], Awaitable[bytes]]) -> bytes:
-        async with self._places:
+        async with self._entrance:
+            await self._wait_for_room()
             process = self._take_idle(caller)
             try:
                 is_new, process = process is None, process or _Process(caller, self._clock)
             except OSError as error:
                 raise ScriptStopped(f"the process for Lua could not be started ({error.strerror})") from None
             self._busy.append(process)
-            try:
-                if is_new:
-                    await process.ask(["start"], time.monotonic() + START_SECONDS_MAX)
-                result = await talk(process, time.monotonic() + SCRIPT_SECONDS_MAX)
-            except BaseException:
-                process.stop("the script was stopped")
-                raise
-            finally:
-                self._busy.remove(process)
+        try:
+            if is_new:
+                await process.ask(["start"], time.monotonic() + START_SECONDS_MAX)
+            result = await talk(process, time.monotonic() + SCRIPT_SECONDS_MAX)
             self._idle.append(process)
             if len(self._idle) > PROCESSES_MAX:
                 self._idle.pop(0).stop("")
             return result
+        except BaseException:
+            process.stop("the script was stopped")
+            raise
+        finally:
+            if not process.is_evicted:
+                self._busy.remove(process)
+            if self._freed is not None and not self._freed.called:
+                self._freed.callback(None)
+
+    async def _wait_for_room(self) -> None:
+        """Wait until fewer scripts run. Those that wait for a group that is down must not stop all others."""
+        while len(self._busy) >= PROCESSES_MAX:
+            process = min(self._busy, key=lambda each: each.waits_since)
+            if self._clock.seconds() - process.waits_since > WAITED_SECONDS_MIN:
+                self._busy.remove(process)
+                process.is_evicted = True
+                process.stop("another script needs its process")
+            else:
+                self._freed = Deferred()
+                with suppress(TimeoutError):
+                    await self._freed.addTimeout(WAITED_SECONDS_MIN / 2, self._clock)
 
     def _take_idle(self, caller: str) -> _Process | None:
         if self._is_closed:

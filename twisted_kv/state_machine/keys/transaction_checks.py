@@ -42,6 +42,7 @@ from twisted_kv.state_machine.transactions import (
     Step,
     Transaction,
     count_parts,
+    is_in_any_shard,
     spanning_bytes_max,
     steps_max,
 )
@@ -256,6 +257,8 @@ def _check_shard(key: str, parts: _Parts, shards: int) -> Refused | None:
         return None
     shard, *others = shards_of([key, *[part.key for part in parts]], shards)
     for part, other in zip(parts, others, strict=True):
+        if part.end is not None and is_in_any_shard(part):
+            continue
         if other != shard:
             return Refused("BadRequest", f"{key!r} and {part.key!r} are in different shards: {TAGS_ADVICE}")
         if part.end is not None and (refused := _check_range(part, shards)):

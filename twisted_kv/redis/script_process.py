@@ -6,6 +6,7 @@ attribute of a Python object can be read from Lua.
 
 from __future__ import annotations
 
+import gc
 import resource
 import secrets
 import signal
@@ -13,15 +14,20 @@ import socket
 import sys
 from contextlib import suppress
 from importlib.resources import files
-from typing import Any, Final
+from typing import TYPE_CHECKING, Any, Final
 
 import msgspec
 from lupa.lua51 import LuaMemoryError, LuaRuntime
 
 from twisted_kv.redis.lua.libraries import Libraries
 
+if TYPE_CHECKING:
+    from twisted_kv.redis.commands.process_commands import ProcessCommands
+
 MEMORY_FACTOR: Final = 16
 """The whole process may have so many times the memory of Lua, since the libraries make copies in Python."""
+PROGRESS_CALLS: Final = 1000
+"""After so many commands the listener gets a message, and gives the script more time (redis/lua/processes)."""
 RECURSION_MAX: Final = 4000
 """cjson allows 1,000 levels, and each takes a few calls."""
 
@@ -45,10 +51,70 @@ class _Parent:
             signal.raise_signal(signal.SIGKILL)  # a script could catch an exception
         return msgspec.msgpack.decode(self._file.read(size))
 
-    def call(self, protocol: int, request: Any) -> Any:
+
+class _Aborted(Exception):
+    """The listener has given up this run."""
+
+
+class _ScriptCommands:
+    """Executes the commands of a run: at the listener at first, and here if there are many.
+
+    Args:
+        local_after: how many of them go to the listener.
+        seconds: as SCRIPT_SECONDS_MAX.
+    """
+
+    def __init__(self, listener: _Parent, local_after: int, seconds: float) -> None:
+        self._listener = listener
+        self._local_after = local_after
+        self._seconds = seconds
+        self._local: ProcessCommands | None = None
+        self._count = 0
+        self._is_aborted = False
+        self._set_timer()
+
+    def call(self, protocol: int, table: Any) -> Any:
         """Return the encoded reply to a command, which is a table of Lua."""
-        self.send("call", [request[place + 1] for place in range(len(request))], protocol)
-        return self.receive()[0]
+        request = [*table.values()]
+        self._count += 1
+        try:
+            if self._is_aborted or not self._count % PROGRESS_CALLS:
+                self._report_progress()
+            if self._count <= self._local_after:
+                return self._ask("call", request, protocol)[0]
+            if self._local is None:
+                from twisted_kv.redis.commands.process_commands import ProcessCommands  # most processes never need it
+
+                self._local = ProcessCommands(self._ask)
+                gc.disable()  # it would search the growing trees again and again
+            return self._local.call(request, protocol)
+        except _Aborted:
+            return b"-ERR this run of the script is aborted\r\n"
+
+    def end(self) -> None:
+        """Send the effects of the commands."""
+        with suppress(_Aborted):
+            if self._local is not None:
+                self._local.send_changes()
+                self._report_progress()
+        self._local = None
+        gc.enable()
+        signal.setitimer(signal.ITIMER_PROF, 0)
+
+    def _report_progress(self) -> None:
+        self._ask("progress", self._local.take_wanted() if self._local else (), self._count)
+
+    def _ask(self, *message: Any) -> Any:
+        if not self._is_aborted:
+            self._listener.send(*message)
+            if (answer := self._listener.receive()) is not None:
+                self._set_timer()
+                return answer
+        self._is_aborted = True
+        raise _Aborted
+
+    def _set_timer(self) -> None:
+        signal.setitimer(signal.ITIMER_PROF, self._seconds + 2)  # ends a script whose listener has died
 
 
 def _refuse_attribute(*_: object) -> None:
@@ -63,6 +129,7 @@ def main(memory_bytes: int) -> None:
         resource.setrlimit(resource.RLIMIT_AS, (MEMORY_FACTOR * max(memory_bytes, 1 << 25),) * 2)
     sys.setrecursionlimit(RECURSION_MAX)
     listener = _Parent()
+    calls: _ScriptCommands
     lua = LuaRuntime(
         encoding=None,
         register_eval=False,
@@ -73,10 +140,10 @@ def main(memory_bytes: int) -> None:
     )
     lua.execute(b"math.randomseed(%d)" % secrets.randbits(31))
     libraries = Libraries(lua)
-    sandbox = files(__package__).joinpath("sandbox.lua").read_bytes()
+    sandbox = files("twisted_kv.redis.lua").joinpath("sandbox.lua").read_bytes()
     prepare, compile_, run = lua.execute(
         sandbox,
-        listener.call,
+        lambda protocol, table: calls.call(protocol, table),
         lua.table_from(libraries.functions(), recursive=True),
         libraries.null,
         memory_bytes,
@@ -87,14 +154,14 @@ def main(memory_bytes: int) -> None:
         verb, *words = listener.receive()
         prepare()
         if verb == "run":
-            digest, text, keys, arguments, protocol, seconds = words
-            signal.setitimer(signal.ITIMER_PROF, seconds + 2)  # ends a script whose listener has died
+            digest, text, keys, arguments, protocol, local_after, seconds = words
+            calls = _ScriptCommands(listener, local_after, seconds)
             libraries.reset()
             try:
                 reply = run(digest, text, lua.table_from(keys), lua.table_from(arguments), protocol)
             except (LuaMemoryError, MemoryError):
                 reply = None
-            signal.setitimer(signal.ITIMER_PROF, 0)
+            calls.end()
             listener.send("memory" if reply is None else "reply", reply)
         else:
             listener.send(compile_(*words) if verb == "compile" else b"")

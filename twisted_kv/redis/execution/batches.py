@@ -1,0 +1,261 @@
+"""Executes a batch of commands as one transaction.
+
+The commands run on one view. The keys that they need are read or guessed, and their changes are written by one
+transaction. If somebody else has changed one of these keys meanwhile, all of this is repeated. After a few such
+conflicts the batch takes a turn (client/calls/turns), so that the other writers of its keys wait for it.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Collection, Sequence
+from typing import Any, Final
+
+from twisted.internet.defer import Deferred, ensureDeferred
+from twisted.internet.interfaces import IDelayedCall
+
+from twisted_kv.client.calls.attempts import turn_seconds
+from twisted_kv.client.calls.turns import Turn, Wanted
+from twisted_kv.client.clerk import Clerk
+from twisted_kv.constants import CALL_TIMEOUT_SECONDS, ENTRY_BYTES_MAX
+from twisted_kv.errors import GroupFull, KVError, Unavailable, ValueTooLarge
+from twisted_kv.redis.execution.commits import Commit, ViewChanges
+from twisted_kv.redis.execution.full_groups import run_without_growth
+from twisted_kv.redis.execution.jobs import QueuedCommand, run_all, run_one, spend
+from twisted_kv.redis.execution.key_reader import KeyReader
+from twisted_kv.redis.execution.shared import SharedParts
+from twisted_kv.redis.execution.view import Outdated, View
+from twisted_kv.redis.replies import Reply
+from twisted_kv.state_machine.key_shards import shards_of
+from twisted_kv.state_machine.transactions import OLD_SERVERS, Step
+
+CONFLICTS_BEFORE_TURN: Final = 2
+LONG_SECONDS: Final = 0.1
+"""A batch that has worked for so long takes a turn after its first conflict."""
+ATTEMPTS_MIN: Final = 4
+"""A batch has so many attempts however long they take."""
+OLD_SERVERS_SECONDS: Final = 1.0
+SHARED_HELD_SECONDS: Final = 0.1
+"""A leader holds the write of several clients for so long at a time, so that it can be withdrawn and divided."""
+
+
+class CommandBatch:
+    """The attempts of some commands.
+
+    Args:
+        groups: the leaders that all of the commands need.
+        serve: lets waiting clients take from the keys that a command has filled.
+        is_given_up: returns whether the attempt must not be committed, since some of its clients have gone.
+
+    Attributes:
+        view: of the present attempt.
+        committing: its write, while that is under way.
+        commit_seconds: how long its write has taken.
+        is_large: whether servers of an earlier version would refuse that write for its size.
+        is_withdrawn: whether ``withdraw`` was called during a write.
+        has_company: whether the commands are those of several clients.
+        conflicts: how many attempts have failed.
+    """
+
+    def __init__(
+        self,
+        clerk: Clerk,
+        reader: KeyReader,
+        shared: SharedParts,
+        groups: Collection[object],
+        serve: Callable[[View], Any] | None,
+        is_given_up: Callable[[], bool],
+    ) -> None:
+        self._clerk = clerk
+        self._reader = reader
+        self._shared = shared
+        self._groups = groups
+        self._serve = serve
+        self._is_given_up = is_given_up
+        self._clock = shared.background.clock
+        self._began = self._clock.seconds()
+        self._replies: list[Reply] = []
+        # Gid → error, of the groups that have refused the batch because they are full.
+        self._full: dict[int, GroupFull] = {}
+        self._turn: Turn | None = None
+        self._renewal: IDelayedCall | None = None
+        self._turn_count = 0
+        self._attempt_seconds = 0.0
+        self.view = View(reader, 0)
+        self.committing: Deferred[Any] | None = None
+        self.commit_seconds = 0.0
+        self.is_large = self.is_withdrawn = self.has_company = False
+        self.conflicts = 0
+
+    @property
+    def progress(self) -> object:
+        """Changes with each attempt, each command that has run, and the write."""
+        return self.conflicts, len(self._replies), self.committing is None
+
+    @property
+    def is_shared(self) -> bool:
+        """Whether several clients wait for it."""
+        return self.has_company or bool(self.view.served)
+
+    @property
+    def is_long(self) -> bool:
+        """Whether the present attempt has done much work."""
+        return self.view.work_seconds > LONG_SECONDS
+
+    async def attempt(self, jobs: Sequence[QueuedCommand]) -> list[Reply] | None:
+        """Run the commands and write their changes; return their replies, or None if that must be repeated."""
+        last, now = self.view, self._clock.seconds()
+        if self.conflicts >= ATTEMPTS_MIN and now >= self._began + CALL_TIMEOUT_SECONDS:
+            raise Unavailable("others changed these keys all the time")
+        try:
+            if self.conflicts >= (1 if self.is_long else CONFLICTS_BEFORE_TURN):
+                await self._take_turn(last)
+                now = self._clock.seconds()
+            last.check_abandoned()
+            # The time of a view is before its reads, so that no key expires between two commands of a MULTI.
+            self.view = view = View(self._reader, self._shared.background.now())
+            view.is_shared, self._replies = last.is_shared, []
+            if last.used:
+                await run_one(view, View.require, [*last.used])
+            if await self._run(view, jobs):
+                return self._replies
+        except Outdated:
+            pass
+        finally:
+            self._end_turn()
+        self.conflicts += 1
+        self._attempt_seconds = self._clock.seconds() - now
+        self._release()
+        return None
+
+    def abandon(self) -> None:
+        """Let the present attempt end without an effect. Its write must not be under way."""
+        assert self.committing is None
+        self.view.is_abandoned = True
+        self._shared.waiters.note_stall(self.view.served)
+        self._end_turn()
+        self._release()
+
+    def withdraw(self) -> None:
+        """Let the write fail as soon as it is certain that it was not executed."""
+        if self.committing is not None:
+            self.is_withdrawn = True
+            self._clerk._calls.withdraw(self.committing)
+
+    def _release(self) -> None:
+        view = self.view
+        served, view.served = view.served, []
+        self._shared.waiters.settle(served, has_succeeded=False)
+        self._reader.guesses.forget([*view.used, *view.guessed])
+
+    async def _run(self, view: View, jobs: Sequence[QueuedCommand]) -> bool:
+        if self._full:
+            await run_without_growth(view, jobs, self._refusal_for, self._serve, self._replies)
+        else:
+            await run_all(view, jobs, self._serve, self._replies)
+        changes: ViewChanges = await run_one(view, ViewChanges, self._shared.channels.sender)
+        if not changes.steps:
+            if view.guessed:
+                await run_one(view, View.require_read, [*view.used])
+            return await self._is_unchanged(view) and not view.is_abandoned and not self._is_given_up()
+        if changes.size > ENTRY_BYTES_MAX and len(jobs) > 1:
+            raise ValueTooLarge("too much for one entry of the log")
+        try:
+            if not await self._commit(view, changes.steps, changes.paged):
+                return False
+        except GroupFull as error:
+            if error.gid in self._full:  # its reserve is used up, too
+                raise
+            self._full[error.gid] = error
+            return False
+        changes.remember(self._shared.pages, self._reader.guesses)
+        self._shared.sweeper.sweep_soon(changes.abandoned)
+        return True
+
+    def _refusal_for(self, key: str) -> GroupFull | None:
+        return self._full.get(self._clerk._gid_of(key))
+
+    async def _is_unchanged(self, view: View) -> bool:
+        """Return whether the keys that were used have had their revisions at one moment."""
+        if view.is_snapshot or len(view.used) < 2:
+            return True
+        revisions, is_snapshot = await self._reader.read_revisions([*view.used], view.now)
+        if revisions != view.used:
+            return False
+        # All keys had their revisions between the two reads, but one that is absent may have existed meanwhile.
+        if is_snapshot or all(view.used.values()):
+            return True
+        try:
+            return await self._commit(view, (), ())
+        except KVError as error:
+            raise error if error.definite else Unavailable(error.text) from None
+
+    async def _commit(self, view: View, steps: Sequence[Step], paged: Sequence[str]) -> bool:
+        shard_count = await self._reader.count_shards()
+
+        def encode(view: View) -> Commit:
+            spend(len(view.used) + len(steps))
+            return Commit(view.used, steps, shard_count, bool(self._full), self._turn.number if self._turn else 0)
+
+        commit: Commit = await run_one(view, encode)
+        if paged:
+            await self._shared.sweeper.register(paged)
+        if commit.is_spanning and self.is_shared:
+            await self._wait_for_other_groups(view, commit, shard_count)
+        view.check_abandoned()
+        if self._is_given_up():
+            return False
+        began, self.is_large = self._clock.seconds(), commit.is_large
+        self.committing = committing = commit.send(self._clerk)
+        if self.is_shared:
+            self._clerk._calls.limit_holding(committing, SHARED_HELD_SECONDS)
+        may_be_new = commit.is_spanning or commit.is_large
+        timer = self._clock.callLater(OLD_SERVERS_SECONDS, self._check_level) if may_be_new else None
+        try:
+            return await committing
+        finally:
+            self.committing, self.commit_seconds = None, self._clock.seconds() - began
+            if timer is not None and timer.active():
+                timer.cancel()
+
+    async def _wait_for_other_groups(self, view: View, commit: Commit, shard_count: int) -> None:
+        """Read from each group that only some commands need. While it is down, the batch can then still be divided."""
+        leader_of = self._clerk.leader_of
+        keys = {leader_of(shard): key for shard, key in commit.shards.items()}
+        if len(keys) > 1 and not all(leader in self._groups for leader in keys):
+            for shard in {*shards_of([*view.found.keys() - view.guessed], shard_count)}:
+                keys.pop(leader_of(shard), None)
+            await self._shared.background.clerk().get_many(keys.values())
+
+    def _check_level(self) -> None:
+        """Take back a transaction that waits for the end of an upgrade."""
+        for call in [*self._clerk._calls.pending.waiting]:
+            if call.deferred is self.committing and OLD_SERVERS in call.last_failure:
+                call.withdraw()
+
+    async def _take_turn(self, last: View) -> None:
+        seconds = turn_seconds(self._attempt_seconds, self._turn_count)
+        wanted = Wanted([key for key in last.used if key not in last.changes], [*last.changes])
+        self._turn = turn = self._clerk._new_turn(seconds, True, self._began)
+        self._turn_count += 1
+        await self._take(turn, wanted, seconds / 3 if self.is_long else 0)
+
+    async def _take(self, turn: Turn, wanted: Wanted, renewal_seconds: float) -> None:
+        """Take a turn, and again while the attempt works: a script can run for longer than a leader grants at once."""
+        await turn.take(wanted, self._clock.seconds() + CALL_TIMEOUT_SECONDS)
+        if self._turn is not turn:
+            turn.end()
+        elif renewal_seconds:
+            view, worked = self.view, self.view.work_seconds
+
+            def renew() -> None:
+                if (self.view, self.view.work_seconds) != (view, worked):
+                    ensureDeferred(self._take(turn, wanted, renewal_seconds)).addErrback(lambda why: why.trap(KVError))
+
+            self._renewal = self._clock.callLater(renewal_seconds, renew)
+
+    def _end_turn(self) -> None:
+        turn, self._turn = self._turn, None
+        if self._renewal is not None and self._renewal.active():
+            self._renewal.cancel()
+        if turn is not None:
+            turn.end()
