@@ -52,6 +52,17 @@ run()
 """
 
 
+def measuring_turns(command: list[str], log: Path) -> list[str]:
+    """Return the command of a server that writes the processor time of its long turns to a file named ``*.turns``."""
+    return [sys.executable, "-c", MEASURED_TWISTD, str(log), *command[len(twistd()) :]]
+
+
+def longest_turn_ms(directory: Path, begun: float, ended: float) -> float:
+    """Return the longest turn of such servers between two times."""
+    turns = [map(float, line.split()) for path in directory.glob("*.turns") for line in path.read_text().splitlines()]
+    return 1000 * max([used for at, used in turns if begun < at < ended], default=0.0)
+
+
 def post(port: int, path: str, request: dict[str, Any]) -> Iterator[bytes]:
     """Yield the messages of the answer to a request of etcd."""
     with closing(HTTPConnection("127.0.0.1", port, timeout=WAIT_SECONDS)) as connection:
@@ -77,7 +88,7 @@ def start(cluster: Cluster, children: Children, directory: Path) -> list[int]:
     """Start the servers; return the ports for clients of etcd."""
     ports = dict(zip(cluster.members(GID), free_ports(len(cluster.members(GID))), strict=True))
     for name, words in cluster.commands(directory).items():
-        measured = [sys.executable, "-c", MEASURED_TWISTD, str(directory / f"{name}.turns"), *words[len(twistd()) :]]
+        measured = measuring_turns(words, directory / f"{name}.turns")
         # A watch needs the whole revision in the history.
         options = [f"--etcd=tcp:{ports.get(name)}:interface=127.0.0.1", "--history-bytes=1000000000"]
         children.start(name, [*measured, *options] if name in ports else words)
@@ -113,11 +124,10 @@ def measure(directory: Path, keys: int, ttl: float | None, previous: bool, watch
                 ended = time.time()
         finally:
             children.stop()
-    turns = [map(float, line.split()) for path in directory.glob("*.turns") for line in path.read_text().splitlines()]
     return {
         "seconds for the deletion": seconds,
         "elections": max(member["term"] for member in after) - max(member["term"] for member in before),
-        "longest turn, ms": 1000 * max([used for at, used in turns if begun < at < ended], default=0.0),
+        "longest turn, ms": longest_turn_ms(directory, begun, ended),
     }
 
 
