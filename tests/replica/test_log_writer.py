@@ -40,3 +40,16 @@ def test_an_abandoned_save_is_neither_reported_nor_repeated(error):
     writer.abandon()
     disk.finish(error)
     assert reported == clock.getDelayedCalls() == []
+
+
+def test_a_large_save_may_take_longer_and_runs_in_a_thread():
+    writer, clock, disk, reported = saving()
+    disk.finish()
+    disk.expect_delays = lambda: reported.append("thread")
+    writer.save(Ready(entries=(Entry(2, 1, (bytes(8 << 20),)),)))
+    clock.advance(STALL_SECONDS + 1.9)
+    writer.check()
+    assert writer.is_saving_much and reported == [READY, "thread"]
+    clock.advance(0.2)
+    writer.check()
+    assert not writer.is_saving_much and reported[-1] == SaveStalled()

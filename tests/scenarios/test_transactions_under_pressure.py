@@ -2,6 +2,7 @@
 
 from functools import partial
 from itertools import count
+from random import Random
 
 import pytest
 from bank_cluster import opened_bank
@@ -9,6 +10,8 @@ from msgspec.structs import replace
 from twisted.internet.defer import DeferredList, gatherResults
 
 from twisted_kv import Delete, Increment, Put
+from twisted_kv.admin.backup import Backup
+from twisted_kv.admin.backup_directory import ArchiveWriter
 from twisted_kv.client.batching import pending_calls
 from twisted_kv.client.calls import attempts, key_scans
 from twisted_kv.errors import BadRequest, Conflict, KVError, Unavailable
@@ -112,6 +115,17 @@ def test_calls_that_wait_for_a_lock_do_not_make_the_clerk_refuse_others(bank):
         bank.cluster.run(bank.clerk.get(free, timeout=1.0))
         bank.cluster.pass_time(0.01)
     waiting.cancel()
+
+
+@pytest.mark.parametrize("seconds_before", [0.0, 2.0])
+def test_a_backup_that_cannot_succeed_stops_no_transactions(bank, tmp_path, seconds_before):
+    leave_a_lock(bank, bank.key_in(101, "stuck"))
+    bank.cluster.pass_time(seconds_before)
+    controllers, archive = bank.cluster._open_cluster.endpoints(0), ArchiveWriter(tmp_path / "backup")
+    backup = Backup(bank.clerk._network, bank.cluster.clock, Random(1), controllers, archive, 0.3, lambda _: None)
+    taking = bank.cluster.start(backup.take(lambda: "now")).addErrback(lambda failure: failure.trap(Unavailable))
+    assert longest_of(bank, lambda: bank.transfer(bank.ann, bank.bob), 2.0) < (0.2 if seconds_before else 1.2)
+    assert bank.cluster.run(taking) is Unavailable
 
 
 def test_a_server_that_knows_no_probe_locks_the_part_and_the_transaction_commits(bank):
@@ -389,3 +403,16 @@ def test_transactions_and_atomic_reads_succeed_over_32_groups(delay):
         began = cluster.now
         assert cluster.run(clerk.get_many(values, atomic=True)) == values
         assert cluster.now - began < 2.0
+
+
+@pytest.mark.parametrize("consensus", ["raft", "paxos"])
+def test_a_group_keeps_its_leader_while_its_disks_take_long_for_a_large_entry(consensus):
+    with SimulatedCluster(groups=1, controllers=1, shards=2, consensus=consensus) as cluster:
+        clerk, inner = cluster.clerk(), cluster._open_cluster
+        cluster.run(clerk.put_many({"{a}1": "", "{a}2": ""}))
+        cluster.pass_time(0.3)
+        standings = [inner.replica(name).standing for name in cluster.groups[100]]
+        for name in cluster.groups[100]:
+            inner.disks(name)[0].seconds = (1.2, 1.2)
+        cluster.run(clerk.put_many(dict.fromkeys(["{a}1", "{a}2"], bytes(2 << 20)), atomic=True))
+        assert [inner.replica(name).standing for name in cluster.groups[100]] == standings

@@ -134,7 +134,7 @@ class AdaptiveDisk:
         return self._thread.close()
 
     def expect_delays(self) -> None:
-        """Other work on the same device begins."""
+        """Long work begins, here or elsewhere on the same device."""
         self._busy_until = max(self._busy_until, self._seconds() + BESIDE_SECONDS)
 
     def _measure(self, work: Callable[[], T], waited: float) -> T:

@@ -26,6 +26,7 @@ PAUSE_SECONDS: Final = 10.0
 """A pause ends by itself after this time, in case its backup was killed."""
 DRAIN_SECONDS: Final = 3.0
 """Long enough for a transaction to be aborted and its locks to be released."""
+CHECK_SECONDS: Final = 0.1
 
 
 class BackupPauses(Handlers):
@@ -95,7 +96,10 @@ class BackupPauses(Handlers):
         # The log of a new leader can contain locks that it has not applied yet.
         confirmed = await self._read(Read(()), unchanged)
         if confirmed == ():
-            await self._long_polls.wait_until(lambda: self._is_drained() and not self._copying, DRAIN_SECONDS)
+            for _ in range(round(DRAIN_SECONDS / CHECK_SECONDS)):
+                await self._long_polls.wait_until(lambda: self._is_drained() and not self._copying, CHECK_SECONDS)
+                if self._ages.has_silent_home:
+                    break
             if self._is_drained():
                 return await self._counts(term)
         self._end(number)

@@ -7,12 +7,15 @@ home about it, and lets no call that waits for it delay other calls.
 from __future__ import annotations
 
 from dataclasses import dataclass
+from typing import Final
 
 from twisted_kv.state_machine.commit_commands import AskHome
 from twisted_kv.state_machine.group.spanning_transactions import SpanningTransactions
 from twisted_kv.state_machine.keys.footprints import Access, AccessSet
 
 OLD_SECONDS = 0.5
+SILENT_SECONDS: Final = 1.0
+"""A home is silent if it has not answered about a lock for so long."""
 
 
 @dataclass(slots=True)
@@ -21,10 +24,12 @@ class SeenLock:
 
     Attributes:
         access: what it covers; None until it is old.
-        is_home_silent: whether its home has not answered the last question.
+        answered_at: when its home has last answered; at first ``since``.
+        is_home_silent: as of the last update.
     """
 
     since: float
+    answered_at: float
     access: Access | None = None
     is_home_silent: bool = False
 
@@ -57,7 +62,8 @@ class LockAges:
             if (access := self.seen.pop(lock).access) is not None:
                 self._old.remove(access)
         for lock in present:
-            seen = self.seen.setdefault(lock, SeenLock(now))
+            seen = self.seen.setdefault(lock, SeenLock(now, now))
+            seen.is_home_silent = now - seen.answered_at >= SILENT_SECONDS
             if seen.access is None and now - seen.since >= OLD_SECONDS:
                 seen.access = self._spanning.access_of(lock)
                 self._old.add(seen.access)

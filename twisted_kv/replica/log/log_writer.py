@@ -12,13 +12,16 @@ from twisted.logger import Logger
 from twisted.python.failure import Failure
 
 from twisted_kv.consensus.types import DiskFull, Ready, SaveResumed, SaveStalled
-from twisted_kv.constants import ELECTION_TICKS, TICK_SECONDS
+from twisted_kv.constants import ELECTION_TICKS, MIB, TICK_SECONDS
 from twisted_kv.interfaces import SaveRefused
 from twisted_kv.replica.member_parts import MemberParts
 
 _log: Final = Logger("twisted_kv.replica.log_writer.LogWriter")
 STALL_SECONDS = ELECTION_TICKS * TICK_SECONDS
 SAVE_RETRY_SECONDS = 0.5
+LARGE_BYTES: Final = 1 * MIB
+BYTES_PER_SECOND_MIN: Final = 4 * MIB
+"""A large save stalls only if the disk is slower than this."""
 
 
 class LogWriter:
@@ -52,18 +55,30 @@ class LogWriter:
         self._on_event = on_event
         self._on_failed = on_failed
         self._begun_at: float | None = None
+        self._large_bytes = 0
         self._retry: IDelayedCall | None = None
         self.problem: DiskFull | SaveStalled | None = None
 
+    @property
+    def is_saving_much(self) -> bool:
+        """Whether a save runs that takes long because of its size, on a disk that keeps up."""
+        return self._large_bytes > 0 and self._begun_at is not None and self.problem is None
+
     def save(self, ready: Ready) -> None:
         """Begin to save; repeat it as long as the disk is full."""
-        self._begun_at = self._clock.seconds()
+        self._begun_at, size = self._clock.seconds(), 0
+        for entry in ready.entries:
+            for command in entry.commands:
+                size += len(command)
+        self._large_bytes = size if size > LARGE_BYTES else 0
+        if self._large_bytes and hasattr(self._disk, "expect_delays"):
+            self._disk.expect_delays()  # a disk that is quick otherwise would save it in the reactor's thread
         self._attempt(ready)
 
     def check(self) -> None:
         """Report a save that takes too long. Called at each tick."""
         seconds = 0.0 if self._begun_at is None else self._clock.seconds() - self._begun_at
-        if self.problem is None and seconds > STALL_SECONDS:
+        if self.problem is None and seconds > STALL_SECONDS + self._large_bytes / BYTES_PER_SECOND_MIN:
             _log.error(
                 "A save has not finished for {seconds:.1f} s", event="save_stalled", **self._log_fields, seconds=seconds
             )

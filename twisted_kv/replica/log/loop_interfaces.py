@@ -52,5 +52,8 @@ class IMessenger(Protocol):
     def send(self, messages: Iterable[Any]) -> None:
         """Send each message to its receiver."""
 
+    def repeat_heartbeats(self) -> None:
+        """Send each peer the last heartbeat, or the last answer to one, again."""
+
     def decode(self, body: bytes) -> tuple[Any, ...]:
         """Return the messages in a request."""

@@ -7,12 +7,16 @@ directory was deleted has a new incarnation, and must not count as the voter tha
 from __future__ import annotations
 
 from collections.abc import Callable, Iterable, Mapping
-from typing import Any
+from typing import Any, Final
 
 from twisted_kv.codec import Malformed
+from twisted_kv.consensus.paxos import messages as paxos
+from twisted_kv.consensus.raft import messages as raft
 from twisted_kv.consensus.types import NodeID
 from twisted_kv.replica.member_parts import MemberParts
 from twisted_kv.transport.protocol import PEER_STEP, STEP, PeerStep
+
+_HEARTBEAT_TYPES: Final = frozenset({raft.Heartbeat, raft.HeartbeatAck, paxos.Heartbeat, paxos.HeartbeatAck})
 
 
 class PeerMessenger:
@@ -50,6 +54,7 @@ class PeerMessenger:
         self._memory = parts.memory
         self._epoch = epoch
         self._on_later_epoch = on_later_epoch
+        self._heartbeats: dict[NodeID, Any] = {}
         self.levels: dict[NodeID, int] = {}
         self.from_voters = 0
 
@@ -62,6 +67,8 @@ class PeerMessenger:
         by_receiver: dict[NodeID, list[Any]] = {}
         for message in messages:
             by_receiver.setdefault(message.to, []).append(message)
+            if type(message) in _HEARTBEAT_TYPES:
+                self._heartbeats[message.to] = message
         for receiver, bundle in by_receiver.items():
             endpoint = self._endpoints.get(abs(receiver))
             if endpoint is None:
@@ -81,6 +88,10 @@ class PeerMessenger:
                 memory.demanded_bytes,
             )
             self._network.send(endpoint, PEER_STEP, STEP.encode(step))
+
+    def repeat_heartbeats(self) -> None:
+        """Send each peer the last heartbeat, or the last answer to one, again. The network may do that too."""
+        self.send([*self._heartbeats.values()])
 
     def decode(self, body: bytes) -> tuple[Any, ...]:
         """Return the messages in a request; none if it is for another node, or not from a member.

@@ -543,6 +543,8 @@ class Replica:
     def _tick(self) -> None:
         self._next_tick = self._clock.callLater(TICK_SECONDS, self._tick)
         self._writer.check()
+        if self._writer.is_saving_much:  # the core sends nothing until the save has finished
+            self._messenger.repeat_heartbeats()
         self._core.tick()
         self._machine.free_memory()
         self.wake()

@@ -354,7 +354,8 @@ class Coordinator:
     async def _resolve(self, lock: AskHome, seen: SeenLock) -> None:
         """Finish a lock as its home says. It is never released because of its age: the home may have committed."""
         outcome = await self._sender.send(self._sender.gid_of(lock.id[0]), lock)
-        seen.is_home_silent = type(outcome) is not Done
+        if type(outcome) is Done:
+            seen.answered_at = self._clock.seconds()
         if type(outcome) is Done and outcome.value is not None:
             await self._sender.send(self._gid, FinishPart(lock.id, ((lock.shard, lock.token),), outcome.value))
 
