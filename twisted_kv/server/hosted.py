@@ -27,6 +27,7 @@ from twisted_kv.request_memory import request_memory
 from twisted_kv.server.controller import controller_server
 from twisted_kv.server.group import group_server
 from twisted_kv.server.json_log import format_event
+from twisted_kv.server.reactor_setup import prepare_reactor
 from twisted_kv.server.sd_notify import WATCHDOG_MESSAGES, SupervisorNotifier, one_line
 from twisted_kv.server.server import ListeningServer
 from twisted_kv.server.twistd_service import ServerService, freeze_gc, ignore_stray_signals
@@ -74,7 +75,7 @@ def main(command: str) -> None:
 
     ignore_stray_signals()
     reactor: Any = installed
-    reactor.seconds = time.monotonic
+    prepare_reactor(reactor)
     kind: Kind = "group" if command == "kv-group" else "controller"
     # Unbuffered: the interpreter cannot end while a thread holds the lock of a buffer.
     requests = open(0, "rb", buffering=0)  # noqa: SIM115

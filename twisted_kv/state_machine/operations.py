@@ -217,6 +217,8 @@ def check_write(verb: str, key: object, value: object, value_bytes_max: int) -> 
 
 def check_key(key: object) -> Refused | None:
     """Return why a key is invalid (WrongType or KeyTooLong), or None. Keys have 1 to KEY_BYTES_MAX bytes of UTF-8."""
+    if type(key) is str and 0 < len(key) <= KEY_BYTES_MAX and key.isascii():
+        return None
     if not isinstance(key, str):
         return Refused("WrongType", f"a key is text, not {_type_name(key)}")
     try:
@@ -231,6 +233,8 @@ def check_key(key: object) -> Refused | None:
 
 
 def _check_value(argument: str, value: object, value_bytes_max: int) -> Refused | None:
+    if argument == "value" and type(value) is str and len(value) <= value_bytes_max and value.isascii():
+        return None
     if argument == "nothing":
         return None if value is None else Refused("WrongType", "this operation takes no value")
     if not isinstance(value, (str, bytes)):  # Python would build a union at each call.

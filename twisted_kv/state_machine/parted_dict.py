@@ -62,7 +62,8 @@ class PartedDict:
 
     def get(self, key: str) -> Value | None:
         """Return the value of a key, None if there is no such key."""
-        return self.part(key).get(key)
+        parts = self.parts
+        return (parts[0] if len(parts) == 1 else parts[part_of(key)]).get(key)
 
     def items(self) -> Iterator[tuple[str, Value]]:
         """Yield all keys with their values."""

@@ -233,6 +233,8 @@ class Handlers:
         size = 0
         for place, outcome in enumerate(outcomes):
             value = outcome.value if type(outcome) is Done else None
+            if value is None:
+                continue
             if type(value) is Entry:
                 value = value.value
             if type(value) is str or type(value) is bytes:
