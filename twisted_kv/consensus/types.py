@@ -167,7 +167,7 @@ class Ready(msgspec.Struct, frozen=True):
         entries: to save, replacing entries with the same index.
         early: messages that may be sent before the save.
         messages: messages that may be sent only after the save is durable.
-        committed: entries to apply after the save, ascending and without gaps.
+        committed: entries to apply after the save unless ``can_apply_first``, ascending and without gaps.
         reads: confirmed reads.
         fetch: a snapshot to fetch from a peer; answer with ``SnapshotInstalled`` or ``SnapshotFailed``.
         lost_index: 0, or the highest index that this replica has acknowledged although its log ends before: its disk
@@ -189,6 +189,13 @@ class Ready(msgspec.Struct, frozen=True):
     def must_save(self) -> bool:
         """Whether anything has to be written to disk."""
         return self.hard_state is not None or self.cut is not None or bool(self.entries)
+
+    @property
+    def can_apply_first(self) -> bool:
+        """Whether the save only adds entries after the committed ones, so that these and the reads need not wait."""
+        if not self.entries or self.hard_state is not None or self.cut is not None:
+            return False
+        return not self.committed or self.committed[-1].index < min([entry.index for entry in self.entries])
 
 
 class PeerStatus(msgspec.Struct, frozen=True):

@@ -93,7 +93,7 @@ class Replica:
         self._queue: WorkQueue = WorkQueue(parts.clock)
         # The one that is being saved, whether entries are in the queue, and who waits for the end of both.
         self._ready: Ready | None = None
-        self._is_applying = False
+        self._is_applying = self._was_applied_first = False
         self._waiting_until_idle: list[Deferred[None]] = []
         # In any phase, a snapshot can replace the state machine.
         self._paused = False
@@ -407,16 +407,30 @@ class Replica:
         if ready.standing is not None:
             self._on_soft_state(ready.standing)
         self._messenger.send(ready.early)
-        if ready.must_save:
-            self._writer.save(ready)
-        else:
+        self._was_applied_first = bool(ready.committed or ready.reads) and ready.can_apply_first
+        if self._was_applied_first:  # under load, nearly every answer would otherwise wait for one more save
+            self._apply_and_read(ready)
+        if not ready.must_save:
             self._on_saved(ready)
+        elif not self.is_stopped:
+            self._writer.save(ready)
 
     def _on_saved(self, ready: Ready) -> None:
         """The ``Ready`` is on disk: do what depends on that, in this order."""
         if self.is_stopped:
             return
         self._messenger.send(ready.messages)
+        if not self._was_applied_first:
+            self._apply_and_read(ready)
+        if self._phase is Phase.STOPPED:
+            return
+        self._core.advance(ready)
+        self._ready = None
+        if ready.fetch is not None and not self.has_epoch_ended:
+            self._listener.on_fetch_requested(ready.fetch)
+        self._continue()
+
+    def _apply_and_read(self, ready: Ready) -> None:
         for confirmed in ready.reads:
             self._reads.confirm(confirmed.token, confirmed.index)
         if ready.committed:
@@ -425,13 +439,6 @@ class Replica:
             self._queue.add(self._apply(ready.committed), FastDeferred().addErrback(self._fail))
         elif ready.reads:
             self._answer_reads()
-        if self._phase is Phase.STOPPED:
-            return
-        self._core.advance(ready)
-        self._ready = None
-        if ready.fetch is not None and not self.has_epoch_ended:
-            self._listener.on_fetch_requested(ready.fetch)
-        self._continue()
 
     def _continue(self) -> None:
         """A ``Ready`` was saved, or its entries were applied."""
