@@ -13,6 +13,7 @@ from twisted_kv.errors import Unavailable
 from twisted_kv.interfaces import LostAnswer, NotSent
 from twisted_kv.state_machine.configuration import empty_configuration
 from twisted_kv.state_machine.controller_commands import ConfigurationAnswer
+from twisted_kv.testing import SimulatedCluster
 from twisted_kv.transport.protocol import ANSWERS, IAM, WHO, Iam, NotLeading, WrongCluster
 
 SILENT, REFUSED, NO_LEADER = "silent", "refused", "no leader"
@@ -117,3 +118,13 @@ def test_slow_controllers_of_the_same_cluster_cause_no_warning(voters: tuple[str
     with capturedLogs() as events:
         assert ensureDeferred(find_cluster(network, ["c0", "c1", "c2", "c3"])).result == "ours"
     assert bool(events) == warns
+
+
+def test_a_new_client_does_not_wait_for_a_frozen_controller():
+    with SimulatedCluster(groups=1, members=1, shards=2) as cluster:
+        cluster.pause(cluster.controllers[0])
+        cluster.pass_time(2.0)
+        for _ in range(6):
+            began = cluster.now
+            cluster.run(cluster.clerk().get("a"))
+            assert cluster.now - began < 0.3

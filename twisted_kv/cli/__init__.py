@@ -5,6 +5,7 @@ The commands are in ``commands``; begin there. They get their connections from `
 imports only the command that is given, so that a simple one starts quickly.
 """
 
+import gc
 import signal
 import sys
 from typing import NoReturn
@@ -18,9 +19,12 @@ def start() -> NoReturn:
         is_default = signal.getsignal(signal.SIGINT) is signal.default_int_handler
         if is_default:  # an exception can be lost in imported modules
             signal.signal(signal.SIGINT, exit_at_once)
+        gc.disable()  # the imports make many objects that stay, and no garbage
         from twisted_kv.cli.main import import_commands, main
 
         import_commands(sys.argv[1:])
+        gc.freeze()
+        gc.enable()
         if is_default:
             signal.signal(signal.SIGINT, signal.default_int_handler)
         main()

@@ -9,7 +9,7 @@ it names the others as its own controllers: then these are only slow or down.
 from __future__ import annotations
 
 from collections import Counter
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 from typing import Any, Final
 
 from twisted.internet.defer import Deferred
@@ -27,11 +27,15 @@ NO_CLUSTER: Final = "?"
 """No cluster has this id, so each controller answers with its own, also without a leader."""
 
 
-async def find_cluster(network: INetwork, endpoints: Sequence[str]) -> str:
+async def find_cluster(
+    network: INetwork, endpoints: Sequence[str], on_answering: Callable[[Sequence[str]], object] = len
+) -> str:
     """Return the id of the cluster to which most of these controllers belong.
 
     Those count that answer within a second. "": no controller answers, or there is only one, which has to be trusted.
 
+    Args:
+        on_answering: called with the endpoints of those that have answered for that cluster.
     Raises:
         Unavailable: they belong to different clusters, and none of these has a majority.
     """
@@ -58,6 +62,8 @@ async def find_cluster(network: INetwork, endpoints: Sequence[str]) -> str:
             request.cancel()
     in_order = [cluster for _, cluster in sorted(clusters.items()) if cluster]
     found = max(in_order, key=Counter(in_order).__getitem__, default="")
+    if found:
+        on_answering([endpoints[place] for place, cluster in clusters.items() if cluster == found])
     if 0 < 2 * in_order.count(found) <= len(endpoints):
         if len({*in_order}) > 1:
             named = ", ".join(

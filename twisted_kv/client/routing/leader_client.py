@@ -104,6 +104,7 @@ class LeaderClient:
         self._index_of_node: dict[int, int] = {}
         self._tried: set[int] = set()
         self._unreachable: set[int] = set()
+        self._asked_last: set[int] = set()
         self._failed_rounds = 0
         # Index → attempts that timed out. Counted per server: one that is cut off does not make the others slow.
         self._timeouts: dict[int, int] = {}
@@ -287,7 +288,13 @@ class LeaderClient:
 
     def find_cluster(self) -> Deferred[str]:
         """Fire with the id of the cluster to which most of these controllers belong (client/routing/cluster_vote)."""
-        return self._run(find_cluster(self._network, self._endpoints))
+        return self._run(find_cluster(self._network, self._endpoints, self._prefer))
+
+    def _prefer(self, answering: Sequence[str]) -> None:
+        """Ask these servers first: an attempt at one that is frozen would last until its timeout."""
+        self._asked_last = {index for index, endpoint in enumerate(self._endpoints) if endpoint not in answering}
+        if self._current in self._asked_last and answering[0] in self._endpoints and not self.leader_known:
+            self._current = self._endpoints.index(answering[0])
 
     def _check_controllers(self, answer: NotReached | NoAnswer) -> Deferred[Any]:
         """Reject the request if all servers belong to groups: no repetition would help. Otherwise return the answer."""
@@ -411,8 +418,9 @@ class LeaderClient:
             self._current = hinted
             return
         count = len(self._endpoints)
-        others = ((index + step) % count for step in range(1, count + 1))
+        others = sorted([(index + step) % count for step in range(1, count + 1)], key=self._asked_last.__contains__)
         self._current = next(other for other in others if other not in self._tried)
+        self._asked_last.discard(self._current)
 
 
 def refers_to(answer: Any, gid: int) -> bool:
