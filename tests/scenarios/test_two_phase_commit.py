@@ -106,6 +106,8 @@ def test_a_dead_client_blocks_nothing(bank):
 def test_no_key_is_locked_before_the_home_has_logged_the_transaction():
     """Otherwise the home would answer "abort" for a lock whose transaction commits later."""
     with opened_bank(members=3) as bank:
+        bank.cluster.run(bank.clerk.transact((), [Increment(bank.bob, 0), Increment(bank.ann, 0)]))  # needs level 1
+        bank.cluster.settle()
         leader = bank.cluster.leader(101)
         bank.cluster.pause(*[name for name in bank.cluster.groups[101] if name != leader])
         transfer = bank.transfer(bank.bob, bank.ann)

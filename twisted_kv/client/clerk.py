@@ -326,6 +326,9 @@ class Clerk(CoordinationCalls):
         self._waiting.append(call)
         self._refresh()
 
+    def retry_after_pause(self, call: Call) -> None:
+        self._pause_up_to(2 * RETRY_SECONDS).addCallback(lambda _: None if call.settled else self.route(call))
+
     def session_of(self, shard: int) -> Session:
         session = self._sessions.get(shard)
         if session is not None and session.is_held_up:

@@ -111,7 +111,7 @@ class WriteBatcher(Batcher):
                 # The abort is stored in the session, so no attempt with these ids can have an effect any more.
                 call.last_failure, call.retry_after, call.maybe_executed = outcome.text, None, False
                 call.clear_ids()
-                self._router.retry_later(call)
+                self._router.retry_after_pause(call)
             else:
                 call.refuse(outcome)
         count_answers(calls, executed)
