@@ -490,6 +490,14 @@ async def set_redis_keys(c: Cluster, numbers: range) -> None:
         await c.redis.ask(["MSET", *[word for number in part for word in (f"{TAG}{number}", "value")]])
 
 
+def tenth_of_keys(c: Cluster) -> list[str]:
+    return [f"{TAG}{number}" for number in range(0, c.size, 10)]
+
+
+async def expire_together(c: Cluster) -> None:
+    await c.redis.ask("MULTI", *[f"EXPIRE {key} {LONG:.0f}" for key in tenth_of_keys(c)], "EXEC")
+
+
 async def add_members(c: Cluster, numbers: range) -> None:
     for part in in_parts(numbers):
         pairs = [word for number in part for word in (number, number)]
@@ -720,6 +728,8 @@ TABLE = [
             redis("transaction", "WATCH @new", "MULTI", "INCR @new", "EXEC"),
             redis("connection, redis client", "PING", "INFO", "CLIENT LIST"),
             redis("script", "EVAL return(redis.call('incr',KEYS[1])) 1 @new"),
+            linear("redis key: EXISTS of a tenth", lambda c: c.redis.ask(["EXISTS", *tenth_of_keys(c)])),
+            linear("redis transaction: MULTI of a tenth", expire_together),
             Row("redis channel: SUBSCRIBE PUBLISH", publish),
             redis("database", "FLUSHDB", growth="n", after=lambda c: set_redis_keys(c, range(c.size))),
         ],
@@ -742,6 +752,10 @@ TABLE = [
             redis("key", "EXPIRE @sadd 100000", "TYPE @sadd", "PERSIST @sadd"),
             redis("key", "RENAME @sadd @renamed", "RENAME @renamed @sadd"),
             linear("sweeper: of Redis", sweep, before=copy_set),
+            redis("list", "LTRIM @rpush 5 -1", "LTRIM @rpush 0 -6"),
+            redis("sorted_set", "ZREMRANGEBYRANK @zadd 0 4"),
+            redis("list, stream", "LTRIM @rpush MIDDLE -1", "XTRIM @xadd MAXLEN MIDDLE", growth="n"),
+            redis("sorted_set", "ZREMRANGEBYSCORE @zadd 0 MIDDLE", growth="n"),
         ],
     ),
 ]

@@ -64,6 +64,7 @@ def test_a_loop_over_a_backlog_needs_few_messages_and_reads(
     script = "for i = 0, 4999 do if redis.call('hexists', 'messages', i) > 0 then redis.call('rpush', 'q', i) end end"
     assert run(client, script) is None and len(messages) < 400 and len(reads) < 100
     assert client.ask("LRANGE q 0 -1") == [b"%d" % name for name in names]
+    assert run(client, script) is None and len(messages) < 700, "also if the listener has all pages in its cache"
 
 
 @pytest.mark.pure

@@ -30,6 +30,7 @@ from twisted_kv.redis.lua.processes import LimitExceeded, ScriptCall, ScriptEvic
 from twisted_kv.redis.replies import Encoded, RedisError, Reply, encode
 from twisted_kv.redis.requests import Request
 from twisted_kv.redis.state import RedisClient
+from twisted_kv.redis_values.stored_keys import PAGE_MARK
 
 LOCAL_AFTER = 300
 """So many commands of a script come to the listener. Most scripts have fewer, and need no copy of their keys."""
@@ -100,7 +101,7 @@ class _Run:
         self._view = view
         self._only_reads = only_reads
         self._reads_left = trial_after
-        self._page_reads = self._keys_sent = self._pages_sent = 0
+        self._page_needs = self._keys_sent = self._pages_sent = 0
         self.wanted: dict[str, None] | None = None
 
     def count_work(self, seconds: float) -> None:
@@ -150,9 +151,11 @@ class _Run:
             self.wanted = {}
             return [[], [], True]
         view.wanted_keys.update(dict.fromkeys(missing))
-        if sum([not view.has_page(page) for page in pages]):
-            self._page_reads += 1
-            view.want_further_pages(4 * self._page_reads)
+        for page in pages:
+            view.has_page(page)
+        if pages:
+            self._page_needs += 1
+            view.want_further_pages({page.partition(PAGE_MARK)[0] for page in pages}, 4 * self._page_needs)
         await view.load()
 
         def item_of(key: str) -> Any:

@@ -17,7 +17,7 @@ from twisted_kv.redis.replies import WRONG_TYPE, RedisError
 from twisted_kv.redis_values.paged_values import damage_text
 from twisted_kv.redis_values.stored_keys import PAGE_MARK, STRING, Item
 from twisted_kv.redis_values.tree import NUMBER_BYTES, NotRead, TreeNode
-from twisted_kv.request_memory import request_memory
+from twisted_kv.request_memory import ALWAYS_BYTES, request_memory
 from twisted_kv.state_machine.operations import size_of
 from twisted_kv.state_machine.transactions import STEPS_MAX
 
@@ -254,17 +254,20 @@ class View:
                 self._page_bytes += size
                 self.count_bytes(size)
 
-    def want_further_pages(self, count: int) -> None:
-        """Let the next ``load`` read up to so many other pages of the collections whose pages it reads."""
-        wanted, page_bytes = self.wanted_pages, self._page_bytes // self._page_count + 1 if self._page_count else MIB
-        count = len(wanted) + min(count, (AHEAD_BYTES_MAX - self._page_bytes) // page_bytes)
-        for key in {page.partition(PAGE_MARK)[0] for page in wanted} & self.found.keys():
+    def want_further_pages(self, keys: Iterable[str], count: int) -> None:
+        """Let ``pages`` have up to so many further pages of some collections after the next ``load``."""
+        page_bytes = self._page_bytes // self._page_count + 1 if self._page_count else 1
+        end = len(self.pages) + len(self.wanted_pages) + min(count, (AHEAD_BYTES_MAX - self._page_bytes) // page_bytes)
+        for key in self.found.keys() & keys:
             item = self.found[key][1] or Item(b"")
             nodes = [root for root in item.roots if root.height]
-            while nodes and len(wanted) < count:
-                pages = [item.pages + child[:NUMBER_BYTES].hex() for child in nodes.pop().values]
-                present = [self.pages[page] for page in pages if len(wanted) < count and self.has_page(page)]
-                nodes += [node for node in present if node.height]
+            while nodes:
+                for child in nodes.pop().values:
+                    page = item.pages + child[:NUMBER_BYTES].hex()
+                    if len(self.pages) + len(self.wanted_pages) >= end:
+                        return
+                    if self.has_page(page) and self.pages[page].height:
+                        nodes.append(self.pages[page])
 
     def check_abandoned(self) -> None:
         """Raise Outdated if it is abandoned."""
@@ -282,7 +285,8 @@ class View:
     def count_bytes(self, size: int) -> None:
         """Raise ValueTooLarge if the commands have handled too much."""
         self._handled_bytes += size
-        self._check_size(self._handled_bytes)
+        if self._handled_bytes > ALWAYS_BYTES:
+            self._check_size(self._handled_bytes)
 
     @staticmethod
     def _check_size(size: int) -> None:
