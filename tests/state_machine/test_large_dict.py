@@ -38,6 +38,18 @@ def test_it_grows_and_is_freed_in_parts(monkeypatch):
     assert sum(map(len, large_dict._discarded)) == 80
 
 
+def test_a_key_is_found_at_once_whatever_their_order(monkeypatch):
+    class Key(str):
+        def __hash__(self):
+            hashed.append(self)
+            return super().__hash__()
+
+    monkeypatch.setattr(large_dict, "LARGE_KEYS", 10)
+    mapping, hashed = LargeDict({}), []
+    mapping.update({f"{number * 379 % 1000:03}": None for number in range(1000)})
+    assert Key("500x") not in mapping and len(hashed) < 10
+
+
 def test_discarded_containers_cannot_pile_up(monkeypatch):
     monkeypatch.setattr(large_dict, "_discarded", deque([range(large_dict.FREED_AT_ONCE)] * 1000))
     free_some()

@@ -6,6 +6,7 @@ A dict that grows looks at all its keys at once, and so does one that is freed. 
 from __future__ import annotations
 
 import gc
+from bisect import bisect_left
 from collections import deque
 from collections.abc import Callable, Iterable, Iterator, MutableMapping, Sized
 from itertools import chain
@@ -18,6 +19,7 @@ V = TypeVar("V")
 LARGE_KEYS = 20_000
 """From this size on, a dict takes more than some milliseconds to grow. No constant: in some simulated runs it is
 small."""
+INDEX_PARTS: Final = 64
 FREED_AT_ONCE: Final = 30_000
 FREED_SHARE: Final = 100
 """At least this share of the discarded containers is freed at once, so that they cannot pile up."""
@@ -81,7 +83,8 @@ def large_sorted_list() -> Any:
 class LargeDict(MutableMapping[str, V]):
     """A mapping in the order of insertion, as a dict is. No key can be deleted.
 
-    It is a sequence of dicts. Keys mostly come in ascending order, so the bounds of each dict show where a key is.
+    It is a sequence of dicts. Keys often come in ascending order, and then the highest key of each dict shows where a
+    key is. An index has the others.
 
     Args:
         first: its first keys. They are not copied, and the caller must not use them any more.
@@ -91,9 +94,11 @@ class LargeDict(MutableMapping[str, V]):
         self._first = first
         self._last: dict[str, V] = {}
         self._parts = Parts([first, self._last])
-        # The lowest and the highest key of each dict between these two, and of the last one.
-        self._bounds: list[tuple[str, str, dict[str, V]]] = []
-        self._lowest = self._highest = self._highest_before = ""
+        # The highest key before each dict after the second one was begun, and now.
+        self._tops: list[str] = []
+        self._highest = ""
+        # By their hashes: the keys that were not above all earlier ones → their dict.
+        self._index = Parts([{} for _ in range(INDEX_PARTS)])
 
     def __len__(self) -> int:
         return sum(map(len, self._parts))
@@ -109,16 +114,17 @@ class LargeDict(MutableMapping[str, V]):
 
     def __setitem__(self, key: str, value: V) -> None:
         part = self._part_of(key)
+        is_new = key not in part
         part[key] = value
-        if part is not self._last:
+        if not is_new:
             return
         if key > self._highest:
             self._highest = key
-        if key < self._lowest or len(part) == 1:
-            self._lowest = key
+        else:
+            self._index[hash(key) % INDEX_PARTS][key] = part
         if len(part) >= LARGE_KEYS:
-            self._bounds.append((self._lowest, self._highest, part))
-            self._highest_before, self._highest, self._last = max(self._highest_before, self._highest), "", {}
+            self._tops.append(self._highest)
+            self._last = {}
             self._parts.append(self._last)
 
     def __delitem__(self, key: str) -> None:
@@ -134,8 +140,7 @@ class LargeDict(MutableMapping[str, V]):
         """Return the dict that has a key, or will have it."""
         if key in self._first:
             return self._first
-        if key <= self._highest_before:
-            for lowest, highest, part in self._bounds:
-                if lowest <= key <= highest and key in part:
-                    return part
-        return self._last
+        if key > self._highest:
+            return self._last
+        part: dict[str, V] = self._parts[bisect_left(self._tops, key) + 1]
+        return part if key in part else self._index[hash(key) % INDEX_PARTS].get(key, self._last)

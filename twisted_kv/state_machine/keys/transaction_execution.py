@@ -267,14 +267,16 @@ class _Execution:
         changed = self.changed = with_room(self.changed, more)
         ends = self.ends = with_room(self.ends, more)
         entries, count = _Entries(), 0
-        is_first = not changed
+        is_first, expiring = not changed, self._keys.expiries.entries
         for key in keys:
             counted = self._result_bytes
             if is_first or self._record(key) is not None:
                 if tells_old:
                     entries.add(self._entry(key))
                     yield 3 * KEY_WORK + self._result_bytes - counted
-                changed[key], ends[key] = None, NO_END
+                changed[key] = None
+                if key in expiring or (not is_first and key in ends):
+                    ends[key] = NO_END
                 count += 1
             yield 2 * KEY_WORK
         return entries.as_list() if tells_old else count
