@@ -26,6 +26,16 @@ def test_it_has_the_keys_and_the_order_of_a_dict(items, asked):
     assert (asked in mapping, mapping.get(asked)) == (asked in expected, expected.get(asked))
 
 
+@given(st.lists(st.dictionaries(KEYS, st.integers(), max_size=3)))
+def test_it_is_updated_as_a_dict_is(updates):
+    expected, mapping = {"b": 0}, LargeDict({"b": 0})
+    with patch.object(large_dict, "LARGE_KEYS", 4):
+        for items in updates:
+            expected.update(items)
+            mapping.update(items)
+    assert [*mapping.items()] == [*expected.items()] == [(key, mapping[key]) for key in expected]
+
+
 def test_it_grows_and_is_freed_in_parts(monkeypatch):
     monkeypatch.setattr(large_dict, "LARGE_KEYS", 10)
     monkeypatch.setattr(large_dict, "FREED_AT_ONCE", 20)

@@ -127,6 +127,15 @@ class LargeDict(MutableMapping[str, V]):
             self._last = {}
             self._parts.append(self._last)
 
+    def update(self, other: Any = (), /) -> None:  # type: ignore[override]
+        keys = [*other] if type(other) is dict else []
+        is_ascending = bool(keys) and keys[0] > self._highest and keys == sorted(keys)
+        if is_ascending and len(self._last) + len(keys) < LARGE_KEYS and self._first.keys().isdisjoint(keys):  # faster
+            self._last.update(other)
+            self._highest = keys[-1]
+        else:
+            super().update(other)
+
     def __delitem__(self, key: str) -> None:
         raise NotImplementedError
 

@@ -47,6 +47,17 @@ def finish(work: Work[T]) -> T:
         return result
 
 
+def in_larger_steps(work: Iterable[int]) -> Work[None]:
+    """Do work without a result, with fewer pauses. Each passes through all callers, which can cost as much as a key."""
+    done = 0
+    for amount in work:
+        done += amount
+        if done >= SLICE_WORK // 32:
+            yield done
+            done = 0
+    yield done
+
+
 def returning(result: T, amount: int = 0) -> Work[T]:
     """Return work that only has this result, and counts as this amount. Without one it never pauses."""
     yield amount

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Iterable, Mapping, MutableMapping, Sequence
 from heapq import merge
-from itertools import chain
+from itertools import chain, islice
 from operator import eq, gt, lt, ne
 from typing import Any, Final, NamedTuple
 
@@ -38,6 +38,7 @@ from twisted_kv.state_machine.transactions import (
 _RELATIONS: Final = {"=": eq, "!=": ne, "<": lt, ">": gt}
 _pack: Final = msgspec.msgpack.Encoder().encode
 _NO_NUMBERS: Final = (0, 0, 0)
+_DELETED_AT_ONCE: Final = 250
 RESULT_BYTES_MAX: Final = VALUE_BYTES_CEILING + 32 * KIB
 """Of an encoded result. It is stored in the session, and must fit into a command when the shard moves."""
 RESULTS_TOO_LARGE: Final = f"the results have more than {VALUE_BYTES_CEILING} bytes"
@@ -267,16 +268,21 @@ class _Execution:
         changed = self.changed = with_room(self.changed, more)
         ends = self.ends = with_room(self.ends, more)
         entries, count = _Entries(), 0
-        is_first, expiring = not changed, self._keys.expiries.entries
+        if not changed and not tells_old:  # as below, faster
+            unread, expiring = iter(keys), self._keys.expiries.entries
+            while some := [*islice(unread, _DELETED_AT_ONCE)]:
+                changed.update(dict.fromkeys(some))
+                ends.update({key: NO_END for key in some if key in expiring})
+                yield len(some) * KEY_WORK // 2
+            return more
+        is_first = not changed
         for key in keys:
             counted = self._result_bytes
             if is_first or self._record(key) is not None:
                 if tells_old:
                     entries.add(self._entry(key))
                     yield 3 * KEY_WORK + self._result_bytes - counted
-                changed[key] = None
-                if key in expiring or (not is_first and key in ends):
-                    ends[key] = NO_END
+                changed[key], ends[key] = None, NO_END
                 count += 1
             yield 2 * KEY_WORK
         return entries.as_list() if tells_old else count

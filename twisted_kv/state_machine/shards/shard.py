@@ -31,7 +31,7 @@ from twisted_kv.state_machine.rows import Batch, Rows, Value
 from twisted_kv.state_machine.sessions import NUMBERS_SKIPPED, Sessions, request_digest
 from twisted_kv.state_machine.shards.change_log import ChangeLog
 from twisted_kv.state_machine.shards.content_hash import HashJob
-from twisted_kv.state_machine.slices import KEY_WORK, STEP_WORK, Work, finish, in_order
+from twisted_kv.state_machine.slices import KEY_WORK, STEP_WORK, Work, finish, in_larger_steps, in_order
 from twisted_kv.state_machine.transactions import TRANSACT, TRANSACTIONS, Transaction
 
 SESSION_SPACE: Final = "session"
@@ -335,7 +335,7 @@ class Shard:
                 self._record_change(key, old, None if record is None else value_in(record))
                 yield STEP_WORK + 2 * (len(old or "") + len(record or ""))
         if changed:
-            yield from self.keys.store_all(changed, ends)
+            yield from in_larger_steps(self.keys.store_all(changed, ends))
 
     def _record_change(self, key: str, old: Value | None, new: Value | None) -> None:
         """Update change log and hash, before a key changes."""
