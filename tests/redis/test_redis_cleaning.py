@@ -7,7 +7,8 @@ from typing import Any
 import pytest
 from simulated_redis import Connection, SimulatedRedis
 
-from twisted_kv.redis.commands import containers, sorted_set_commands
+from twisted_kv.admin.import_export import dump, load
+from twisted_kv.redis.commands import sorted_set_commands
 from twisted_kv.redis.execution import commits, pages, sweeper
 from twisted_kv.redis_values.paged_values import PagedValue
 from twisted_kv.redis_values.stored_keys import PAGE_MARK
@@ -35,7 +36,7 @@ def small_transactions(monkeypatch: pytest.MonkeyPatch) -> Any:
         monkeypatch.setattr(pages, "DELETED_MAX", 5)
         monkeypatch.setattr(pages, "READ_TOGETHER", 2)
         monkeypatch.setattr(commits, "STEPS_MAX", 70)
-        monkeypatch.setattr(containers, "MEMBERS_MAX", 200)
+        monkeypatch.setattr(sorted_set_commands, "REMOVED_MAX", 200)
         monkeypatch.setattr(sorted_set_commands, "COPIED_MAX", 10)
         monkeypatch.setattr(sweeper, "PAGES_PER_STEP", 20)
 
@@ -62,6 +63,20 @@ def test_a_trim_leaves_most_pages_to_the_sweeper(
     listeners[0].close()
     listeners[0].cluster.pass_time(2 * sweeper.PAUSE_SECONDS)
     assert not dead_pages(listeners[1])
+
+
+def test_a_dump_leaves_out_the_pages_that_a_trim_has_left(
+    server: SimulatedRedis, client: Connection, small_transactions: Any
+) -> None:
+    client.ask(["RPUSH", "k", *MEMBERS])
+    small_transactions()
+    server.shared.sweeper.sweep_soon = lambda keys: None
+    client.ask("LTRIM k -20 -1")
+    cluster, clerk, lines = server.cluster, server.cluster.clerk(), []
+    cluster.run(dump(clerk, cluster.run(clerk.configuration()), lines.append, 10, lambda _: None, pytest.fail))
+    client.ask("FLUSHDB")
+    cluster.run(load(clerk, lines, 10, lambda _: None, pytest.fail))
+    assert not dead_pages(server) and client.ask("LRANGE k 0 -1") == MEMBERS[-20:]
 
 
 def test_the_sweeper_leaves_the_pages_of_a_list_that_changes_meanwhile(

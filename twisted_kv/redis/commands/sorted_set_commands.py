@@ -16,7 +16,6 @@ from typing import Any, Final
 
 from twisted_kv.errors import ValueTooLarge
 from twisted_kv.redis.arguments import NOT_POSITIVE, at_least, double, integer, positions, timeout_of
-from twisted_kv.redis.commands import containers
 from twisted_kv.redis.commands import set_commands as sets
 from twisted_kv.redis.commands.containers import (
     Container,
@@ -27,7 +26,7 @@ from twisted_kv.redis.commands.containers import (
     scan,
 )
 from twisted_kv.redis.commands.key_commands import type_
-from twisted_kv.redis.execution.jobs import ALL_BUT_LAST, TWO_KEYS, Blocked, Command, Divisible, first_of
+from twisted_kv.redis.execution.jobs import ALL_BUT_LAST, TWO_KEYS, Blocked, Command, Divisible, first_of, spend
 from twisted_kv.redis.execution.view import View
 from twisted_kv.redis.replies import SYNTAX, RedisError, Reply, Shaped
 from twisted_kv.redis.state import RedisClient
@@ -38,6 +37,10 @@ ZSET: Final = "zset"
 RANK: Final = b"BYRANK"
 SCORE: Final = b"BYSCORE"
 LEX: Final = b"BYLEX"
+REMOVED_MAX = 400_000
+"""By one transaction. Tests lower it."""
+REMOVAL_BYTES: Final = 320
+"""The memory that the removal of a member needs for a while."""
 COPIED_MAX: Final = 10_000
 """If a removal leaves fewer members than this, and than it removes, they are copied to a new set."""
 
@@ -110,12 +113,14 @@ class SortedSet(Container):
             self.tree = self.order = self.open_tree(0)
             self.change(dict(kept))
             return count
-        if count > containers.MEMBERS_MAX:
+        if count > REMOVED_MAX:
             raise ValueTooLarge(
-                f"in a MULTI or a script, a command can remove {containers.MEMBERS_MAX} members of a sorted set, and "
-                f"this one has {count}; send it by itself"
+                f"in a MULTI or a script, a command can remove {REMOVED_MAX} members of a sorted set, and this one has "
+                f"{count}; send it by itself"
             )
-        members = dict.fromkeys([key[8:] for key in entries_of(self.order, start, stop)[0]])
+        View.check_size(count * REMOVAL_BYTES)
+        spend(count)
+        members = dict.fromkeys([key[8:] for key in self.order.slice(start, stop)[0]])
         self.tree, self.order = self.tree.update(members, members), self.order.splice(start, stop)
         self.save()
         return count
@@ -241,7 +246,7 @@ class RangeRemoval(Divisible):
         return removed if ends is None else replace(self, removed=removed, left=stop - end, ends=(ends[0], ends[1]))
 
     def smaller(self) -> Divisible | None:
-        part_max = self.part_max // 4 if self.part_max else containers.MEMBERS_MAX // 4
+        part_max = self.part_max // 4 if self.part_max else max(1, REMOVED_MAX // 16)
         return replace(self, part_max=part_max) if part_max else None
 
 

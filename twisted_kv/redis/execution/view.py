@@ -240,7 +240,7 @@ class View:
             self.found.update(found)
             # The commands count a value when they use it, which is too late for the memory of many keys.
             self._read_bytes += sum([len(item.value) for _, item in found.values() if item is not None])
-            self._check_size(self._read_bytes)
+            self.check_size(self._read_bytes)
         while pages:
             self.check_abandoned()
             try:
@@ -286,10 +286,11 @@ class View:
         """Raise ValueTooLarge if the commands have handled too much."""
         self._handled_bytes += size
         if self._handled_bytes > ALWAYS_BYTES:
-            self._check_size(self._handled_bytes)
+            self.check_size(self._handled_bytes)
 
     @staticmethod
-    def _check_size(size: int) -> None:
+    def check_size(size: int) -> None:
+        """Raise ValueTooLarge if commands may not hold so many bytes."""
         if size > HANDLED_BYTES_MAX:
             raise ValueTooLarge(f"the values that are read and written have more than {HANDLED_BYTES_MAX} bytes")
         if request_memory.exceeds(size, HANDLED_BYTES_MAX):
