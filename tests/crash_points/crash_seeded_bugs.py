@@ -25,9 +25,9 @@ PLANTS: Final = {
     # A Ready is sent, applied and answered before it is saved (hazards 1, 16, 17).
     "early": Plant(
         "twisted_kv.replica.log.ready_loop",
-        "            self._writer.save(ready)\n        else:",
+        "            self._writer.save(ready)\n",
         "            self._on_saved(ready)\n"
-        "            self._writer._disk.run(lambda: self._writer._store.save(ready))\n        else:",
+        "            self._writer._disk.run(lambda: self._writer._store.save(ready))\n",
     ),
     # Installing a snapshot empties the log before the rows are durable (hazards 31, 33).
     "log-first": Plant(

@@ -194,6 +194,25 @@ def test_a_slow_report_returns_and_delays_no_writer(bank):
     assert max(writes) < 0.2
 
 
+def test_a_slow_report_that_scans_returns_and_delays_no_writer(bank):
+    numbers, (first, second) = count(), (f"{{{name}}}/" for name in (bank.ann, bank.bob))
+
+    async def add_to_both():
+        name = f"{next(numbers):03}"
+        await bank.cluster.sleep(0.1)
+        await bank.clerk.put_many({first + name: "v", second + name: "v"}, atomic=True)
+
+    async def report(tx):
+        items = await listed(tx.items(first))
+        await bank.cluster.sleep(1.0)
+        last = await listed(tx.keys(second, reverse=True, limit=1))
+        return [len(items), await tx.count(second), 1 + int(last[0][-3:]), await tx.count(first, start=first + "0")]
+
+    writes = keep_calling(bank, add_to_both)
+    assert len({*bank.cluster.run(bank.clerk.transaction(report))}) == 1
+    assert max(writes) < 0.3
+
+
 def test_an_attempt_that_leaves_its_snapshot_is_validated(bank):
     """The function follows a pointer that changes all the time, and whose old target is deleted."""
     numbers = count(1)
@@ -247,6 +266,17 @@ def test_buyers_of_one_product_wait_for_each_other(bank):
     bank.cluster.run(gatherResults([bank.cluster.start(buyer(clerk)) for clerk in clerks * 6]))
     assert bank.balances() == [10 - 48, 10 + 48, 10]
     assert runs[0] > 12 and runs[3] == 12, "the Clerks have learned that the key is hot"
+
+
+def test_many_callers_that_also_add_to_a_counter_in_an_earlier_group_succeed(bank):
+    async def pay(tx):
+        await tx.get(bank.bob)
+        await bank.cluster.sleep(0.02)
+        tx.increment(bank.bob, -1)
+        tx.increment(bank.ann)
+
+    bank.cluster.run(gatherResults([bank.clerk.transaction(pay) for _ in range(30)]), 4.0)
+    assert bank.balances() == [40, -20, 10]
 
 
 def test_updates_of_one_key_take_turns(bank):

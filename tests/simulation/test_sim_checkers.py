@@ -14,6 +14,7 @@ from small_runs import SHORT
 from twisted.internet.defer import fail
 
 from twisted_kv.admin.member_admin import MemberAdmin
+from twisted_kv.client.calls.attempts import Attempt
 from twisted_kv.client.calls.leases import Lease
 from twisted_kv.client.clerk import Clerk
 from twisted_kv.client.controller_clerk import ControllerClerk
@@ -430,12 +431,8 @@ def first_violations(plan):
 
 
 def read_keys_one_by_one(monkeypatch):
-    """Each read is linearizable, but together they see half of a transaction."""
-
-    async def read_together(self, keys, timeout):
-        return {key: await self.entry(key, timeout=timeout) for key in keys}
-
-    monkeypatch.setattr(Clerk, "_read_together", read_together)
+    """Each read of a function is linearizable, but together they see half of a transaction."""
+    monkeypatch.setattr(Attempt, "is_of_one_moment", True)
     return first_violations("transactions")
 
 

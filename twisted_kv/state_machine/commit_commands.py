@@ -189,8 +189,8 @@ class TakeTurn(msgspec.Struct, frozen=True, array_like=True):
         seconds: how long the turn may last; 0 ends it.
         age: seconds since the call began. The oldest call gets the next turn.
         delays_locks: whether the locks of two-phase commit wait too.
-        read, read_ranges: others may read these, and take turns to read them.
-        written, written_ranges: others may take no turns on these.
+        read, written: what the attempt reads, and what it writes. Others may share a turn on a key that it only reads.
+        read_ranges, written_ranges: the ranges that it scans, without and with its own writes in them.
     """
 
     number: int

@@ -13,6 +13,7 @@ from twisted.internet.defer import Deferred
 from twisted.internet.interfaces import IReactorTime
 
 from twisted_kv.client.calls.key_scans import PageRequest
+from twisted_kv.client.calls.snapshots import Scans, Snapshot
 from twisted_kv.client.calls.transactions import TOO_MANY_PARTS, AnyStep, Enqueue, encode_transaction
 from twisted_kv.client.calls.turns import HotKeys, Turn, Wanted
 from twisted_kv.constants import VALUE_BYTES_CEILING
@@ -25,7 +26,7 @@ from twisted_kv.state_machine.key_shards import has_whole_tag
 from twisted_kv.state_machine.operations import OPERATIONS, check_key
 from twisted_kv.state_machine.quoting import quote
 from twisted_kv.state_machine.rows import Value
-from twisted_kv.state_machine.transactions import STEPS_MAX, Condition
+from twisted_kv.state_machine.transactions import STEPS_MAX, Condition, Transaction, TransactionResult
 
 PAUSE_SECONDS: Final = 0.004
 PAUSE_SECONDS_MAX: Final = 0.25
@@ -55,7 +56,7 @@ class AttemptCalls(Protocol):
 
     def _read_entries(self, keys: Sequence[str], timeout: float) -> Deferred[dict[str, Entry | None]]: ...
 
-    async def _read_together(self, keys: Sequence[str], timeout: float | None) -> dict[str, Entry | None]: ...
+    def _read_steps(self, key: str, transaction: Transaction, timeout: float) -> Deferred[TransactionResult]: ...
 
     async def _read_range(self, query: ReadAt, timeout: float) -> PageAt: ...
 
@@ -85,7 +86,9 @@ class Attempt:
     """What one run of the function has read and written.
 
     Attributes:
-        fetched: entries that were read for it in advance. ``is_snapshot``: all are of one moment.
+        fetched: entries that were read for it in advance.
+        snapshot: they are from this, if they are of one moment. ``has_left_snapshot``: it has read anything else.
+        scans: the ranges that it has asked for.
         entries: of the keys that it has read.
         pages: the part of a range that it has read → the conditions under which that is unchanged.
         is_invalid: whether what it has read is known to have changed.
@@ -94,7 +97,9 @@ class Attempt:
     def __init__(self, began: float) -> None:
         self.began = began
         self.fetched: dict[str, Entry | None] = {}
-        self.is_snapshot = False
+        self.snapshot: Snapshot | None = None
+        self.has_left_snapshot = False
+        self.scans = Scans()
         self.turn: Turn | None = None
         self.further_turns = 0
         self.hot_keys: list[str] = []
@@ -118,7 +123,7 @@ class Attempt:
         """Whether all that it has read is known to have existed together."""
         if self.read_count < 2 or self.read_count == self.validated:
             return True
-        return self.is_snapshot and not self.pages and self.entries.keys() <= self.fetched.keys()
+        return self.snapshot is not None and not self.has_left_snapshot
 
     def add(self, step: AnyStep | Enqueue) -> None:
         """Collect a write."""
@@ -149,13 +154,12 @@ class Attempt:
         """Return the keys of a range that it has written."""
         return [key for key in self.written if start <= key < end]
 
-    def wanted(self, is_whole: bool) -> Wanted:
-        """Return the turn for another attempt that does the same. ``is_whole``: also on keys that it only writes."""
-        written = [key for key in self.written if key in self.entries or (is_whole and check_key(key) is None)]
+    def wanted(self) -> Wanted:
+        """Return the turn for another attempt that does the same."""
         ranges: Any = merge_ranges(self.pages.values())
         changed = [bounds for bounds in ranges if self.written_in(*bounds)]
-        read = [key for key in self.entries if key not in self.written]
-        return Wanted(read, written, [bounds for bounds in ranges if bounds not in changed], changed)
+        written = [key for key in self.written if check_key(key) is None]
+        return Wanted(self.entries, written, [bounds for bounds in ranges if bounds not in changed], changed)
 
 
 class Attempts:
@@ -202,6 +206,7 @@ class Attempts:
         missing = [key for key in new if key not in attempt.fetched]
         found = {}
         if missing:
+            attempt.has_left_snapshot = True
             await self._take_further_turn(attempt, Wanted(read=missing))
             found = await self._clerk._read_entries(missing, self.timeout())
         for key in new:
@@ -212,7 +217,7 @@ class Attempts:
     async def count(self, attempt: Attempt, request: PageRequest) -> int:
         """Return the number of keys in a range, as an attempt sees them."""
         start, end = await self._before_range(attempt, request)
-        page = await self._clerk._read_range(ReadAt(start, end), self.timeout())
+        page = await self._read_range(attempt, ReadAt(start, end))
         self._add_page(attempt, (start, end), Condition(start, "count", "=", page.count, end=end))
         if not (written := attempt.written_in(start, end)):
             return page.count
@@ -223,7 +228,7 @@ class Attempts:
         """Return the next page of a scan, as an attempt sees it."""
         start, end = await self._before_range(attempt, request)
         is_keys, reverse, keys_max = request.what == "keys", request.reverse, request.keys_max
-        page = await self._clerk._read_range(ReadAt(start, end, 0, keys_max, reverse, is_keys), self.timeout())
+        page = await self._read_range(attempt, ReadAt(start, end, 0, keys_max, reverse, is_keys))
         entries, rest = page.entries, None
         if len(entries) < page.count or len(entries) == keys_max:
             rest = rest_after(entries[-1].key, (start, end), reverse)
@@ -253,8 +258,16 @@ class Attempts:
                 "as 'booking/{ann}/': keys with the same tag are stored together"
             )
         await self._before_read(attempt, 2)
-        await self._take_further_turn(attempt, Wanted(read_ranges=[(start, end)]))
         return start, end
+
+    async def _read_range(self, attempt: Attempt, query: ReadAt) -> PageAt:
+        page = None if attempt.snapshot is None else attempt.snapshot.page(query)
+        if page is None:
+            attempt.has_left_snapshot = True
+            await self._take_further_turn(attempt, Wanted(read_ranges=[(query.start, query.end)]))
+            page = await self._clerk._read_range(query, self.timeout())
+        attempt.scans.add(query, page)
+        return page
 
     def _add_page(self, attempt: Attempt, bounds: tuple[str, str], *conditions: Condition) -> None:
         attempt.rereads += conditions in attempt.pages
@@ -294,7 +307,7 @@ class Attempts:
             # Its commit may need keys that a waiting lock of another transaction would keep, so locks do not wait.
             attempt.turn = attempt.turn or self._new_turn(max(hot.values()), delays_locks=False)
             attempt.hot_keys += hot
-            wanted = Wanted(written=hot)
+            wanted = Wanted(read=hot, written=hot)
         elif attempt.turn is None or attempt.turn.is_refused:
             return
         attempt.further_turns += 1
@@ -347,29 +360,26 @@ class Attempts:
         return is_valid
 
     async def _snapshot_after(self, last: Attempt) -> Attempt | None:
-        """Return an attempt that has the keys of the last one from one moment; None if that would not help."""
-        if last.steps or last.pages or last.is_snapshot:
+        """Return an attempt that has all that the last one read, of one moment; None if that would not help."""
+        if last.steps or last.snapshot is not None or last.scans.are_too_long:
             return None
+        steps = Snapshot.steps_for(last.entries, last.scans)
         try:
-            fetched = await self._clerk._read_together([*last.entries], self.timeout())
+            result = await self._clerk._read_steps(steps[0].key, Transaction((), steps), self.timeout())
         except ValueTooLarge:
             return None
         attempt = Attempt(self._clock.seconds())
-        attempt.fetched, attempt.is_snapshot = fetched, True
+        attempt.snapshot = Snapshot(steps, result.results)
+        attempt.fetched = attempt.snapshot.entries
         return attempt
 
     async def _turn_after(self, last: Attempt) -> Attempt:
-        """Return an attempt that has a turn on the keys of the last one, and their entries.
-
-        The first turn is usually enough, and leaves out the keys that are only written, such as a common counter. A
-        later one has all keys, so locks can wait for it without keeping a key that its commit needs.
-        """
+        """Return an attempt that has a turn on the keys of the last one, and their entries."""
         self.timeout()
         attempt = Attempt(self._clock.seconds())
-        is_whole = self._lost_turns > 0 or last.written.keys() <= last.entries.keys()
-        turn = attempt.turn = self._new_turn(self._work_seconds, delays_locks=is_whole)
+        turn = attempt.turn = self._new_turn(self._work_seconds, delays_locks=True)
         try:
-            await self._take(attempt, turn, last.wanted(is_whole))
+            await self._take(attempt, turn, last.wanted())
             if turn.is_refused:
                 pause = min(PAUSE_SECONDS * 2 ** min(self._conflicts, 16), PAUSE_SECONDS_MAX)
                 await self._clerk._pause_up_to(min(pause, self.timeout() - self._margin))

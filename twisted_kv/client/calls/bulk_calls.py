@@ -98,13 +98,6 @@ class BulkCalls(KeyCalls):
         deadline = self._clock.seconds() + timeout
         return self._for_each(keys, lambda key: self.entry(key, timeout=self._seconds_until(deadline)))
 
-    async def _read_together(self, keys: Sequence[str], timeout: float | None) -> dict[str, Entry | None]:
-        if not keys:
-            return {}
-        first, transaction, _ = encode_transaction((), [Get(key) for key in keys], (), self._value_bytes_max)
-        found = (await self._read_steps(first, transaction, timeout)).results
-        return {key: None if entry is None else Entry(*entry) for key, entry in zip(keys, found, strict=True)}
-
     async def _read_range(self, query: ReadAt, timeout: float) -> PageAt:
         return await self._reader.read_at(query, self._clock.seconds() + timeout)
 
@@ -191,8 +184,12 @@ class BulkCalls(KeyCalls):
         return ensureDeferred(self._call_for_each(keys, call))
 
     async def _get_together(self, given: Iterable[str], timeout: float | None) -> dict[str, Any]:
-        found = await self._read_together(listed_keys(given), timeout)
-        return {key: entry.value for key, entry in found.items() if entry is not None}
+        keys = listed_keys(given)
+        if not keys:
+            return {}
+        first, transaction, _ = encode_transaction((), [Get(key) for key in keys], (), self._value_bytes_max)
+        found = (await self._read_steps(first, transaction, timeout)).results
+        return {key: Entry(*entry).value for key, entry in zip(keys, found, strict=True) if entry is not None}
 
     async def _change_together(
         self, keys: Iterable[str], step_of: Callable[[str], AnyStep], timeout: float | None

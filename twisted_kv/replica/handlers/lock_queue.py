@@ -39,7 +39,7 @@ class QueuedCall:
         locks_for: the transaction for which it takes a lock; None: it takes none.
         is_turn: whether it begins a turn, for which it waits like a lock.
         turn: the number of the attempt to which it belongs; 0: none.
-        has_turn: whether that attempt has a turn here. It then passes the waiting calls, which may wait for this turn.
+        has_turn: whether that attempt has a turn. It then passes the waiting calls, which may wait for this turn.
         behind: the turns of others for which it waits.
         is_admitted: whether it is executed now.
     """

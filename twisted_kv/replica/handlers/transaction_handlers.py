@@ -247,7 +247,7 @@ class TransactionHandlers(Handlers):
         steps: Sequence[Any] = command.steps
         calls = [call for _, call in checked]
         for step, call in zip(steps, calls, strict=True):
-            call.turn = turn_of(step.part) if self._turns.reserved else 0
+            call.turn = turn_of(step.part)
             self._exclusive(call)
 
         def vote() -> Work[Any]:

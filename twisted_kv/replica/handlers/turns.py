@@ -20,7 +20,7 @@ from twisted_kv.replica.handlers.lock_queue import LockQueue, QueuedCall
 from twisted_kv.replica.handlers.long_poll import LongPolls
 from twisted_kv.state_machine.commands import LOCKED, Done, Outcome
 from twisted_kv.state_machine.commit_commands import TURN_SECONDS_MAX, TakeTurn
-from twisted_kv.state_machine.keys.footprints import Access, AccessSet
+from twisted_kv.state_machine.keys.footprints import Access, AccessSet, Footprint, FootprintSet
 
 TURNS_MAX = 2000
 """Further requests get no turn. Tests lower it."""
@@ -33,6 +33,7 @@ class _Turn:
 
     Attributes:
         since: when its call began.
+        read: the part of its keys that the attempt reads.
         has_delayed: whether a write has waited for it. Readers then no longer join it, so that the write gets through.
     """
 
@@ -40,12 +41,22 @@ class _Turn:
     access: Access
     since: float
     keys: AccessSet = field(init=False)
+    read: FootprintSet = field(default_factory=FootprintSet)
     is_reserved: bool = False
     has_delayed: bool = False
     has_ended: bool = False
 
     def __post_init__(self) -> None:
         self.keys = AccessSet(self.access)
+        self.read.add(Footprint(self.request.read, self.access.used.ranges))
+
+    def delays(self, call: QueuedCall) -> bool:
+        """Return whether a write or a lock must wait for the end of this turn."""
+        if call.locks_for is not None and not self.request.delays_locks:
+            return False
+        if call.turn:  # this attempt may be waiting for the turn of that one, in a later group
+            return self.read.overlaps(call.access.written)
+        return self.keys.excludes(call.access)
 
     def excludes(self, other: _Turn) -> bool:
         if other.request.number == self.request.number:
@@ -72,17 +83,11 @@ class Turns:
 
     def mark(self, call: QueuedCall) -> QueuedCall:
         """Note in a write or a lock that arrives now for which turns it must wait; return it."""
-        if call.turn in self.reserved:
-            call.has_turn = True
-        elif self._reserved_keys.excludes(call.access):
-            turns = [
-                turn
-                for turn in self._all_reserved()
-                if (call.locks_for is None or turn.request.delays_locks) and turn.keys.excludes(call.access)
-            ]
+        if call.turn not in self.reserved and self._reserved_keys.excludes(call.access):
+            call.behind = turns = [turn for turn in self._all_reserved() if turn.delays(call)]
             for turn in turns:
                 turn.has_delayed = True
-            call.behind = turns
+        call.has_turn = call.turn != 0 and not call.behind
         return call
 
     async def take(
