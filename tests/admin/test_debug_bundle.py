@@ -52,6 +52,7 @@ REPORT: dict[str, Any] = {
     "survives": [{"group": 100, "now": 1, "with_spares": 2}],
     "survives_hosts": [{"group": 100, "now": 0, "with_spares": 0}],
     "hosts": [{"address": "g", "servers": [{"group": 100, "node": 1, "endpoint": "tcp:g:1", "answers": True}]}],
+    "placement": {"hosts_survived": 1, "survives_zone": False, "problems": [{"severity": "danger", "text": "t"}]},
     "unreachable": ["tcp:g:2"],
 }
 

@@ -197,16 +197,16 @@ def test_a_recovered_group_cannot_replace_one_that_has_its_majority(running: str
         assert ended[0].claims == [{"disclaimed": "X", "claimant": "Z", "known_epoch": 0, "known_index": None}]
 
 
-@pytest.mark.parametrize(("identities", "refused"), [([""], True), (["", "X"], False)])
+@pytest.mark.parametrize(("identities", "refused"), [([""], True), (["", "X"], True), (["", "X", "X"], False)])
 def test_servers_that_are_still_loading_cannot_be_readdressed(identities: list[str], refused: bool) -> None:
-    """One that was recovered would get no claim. A server with a lost disk beside a running one is no obstacle."""
+    """One that was recovered would get no claim. A server with a lost disk beside a majority is no obstacle."""
 
     class Loading(Admin):
         def owner(self, gid: int, *, timeout: float) -> Deferred[Owner]:
             return succeed(Owner("ours", "X"))
 
     ended: list[Any] = []
-    admin, endpoints = Loading([iam(identity) for identity in identities]), ["a", "b"][: len(identities)]
+    admin, endpoints = Loading([iam(identity) for identity in identities]), ["a", "b", "c"][: len(identities)]
     ensureDeferred(verify_readdress(admin, Clock(), 100, endpoints, 0.0, False)).addBoth(ended.append)
     if refused:
         assert ended[0].check(CommandRefused) and "at a do not know their group yet" in ended[0].getErrorMessage()

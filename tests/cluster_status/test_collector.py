@@ -416,6 +416,12 @@ def test_a_controller_of_another_cluster_is_reported() -> None:
     assert report["other_controllers"] == ["c2", "c3"], "only the old one answers"
 
 
+def test_a_host_that_names_the_controllers_is_not_reported_as_silent() -> None:
+    only = controller(1, g100=["a"]) | {"peers": {1: "c1"}}
+    report = FakeServers(h={"kind": "host", "node": 0, "peers": {1: "c1"}}, c1=only, a={"node": 1}).status("h", "c1")
+    assert [member["node"] for member in report["controller"]] == [1] and "other_controllers" not in report
+
+
 def test_a_configuration_is_unknown_until_the_controllers_have_a_leader() -> None:
     """After a power failure a single controller knows only its last checkpoint."""
     alone = controller(1, 0) | {"leader": 0, "waiting": {100: ["a"]}}

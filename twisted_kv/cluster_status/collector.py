@@ -97,8 +97,9 @@ class StatusCollector:
         """
         answers = await query_controllers(self._network, self.controllers)
         answers |= await query_statuses(self._network, unqueried_controllers(answers), "controller")
+        given = [endpoint for endpoint in self.controllers if endpoint in answers]  # without hosts that answered
         answers = without_former_controllers(answers)
-        others = [endpoint for endpoint in self.controllers if endpoint not in answers]
+        others = [endpoint for endpoint in given if endpoint not in answers]
         foreign = find_foreign_controllers(answers)
         answers = {endpoint: answer for endpoint, answer in answers.items() if endpoint not in foreign}
         controllers = controllers_in(answers)
