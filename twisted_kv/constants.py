@@ -52,6 +52,8 @@ OUTBOX_BYTES_MAX: Final = 32 * MIB
 CONNECTIONS_DEFAULT_MIN: Final = 800
 CONNECTIONS_DEFAULT_MAX: Final = 10_000
 
+REDIS_PREFIXES: Final = ("redis:", *[f"{{redis:{number}}}" for number in range(1, 16)])
+"""Of the keys of the databases of Redis, by their numbers."""
 # Large collections of Redis consist of several keys (redis_values/stored_keys), which a restore writes in order.
 REDIS_PAGE_MARK: Final = "\uffff"
 REDIS_REGISTER: Final = "{redis:paged}"

@@ -505,6 +505,9 @@ async def add_members(c: Cluster, numbers: range) -> None:
         commands = {"HSET": pairs, "RPUSH": part, "SADD": part, "ZADD": pairs, "GEOADD": places, "PFADD": part}
         await c.redis.ask(*[[name, TAG + name.lower(), *words] for name, words in commands.items()])
         await c.redis.ask(*[f"XADD {TAG}xadd * field {number}" for number in part])
+        await c.redis.ask(
+            *[f"XGROUP CREATE {TAG}xadd group 0"] * (part[0] == 0), f"XREADGROUP GROUP group a STREAMS {TAG}xadd >"
+        )
 
 
 async def publish(c: Cluster) -> None:
@@ -746,6 +749,11 @@ TABLE = [
             redis("set", "SADD @small 1", "SINTER @sadd @small"),
             redis("sorted_set", "ZADD @zadd 5 new", "ZRANK @zadd MIDDLE", "ZRANGE @zadd 0 9", "ZREM @zadd new"),
             redis("stream", "XADD @xadd * field 1", "XLEN @xadd", "XREVRANGE @xadd + - COUNT 10"),
+            redis("group", "XADD @xadd * f 1", "XREADGROUP GROUP group b STREAMS @xadd >", "XPENDING @xadd group"),
+            redis(
+                "group", "XAUTOCLAIM @xadd group b 0 0 COUNT 1", "XPENDING @xadd group - + 9 b", "XINFO GROUPS @xadd"
+            ),
+            redis("database", "DBSIZE", "INFO ALL"),
             redis("geo", "GEOPOS @geoadd MIDDLE", "GEOSEARCH @geoadd FROMMEMBER 5 BYRADIUS 1 km"),
             redis("hyperloglog", "PFADD @pfadd new", "PFCOUNT @pfadd"),
             redis("sort", "SORT @rpush LIMIT 0 10", growth="n"),

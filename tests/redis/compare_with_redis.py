@@ -45,6 +45,16 @@ CHOICES: dict[str, list[Any]] = {
     "how": ["SUM", "min", "MAX", "no"],
     "id": ["0", "1-1", "5", "5-*", "5-3", "7-*", "9-9", "60-*", "100", "999-0", "x"],
     "from": ["-", "-", "+", "+", "5", "(5-0", "9-9", "(60", "0", "x"],
+    # Streams with consumer groups have other keys, since only here does the change of a group end a WATCH.
+    "jobs": ["q1", "q1", "q2"] * 9 + ["c", "none"],
+    "team": ["g", "g", "g", "other", ""],
+    "worker": ["w1", "w1", "w2", ""],
+    "job": [f"{number}-{sequence}" for number in (1, 5, 7) for sequence in range(4)] + ["0", "x"],
+    "next": ["1-*", "5-*", "5-*", "7-*"],
+    "start": ["0", "0", "$", "5-1", "99", "-", "x"],
+    "unread": [">"] * 6 + ["0", "0", "5-1", "$"],
+    "idle": [0, 0, 0, 0, 10**13, -1, "x"],
+    "claim": ["JUSTID", "force", "FORCE", "no"],
     "field": ["u8", "i5", "u63", "i64", "u1", "u64"],
     "overflow": ["WRAP", "SAT", "FAIL"],
     "logic": ["AND", "or", "XOR", "NOT"],
@@ -141,6 +151,16 @@ XREAD COUNT count STREAMS xstream xstream from 0 | DEL xstream | EVAL script 1 l
 GEOADD geo degrees degrees lex | GEOHASH geo lex lex | GEODIST geo lex lex unit
 GEOSEARCH geo FROMMEMBER lex BYRADIUS 2000 km ASC WITHHASH COUNT 1 | PFADD pf members | PFCOUNT pf pf | PFMERGE pf pf
 GEOSEARCHSTORE geo geo FROMLONLAT degrees degrees BYBOX 3000 500 unit
+XADD jobs next a 1 | XADD jobs next a 2 | XADD jobs next a 3 | XADD jobs MAXLEN 3 next a 4 | XDEL jobs job
+XGROUP CREATE jobs team start | XGROUP CREATE jobs team start MKSTREAM | XGROUP CREATE jobs team start ENTRIESREAD count
+XGROUP SETID jobs team start | XGROUP SETID jobs team start ENTRIESREAD count | XGROUP DESTROY jobs team
+XGROUP CREATECONSUMER jobs team worker | XGROUP DELCONSUMER jobs team worker | XACK jobs team job job
+XREADGROUP GROUP team worker STREAMS jobs unread | XREADGROUP GROUP team worker NOACK COUNT 1 STREAMS jobs unread
+XREADGROUP GROUP team worker COUNT count STREAMS jobs jobs unread unread | XPENDING jobs team | XINFO GROUPS jobs
+XPENDING jobs team from from count | XPENDING jobs team - + 99 | XPENDING jobs team IDLE idle - + count worker
+XCLAIM jobs team worker idle job job | XCLAIM jobs team worker idle job job claim claim RETRYCOUNT count LASTID job
+XAUTOCLAIM jobs team worker idle from | XAUTOCLAIM jobs team worker idle 0 COUNT count JUSTID
+XINFO CONSUMERS jobs team
 """
 OUTSIDE_MULTI = """
 KEYS pattern | KEYS pattern | SCAN 0 MATCH pattern COUNT 1000 | MSET any value any value | MGET any any any
@@ -172,6 +192,16 @@ def expand(random: Random, shape: list[str]) -> list[Any]:
 def in_order(name: str, reply: list[Any]) -> list[Any]:
     items = reply[1] if name.endswith("SCAN") else reply
     return sorted(zip(items[::2], items[1::2], strict=True) if name in UNORDERED_PAIRS.split() else items)
+
+
+def without_idle_times(request: list[Any], reply: list[Any]) -> list[Any]:
+    if request[0] == "XPENDING" and len(request) > 3:
+        return [[*row[:2], *row[3:]] for row in reply]
+    return (
+        [[*(row.items() if isinstance(row, dict) else row)][:-1] for row in reply]
+        if request[1] == "CONSUMERS"
+        else reply
+    )
 
 
 class Connections:
@@ -218,6 +248,8 @@ class Connections:
             return len(theirs) == len(ours) and all(map(self.is_same, queued, theirs, ours))
         if name in TIMES and theirs > 0 and (name.endswith("TTL") or theirs < FAR * TIMES[name]):
             return bool(abs(theirs - ours) <= SECONDS_DIFFERENT_MAX * TIMES[name])
+        if name in ("XPENDING", "XINFO"):
+            return bool(without_idle_times(request, theirs) == without_idle_times(request, ours))
         if name in f"{UNORDERED} {UNORDERED_PAIRS}".split() and isinstance(theirs, list):
             return in_order(name, theirs) == in_order(name, ours)
         return len(theirs) == len(ours) if name == "HELLO" else bool(theirs == ours)

@@ -56,12 +56,13 @@ DIFFERENT = {
     "a value above 2 MiB": "test_large_responses|Very big payload",
     "a write must take less than 0.1 s": "test_interrupted_command",
     "the order of the fields in a small hash": "Hash ziplist of various encodings",
+    "the format of Redis' own DUMP": "Loading from legacy",
     "the internal nodes of a stream": "XDEL fuzz test|XTRIM with MAXLEN option basic|(XADD|XTRIM) with LIMIT",
 }
 """Reason → pattern for the names of the tests that can fail because of it."""
 PARTS = (
     {"type/zset": 270, "multi": 24},
-    {"type/hash": 70, "type/set": 94, "expire": 56, "protocol": 19},
+    {"type/hash": 70, "type/set": 94, "expire": 56, "protocol": 19, "type/stream-cgroups": 46},
     {"type/list": 219, "type/string": 70, "type/stream": 54, "type/incr": 23},
     {"scan": 17, "keyspace": 33, "scripting": 92, "pubsub": 15},
 )

@@ -5,7 +5,7 @@ from simulated_redis import Connection
 
 def test_commands_that_are_not_served(client: Connection) -> None:
     client.check(
-        ("xack k g 1", "-ERR unknown command 'xack': twisted-kv has no consumer groups"),
+        ("fcall f 0", "-ERR unknown command 'fcall': twisted-kv has no functions; use EVAL"),
         ("NONE a b", "-ERR unknown command 'NONE', with args beginning with: 'a' 'b' "),
     )
 

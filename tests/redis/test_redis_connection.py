@@ -68,7 +68,7 @@ def test_with_little_memory_clients_wait_until_others_have_read(server: Simulate
 
 
 def test_connections_are_limited(server: SimulatedRedis) -> None:
-    server.factory.connections_max = 2
+    server.factory.listener.connections_max = 2
     with capturedLogs() as logged:
         first, second, third = [server.connect() for _ in range(3)]
     assert [(event["event"], event["option"]) for event in logged] == [("connections_exceeded", "--redis")]
@@ -83,8 +83,8 @@ def test_a_bug_ends_only_its_connection(
     server: SimulatedRedis, client: Connection, monkeypatch: pytest.MonkeyPatch, logged_errors: list[Any]
 ) -> None:
     with monkeypatch.context() as patch:
-        patch.setattr(RedisStore, "count", None)
-        assert client.ask_all("PING", "DBSIZE", "PING") == ["PONG"]
+        patch.setattr(RedisStore, "scan", None)
+        assert client.ask_all("PING", "SCAN 0", "PING") == ["PONG"]
     assert logged_errors.pop()["event"] == "redis_broke" and not client.transport.connected
     assert server.connect().ask("DBSIZE") == 0
 

@@ -36,5 +36,5 @@ def test_nothing_is_executed_after_quit(server: SimulatedRedis, client: Connecti
 
 
 def test_info(client: Connection) -> None:
-    assert client.ask("INFO clients") == b"# Clients\r\nconnected_clients:1\r\nblocked_clients:0\r\n"
+    assert client.ask("INFO clients") == b"# Clients\r\nconnected_clients:1\r\nmaxclients:800\r\nblocked_clients:0\r\n"
     assert b"\r\ntotal_commands_processed:2\r\n" in client.ask("INFO")

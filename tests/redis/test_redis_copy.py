@@ -109,3 +109,13 @@ def test_a_collection_that_exceeds_one_transaction_is_copied(
     monkeypatch.setattr(commits, "VALUE_BYTES_CEILING", 22_000 if "Z" in add else 14_000)
     assert copy() == RedisCopied(1)
     assert target.ask(read) == source.ask(read) and target.ask("PTTL k") > 0
+
+
+def test_consumer_groups_are_copied(server: SimulatedRedis, copy: Any, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(redis_copy, "MEMBERS_PER_STEP", 2)
+    source = server.connect(FIRST)
+    source.ask_all(*[f"XADD s {number} f v" for number in range(1, 9)], "XGROUP CREATE s g 0", "XGROUP CREATE s h $")
+    source.ask_all("XREADGROUP GROUP g a COUNT 5 STREAMS s >", "XCLAIM s g b 0 2 IDLE 700", "XDEL s 7")
+    source.ask("XGROUP CREATECONSUMER s h idle")
+    assert copy() == RedisCopied(1)
+    assert server.connect(TARGET).ask("XINFO STREAM s FULL") == source.ask("XINFO STREAM s FULL")

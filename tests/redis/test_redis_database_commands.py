@@ -64,4 +64,4 @@ def test_keys_are_listed_without_their_values(server: SimulatedRedis, monkeypatc
         lambda _, value, is_cut: lengths.append(len(value)) or Item(b""),
     )
     assert client.ask("SCAN 00") == [b"0", [b"large"]] and lengths == [FIRST_LINE_LENGTH_MAX]
-    assert client.ask("INFO keyspace") == b"# Keyspace\r\ndb1:keys=1\r\n"
+    assert client.ask("INFO keyspace").startswith(b"# Keyspace\r\ndb1:keys=1,expires=1,")

@@ -186,3 +186,10 @@ def test_a_sweep_ends_when_the_collection_is_loaded_again(
     assert loaded(server, lines) == []
     server.cluster.pass_time(5)
     assert pages(server) == before
+
+
+def test_a_dump_has_the_consumer_groups(server: SimulatedRedis, target: SimulatedRedis) -> None:
+    fill(client := server.connect(), "stream")
+    client.ask_all("XGROUP CREATE k g 0", "XREADGROUP GROUP g a COUNT 30 STREAMS k >", "XTRIM k MAXLEN 2")
+    assert loaded(target, dumped(server)) == []
+    assert target.connect().ask("XINFO STREAM k FULL COUNT 0") == client.ask("XINFO STREAM k FULL COUNT 0")

@@ -77,3 +77,18 @@ def test_writes_resume_when_there_is_room(cluster, client):
     assert is_refused(client.ask("SET new v"))
     cluster.limit(capacity=2 * CAPACITY)
     assert client.ask("SET new v") == "OK"
+
+
+def test_info_shows_that_the_memory_is_full(client):
+    facts = dict(line.split(b":") for line in client.ask("INFO memory").splitlines()[1:])
+    assert int(facts[b"used_memory"]) > int(facts[b"maxmemory"]) == CAPACITY * 9 // 10
+    client.check(("CONFIG GET maxmemory", [b"maxmemory", facts[b"maxmemory"]]))
+
+
+def test_consumers_work_off_a_stream(cluster, server):
+    client = server.connect()
+    client.ask_all(*[f"XADD s {number} f v" for number in range(1, 20)], "XGROUP CREATE s g 0")
+    cluster.fill()
+    cluster.limit(capacity=CAPACITY * 9 // 10)
+    assert is_refused(client.ask("XADD s * f v")) and len(client.ask("XREADGROUP GROUP g a STREAMS s >")[0][1]) == 19
+    client.check(("XCLAIM s g b 0 1 JUSTID", [b"1-0"]), ("XACK s g 1 2", 2))

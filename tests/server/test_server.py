@@ -72,6 +72,9 @@ class Web:
         self.env.steps.append(f"web listens {port.getHost()}")
         return self.listening or succeed(None)
 
+    def drain(self) -> Deferred[None]:
+        return self.env.record("web drained")
+
     def close(self) -> Deferred[None]:
         return self.env.record("web closed")
 
@@ -228,7 +231,7 @@ def test_the_web_server_starts_before_the_members() -> None:
     assert env.steps[1:] == ["listen tcp:0", "web listens here", "make_parts for here", "a started"]
     env.steps.clear()
     assert server.stop().called
-    assert env.steps[1:4] == ["listener closed", "web closed", "clerk closed"]
+    assert env.steps[0] == "web drained" and env.steps[2:5] == ["listener closed", "web closed", "clerk closed"]
 
 
 def test_a_failure_of_the_web_server_fails_the_start() -> None:

@@ -187,16 +187,13 @@ class RedisCopy:
                 if len(page) < MEMBERS_PER_STEP:
                     yield from self._end_of_stream(key)
                     return
-                milliseconds, _, sequence = page[-1][0].partition(b"-")
-                position = b"%b-%d" % (milliseconds, int(sequence) + 1)
+                position = _following(page[-1][0])
             else:
                 raise self._redis.ResponseError(f"twisted-kv has no type {kind.decode(errors='replace')}")
             (page,) = self._ask_all("SOURCE", [_read(key, kind, position)])
 
     def _refuse_expiring_fields(self, key: bytes, fields: Sequence[bytes]) -> None:
-        (times,) = self._ask_all("SOURCE", [["HPTTL", key, "FIELDS", len(fields), *fields]])
-        if isinstance(times, Exception):
-            raise times
+        times = self._ask_source("HPTTL", key, "FIELDS", len(fields), *fields)
         if any(left_ms != -1 for left_ms in times):
             raise self._redis.ResponseError("it has fields that expire, and in twisted-kv only whole keys do")
 
@@ -212,21 +209,40 @@ class RedisCopy:
             self._add_members([*words[:2], *words[middle:]])
 
     def _end_of_stream(self, key: bytes) -> Iterator[Words]:
-        (words,) = self._ask_all("SOURCE", [["XINFO", "STREAM", key]])
-        if isinstance(words, Exception):
-            raise words
-        facts = dict(zip(words[::2], words[1::2], strict=True))
-        if facts[b"groups"]:
-            self._result.problems.append(f"{_shown(key)} was copied without its consumer groups")
+        facts = _as_dict(self._ask_source("XINFO", "STREAM", key))
         if not facts[b"length"]:
             yield ["XADD", key, "MAXLEN", 0, "0-1", "", ""]
-        yield ["XSETID", key, facts[b"last-generated-id"]]
+        counters = []
+        if b"entries-added" in facts:  # from Redis 7.0 on
+            counters = ["ENTRIESADDED", facts[b"entries-added"], "MAXDELETEDID", facts[b"max-deleted-entry-id"]]
+        yield ["XSETID", key, facts[b"last-generated-id"], *counters]
+        for group in self._ask_source("XINFO", "GROUPS", key) if facts[b"groups"] else ():
+            yield from self._consumer_group(key, _as_dict(group))
+
+    def _consumer_group(self, key: bytes, facts: dict[bytes, Any]) -> Iterator[Words]:
+        """XCLAIM leaves out a pending entry that was deleted from the stream, which nobody could work on."""
+        name, read = facts[b"name"], facts.get(b"entries-read")
+        yield ["XGROUP", "CREATE", key, name, facts[b"last-delivered-id"], "ENTRIESREAD", -1 if read is None else read]
+        for consumer in self._ask_source("XINFO", "CONSUMERS", key, name):
+            yield ["XGROUP", "CREATECONSUMER", key, name, _as_dict(consumer)[b"name"]]
+        start = b"-"
+        while page := self._ask_source("XPENDING", key, name, start, "+", MEMBERS_PER_STEP):
+            for id_, owner, idle_ms, count in page:
+                yield ["XCLAIM", key, name, owner, 0, id_, "IDLE", idle_ms, "RETRYCOUNT", count, "FORCE", "JUSTID"]
+            start = _following(page[-1][0])
+
+    def _ask_source(self, *words: Any) -> Any:
+        """Return the reply to a command on one key. An error is raised, so that this key counts as failed."""
+        (reply,) = self._ask_all("SOURCE", [words])
+        if isinstance(reply, Exception):
+            raise reply
+        return reply
 
     def _write(self, writes: list[Words], failed: dict[bytes, str]) -> None:
-        """Execute commands, each on the key that is its first argument, and empty the list."""
+        """Execute commands, each on one key, and empty the list."""
         for words, reply in zip(writes, self._ask_all("TARGET", writes), strict=True):
             if isinstance(reply, Exception):
-                failed.setdefault(words[1], str(reply))
+                failed.setdefault(words[2 if words[0] == "XGROUP" else 1], str(reply))
         writes.clear()
 
     def _check_that_they_differ(self) -> None:
@@ -300,6 +316,16 @@ def _split(words: Words) -> Iterator[Words]:
             yield [*words[:2], *words[first:place]]
             first, size = place, own
     yield [*words[:2], *words[first:]]
+
+
+def _following(id_: bytes) -> bytes:
+    """Return the next id of a stream. Redis has exclusive ranges only from 6.2 on."""
+    milliseconds, _, sequence = id_.partition(b"-")
+    return b"%d-%d" % divmod((int(milliseconds) << 64) + int(sequence) + 1, 1 << 64)
+
+
+def _as_dict(words: Words) -> dict[bytes, Any]:
+    return dict(zip(words[::2], words[1::2], strict=True))
 
 
 def _size(words: Words) -> int:

@@ -50,6 +50,9 @@ GIVEN_UP_SECONDS: Final = 0.2
 """A client that closes its connection after it has waited so long for a reply has given up."""
 UNATTENDED_SECONDS: Final = 1.0
 """A client that closes at once, as ``nc`` does, wants its commands executed. They may wait so long for each reply."""
+DRAIN_SECONDS: Final = 5.0
+"""A listener that stops waits so long for the commands that it has begun."""
+DRAIN_POLL_SECONDS: Final = 0.02
 
 
 @implementer(IHalfCloseableProtocol, IPushProducer)
@@ -160,6 +163,15 @@ class RedisConnection(Protocol):
         self.transport.abortConnection()
         self._count_size()
 
+    def finish(self) -> None:
+        """Begin no further command, and close after the replies. Repeat this: only an unserved wait can be ended."""
+        client = self.client
+        client.is_leaving = True
+        if client.waiter is not None:
+            self._listener.shared.waiters.interrupt(client.waiter, CancelledError())
+        elif not self._is_serving:
+            self._leave()
+
     def _push(self, reply: Reply) -> None:
         if self.client.is_leaving:
             return
@@ -256,6 +268,8 @@ class RedisConnection(Protocol):
         if not self._is_lost:
             self.transport.unregisterProducer()
             self.transport.loseConnection()
+            if (below := getattr(self.transport, "transport", None)) is not None:
+                below.loseConnection()  # TLS would wait until the client answers, which an idle one does not
 
     def _count_size(self) -> None:
         """Update ``size``, enforce its limits, and decide whether more is read."""
@@ -302,7 +316,7 @@ class RedisFactory(Factory):
 
     def __init__(self, listener: RedisListener, connections_max: int = CONNECTIONS_DEFAULT_MIN) -> None:
         self.listener = listener
-        self.connections_max = connections_max
+        listener.connections_max = connections_max
         self.logger = RateLimitedLogger(listener.clock)
         self.waiting_bytes = self.unread_bytes = 0
         # Connection → since when it has unread replies, and their size; the oldest is first.
@@ -314,8 +328,8 @@ class RedisFactory(Factory):
 
     def add(self, connection: RedisConnection) -> bool:
         """Add a connection; return False if there are too many. It replaces the oldest unauthenticated one."""
-        if len(self._connections) >= self.connections_max:
-            log_connections_exceeded(self.logger, "--redis", self.connections_max)
+        if len(self._connections) >= self.listener.connections_max:
+            log_connections_exceeded(self.logger, "--redis", self.listener.connections_max)
             oldest = next((other for other in self._connections.values() if other.client.login is None), None)
             if oldest is None:
                 return False
@@ -358,6 +372,19 @@ class RedisFactory(Factory):
                 self.logger.warn(text, event="redis_cut", peer=str(oldest.client.peer), bytes=size)
                 oldest.cut()
             await deferLater(clock, UNREAD_SECONDS / 20)
+
+    async def drain(self) -> None:
+        """Send clients to other listeners, and deliver the replies of the commands that were begun.
+
+        Otherwise a member that a command has popped would reach nobody.
+        """
+        clock = self.listener.clock
+        deadline, leaving = clock.seconds() + DRAIN_SECONDS, ensureDeferred(self.listener.listeners.leave())
+        while self._connections and clock.seconds() < deadline:
+            for connection in [*self._connections.values()]:
+                connection.finish()
+            await deferLater(clock, DRAIN_POLL_SECONDS)
+        await leaving
 
     def cut_all(self) -> None:
         """Cut all connections."""

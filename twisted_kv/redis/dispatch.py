@@ -18,6 +18,7 @@ from twisted.internet.defer import CancelledError
 from twisted_kv.redis.commands import channel_commands as channels
 from twisted_kv.redis.commands import connection_commands as connection
 from twisted_kv.redis.commands import database_commands as database
+from twisted_kv.redis.commands import info_commands
 from twisted_kv.redis.commands import script_commands as scripts
 from twisted_kv.redis.commands import transaction_commands as transaction
 from twisted_kv.redis.commands.string_commands import put_all
@@ -81,7 +82,7 @@ def _only_listens(client: RedisClient) -> bool:
 
 
 def _is_plain_xread(request: Request) -> bool:
-    return request[0].lower() == b"xread" and b"block" not in map(bytes.lower, request)
+    return request[0].lower() in (b"xread", b"xreadgroup") and b"block" not in map(bytes.lower, request)
 
 
 async def _execute_blocking(client: RedisClient, store: RedisStore, job: QueuedCommand) -> list[Reply]:
@@ -270,7 +271,10 @@ OTHER_COMMANDS: Final[Mapping[bytes, tuple[Callable[..., Reply], int]]] = {
     b"select": (connection.select, 2),
     b"quit": (connection.quit_, -1),
     b"reset": (connection.reset, 1),
-    b"info": (connection.info, -1),
+    b"info": (info_commands.info, -1),
+    # Clients for clusters send these to a replica. Every listener serves all commands.
+    b"readonly": (lambda client: OK, 1),
+    b"readwrite": (lambda client: OK, 1),
     b"role": (lambda client: [b"master", 0, []], 1),
     b"lastsave": (lambda client: client.listener.shared.background.now() // 1000, 1),  # every write is saved
     b"wait": (connection.wait, 3),

@@ -10,8 +10,10 @@ from twisted.internet.defer import Deferred
 from twisted.internet.interfaces import IReactorTime
 
 from twisted_kv.access.control import AccessControl, Login
+from twisted_kv.constants import CONNECTIONS_DEFAULT_MIN
 from twisted_kv.redis.cursors import Cursors
 from twisted_kv.redis.execution.jobs import QueuedCommand
+from twisted_kv.redis.execution.listeners import Listeners
 from twisted_kv.redis.execution.shared import SharedParts
 from twisted_kv.redis.execution.view import Version
 from twisted_kv.redis.execution.waiters import Waiter
@@ -29,6 +31,7 @@ class RedisListener:
         store_of: returns the store of a caller (state_machine/users).
         clients: by id.
         accepted, commands: numbers of connections and of commands since the start.
+        connections_max: the limit of its connections.
     """
 
     access: AccessControl
@@ -39,11 +42,16 @@ class RedisListener:
     cursors: Cursors = field(default_factory=Cursors)
     scripts: LoadedScripts = field(default_factory=LoadedScripts)
     lua: LuaProcesses = field(init=False)
+    listeners: Listeners = field(init=False)
+    started_at: float = field(init=False)
     accepted: int = 0
     commands: int = 0
+    connections_max: int = CONNECTIONS_DEFAULT_MIN
 
     def __post_init__(self) -> None:
         self.lua = LuaProcesses(self.clock)
+        self.listeners = Listeners(self.shared.background)
+        self.started_at = self.clock.seconds()
 
     def close(self) -> Deferred[None]:
         """End its tasks and processes."""

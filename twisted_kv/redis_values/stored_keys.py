@@ -21,14 +21,14 @@ from typing import Final
 
 import msgspec
 
-from twisted_kv.constants import REDIS_PAGE_MARK
+from twisted_kv.constants import REDIS_PAGE_MARK, REDIS_PREFIXES
 from twisted_kv.redis_values.tree import NUMBER_BYTES, TreeNode
 from twisted_kv.state_machine.key_shards import has_whole_tag
 from twisted_kv.state_machine.rows import Value
 
-DATABASES: Final = 16
-PREFIXES: Final = ("redis:", *[f"{{redis:{number}}}" for number in range(1, DATABASES)])
+PREFIXES: Final = REDIS_PREFIXES
 """By the number of the database."""
+DATABASES: Final = len(PREFIXES)
 
 PAGE_MARK: Final = REDIS_PAGE_MARK
 """Follows the key of a collection in the keys of its pages. Latin-1 has no such character."""

@@ -110,7 +110,9 @@ def assemble_group(
         pauses = BackupPauses(node, gid, replica, machine, long_polls, ages, lambda: queue.is_locking(), stats)
         queue: LockQueue = LockQueue(machine.spanning, ages, long_polls, is_leader, pauses.is_paused)
         turns = Turns(queue, ages, long_polls, is_leader)
-        keys = GroupHandlers(node, gid, replica, machine, clock, asked_at, stats, reads, turns)
+        keys = GroupHandlers(
+            node, gid, replica, machine, clock, asked_at, stats, reads, turns, parts.memory.group_bytes
+        )
         transactions = TransactionHandlers(node, replica, machine, keys, queue, ages, turns, long_polls, stats)
         hashes = HashHandlers(node, gid, replica, machine, clock, long_polls, stats)
         watches = WatchHandlers(node, replica, machine, clock, long_polls, stats, history_limits)

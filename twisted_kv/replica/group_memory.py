@@ -52,6 +52,10 @@ class GroupMemory:
         """Whether this server has a limit."""
         return self._read is not None
 
+    def group_bytes(self) -> int:
+        """Return the size of the data that the group can hold, while this member leads; 0: it has no limit."""
+        return max(1, (self.own if self.group == Capacity() else self.group).data_bytes) if self.is_limited else 0
+
     def measure(self, need_bytes: int) -> None:
         """Read the memory of this server, whose data have this estimated size."""
         if self._read is not None:

@@ -74,6 +74,10 @@ class CommonSetup:
 
         return ensureDeferred(listen())
 
+    def drain(self) -> Deferred[None]:
+        """Let the listener for Redis finish its commands, whose clients cannot learn their outcome later."""
+        return self.redis.drain()
+
     def close(self) -> Deferred[None]:
         """Stop the optional listeners."""
         return close_in_order(self.web.close, self.etcd.close, self.redis.close)

@@ -65,6 +65,7 @@ def controller_server(
         web.set_members(lag, (settings, member), redis=redis.listener, placement=arranger.overview)
         etcd.connect(network, controllers)
         redis.connect(network, controllers)
+        redis.announce(settings.peers.get(settings.node, ""))
         own = {"status": arranger.add_to(unjoined.add_to(lag.add_to(partial(controller_status, member))))}
         return ServerParts(
             (member,),

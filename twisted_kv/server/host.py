@@ -110,8 +110,9 @@ class HostServer:
         """Fires when the servers have stopped, and everything is closed."""
         self._is_stopping = True
         self._running.cancel()
-        own = [] if self._server is None else [self._server.stop]
-        return close_in_order(self._children.close, *own).addCallback(lambda _: self._directory.close())
+        server, close = self._server, self._children.close
+        steps = [close] if server is None else [server.drain, close, server.stop]
+        return close_in_order(*steps).addCallback(lambda _: self._directory.close())
 
     def _on_failed(self, failure: Failure) -> None:
         if not self._is_stopping:
@@ -212,6 +213,7 @@ class HostServer:
         lag = ReactorLag(reactor, HOST_PROBE_SECONDS)
         for listener in (setup.etcd, setup.redis):
             listener.connect(network, controllers, cluster)
+        setup.redis.announce(supervisor.record.row.address.endpoint())
         setup.web.set_host(lag, supervisor, self._children, setup.redis.listener)
         sign = (lambda answer, *_: answer) if certificates is None else certificates.sign_for
         gateway = HostGateway(supervisor, network, call_leader, sign)

@@ -5,6 +5,7 @@ The modules of redis/ are imported only if the option is given.
 
 from __future__ import annotations
 
+import socket
 import time
 from collections.abc import Callable, Sequence
 from typing import TYPE_CHECKING, Any
@@ -23,7 +24,7 @@ from twisted_kv.server.factory import key_clerk
 from twisted_kv.server.open_files import connections_max
 from twisted_kv.server.server import close_in_order
 from twisted_kv.server_settings import Settings
-from twisted_kv.transport.endpoints import server_endpoint
+from twisted_kv.transport.endpoints import host_of, server_endpoint
 from twisted_kv.transport.network import PBNetwork
 
 if TYPE_CHECKING:
@@ -74,13 +75,33 @@ class RedisSetup:
         """
         self._calls, self._controllers, self._cluster = network, controllers, cluster
 
-    def close(self) -> Deferred[None]:
-        """Stop listening, and end all connections and calls; also works after a failed start."""
+    def announce(self, endpoint: str) -> None:
+        """Let the other listeners name this one to their clients. ``endpoint`` is that of the server."""
+        if self.listener is not None and hasattr(bound := self._port.getHost(), "port"):
+            self.listener.shared.background.start(self._enter, self.listener, host_of(endpoint), bound.host, bound.port)
+
+    def drain(self) -> Deferred[None]:
+        """Stop listening, and finish the commands that were begun. The members must still run."""
         if self._port is None or self._factory is None:
             return succeed(None)
-        stopped = maybeDeferred(self._port.stopListening)
+        (port, self._port), factory = (self._port, None), self._factory
+        stopped = maybeDeferred(port.stopListening)
+        return close_in_order(lambda: ensureDeferred(factory.drain()), lambda: stopped)
+
+    def close(self) -> Deferred[None]:
+        """End all connections and calls, after ``drain``; also works after a failed start."""
+        if self._factory is None:
+            return succeed(None)
         self._factory.cut_all()
-        return close_in_order(self._factory.listener.close, self._stores.close, lambda: stopped)
+        return close_in_order(self._factory.listener.close, self._stores.close)
+
+    async def _enter(self, listener: RedisListener, name: str, interface: str, port: int) -> None:
+        """Prefer the name of the server to its interface, since the certificate has that name."""
+        from twisted_kv.redis.execution.listeners import ListenerAddress
+
+        is_named = interface in ("0.0.0.0", "::") or interface in await self._run_in_thread(lambda: _addresses_of(name))
+        if self._port is not None and (host := name if is_named else interface):
+            listener.listeners.enter(ListenerAddress(host, port))
 
     async def _listen(self, endpoint: str) -> None:
         from twisted_kv.redis.connection import RedisFactory
@@ -101,7 +122,6 @@ class RedisSetup:
             server = server_endpoint(reactor, endpoint)
             self._port = await (server if security is None else security.server_endpoint(server)).listen(self._factory)
         except Exception as error:
-            listener.close()
             raise StartRefused(f"cannot listen on --redis {endpoint}: {error}") from error
         self.log.info("Clients of Redis at {address}", event="redis_listening", address=str(self._port.getHost()))
 
@@ -120,6 +140,13 @@ class RedisSetup:
 
     def _make_clerk(self, caller: str) -> Clerk:
         return key_clerk(CurrentEndpoints(self._controllers), self._reactor, self._calls, caller, self._cluster)
+
+
+def _addresses_of(name: str) -> list[object]:
+    try:
+        return [address[0] for *_, address in socket.getaddrinfo(name, None)]
+    except OSError:
+        return []
 
 
 def _is_used(store: RedisStore) -> bool:

@@ -58,6 +58,7 @@ class IWeb(Protocol):
     """Further listeners: for the console, etcd and Redis (server/common_setup)."""
 
     def listen(self, port: Any) -> Deferred[None]: ...
+    def drain(self) -> Deferred[None]: ...
     def close(self) -> Deferred[None]: ...
 
 
@@ -156,10 +157,15 @@ class ListeningServer:
         if self._network.security is not None:
             self._network.security.revoke(hosts)
 
+    def drain(self) -> Deferred[None]:
+        """Fires when the further listeners need the members no longer. ``stop`` begins with this."""
+        return succeed(None) if self._web is None else self._web.drain()
+
     def stop(self) -> Deferred[None]:
         """Fires when everything is closed; also works after a failed start."""
         tenants = self._parts
         return close_in_order(
+            self.drain,
             *[_leadership_transfer(member) for member in tenants.members],
             self._stop_listening,
             *([self._web.close] if self._web is not None else []),

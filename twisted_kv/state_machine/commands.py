@@ -14,7 +14,7 @@ it or runs a version that did not send it.
 from __future__ import annotations
 
 from collections.abc import Mapping
-from typing import TYPE_CHECKING, Annotated, Any, Final, Literal
+from typing import TYPE_CHECKING, Annotated, Any, Final, Literal, NamedTuple
 
 import msgspec
 
@@ -272,8 +272,34 @@ KeyRange = tuple[str, str | None]
 """The first key, and the key before which the range ends; None: it has no end."""
 
 
-RangeContent = Literal["items", "keys", "count", "entries"]
-"""What to read of each key in a range: its value or not; its Entry; or only the number of keys."""
+RangeContent = Literal["items", "keys", "count", "entries", "usage"]
+"""What to read of each key in a range: its value or not; its Entry; or only the number of keys, or the Usage."""
+
+
+class DatabaseUsage(NamedTuple):
+    """The number of keys in a database of Redis, how many of them expire, and the sum of their remaining times."""
+
+    keys: int = 0
+    expiring: int = 0
+    left_ms: int = 0
+
+
+class Usage(msgspec.Struct, array_like=True):
+    """The counters of some shards.
+
+    Attributes:
+        databases: prefix of a database of Redis that has keys → its counters.
+        need_bytes, capacity_bytes: the memory that all data need, and what their groups can hold; 0: any amount.
+    """
+
+    databases: dict[str, DatabaseUsage] = {}
+    need_bytes: int = 0
+    capacity_bytes: int = 0
+
+    def add(self, prefix: str, more: DatabaseUsage) -> None:
+        """Add to the counters of a database."""
+        keys, expiring, left_ms = self.databases.get(prefix, DatabaseUsage())
+        self.databases[prefix] = DatabaseUsage(keys + more.keys, expiring + more.expiring, left_ms + more.left_ms)
 
 
 class OtherRange(msgspec.Struct, frozen=True, array_like=True):
@@ -297,7 +323,8 @@ class ReadRange(msgspec.Struct, frozen=True, array_like=True, tag="rr"):
         keys_max: most keys in the page, up to PAGE_KEYS_MAX.
         bytes_max: approximate size of the page; a single value may be larger.
         what: "items": keys and values; "entries": keys, and an Entry of each as value; "keys"; "count": only their
-            number.
+            number. "usage": the one value is the Usage of the shards, and the range says only whose locks it waits for.
+            Older servers refuse that with BadRequest.
         caller: the user who reads; keys that this user may not read are left out.
         others: ranges to read at the same moment.
         by_follower: whether a follower may answer, too (replica/handlers/follower_reads). Older ones refuse that as any

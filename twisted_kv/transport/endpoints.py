@@ -210,10 +210,25 @@ def loopback_only(text: str) -> bool:
         interface = named.get("interface", fallback).replace("\\:", ":")
     else:
         return False
+    return is_loopback(interface)
+
+
+def is_loopback(host: str) -> bool:
+    """Return whether a name or an address certainly means the machine that uses it."""
     try:
-        return interface == "localhost" or ipaddress.ip_address(interface).is_loopback
+        return host == "localhost" or ipaddress.ip_address(host).is_loopback
     except ValueError:
         return False
+
+
+def host_of(text: str) -> str:
+    """Return the host of a client endpoint; "" if it has none.
+
+    >>> host_of("tls:kv1:7001"), host_of("tcp:[::1]:7001"), host_of("unix:/run/kv")
+    ('kv1', '::1', '')
+    """
+    kind, positional, named = _split(text)
+    return named.get("host", "".join(positional[:1])).replace("\\:", ":") if kind in ("tcp", *TLS_SERVERS) else ""
 
 
 def _socket_address(text: str) -> Any:

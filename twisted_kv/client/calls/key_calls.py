@@ -31,7 +31,7 @@ from twisted_kv.constants import CALL_TIMEOUT_SECONDS
 from twisted_kv.entry import Entry
 from twisted_kv.errors import Conflict, KVError, OutcomeUnknown, Unavailable, WrongType, by_name
 from twisted_kv.interfaces import Random
-from twisted_kv.state_machine.commands import RangePage, Scan, Scanned
+from twisted_kv.state_machine.commands import RangePage, Scan, Scanned, Usage
 from twisted_kv.state_machine.configuration import Configuration
 from twisted_kv.state_machine.key_shards import shards_of
 from twisted_kv.state_machine.keys.leases import CHANGE_LEASE, LEASE_CHANGES, LeaseChange
@@ -391,6 +391,9 @@ class KeyCalls(ShardCalls):
 
     async def _request_page(self, request: PageRequest, timeout: float | None) -> RangePage:
         return await self._reader.page(request, deadline_after(self._clock, timeout, self.timeout))
+
+    async def _read_usage(self, prefix: str | None, timeout: float | None) -> Usage:
+        return await self._reader.usage(prefix, deadline_after(self._clock, timeout, self.timeout))
 
     async def _count(self, request: PageRequest, timeout: float | None) -> int:
         return await self._reader.count(request, deadline_after(self._clock, timeout, self.timeout))

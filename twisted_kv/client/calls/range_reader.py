@@ -35,10 +35,12 @@ from twisted_kv.state_machine.commands import (
     Refused,
     Scan,
     Scanned,
+    Usage,
     WrongGroup,
 )
 from twisted_kv.state_machine.commit_commands import HELD_REQUESTS, HeldRequest
-from twisted_kv.state_machine.key_shards import shard_of, shards_of
+from twisted_kv.state_machine.key_ranges import end_of_prefix
+from twisted_kv.state_machine.key_shards import has_whole_tag, shard_of, shards_of
 from twisted_kv.transport.protocol import KV_SCAN, KV_WAIT
 
 RETRY_SECONDS: Final = 0.1
@@ -166,6 +168,32 @@ class RangeReader:
             return None
 
         return sum(await self._ask_all(wanted, ask, deadline))
+
+    async def usage(self, prefix: str | None, deadline: float) -> Usage:
+        """Read the counters of the shards that can have a prefix, after the transactions that have locked keys there.
+
+        With None, all shards are read, and no lock is waited for. An older server refuses this with BadRequest.
+        """
+        count = await self._routes.count_shards(deadline)
+        wanted = [shard_of(prefix, count)] if prefix and has_whole_tag(prefix) else range(count)
+        start, end = ("", "") if prefix is None else (prefix, end_of_prefix(prefix))
+        capacities: dict[LeaderClient, int] = {}
+
+        async def ask(leader: LeaderClient, asked: Sequence[int], until: float) -> Covered[Usage] | None:
+            query = ReadRange(tuple(asked), start, end, False, 0, 0, "usage", self._routes.caller, self._routes.cluster)
+            page = await self._after_locks(leader, query, await self._read(leader, query, until), deadline)
+            if page is None or len(page.missing) == len(asked):
+                return None
+            usage = msgspec.convert(page.values[0], Usage)
+            capacities[leader] = usage.capacity_bytes
+            return usage, set(asked).difference(page.missing)
+
+        parts = await self._ask_all(wanted, ask, deadline)
+        total = Usage({}, sum([part.need_bytes for part in parts]), sum(capacities.values()))
+        for part in parts:
+            for name, counters in part.databases.items():
+                total.add(name, counters)
+        return total
 
     async def _read_shard(self, shard: int, query: Scan | ReadSteps | ReadAt, kind: type[T], deadline: float) -> T:
         async def ask(leader: LeaderClient, asked: Sequence[int], until: float) -> Covered[T] | None:

@@ -6,30 +6,14 @@ import secrets
 from collections.abc import Callable, Mapping
 from typing import Final
 
-from twisted_kv._version import __version__
 from twisted_kv.errors import NotAuthorized
 from twisted_kv.redis.arguments import integer
-from twisted_kv.redis.commands import client_commands
+from twisted_kv.redis.commands import client_commands, discovery_commands
+from twisted_kv.redis.commands.info_commands import VERSION, get_settings
 from twisted_kv.redis.commands.key_commands import database_of
-from twisted_kv.redis.patterns import Pattern
-from twisted_kv.redis.replies import OK, SYNTAX, RedisError, Reply, Text, shown
+from twisted_kv.redis.replies import OK, SYNTAX, RedisError, Reply, shown
 from twisted_kv.redis.state import RedisClient
-from twisted_kv.redis_values.stored_keys import DATABASES, PREFIXES
 from twisted_kv.transport.rate_limit import client_network
-
-VERSION: Final = "7.0.15"
-"""The version of Redis whose commands these are: clients choose commands by it."""
-SLOTS: Final = 16_384
-PATTERNS_MAX: Final = 16
-SETTINGS: Final = {
-    b"appendfsync": b"always",
-    b"appendonly": b"yes",
-    b"databases": b"%d" % DATABASES,
-    b"maxmemory": b"0",
-    b"maxmemory-policy": b"noeviction",
-    b"save": b"",
-}
-"""Settings of Redis that describe this store."""
 
 WRONG_SECRET: Final = "WRONGPASS invalid username-password pair or user is disabled."
 DEFAULT_USER: Final = b"default"
@@ -126,61 +110,11 @@ def make_password(client: RedisClient, *words: bytes) -> Reply:
     return secrets.token_hex(512)[: (bits + 3) // 4].encode()
 
 
-def get_settings(client: RedisClient, *texts: bytes) -> Reply:
-    """CONFIG GET pattern…"""
-    if len(texts) > PATTERNS_MAX:
-        raise RedisError(f"ERR at most {PATTERNS_MAX} patterns")
-    patterns = [Pattern(text.lower()) for text in texts]
-    return {name: value for name, value in SETTINGS.items() if any(pattern.matches(name) for pattern in patterns)}
-
-
-async def info(client: RedisClient, *sections: bytes) -> Reply:
-    """INFO [section…]"""
-    listener = client.listener
-    facts: Mapping[str, Mapping[str, object]] = {
-        "Server": {
-            "redis_version": VERSION,
-            "twisted_kv_version": __version__,
-            "redis_mode": "standalone",
-            "arch_bits": 64,
-        },
-        "Clients": {"connected_clients": len(listener.clients), "blocked_clients": listener.shared.waiters.count},
-        "Memory": {"maxmemory": 0, "maxmemory_policy": "noeviction", "number_of_cached_scripts": len(listener.scripts)},
-        "Persistence": {"loading": 0},
-        "Stats": {"total_connections_received": listener.accepted, "total_commands_processed": listener.commands},
-        "Replication": {"role": "master", "connected_slaves": 0},
-        "Cluster": {"cluster_enabled": 0},
-    }
-    wanted = {shown(section).title() for section in sections}
-    texts = [
-        _section(title, fields)
-        for title, fields in facts.items()
-        if not wanted or wanted & {title, "All", "Default", "Everything"}
-    ]
-    # Clients send INFO without sections when they connect. That is answered without the groups.
-    if wanted & {"Keyspace", "All", "Everything"}:
-        with client.using_store() as store:
-            counts = [await store.count(prefix) for prefix in PREFIXES]
-        texts.append(
-            _section("Keyspace", {f"db{number}": f"keys={count}" for number, count in enumerate(counts) if count})
-        )
-    return Text("\r\n".join(texts).encode())
-
-
-def _section(title: str, fields: Mapping[str, object]) -> str:
-    return f"# {title}\r\n" + "".join([f"{name}:{value}\r\n" for name, value in fields.items()])
-
-
-def slots(client: RedisClient) -> Reply:
-    """CLUSTER SLOTS: this server has all of them, since it serves every key."""
-    return [[0, SLOTS - 1, [*client_commands.host_and_port(client.host), b"0" * 40]]]
-
-
 SUBCOMMANDS: Final[Mapping[bytes, Mapping[bytes, tuple[Callable[..., Reply], int]]]] = {
     b"client": client_commands.SUBCOMMANDS,
     b"acl": {b"whoami": (who_am_i, 2), b"genpass": (make_password, -2)},
     b"config": {b"get": (get_settings, -3)},
-    b"cluster": {b"slots": (slots, 2)},
+    **discovery_commands.SUBCOMMANDS,
     b"function": {b"flush": (lambda client, *_: OK, -2)},
 }
 """Command → subcommand → function of the client and the arguments, and the arity (redis/commands/table)."""

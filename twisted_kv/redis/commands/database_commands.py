@@ -3,13 +3,13 @@
 from __future__ import annotations
 
 import secrets
-from collections.abc import AsyncIterator, Callable, Sequence
-from functools import partial
+from collections.abc import AsyncIterator, Sequence
 from typing import Final
 
 from twisted.internet.defer import Deferred, ensureDeferred
 
 from twisted_kv.errors import NotAuthorized
+from twisted_kv.redis.commands.info_commands import count_keys, read_usage
 from twisted_kv.redis.cursors import scan_options
 from twisted_kv.redis.execution.jobs import Command
 from twisted_kv.redis.execution.view import BATCH_KEYS, View
@@ -40,8 +40,7 @@ async def scan(client: RedisClient, cursor: bytes, *words: bytes) -> Reply:
 
 async def dbsize(client: RedisClient) -> Reply:
     """DBSIZE"""
-    with client.using_store() as store:
-        return await store.count(client.prefix)
+    return await count_keys(client, client.prefix, await read_usage(client, client.prefix))
 
 
 async def randomkey(client: RedisClient) -> Reply:
@@ -110,8 +109,18 @@ async def _keys_in(client: RedisClient, view: View, text: bytes = b"*") -> list[
     ]
 
 
-async def _from_keys_in(function: Callable[[list[bytes]], Reply], client: RedisClient, view: View) -> Reply:
-    return function(await _keys_in(client, view))
+async def _dbsize_in(client: RedisClient, view: View) -> Reply:
+    changed = [key for key in view.changes if key.startswith(client.prefix)]
+    count = sum([view.changes[key] is not None for key in changed])
+    with client.using_store() as store:
+        for first in range(0, len(changed), BATCH_KEYS):
+            count -= sum(map(bool, (await store.read_revisions(changed[first : first + BATCH_KEYS])).values()))
+    return max(0, count + await dbsize(client))
+
+
+async def _randomkey_in(client: RedisClient, view: View) -> Reply:
+    names = await _keys_in(client, view)
+    return secrets.choice(names) if names else None
 
 
 async def _scan_in(client: RedisClient, view: View, cursor: bytes, *words: bytes) -> Reply:
@@ -128,8 +137,8 @@ async def _scan_in(client: RedisClient, view: View, cursor: bytes, *words: bytes
 NESTED_COMMANDS: Final[dict[bytes, Command]] = {
     b"keys": Command(_keys_in, 2, None),
     b"scan": Command(_scan_in, -2, None),
-    b"dbsize": Command(partial(_from_keys_in, len), 1, None),
-    b"randomkey": Command(partial(_from_keys_in, lambda names: secrets.choice(names or [None])), 1, None),
+    b"dbsize": Command(_dbsize_in, 1, None),
+    b"randomkey": Command(_randomkey_in, 1, None),
     b"flushdb": Command(lambda client, view, *words: _flush(client, [client.prefix], words, view), -1, None),
     b"flushall": Command(lambda client, view, *words: _flush(client, [*PREFIXES], words, view), -1, None),
 }

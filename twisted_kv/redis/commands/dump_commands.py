@@ -7,21 +7,33 @@ import zlib
 from typing import Final
 
 import msgspec
-from msgspec.structs import replace
+from msgspec.structs import astuple, replace
 
 from twisted_kv.redis.arguments import integer
+from twisted_kv.redis.commands.consumer_groups import DumpedGroup, dump_groups, restore_groups
 from twisted_kv.redis.commands.containers import Container, check_count
 from twisted_kv.redis.commands.key_commands import deadline_of
 from twisted_kv.redis.commands.sorted_set_commands import ZSET, store, unpack
-from twisted_kv.redis.commands.stream_commands import COUNTERS_BYTES, FIELDS, STREAM
+from twisted_kv.redis.commands.streams import COUNTERS_BYTES, FIELDS, STREAM, Stream
 from twisted_kv.redis.execution.jobs import Command
 from twisted_kv.redis.execution.view import View
 from twisted_kv.redis.replies import OK, SYNTAX, RedisError, Reply
 from twisted_kv.redis_values.stored_keys import STRING
 
 _MARK: Final = b"twisted-kv 1\n"
-_DUMPS: Final = msgspec.msgpack.Decoder(tuple[str, bytes, list[bytes], list[bytes]])
-"""The kind, the value of the Item, and the keys and values of its first tree. A CRC-32 follows."""
+
+
+class _Dump(msgspec.Struct, array_like=True, omit_defaults=True):
+    """The kind, the value of the Item, the keys and values of its first tree, and its groups. A CRC-32 follows."""
+
+    kind: str
+    value: bytes
+    keys: list[bytes]
+    values: list[bytes]
+    groups: list[DumpedGroup] = []
+
+
+_DUMPS: Final = msgspec.msgpack.Decoder(_Dump)
 _WRONG: Final = "ERR DUMP payload version or checksum are wrong"
 
 
@@ -30,7 +42,10 @@ def dump(view: View, key: str) -> Reply:
     item = view.get(key)
     if item is None:
         return None
-    data = _MARK + msgspec.msgpack.encode((item.kind, item.value, *Container(view, key, item.kind).entries()))
+    groups = dump_groups(Stream(view, key)) if item.kind == STREAM else []
+    data = _MARK + msgspec.msgpack.encode(
+        _Dump(item.kind, item.value, *Container(view, key, item.kind).entries(), groups)
+    )
     return data + zlib.crc32(data).to_bytes(4)
 
 
@@ -51,7 +66,7 @@ def restore(view: View, key: str, time: bytes, data: bytes, *words: bytes) -> Re
     if not data.startswith(_MARK) or zlib.crc32(data[:-4]).to_bytes(4) != data[-4:]:
         raise RedisError(_WRONG)
     try:
-        _store(view, key, *_DUMPS.decode(data[len(_MARK) : -4]))
+        _store(view, key, *astuple(_DUMPS.decode(data[len(_MARK) : -4])))
     except (msgspec.DecodeError, ValueError):
         raise RedisError("ERR Bad data format") from None
     item = view.get(key)
@@ -60,7 +75,9 @@ def restore(view: View, key: str, time: bytes, data: bytes, *words: bytes) -> Re
     return OK
 
 
-def _store(view: View, key: str, kind: str, value: bytes, keys: list[bytes], values: list[bytes]) -> None:
+def _store(
+    view: View, key: str, kind: str, value: bytes, keys: list[bytes], values: list[bytes], groups: list[DumpedGroup]
+) -> None:
     """Replace a key. Raises ValueError for what no DUMP returns."""
     check_count(len(keys))
     entries, container = dict(zip(keys, values, strict=True)), Container(view, key, kind, is_new=True)
@@ -75,8 +92,10 @@ def _store(view: View, key: str, kind: str, value: bytes, keys: list[bytes], val
         container.update(entries)
         container.save()
     elif kind == STREAM and len(value) == COUNTERS_BYTES and all(_is_entry(value, *pair) for pair in entries.items()):
-        container.update(entries)
-        container.save(counters=value)
+        stream = Stream(view, key, is_new=True)
+        stream.update(entries)
+        restore_groups(stream, groups)
+        stream.save(counters=value)
     else:
         raise ValueError(kind)
 

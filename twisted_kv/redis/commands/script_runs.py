@@ -21,7 +21,8 @@ import msgspec
 
 from twisted_kv.constants import MIB
 from twisted_kv.errors import BadRequest, NotAuthorized, by_name
-from twisted_kv.redis.commands.connection_commands import info, select
+from twisted_kv.redis.commands.connection_commands import select
+from twisted_kv.redis.commands.info_commands import info
 from twisted_kv.redis.commands.process_commands import READ_ONLY, decode_item
 from twisted_kv.redis.commands.table import NESTED_COMMANDS, make_job, unknown_command
 from twisted_kv.redis.execution.jobs import Blocked, is_long, run_all
@@ -208,7 +209,7 @@ async def _execute(client: RedisClient, view: View, request: Request) -> Reply:
         return select(client, request[1])
     if name == b"info":
         return await info(client, *request[1:])
-    if name in _NOT_IN_SCRIPTS or (command is not None and command.can_block and name != b"xread"):
+    if name in _NOT_IN_SCRIPTS or (command is not None and command.can_block and name not in (b"xread", b"xreadgroup")):
         return RedisError("ERR This Redis command is not allowed from script")
     if command is None:
         return RedisError(f"ERR Unknown Redis command called from script: {str(unknown_command(request))[4:]}")
@@ -216,7 +217,7 @@ async def _execute(client: RedisClient, view: View, request: Request) -> Reply:
         return RedisError("ERR Wrong number of args calling Redis command from script")
     (reply,) = await run_all(view, [make_job(command, request, client)])
     return (
-        RedisError("ERR xread command is not allowed with BLOCK option from scripts")
+        RedisError(f"ERR {name.decode()} command is not allowed with BLOCK option from scripts")
         if type(reply) is Blocked
         else reply
     )

@@ -61,12 +61,6 @@ DATA_COMMANDS: Final[Mapping[bytes, Command]] = {
 NESTED_COMMANDS: Final[Mapping[bytes, Command]] = {**DATA_COMMANDS, **database_commands.NESTED_COMMANDS}
 """Those that a script can call."""
 
-_MISSING: Final = {
-    "consumer groups": "xack xautoclaim xclaim xgroup xpending xreadgroup",
-    "functions; use EVAL": "fcall fcall_ro",
-}
-_MISSING_FOR: Final = {name.encode(): feature for feature, names in _MISSING.items() for name in names.split()}
-
 
 def check_arity(request: Request, arity: int) -> None:
     """Raise a RedisError if a request has a wrong number of words."""
@@ -94,12 +88,12 @@ def make_job(command: Command, request: Request, client: RedisClient) -> QueuedC
 def unknown_command(request: Request) -> RedisError:
     """Return the error for a command that is not served. Clients recognise it by its first words.
 
-    >>> unknown_command([b"XACK", b"k"])
-    RedisError("ERR unknown command 'XACK': twisted-kv has no consumer groups")
+    >>> unknown_command([b"FCALL", b"f"])
+    RedisError("ERR unknown command 'FCALL': twisted-kv has no functions; use EVAL")
     """
-    name, feature = shown(request[0]), _MISSING_FOR.get(request[0].lower())
-    if feature is not None:
-        return RedisError(f"ERR unknown command '{name}': twisted-kv has no {feature}")
+    name = shown(request[0])
+    if name.lower() in ("fcall", "fcall_ro"):
+        return RedisError(f"ERR unknown command '{name}': twisted-kv has no functions; use EVAL")
     arguments = ""
     for word in request[1:]:
         if len(arguments) >= 128:

@@ -26,7 +26,7 @@ from twisted_kv.redis.execution.shared import SharedParts
 from twisted_kv.redis.execution.view import Outdated, View
 from twisted_kv.redis.replies import Reply
 from twisted_kv.state_machine.key_shards import shards_of
-from twisted_kv.state_machine.transactions import OLD_SERVERS, Step
+from twisted_kv.state_machine.transactions import OLD_SERVERS, Condition, Step
 
 CONFLICTS_BEFORE_TURN: Final = 2
 LONG_SECONDS: Final = 0.1
@@ -160,7 +160,7 @@ class CommandBatch:
         if changes.size > ENTRY_BYTES_MAX and len(jobs) > 1:
             raise ValueTooLarge("too much for one entry of the log")
         try:
-            if not await self._commit(view, changes.steps, changes.paged):
+            if not await self._commit(view, changes.steps, changes.paged, changes.gates):
                 return False
         except GroupFull as error:
             if error.gid in self._full:  # its reserve is used up, too
@@ -189,12 +189,15 @@ class CommandBatch:
         except KVError as error:
             raise error if error.definite else Unavailable(error.text) from None
 
-    async def _commit(self, view: View, steps: Sequence[Step], paged: Sequence[str]) -> bool:
+    async def _commit(
+        self, view: View, steps: Sequence[Step], paged: Sequence[str], gates: Sequence[Condition] = ()
+    ) -> bool:
         shard_count = await self._reader.count_shards()
 
         def encode(view: View) -> Commit:
             spend(len(view.used) + len(steps))
-            return Commit(view.used, steps, shard_count, bool(self._full), self._turn.number if self._turn else 0)
+            turn = self._turn.number if self._turn else 0
+            return Commit(view.used, steps, shard_count, bool(self._full), turn, gates)
 
         commit: Commit = await run_one(view, encode)
         if paged:

@@ -16,9 +16,9 @@ from twisted_kv.redis.execution.channels import MESSAGE_TTL_MS, rows_of_messages
 from twisted_kv.redis.execution.jobs import spend
 from twisted_kv.redis.execution.pages import PageChanges
 from twisted_kv.redis.execution.view import BATCH_KEYS, Version, View
-from twisted_kv.redis_values.stored_keys import Item, to_stored
+from twisted_kv.redis_values.stored_keys import Item, prefix_of_pages, to_stored
 from twisted_kv.redis_values.tree import TreeNode, each
-from twisted_kv.state_machine.key_shards import shards_of
+from twisted_kv.state_machine.key_shards import has_whole_tag, shards_of
 from twisted_kv.state_machine.keys.growth import from_reserve
 from twisted_kv.state_machine.keys.leases import TTL_MS_MAX
 from twisted_kv.state_machine.transactions import (
@@ -45,6 +45,7 @@ class Commit:
     Args:
         uses_reserve: whether a full group may execute it from its reserve.
         turn: the number of the turn in which it is sent; 0: none.
+        gates: further conditions, which only groups of LARGE_LEVEL accept.
 
     Attributes:
         shards: each of its shards → one of its keys there.
@@ -62,6 +63,7 @@ class Commit:
         shard_count: int,
         uses_reserve: bool = False,
         turn: int = 0,
+        gates: Sequence[Condition] = (),
     ) -> None:
         keys = [*versions, *[step.key for step in steps]]
         self._key, self._depth, self._has_conditions = keys[0], 0, bool(versions)
@@ -74,16 +76,15 @@ class Commit:
             return
         if len(steps) > STEPS_MAX:
             raise BadRequest(f"this would change {len(steps)} keys and pages; a transaction can change {STEPS_MAX}")
-        conditions = tuple([_condition(key, version) for key, version in versions.items()])
+        conditions = tuple([_condition(key, version) for key, version in versions.items()] + [*gates])
         is_nested = not self.is_spanning and len(conditions) <= BATCH_KEYS and len(steps) <= NESTED_STEPS_MAX
         transaction = self._nest(conditions, steps) if is_nested else Transaction(conditions, tuple(steps))
         self._verb = TRANSACT_SPANNING if self.is_spanning else TRANSACT
         self._argument = encoded = encode_in_turn(transaction, turn)
         if len(encoded) > VALUE_BYTES_CEILING:
             raise ValueTooLarge(f"this would write {len(encoded)} bytes; a transaction can write {VALUE_BYTES_CEILING}")
-        self.is_large = not is_nested and (
-            max(len(conditions), len(steps)) > LEVEL_1_STEPS_MAX or len(encoded) > LEVEL_1_SPANNING_BYTES_MAX
-        )
+        is_long = max(len(conditions), len(steps)) > LEVEL_1_STEPS_MAX or len(encoded) > LEVEL_1_SPANNING_BYTES_MAX
+        self.is_large = bool(gates) or (is_long and not is_nested)
 
     def send(self, clerk: Clerk) -> Deferred[bool]:
         """Fires with whether all keys had their versions. The Clerk can withdraw this Deferred."""
@@ -119,6 +120,12 @@ def _condition(key: str, version: Version) -> Condition:
     return Condition(key, "revision", "=", version)
 
 
+def _gates_for(key: str) -> list[Condition]:
+    """Return a condition that always holds, in the shard of a key; none for a key with stray braces."""
+    start = prefix_of_pages(key) + "x"
+    return [Condition(start, "count", ">", -1, end=start + "x")] if has_whole_tag(key) or not {*key} & {*"{}"} else []
+
+
 class ViewChanges:
     """The steps that write the changes of a view. Raises NotRead if pages must be read to find them.
 
@@ -129,6 +136,7 @@ class ViewChanges:
         size: about how many bytes the steps have.
         paged: keys that get a new generation of pages.
         abandoned: keys that leave a generation of pages behind.
+        gates: one for each stream that gets its first consumer group. An older listener would drop the groups.
     """
 
     def __init__(self, view: View, sender: bytes) -> None:
@@ -141,6 +149,7 @@ class ViewChanges:
         self.size = 0
         self.paged: list[str] = []
         self.abandoned: list[str] = []
+        self.gates: list[Condition] = []
         others = []
         for key, item in view.changes.items():
             if item is None or item.roots or item.deadline or key in view.used:
@@ -166,6 +175,8 @@ class ViewChanges:
         old = view.found[key][1] if key in view.used else None
         if item is not None and item.roots:
             item = self._collections[key] = self._add_pages(key, PageChanges(view, key, old, item))
+            if item.kind == "stream" and len(item.roots) > 1 and (old is None or len(old.roots) < 2):
+                self.gates += _gates_for(key)
         elif old is not None and old.pages:
             self.abandoned.append(key)
         if item is not None:

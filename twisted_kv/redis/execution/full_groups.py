@@ -47,11 +47,12 @@ def _adds_data(changes: Sequence[tuple[Item | None, Item | None]]) -> bool:
     """Return whether these changes, each from one value to another, do more than remove, move or renew something.
 
     The size of a member is not known without its page. So a collection may change only if some key loses members.
+    Only its first tree counts, so that consumer groups can work off a stream.
     """
     added = [_count(new) - _count(old) for old, new in changes]
     if sum(added) > 0 or sum([_string_bytes(new) - _string_bytes(old) for old, new in changes]) > 0:
         return True
-    is_rewritten = any(new is not None and new.roots != (old.roots if old else ()) for old, new in changes)
+    is_rewritten = any(new is not None and new.roots[:1] != (old.roots[:1] if old else ()) for old, new in changes)
     return is_rewritten and min(added) >= 0
 
 

@@ -70,6 +70,7 @@ class Blocked(NamedTuple):
         take: function of a view and a key that has this type; returns the reply, or None if there is still nothing.
         seconds: its timeout; 0: none.
         in_multi: its reply within a MULTI, where no command waits.
+        needs_keys: whether ``take`` is also called for a key that is gone or has another type.
     """
 
     keys: Sequence[str]
@@ -77,6 +78,7 @@ class Blocked(NamedTuple):
     take: Callable[[View, str], Reply]
     seconds: float
     in_multi: Reply = NO_ARRAY
+    needs_keys: bool = False
 
 
 class QueuedCommand:

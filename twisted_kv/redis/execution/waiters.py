@@ -100,7 +100,7 @@ class Waiters:
         self._seen: dict[str, Any] = {}
         self._elsewhere: list[tuple[int, _Arrivals]] = []
         self._is_ticking = self._has_changed = False
-        self._announced_at = 0
+        self._announced_at = self._needing = 0
         self.by_key: dict[str, dict[Waiter, None]] = {}
         self.count = 0
 
@@ -112,6 +112,7 @@ class Waiters:
         if blocked.seconds:
             waiter.timeout = self._background.clock.callLater(blocked.seconds, self._on_timeout, waiter)
         self.count += 1
+        self._needing += blocked.needs_keys
         self._has_changed = True
         for key in dict.fromkeys(blocked.keys):
             self.by_key.setdefault(key, {})[waiter] = None
@@ -159,9 +160,10 @@ class Waiters:
         for waiter in [*self.by_key[key]]:
             item, kind = await run_one(view, View.get, key), waiter.blocked.kind
             view.check_abandoned()
-            if item is None:
+            if item is None and not self._needing:
                 return
-            if waiter.is_gone or item.kind != kind or waiter in view.served:
+            is_absent = item is None or item.kind != kind
+            if waiter.is_gone or (is_absent and not waiter.blocked.needs_keys) or waiter in view.served:
                 continue
             is_first = kind == "stream" or item.roots[0].size > ahead + self._count_elsewhere(key, waiter)
             is_free = waiter.store is store and waiter.reply is None and not (waiter.stalled_at and view.is_shared)
@@ -204,6 +206,7 @@ class Waiters:
     def _remove(self, waiter: Waiter) -> None:
         waiter.is_gone = self._has_changed = True
         self.count -= 1
+        self._needing -= waiter.blocked.needs_keys
         if waiter.timeout is not None:
             waiter.timeout.cancel()
         for key in {*waiter.blocked.keys}:
@@ -252,7 +255,8 @@ class Waiters:
             shard = shard_of(key, await clerk.count_shards(clock.seconds() + CALL_TIMEOUT_SECONDS))
             asked = position or ShardPosition(shard, FROM_NOW_ON)
             page = await next_changes(clerk, clock, (key, key + "\0"), [asked], seconds=seconds)
-            if position is None or any(change.new for change in page.changes):
+            is_needed = bool(page.changes) and any(waiter.blocked.needs_keys for waiter in self.by_key.get(key, ()))
+            if position is None or is_needed or any(change.new for change in page.changes):
                 self._wake([key])
             position = None if page.lost else page.positions[0]
             seconds = min(2 * seconds, WATCH_HELD_SECONDS)

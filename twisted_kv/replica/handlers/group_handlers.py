@@ -129,6 +129,7 @@ class GroupHandlers(Handlers):
             The background task of the hand-over adds and removes the keys.
         follower_reads: answers pages of scans while this member follows; None: only the leader does.
         turns: delay the writes of others; None: there are none.
+        capacity: returns the size of the data that the group can hold; 0: any.
     """
 
     def __init__(
@@ -142,10 +143,12 @@ class GroupHandlers(Handlers):
         counts: Stats | None = None,
         follower_reads: FollowerReads | None = None,
         turns: Turns | None = None,
+        capacity: Callable[[], int] = int,
     ) -> None:
         super().__init__(node, replica, counts, lambda: machine.cluster)
         self._follower_reads = follower_reads
         self._turns = turns
+        self._capacity = capacity
         self._gid = gid
         self._machine = machine
         self._clock = clock
@@ -325,6 +328,8 @@ class GroupHandlers(Handlers):
             await self._sort((shard_of(query.start, len(self._machine.configuration.shards)),))
         elif isinstance(query, Scan):
             await self._sort((query.shard,))
+        elif query.what == "usage":
+            return await self._read(query, self._with_capacity)
         else:
             if query.by_follower and self._can_follow():
                 assert self._follower_reads is not None
@@ -336,6 +341,11 @@ class GroupHandlers(Handlers):
                 if other.shards:
                     await self._sort(other.shards)
         return await self._read(query, unchanged)
+
+    def _with_capacity(self, page: RangePage) -> RangePage:
+        for usage in page.values:
+            usage.capacity_bytes = self._capacity()
+        return page
 
     def _can_follow(self) -> bool:
         """Return whether this member can answer as a follower now."""

@@ -10,13 +10,14 @@ import msgspec
 
 from twisted_kv.constants import ROWS_CHUNK_BYTES
 from twisted_kv.entry import Entry
-from twisted_kv.state_machine.commands import OtherRange, PageAt, RangePage, ReadAt, ReadRange
+from twisted_kv.state_machine.commands import DatabaseUsage, OtherRange, PageAt, RangePage, ReadAt, ReadRange, Usage
 from twisted_kv.state_machine.key_ranges import rest_after
 from twisted_kv.state_machine.key_shards import shard_of, shards_of
 from twisted_kv.state_machine.keys.footprints import Footprint
 from twisted_kv.state_machine.keys.key_table import KeyTable
 from twisted_kv.state_machine.keys.records import entry_of, line_length, value_in
 from twisted_kv.state_machine.packed_records import unpack
+from twisted_kv.state_machine.shards.memory_need import memory_need
 from twisted_kv.state_machine.shards.shard_table import ShardTable
 from twisted_kv.state_machine.slices import KEY_WORK, STEP_WORK, Work
 
@@ -35,6 +36,8 @@ def read_range(
         shards: number of shards of the cluster.
         visible: returns whether the caller may read a key; None: all.
     """
+    if query.what == "usage" and visible is None:
+        return _read_usage(query, copies)
     common = _ShardReader(query.shards, copies, shards, visible)
     page = common.page(query, query.bytes_max, query.length_max)
     if not query.others:
@@ -49,6 +52,19 @@ def read_range(
         keys_left -= reader.keys
         characters_left -= reader.characters
     return msgspec.structs.replace(page, others=tuple(others))
+
+
+def _read_usage(query: ReadRange, copies: ShardTable) -> RangePage:
+    usage, served = Usage(), {*query.shards}.intersection(copies.serving)
+    for contents in [copies.serving[shard].contents for shard in sorted(served)]:
+        keys = contents.keys
+        if query.start != query.end and keys.locks.blocks_read(Footprint((), [(query.start, query.end)])):
+            return RangePage((), (), 0, None, query.shards, is_locked=True)
+        usage.need_bytes += memory_need(contents)
+        for prefix, count in keys.databases.sums.items():
+            if count:
+                usage.add(prefix, DatabaseUsage(count, *keys.expiries.of_database(prefix)))
+    return RangePage((), (usage,), 0, None, tuple(sorted({*query.shards} - served)))
 
 
 def read_at(query: ReadAt, keys: KeyTable) -> Work[PageAt]:

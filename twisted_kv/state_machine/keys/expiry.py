@@ -17,6 +17,7 @@ from typing import Any, Final
 
 import msgspec
 
+from twisted_kv.state_machine.keys.database_counts import DatabaseCounts
 from twisted_kv.state_machine.large_dict import discard, large_sorted_list, store_hashes, with_room
 from twisted_kv.state_machine.object_sizes import memory_size, shrink
 from twisted_kv.state_machine.rows import EncodedRows, Rows, Value
@@ -81,7 +82,19 @@ class ExpiryTable:
         name_bytes: the memory of all names and owners.
     """
 
-    __slots__ = ("_changed", "_clock", "_deadlines", "_keys_of_lease", "_listener", "_waiting", "entries", "name_bytes")
+    __slots__ = (
+        "_begun",
+        "_changed",
+        "_clock",
+        "_deadlines",
+        "_expiring",
+        "_keys_of_lease",
+        "_listener",
+        "_times",
+        "_waiting",
+        "entries",
+        "name_bytes",
+    )
 
     def __init__(self) -> None:
         self._clock = _UNUSED
@@ -92,6 +105,8 @@ class ExpiryTable:
         self._deadlines = large_sorted_list()
         self._changed: MutableMapping[str, Expiry | ShardClock | None] = {}
         self._listener: Callable[[str], None] | None = None
+        # How many keys expire, how many have a deadline, and the sum of the deadlines and of the other times to live.
+        self._expiring, self._begun, self._times = DatabaseCounts(), DatabaseCounts(), DatabaseCounts()
 
     def __len__(self) -> int:
         return len(self.entries)
@@ -131,6 +146,11 @@ class ExpiryTable:
         if expiry is None or expiry.lease:
             return None
         return expiry.ttl_ms if expiry.deadline is None else expiry.deadline - self._clock.now
+
+    def of_database(self, prefix: str) -> tuple[int, int]:
+        """Return how many keys of a database of Redis have a time to live, and the sum of their ``remaining_ms``."""
+        begun, times = self._begun.sums.get(prefix, 0), self._times.sums.get(prefix, 0)
+        return self._expiring.sums.get(prefix, 0), times - begun * self._clock.now
 
     def next_deadline(self) -> int | None:
         """Return the time of the group's clock at which it should advance next; None: nothing expires.
@@ -177,6 +197,8 @@ class ExpiryTable:
             waiting = self.entries[name]
             self.entries[name] = begun = msgspec.structs.replace(waiting, deadline=_shared(now + waiting.ttl_ms))
             self._deadlines.add(begun)
+            self._count(waiting, -1)
+            self._count(begun, 1)
             self._mark(name)
             yield STEP_WORK
         self._waiting = {}
@@ -195,6 +217,7 @@ class ExpiryTable:
         self.entries[name] = expiry = Expiry(_shared(deadline), name, _shared(ttl_ms), _shared(lease), owner)
         store_hashes(self.entries)
         self.name_bytes += memory_size(name) + len(owner)
+        self._count(expiry, 1)
         if lease:
             self._keys_of_lease.setdefault(expiry.lease, {})[name] = None
         elif deadline is None:
@@ -209,6 +232,7 @@ class ExpiryTable:
             return None
         shrink(self.entries)
         self.name_bytes -= memory_size(name) + len(expiry.owner)
+        self._count(expiry, -1)
         if expiry.lease:
             keys = self._keys_of_lease[expiry.lease]
             del keys[name]
@@ -222,6 +246,12 @@ class ExpiryTable:
         else:
             self._deadlines.discard(expiry)
         return expiry
+
+    def _count(self, expiry: Expiry, sign: int) -> None:
+        if "redis:" in expiry.name and not expiry.lease:
+            self._expiring.add(expiry.name, sign)
+            self._begun.add(expiry.name, 0 if expiry.deadline is None else sign)
+            self._times.add(expiry.name, sign * (expiry.ttl_ms if expiry.deadline is None else expiry.deadline))
 
     def _set_clock(self, clock: ShardClock) -> None:
         self._clock = clock

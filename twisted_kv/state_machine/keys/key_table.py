@@ -13,6 +13,7 @@ from typing import Any, Final, Protocol, TypeVar
 
 from twisted_kv.entry import Entry
 from twisted_kv.state_machine.keys.creation_order import CreationOrders
+from twisted_kv.state_machine.keys.database_counts import DatabaseCounts
 from twisted_kv.state_machine.keys.expiry import EXPIRY_SPACE, ExpiryTable
 from twisted_kv.state_machine.keys.footprints import Footprint
 from twisted_kv.state_machine.keys.history import HISTORY_SPACE, ChangedKey, History, row_name
@@ -92,6 +93,7 @@ class KeyTable:
         group_order: the order of all keys that the group serves, if this table is among them and the order was needed.
         bytes: size of all keys and values; text is measured in UTF-8.
         wide_bytes: the memory that keys beyond ASCII need in addition to their size.
+        databases: the number of keys in each database of Redis.
     """
 
     __slots__ = (
@@ -100,6 +102,7 @@ class KeyTable:
         "_split_keys",
         "bytes",
         "creation_orders",
+        "databases",
         "expiries",
         "group_order",
         "history",
@@ -116,6 +119,7 @@ class KeyTable:
         self.records = PartedDict()
         self.revision = FIRST_REVISION
         self.bytes = self.wide_bytes = 0
+        self.databases = DatabaseCounts()
         self.expiries = ExpiryTable()
         self.leases = ExpiryTable()
         self.history = History()
@@ -208,6 +212,8 @@ class KeyTable:
             else:
                 self.bytes += sign * size_of(key)
                 self.wide_bytes += sign * (memory_size(key) - size_of(key))
+            if "redis:" in key:  # faster than the call
+                self.databases.add(key, sign)
             if self._order is not None:
                 self._order.record(key)
             if self.group_order is not None:
@@ -339,6 +345,8 @@ class KeyTable:
         self.bytes += sign * (size_of(names) + sum(map(len, values)) - sum(map(line_length, values)))
         if not names.isascii():
             self.wide_bytes += sign * (sum(map(memory_size, records)) - size_of(names))
+        for key in records if "redis:" in names else ():
+            self.databases.add(key, sign)
 
     def digest(self) -> int:
         """Return a hash of keys, values and revisions, independent of their order."""

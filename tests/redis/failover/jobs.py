@@ -1,0 +1,45 @@
+"""What the programs of run_failover_trial.py share. As a program, each of them sends jobs."""
+
+import os
+import sys
+import time
+from concurrent.futures import ThreadPoolExecutor
+from contextlib import suppress
+
+RECOVERY_SECONDS = 10
+"""After this time, a package takes a worker for dead. The defaults are between a minute and an hour."""
+
+
+def record(file, number):
+    with open(file, "a") as lines:
+        lines.write(f"{number} {time.time()}\n")
+
+
+def work(number):
+    """Job 0 does not end at its first attempt: its worker is killed."""
+    if number == 0 and not os.path.exists("held"):
+        record("held", os.getpgrp())
+        time.sleep(3600)
+    record("executed", number)
+    return number
+
+
+def send_all(send, can_delay=True):
+    """Call ``send(number, due)`` for all jobs; the second half is due at one moment. Some packages recover jobs only
+    while others arrive, so job -1 is then sent again and again."""
+    count, delay = int(sys.argv[1]), float(sys.argv[2])
+
+    def send_one(number, due=None):
+        while True:
+            with suppress(Exception):  # it was not accepted
+                send(number, due)
+                return record("accepted", number)
+            time.sleep(0.1)
+
+    with ThreadPoolExecutor(8) as senders:
+        [*senders.map(send_one, range(count // 2))]
+        due = time.time() + delay if can_delay else None
+        [*senders.map(lambda number: send_one(number, due), range(count // 2, count))]
+    while True:
+        send_one(-1)
+        time.sleep(0.2)

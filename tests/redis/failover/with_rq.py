@@ -1,0 +1,24 @@
+from datetime import UTC, datetime
+
+import jobs
+from kv_hosts import connect
+from rq import Queue, Retry, SimpleWorker
+
+
+class Worker(SimpleWorker):
+    """It starts no process for each job, which would take most of the time of the trial."""
+
+    def get_heartbeat_ttl(self, job):
+        return jobs.RECOVERY_SECONDS
+
+
+def send(number, due):
+    if due is None:
+        queue.enqueue(jobs.work, number, retry=Retry(9))
+    else:
+        queue.enqueue_at(datetime.fromtimestamp(due, UTC), jobs.work, number, retry=Retry(9))
+
+
+if __name__ == "__main__":
+    queue = Queue(connection=connect())
+    jobs.send_all(send)

@@ -1,0 +1,247 @@
+"""Runs the settings of docs/redis-failover.md on three hosts with two groups and TLS, and kills the preferred host.
+
+    python tests/redis/run_failover_trial.py --jobs 1500     all packages; pip and npm install them
+    python tests/redis/run_failover_trial.py rq haproxy      some of them, with 10,000 jobs
+
+The workers of each package work off the jobs, of which half are due at one moment. A worker is killed within a job.
+The exit status is 1 if work pauses for too long, or if more jobs are lost than the manual admits. BullMQ is left out
+without ``node``, and HAProxy without ``haproxy``.
+"""
+
+from __future__ import annotations
+
+import argparse
+import os
+import re
+import shutil
+import signal
+import subprocess
+import sys
+import tempfile
+import time
+from collections.abc import Callable
+from contextlib import suppress
+from itertools import pairwise
+from pathlib import Path
+
+from redis.sentinel import Sentinel
+from run_redis_packages import environment, install
+from run_redis_suites import report
+
+HERE = Path(__file__).resolve().parent
+sys.path.append(str(HERE.parent / "hosts"))
+from real_hosts import LIMIT_SECONDS, RealHosts, wait_until  # noqa: E402
+
+MANUAL = HERE.parents[1] / "docs" / "redis-failover.md"
+HOSTS, BALANCER, PORT = (1, 2, 3), 9, 6379
+WORKERS = 2
+RQ_WORKERS = 6
+"""A worker of RQ has one job at a time, and sends about ten requests for it."""
+WORKER_COMMANDS = {
+    "celery": "-m celery -A with_celery worker -c 2 --without-mingle --without-gossip -n {name}",
+    "rq": "-m rq.cli worker -c rq_settings -w with_rq.Worker --with-scheduler --maintenance-interval 5 -q",
+    "dramatiq": "-m dramatiq with_dramatiq -p 1 -t 4",
+    "bullmq": "with_bullmq.mjs",
+    "taskiq": "-m taskiq worker with_taskiq:broker --workers 1 --max-async-tasks 8 --ack-type when_executed",
+}
+CACHES = ("django", "haproxy")
+LOST_MAX = {"celery": WORKERS}
+PAUSE_SECONDS_MAX = 10.0
+SECONDS_PER_JOB = 0.015
+"""The delayed jobs are due so much later for each of them, so that all are sent by then."""
+RESTART_SECONDS, END_SECONDS = 45.0, 150.0
+"""When no job has ended for so long, the workers are restarted; and the remaining jobs count as lost."""
+
+
+class Cluster:
+    """The hosts, and their user."""
+
+    def __init__(self, hosts: RealHosts) -> None:
+        self.hosts = hosts
+        hosts.start(1, *self._options(1), servers=2)
+        token = hosts.kv("host", "init").splitlines()[-1]
+        for number in HOSTS[1:]:
+            hosts.start(number, "--join", token, *self._options(number), servers=2)
+        report(f"the hosts run {hosts.settle(*HOSTS)}")
+        rights = [word for prefix in ("redis:", "{redis:channels}") for word in ("--reads", prefix, "--writes", prefix)]
+        self.password = hosts.kv("user", "set", "site", *rights, "--new-secret").split()[-1]
+        self.authority = hosts.data(1) / "tls" / "ca.pem"
+        login = {"username": "site", "password": self.password, "ssl": True, "ssl_ca_certs": str(self.authority)}
+        self.sentinel = Sentinel([(hosts.address(each), PORT) for each in HOSTS], sentinel_kwargs=login, **login)
+
+    def wait_for_all(self) -> None:
+        """Wait until all listeners are named, and empty the database."""
+
+        def is_ready() -> bool:
+            with suppress(Exception):
+                replicas = self.sentinel.discover_slaves("mymaster")
+                return len(replicas) == len(HOSTS) - 1 and self.sentinel.master_for("mymaster").flushdb()
+            return False
+
+        wait_until(is_ready, "all listeners are named")
+
+    def preferred(self) -> int:
+        return int(self.sentinel.discover_master("mymaster")[0].rpartition(".")[2])
+
+    def kill(self, number: int) -> float:
+        """Kill a host and its servers at one moment, which is returned."""
+        for pid in [self.hosts.processes[number].pid, *self.hosts.server_pids(number).values()]:
+            with suppress(ProcessLookupError):
+                os.kill(pid, signal.SIGKILL)
+        return time.time()
+
+    def revive(self, number: int) -> None:
+        self.hosts.kill(number)
+        self.hosts.restart(number, *self._options(number))
+
+    def _options(self, number: int) -> list[str]:
+        listener = f"tcp:{PORT}:interface={self.hosts.address(number)}"
+        return ["--redis", listener, "--certificate-names", self.hosts.address(BALANCER)]
+
+
+class Programs:
+    """The processes of one package, in a directory with the files of the manual. Those that exit are started again."""
+
+    def __init__(self, cluster: Cluster, packages: Path, directory: Path) -> None:
+        self._directory, self._python = directory, packages / "venv" / "bin" / "python"
+        self._environment = environment(PORT) | {"PASSWORD": cluster.password, "PYTHONPATH": str(directory)}
+        self._commands: dict[str, str] = {}
+        self._running: dict[str, subprocess.Popen[bytes]] = {}
+        self.exits = 0
+        shutil.copytree(HERE / "failover", directory)
+        shutil.copy(cluster.authority, directory)
+        (directory / "node_modules").symlink_to(packages / "node_modules")
+        for name, text in re.findall(r"^```\w+\n(?:#|//) (\w+\.\w+)\n(.*?)^```", MANUAL.read_text(), re.M | re.S):
+            (directory / name).write_text(text.replace("10.0.0.", f"{cluster.hosts.subnet}."))
+
+    def __enter__(self) -> Programs:
+        return self
+
+    def __exit__(self, kind: object, *_: object) -> None:
+        self.kill(*self._running)
+        for log in sorted(self._directory.glob("*.log")) if kind else ():
+            report(f"== {log.name}\n{log.read_text()[-3000:]}")
+
+    def start(self, name: str, command: str) -> None:
+        self._commands[name] = command
+        words = command.format(name=name).split()
+        program = [] if words[0] == "haproxy" else ["node" if words[0].endswith(".mjs") else self._python]
+        with open(self._directory / f"{name}.log", "ab") as log:
+            options = {"cwd": self._directory, "env": self._environment, "stdout": log, "stderr": log}
+            self._running[name] = subprocess.Popen([*program, *words], start_new_session=True, **options)
+
+    def kill(self, *names: str) -> None:
+        for name in names:
+            with suppress(ProcessLookupError):
+                os.killpg(self._running[name].pid, signal.SIGKILL)
+            self._running[name].wait()
+
+    def name_of(self, pid: int) -> str | None:
+        return next((name for name, process in self._running.items() if process.pid == pid), None)
+
+    def lines(self, file: str) -> list[tuple[int, float]]:
+        """Return the numbers that programs have recorded, each with its time."""
+        path = self._directory / file
+        lines = path.read_text().split("\n")[:-1] if path.exists() else []
+        return [(int(number), float(at)) for number, at in map(str.split, lines)]
+
+    def numbers(self, file: str) -> set[int]:
+        return {number for number, _ in self.lines(file) if number >= 0}
+
+    def wait(self, is_done: Callable[[], object], seconds: float = LIMIT_SECONDS) -> bool:
+        """Return whether a condition holds before no further job has been accepted or executed for some time."""
+        progress, progress_at = 0, time.monotonic()
+        while not is_done():
+            if (count := len(self.numbers("accepted")) + len(self.numbers("executed"))) > progress:
+                progress, progress_at = count, time.monotonic()
+            if time.monotonic() > progress_at + seconds:
+                return False
+            for name in [name for name, process in self._running.items() if process.poll() is not None]:
+                self.exits += self._running[name].returncode != -signal.SIGKILL
+                self.kill(name)
+                self.start(name, self._commands[name])
+            time.sleep(0.25)
+        return True
+
+
+def kill_host(cluster: Cluster, programs: Programs, number: int, count: int) -> float:
+    """Kill a host after so many jobs. Return the longest pause among the next ones, which outnumber prefetched ones."""
+    assert programs.wait(lambda: len(programs.numbers("executed")) >= count, END_SECONDS), "no job is executed"
+    killed_at, goal = cluster.kill(number), len(programs.numbers("executed")) + 2 * count
+    assert programs.wait(lambda: len(programs.numbers("executed")) >= goal, END_SECONDS), "work has not resumed"
+    times = sorted([at for _, at in programs.lines("executed") if at > killed_at])[: 2 * count]
+    cluster.revive(number)
+    return max([later - earlier for earlier, later in pairwise([killed_at, *times])])
+
+
+def run_jobs(cluster: Cluster, programs: Programs, package: str, count: int) -> tuple[bool, str]:
+    def is_done() -> bool:
+        has_ended = any(number < 0 for number, _ in programs.lines("accepted"))
+        return has_ended and programs.numbers("accepted") <= programs.numbers("executed")
+
+    workers = [f"worker{number}" for number in range(RQ_WORKERS if package == "rq" else WORKERS)]
+    for name in workers:
+        programs.start(name, WORKER_COMMANDS[package])
+    sender = f"with_{package}.{'mjs' if package == 'bullmq' else 'py'}"
+    programs.start("sender", f"{sender} {count} {SECONDS_PER_JOB * count / 2}")
+    assert programs.wait(lambda: programs.lines("held"), END_SECONDS), "no worker has begun job 0"
+    programs.kill(programs.name_of(programs.lines("held")[0][0]))
+    pause = kill_host(cluster, programs, cluster.preferred(), min(count // 10, 200))
+    stuck = 0
+    if not programs.wait(is_done, RESTART_SECONDS + SECONDS_PER_JOB * count / 2):
+        stuck = count - len(programs.numbers("executed"))
+        programs.kill(*workers)
+        programs.wait(is_done, END_SECONDS - RESTART_SECONDS)
+    executed = [number for number, _ in programs.lines("executed") if number >= 0]
+    lost = count - len({*executed})
+    has_results = any(number < 0 for number, _ in programs.lines("accepted"))
+    return (
+        pause <= PAUSE_SECONDS_MAX and lost <= LOST_MAX.get(package, 0) and 0 in executed and has_results,
+        f"pause {pause:.1f} s; of {count} jobs {lost} were lost, {len(executed) - len({*executed})} executed again, "
+        f"and {max(0, stuck - lost)} only after a restart of the workers; processes have exited {programs.exits} times",
+    )
+
+
+def run_cache(cluster: Cluster, programs: Programs, package: str) -> tuple[bool, str]:
+    url = ""
+    if package == "haproxy":
+        url = f"rediss://site:{cluster.password}@{cluster.hosts.address(BALANCER)}:{PORT}/0?ssl_ca_certs=ca.pem"
+        programs.start("haproxy", "haproxy -f haproxy.cfg")
+    programs.start("site", f"with_django.py {url}")
+    pause = kill_host(cluster, programs, HOSTS[0] if url else cluster.preferred(), 30)
+    counted = [number for number, _ in programs.lines("executed")]
+    return pause <= PAUSE_SECONDS_MAX and counted == sorted({*counted}), f"pause {pause:.1f} s"
+
+
+def main() -> None:
+    parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
+    parser.add_argument("names", nargs="*", help=f"of {', '.join([*WORKER_COMMANDS, *CACHES])} (default: all)")
+    parser.add_argument("--jobs", type=int, default=10_000)
+    parser.add_argument("--packages", type=Path, help="directory for the packages (default: a temporary one)")
+    options = parser.parse_args()
+    missing = [name for name, program in (("bullmq", "node"), ("haproxy", "haproxy")) if not shutil.which(program)]
+    names = options.names or [name for name in (*WORKER_COMMANDS, *CACHES) if name not in missing]
+    passed = []
+    signal.signal(signal.SIGTERM, lambda *_: sys.exit(1))
+    with tempfile.TemporaryDirectory(prefix="twisted-kv-failover-") as folder, RealHosts(folder) as hosts:
+        packages = (options.packages or Path(folder) / "packages").resolve()
+        install(packages, "bullmq" in names)
+        cluster = Cluster(hosts)
+        for name in names:
+            cluster.wait_for_all()
+            hosts.settle(*HOSTS)
+            began = time.monotonic()
+            with Programs(cluster, packages, Path(folder) / name) as programs:
+                is_cache = name in CACHES
+                result = (
+                    run_cache(cluster, programs, name) if is_cache else run_jobs(cluster, programs, name, options.jobs)
+                )
+            passed.append(result[0])
+            report(f"{name}: {'ok' if result[0] else 'FAILED'}, {time.monotonic() - began:.0f} s: {result[1]}")
+    report(f"{sum(passed)} of {len(passed)} have passed; left out: {', '.join({*missing} - {*names}) or 'none'}")
+    if not all(passed):
+        raise SystemExit(1)
+
+
+if __name__ == "__main__":
+    main()

@@ -1,0 +1,141 @@
+"""SENTINEL and CLUSTER, by which clients find a live listener (redis/execution/listeners).
+
+Every listener serves all keys. The preferred one is called the master, and has all slots. The others are called its
+replicas, and all are sentinels. The replies have the forms of https://redis.io/docs/latest/commands/?group=cluster and
+https://redis.io/docs/latest/develop/reference/sentinel-clients/.
+"""
+
+from __future__ import annotations
+
+import hashlib
+from collections.abc import Callable, Mapping
+from typing import Final
+
+from twisted_kv.errors import Unavailable
+from twisted_kv.redis.commands.client_commands import host_and_port
+from twisted_kv.redis.execution.listeners import ListenerAddress
+from twisted_kv.redis.replies import NO_ARRAY, Reply, Text
+from twisted_kv.redis.state import RedisClient
+from twisted_kv.transport.endpoints import is_loopback
+
+SLOTS: Final = 16_384
+MASTER_NAME: Final = b"mymaster"
+"""The name in the list of masters. A command that takes a name accepts any."""
+
+
+def own_address(client: RedisClient) -> ListenerAddress:
+    """Return the address of the listener of a client."""
+    host, port = host_and_port(client.host)
+    return client.listener.listeners.own or ListenerAddress(host.decode(), port)
+
+
+def id_of(address: ListenerAddress) -> bytes:
+    """Return 40 characters that identify a listener."""
+    return hashlib.sha256(f"{address.host}:{address.port}".encode()).hexdigest()[:40].encode()
+
+
+async def _live(client: RedisClient) -> list[ListenerAddress]:
+    """Return the listeners that a client can reach, the preferred one first; at least its own one."""
+    listeners, own = client.listener.listeners, own_address(client)
+    found = [] if listeners.own is None else await listeners.read()
+    # An address of loopback means another server to a client on another machine.
+    return [*dict.fromkeys([*[each for each in found if is_loopback(own.host) or not is_loopback(each.host)], own])]
+
+
+async def _monitored(client: RedisClient) -> list[ListenerAddress]:
+    """As ``_live``, but none if they are not known. Clients ask the next sentinel then, but not after an error."""
+    try:
+        return await _live(client)
+    except Unavailable:
+        return []
+
+
+def _describe(address: ListenerAddress, flags: bytes, facts: Mapping[bytes, bytes]) -> Reply:
+    host, port = address.host.encode(), b"%d" % address.port
+    named = {b"name": b"%b:%b" % (host, port), b"ip": host, b"port": port, b"runid": id_of(address), b"flags": flags}
+    return named | {**facts}
+
+
+async def masters(client: RedisClient, name: bytes = MASTER_NAME) -> Reply:
+    """SENTINEL MASTERS"""
+    found = await _monitored(client)
+    others = b"%d" % (len(found) - 1)
+    facts = {b"name": name, b"role-reported": b"master", b"num-slaves": others, b"num-other-sentinels": others}
+    return [_describe(address, b"master", facts | {b"quorum": b"1"}) for address in found[:1]]
+
+
+async def master(client: RedisClient, name: bytes) -> Reply:
+    """SENTINEL MASTER name"""
+    for found in await masters(client, name):
+        return found
+    raise Unavailable("this server cannot read the register of listeners")
+
+
+async def master_address(client: RedisClient, name: bytes) -> Reply:
+    """SENTINEL GET-MASTER-ADDR-BY-NAME name"""
+    found = await _monitored(client)
+    return [found[0].host.encode(), b"%d" % found[0].port] if found else NO_ARRAY
+
+
+async def replicas(client: RedisClient, name: bytes) -> Reply:
+    """SENTINEL REPLICAS name"""
+    facts = {b"role-reported": b"slave", b"master-link-status": b"ok"}
+    return [_describe(address, b"slave", facts) for address in (await _monitored(client))[1:]]
+
+
+async def sentinels(client: RedisClient, name: bytes) -> Reply:
+    """SENTINEL SENTINELS name"""
+    return [_describe(each, b"sentinel", {}) for each in await _monitored(client) if each != own_address(client)]
+
+
+async def slots(client: RedisClient) -> Reply:
+    """CLUSTER SLOTS"""
+    return [[0, SLOTS - 1, *[[each.host.encode(), each.port, id_of(each), {}] for each in await _live(client)]]]
+
+
+async def shards(client: RedisClient) -> Reply:
+    """CLUSTER SHARDS"""
+    port = b"tls-port" if client.listener.access.is_enabled else b"port"
+    found = [
+        {b"id": id_of(each), port: each.port, b"ip": each.host.encode(), b"endpoint": each.host.encode()}
+        | {b"role": b"replica" if place else b"master", b"replication-offset": 0, b"health": b"online"}
+        for place, each in enumerate(await _live(client))
+    ]
+    return [{b"slots": [0, SLOTS - 1], b"nodes": found}]
+
+
+async def nodes(client: RedisClient) -> Reply:
+    """CLUSTER NODES"""
+    found, lines = await _live(client), []
+    for place, each in enumerate(found):
+        myself = "myself," if each == own_address(client) else ""
+        role, owned = (f"slave {id_of(found[0]).decode()}", "") if place else ("master -", f" 0-{SLOTS - 1}")
+        lines.append(f"{id_of(each).decode()} {each.host}:{each.port}@0 {myself}{role} 0 0 0 connected{owned}\n")
+    return Text("".join(lines).encode())
+
+
+async def cluster_info(client: RedisClient) -> Reply:
+    """CLUSTER INFO"""
+    count = len(await _live(client))
+    facts = {"state": "ok", "slots_assigned": SLOTS, "slots_ok": SLOTS, "slots_pfail": 0, "slots_fail": 0}
+    facts |= {"known_nodes": count, "size": 1}
+    return Text("".join([f"cluster_{name}:{value}\r\n" for name, value in facts.items()]).encode())
+
+
+SUBCOMMANDS: Final[Mapping[bytes, Mapping[bytes, tuple[Callable[..., Reply], int]]]] = {
+    b"sentinel": {
+        b"masters": (masters, 2),
+        b"master": (master, 3),
+        b"get-master-addr-by-name": (master_address, 3),
+        b"replicas": (replicas, 3),
+        b"slaves": (replicas, 3),
+        b"sentinels": (sentinels, 3),
+    },
+    b"cluster": {
+        b"slots": (slots, 2),
+        b"shards": (shards, 2),
+        b"nodes": (nodes, 2),
+        b"info": (cluster_info, 2),
+        b"myid": (lambda client: id_of(own_address(client)), 2),
+    },
+}

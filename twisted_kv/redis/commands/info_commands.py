@@ -1,0 +1,136 @@
+"""INFO and CONFIG GET, in Redis' format. Keys and memory are those of the cluster, and the rest is of this listener."""
+
+from __future__ import annotations
+
+import os
+from collections.abc import Mapping
+from typing import Final
+
+from twisted_kv._version import __version__
+from twisted_kv.constants import CALL_TIMEOUT_SECONDS, MIB
+from twisted_kv.errors import BadRequest, Unavailable
+from twisted_kv.redis.commands.discovery_commands import id_of, own_address
+from twisted_kv.redis.execution.channels import PATTERN, PLAIN
+from twisted_kv.redis.patterns import Pattern
+from twisted_kv.redis.replies import RedisError, Reply, Text, shown
+from twisted_kv.redis.state import RedisClient
+from twisted_kv.redis_values.stored_keys import DATABASES, PREFIXES
+from twisted_kv.state_machine.commands import Usage
+
+VERSION: Final = "7.0.15"
+"""The version of Redis whose commands these are: clients choose commands by it."""
+PATTERNS_MAX: Final = 16
+PLAIN_INFO_SECONDS: Final = 0.5
+"""Clients send INFO without sections when they connect. After this time, it is answered without the groups."""
+SETTINGS: Final = {
+    b"appendfsync": b"always",
+    b"appendonly": b"yes",
+    b"databases": b"%d" % DATABASES,
+    b"maxmemory-policy": b"noeviction",
+    b"save": b"",
+}
+"""Settings of Redis that describe this store."""
+
+_EVERYTHING: Final = frozenset({"All", "Default", "Everything"})
+
+
+async def read_usage(client: RedisClient, prefix: str | None, seconds: float = CALL_TIMEOUT_SECONDS) -> Usage | None:
+    """Return the counters of all groups, as ``RangeReader.usage``; None while a leader is too old to have them."""
+    try:
+        return await client.listener.shared.background.clerk()._read_usage(prefix, seconds)
+    except BadRequest:
+        return None
+
+
+async def count_keys(client: RedisClient, prefix: str, usage: Usage | None) -> int:
+    """Return the number of the keys of a database that a client may read."""
+    if usage is not None and client.may_read(prefix):
+        return usage.databases[prefix].keys if prefix in usage.databases else 0
+    with client.using_store() as store:
+        return await store.count(prefix)
+
+
+async def get_settings(client: RedisClient, *texts: bytes) -> Reply:
+    """CONFIG GET pattern…"""
+    if len(texts) > PATTERNS_MAX:
+        raise RedisError(f"ERR at most {PATTERNS_MAX} patterns")
+    patterns = [Pattern(text.lower()) for text in texts]
+    settings = SETTINGS | {b"maxclients": b"%d" % client.listener.connections_max}
+    if any(pattern.matches(b"maxmemory") for pattern in patterns):
+        settings[b"maxmemory"] = b"%d" % (await read_usage(client, None) or Usage()).capacity_bytes
+    return {name: value for name, value in settings.items() if any(pattern.matches(name) for pattern in patterns)}
+
+
+async def info(client: RedisClient, *sections: bytes) -> Reply:
+    """INFO [section…]"""
+    named, facts = {shown(section).title() for section in sections}, _of_listener(client)
+    wanted = {*facts} if not named or named & _EVERYTHING else named
+    if wanted & {"Memory", "Keyspace"}:
+        try:
+            usage = await read_usage(client, None, CALL_TIMEOUT_SECONDS if named else PLAIN_INFO_SECONDS)
+            facts["Memory"] = _memory(usage) | facts["Memory"]
+            if "Keyspace" in wanted:
+                facts["Keyspace"] = await _keyspace(client, usage, may_scan=bool(named))
+        except Unavailable:
+            if named:  # a monitor would show an empty store
+                raise
+    return Text("\r\n".join([_section(title, fields) for title, fields in facts.items() if title in wanted]).encode())
+
+
+def _of_listener(client: RedisClient) -> dict[str, dict[str, object]]:
+    listener, address = client.listener, own_address(client)
+    uptime, subscribers = int(listener.clock.seconds() - listener.started_at), listener.shared.channels.subscribers
+    return {
+        "Server": {
+            "redis_version": VERSION,
+            "twisted_kv_version": __version__,
+            "redis_mode": "standalone",
+            "arch_bits": 64,
+            "process_id": os.getpid(),
+            "run_id": id_of(address).decode(),
+            "tcp_port": address.port,
+            "uptime_in_seconds": uptime,
+            "uptime_in_days": uptime // (24 * 3600),
+        },
+        "Clients": {
+            "connected_clients": len(listener.clients),
+            "maxclients": listener.connections_max,
+            "blocked_clients": listener.shared.waiters.count,
+        },
+        "Memory": {"maxmemory_policy": "noeviction", "number_of_cached_scripts": len(listener.scripts)},
+        "Persistence": {"loading": 0},
+        "Stats": {
+            "total_connections_received": listener.accepted,
+            "total_commands_processed": listener.commands,
+            "evicted_keys": 0,
+            "pubsub_channels": len(subscribers[PLAIN]),
+            "pubsub_patterns": len(subscribers[PATTERN]),
+        },
+        "Replication": {"role": "master", "connected_slaves": 0},
+        "Cluster": {"cluster_enabled": 0},
+        "Keyspace": {},
+    }
+
+
+def _memory(usage: Usage | None) -> dict[str, object]:
+    fields: dict[str, object] = {}
+    for name, size in () if usage is None else (("used_memory", usage.need_bytes), ("maxmemory", usage.capacity_bytes)):
+        fields |= {name: size, f"{name}_human": f"{size / MIB:.2f}M"}
+    return fields
+
+
+async def _keyspace(client: RedisClient, usage: Usage | None, may_scan: bool) -> dict[str, object]:
+    lines: dict[str, object] = {}
+    for number, prefix in enumerate(PREFIXES):
+        if usage is not None and prefix not in usage.databases:
+            continue
+        if usage is not None and client.may_read(prefix):
+            keys, expiring, left_ms = usage.databases[prefix]
+            lines[f"db{number}"] = f"keys={keys},expires={expiring},avg_ttl={max(0, left_ms) // max(1, expiring)}"
+        elif may_scan and (keys := await count_keys(client, prefix, None)):
+            lines[f"db{number}"] = f"keys={keys},expires=0,avg_ttl=0"
+    return lines
+
+
+def _section(title: str, fields: Mapping[str, object]) -> str:
+    return f"# {title}\r\n" + "".join([f"{name}:{value}\r\n" for name, value in fields.items()])

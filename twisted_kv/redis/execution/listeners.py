@@ -1,0 +1,91 @@
+"""The register of the listeners of a cluster, from which clients learn where to connect.
+
+Each listener keeps a key with its address under a lease, so the key is gone soon after the listener has died or was cut
+off from the cluster. The listener with the oldest key is the *preferred* one. So all listeners name the same one, and
+a listener that returns does not draw new clients away from those that are connected.
+"""
+
+from __future__ import annotations
+
+import secrets
+from contextlib import suppress
+from typing import Final, NamedTuple
+
+import msgspec
+from twisted.internet.defer import TimeoutError
+
+from twisted_kv.client.calls.key_scans import KeyScan
+from twisted_kv.client.calls.leases import Lease
+from twisted_kv.constants import CALL_TIMEOUT_SECONDS
+from twisted_kv.entry import Entry
+from twisted_kv.errors import KVError
+from twisted_kv.redis.execution.background import ListenerTasks
+from twisted_kv.redis.execution.commits import Commit
+from twisted_kv.state_machine.transactions import Step
+
+PREFIX: Final = "{redis:listeners}"
+LEASE_SECONDS: Final = 3.0
+LEAVE_SECONDS: Final = 1.0
+READ_SECONDS: Final = 2.0
+"""A listener that cannot read the register for so long sends its client to another one."""
+
+
+class ListenerAddress(NamedTuple):
+    """Where clients reach a listener."""
+
+    host: str
+    port: int
+
+
+_ADDRESSES: Final = msgspec.json.Decoder(ListenerAddress)
+
+
+class Listeners:
+    """The register, and the entry of this listener.
+
+    Attributes:
+        own: the address of this listener; None: it is not in the register.
+    """
+
+    def __init__(self, background: ListenerTasks) -> None:
+        self._background = background
+        self._key = PREFIX + secrets.token_hex(8)
+        self._lease: Lease | None = None
+        self.own: ListenerAddress | None = None
+
+    def enter(self, address: ListenerAddress) -> None:
+        """Keep this listener in the register, until ``leave``."""
+        self.own = address
+        self._background.start(self._stay)
+
+    async def leave(self) -> None:
+        """Remove this listener from the register."""
+        self.own = None
+        if self._lease is not None:
+            with suppress(KVError, TimeoutError):  # the lease expires
+                await self._lease.revoke().addTimeout(LEAVE_SECONDS, self._background.clock)
+
+    async def read(self) -> list[ListenerAddress]:
+        """Return the live listeners, the preferred one first. Raises the errors of a Clerk."""
+        scan, entries = KeyScan("entries", PREFIX, None, None, False, None), list[Entry]()
+        while scan.request is not None:
+            page = await self._background.clerk()._read_page(scan.request, timeout=READ_SECONDS)
+            entries += [Entry(*fields) for _, fields in scan.take(page)]
+        addresses: dict[ListenerAddress, None] = {}
+        for entry in sorted(entries, key=lambda entry: entry.created):
+            with suppress(msgspec.DecodeError):  # a Clerk has put this
+                addresses[_ADDRESSES.decode(entry.value)] = None
+        return [*addresses]
+
+    async def _stay(self) -> None:
+        clerk, clock = self._background.clerk(), self._background.clock
+        while (address := self.own) is not None:
+            self._lease = lease = await clerk.lease(LEASE_SECONDS)
+            try:
+                await lease.include(self._key, clock.seconds() + CALL_TIMEOUT_SECONDS)
+                # Also in a full group, whose clients must connect to make room.
+                step = Step("p", self._key, msgspec.json.encode(address).decode(), lease=lease.number)
+                await Commit({}, [step], shard_count=1, uses_reserve=True).send(clerk)
+                await lease.lost
+            finally:
+                lease.close()  # without a revocation: if the next lease comes in time, the key keeps its age

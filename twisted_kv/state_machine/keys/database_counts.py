@@ -1,0 +1,33 @@
+"""Sums over the keys of each database of Redis, so that DBSIZE and INFO need not read the keys.
+
+They follow from the keys, and are no part of the stored state.
+"""
+
+from __future__ import annotations
+
+from twisted_kv.constants import REDIS_PAGE_MARK, REDIS_PREFIXES
+
+
+class DatabaseCounts:
+    r"""A sum for each database. Other keys, and the pages of collections, are left out.
+
+    >>> counts = DatabaseCounts()
+    >>> for key in ("redis:a", "redis:b", "redis:b\uffff01", "{redis:12}a", "{redis:channels}a", "a"):
+    ...     counts.add(key, 1)
+    >>> counts.sums
+    {'redis:': 2, '{redis:12}': 1}
+
+    Attributes:
+        sums: prefix of a database → its sum.
+    """
+
+    __slots__ = ("sums",)
+
+    def __init__(self) -> None:
+        self.sums: dict[str, int] = {}
+
+    def add(self, key: str, amount: int) -> None:
+        """Add to the sum of the database of a key."""
+        if key.startswith(REDIS_PREFIXES) and REDIS_PAGE_MARK not in key:
+            prefix = key[: key.index("}") + 1] if key[0] == "{" else REDIS_PREFIXES[0]
+            self.sums[prefix] = self.sums.get(prefix, 0) + amount
