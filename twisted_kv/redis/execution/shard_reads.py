@@ -7,7 +7,6 @@ after any failure the caller uses the Clerk, which also finds the new leader or 
 from __future__ import annotations
 
 from collections.abc import Sequence
-from dataclasses import dataclass
 from typing import Any, Final
 
 from twisted.internet.defer import Deferred, succeed
@@ -28,15 +27,15 @@ Results = tuple[list[Any] | None, bool]
 """The result of each key, None for an absent one, or None if some key was not read; and whether one group had all."""
 
 
-@dataclass(slots=True)
 class _Read:
     """A call of ``read`` in a turn that asks several groups. It has the keys from ``start`` on and before ``end``."""
 
-    done: Deferred[Results]
-    start: int
-    end: int
-    missing: int
-    is_snapshot: bool
+    def __init__(self, done: Deferred[Results], start: int, end: int, is_snapshot: bool) -> None:
+        self.done = done
+        self.start = start
+        self.end = end
+        self.missing = end - start
+        self.is_snapshot = is_snapshot
 
 
 class ShardReads:
@@ -83,7 +82,7 @@ class ShardReads:
         start = 0
         for done, end in waiting:
             own = [leaders[shard] for shard in shards[start:end]]
-            read = _Read(done, start, end, end - start, len({*own}) == 1)
+            read = _Read(done, start, end, len({*own}) == 1)
             for place, leader in enumerate(own, start):
                 by_leader.setdefault(leader, []).append((read, place))
             start = end
