@@ -148,3 +148,4 @@ def test_a_flush_needs_the_right_to_write_the_whole_database(server: SimulatedRe
     server.connect().ask("MSET own 1 other 1")
     user = server.log_in("bob", ("redis:",), ("redis:own",))
     assert user.ask_all("SELECT 0", "FLUSHDB")[1].startswith("-NOPERM") and user.ask("DBSIZE") == 2
+    assert server.log_in("ann", ("redis:",), ("redis:",)).ask_all("SELECT 0", "FLUSHDB", "DBSIZE") == ["OK", "OK", 0]

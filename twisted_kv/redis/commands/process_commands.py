@@ -107,15 +107,13 @@ class ProcessCommands:
             self._ask("changes", used[first : first + BATCH_KEYS], ())
         for first in range(0, len(changes), BATCH_KEYS):
             self._ask("changes", (), changes[first : first + BATCH_KEYS])
-        view.found.update({key: (0, item) for key, item in changes})
         view.used, view.changes = {}, {}
 
     def _call_listener(self, name: bytes, request: Request, protocol: int) -> bytes:
         if name not in _WITHOUT_KEYS:
             self.send_changes()
+            self._view.found.clear()  # the command may change them
         reply, self._client.database = self._ask("call", request, protocol)
-        if name.startswith(b"flush"):
-            self._view.found.clear()
         return cast(bytes, reply)
 
     def _load(self, guess: Item | None) -> None:

@@ -162,8 +162,7 @@ class CommandQueue:
         self._batch = batch = CommandBatch(self._clerk, self._reader, self._shared, groups, serve, self._is_given_up)
         batch.view.is_shared = self.is_shared
         ensureDeferred(self._execute(batch))
-        if self.is_shared and self._batch is batch:
-            self._watch(batch, None)
+        self._watch(batch, None)
 
     def withdraw_cancelled(self) -> None:
         """Take back a write that still waits for a leader, if some of its clients have gone.
@@ -263,6 +262,8 @@ class CommandQueue:
     # ── setting aside ──────────────────────────────────────────────────────────────────────────────
 
     def _watch(self, batch: CommandBatch, progress: object) -> None:
+        if self._batch is not batch or not self.is_shared:
+            return
         if progress != batch.progress:
             seconds = STALL_SECONDS + 2 * self._store.commit_seconds
             self._timer = self._clock.callLater(seconds, self._watch, batch, batch.progress)
