@@ -12,11 +12,10 @@ from twisted_kv.cli.all_commands import cli
 
 ROOT = DEPLOY.parents[1]
 DOCUMENT = (ROOT / "docs" / "deploy.md").read_text()
+_, BY_HAND = (ROOT / "docs" / "by-hand.md").read_text().split("## On three machines")
 LINES = [
     line
-    for block in re.findall(
-        r"^```sh\n(.*?)^```$", DOCUMENT + (ROOT / "docs" / "by-hand.md").read_text(), re.DOTALL | re.MULTILINE
-    )
+    for block in re.findall(r"^```sh\n(.*?)^```$", DOCUMENT + BY_HAND, re.DOTALL | re.MULTILINE)
     for line in block.splitlines()
     if line.strip()
 ]

@@ -24,10 +24,8 @@ from twisted_kv.server.host import Options as HostOptions
 from twisted_kv.server.node import Options as NodeOptions
 
 ROOT = Path(__file__).resolve().parents[2]
-RUN_PAGES = (
-    *("walkthrough.md", "procedures.md", "backup.md", "upgrade.md"),
-    *("server-lost.md", "majority-lost.md", "controllers-lost.md", "rare-cases.md"),
-)
+RUN_PAGES = ("procedures.md", "backup.md", "upgrade.md", "losses.md", "rare-cases.md")
+RUN_SECTION = re.compile(r"^## A local cluster$.*?(?=^## )", re.DOTALL | re.MULTILINE)
 OWN_SCRIPTS = ("quickstart.md", "tutorial.md")
 """Pages whose scripts the reader writes. They are not in the repository; ``test_start_documents.py`` runs them."""
 ALL_PAGES = (*ROOT.glob("*.md"), *(ROOT / "docs").rglob("*.md"), *(ROOT / "tests").rglob("README.md"))
@@ -59,7 +57,7 @@ def arguments_of(program: str) -> list[tuple[str, list[str]]]:
     """Return (page, arguments) for every command that runs this program."""
     found = []
     for page in PAGES:
-        for language, block in BLOCK.findall(page.read_text()):
+        for language, block in BLOCK.findall(RUN_SECTION.sub("", page.read_text())):
             for command in commands(block) if language in ("sh", "console") else ():
                 first, *words = [word for word in command if word not in ("do", "until")] or [""]
                 if first.rpartition("/")[2] == program:

@@ -1,4 +1,4 @@
-"""Runs the commands of "A cluster on three hosts" in docs/by-hand.md, with three directories in place of the hosts."""
+"""Runs the commands of "On three machines" in docs/by-hand.md, with three directories in place of the machines."""
 
 from __future__ import annotations
 
@@ -32,7 +32,7 @@ mkdir run etc-alpha etc-beta etc-gamma
 @pytest.mark.skipif(not shutil.which("bash"), reason="the page is for bash")
 def test_the_cluster_on_three_hosts_runs(tmp_path: Path) -> None:
     """Each file is readable for the servers of its host, and for nobody else."""
-    section = PAGE.partition("## A cluster on three hosts")[2].partition("\n## ")[0]
+    section = PAGE.partition("## On three machines")[2].partition("\n## ")[0]
     [options] = re.findall(r"^```toml\n\[options\]\n(.*?)^```$", section, re.DOTALL | re.MULTILINE)
     example, prepare, install, join = [block for block, _ in shell_blocks(section)]
     options = options.replace("/etc/", "etc-{host}/")

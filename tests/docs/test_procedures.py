@@ -1,4 +1,4 @@
-"""Runs all commands of the pages on maintenance and troubleshooting, on the cluster of docs/walkthrough.md.
+"""Runs all commands of the pages on maintenance and troubleshooting, on the local cluster of docs/by-hand.md.
 
 ``…`` in an endpoint stands for this host. Steps that the pages describe only in text, such as editing a file, are in
 ``PREPARATIONS``.
@@ -15,8 +15,8 @@ from textwrap import dedent
 import pytest
 from page_runner import DOCS, run_blocks, shell_blocks, with_free_ports, working_directory
 
-PAGES = ("upgrade", "procedures", "backup", "server-lost", "majority-lost", "controllers-lost", "rare-cases")
-WALK = (DOCS / "walkthrough.md").read_text()
+PAGES = ("upgrade", "procedures", "backup", "losses", "rare-cases")
+WALK = (DOCS / "by-hand.md").read_text()
 
 THIRD_GROUP = """
 [groups.102]
@@ -94,7 +94,6 @@ IN_OTHER_TESTS = (
     "A group of two",
     "Add a spare",
     "Change all addresses",
-    "Grow from a single process",
     "A lost disk",
     "Recover a group",
     "Better directories are found after a recovery",
@@ -243,6 +242,27 @@ twistd --pidfile run/node.pid --logfile run/node.log kv-node --data data/node --
        --tls-ca certs/ca.pem --tls-cert certs/node-1.pem --tls-key certs/node-1.key
 twisted-kv --timeout 60 --controller tls:127.0.0.1:7301 put user:1 Ada
 """
+GROW = """
+twisted-kv init --force cluster.toml
+twisted-kv certs --out certs --label shop --host 127.0.0.1 controller/{1,2,3} group/1/{1,2,3}
+sed -i '/^peer/c peer = ["1=tls:127.0.0.1:7301"]' here/controller-1.toml
+sed -i '/^peer/c peer = ["1=tls:127.0.0.1:7101"]' here/group-1-1.toml
+sed -i '/^peer/c join = true' here/{controller,group-1}-{2,3}.toml
+stop node
+mkdir -p data
+mv data/node/controller data/controller-1 && start controller-1
+mv data/node/group data/group-1-1 && start group-1-1
+export TWISTED_KV_CONTROLLERS=tls:127.0.0.1:7301
+twisted-kv --timeout 60 readdress 1=tls:127.0.0.1:7101
+for node in 2 3; do
+    start controller-$node
+    start group-1-$node
+    twisted-kv member add controller $node=tls:127.0.0.1:$((7300 + node))
+    twisted-kv member add 1 $node=tls:127.0.0.1:$((7100 + node))
+done
+sed -i '/^peer/c join = true' here/{controller,group-1}-1.toml
+"""
+"""The manual now lets a host take over a kv-node, but these steps of an earlier manual must keep working."""
 WITHOUT_THE_FIRST = """
 stop controller-1
 stop group-1-1
@@ -267,7 +287,7 @@ def test_a_single_process_grows_to_a_cluster(tmp_path: Path) -> None:
     description = description.replace("7001", "7301").replace("[groups.100]", "[groups.1]")
     functions, login = start.partition("for node")[0], join.partition("twisted-kv")[0]
     assert "stop()" in functions and "TWISTED_KV_TLS_KEY" in login
-    blocks = [functions, login, NODE, description, *PROCEDURES["Grow from a single process"], WITHOUT_THE_FIRST]
+    blocks = [functions, login, NODE, description, GROW, WITHOUT_THE_FIRST]
     with working_directory(tmp_path) as directory:
         outputs = run_blocks(with_free_ports("\0".join(blocks)).split("\0"), directory)
     assert "Ada" in outputs[-1]

@@ -63,8 +63,8 @@ from twisted_kv.transport.protocol import (
 
 GID: Final = 1
 SINGLE: Final = (
-    "a kv-node is a single server, whose members cannot be changed. To add servers, first start its two directories as "
-    "kv-controller and kv-group (docs/procedures.md)"
+    "a kv-node is a single server, whose members cannot be changed. To add servers, stop it, and start kv-host with "
+    "the same directory (docs/hosts.md)"
 )
 ANNOUNCE_PAUSE_SECONDS: Final = 0.5
 _LOOPBACK_FOR: Final = {"0.0.0.0": "127.0.0.1", "::": "::1", "": "127.0.0.1"}

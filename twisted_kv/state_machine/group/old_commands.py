@@ -1,10 +1,37 @@
 """Applies the commands that a converted directory has in its log, by the rules of the version that logged them.
 
-Members convert their checkpoints at different indexes (storage/conversion). To apply an old command here must therefore
-give the state that the conversion gives after the old version has applied it (docs/old-directories.md).
+Each member converts its own directory (storage/conversion), and the members' checkpoints are at different points of the
+log::
 
-The old versions had feature levels 0 to 5. Below level 4 they counted no revisions: such keys have the *first* revision
-of their copy until it begins to count.
+    member A    checkpoint up to entry 100, converted    entries 101 to 120, applied by the new version
+    member B    checkpoint up to entry 115, converted    entries 116 to 120, applied by the new version
+
+Entry 110 was applied by the old version on member B, but will be applied by the new version on member A. Both members
+must end with the same state. The conversion cannot avoid this by applying the whole log first, because it does not know
+which of the last entries are committed.
+
+The rule is therefore: applying an old command and then converting must give the same state as converting and then
+applying the command. Four measures ensure this.
+
+Old commands keep their old meaning. The old versions had feature levels 0 to 5, which changed what some commands did.
+The conversion marks each command in the log as old, by setting its format version to 0. The mark is part of the entry,
+so it also reaches members that are added later. The state machine applies a marked command by the rules of the version
+that logged it. Revisions that clients have seen, and the outcomes of conditions, stay the same.
+
+Keys without revisions all get the same revision. Below feature level 4, the old versions counted no revisions. If each
+member started to count at its own checkpoint, the members would disagree. So all keys of such a shard get one revision,
+the *first*, which depends only on the number of the configuration that gave the shard to the group. This revision is
+higher than any that earlier owners of the shard gave out. Old writes do not advance it. If the log contains the old
+command that switched revisions on, that command renumbers the keys as the old version did.
+
+A half-finished move starts again. The old versions numbered the changes of a moving shard differently. The conversion
+drops these change logs, and old commands add nothing to the new ones. The source recognizes a destination's old cursor,
+and sends the whole shard again. A source that may still have old commands to apply freezes the shard first, because the
+effects of those commands would be missing from its change log.
+
+The first new command ends the old rules. With this command, the group begins at feature level 0 of the present
+numbering. An old command that comes later in the log is ignored. This can happen only with Paxos, and only to a command
+for which no client has received an answer.
 """
 
 from __future__ import annotations
