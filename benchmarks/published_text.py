@@ -136,25 +136,32 @@ def _comparison(cells: Cells, rows: Sequence[Row], systems: Mapping[str, str]) -
     return "\n".join(table.markdown() for table in [_rates(cells, rows, systems), *tables])
 
 
-def _readme(cells: Cells, runs: Mapping[str, Sequence[Turn]], description: Sequence[str]) -> str:
-    def figure(turn: Turn, line: str, column: str) -> str:
-        table = turn.tables()[0]
-        return next(each for each in table.lines if each[0].startswith(line))[table.head.index(column)]
+def _figure(turn: Turn, line: str, column: str) -> str:
+    table = turn.tables()[0]
+    return next(each for each in table.lines if each[0].startswith(line))[table.head.index(column)]
 
-    lines = [(*line[:-1], f"etcd: {line[-1]}") for line in _rates(cells, ROWS, NATIVE).lines]
-    for row, (_, *ours, theirs) in zip(ROWS, _rates(cells, ROWS, BY_GRPC).lines, strict=True):
+
+def _beside_redis(turns: Sequence[Turn]) -> Table:
+    """Each build has its own rounds, in which Redis was measured again."""
+    head = [title for turn in turns for title in (BUILDS[turn.build], "Redis beside it")]
+    lines = [
+        (command, *(_figure(turn, store, command) for turn in turns for store in ("kv-node, database 0", "Redis")))
+        for command in ("SET", "GET")
+    ]
+    return Table(("operations per second, Redis' own benchmark, one server", *head), lines)
+
+
+def _readme(cells: Cells, runs: Mapping[str, Sequence[Turn]], description: Sequence[str]) -> str:
+    native = _rates(cells, ROWS, NATIVE)
+    lines = [*native.lines]
+    for row, (_, *figures) in zip(ROWS, _rates(cells, ROWS, BY_GRPC).lines, strict=True):
         if row.clients > row.connections:
-            lines.append((f"{row.kind} with etcd's own client, {row.clients} clients", *ours, f"etcd: {theirs}"))
-    for command in ("SET", "GET"):
-        ours = [figure(turn, "kv-node, database 0", command) for turn in runs["redis"]]
-        theirs = figure(runs["redis"][0], "Redis", command)
-        lines.append((f"{command} with Redis' own benchmark, one server", *ours, f"Redis: {theirs}"))
-    [failover], [many_keys] = runs["failover"], runs["many-keys"]
+            lines.append((f"{row.kind} with etcd's own client, {row.clients} clients", *figures))
+    [failover] = runs["failover"]
     return (
         f"The machine had {description[1].partition(',')[0]}.\n\n"
-        f"{Table(('operations per second', *BUILDS.values(), 'other store'), lines).markdown()}\n"
-        f"After a leader was killed, the next put took {figure(failover, 'twisted-kv', 'median')} ms in the median "
-        f"(etcd: {figure(failover, 'etcd', 'median')} ms).\n"
-        f"Three compiled servers with {many_keys.tables()[0].head[0]} that were killed together served again after "
-        f"{figure(many_keys, 'all servers killed', 'measured')} s.\n"
+        f"{Table(native.head, lines).markdown()}\n"
+        f"{_beside_redis(runs['redis']).markdown()}\n"
+        f"After a leader was killed, the next put took {_figure(failover, 'twisted-kv', 'median')} ms in the median "
+        f"(etcd: {_figure(failover, 'etcd', 'median')} ms).\n"
     )

@@ -10,7 +10,7 @@ import pytest
 
 from benchmarks.child_processes import ROOT
 from benchmarks.publication import PAGES, PROGRAMS, Program, run_turn, turns_of
-from benchmarks.published_text import SECTION, Turn, _own_tables, fill
+from benchmarks.published_text import SECTION, Turn, _beside_redis, _own_tables, fill
 
 PROGRAM = """
 import pathlib, sys
@@ -52,6 +52,17 @@ def test_the_tables_of_both_builds_become_one_and_replace_the_old_section(tmp_pa
         "a\n<!-- measured: name -->\n\nFew keys.\n\n| rate | put | our build |\n| --- | ---: | ---: |\n"
         "| node | 2 | compiled |\n| node | 1 | pure Python |\n\n<!-- end -->\nb\n"
     )
+
+
+def test_each_build_stands_beside_redis_from_its_own_rounds(tmp_path: Path) -> None:
+    turns = [Turn("redis", build, 0, ("file.py",), tmp_path / build) for build in ("compiled", "pure")]
+    for turn, (ours, theirs) in zip(turns, ("29", "18"), strict=True):
+        turn.directory.mkdir()
+        lines = [["Redis", theirs, f"{theirs}0"], ["kv-node, database 0", ours, f"{ours}0"]]
+        (turn.directory / "tables.json").write_text(
+            json.dumps({"tables": [{"head": ["", "SET", "GET"], "lines": lines}]})
+        )
+    assert _beside_redis(turns).lines == [("SET", "2", "9", "1", "8"), ("GET", "20", "90", "10", "80")]
 
 
 def test_every_program_exists_and_has_its_section() -> None:
