@@ -5,7 +5,7 @@ from __future__ import annotations
 import pytest
 from limited_cluster import CAPACITY, limited_cluster
 
-from twisted_kv.redis.commands import containers
+from twisted_kv.redis.commands import sorted_set_commands
 from twisted_kv.redis.execution import pages
 
 pytestmark = pytest.mark.usefixtures("small_nodes")
@@ -59,7 +59,7 @@ def test_commands_that_remove_or_move_data_go_on(client):
 @pytest.mark.pure
 def test_large_ranges_are_removed(client, monkeypatch):
     monkeypatch.setattr(pages, "DELETED_MAX", 0)
-    monkeypatch.setattr(containers, "MEMBERS_MAX", 8)
+    monkeypatch.setattr(sorted_set_commands, "REMOVED_MAX", 8)
     client.check(("LTRIM list 30 -1", "OK"), ("ZREMRANGEBYRANK scores 0 8", 9), ("LLEN list", 10), ("FLUSHALL", "OK"))
 
 

@@ -54,9 +54,9 @@ class _TrialEnded(Exception):
 async def run_script(client: RedisClient, view: View, script: ScriptCall, only_reads: bool) -> Reply:
     """Return the reply of a script."""
     changes, message_count = {**view.changes}, len(view.messages)
-    local_after, trial_after = LOCAL_AFTER, float(TRIAL_AFTER)
+    local_after, trial_after, may_be_evicted = LOCAL_AFTER, float(TRIAL_AFTER), True
     while True:
-        run = _Run(replace(client), view, only_reads, trial_after)
+        run = _Run(replace(client), view, only_reads, trial_after, may_be_evicted)
         stopped: Exception | None = None
         try:
             reply = await client.listener.lua.run(client.caller, script, client.protocol, local_after, run)
@@ -71,6 +71,7 @@ async def run_script(client: RedisClient, view: View, script: ScriptCall, only_r
         view.changes = {**changes}
         del view.messages[message_count:]
         if isinstance(stopped, ScriptEvicted):
+            may_be_evicted = False  # otherwise slow scripts could evict each other for ever
             continue
         if run.wanted is None or type(stopped) is ScriptStopped:
             return RedisError(f"ERR {stopped}; it has changed nothing")
@@ -97,7 +98,10 @@ class _Run:
         wanted: the keys that the trial has found; None: this run is no trial.
     """
 
-    def __init__(self, client: RedisClient, view: View, only_reads: bool, trial_after: float) -> None:
+    def __init__(
+        self, client: RedisClient, view: View, only_reads: bool, trial_after: float, may_be_evicted: bool
+    ) -> None:
+        self.may_be_evicted = may_be_evicted
         self._client = client
         self._view = view
         self._only_reads = only_reads

@@ -23,15 +23,16 @@ from twisted_kv.redis.execution.full_groups import run_without_growth
 from twisted_kv.redis.execution.jobs import QueuedCommand, run_all, run_one, spend
 from twisted_kv.redis.execution.key_reader import KeyReader
 from twisted_kv.redis.execution.shared import SharedParts
-from twisted_kv.redis.execution.view import Outdated, View
+from twisted_kv.redis.execution.view import BATCH_KEYS, Outdated, View
 from twisted_kv.redis.replies import Reply
 from twisted_kv.state_machine.key_shards import shards_of
 from twisted_kv.state_machine.transactions import OLD_SERVERS, Condition, Step
 
-CONFLICTS_BEFORE_TURN: Final = 2
+CONFLICTS_BEFORE_TURN: Final = 4
+"""A turn costs further requests, and delays the listener that is winning."""
 LONG_SECONDS: Final = 0.1
 """A batch that has worked for so long takes a turn after its first conflict."""
-ATTEMPTS_MIN: Final = 4
+ATTEMPTS_MIN: Final = CONFLICTS_BEFORE_TURN + 2
 """A batch has so many attempts however long they take."""
 OLD_SERVERS_SECONDS: Final = 1.0
 SHARED_HELD_SECONDS: Final = 0.1
@@ -99,7 +100,7 @@ class CommandBatch:
     @property
     def is_long(self) -> bool:
         """Whether the present attempt has done much work."""
-        return self.view.work_seconds > LONG_SECONDS
+        return self.view.work_seconds > LONG_SECONDS or len(self.view.used) > BATCH_KEYS
 
     async def attempt(self, jobs: Sequence[QueuedCommand]) -> list[Reply] | None:
         """Run the commands and write their changes; return their replies, or None if that must be repeated."""

@@ -251,7 +251,7 @@ class CommandQueue:
         whole = self._jobs[0][1].whole
         if batch.has_company:
             self._divide_batch()
-        elif batch.is_long or whole.has_returned or len(batch.view.used) > BATCH_KEYS or self._waiting:
+        elif batch.is_long or whole.has_returned or self._waiting:
             return True
         else:
             whole.has_returned, shared = True, self._store.queue_of(self.name)

@@ -74,7 +74,13 @@ class ScriptCall(NamedTuple):
 
 
 class IScriptHost(Protocol):
-    """Serves one run of a script (redis/commands/script_runs)."""
+    """Serves one run of a script (redis/commands/script_runs).
+
+    Attributes:
+        may_be_evicted: whether the run gives up its process while it waits for the store.
+    """
+
+    may_be_evicted: bool
 
     async def answer(self, verb: str, *words: Any) -> list[Any]:
         """Answer a message of the process. An exception aborts the run."""
@@ -240,7 +246,7 @@ class LuaProcesses:
                 new_calls = words.pop() - calls if verb == "progress" else 0
                 if (calls := calls + new_calls) > CALLS_MAX:
                     raise LimitExceeded(f"the script has called more than {CALLS_MAX} commands")
-                process.waits_since = self._clock.seconds()
+                process.waits_since = self._clock.seconds() if host.may_be_evicted else math.inf
                 try:
                     message = await host.answer(verb, *words)
                 except Exception as error:  # most scripts end at the error that they get, which keeps their process
