@@ -16,6 +16,7 @@ from twisted_kv.server.directories import Directories
 from twisted_kv.server.etcd_setup import EtcdSetup
 from twisted_kv.server.factory import Failed, make_authenticator, make_network
 from twisted_kv.server.options import ServiceOptions
+from twisted_kv.server.reactor_setup import prepare_reactor
 from twisted_kv.server.redis_setup import RedisSetup
 from twisted_kv.server.server import IRunnable, ListeningServer, ServerParts, close_in_order
 from twisted_kv.server.twistd_service import ServerService, freeze_gc
@@ -29,8 +30,7 @@ def make_service(options: ServiceOptions, make_server: Callable[[Settings, Any, 
     """Return the service for twistd, which makes its server when it starts."""
     from twisted.internet import reactor
 
-    # Before the first callLater: timers must not follow the wall clock, which can be set.
-    reactor.seconds = time.monotonic  # type: ignore[method-assign]
+    prepare_reactor(reactor)
     make = partial(make_server, options.settings, reactor)
     request_memory.memory = ProcessMemory(options.settings.memory_max, now=time.monotonic)
     return ServerService(f"kv-{options.kind}", reactor, make, before_start=freeze_gc, observer=options.observer())
