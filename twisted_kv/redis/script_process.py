@@ -83,6 +83,7 @@ class _ScriptCommands:
             if self._count <= self._local_after:
                 return self._ask("call", request, protocol)[0]
             if self._local is None:
+                self._ask("import")
                 from twisted_kv.redis.commands.process_commands import ProcessCommands  # most processes never need it
 
                 self._local = ProcessCommands(self._ask)

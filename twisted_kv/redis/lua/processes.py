@@ -243,6 +243,9 @@ class LuaProcesses:
                 host.count_work(began - asked)
                 if verb in ("reply", "memory"):
                     break
+                if verb == "import":  # the time for that is not the script's; the next message lowers the deadline
+                    message, deadline = [], began + START_SECONDS_MAX
+                    continue
                 new_calls = words.pop() - calls if verb == "progress" else 0
                 if (calls := calls + new_calls) > CALLS_MAX:
                     raise LimitExceeded(f"the script has called more than {CALLS_MAX} commands")
