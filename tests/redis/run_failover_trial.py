@@ -20,10 +20,12 @@ import sys
 import tempfile
 import time
 from collections.abc import Callable
+from concurrent.futures import ThreadPoolExecutor
 from contextlib import suppress
 from itertools import pairwise
 from pathlib import Path
 
+from redis import ConnectionError as RedisConnectionError
 from redis.sentinel import Sentinel
 from run_redis_packages import environment, install
 from run_redis_suites import report
@@ -44,7 +46,7 @@ WORKER_COMMANDS = {
     "bullmq": "with_bullmq.mjs",
     "taskiq": "-m taskiq worker with_taskiq:broker --workers 1 --max-async-tasks 8 --ack-type when_executed",
 }
-CACHES = ("django", "haproxy")
+NAMES = (*WORKER_COMMANDS, "django", "haproxy", "planned-stop")
 LOST_MAX = {"celery": WORKERS}
 PAUSE_SECONDS_MAX = 10.0
 SECONDS_PER_JOB = 0.015
@@ -213,17 +215,57 @@ def run_cache(cluster: Cluster, programs: Programs, package: str) -> tuple[bool,
     return pause <= PAUSE_SECONDS_MAX and counted == sorted({*counted}), f"pause {pause:.1f} s"
 
 
+def run_planned_stop(cluster: Cluster, count: int) -> tuple[bool, str]:
+    """Stop the preferred host by SIGTERM while workers take jobs as Celery does."""
+    client, taken, number = cluster.sentinel.master_for("mymaster"), [], cluster.preferred()
+    client.rpush("jobs", *range(count))
+
+    def work() -> None:
+        while True:
+            with suppress(RedisConnectionError):
+                if (job := client.brpop("jobs", 1)) is None:
+                    return
+                taken.append(job)
+                continue
+            time.sleep(0.1)
+
+    with ThreadPoolExecutor(8) as threads:
+        workers = [threads.submit(work) for _ in range(8)]
+        while len(taken) < count // 10 and not any(worker.done() for worker in workers):
+            time.sleep(0.01)
+        cluster.hosts.processes[number].terminate()
+    cluster.revive(number)
+    return len(taken) == count, f"of {count} jobs {count - len(taken)} were lost"
+
+
+def run(cluster: Cluster, name: str, packages: Path, directory: Path, count: int) -> tuple[bool, str]:
+    if name == "planned-stop":
+        return run_planned_stop(cluster, count)
+    with Programs(cluster, packages, directory) as programs:
+        return (
+            run_jobs(cluster, programs, name, count) if name in WORKER_COMMANDS else run_cache(cluster, programs, name)
+        )
+
+
+def alone(number: int, command: list[str]) -> list[str]:
+    """Linux divides processor time by sessions. Each worker has one, so each host needs one too."""
+    return ["setsid", *command]
+
+
 def main() -> None:
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
-    parser.add_argument("names", nargs="*", help=f"of {', '.join([*WORKER_COMMANDS, *CACHES])} (default: all)")
+    parser.add_argument("names", nargs="*", help=f"of {', '.join(NAMES)} (default: all)")
     parser.add_argument("--jobs", type=int, default=10_000)
     parser.add_argument("--packages", type=Path, help="directory for the packages (default: a temporary one)")
     options = parser.parse_args()
     missing = [name for name, program in (("bullmq", "node"), ("haproxy", "haproxy")) if not shutil.which(program)]
-    names = options.names or [name for name in (*WORKER_COMMANDS, *CACHES) if name not in missing]
+    names = options.names or [name for name in NAMES if name not in missing]
     passed = []
     signal.signal(signal.SIGTERM, lambda *_: sys.exit(1))
-    with tempfile.TemporaryDirectory(prefix="twisted-kv-failover-") as folder, RealHosts(folder) as hosts:
+    with (
+        tempfile.TemporaryDirectory(prefix="twisted-kv-failover-") as folder,
+        RealHosts(folder, on_host=alone) as hosts,
+    ):
         packages = (options.packages or Path(folder) / "packages").resolve()
         install(packages, "bullmq" in names)
         cluster = Cluster(hosts)
@@ -231,11 +273,7 @@ def main() -> None:
             cluster.wait_for_all()
             hosts.settle(*HOSTS)
             began = time.monotonic()
-            with Programs(cluster, packages, Path(folder) / name) as programs:
-                is_cache = name in CACHES
-                result = (
-                    run_cache(cluster, programs, name) if is_cache else run_jobs(cluster, programs, name, options.jobs)
-                )
+            result = run(cluster, name, packages, Path(folder) / name, options.jobs)
             passed.append(result[0])
             report(f"{name}: {'ok' if result[0] else 'FAILED'}, {time.monotonic() - began:.0f} s: {result[1]}")
     report(f"{sum(passed)} of {len(passed)} have passed; left out: {', '.join({*missing} - {*names}) or 'none'}")
