@@ -62,7 +62,8 @@ def test_a_listener_that_is_cut_off_is_replaced_and_does_not_return_as_master(
     assert first.ask("CLUSTER SLOTS").startswith("-TRYAGAIN")
     cluster.heal()
     cluster.pass_time(10)
-    assert first.ask(MASTER) == [b"second", b"6379"] and len(second.ask("SENTINEL REPLICAS m")) == 1
+    assert not first.transport.connected and second.transport.connected, "the clients of both would conflict"
+    assert listeners[0].connect().ask(MASTER) == [b"second", b"6379"] and len(second.ask("SENTINEL REPLICAS m")) == 1
 
 
 def test_loopback_is_not_named_to_clients_of_other_addresses(cluster: SimulatedCluster, server: SimulatedRedis) -> None:

@@ -317,6 +317,7 @@ class RedisFactory(Factory):
     def __init__(self, listener: RedisListener, connections_max: int = CONNECTIONS_DEFAULT_MIN) -> None:
         self.listener = listener
         listener.connections_max = connections_max
+        listener.listeners.on_replaced = partial(listener.shared.background.start, self._finish_all)
         self.logger = RateLimitedLogger(listener.clock)
         self.waiting_bytes = self.unread_bytes = 0
         # Connection → since when it has unread replies, and their size; the oldest is first.
@@ -378,13 +379,19 @@ class RedisFactory(Factory):
 
         Otherwise a member that a command has popped would reach nobody.
         """
-        clock = self.listener.clock
-        deadline, leaving = clock.seconds() + DRAIN_SECONDS, ensureDeferred(self.listener.listeners.leave())
-        while self._connections and clock.seconds() < deadline:
-            for connection in [*self._connections.values()]:
+        leaving = ensureDeferred(self.listener.listeners.leave())
+        await self._finish_all()
+        await leaving
+
+    async def _finish_all(self) -> None:
+        clock, left = self.listener.clock, {**self._connections}
+        deadline = clock.seconds() + DRAIN_SECONDS
+        while (
+            left := {id_: each for id_, each in left.items() if id_ in self._connections}
+        ) and clock.seconds() < deadline:
+            for connection in left.values():
                 connection.finish()
             await deferLater(clock, DRAIN_POLL_SECONDS)
-        await leaving
 
     def cut_all(self) -> None:
         """Cut all connections."""

@@ -2,12 +2,14 @@
 
 Each listener keeps a key with its address under a lease, so the key is gone soon after the listener has died or was cut
 off from the cluster. The listener with the oldest key is the *preferred* one. So all listeners name the same one, and
-a listener that returns does not draw new clients away from those that are connected.
+a listener that returns does not draw new clients away from those that are connected. If it had only stalled, it
+closes its connections, so that its clients join the others. Clients of two listeners would conflict for ever.
 """
 
 from __future__ import annotations
 
 import secrets
+from collections.abc import Callable
 from contextlib import suppress
 from typing import Final, NamedTuple
 
@@ -45,13 +47,16 @@ class Listeners:
 
     Attributes:
         own: the address of this listener; None: it is not in the register.
+        on_replaced: called when it has entered again after its key had expired, and another listener is preferred.
     """
 
     def __init__(self, background: ListenerTasks) -> None:
         self._background = background
         self._key = PREFIX + secrets.token_hex(8)
         self._lease: Lease | None = None
+        self._created = 0
         self.own: ListenerAddress | None = None
+        self.on_replaced: Callable[[], None] = lambda: None
 
     def enter(self, address: ListenerAddress) -> None:
         """Keep this listener in the register, until ``leave``."""
@@ -67,15 +72,25 @@ class Listeners:
 
     async def read(self) -> list[ListenerAddress]:
         """Return the live listeners, the preferred one first. Raises the errors of a Clerk."""
+        addresses: dict[ListenerAddress, None] = {}
+        for entry in await self._read_entries():
+            with suppress(msgspec.DecodeError):  # a Clerk has put this
+                addresses[_ADDRESSES.decode(entry.value)] = None
+        return [*addresses]
+
+    async def _read_entries(self) -> list[Entry]:
         scan, entries = KeyScan("entries", PREFIX, None, None, False, None), list[Entry]()
         while scan.request is not None:
             page = await self._background.clerk()._read_page(scan.request, timeout=READ_SECONDS)
             entries += [Entry(*fields) for _, fields in scan.take(page)]
-        addresses: dict[ListenerAddress, None] = {}
-        for entry in sorted(entries, key=lambda entry: entry.created):
-            with suppress(msgspec.DecodeError):  # a Clerk has put this
-                addresses[_ADDRESSES.decode(entry.value)] = None
-        return [*addresses]
+        return sorted(entries, key=lambda entry: entry.created)
+
+    async def _check_age(self) -> None:
+        for place, entry in enumerate(await self._read_entries()):
+            if entry.key == self._key:
+                before, self._created = self._created, entry.created
+                if place and before not in (0, entry.created):
+                    self.on_replaced()
 
     async def _stay(self) -> None:
         clerk, clock = self._background.clerk(), self._background.clock
@@ -86,6 +101,7 @@ class Listeners:
                 # Also in a full group, whose clients must connect to make room.
                 step = Step("p", self._key, msgspec.json.encode(address).decode(), lease=lease.number)
                 await Commit({}, [step], shard_count=1, uses_reserve=True).send(clerk)
+                await self._check_age()
                 await lease.lost
             finally:
                 lease.close()  # without a revocation: if the next lease comes in time, the key keeps its age
