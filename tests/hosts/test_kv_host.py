@@ -171,6 +171,39 @@ def test_two_of_three_hosts_are_lost_and_the_third_is_recovered(hosts):
 
 
 @pytest.mark.long
+def test_a_damaged_directory_is_replaced_by_itself_or_moved_away(hosts, tmp_path):
+    """Both ways of docs/repair.md, "A damaged directory"."""
+
+    def member():
+        [directory] = hosts.data(3).glob("group-*")
+        return directory
+
+    hosts.found(count=3)
+    hosts.kv("put", "a", "1")
+    hosts.kv("host", "set", "--replace-after", -1)
+    hosts.kill(3, signum=signal.SIGTERM)
+    shutil.move(member(), tmp_path / "moved")
+    hosts.restart(3)
+    wait_until(lambda: any(hosts.data(3).glob("group-*/lock")), "the member runs again")
+    hosts.settle(1, 2, 3)
+    hosts.kv("probe", "--serving")
+    hosts.kv("hash")
+
+    hosts.kill(3, signum=signal.SIGTERM)
+    damaged = member()
+    for file in damaged.glob("*.sqlite*"):
+        file.write_bytes(b"damaged" * 1000)
+    hosts.restart(3)
+    wait_until(lambda: "does not run" in hosts.kv("host", "list", status=None), "the damage is shown")
+    hosts.kv("host", "set", "--replace-after", 10)
+    wait_until(lambda: not damaged.exists(), "the damaged directory is deleted")
+    assert hosts.settle(1, 2, 3)[3][-1] == member().name
+    hosts.kv("hash")
+    hosts.kill(2)
+    assert hosts.kv("get", "a") == "1"
+
+
+@pytest.mark.long
 def test_a_kv_node_is_taken_over_and_grows(hosts):
     endpoint = f"tcp:{hosts.address(1)}:7000"
     hosts.spawn(1, "kv-node", "--data", hosts.data(1), "--listen", f"tcp:7000:interface={hosts.address(1)}")
