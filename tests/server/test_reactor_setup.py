@@ -33,3 +33,15 @@ def test_calls_without_a_delay(is_prepared, logged_errors):
     assert ran == ["first turn", "next turn"] and reactor.timeout() > 0
     assert len(logged_errors) == 1
     logged_errors.clear()
+
+
+def test_a_reactor_that_such_a_call_stops_does_not_wait():
+    reactor, ended = Reactor(), []
+    prepare_reactor(reactor)
+    reactor.addSystemEventTrigger("before", "shutdown", ended.append, True)
+    reactor.startRunning()
+    reactor.callLater(0, reactor.stop)
+    reactor.runUntilCurrent()
+    assert reactor.timeout() == 0
+    reactor.runUntilCurrent()
+    assert ended

@@ -291,7 +291,7 @@ def test_monotonic_time_is_what_services_run_on() -> None:
 
     from twisted_kv.server import controller, group, node
 
-    before = reactor.seconds  # type: ignore[attr-defined]
+    before, attributes = reactor.seconds, {*vars(reactor)}  # type: ignore[attr-defined]
     try:
         for module, arguments in (
             (controller, "--node 1 --data d --listen tcp:0:interface=127.0.0.1 --peer 1=tcp:127.0.0.1:1"),
@@ -310,6 +310,8 @@ def test_monotonic_time_is_what_services_run_on() -> None:
             reactor.seconds = before  # type: ignore[attr-defined]
     finally:
         reactor.seconds = before  # type: ignore[attr-defined]
+        for name in vars(reactor).keys() - attributes:
+            delattr(reactor, name)
 
 
 def test_the_log_observer_is_set_before_twistd_starts_logging() -> None:

@@ -23,6 +23,7 @@ def prepare_reactor(reactor: Any) -> None:
     if type(reactor).callLater is ReactorBase.callLater and "callLater" not in vars(reactor):
         calls = UndelayedCalls(reactor)
         reactor.callLater, reactor.runUntilCurrent, reactor.timeout = calls.call_later, calls.run, calls.timeout
+        reactor.stop = calls.stop
 
 
 class UndelayedCall:
@@ -53,6 +54,7 @@ class UndelayedCalls:
         self._call_later = reactor.callLater
         self._run_timers = reactor.runUntilCurrent
         self._timeout = reactor.timeout
+        self._stop = reactor.stop
         self._calls: list[UndelayedCall] = []
 
     def call_later(self, delay: float, function: Callable[..., Any], /, *arguments: Any, **keywords: Any) -> Any:
@@ -78,3 +80,8 @@ class UndelayedCalls:
     def timeout(self) -> float | None:
         """Replaces ``timeout``."""
         return 0 if self._calls else self._timeout()
+
+    def stop(self) -> None:
+        """Replaces ``stop``, which the reactor notices only after its timers: so it must not wait before those."""
+        self._stop()
+        self.call_later(0, lambda: None)
