@@ -108,9 +108,9 @@ class Loads:
     def rate(self, call: Call, callers: int, processes: int = 1, beside: Call | None = None) -> float:
         """Return the calls a second of callers that must not fail. Five more callers repeat the call ``beside``."""
         begin = time.time() + WARMUP_SECONDS
-        start = partial(self._pool.submit, repeat, self._cluster.endpoints(), begin=begin, end=begin + self._seconds)
-        others = None if beside is None else start(beside, 5)
-        running = [start(call, callers // processes) for _ in range(processes)]
+        run = partial(repeat, self._cluster.endpoints(), begin=begin, end=begin + self._seconds)
+        others = None if beside is None else self._pool.submit(run, beside, 5)
+        running = [self._pool.submit(run, call, callers // processes) for _ in range(processes)]
         counts = sum([each.result() for each in running], Counter[str]())
         if others is not None:
             others.result()

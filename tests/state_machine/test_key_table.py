@@ -10,12 +10,15 @@ from hypothesis import strategies as st
 
 from twisted_kv.entry import Entry
 from twisted_kv.state_machine.keys import key_table
+from twisted_kv.state_machine.keys.key_order import KeyOrder
 from twisted_kv.state_machine.keys.key_table import (
     KEY_SPACE,
     REVISION_ROW,
     REVISION_SPACE,
     KeyTable,
 )
+from twisted_kv.state_machine.keys.records import next_record
+from twisted_kv.state_machine.slices import finish
 
 pytestmark = pytest.mark.usefixtures("stored_in_parts")
 
@@ -75,6 +78,31 @@ def test_every_change_gets_the_next_revision_and_checkpoints_restore_all(steps: 
             table.change(*step)
             model.change(*step)
         check(table, model)
+
+
+@pytest.mark.parametrize("written_at", [0, 249, 250, 600, None])
+def test_many_deletions_at_once_have_the_effect_of_single_ones(written_at: int | None) -> None:
+    keys = [f"redis:{'é' * (number % 2)}{number}" for number in range(1000)]
+    at_once, singly = KeyTable(), KeyTable()
+    for table in (at_once, singly):
+        for number, key in enumerate(keys):
+            table.change(key, ["", "2😀", b"3"][number % 3])
+        table.take_changes()
+        table.group_order = KeyOrder(table.records.parts, table.__contains__)
+        assert table.order.count("", None) == table.group_order.count("", None) == 1000
+    changed: dict[str, Any] = dict.fromkeys(["absent", *keys[:700]])
+    if written_at is not None:
+        changed[keys[written_at]] = next_record(None, "new", at_once.revision + 1)
+    finish(at_once.store_all(changed, {}))
+    singly.revision += 1
+    for key, record in changed.items():
+        singly.store(key, record)
+
+    def state(table: KeyTable) -> list[Any]:
+        sizes = [table.bytes, table.wide_bytes, table.databases.sums, table.group_order.is_outdated]
+        return [*sizes, table.digest(), [*table.order.range("", None)], table.take_changes()]
+
+    assert state(at_once) == state(singly) and len(at_once) == 300 + (written_at is not None)
 
 
 def test_rows_of_a_change_are_those_that_the_next_checkpoint_writes() -> None:

@@ -27,7 +27,13 @@ def memory_size(value: Value) -> int:
 
 def shrink(table: dict[Any, Any]) -> None:
     """To be called after each deletion: a dict keeps the memory of its largest size."""
-    if not len(table) % _SHRINK_EVERY and getsizeof(table) > _ENTRY_BYTES_MAX * (len(table) + _SHRINK_EVERY):
+    if not len(table) % _SHRINK_EVERY:
+        shrink_now(table)
+
+
+def shrink_now(table: dict[Any, Any]) -> None:
+    """To be called after many deletions, in place of ``shrink``."""
+    if getsizeof(table) > _ENTRY_BYTES_MAX * (len(table) + _SHRINK_EVERY):
         remaining = dict(table)
         table.clear()
         table.update(remaining)

@@ -46,9 +46,8 @@ class LockAges:
         self._old = AccessSet()
         self.seen: dict[AskHome, SeenLock] = {}
 
-    @property
     def has_silent_home(self) -> bool:
-        """Whether a lock waits for a group that does not answer."""
+        """Return whether a lock waits for a group that does not answer."""
         return any(seen.is_home_silent for seen in self.seen.values())
 
     def is_behind_old_lock(self, access: Access) -> bool:

@@ -8,7 +8,7 @@ from __future__ import annotations
 
 import zlib
 from collections.abc import Callable, Iterable, Iterator, Mapping, MutableMapping
-from itertools import chain
+from itertools import chain, islice
 from typing import Any, Final, Protocol, TypeVar
 
 from twisted_kv.entry import Entry
@@ -29,7 +29,7 @@ from twisted_kv.state_machine.keys.records import (
     value_size,
 )
 from twisted_kv.state_machine.large_dict import with_room
-from twisted_kv.state_machine.object_sizes import memory_size, shrink
+from twisted_kv.state_machine.object_sizes import memory_size, shrink, shrink_now
 from twisted_kv.state_machine.operations import size_of
 from twisted_kv.state_machine.packed_records import pack, unpack
 from twisted_kv.state_machine.parted_dict import PartedDict, UnchangedRows
@@ -46,6 +46,7 @@ SPLIT_KEYS = 20_000
 """A table is stored in parts from some size between the half of this and this. All shards grow equally fast, and
 would otherwise be split at the same moment. No constant: in some simulated runs it is small."""
 NO_END: Final = End()
+_DELETED_AT_ONCE: Final = 250
 
 T = TypeVar("T")
 
@@ -228,7 +229,10 @@ class KeyTable:
         self.revision += 1
         self._changed_records = with_room(self._changed_records, len(changed))
         changes: list[ChangedKey] = []
-        for key, record in changed.items():
+        unstored: Iterable[tuple[str, Value | None]] = changed.items()
+        if len(changed) > _DELETED_AT_ONCE and not self.history.is_kept and not self.creation_orders.starts:
+            unstored = yield from self._delete_first(iter(unstored))
+        for key, record in unstored:
             records = self.records.part(key)
             old = records.get(key)
             # A key that was created and deleted by one transaction has not changed.
@@ -244,6 +248,21 @@ class KeyTable:
                 yield STEP_WORK
             else:
                 yield KEY_WORK // 2
+
+    def _delete_first(self, changes: Iterator[tuple[str, Value | None]]) -> Work[Iterable[tuple[str, Value | None]]]:
+        """Do the deletions with which some changes begin, faster than one by one; return the other changes."""
+        while (some := dict(islice(changes, _DELETED_AT_ONCE))) and not any(some.values()):
+            self._changed_records.update(some)
+            deleted = self.records.replace_all(some)
+            self._count_rows(deleted, -1)
+            for order in (self._order, self.group_order):
+                if order is not None:
+                    order.record_all(deleted)
+            yield 2 * KEY_WORK * len(some) + sum(map(len, deleted.values()))
+        for part in self.records.parts:
+            shrink_now(part)
+            yield len(part) * KEY_WORK // 16
+        return chain(some.items(), changes)
 
     def start_history(self) -> int:
         """Record the changes from now on; return the first recorded revision.
