@@ -14,6 +14,9 @@ class Reactor(ReactorBase):
     def installWaker(self):
         pass
 
+    def removeAll(self):
+        return []
+
 
 @pytest.mark.parametrize("is_prepared", [False, True])
 def test_calls_without_a_delay(is_prepared, logged_errors):
