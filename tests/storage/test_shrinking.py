@@ -10,6 +10,7 @@ from row_helpers import key_row, read_rows, write_checkpoint
 
 from twisted_kv.consensus.types import Entry, HardState, Ready
 from twisted_kv.constants import KIB, MIB
+from twisted_kv.state_machine.rows import KEY_SPACE, Batch
 from twisted_kv.storage import conversion, sqlite_file
 from twisted_kv.storage.data_store import DataStore
 from twisted_kv.storage.directory import open_directory
@@ -141,3 +142,14 @@ def test_an_old_file_that_cannot_be_replaced_is_served_and_shrinks_when_it_is_ne
             write_checkpoint(directory.data, [key_row(name, None) for name in NAMES[1:]])
             assert compact(directory.data)[-1] < 300 * KIB
             assert read_rows(directory.data) == [key_row(NAMES[0], VALUE)]
+
+
+@pytest.mark.parametrize("shard", [0, 7], ids=["of the compacted shard", "of another shard"])
+def test_a_compaction_ignores_the_runs_of_an_interrupted_checkpoint(path, shard):
+    """After a crash, a compaction can come before the next checkpoint."""
+    with closing(DataStore(path, "OFF")) as data:
+        write_checkpoint(data, [key_row("a", "committed")])
+        data.checkpoint().write([Batch(shard, 1, KEY_SPACE, {"a": "interrupted", "b": "interrupted"})])
+    with closing(DataStore(path, "OFF")) as data:
+        compact(data)
+        assert [row for batch in data.batches() for row in batch.rows()] == [key_row("a", "committed")]
