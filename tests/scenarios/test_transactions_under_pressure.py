@@ -14,9 +14,11 @@ from twisted_kv.admin.backup import Backup
 from twisted_kv.admin.backup_directory import ArchiveWriter
 from twisted_kv.client.batching import pending_calls
 from twisted_kv.client.calls import attempts, key_scans
+from twisted_kv.client.calls.turns import Wanted
 from twisted_kv.errors import BadRequest, Conflict, KVError, Unavailable
 from twisted_kv.replica.handlers import turns
 from twisted_kv.replica.tasks import coordinator
+from twisted_kv.simulation.checkers.behaviour_during_faults import waiting_calls
 from twisted_kv.state_machine.commit_commands import COMMIT_STEPS
 from twisted_kv.state_machine.key_shards import shard_of
 from twisted_kv.testing import SimulatedCluster
@@ -308,6 +310,21 @@ def test_the_turn_of_a_function_that_hangs_ends_by_itself(bank):
     assert 0.1 < bank.cluster.now - began < 0.5
     with pytest.raises(Conflict):
         bank.cluster.run(hanging, 30.0)
+
+
+def test_a_turn_behind_a_write_that_is_never_committed_does_not_stay_at_a_former_leader():
+    with SimulatedCluster(groups=1, controllers=1) as cluster:
+        clerk, [(gid, servers)] = cluster.clerk(), cluster.groups.items()
+        cluster.run(clerk.put("key", "1"))
+        leader = cluster.leader(gid)
+        cluster.kill(*[server for server in servers if server != leader])
+        turn = clerk._new_turn(1.0, True, cluster.now)
+        writing = clerk.put("other", "1", timeout=1).addErrback(lambda _: None)
+        cluster.pass_time(0.05)
+        cluster.start(turn.take(Wanted(read=["key"], written=["key"]), cluster.now + 1)).addErrback(lambda _: None)
+        cluster.run(writing)
+        cluster.pass_time(3)
+        assert waiting_calls(cluster._cluster.replica(leader)) == 0
 
 
 def test_readers_of_a_key_do_not_wait_for_each_other(bank):

@@ -9,7 +9,6 @@ from typing import Any, Final
 from msgspec.structs import replace
 from twisted.internet.defer import Deferred, ensureDeferred, succeed
 
-from twisted_kv.consensus.types import NotLeader
 from twisted_kv.constants import LOCK_HELD_SECONDS
 from twisted_kv.interfaces import Handler
 from twisted_kv.replica.handlers.base import AnswerFunction, Handlers, IRequestReplica
@@ -28,7 +27,6 @@ from twisted_kv.state_machine.commands import (
     UNDECIDED,
     Done,
     Outcome,
-    Read,
     ReadAt,
     ReadRange,
     ReadSteps,
@@ -171,12 +169,10 @@ class TransactionHandlers(Handlers):
     def _after_commands(self) -> Deferred[Any]:
         """Fire when the commands that wait in the log now are applied, or this member no longer leads."""
         replica = self._replica()
-        if replica is None or not replica.last_waiting_index:
+        if replica is None:
             return succeed(None)
-        try:
-            return replica.read_at(replica.last_waiting_index, Read(())).addErrback(self._on_failed, replica)
-        except NotLeader:
-            return succeed(None)
+        index = replica.last_waiting_index
+        return self._long_polls.wait_until(lambda: replica.applied >= index or not self._is_leader(), LOCK_HELD_SECONDS)
 
     def _wait_for_decision(self, query: ReadDecisions, seconds: float) -> Deferred[Any]:
         spanning = self._machine.spanning
