@@ -16,11 +16,20 @@ from types import ModuleType
 import pytest
 
 from twisted_kv._version import __version__
+from twisted_kv.admin import backup_directory
+from twisted_kv.codec import FORMAT_VERSION
+from twisted_kv.state_machine.feature_level import FEATURE_LEVEL
+from twisted_kv.state_machine.move_commands import PULL_FORMAT
+from twisted_kv.storage.schema import DATA, LOG
 
 ROOT = Path(__file__).resolve().parent.parent
 METADATA = f"Metadata-Version: 2.4\nName: twisted-kv\nVersion: {__version__}\n"
 INFO = f"twisted_kv-{__version__}.dist-info"
 PLUGIN = "twisted/plugins/twisted_kv_plugin.py"
+FORMATS = {
+    "0.2.0.dev1": {"feature level": 2, "data": 3, "log": 2, "backup": 2, "messages": 1, "moves": 6},
+}
+"""What each version writes. Add a row for a new version, and never change one."""
 
 
 @pytest.fixture(scope="module")
@@ -65,6 +74,12 @@ def test_the_version_has_a_single_source(releasing: ModuleType) -> None:
     for program in (["-m", "twisted_kv.cli"], ["-c", "from twisted.scripts.twistd import run; run()", "kv-node"]):
         ended = subprocess.run([sys.executable, *program, "--version"], capture_output=True, text=True, check=True)
         assert re.search(rf"\b{re.escape(__version__)}$", ended.stdout.strip())
+
+
+def test_a_new_format_or_feature_level_has_a_new_version() -> None:
+    present = {"feature level": FEATURE_LEVEL, "data": DATA.format, "log": LOG.format}
+    present |= {"backup": backup_directory.FORMAT, "messages": FORMAT_VERSION, "moves": PULL_FORMAT}
+    assert FORMATS.get(__version__) == present, "raise the version (CONTRIBUTING.md), and add its row to FORMATS"
 
 
 def test_the_news_have_a_section_for_this_version(releasing: ModuleType) -> None:
