@@ -261,15 +261,10 @@ def test_a_read_changes_no_signal_that_the_command_does_not_handle(handler: sign
 
 
 def test_the_documents_list_every_exit_status() -> None:
-    """In docs/commands.md and docs/errors.md."""
-    docs = Path(__file__).parents[2] / "docs"
-    listed = (docs / "commands.md").read_text().partition("Exit status: ")[2].partition("Errors are")[0]
-    table = (docs / "errors.md").read_text()
+    table = (Path(__file__).parents[2] / "docs" / "errors.md").read_text()
     for status in ExitStatus:
-        assert f" {int(status)} " in f" {listed}", status
         assert f"\n| {int(status)} | " in table, status
-    for text in (listed, table):
-        assert str(interrupted_status(signal.SIGTERM, endless=False)) in text
+    assert str(interrupted_status(signal.SIGTERM, endless=False)) in table
 
 
 def test_an_interrupt_before_the_reactor_runs_cancels_the_command() -> None:

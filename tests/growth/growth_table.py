@@ -74,6 +74,7 @@ NAME = TAG[1:-1]
 LARGE_VALUES = 24
 COPYING_TURN_MAX = 300_000
 """A turn copies one value several times; no slice can be smaller than that."""
+MANY_CALLS = "for _ = 1, 400 do redis.call('incr', KEYS[1]) end"
 assert shard_of(OTHER_KEY, 2) != SHARD
 
 
@@ -729,7 +730,9 @@ TABLE = [
             redis("database", "DBSIZE", "SCAN 0", "RANDOMKEY"),
             redis("database", "KEYS *new", growth="n"),
             redis("transaction", "WATCH @new", "MULTI", "INCR @new", "EXEC"),
-            redis("connection, redis client", "PING", "INFO", "CLIENT LIST"),
+            redis("connection, redis client, redis info", "PING", "INFO", "CLIENT LIST"),
+            redis("discovery", "SENTINEL MASTERS", "CLUSTER SLOTS"),
+            Row("redis process: EVAL with many calls", lambda c: c.redis.ask(["EVAL", MANY_CALLS, 1, TAG + "new"])),
             redis("script", "EVAL return(redis.call('incr',KEYS[1])) 1 @new"),
             linear("redis key: EXISTS of a tenth", lambda c: c.redis.ask(["EXISTS", *tenth_of_keys(c)])),
             linear("redis transaction: MULTI of a tenth", expire_together),

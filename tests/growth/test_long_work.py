@@ -189,6 +189,7 @@ KINDS: dict[str, Callable[[Filled], Work[Any]]] = {
 @pytest.fixture
 def group(monkeypatch: pytest.MonkeyPatch) -> Filled:
     sizes = {rows: "SORTED_AT_ONCE", slices: "SORTED_AT_ONCE", large_dict: "LARGE_KEYS", history: "PART_CHANGES"}
+    sizes[key_table] = "DELETED_AT_ONCE"
     for module, name in [*sizes.items(), (key_order, "RUN_KEYS"), (key_order, "STEP_KEYS"), (key_table, "SPLIT_KEYS")]:
         monkeypatch.setattr(module, name, 100)
     return Filled()

@@ -10,7 +10,7 @@ import pytest
 from simulated_redis import Connection, SimulatedRedis
 
 from twisted_kv.redis.arguments import double
-from twisted_kv.redis.commands import containers, stream_commands
+from twisted_kv.redis.commands import containers, streams
 from twisted_kv.redis.execution import view
 from twisted_kv.redis.replies import RedisError
 from twisted_kv.redis_values.tree import Tree
@@ -36,6 +36,7 @@ def costs_less(client: Connection, request: list[Any], factor: int, *others: lis
 def test_bitfield_reads_and_writes_its_value_once(client: Connection, monkeypatch: pytest.MonkeyPatch) -> None:
     client.ask("SETBIT k 8000 1")
     monkeypatch.setattr(view, "HANDLED_BYTES_MAX", 10_000)
+    monkeypatch.setattr(view, "ALWAYS_BYTES", 0)
     assert client.ask(["BITFIELD", "k", *["INCRBY", "u8", 4, 1] * 20]) == [*range(1, 21)]
     assert client.ask(["BITFIELD_RO", "k", *["GET", "u8", 4] * 20]) == [20] * 20
 
@@ -77,12 +78,13 @@ def test_sort_copies_no_long_pattern_for_each_member(client: Connection) -> None
 def test_sort_counts_the_bytes_that_it_stores(client: Connection, monkeypatch: pytest.MonkeyPatch) -> None:
     client.ask(["RPUSH", "k", "x" * 1000])
     monkeypatch.setattr(view, "HANDLED_BYTES_MAX", 10_000)
+    monkeypatch.setattr(view, "ALWAYS_BYTES", 0)
     assert "more than 10000 bytes" in str(client.ask(["SORT", "k", "ALPHA", *["GET", "#"] * 11, "STORE", "new"]))
     assert client.ask("EXISTS new") == 0
 
 
 @pytest.mark.parametrize(
-    ("module", "limit", "value"), [(containers, "MEMBERS_MAX", 2), (stream_commands, "REPLY_BYTES_MAX", 15)]
+    ("module", "limit", "value"), [(containers, "MEMBERS_MAX", 2), (streams, "REPLY_BYTES_MAX", 15)]
 )
 def test_the_limits_of_xread_apply_to_all_its_streams_together(
     client: Connection, monkeypatch: pytest.MonkeyPatch, module: Any, limit: str, value: int

@@ -16,7 +16,7 @@ def test_an_error_of_a_command_does_not_stop_the_others(client: Connection) -> N
 
 
 @pytest.mark.parametrize(
-    "refused", ["XACK a b c", "GET", "SUBSCRIBE a", "WATCH", ["SET", "a", bytes(2000)]], ids=range(5)
+    "refused", ["UNKNOWN a b", "GET", "SUBSCRIBE a", "WATCH", ["SET", "a", bytes(2000)]], ids=range(5)
 )
 def test_a_refused_command_discards_all(client: Connection, refused: str, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(dispatch, "LIMITS", RequestLimits(10, 2000))

@@ -7,8 +7,10 @@ from twisted.internet.defer import ensureDeferred
 from twisted_kv.consensus.types import TransferLeadership
 from twisted_kv.replica.log import work_queue
 from twisted_kv.replica.log.pending import LeadershipLost
+from twisted_kv.state_machine import slices
 from twisted_kv.state_machine.commands import GROUP_COMMANDS, Done, Operation, Read, Write
 from twisted_kv.state_machine.configuration import shard_of
+from twisted_kv.state_machine.keys import key_table
 from twisted_kv.state_machine.slices import KEY_WORK
 from twisted_kv.state_machine.transactions import TRANSACTION_RESULTS, TRANSACTIONS, Step, Transaction
 
@@ -25,6 +27,10 @@ class Deleting(ChangingGroup):
         self.follower = next(node for node in self.group.members if node != self.leader)
         self.replica = self.group.members[self.leader].replica
         monkeypatch.setattr(work_queue, "SLICE_WORK", 10 * KEY_WORK)
+        monkeypatch.setattr(slices, "LARGER_STEP_WORK", KEY_WORK)
+        monkeypatch.setattr(key_table, "DELETED_AT_ONCE", 1)
+        for member in self.group.members.values():
+            member.replica._queue._left = 0  # what is left of its last, large slice
         self.deletion = self.transaction([Step("d", "{tag}/", end="{tag}0")])
         self.results = []
         self.replica.submit(GROUP_COMMANDS.encode(self.deletion)).addBoth(self.results.append)

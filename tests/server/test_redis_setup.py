@@ -63,5 +63,6 @@ async def test_a_server_without_controllers_answers_and_a_stop_ends_its_connecti
     client = await connectProtocol(TCP4ClientEndpoint(reactor, "127.0.0.1", setup._port.getHost().port), Asker())
     client.transport.write(b"GET a\r\n")
     assert (await client.answer).startswith(b"-TRYAGAIN this server waits")
+    await setup.drain()
     await setup.close()
     await client.lost

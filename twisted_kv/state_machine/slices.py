@@ -35,6 +35,8 @@ STEP_WORK: Final = 4 * KEY_WORK
 """The work of one command, query, operation, step or condition, besides its bytes and its ranges."""
 SLICE_WORK: Final = 4 * MIB
 """The work of one turn, which takes about a hundredth of a second."""
+LARGER_STEP_WORK = SLICE_WORK // 32
+"""For ``in_larger_steps``. No constant: in some simulated runs it is small."""
 
 
 def finish(work: Work[T]) -> T:
@@ -52,7 +54,7 @@ def in_larger_steps(work: Iterable[int]) -> Work[None]:
     done = 0
     for amount in work:
         done += amount
-        if done >= SLICE_WORK // 32:
+        if done >= LARGER_STEP_WORK:
             yield done
             done = 0
     yield done

@@ -13,7 +13,7 @@ from twisted.internet.defer import Deferred
 from twisted.internet.interfaces import IReactorTime
 
 from twisted_kv.client.calls.key_scans import PageRequest
-from twisted_kv.client.calls.snapshots import Scans, Snapshot
+from twisted_kv.client.calls.snapshots import ReadSnapshot, Scans
 from twisted_kv.client.calls.transactions import TOO_MANY_PARTS, AnyStep, Enqueue, encode_transaction
 from twisted_kv.client.calls.turns import HotKeys, Turn, Wanted
 from twisted_kv.constants import VALUE_BYTES_CEILING
@@ -97,7 +97,7 @@ class Attempt:
     def __init__(self, began: float) -> None:
         self.began = began
         self.fetched: dict[str, Entry | None] = {}
-        self.snapshot: Snapshot | None = None
+        self.snapshot: ReadSnapshot | None = None
         self.has_left_snapshot = False
         self.scans = Scans()
         self.turn: Turn | None = None
@@ -363,13 +363,13 @@ class Attempts:
         """Return an attempt that has all that the last one read, of one moment; None if that would not help."""
         if last.steps or last.snapshot is not None or last.scans.are_too_long:
             return None
-        steps = Snapshot.steps_for(last.entries, last.scans)
+        steps = ReadSnapshot.steps_for(last.entries, last.scans)
         try:
             result = await self._clerk._read_steps(steps[0].key, Transaction((), steps), self.timeout())
         except ValueTooLarge:
             return None
         attempt = Attempt(self._clock.seconds())
-        attempt.snapshot = Snapshot(steps, result.results)
+        attempt.snapshot = ReadSnapshot(steps, result.results)
         attempt.fetched = attempt.snapshot.entries
         return attempt
 

@@ -37,7 +37,7 @@ class Scans:
             self.are_too_long |= page.count > STEPS_MAX
 
 
-class Snapshot:
+class ReadSnapshot:
     """The results of the steps that ``steps_for`` has returned.
 
     Attributes:

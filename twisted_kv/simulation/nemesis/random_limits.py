@@ -33,7 +33,7 @@ from twisted_kv.replica.log import space_reclaimer, work_queue
 from twisted_kv.replica.tasks import reporter
 from twisted_kv.replica.tasks.consistency_check import NEVER
 from twisted_kv.simulation.world.world import between, one_of
-from twisted_kv.state_machine import large_dict, sessions
+from twisted_kv.state_machine import large_dict, sessions, slices
 from twisted_kv.state_machine.keys import history, key_table
 from twisted_kv.state_machine.move_commands import PULLS
 from twisted_kv.state_machine.sessions import RESULT_INLINE_BYTES
@@ -111,6 +111,7 @@ class Knobs(msgspec.Struct, frozen=True):
             stack.enter_context(patch.object(watch_polls, "WATCH_HELD_SECONDS", WATCH_HELD_SECONDS))
             stack.enter_context(patch.dict(HELD_SECONDS, {KV_WATCH: WATCH_HELD_SECONDS}))
             stack.enter_context(patch.object(work_queue, "SLICE_WORK", self.slice_work))
+            stack.enter_context(patch.object(slices, "LARGER_STEP_WORK", self.slice_work // 32))
             if self.report_seconds is not None:
                 stack.enter_context(patch.object(reporter, "REPORT_SECONDS", 0.0))
                 stack.enter_context(
@@ -120,6 +121,7 @@ class Knobs(msgspec.Struct, frozen=True):
                 stack.enter_context(patch.object(run_table, "MERGED_ROWS", self.merged_rows))
                 stack.enter_context(patch.object(run_table, "MERGED_BYTES", 50 * self.merged_rows))
                 stack.enter_context(patch.object(key_table, "SPLIT_KEYS", self.merged_rows))
+                stack.enter_context(patch.object(key_table, "DELETED_AT_ONCE", self.merged_rows))
                 stack.enter_context(patch.object(space_reclaimer, "DELETED_BYTES_MIN", 500 * self.merged_rows))
                 stack.enter_context(patch.object(large_dict, "LARGE_KEYS", self.merged_rows))
                 stack.enter_context(patch.object(history, "PART_CHANGES", self.merged_rows))

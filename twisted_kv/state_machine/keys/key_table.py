@@ -46,7 +46,8 @@ SPLIT_KEYS = 20_000
 """A table is stored in parts from some size between the half of this and this. All shards grow equally fast, and
 would otherwise be split at the same moment. No constant: in some simulated runs it is small."""
 NO_END: Final = End()
-_DELETED_AT_ONCE: Final = 250
+DELETED_AT_ONCE = 250
+"""Keys of a large deletion between two pauses. No constant: in some simulated runs it is small."""
 
 T = TypeVar("T")
 
@@ -230,7 +231,7 @@ class KeyTable:
         self._changed_records = with_room(self._changed_records, len(changed))
         changes: list[ChangedKey] = []
         unstored: Iterable[tuple[str, Value | None]] = changed.items()
-        if len(changed) > _DELETED_AT_ONCE and not self.history.is_kept and not self.creation_orders.starts:
+        if len(changed) > DELETED_AT_ONCE and not self.history.is_kept and not self.creation_orders.starts:
             unstored = yield from self._delete_first(iter(unstored))
         for key, record in unstored:
             records = self.records.part(key)
@@ -251,7 +252,7 @@ class KeyTable:
 
     def _delete_first(self, changes: Iterator[tuple[str, Value | None]]) -> Work[Iterable[tuple[str, Value | None]]]:
         """Do the deletions with which some changes begin, faster than one by one; return the other changes."""
-        while (some := dict(islice(changes, _DELETED_AT_ONCE))) and not any(some.values()):
+        while (some := dict(islice(changes, DELETED_AT_ONCE))) and not any(some.values()):
             self._changed_records.update(some)
             deleted = self.records.replace_all(some)
             self._count_rows(deleted, -1)

@@ -14,6 +14,7 @@ from twisted_kv.constants import KIB, VALUE_BYTES_CEILING
 from twisted_kv.entry import Entry
 from twisted_kv.state_machine.commands import Done, Refused
 from twisted_kv.state_machine.commit_commands import BranchResults
+from twisted_kv.state_machine.keys import key_table
 from twisted_kv.state_machine.keys.expiry import Expiry
 from twisted_kv.state_machine.keys.key_table import NO_END, KeyTable
 from twisted_kv.state_machine.keys.leases import KEYS_PER_LEASE_MAX, End
@@ -38,7 +39,6 @@ from twisted_kv.state_machine.transactions import (
 _RELATIONS: Final = {"=": eq, "!=": ne, "<": lt, ">": gt}
 _pack: Final = msgspec.msgpack.Encoder().encode
 _NO_NUMBERS: Final = (0, 0, 0)
-_DELETED_AT_ONCE: Final = 250
 RESULT_BYTES_MAX: Final = VALUE_BYTES_CEILING + 32 * KIB
 """Of an encoded result. It is stored in the session, and must fit into a command when the shard moves."""
 RESULTS_TOO_LARGE: Final = f"the results have more than {VALUE_BYTES_CEILING} bytes"
@@ -270,7 +270,7 @@ class _Execution:
         entries, count = _Entries(), 0
         if not changed and not tells_old:  # as below, faster
             unread, expiring = iter(keys), self._keys.expiries.entries
-            while some := [*islice(unread, _DELETED_AT_ONCE)]:
+            while some := [*islice(unread, key_table.DELETED_AT_ONCE)]:
                 changed.update(dict.fromkeys(some))
                 ends.update({key: NO_END for key in some if key in expiring})
                 yield len(some) * KEY_WORK // 2
