@@ -16,7 +16,7 @@ EXPIRY_OVERHEAD_BYTES: Final = 220
 """Of a key with a time to live or a lease."""
 LEASE_OVERHEAD_BYTES: Final = 600
 SESSION_OVERHEAD_BYTES: Final = 500
-RESULT_OVERHEAD_BYTES: Final = 300
+RESULT_OVERHEAD_BYTES: Final = 280
 CHANGED_ROW_BYTES: Final = 300
 """Of a row that has changed while the shard moves."""
 AGED_KEY_BYTES: Final = 150
