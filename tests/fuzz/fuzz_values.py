@@ -12,7 +12,7 @@ from random import Random
 from typing import Any, TypeVar
 
 import msgspec
-from msgspec import inspect
+from msgspec import Raw, inspect, msgpack
 
 from twisted_kv.codec import FORMAT_VERSION
 
@@ -73,6 +73,7 @@ class Values:
             inspect.FloatType: lambda kind, depth: one_of(random, (0.0, -1.0, 1e308, 0.1)),
             inspect.NoneType: lambda kind, depth: None,
             inspect.AnyType: lambda kind, depth: self.anything(),
+            inspect.RawType: lambda kind, depth: Raw(msgpack.encode(self.anything())),
             inspect.LiteralType: lambda kind, depth: one_of(random, kind.values),
             inspect.EnumType: lambda kind, depth: one_of(random, list(kind.cls)),
             inspect.UnionType: lambda kind, depth: self._drawn(one_of(random, kind.types), depth),

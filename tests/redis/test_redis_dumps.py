@@ -21,7 +21,7 @@ from twisted_kv.redis_values.paged_values import owner_of_page
 from twisted_kv.testing import SimulatedCluster
 
 pytestmark = pytest.mark.usefixtures("small_nodes")
-SIZE = 40
+SIZE = 80
 TYPES = {
     "hash": ("HSET {key} {new} 1", "HDEL {key} {old}", "HKEYS {key}"),
     "list": ("RPUSH {key} {new}", "LPOP {key}", "LRANGE {key} 0 -1"),

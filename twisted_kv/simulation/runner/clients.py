@@ -211,8 +211,8 @@ class RunClients:
             yield RandomStepsClient(self._context(f"stepper-{number}", number + 2), self.transactions, self._keys)
             yield RangeClient(self._context(f"booker-{number}", number), self.transactions)
         if self._plan.shape.bystanders:
-            on_checked = partial(self._world.reach, "call beside a group that is down")
-            yield Bystander(self._context("bystander"), self._cluster, on_checked)
+            context = self._context("bystander")
+            yield Bystander(context, self._cluster, lambda: self._world.reach("call beside a group that is down"))
         controllers = partial(self._cluster.endpoints, CONTROLLERS)
         yield BackupClient(self._context("backup"), self.transactions, controllers, self._cluster.path, self._on_backup)
 
