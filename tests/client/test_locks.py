@@ -116,6 +116,22 @@ def test_waiting_can_end(cluster: SimulatedCluster) -> None:
     cluster.run(work())
 
 
+def test_a_request_that_is_cancelled_while_it_leaves_the_queue_fails_as_cancelled(cluster: SimulatedCluster) -> None:
+    """A worker of a queue tries again after Unavailable, so it would wait on although it was cancelled."""
+
+    async def work() -> None:
+        async with cluster.clerk().lock("left"):
+            waiting: Lock = cluster.clerk().lock("left", wait=0)
+            acquired = waiting.acquire()
+            while waiting._released is None:
+                await cluster.sleep(1e-4)
+            acquired.cancel()
+            with pytest.raises(CancelledError):
+                await acquired
+
+    cluster.run(work())
+
+
 def test_a_release_ends_the_waiting(cluster: SimulatedCluster) -> None:
     """Else this object would get the lock later, and nobody would release it."""
 

@@ -253,7 +253,8 @@ class Lock(NotAwaitable):
             except Exception:
                 # Others wait until its key is deleted. If this Clerk were closed before, that would be after the ttl.
                 leaving = self.release() if self._lease is lease else lease.revoke()
-                with suppress(CancelledError, TimeoutError):
+                # A cancellation of this wait replaces the error, since a caller may try again after an error.
+                with suppress(TimeoutError):
                     await leaving.addTimeout(RELEASE_SECONDS, self._clock)
                 raise
             if self._lease is not lease:
