@@ -1,4 +1,4 @@
-"""``python benchmarks/cold.py``: duration of the steps of a put, with warm and with cold processor caches.
+"""Measures the steps of a put, with warm and with cold processor caches.
 
 A server with a single client runs for a moment, then waits while other processes use the same cores and caches. Here,
 an array is copied instead. The steps contain no network access and no fsync.
@@ -6,7 +6,6 @@ an array is copied instead. The steps contain no network access and no fsync.
 
 from __future__ import annotations
 
-import sys
 import tempfile
 import time
 from collections.abc import Callable, Iterator, Sequence
@@ -19,20 +18,16 @@ from typing import Any, Final
 
 import click
 
-# Instead of this directory, so that its modules can be imported only as benchmarks.NAME.
-sys.path[0] = str(Path(__file__).resolve().parent.parent)
-
-from benchmarks.command_line import main  # noqa: E402
-from benchmarks.report import Table  # noqa: E402
-from twisted_kv.consensus.raft.messages import MESSAGES  # noqa: E402
-from twisted_kv.consensus.raft.node import RaftNode  # noqa: E402
-from twisted_kv.consensus.types import Entry, Ready, Restored, Role  # noqa: E402
-from twisted_kv.constants import MIB  # noqa: E402
-from twisted_kv.storage.log_store import LogStore  # noqa: E402
-from twisted_kv.storage.schema import LOG, empty_file  # noqa: E402
-from twisted_kv.transport import fast_codec  # noqa: E402
-from twisted_kv.transport.banana import Decoder  # noqa: E402
-from twisted_kv.transport.broker import REQUEST  # noqa: E402
+from benchmarks.shared.report import Table
+from twisted_kv.consensus.raft.messages import MESSAGES
+from twisted_kv.consensus.raft.node import RaftNode
+from twisted_kv.consensus.types import Entry, Ready, Restored, Role
+from twisted_kv.constants import MIB
+from twisted_kv.storage.log_store import LogStore
+from twisted_kv.storage.schema import LOG, empty_file
+from twisted_kv.transport import fast_codec
+from twisted_kv.transport.banana import Decoder
+from twisted_kv.transport.broker import REQUEST
 
 COMMAND: Final = bytes(300)
 """About the size of a put with 256 bytes."""
@@ -123,7 +118,7 @@ def microseconds(step: Callable[[], None], others: bytearray, times: int) -> flo
     return median(durations) / 1000
 
 
-@click.command(context_settings={"help_option_names": ["-h", "--help"], "show_default": True})
+@click.command()
 @click.option("--mib", default="0,1,4,64", callback=sizes, help="Memory that is used between two steps; a column each.")
 @click.option("--times", default=300, type=click.IntRange(1), help="Repetitions of each step.")
 def command(mib: Sequence[int], times: int) -> None:
@@ -140,7 +135,3 @@ def command(mib: Sequence[int], times: int) -> None:
             found = [microseconds(step, bytearray(size * MIB), times) for size in mib]
             lines.append((name, *(f"{each:,.0f}" for each in found)))
     click.echo(Table(("µs per step", *(f"after {size} MiB" for size in mib)), lines).text())
-
-
-if __name__ == "__main__":
-    main(command)

@@ -1,4 +1,4 @@
-"""``python benchmarks/contention.py``: transactions on busy keys, beside a dead group, and of 50,000 keys.
+"""Measures transactions on busy keys, beside a dead group, and of 50,000 keys.
 
 Each figure is a ratio of two loads, which take turns on one cluster of three groups (docs/benchmarks.md).
 """
@@ -8,7 +8,6 @@ from __future__ import annotations
 import asyncio
 import os
 import signal
-import sys
 import tempfile
 import time
 from collections import Counter
@@ -24,16 +23,12 @@ from typing import Any, Final
 
 import click
 
-# Instead of this directory, so that its modules can be imported only as benchmarks.NAME.
-sys.path[0] = str(Path(__file__).resolve().parent.parent)
-
-from benchmarks.child_processes import Children, Failed  # noqa: E402
-from benchmarks.command_line import main  # noqa: E402
-from benchmarks.our_cluster import Cluster  # noqa: E402
-from benchmarks.range_deletion import longest_turn_ms, measuring_turns  # noqa: E402
-from twisted_kv import KVError, Put, blocking  # noqa: E402
-from twisted_kv.asyncio import Clerk, Tx  # noqa: E402
-from twisted_kv.state_machine.key_shards import shard_of  # noqa: E402
+from benchmarks.range_deletion import longest_turn_ms, measuring_turns
+from benchmarks.shared.child_processes import Children, Failed
+from benchmarks.shared.our_cluster import Cluster
+from twisted_kv import KVError, Put, blocking
+from twisted_kv.asyncio import Clerk, Tx
+from twisted_kv.state_machine.key_shards import shard_of
 
 GIDS: Final = (1, 2, 3)
 PROCESSES: Final = 8
@@ -188,7 +183,7 @@ def measure(directory: Path, seconds: float, rounds: int, replicas: int, keys: i
         children.stop()
 
 
-@click.command(context_settings={"help_option_names": ["-h", "--help"], "show_default": True})
+@click.command()
 @click.option("--rounds", default=3, type=click.IntRange(1))
 @click.option("--seconds", default=4.0, type=click.FloatRange(0.1), help="Duration of each turn.")
 @click.option("--replicas", default=3, type=click.IntRange(1), help="Servers of each group.")
@@ -204,7 +199,3 @@ def command(rounds: int, seconds: float, replicas: int, keys: int) -> None:
                     print("{:42} {:,.0f}/s, {:,.0f}/s, ratio {:.2f}".format(name, *figures))
         except Failed as failed:
             raise click.ClickException(str(failed)) from None
-
-
-if __name__ == "__main__":
-    main(command)

@@ -1,4 +1,4 @@
-"""``python benchmarks/large_shard.py``: how long a shard with a million keys blocks its server (docs/benchmarks.md).
+"""Measures how long a shard with a million keys blocks its server.
 
 Runs the steps of one replica in this process, each of which takes one turn of the reactor.
 """
@@ -6,21 +6,16 @@ Runs the steps of one replica in this process, each of which takes one turn of t
 from __future__ import annotations
 
 import gc
-import sys
 import time
 from collections.abc import Callable
 from functools import partial
-from pathlib import Path
 from typing import TypeVar
 
 import click
 
-# Instead of this directory, so that the package is that of this checkout.
-sys.path[0] = str(Path(__file__).resolve().parent.parent)
-
-from twisted_kv.state_machine.shards.content_hash import HashJob  # noqa: E402
-from twisted_kv.state_machine.shards.shard import Shard  # noqa: E402
-from twisted_kv.state_machine.shards.shard_export import ShardExport  # noqa: E402
+from twisted_kv.state_machine.shards.content_hash import HashJob
+from twisted_kv.state_machine.shards.shard import Shard
+from twisted_kv.state_machine.shards.shard_export import ShardExport
 
 T = TypeVar("T")
 PUTS = 100
@@ -68,14 +63,10 @@ def measure(keys: int, value: int) -> Steps:
     return steps
 
 
-@click.command(context_settings={"help_option_names": ["-h", "--help"], "show_default": True})
+@click.command()
 @click.option("--keys", default=1_000_000, type=click.IntRange(1), help="Number of keys.")
 @click.option("--value", default=256, type=click.IntRange(10), help="Bytes of a value.")
 def command(keys: int, value: int) -> None:
     """Print the longest step of each kind."""
     for kind, seconds in measure(keys, value).longest.items():
         print(f"{kind:36} {1000 * seconds:6.1f} ms")
-
-
-if __name__ == "__main__":
-    command()

@@ -1,4 +1,4 @@
-"""``python benchmarks/range_deletion.py``: a client of etcd deletes a million keys by prefix (docs/benchmarks.md).
+"""Measures how a group is disturbed when a client of etcd deletes a million keys by prefix.
 
 Three members measure the processor time of each turn of their reactors, which a busy machine does not change.
 """
@@ -19,14 +19,10 @@ from typing import Any, Final
 
 import click
 
-# Instead of this directory, so that its modules can be imported only as benchmarks.NAME.
-sys.path[0] = str(Path(__file__).resolve().parent.parent)
-
-from benchmarks.child_processes import Children, Failed  # noqa: E402
-from benchmarks.command_line import main  # noqa: E402
-from benchmarks.our_cluster import Cluster  # noqa: E402
-from twisted_kv.admin.local_cluster import free_ports, twistd  # noqa: E402
-from twisted_kv.blocking import Clerk  # noqa: E402
+from benchmarks.shared.child_processes import Children, Failed
+from benchmarks.shared.our_cluster import Cluster
+from twisted_kv.admin.local_cluster import free_ports, twistd
+from twisted_kv.blocking import Clerk
 
 GID: Final = 1
 TURN_MS_MAX: Final = 100
@@ -131,7 +127,7 @@ def measure(directory: Path, keys: int, ttl: float | None, previous: bool, watch
     }
 
 
-@click.command(context_settings={"help_option_names": ["-h", "--help"], "show_default": True})
+@click.command()
 @click.option("--keys", default=1_000_000, type=click.IntRange(1), help="Number of keys.")
 @click.option("--ttl", type=click.FloatRange(1), help="Give the keys a time to live of so many seconds.")
 @click.option("--previous", is_flag=True, help="Ask for the previous values.")
@@ -147,7 +143,3 @@ def command(keys: int, ttl: float | None, previous: bool, watch: bool) -> None:
         print(f"{name:26} {figure:7.{0 if name == 'elections' else 1}f}")
     if figures["elections"] or figures["longest turn, ms"] > TURN_MS_MAX:
         raise click.ClickException("the deletion has disturbed the group")
-
-
-if __name__ == "__main__":
-    main(command)

@@ -1,8 +1,7 @@
-"""``python benchmarks/redis_cleanup.py``: large flushes, trims and scripts at ``--redis`` (docs/benchmarks.md)."""
+"""Measures large flushes, trims and scripts at the listener for Redis."""
 
 from __future__ import annotations
 
-import sys
 import tempfile
 import time
 from collections.abc import Callable, Iterator
@@ -15,12 +14,8 @@ import redis
 from redis.backoff import ConstantBackoff
 from redis.retry import Retry
 
-# Instead of this directory, so that its modules can be imported only as benchmarks.NAME.
-sys.path[0] = str(Path(__file__).resolve().parent.parent)
-
-from benchmarks.child_processes import Children, Failed  # noqa: E402
-from benchmarks.command_line import main  # noqa: E402
-from twisted_kv.admin.local_cluster import free_ports, twistd  # noqa: E402
+from benchmarks.shared.child_processes import Children, Failed
+from twisted_kv.admin.local_cluster import free_ports, twistd
 
 TIMEOUT_SECONDS: Final = 5.0
 """The default of redis-py."""
@@ -79,7 +74,7 @@ def measure(directory: Path, entries: int, messages: int, members: int) -> dict[
         children.stop()
 
 
-@click.command(context_settings={"help_option_names": ["-h", "--help"], "show_default": True})
+@click.command()
 @click.option("--entries", default=500_000, type=click.IntRange(1), help="Number of keys that are flushed.")
 @click.option("--messages", default=32_000, type=click.IntRange(1), help="Number of messages that are recovered.")
 @click.option("--members", default=300_000, type=click.IntRange(1000), help="Size of the collections that are trimmed.")
@@ -94,7 +89,3 @@ def command(entries: int, messages: int, members: int) -> None:
         print(f"{name:36} {seconds:7.3f} s")
     if max(figures.values()) > TIMEOUT_SECONDS:
         raise click.ClickException(f"a command has taken more than {TIMEOUT_SECONDS:g} s")
-
-
-if __name__ == "__main__":
-    main(command)

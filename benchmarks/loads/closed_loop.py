@@ -17,7 +17,7 @@ from typing import Any, Final, Protocol
 from twisted.internet.defer import Deferred, DeferredList, ensureDeferred
 from twisted.internet.task import deferLater
 
-from benchmarks.load_task_and_outcome import GAP_SECONDS, Outcome, Task
+from benchmarks.shared.load_task_and_outcome import GAP_SECONDS, Outcome, Task
 
 POLL_SECONDS: Final = 0.05
 FILL_AT_ONCE: Final = 256

@@ -8,8 +8,8 @@ from typing import Final
 
 from twisted.internet.defer import gatherResults
 
-from benchmarks.load_task_and_outcome import Task
 from benchmarks.loads.closed_loop import key
+from benchmarks.shared.load_task_and_outcome import Task
 from twisted_kv import Clerk, Get, Is, Put
 
 WATCHERS: Final = 1000

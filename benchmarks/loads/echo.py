@@ -12,8 +12,8 @@ from twisted.internet.defer import Deferred
 from twisted.internet.endpoints import clientFromString, serverFromString
 from twisted.spread import pb
 
-from benchmarks.load_task_and_outcome import Task
 from benchmarks.loads.closed_loop import Client, main
+from benchmarks.shared.load_task_and_outcome import Task
 
 
 class Echo(pb.Root):

@@ -17,10 +17,10 @@ from typing import Any
 from twisted.internet.defer import Deferred, DeferredList
 from twisted.internet.task import deferLater
 
-from benchmarks.load_task_and_outcome import Argument
 from benchmarks.loads.closed_loop import POLL_SECONDS, cpu_seconds, key, run
 from benchmarks.loads.open_loop import CallLog, OpenLoop
-from benchmarks.sample_statistics import percentile
+from benchmarks.shared.load_task_and_outcome import Argument
+from benchmarks.shared.sample_statistics import percentile
 from twisted_kv import Clerk
 
 AFTER_ERROR_SECONDS = 0.05

@@ -15,8 +15,8 @@ from pathlib import Path
 from time import perf_counter
 from typing import Final
 
-from benchmarks.load_task_and_outcome import Outcome, Task
 from benchmarks.loads.closed_loop import cpu_seconds
+from benchmarks.shared.load_task_and_outcome import Outcome, Task
 
 FILE_BYTES: Final = 8 * 2**20
 

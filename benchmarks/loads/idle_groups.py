@@ -18,8 +18,8 @@ from twisted.internet.defer import Deferred, gatherResults
 from twisted.internet.task import deferLater
 from twisted.python.failure import Failure
 
-from benchmarks.load_task_and_outcome import TIMEOUT_SECONDS, Argument
 from benchmarks.loads.closed_loop import run
+from benchmarks.shared.load_task_and_outcome import TIMEOUT_SECONDS, Argument
 from twisted_kv import ControllerClerk
 from twisted_kv.admin.local_cluster import free_ports
 from twisted_kv.replica.member import Member

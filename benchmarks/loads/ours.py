@@ -4,9 +4,9 @@ from __future__ import annotations
 
 from typing import Any
 
-from benchmarks.load_task_and_outcome import Task
 from benchmarks.loads.closed_loop import Client, main
 from benchmarks.loads.data_calls import begin
+from benchmarks.shared.load_task_and_outcome import Task
 from twisted_kv import Clerk
 
 

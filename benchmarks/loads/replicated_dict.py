@@ -18,8 +18,8 @@ from typing import Any, Final
 
 from pysyncobj import SyncObj, SyncObjConf, replicated
 
-from benchmarks.load_task_and_outcome import Outcome, Task
 from benchmarks.loads.closed_loop import cpu_seconds, key
+from benchmarks.shared.load_task_and_outcome import Outcome, Task
 
 TICK_SECONDS: Final = 0.05
 FILL_TOGETHER: Final = 500

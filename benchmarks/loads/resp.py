@@ -14,8 +14,8 @@ from twisted.internet.error import ConnectionLost
 from twisted.internet.protocol import Protocol
 from twisted.python.failure import Failure
 
-from benchmarks.load_task_and_outcome import Task
 from benchmarks.loads.closed_loop import Client, main
+from benchmarks.shared.load_task_and_outcome import Task
 
 
 class ReplyError(Exception):

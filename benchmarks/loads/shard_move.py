@@ -21,10 +21,10 @@ from twisted.internet.defer import Deferred, DeferredList
 from twisted.internet.task import deferLater
 from twisted.python.failure import Failure
 
-from benchmarks.load_task_and_outcome import TIMEOUT_SECONDS, Argument
 from benchmarks.loads.closed_loop import gather, run
 from benchmarks.loads.open_loop import CallLog, OpenLoop
-from benchmarks.sample_statistics import percentile
+from benchmarks.shared.load_task_and_outcome import TIMEOUT_SECONDS, Argument
+from benchmarks.shared.sample_statistics import percentile
 from twisted_kv import Clerk, ControllerClerk
 from twisted_kv.cluster_status.query import is_status, query_all
 from twisted_kv.errors import OutcomeUnknown

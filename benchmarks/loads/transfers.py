@@ -17,9 +17,9 @@ from typing import Any, Final
 from twisted.internet.defer import Deferred, gatherResults
 from twisted.internet.task import deferLater
 
-from benchmarks.load_task_and_outcome import TIMEOUT_SECONDS, Argument
 from benchmarks.loads.closed_loop import run
-from benchmarks.sample_statistics import percentile
+from benchmarks.shared.load_task_and_outcome import TIMEOUT_SECONDS, Argument
+from benchmarks.shared.sample_statistics import percentile
 from twisted_kv import Clerk, Configuration, Increment
 from twisted_kv.state_machine.key_shards import shard_of
 

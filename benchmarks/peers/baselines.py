@@ -7,10 +7,10 @@ from pathlib import Path
 from typing import ClassVar
 
 import twisted
-from benchmarks.child_processes import Children
-from benchmarks.comparison_rows import Row
-from benchmarks.load_task_and_outcome import Task
 from benchmarks.peers.measured_system import Peer, python
+from benchmarks.shared.child_processes import Children
+from benchmarks.shared.comparison_rows import Row
+from benchmarks.shared.load_task_and_outcome import Task
 from twisted_kv.admin.local_cluster import free_ports
 
 

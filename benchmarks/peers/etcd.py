@@ -16,9 +16,9 @@ from pathlib import Path
 from typing import ClassVar, Final
 from urllib.request import Request, urlopen
 
-from benchmarks.child_processes import Failed
-from benchmarks.load_task_and_outcome import Task
 from benchmarks.peers.measured_system import Missing, Replicated, first_line
+from benchmarks.shared.child_processes import Failed
+from benchmarks.shared.load_task_and_outcome import Task
 from twisted_kv.admin.local_cluster import free_ports
 
 REPLICAS: Final = 3

@@ -8,9 +8,9 @@ from abc import ABC, abstractmethod
 from pathlib import Path
 from typing import ClassVar
 
-from benchmarks.child_processes import Children
-from benchmarks.comparison_rows import Row
-from benchmarks.load_task_and_outcome import Task
+from benchmarks.shared.child_processes import Children
+from benchmarks.shared.comparison_rows import Row
+from benchmarks.shared.load_task_and_outcome import Task
 
 
 class Missing(Exception):

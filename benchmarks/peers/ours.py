@@ -5,10 +5,10 @@ from __future__ import annotations
 from pathlib import Path
 from typing import ClassVar, Final
 
-from benchmarks.child_processes import Children
-from benchmarks.load_task_and_outcome import Task
-from benchmarks.our_cluster import REPLICAS, Cluster, version
 from benchmarks.peers.measured_system import Replicated, python
+from benchmarks.shared.child_processes import Children
+from benchmarks.shared.load_task_and_outcome import Task
+from benchmarks.shared.our_cluster import REPLICAS, Cluster, version
 
 GID: Final = 100
 

@@ -5,9 +5,9 @@ from __future__ import annotations
 from pathlib import Path
 from typing import ClassVar
 
-from benchmarks.load_task_and_outcome import Task
 from benchmarks.peers.etcd import build_load
 from benchmarks.peers.ours import Ours
+from benchmarks.shared.load_task_and_outcome import Task
 from twisted_kv.admin.local_cluster import free_ports
 
 

@@ -6,10 +6,10 @@ from importlib.metadata import PackageNotFoundError, version
 from pathlib import Path
 from typing import ClassVar, Final
 
-from benchmarks.child_processes import Children
-from benchmarks.comparison_rows import Row
-from benchmarks.load_task_and_outcome import Task
 from benchmarks.peers.measured_system import Missing, Peer, python
+from benchmarks.shared.child_processes import Children
+from benchmarks.shared.comparison_rows import Row
+from benchmarks.shared.load_task_and_outcome import Task
 from twisted_kv.admin.local_cluster import free_ports
 
 REPLICAS: Final = 3

@@ -8,9 +8,9 @@ import sys
 from pathlib import Path
 from typing import ClassVar
 
-from benchmarks.child_processes import Children
-from benchmarks.load_task_and_outcome import Task
 from benchmarks.peers.measured_system import Missing, Peer, first_line, python
+from benchmarks.shared.child_processes import Children
+from benchmarks.shared.load_task_and_outcome import Task
 from twisted_kv.admin.local_cluster import free_ports
 
 

@@ -9,7 +9,8 @@ from pathlib import Path
 
 import pytest
 
-from benchmarks.backlog_benchmark import BacklogSample, table
+from benchmarks.backlog import BacklogSample, table
+from benchmarks.shared.child_processes import ROOT
 
 
 def test_ratios_are_taken_within_each_round() -> None:
@@ -21,8 +22,13 @@ def test_ratios_are_taken_within_each_round() -> None:
 @pytest.mark.process
 @pytest.mark.long
 def test_the_program_measures_both_queues_and_a_restart(tmp_path: Path) -> None:
-    program = Path(__file__).resolve().parents[2] / "benchmarks" / "backlog.py"
     options = ["--rounds=1", "--few=10", "--many=600", "--jobs=5", "--replicas=1", f"--out={tmp_path}"]
-    subprocess.run([sys.executable, program, *options], check=True, timeout=300, capture_output=True)
+    subprocess.run(
+        [sys.executable, "-m", "benchmarks", "backlog", *options],
+        cwd=ROOT,
+        check=True,
+        timeout=300,
+        capture_output=True,
+    )
     assert [each["waiting"] for each in json.loads((tmp_path / "backlog.json").read_text())["samples"]] == [10, 600]
     assert "after a kill" in (tmp_path / "backlog.txt").read_text()

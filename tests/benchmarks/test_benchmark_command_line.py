@@ -1,13 +1,17 @@
 from __future__ import annotations
 
+import inspect
 import signal
 import sys
 from collections.abc import Iterator
+from importlib import import_module
 
 import click
 import pytest
+from click.testing import CliRunner
 
-from benchmarks.command_line import Interrupted, list_of, main
+from benchmarks.__main__ import FILES, benchmarks
+from benchmarks.shared.command_line import Interrupted, list_of, main
 
 
 @pytest.fixture(autouse=True)
@@ -58,3 +62,20 @@ def test_an_unknown_name_in_a_list_is_reported(
         main(command)
     assert exited.value.code == 2
     assert "'c' is not one of a, b" in capsys.readouterr().err
+
+
+@pytest.mark.parametrize("name", FILES)
+def test_every_module_is_a_benchmark_whose_function_takes_its_options(name: str) -> None:
+    explained = CliRunner().invoke(benchmarks, [name, "--help"])
+    assert explained.exit_code == 0, explained.output
+    each = import_module(f"benchmarks.{FILES[name].stem}").command
+    assert {parameter.name for parameter in each.params} == set(inspect.signature(each.callback).parameters)
+
+
+def test_the_help_lists_the_benchmarks_without_their_extras(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setitem(sys.modules, "redis", None)
+    monkeypatch.delitem(sys.modules, "benchmarks.redis_cleanup", raising=False)
+    listed = CliRunner().invoke(benchmarks, ["--help"]).output
+    assert [name for name in FILES if f"\n  {name} " not in listed] == []
+    assert "redis-cleanup needs the package redis" in CliRunner().invoke(benchmarks, ["redis-cleanup"]).output
+    assert "No such command 'shared'" in CliRunner().invoke(benchmarks, ["shared"]).output

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import inspect
 import json
 import re
 import signal
@@ -16,23 +15,15 @@ import click
 import pytest
 from click.testing import CliRunner
 
-from benchmarks import (
-    failover_benchmark,
-    groups_benchmark,
-    many_keys_benchmark,
-    memory_benchmark,
-    overload_benchmark,
-    shard_move_benchmark,
-)
-from benchmarks.child_processes import Children, Failed
-from benchmarks.comparison_benchmark import PEERS, command
 from benchmarks.peers import etcd
 from benchmarks.peers.etcd import Etcd
 from benchmarks.peers.measured_system import Missing
 from benchmarks.peers.redis import Redis
+from benchmarks.shared.child_processes import Children, Failed
+from benchmarks.throughput import PEERS, command
 
 ROOT = Path(__file__).resolve().parent.parent.parent
-RUN = str(ROOT / "benchmarks" / "run.py")
+RUN = [sys.executable, "-m", "benchmarks", "throughput"]
 DOCUMENT = (ROOT / "docs" / "benchmarks.md").read_text()
 
 
@@ -52,7 +43,7 @@ def test_a_comparison_with_the_limits(tmp_path: Path) -> None:
     out = tmp_path / "out"
     arguments = ["--peers", "ours,fsync,fdatasync,echo", "--clients", "1,4", "--rounds", "2"]
     arguments += ["--seconds", "0.2", "--warmup", "0.1", "--keys", "50", "--out", str(out)]
-    ended = subprocess.run([sys.executable, RUN, *arguments], capture_output=True, text=True, timeout=600, check=False)
+    ended = subprocess.run([*RUN, *arguments], cwd=ROOT, capture_output=True, text=True, timeout=600, check=False)
     assert ended.returncode == 0, ended.stdout + ended.stderr
     written: dict[str, Any] = json.loads((out / "results.json").read_text())
     assert written["plan"]["rows"] == ["put 1", "put 4", "put 4x4", "get 4"]
@@ -79,9 +70,7 @@ def test_an_interrupted_run_leaves_no_process_and_writes_its_results(tmp_path: P
     out = tmp_path / "out"
     arguments = ["--peers", "fsync,ours", "--clients", "1", "--seconds", "0.1", "--warmup", "0", "--keys", "10"]
     arguments += ["--rounds", "1000", "--out", str(out)]
-    running = subprocess.Popen(
-        [sys.executable, RUN, *arguments], stderr=subprocess.PIPE, stdout=subprocess.PIPE, text=True
-    )
+    running = subprocess.Popen([*RUN, *arguments], cwd=ROOT, stderr=subprocess.PIPE, stdout=subprocess.PIPE, text=True)
     assert running.stderr is not None
     for line in running.stderr:
         if "twisted-kv: 10 keys" in line:
@@ -99,8 +88,8 @@ def test_an_interrupted_run_leaves_no_process_and_writes_its_results(tmp_path: P
 @pytest.mark.process
 def test_an_active_alarm_does_not_keep_the_process_alive() -> None:
     """An interrupted run once stayed for a quarter of an hour."""
-    code = "from benchmarks.rounds import _Alarm; _Alarm(None, 'load', 600.0).__enter__()"
-    subprocess.run([sys.executable, "-c", code], cwd=Path(RUN).parents[1], timeout=120, check=True)
+    code = "from benchmarks.shared.rounds import _Alarm; _Alarm(None, 'load', 600.0).__enter__()"
+    subprocess.run([sys.executable, "-c", code], cwd=ROOT, timeout=120, check=True)
 
 
 @pytest.mark.process
@@ -125,7 +114,7 @@ def test_a_child_is_stopped_although_a_signal_arrived_during_its_start(
 
 @pytest.mark.process
 def test_children_that_ignore_sigterm_are_killed(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr("benchmarks.child_processes.STOP_SECONDS", 0.5)
+    monkeypatch.setattr("benchmarks.shared.child_processes.STOP_SECONDS", 0.5)
     children = Children(tmp_path)
     code = "import signal; signal.signal(signal.SIGTERM, signal.SIG_IGN); print('ready', flush=True); signal.pause()"
     process = children.start_with_output("stubborn", [sys.executable, "-c", code])
@@ -174,21 +163,4 @@ def test_bad_options(arguments: list[str]) -> None:
 def test_every_option_is_explained_by_the_command_and_every_system_by_the_document() -> None:
     for parameter in command.params:
         assert isinstance(parameter, click.Option) and parameter.help, parameter.name
-    assert re.findall(r"^\| `(\w+)` \|", DOCUMENT, re.M) == list(PEERS)
-
-
-@pytest.mark.parametrize(
-    "each",
-    [
-        command,
-        failover_benchmark.command,
-        groups_benchmark.command,
-        many_keys_benchmark.command,
-        memory_benchmark.command,
-        shard_move_benchmark.command,
-        overload_benchmark.command,
-    ],
-)
-def test_every_option_is_an_argument_of_its_function(each: click.Command) -> None:
-    assert each.callback is not None
-    assert {parameter.name for parameter in each.params} == set(inspect.signature(each.callback).parameters)
+    assert re.findall(r"^\| `(\w+)` \|", DOCUMENT.partition("| system |")[2], re.M) == list(PEERS)

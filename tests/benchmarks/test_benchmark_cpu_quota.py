@@ -4,8 +4,8 @@ from pathlib import Path
 
 import pytest
 
-from benchmarks.child_processes import Failed
-from benchmarks.cpu_quota import PERIOD_US, Quotas
+from benchmarks.shared.child_processes import Failed
+from benchmarks.shared.cpu_quota import PERIOD_US, Quotas
 
 
 def written_files(directory: Path) -> dict[str, str]:

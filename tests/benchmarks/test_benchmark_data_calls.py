@@ -10,11 +10,11 @@ import pytest
 from click.testing import CliRunner
 from twisted.internet.defer import gatherResults
 
-from benchmarks.comparison_benchmark import command
-from benchmarks.comparison_rows import DATA_ROWS
-from benchmarks.load_task_and_outcome import DataCall, Task
 from benchmarks.loads import data_calls
 from benchmarks.loads.closed_loop import key
+from benchmarks.shared.comparison_rows import DATA_ROWS
+from benchmarks.shared.load_task_and_outcome import DataCall, Task
+from benchmarks.throughput import command
 from twisted_kv.testing import SimulatedCluster
 
 ETCD = (Path(data_calls.__file__).parent / "etcd" / "data_calls.go").read_text()

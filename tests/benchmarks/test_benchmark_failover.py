@@ -14,11 +14,11 @@ import pytest
 from click.testing import CliRunner
 from fake_processes import FakeChildren
 
-from benchmarks import failover_benchmark as failovers
-from benchmarks.child_processes import Failed
-from benchmarks.failover_benchmark import DOWN_SECONDS, QUIET_TIME_SECONDS, Plan, Record, Run, table
-from benchmarks.load_task_and_outcome import Outcome, Task
+from benchmarks import failover as failovers
+from benchmarks.failover import DOWN_SECONDS, QUIET_TIME_SECONDS, Plan, Record, Run, table
 from benchmarks.peers.measured_system import Missing, Replicated
+from benchmarks.shared.child_processes import Failed
+from benchmarks.shared.load_task_and_outcome import Outcome, Task
 
 PLAN = Plan(rounds=2, times=2, signum=signal.SIGKILL, period_seconds=5.0, clients=4, value_bytes=8)
 
@@ -176,7 +176,7 @@ def test_no_leader_and_missing_systems(world: FakeRun, tmp_path: Path) -> None:
 def test_the_command_writes_its_results(world: FakeRun, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setitem(failovers.PEERS, "a", lambda: FakePair("a"))  # type: ignore[arg-type]
     monkeypatch.setitem(failovers.PEERS, "b", lambda: FakePair("b", missing="install it"))  # type: ignore[arg-type]
-    monkeypatch.setattr("benchmarks.measurement.Children", lambda logs: world)
+    monkeypatch.setattr("benchmarks.shared.measurement.Children", lambda logs: world)
     options = ["--peers", "a,b", "--rounds", "1", "--times", "2", "--signal", "TERM", "--out", str(tmp_path)]
     found = CliRunner().invoke(failovers.command, options, standalone_mode=False)
     assert found.return_value == 1, found.output

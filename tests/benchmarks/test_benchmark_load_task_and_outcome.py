@@ -6,7 +6,7 @@ from pathlib import Path
 
 import pytest
 
-from benchmarks.load_task_and_outcome import Outcome, Task
+from benchmarks.shared.load_task_and_outcome import Outcome, Task
 
 GO = Path(__file__).resolve().parent.parent.parent / "benchmarks" / "loads" / "etcd" / "main.go"
 

@@ -14,11 +14,11 @@ from twisted.internet.task import Clock, deferLater
 from twisted.internet.testing import StringTransport
 from twisted.python.failure import Failure
 
-from benchmarks.load_task_and_outcome import Outcome, Task
 from benchmarks.loads import closed_loop
 from benchmarks.loads.closed_loop import key, measure, run_task
 from benchmarks.loads.fsync import appends, overwrites
 from benchmarks.loads.resp import Redis, ReplyError, replies
+from benchmarks.shared.load_task_and_outcome import Outcome, Task
 
 STEP = 2**-7
 """A power of two, so the clock adds without rounding errors."""

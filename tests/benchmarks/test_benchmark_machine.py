@@ -5,7 +5,7 @@ from pathlib import Path
 
 import pytest
 
-from benchmarks.machine import (
+from benchmarks.shared.machine import (
     Machine,
     _busy_ticks,
     _number_of,

@@ -6,10 +6,10 @@ from typing import Any
 
 import pytest
 
-from benchmarks.child_processes import Failed
 from benchmarks.loads.closed_loop import VALUES, values_of
 from benchmarks.loads.status_poller import plain
-from benchmarks.many_keys_benchmark import StatusPoller
+from benchmarks.many_keys import StatusPoller
+from benchmarks.shared.child_processes import Failed
 
 
 def status_poller(*statuses: dict[str, Any] | None) -> StatusPoller:

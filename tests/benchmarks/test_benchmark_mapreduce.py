@@ -8,7 +8,7 @@ from pathlib import Path
 import pytest
 from click.testing import CliRunner
 
-from benchmarks.mapreduce_benchmark import TEXT_CHARACTERS, command, generate_texts
+from benchmarks.mapreduce import TEXT_CHARACTERS, command, generate_texts
 
 
 def test_the_texts_are_the_same_in_every_run() -> None:

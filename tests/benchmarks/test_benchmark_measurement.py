@@ -9,11 +9,11 @@ from pathlib import Path
 
 import pytest
 
-from benchmarks.child_processes import Failed
-from benchmarks.command_line import Interrupted
-from benchmarks.measurement import Results, Workspace, run_measurement
-from benchmarks.our_cluster import Cluster
-from benchmarks.report import Table
+from benchmarks.shared.child_processes import Failed
+from benchmarks.shared.command_line import Interrupted
+from benchmarks.shared.measurement import Results, Workspace, run_measurement
+from benchmarks.shared.our_cluster import Cluster
+from benchmarks.shared.report import Table
 
 
 def found() -> Results:

@@ -8,9 +8,10 @@ from pathlib import Path
 
 import pytest
 
-from benchmarks.child_processes import ROOT
-from benchmarks.publication import PAGES, PROGRAMS, Program, run_turn, turns_of
-from benchmarks.published_text import SECTION, Turn, _beside_redis, _own_tables, fill
+from benchmarks.__main__ import FILES
+from benchmarks.publish import PAGES, PROGRAMS, Program, run_turn, turns_of
+from benchmarks.shared.child_processes import ROOT
+from benchmarks.shared.published_text import SECTION, Turn, _beside_redis, _own_tables, fill
 
 PROGRAM = """
 import pathlib, sys
@@ -22,10 +23,10 @@ sys.exit((here / sys.argv[1]).exists())
 
 
 def test_the_builds_take_turns_and_other_options_get_another_directory(tmp_path: Path) -> None:
-    program = Program("name", "file.py --keys 9", "--keys 1", {"compiled": "--all", "pure": ""}, rounds=2)
+    program = Program("name", "file --keys 9", "--keys 1", {"compiled": "--all", "pure": ""}, rounds=2)
     turns, tiny = (list(turns_of([program], tmp_path, is_tiny)) for is_tiny in (False, True))
     assert [(turn.build, turn.round) for turn in turns] == [("compiled", 0), ("pure", 0), ("compiled", 1), ("pure", 1)]
-    assert [" ".join(turn.words) for turn in tiny] == ["file.py --keys 9 --all --keys 1", "file.py --keys 9 --keys 1"]
+    assert [" ".join(turn.words) for turn in tiny] == ["file --keys 9 --all --keys 1", "file --keys 9 --keys 1"]
     assert len({turn.directory for turn in [*turns, *tiny]}) == 6
 
 
@@ -33,9 +34,10 @@ def test_the_builds_take_turns_and_other_options_get_another_directory(tmp_path:
 def test_only_a_program_that_has_failed_is_run_again(tmp_path: Path) -> None:
     programs = tmp_path / "benchmarks"
     programs.mkdir()
-    (programs / "file.py").write_text(PROGRAM)
+    (programs / "__main__.py").write_text(PROGRAM)
+    (programs / "__init__.py").touch()
     (programs / "broken").touch()
-    turns = [Turn(name, "pure", 0, ("file.py", name), tmp_path / name) for name in ("broken", "sound")]
+    turns = [Turn(name, "pure", 0, (name,), tmp_path / name) for name in ("broken", "sound")]
     assert [run_turn(turn, tmp_path) for turn in turns] == [False, True]
     (programs / "broken").unlink()
     assert [run_turn(turn, tmp_path) for turn in turns] == [True, True]
@@ -43,7 +45,7 @@ def test_only_a_program_that_has_failed_is_run_again(tmp_path: Path) -> None:
 
 
 def test_the_tables_of_both_builds_become_one_and_replace_the_old_section(tmp_path: Path) -> None:
-    turns = [Turn("name", build, 0, ("file.py",), tmp_path / build) for build in ("compiled", "pure")]
+    turns = [Turn("name", build, 0, ("file",), tmp_path / build) for build in ("compiled", "pure")]
     for turn, figure in zip(turns, "21", strict=True):
         turn.directory.mkdir()
         tables = [{"head": ["rate", "put"], "lines": [["node", figure]]}]
@@ -55,7 +57,7 @@ def test_the_tables_of_both_builds_become_one_and_replace_the_old_section(tmp_pa
 
 
 def test_each_build_stands_beside_redis_from_its_own_rounds(tmp_path: Path) -> None:
-    turns = [Turn("redis", build, 0, ("file.py",), tmp_path / build) for build in ("compiled", "pure")]
+    turns = [Turn("redis", build, 0, ("file",), tmp_path / build) for build in ("compiled", "pure")]
     for turn, (ours, theirs) in zip(turns, ("29", "18"), strict=True):
         turn.directory.mkdir()
         lines = [["Redis", theirs, f"{theirs}0"], ["kv-node, database 0", ours, f"{ours}0"]]
@@ -68,7 +70,7 @@ def test_each_build_stands_beside_redis_from_its_own_rounds(tmp_path: Path) -> N
 def test_every_program_exists_and_has_its_section() -> None:
     marked = [found[2] for page in PAGES for found in SECTION.finditer((ROOT / page).read_text())]
     assert sorted(marked) == sorted([*(program.name for program in PROGRAMS), "figures", "grpc", "machine"])
-    assert [each.name for each in PROGRAMS if not (ROOT / "benchmarks" / each.command.split()[0]).exists()] == []
+    assert [each.name for each in PROGRAMS if each.command.split()[0] not in FILES] == []
 
 
 def test_the_prose_has_no_figures() -> None:

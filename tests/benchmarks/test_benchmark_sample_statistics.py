@@ -6,10 +6,11 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from benchmarks import comparison_rows, machine, outages, sample_statistics
-from benchmarks.load_task_and_outcome import Outcome
+from benchmarks import failover
 from benchmarks.loads import closed_loop, resp, shard_move
-from benchmarks.sample_statistics import BASE, Sample, Spread, percentile, sample_of, summarize_cells
+from benchmarks.shared import comparison_rows, machine, sample_statistics
+from benchmarks.shared.load_task_and_outcome import Outcome
+from benchmarks.shared.sample_statistics import BASE, Sample, Spread, percentile, sample_of, summarize_cells
 
 
 def sample(system: str, number: int, rate: float, row: str = "put 1", **others: float) -> Sample:
@@ -19,7 +20,7 @@ def sample(system: str, number: int, rate: float, row: str = "put 1", **others: 
 
 
 @pytest.mark.parametrize(
-    "module", [sample_statistics, machine, outages, comparison_rows, closed_loop, shard_move, resp]
+    "module", [sample_statistics, machine, failover, comparison_rows, closed_loop, shard_move, resp]
 )
 def test_examples_in_docstrings(module: object) -> None:
     found = doctest.testmod(module)  # type: ignore[arg-type]

@@ -5,7 +5,7 @@ from __future__ import annotations
 import pytest
 
 from benchmarks.loads.shard_move import Chain, Move, Values, tag_of
-from benchmarks.shard_move_benchmark import arriving
+from benchmarks.shard_move import arriving
 from twisted_kv.state_machine.configuration import shard_of
 
 

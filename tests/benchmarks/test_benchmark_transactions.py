@@ -19,7 +19,8 @@ from benchmarks.loads.transfers import (
     TransferSample,
     pairs_of_keys,
 )
-from benchmarks.transactions_benchmark import table
+from benchmarks.shared.child_processes import ROOT
+from benchmarks.transactions import table
 from twisted_kv.state_machine.configuration import Configuration, shard_of
 
 OWNERS = (100, 200) * 4
@@ -47,9 +48,10 @@ def test_rates_are_compared_within_a_round() -> None:
 
 @pytest.mark.long
 def test_a_short_run_measures_every_placement(tmp_path: Path) -> None:
-    program = Path(__file__).resolve().parents[2] / "benchmarks" / "transactions.py"
     options = ["--rounds=1", "--callers=2", "--seconds=2", f"--out={tmp_path}"]
-    subprocess.run([sys.executable, program, *options], check=True, capture_output=True)
+    subprocess.run(
+        [sys.executable, "-m", "benchmarks", "transactions", *options], cwd=ROOT, check=True, capture_output=True
+    )
     samples = json.loads((tmp_path / "transactions.json").read_text())["samples"]
     assert [sample["placement"] for sample in samples if sample["rate"]] == [*PLACEMENTS]
     assert samples[-1]["other_ms"].keys() == {"increment", "get", "count"}

@@ -14,13 +14,13 @@ from typing import Final
 
 import click
 
-from benchmarks.child_processes import Failed
-from benchmarks.load_task_and_outcome import TIMEOUT_SECONDS
 from benchmarks.loads.transfers import ONE_SHARD, PLACEMENTS, TransferSample, TransferTask
-from benchmarks.measurement import Results, Workspace, out_option, run_measurement
-from benchmarks.our_cluster import Cluster
 from benchmarks.peers.measured_system import python
-from benchmarks.report import Table
+from benchmarks.shared.child_processes import Failed
+from benchmarks.shared.load_task_and_outcome import TIMEOUT_SECONDS
+from benchmarks.shared.measurement import Results, Workspace, out_option, run_measurement
+from benchmarks.shared.our_cluster import Cluster
+from benchmarks.shared.report import Table
 
 GIDS: Final = (100, 200)
 
@@ -46,7 +46,7 @@ def table(samples: Sequence[TransferSample]) -> Table:
     return Table((*head, "other calls on that key: longest, ms"), lines)
 
 
-@click.command(context_settings={"help_option_names": ["-h", "--help"], "show_default": True})
+@click.command()
 @click.option("--rounds", default=5, type=click.IntRange(1))
 @click.option("--callers", default=64, type=click.IntRange(1), help="Callers of one Clerk, in a closed loop.")
 @click.option("--seconds", default=3.0, type=click.FloatRange(0.1), help="Duration of each turn.")

@@ -14,12 +14,12 @@ from typing import Final
 
 import click
 
-from benchmarks.child_processes import Failed
-from benchmarks.load_task_and_outcome import TIMEOUT_SECONDS
-from benchmarks.machine import cpu_seconds_of
-from benchmarks.measurement import Results, Workspace, out_option, run_measurement
 from benchmarks.peers.measured_system import python
-from benchmarks.report import Table
+from benchmarks.shared.child_processes import Failed
+from benchmarks.shared.load_task_and_outcome import TIMEOUT_SECONDS
+from benchmarks.shared.machine import cpu_seconds_of
+from benchmarks.shared.measurement import Results, Workspace, out_option, run_measurement
+from benchmarks.shared.report import Table
 from twisted_kv.admin.local_cluster import free_ports, twistd
 from twisted_kv.blocking import Clerk
 
@@ -71,7 +71,7 @@ def table(samples: Sequence[Sample]) -> Table:
     return Table(("seconds", "time", "processor time of the job", "of the server"), lines)
 
 
-@click.command(context_settings={"help_option_names": ["-h", "--help"], "show_default": True})
+@click.command()
 @click.option("--rounds", default=3, type=click.IntRange(1))
 @click.option("--texts", default=1000, type=click.IntRange(1), help="Number of texts, of about 100 kB each.")
 @out_option

@@ -16,8 +16,8 @@ from typing import Final
 
 STOP_SECONDS: Final = 15.0
 TAIL_CHARACTERS: Final = 300
-ROOT: Final = Path(__file__).resolve().parent.parent
-"""Working directory for ``python -m benchmarks.NAME``."""
+ROOT: Final = Path(__file__).resolve().parents[2]
+"""Working directory for ``python -m benchmarks.loads.NAME``."""
 
 
 class Failed(Exception):

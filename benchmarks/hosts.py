@@ -13,12 +13,12 @@ from typing import Any, Final
 
 import click
 
-from benchmarks.child_processes import Failed
-from benchmarks.load_task_and_outcome import TIMEOUT_SECONDS
-from benchmarks.machine import cpu_seconds_of
-from benchmarks.measurement import Results, Workspace, out_option, run_measurement
 from benchmarks.peers.measured_system import python
-from benchmarks.report import Table
+from benchmarks.shared.child_processes import Failed
+from benchmarks.shared.load_task_and_outcome import TIMEOUT_SECONDS
+from benchmarks.shared.machine import cpu_seconds_of
+from benchmarks.shared.measurement import Results, Workspace, out_option, run_measurement
+from benchmarks.shared.report import Table
 from twisted_kv.admin.local_cluster import twistd
 from twisted_kv.blocking import Clerk
 from twisted_kv.hosts.host_directory import read_access
@@ -72,7 +72,7 @@ def keys_in(shards: Sequence[int], number_of_shards: int) -> list[str]:
     return [next(key for key in map(str, count()) if shard_of(key, number_of_shards) == shard) for shard in shards]
 
 
-@click.command(context_settings={"help_option_names": ["-h", "--help"], "show_default": True})
+@click.command()
 @click.option("--replicas", default=3, type=click.IntRange(1, HOSTS))
 @click.option("--idle", default=15.0, type=click.FloatRange(1), help="Seconds for which the supervisors are measured.")
 @out_option

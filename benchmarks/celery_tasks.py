@@ -10,10 +10,10 @@ from typing import Final
 
 import click
 
-from benchmarks.child_processes import STOP_SECONDS, Failed
-from benchmarks.measurement import Results, Workspace, out_option, run_measurement
 from benchmarks.peers.measured_system import python
-from benchmarks.redis_clients_benchmark import Sample, System, cpu_seconds, start_systems, tables
+from benchmarks.redis_clients import Sample, System, cpu_seconds, start_systems, tables
+from benchmarks.shared.child_processes import STOP_SECONDS, Failed
+from benchmarks.shared.measurement import Results, Workspace, out_option, run_measurement
 
 APPLICATION: Final = "benchmarks.loads.celery_app"
 SECONDS_MAX: Final = 600.0
@@ -34,7 +34,7 @@ def run_tasks(workspace: Workspace, system: System, count: int) -> Sample:
     return Sample(system.title, "tasks", float(lines[-1]), 1e6 * (cpu_seconds(workspace, system) - before) / count)
 
 
-@click.command(context_settings={"help_option_names": ["-h", "--help"], "show_default": True})
+@click.command()
 @click.option("--rounds", default=3, type=click.IntRange(1))
 @click.option("--tasks", default=1000, type=click.IntRange(1), help="Number of tasks in each measurement.")
 @click.option("--processes", default=4, type=click.IntRange(1), help="Processes of the worker.")

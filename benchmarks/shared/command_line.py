@@ -32,6 +32,17 @@ def list_of(known: Collection[str]) -> Callable[[click.Context, click.Parameter,
     return parse
 
 
+def counts(_: click.Context, __: click.Parameter, text: str) -> list[int]:
+    """Parse a list of positive numbers."""
+    try:
+        chosen = [int(each) for each in text.split(",")]
+    except ValueError:
+        chosen = [0]
+    if min(chosen) < 1:
+        raise click.BadParameter(f"{text!r} is not numbers like 1,64,256")
+    return chosen
+
+
 def main(command: click.Command) -> None:
     """Run a command line and exit with its status."""
 

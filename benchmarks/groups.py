@@ -10,16 +10,15 @@ from collections.abc import Sequence
 from dataclasses import asdict, dataclass
 from pathlib import Path
 from statistics import median
-from typing import Any
 
 import click
 
-from benchmarks.cpu_quota import Quotas
-from benchmarks.idle_controllers import Idle, idle, idle_table
-from benchmarks.measurement import Results, Workspace, out_option, run_measurement
-from benchmarks.our_cluster import Cluster
-from benchmarks.overload_benchmark import KEYS, FloodPlan, fill, run_load
-from benchmarks.report import Table
+from benchmarks.overload import KEYS, FloodPlan, fill, run_load
+from benchmarks.shared.command_line import counts
+from benchmarks.shared.cpu_quota import Quotas
+from benchmarks.shared.measurement import Results, Workspace, out_option, run_measurement
+from benchmarks.shared.our_cluster import Cluster
+from benchmarks.shared.report import Table
 
 
 @dataclass(frozen=True)
@@ -85,11 +84,11 @@ def table(samples: Sequence[Sample]) -> Table:
         "errors",
     )
     lines = []
-    counts = sorted({each.groups for each in samples})
-    for count in counts:
+    numbers = sorted({each.groups for each in samples})
+    for count in numbers:
         own = [each for each in samples if each.groups == count]
         done = [each.done for each in own]
-        bases = {each.round: each.done for each in samples if each.groups == counts[0]}
+        bases = {each.round: each.done for each in samples if each.groups == numbers[0]}
         times = median(each.done / bases[each.round] for each in own if each.round in bases)
         used = [cores for each in own for name, cores in each.server_cores.items() if name.startswith("group")]
         lines.append(
@@ -97,7 +96,7 @@ def table(samples: Sequence[Sample]) -> Table:
                 str(count),
                 f"{median(done):,.0f} ({min(done):,.0f}–{max(done):,.0f})",
                 f"{times:.2f}",
-                f"{times * counts[0] / count:.2f}",
+                f"{times * numbers[0] / count:.2f}",
                 f"{median(each.clerk_us for each in own):.0f}",
                 f"{median(each.p50_ms for each in own):.0f}, {median(each.p99_ms for each in own):.0f}",
                 f"{100 * median(used):.1f} (at most {100 * max(used):.1f})",
@@ -107,20 +106,8 @@ def table(samples: Sequence[Sample]) -> Table:
     return Table(head, lines)
 
 
-def numbers(_: click.Context, __: click.Parameter, text: str) -> list[int]:
-    """Parse a list of numbers of groups, which may be empty."""
-    try:
-        chosen = [int(each) for each in text.split(",") if each]
-    except ValueError:
-        chosen = [0]
-    if chosen and min(chosen) < 1:
-        raise click.BadParameter(f"{text!r} is not numbers like 1,2,4")
-    return chosen
-
-
-@click.command(context_settings={"help_option_names": ["-h", "--help"], "show_default": True})
-@click.option("--groups", default="1,2,4", callback=numbers, help="Numbers of groups to compare.")
-@click.option("--idle", "idle_groups", default="100", callback=numbers, help="Numbers of idle groups.")
+@click.command()
+@click.option("--groups", default="1,2,4", callback=counts, help="Numbers of groups to compare.")
 @click.option("--rounds", default=3, type=click.IntRange(1))
 @click.option(
     "--share", default=0.08, type=click.FloatRange(0, 1, min_open=True), help="Share of a core for each server."
@@ -132,7 +119,6 @@ def numbers(_: click.Context, __: click.Parameter, text: str) -> list[int]:
 @out_option
 def command(
     groups: list[int],
-    idle_groups: list[int],
     rounds: int,
     share: float,
     callers: int,
@@ -141,18 +127,14 @@ def command(
     value: int,
     out: Path | None,
 ) -> int:
-    """Measure the throughput with more groups, and the load of controllers with many idle groups.
+    """Measure the throughput with more groups; it needs root, for the limits of the servers.
 
     Results go to a directory: groups.txt, groups.md, groups.json, and the logs of all processes.
     """
     plan = FloodPlan(1, 1, callers, 10.0, warmup, seconds, value)
     samples: list[Sample] = []
-    idle_results: list[Idle] = []
 
     def measure(measurement: Workspace) -> None:
-        for number in idle_groups:
-            idle_results.append(idle(measurement, number, seconds))
-            measurement.log(f"{number} idle groups: {100 * max(idle_results[-1].cores.values()):.1f} % of a core")
         for number in range(rounds):
             for count in groups:
                 samples.append(measure_groups(measurement, plan, count, share, number))
@@ -163,8 +145,6 @@ def command(
             f"each server of a group is limited to {share:.0%} of a core; {callers} callers for each group, one Clerk; "
             f"{KEYS:,} keys, values of {value} bytes",
         ]
-        tables = [*([table(samples)] if samples else []), *([idle_table(idle_results)] if idle_results else [])]
-        facts: Any = {"groups": [asdict(sample) for sample in samples], "idle": [asdict(each) for each in idle_results]}
-        return Results(about, tables, facts)
+        return Results(about, [table(samples)], [*map(asdict, samples)])
 
     return run_measurement("groups", out, measure, get_results)

@@ -14,12 +14,12 @@ from pathlib import Path
 from threading import Timer
 from typing import Final
 
-from benchmarks.child_processes import Children, Failed
-from benchmarks.comparison_rows import Row
-from benchmarks.load_task_and_outcome import TIMEOUT_SECONDS, Outcome, Task
-from benchmarks.machine import busy_cores, cpu_seconds_of
 from benchmarks.peers.measured_system import Missing, Peer
-from benchmarks.sample_statistics import Sample, sample_of
+from benchmarks.shared.child_processes import Children, Failed
+from benchmarks.shared.comparison_rows import Row
+from benchmarks.shared.load_task_and_outcome import TIMEOUT_SECONDS, Outcome, Task
+from benchmarks.shared.machine import busy_cores, cpu_seconds_of
+from benchmarks.shared.sample_statistics import Sample, sample_of
 
 FILL_SECONDS: Final = 900.0
 GRACE_SECONDS: Final = 15.0

@@ -13,14 +13,14 @@ from typing import Final, NamedTuple
 
 import click
 
-from benchmarks.child_processes import Failed
-from benchmarks.load_task_and_outcome import TIMEOUT_SECONDS
-from benchmarks.machine import cpu_seconds_of
-from benchmarks.measurement import Results, Workspace, out_option, run_measurement
-from benchmarks.our_cluster import Cluster
 from benchmarks.peers.measured_system import Missing
 from benchmarks.peers.redis import Redis
-from benchmarks.report import Table
+from benchmarks.shared.child_processes import Failed
+from benchmarks.shared.load_task_and_outcome import TIMEOUT_SECONDS
+from benchmarks.shared.machine import cpu_seconds_of
+from benchmarks.shared.measurement import Results, Workspace, out_option, run_measurement
+from benchmarks.shared.our_cluster import Cluster
+from benchmarks.shared.report import Table
 from twisted_kv.admin.local_cluster import free_ports, twistd
 
 CONNECTIONS: Final = 50
@@ -144,7 +144,7 @@ def tables(samples: Sequence[Sample]) -> list[Table]:
     ]
 
 
-@click.command(context_settings={"help_option_names": ["-h", "--help"], "show_default": True})
+@click.command()
 @click.option("--rounds", default=3, type=click.IntRange(1))
 @click.option("--seconds", default=0.8, type=click.FloatRange(0), help="Approximate duration of each measurement.")
 @click.option("--keys", default=20_000, type=click.IntRange(1), help="Number of keys, which are chosen at random.")

@@ -6,9 +6,9 @@ from collections.abc import Mapping, Sequence
 from pathlib import Path
 from typing import Any, Final
 
-from benchmarks.comparison_rows import Row
 from benchmarks.peers.measured_system import Missing
-from benchmarks.sample_statistics import Cell
+from benchmarks.shared.comparison_rows import Row
+from benchmarks.shared.sample_statistics import Cell
 
 WIDTH_OF_ROW: Final = 0.84
 

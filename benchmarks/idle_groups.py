@@ -3,16 +3,20 @@
 from __future__ import annotations
 
 import json
-from dataclasses import dataclass
+from dataclasses import asdict, dataclass
+from pathlib import Path
 
-from benchmarks.child_processes import Failed
-from benchmarks.load_task_and_outcome import TIMEOUT_SECONDS
+import click
+
 from benchmarks.loads.idle_groups import IdleGroups
-from benchmarks.machine import cpu_seconds_of
-from benchmarks.measurement import Workspace
-from benchmarks.our_cluster import Cluster
 from benchmarks.peers.measured_system import python
-from benchmarks.report import Table
+from benchmarks.shared.child_processes import Failed
+from benchmarks.shared.command_line import counts
+from benchmarks.shared.load_task_and_outcome import TIMEOUT_SECONDS
+from benchmarks.shared.machine import cpu_seconds_of
+from benchmarks.shared.measurement import Results, Workspace, out_option, run_measurement
+from benchmarks.shared.our_cluster import Cluster
+from benchmarks.shared.report import Table
 
 CONTROLLERS = 3
 
@@ -75,3 +79,17 @@ def idle_table(found: list[Idle]) -> Table:
         calls = sum(each.calls_per_second.values())
         lines.append((str(each.groups), f"{100 * max(used):.1f}", f"{100 * sum(used):.1f}", f"{calls:,.1f}"))
     return Table(head, lines)
+
+
+@click.command()
+@click.option("--groups", default="100", callback=counts, help="Numbers of idle groups.")
+@click.option("--seconds", default=10.0, type=click.FloatRange(1), help="Duration of each measurement.")
+@out_option
+def command(groups: list[int], seconds: float, out: Path | None) -> int:
+    """Measure the load of controllers with many idle groups."""
+    found: list[Idle] = []
+
+    def measure(workspace: Workspace) -> None:
+        found.extend(idle(workspace, number, seconds) for number in groups)
+
+    return run_measurement("idle-groups", out, measure, lambda: Results([], [idle_table(found)], [*map(asdict, found)]))

@@ -12,11 +12,11 @@ from typing import Any
 
 import click
 
-from benchmarks.child_processes import Children, Failed
-from benchmarks.command_line import Interrupted
-from benchmarks.machine import describe_machine
-from benchmarks.our_cluster import version
-from benchmarks.report import Table
+from benchmarks.shared.child_processes import Children, Failed
+from benchmarks.shared.command_line import Interrupted
+from benchmarks.shared.machine import describe_machine
+from benchmarks.shared.our_cluster import version
+from benchmarks.shared.report import Table
 
 out_option = click.option(
     "--out", type=click.Path(file_okay=False, path_type=Path), help="Results; default: a new directory."
@@ -57,7 +57,7 @@ class Results:
 def run_measurement(
     name: str, out: Path | None, measure: Callable[[Workspace], object], get_results: Callable[[], Results]
 ) -> int:
-    """Run a measurement and write NAME.txt, NAME.md, NAME.json, and tables.json for ``publish.py``.
+    """Run a measurement and write NAME.txt, NAME.md, NAME.json, and tables.json for ``publish``.
 
     Args:
         out: directory for the results; None: a new one.

@@ -1,4 +1,4 @@
-"""Turns the results of ``publish.py`` into the measured sections of the README and of docs/benchmarks.md."""
+"""Turns the results of ``publish`` into the measured sections of the README and of docs/benchmarks.md."""
 
 from __future__ import annotations
 
@@ -9,10 +9,10 @@ from dataclasses import dataclass, replace
 from pathlib import Path
 from typing import Any, Final
 
-from benchmarks import plot
-from benchmarks.comparison_rows import DATA_ROWS, Row, rows_of
-from benchmarks.report import Table
-from benchmarks.sample_statistics import Cell, Sample, summarize_cells
+from benchmarks.shared import plot
+from benchmarks.shared.comparison_rows import DATA_ROWS, Row, rows_of
+from benchmarks.shared.report import Table
+from benchmarks.shared.sample_statistics import Cell, Sample, summarize_cells
 
 COMPILED, PURE = "compiled", "pure"
 BUILDS: Final = {COMPILED: "compiled", PURE: "pure Python"}
@@ -28,7 +28,7 @@ Cells = Mapping[tuple[str, str], Cell]
 
 @dataclass(frozen=True)
 class Turn:
-    """One run of a program on one build; ``words`` are its file and options, and ``directory`` has its results."""
+    """One run of a program on one build; ``words`` are its name and options, and ``directory`` has its results."""
 
     name: str
     build: str
@@ -79,7 +79,7 @@ def draw(turns: Sequence[Turn], path: Path) -> None:
 
 
 def _cells(turns: Sequence[Turn]) -> Cells:
-    """Summarize runs of run.py as the rounds of one comparison, in which each build is a system."""
+    """Summarize runs of ``throughput`` as the rounds of one comparison, in which each build is a system."""
     samples = []
     for turn in turns:
         for fields in turn.read("results.json")["samples"]:
@@ -92,7 +92,7 @@ def _commands(turns: Sequence[Turn]) -> str:
     rounds = turns[-1].round + 1
     repeated = f", {rounds} times" if rounds > 1 else ""
     first = [turn for turn in turns if turn.round == 0]
-    lines = [f"python benchmarks/{' '.join(turn.words)}  # {BUILDS[turn.build]}{repeated}\n" for turn in first]
+    lines = [f"python -m benchmarks {' '.join(turn.words)}  # {BUILDS[turn.build]}{repeated}\n" for turn in first]
     return f"```text\n{''.join(lines)}```\n\n"
 
 

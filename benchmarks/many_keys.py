@@ -12,13 +12,13 @@ from typing import Any, Final
 
 import click
 
-from benchmarks.child_processes import Children, Failed
-from benchmarks.load_task_and_outcome import TIMEOUT_SECONDS, Task
-from benchmarks.machine import bytes_on_disk, memory_bytes_of
-from benchmarks.measurement import Results, Workspace, out_option, run_measurement
 from benchmarks.peers.measured_system import python
 from benchmarks.peers.ours import Ours
-from benchmarks.report import Table
+from benchmarks.shared.child_processes import Children, Failed
+from benchmarks.shared.load_task_and_outcome import TIMEOUT_SECONDS, Task
+from benchmarks.shared.machine import bytes_on_disk, memory_bytes_of
+from benchmarks.shared.measurement import Results, Workspace, out_option, run_measurement
+from benchmarks.shared.report import Table
 
 LOAD_SECONDS_MAX: Final = 900.0
 SETTLE_SECONDS_MAX: Final = 120.0
@@ -166,7 +166,7 @@ def _longest_pause_ms(statuses: list[Status]) -> float:
     return float(max(status["stall_longest_ms"] for status in statuses))
 
 
-@click.command(context_settings={"help_option_names": ["-h", "--help"], "show_default": True})
+@click.command()
 @click.option("--keys", default=1_000_000, type=click.IntRange(10), help="Number of keys.")
 @click.option("--value", default=256, type=click.IntRange(2), help="Bytes of a value.")
 @out_option

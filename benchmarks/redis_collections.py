@@ -11,9 +11,9 @@ from typing import Any, Final
 import click
 import redis
 
-from benchmarks.measurement import Results, Workspace, out_option, run_measurement
-from benchmarks.redis_clients_benchmark import Sample, System, run_benchmark, start_systems
-from benchmarks.report import Table
+from benchmarks.redis_clients import Sample, System, run_benchmark, start_systems
+from benchmarks.shared.measurement import Results, Workspace, out_option, run_measurement
+from benchmarks.shared.report import Table
 
 SMALL: Final = 1000
 FILLED_AT_ONCE: Final = 5000
@@ -45,7 +45,7 @@ def tables(samples: dict[tuple[str, str], list[tuple[Sample, Sample]]], large: i
     return [Table(header, [(f"{system}, {load}", *cells(pairs)) for (system, load), pairs in samples.items()])]
 
 
-@click.command(context_settings={"help_option_names": ["-h", "--help"], "show_default": True})
+@click.command()
 @click.option("--rounds", default=3, type=click.IntRange(1))
 @click.option("--members", default=1_000_000, type=click.IntRange(SMALL + 1), help="Size of the large collections.")
 @click.option("--commands", default=200, type=click.IntRange(1), help="In a measurement with one connection.")

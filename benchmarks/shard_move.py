@@ -15,13 +15,13 @@ from typing import Any, Final
 
 import click
 
-from benchmarks.child_processes import Failed
-from benchmarks.load_task_and_outcome import TIMEOUT_SECONDS
 from benchmarks.loads.shard_move import Move
-from benchmarks.measurement import Results, Workspace, out_option, run_measurement
-from benchmarks.our_cluster import Cluster
 from benchmarks.peers.measured_system import python
-from benchmarks.report import Table
+from benchmarks.shared.child_processes import Failed
+from benchmarks.shared.load_task_and_outcome import TIMEOUT_SECONDS
+from benchmarks.shared.measurement import Results, Workspace, out_option, run_measurement
+from benchmarks.shared.our_cluster import Cluster
+from benchmarks.shared.report import Table
 
 SOURCE, TARGET = 100, 200
 GIDS: Final = {"source": SOURCE, "target": TARGET}
@@ -161,7 +161,7 @@ def _p99(moved: Any, stream: str) -> str:
     return f"{moved['before'][stream]['p99_ms']:.1f} → {moved['during'][stream]['p99_ms']:.1f}"
 
 
-@click.command(context_settings={"help_option_names": ["-h", "--help"], "show_default": True})
+@click.command()
 @click.option(
     "--kill",
     "kills",

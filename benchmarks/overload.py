@@ -15,15 +15,15 @@ from typing import Any, Final
 
 import click
 
-from benchmarks.child_processes import Failed
-from benchmarks.cpu_quota import Quotas
-from benchmarks.load_task_and_outcome import TIMEOUT_SECONDS, Task
 from benchmarks.loads.flood import OverloadTask
-from benchmarks.machine import cpu_seconds_of
-from benchmarks.measurement import Results, Workspace, out_option, run_measurement
-from benchmarks.our_cluster import Cluster
 from benchmarks.peers.measured_system import python
-from benchmarks.report import Table
+from benchmarks.shared.child_processes import Failed
+from benchmarks.shared.cpu_quota import Quotas
+from benchmarks.shared.load_task_and_outcome import TIMEOUT_SECONDS, Task
+from benchmarks.shared.machine import cpu_seconds_of
+from benchmarks.shared.measurement import Results, Workspace, out_option, run_measurement
+from benchmarks.shared.our_cluster import Cluster
+from benchmarks.shared.report import Table
 
 GID: Final = 100
 KEYS: Final = 10_000
@@ -237,7 +237,7 @@ def multiples(_: click.Context, __: click.Parameter, text: str) -> tuple[float, 
     return chosen
 
 
-@click.command(context_settings={"help_option_names": ["-h", "--help"], "show_default": True})
+@click.command()
 @click.option("--times", default="1,2,5,10,1", callback=multiples, help="Multiples of the highest rate.")
 @click.option(
     "--share", default=0.15, type=click.FloatRange(0, 1), help="Share of a core for each server; 0: no limit."

@@ -1,35 +1,37 @@
 """Kills leaders under load, and measures the time without answers; compares twisted-kv with etcd.
 
 The systems alternate. A few clients put all the time. In each period, the present leader, or a follower, gets a
-signal, and is started again one second later.
+signal, and is started again one second later. An outage is measured from the signal to the end of the gap that begins
+with it. The longest gap until the next signal is reported too, because a later second election counts as well.
 """
 
 from __future__ import annotations
 
 import signal
 import time
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Iterable, Sequence
 from dataclasses import asdict, dataclass, field
 from pathlib import Path
 from typing import Final
 
 import click
 
-from benchmarks.child_processes import Children, Failed
-from benchmarks.command_line import list_of
-from benchmarks.load_task_and_outcome import TIMEOUT_SECONDS, Outcome, Task
-from benchmarks.measurement import Results, Workspace, out_option, run_measurement
-from benchmarks.outages import Outage, Summary, outage_of
 from benchmarks.peers.etcd import Etcd
 from benchmarks.peers.measured_system import Missing, Replicated
 from benchmarks.peers.ours import Ours, OursWithPaxos, Pair, PairWithPaxos
-from benchmarks.report import Table
-from benchmarks.sample_statistics import percentile
+from benchmarks.shared.child_processes import Children, Failed
+from benchmarks.shared.command_line import list_of
+from benchmarks.shared.load_task_and_outcome import TIMEOUT_SECONDS, Outcome, Task
+from benchmarks.shared.measurement import Results, Workspace, out_option, run_measurement
+from benchmarks.shared.report import Table
+from benchmarks.shared.sample_statistics import Spread, percentile
 
 DOWN_SECONDS: Final = 1.0
 """Time until a killed server is started again."""
 QUIET_TIME_SECONDS: Final = 3.0
 """Time before the first signal of a turn."""
+BEGINS_WITHIN_SECONDS: Final = 0.2
+"""After a signal, answers may still arrive for this time."""
 KEYS: Final = 10_000
 SIGNALS: Final = {"KILL": signal.SIGKILL, "TERM": signal.SIGTERM}
 PEERS: Final[dict[str, type[Replicated]]] = {
@@ -60,6 +62,66 @@ class Plan:
     def load_seconds(self) -> float:
         """Duration of the load of a turn."""
         return QUIET_TIME_SECONDS + self.times * self.period_seconds
+
+
+@dataclass(frozen=True)
+class Outage:
+    """The effect of one end of a leader.
+
+    Attributes:
+        round: number of the round.
+        next_ms: time from the signal to the next answer after the gap; 0 without a gap.
+        longest_ms: longest gap until the next signal.
+    """
+
+    system: str
+    round: int
+    next_ms: float
+    longest_ms: float
+
+
+def outage_of(system: str, number: int, signalled: float, until: float, gaps: Iterable[Sequence[float]]) -> Outage:
+    """Return the outage that one signal caused.
+
+    Args:
+        signalled, until: when it was sent, and when the period ends, in seconds since 1970, as are the gaps.
+
+    >>> outage_of("a", 1, 10.0, 15.0, [(9.0, 9.5), (9.99, 10.5), (12.0, 12.1)])
+    Outage(system='a', round=1, next_ms=500.0, longest_ms=510.0)
+    """
+    own = [(begins, ends) for begins, ends in gaps if ends > signalled and begins < until]
+    first = [ends for begins, ends in own if begins <= signalled + BEGINS_WITHIN_SECONDS]
+    return Outage(
+        system,
+        number,
+        round(1000 * (min(first) - signalled), 1) if first else 0.0,
+        round(1000 * max((ends - begins for begins, ends in own), default=0.0), 1),
+    )
+
+
+@dataclass(frozen=True)
+class Summary:
+    """All outages of one system.
+
+    Attributes:
+        next_ms: median, minimum and maximum.
+        p90_ms: of the same.
+        longest_ms: longest gap of all.
+    """
+
+    count: int
+    next_ms: Spread
+    p90_ms: float
+    longest_ms: float
+
+    @classmethod
+    def of(cls, outages: Sequence[Outage]) -> Summary:
+        """Return the summary of at least one outage."""
+        ranked = sorted(each.next_ms for each in outages)
+        tenths = [round(10 * figure) for figure in ranked]
+        return cls(
+            len(outages), Spread.of(ranked), percentile(tenths, 90) / 10, max(each.longest_ms for each in outages)
+        )
 
 
 @dataclass
@@ -212,7 +274,7 @@ def description(plan: Plan) -> str:
     )
 
 
-@click.command(context_settings={"help_option_names": ["-h", "--help"], "show_default": True})
+@click.command()
 @click.option("--peers", default="ours,paxos,etcd", callback=list_of(PEERS), help=f"Of {', '.join(PEERS)}.")
 @click.option("--signal", "signal_name", default="KILL", type=click.Choice([*SIGNALS]), help="Signal for the server.")
 @click.option("--role", default="leader", type=click.Choice(["leader", "follower"]), help="Which server gets it.")

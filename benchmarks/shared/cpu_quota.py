@@ -11,7 +11,7 @@ from collections.abc import Mapping
 from pathlib import Path
 from typing import Final
 
-from benchmarks.child_processes import Failed
+from benchmarks.shared.child_processes import Failed
 
 ROOT: Final = Path("/sys/fs/cgroup")
 PERIOD_US: Final = 20_000

@@ -1,6 +1,6 @@
-"""Installs the checked-out commit in both builds, runs PROGRAMS on them, and writes the results into the manual.
+"""Runs the benchmarks of the manual on both builds of the checked-out commit, and writes the results into it.
 
-To add a program, give it a line in PROGRAMS, and put ``<!-- measured: NAME -->`` and ``<!-- end -->`` on two lines of
+To add a benchmark, give it a line in PROGRAMS, and put ``<!-- measured: NAME -->`` and ``<!-- end -->`` on two lines of
 docs/benchmarks.md. The program must take ``--out DIRECTORY``, and write its tables by ``measurement.run_measurement``.
 """
 
@@ -20,11 +20,11 @@ from typing import Final
 
 import click
 
-from benchmarks import published_text
-from benchmarks.child_processes import ROOT, Failed
-from benchmarks.command_line import Interrupted
-from benchmarks.machine import describe_machine
-from benchmarks.published_text import COMPILED, PURE, Turn
+from benchmarks.shared import published_text
+from benchmarks.shared.child_processes import ROOT, Failed
+from benchmarks.shared.command_line import Interrupted
+from benchmarks.shared.machine import describe_machine
+from benchmarks.shared.published_text import COMPILED, PURE, Turn
 
 PACKAGE_SOURCES: Final = ("twisted_kv", "twisted", "setup.py", "pyproject.toml")
 PAGES: Final = ("README.md", "docs/benchmarks.md")
@@ -37,7 +37,7 @@ class Program:
 
     Attributes:
         name: of its marker in the page.
-        command: a file in benchmarks/ and its options.
+        command: the name of a benchmark and its options.
         tiny: options that ``--tiny`` appends.
         builds: build → further options for it. The builds take turns, ``rounds`` times.
     """
@@ -50,7 +50,7 @@ class Program:
 
 
 BOTH: Final = {COMPILED: "", PURE: ""}
-COMPARISON: Final = "run.py --rounds 1 --seconds 1.5 --warmup 0.5 --keys 10000"
+COMPARISON: Final = "throughput --rounds 1 --seconds 1.5 --warmup 0.5 --keys 10000"
 SHORT: Final = "--seconds 0.7 --warmup 0.3"
 PROGRAMS: Final = (
     Program(
@@ -61,30 +61,26 @@ PROGRAMS: Final = (
         rounds=3,
     ),
     Program("data-calls", f"{COMPARISON} --data-calls", SHORT, {COMPILED: "--peers ours,etcd", PURE: "--peers ours"}),
-    Program(
-        "redis", "redis_clients.py --rounds 3 --seconds 0.4 --keys 10000", "--rounds 1 --seconds 0 --keys 99", BOTH
-    ),
-    Program("transactions", "transactions.py --rounds 3 --seconds 2", "--rounds 1 --seconds 0.2", {COMPILED: ""}),
-    Program("celery", "celery_tasks.py --rounds 2 --tasks 600", "--rounds 1 --tasks 5", {COMPILED: ""}),
-    Program(
-        "collections", "redis_collections.py --rounds 3", "--rounds 1 --members 2000 --commands 20", {COMPILED: ""}
-    ),
-    Program("failover", "failover.py --peers ours,etcd --rounds 1 --times 10 --period 4", "--times 1", {COMPILED: ""}),
-    Program("many-keys", "many_keys.py --keys 1000000", "--keys 1000", {COMPILED: ""}),
+    Program("redis", "redis-clients --rounds 3 --seconds 0.4 --keys 10000", "--rounds 1 --seconds 0 --keys 99", BOTH),
+    Program("transactions", "transactions --rounds 3 --seconds 2", "--rounds 1 --seconds 0.2", {COMPILED: ""}),
+    Program("celery", "celery-tasks --rounds 2 --tasks 600", "--rounds 1 --tasks 5", {COMPILED: ""}),
+    Program("collections", "redis-collections --rounds 3", "--rounds 1 --members 2000 --commands 20", {COMPILED: ""}),
+    Program("failover", "failover --peers ours,etcd --rounds 1 --times 10 --period 4", "--times 1", {COMPILED: ""}),
+    Program("many-keys", "many-keys --keys 1000000", "--keys 1000", {COMPILED: ""}),
     Program(
         "shard-move",
-        "shard_move.py --kill none --keys 300000 --share 0.25 --quiet 3 --saturation 2",
+        "shard-move --kill none --keys 300000 --share 0.25 --quiet 3 --saturation 2",
         "--keys 2000 --quiet 1 --saturation 1",
         {COMPILED: ""},
     ),
     Program(
         "idle-move",
-        "shard_move.py --kill none --keys 300000 --share 0.002 --quiet 1 --saturation 1",
+        "shard-move --kill none --keys 300000 --share 0.002 --quiet 1 --saturation 1",
         "--keys 2000",
         {COMPILED: ""},
     ),
-    Program("hosts", "hosts.py", "--replicas 1 --idle 1", {PURE: ""}),
-    Program("mapreduce", "mapreduce.py --rounds 1 --texts 300", "--texts 2", {COMPILED: ""}),
+    Program("hosts", "hosts", "--replicas 1 --idle 1", {PURE: ""}),
+    Program("mapreduce", "mapreduce --rounds 1 --texts 300", "--texts 2", {COMPILED: ""}),
 )
 
 
@@ -105,11 +101,13 @@ def run_turn(turn: Turn, installation: Path) -> bool:
         return True
     click.echo(f"{turn.name}, {turn.build}, round {turn.round + 1} … ", nl=False)
     turn.directory.mkdir(parents=True, exist_ok=True)
-    script, *options = turn.words
-    words = [sys.executable, str(installation / "benchmarks" / script), *options, f"--out={turn.directory}"]
+    words = [sys.executable, "-m", "benchmarks", *turn.words, f"--out={turn.directory}"]
     environment, started = os.environ | {"PYTHONPATH": str(installation)}, time.monotonic()
     output = turn.directory / "output.txt"
-    with output.open("w") as log, subprocess.Popen(words, stdout=log, stderr=log, env=environment) as process:
+    with (
+        output.open("w") as log,
+        subprocess.Popen(words, stdout=log, stderr=log, cwd=installation, env=environment) as process,
+    ):
         try:
             process.wait()
         finally:
@@ -191,11 +189,12 @@ def publish(work: Path, prepare: bool, tiny: bool) -> None:
     click.echo(f"wrote {', '.join([*PAGES, PLOT])} in {pages}")
 
 
-@click.command(context_settings={"help_option_names": ["-h", "--help"]})
+@click.command()
 @click.option(
     "--work",
     default=ROOT / "build" / "benchmarks",
     type=click.Path(file_okay=False, path_type=Path),
+    show_default=False,
     help="Directory for installations, servers and results; default: build/benchmarks.",
 )
 @click.option("--prepare", is_flag=True, help="Only install both builds, for a later run.")

@@ -9,7 +9,7 @@ from collections.abc import Sequence
 from dataclasses import dataclass
 from typing import Final, Literal
 
-from benchmarks.load_task_and_outcome import DataCall
+from benchmarks.shared.load_task_and_outcome import DataCall
 
 GOALS: Final = {
     ("put", 1, 1): 1.1,

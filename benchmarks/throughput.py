@@ -1,4 +1,4 @@
-"""Compares twisted-kv with other stores, and writes a report (``python benchmarks/run.py``).
+"""Compares puts, gets and other calls of twisted-kv with those of other stores.
 
 The exit status is 0 if every selected system ran completely, 1 if one did not, 130 or 143 after a signal.
 """
@@ -14,11 +14,6 @@ from typing import Final
 
 import click
 
-from benchmarks import plot
-from benchmarks.child_processes import Children
-from benchmarks.command_line import Interrupted, list_of
-from benchmarks.comparison_rows import DATA_ROWS, rows_of
-from benchmarks.machine import describe_machine
 from benchmarks.peers.baselines import Echo, Fsync, Overwrite
 from benchmarks.peers.etcd import Etcd
 from benchmarks.peers.measured_system import Missing, Peer
@@ -26,27 +21,21 @@ from benchmarks.peers.ours import Ours, OursWithPaxos
 from benchmarks.peers.ours_by_grpc import OursByGrpc
 from benchmarks.peers.pysyncobj import PySyncObj
 from benchmarks.peers.redis import Redis
-from benchmarks.report import Report
-from benchmarks.rounds import Plan, Record, Run
-from benchmarks.sample_statistics import summarize_cells
+from benchmarks.shared import plot
+from benchmarks.shared.child_processes import Children
+from benchmarks.shared.command_line import Interrupted, counts, list_of
+from benchmarks.shared.comparison_rows import DATA_ROWS, rows_of
+from benchmarks.shared.machine import describe_machine
+from benchmarks.shared.report import Report
+from benchmarks.shared.rounds import Plan, Record, Run
+from benchmarks.shared.sample_statistics import summarize_cells
 
 PEERS: Final[dict[str, type[Peer]]] = {
     peer.name: peer for peer in (Ours, OursWithPaxos, OursByGrpc, Etcd, PySyncObj, Redis, Fsync, Overwrite, Echo)
 }
 
 
-def counts(_: click.Context, __: click.Parameter, text: str) -> list[int]:
-    """Parse a list of numbers of clients."""
-    try:
-        chosen = [int(each) for each in text.split(",")]
-    except ValueError:
-        chosen = [0]
-    if min(chosen) < 1:
-        raise click.BadParameter(f"{text!r} is not numbers like 1,64,256")
-    return chosen
-
-
-@click.command(context_settings={"help_option_names": ["-h", "--help"], "show_default": True})
+@click.command()
 @click.option("--peers", default=",".join(PEERS), callback=list_of(PEERS), help="Systems, in the order of a round.")
 @click.option(
     "--clients",

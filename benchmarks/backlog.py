@@ -16,10 +16,10 @@ from typing import Final
 
 import click
 
-from benchmarks.machine import cpu_seconds_of
-from benchmarks.measurement import Results, Workspace, out_option, run_measurement
-from benchmarks.our_cluster import Cluster
-from benchmarks.report import Table
+from benchmarks.shared.machine import cpu_seconds_of
+from benchmarks.shared.measurement import Results, Workspace, out_option, run_measurement
+from benchmarks.shared.our_cluster import Cluster
+from benchmarks.shared.report import Table
 from twisted_kv import Enqueue
 from twisted_kv.blocking import Clerk
 from twisted_kv.state_machine.key_shards import shard_of
@@ -76,7 +76,7 @@ def do_jobs(clerk: Clerk, name: str, jobs: int, pids: Sequence[int] = ()) -> tup
     return 1000 * (ended[0] - began[0]) / jobs, 1000 * (ended[1] - began[1]) / jobs
 
 
-@click.command(context_settings={"help_option_names": ["-h", "--help"], "show_default": True})
+@click.command()
 @click.option("--rounds", default=9, type=click.IntRange(1))
 @click.option("--few", default=1000, type=click.IntRange(1), help="Waiting jobs of the short queue.")
 @click.option("--many", default=1_000_000, type=click.IntRange(1), help="Waiting jobs of the long queue.")

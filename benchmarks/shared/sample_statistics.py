@@ -11,7 +11,7 @@ from dataclasses import dataclass
 from math import ceil
 from statistics import median
 
-from benchmarks.load_task_and_outcome import Outcome
+from benchmarks.shared.load_task_and_outcome import Outcome
 
 BASE = "etcd"
 """All other systems are compared with this one."""

@@ -14,7 +14,7 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import Final
 
-from benchmarks.sample_statistics import percentile
+from benchmarks.shared.sample_statistics import percentile
 
 FSYNCS: Final = 200
 FSYNC_BYTES: Final = 4096

@@ -10,12 +10,12 @@ from typing import Any, Final, NamedTuple
 
 import click
 
-from benchmarks.child_processes import Failed
-from benchmarks.load_task_and_outcome import TIMEOUT_SECONDS
-from benchmarks.machine import bytes_on_disk, memory_bytes_of
-from benchmarks.measurement import Results, Workspace, out_option, run_measurement
-from benchmarks.our_cluster import REPLICAS, Cluster
-from benchmarks.report import Table
+from benchmarks.shared.child_processes import Failed
+from benchmarks.shared.load_task_and_outcome import TIMEOUT_SECONDS
+from benchmarks.shared.machine import bytes_on_disk, memory_bytes_of
+from benchmarks.shared.measurement import Results, Workspace, out_option, run_measurement
+from benchmarks.shared.our_cluster import REPLICAS, Cluster
+from benchmarks.shared.report import Table
 from twisted_kv.blocking import Clerk
 from twisted_kv.constants import LOG_BYTES_MAX_DEFAULT, MIB
 
@@ -140,7 +140,7 @@ def _key(number: int) -> str:
     return f"user/{number:010}"
 
 
-@click.command(context_settings={"help_option_names": ["-h", "--help"], "show_default": True})
+@click.command()
 @click.option("--keys", default=100_000, type=click.IntRange(1), help="Number of keys.")
 @click.option("--value", default=4096, type=click.IntRange(5), help="Bytes of a value.")
 @click.option("--emoji", is_flag=True, help="End each value with an emoji.")

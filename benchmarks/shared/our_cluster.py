@@ -13,9 +13,9 @@ import msgspec
 
 import twisted
 import twisted_kv
-from benchmarks.child_processes import Children, Failed
-from benchmarks.load_task_and_outcome import TIMEOUT_SECONDS
 from benchmarks.peers.measured_system import python
+from benchmarks.shared.child_processes import Children, Failed
+from benchmarks.shared.load_task_and_outcome import TIMEOUT_SECONDS
 from twisted_kv._version import __version__, is_compiled
 from twisted_kv.admin.local_cluster import free_ports, twistd
 

@@ -10,10 +10,10 @@ from dataclasses import asdict, dataclass
 from statistics import median
 from typing import Any
 
-from benchmarks.machine import BUSY_CORES, Machine
 from benchmarks.peers.measured_system import Peer
-from benchmarks.rounds import Plan, Record
-from benchmarks.sample_statistics import BASE, Cell, Spread, summarize_cells
+from benchmarks.shared.machine import BUSY_CORES, Machine
+from benchmarks.shared.rounds import Plan, Record
+from benchmarks.shared.sample_statistics import BASE, Cell, Spread, summarize_cells
 
 OURS = "ours"
 

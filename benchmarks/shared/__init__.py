@@ -1,0 +1,1 @@
+"""The parts that several benchmarks use: processes, clusters, statistics and reports. Begin with ``measurement``."""
