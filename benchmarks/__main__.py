@@ -24,7 +24,9 @@ class Benchmarks(click.Group):
         try:
             command: click.Command = import_module(f"benchmarks.{FILES[cmd_name].stem}").command
         except ModuleNotFoundError as error:
-            raise click.ClickException(f"{cmd_name} needs the package {error.name}: see docs/benchmarks.md") from None
+            raise click.ClickException(
+                f"{cmd_name} needs the package {error.name}: see docs/internals/benchmarks.md"
+            ) from None
         return command
 
     def format_commands(self, ctx: click.Context, formatter: click.HelpFormatter) -> None:

@@ -1,6 +1,6 @@
 """Measures transactions on busy keys, beside a dead group, and of 50,000 keys.
 
-Each figure is a ratio of two loads, which take turns on one cluster of three groups (docs/benchmarks.md).
+Each figure is a ratio of two loads, which take turns on one cluster of three groups (docs/internals/benchmarks.md).
 """
 
 from __future__ import annotations

@@ -1,7 +1,8 @@
 """Runs the benchmarks of the manual on both builds of the checked-out commit, and writes the results into it.
 
 To add a benchmark, give it a line in PROGRAMS, and put ``<!-- measured: NAME -->`` and ``<!-- end -->`` on two lines of
-docs/benchmarks.md. The program must take ``--out DIRECTORY``, and write its tables by ``measurement.run_measurement``.
+docs/internals/benchmarks.md. The program must take ``--out DIRECTORY``, and write its tables by
+``measurement.run_measurement``.
 """
 
 from __future__ import annotations
@@ -27,8 +28,8 @@ from benchmarks.shared.machine import describe_machine
 from benchmarks.shared.published_text import COMPILED, PURE, Turn
 
 PACKAGE_SOURCES: Final = ("twisted_kv", "twisted", "setup.py", "pyproject.toml")
-PAGES: Final = ("README.md", "docs/benchmarks.md")
-PLOT: Final = "docs/benchmark.svg"
+PAGES: Final = ("README.md", "docs/internals/benchmarks.md")
+PLOT: Final = "docs/internals/benchmark.svg"
 
 
 @dataclass(frozen=True)
@@ -181,7 +182,7 @@ def publish(work: Path, prepare: bool, tiny: bool) -> None:
     if failed := {turn.name for turn in turns if not run_turn(turn, installations[turn.build])}:
         raise Failed(f"{', '.join(sorted(failed))} failed, so no page was changed; the same command goes on from here")
     pages = results if tiny else ROOT
-    (pages / "docs").mkdir(exist_ok=True)
+    (pages / PLOT).parent.mkdir(parents=True, exist_ok=True)
     sections = published_text.sections(turns, json.loads(description.read_text()))
     for page in PAGES:
         (pages / page).write_text(published_text.fill((ROOT / page).read_text(), sections))

@@ -1,4 +1,4 @@
-"""Writes small data directories of a group and of a controller; docs/storage.md shows their contents."""
+"""Writes small data directories of a group and of a controller; docs/internals/storage.md shows their contents."""
 
 from __future__ import annotations
 

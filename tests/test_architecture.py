@@ -1,4 +1,4 @@
-"""Holds the source of the package against its map, docs/packages.md."""
+"""Holds the source of the package against its map, docs/internals/packages.md."""
 
 from __future__ import annotations
 
@@ -17,7 +17,9 @@ ROOT = Path(__file__).resolve().parent.parent
 PACKAGE = ROOT / "twisted_kv"
 
 SHARED, PURE, IO, REPLICAS, TOP = range(5)
-_SECTIONS = (ROOT / "docs" / "packages.md").read_text().partition("## Other folders")[0].split("\n### ")[1:]
+_SECTIONS = (
+    (ROOT / "docs" / "internals" / "packages.md").read_text().partition("## Other folders")[0].split("\n### ")[1:]
+)
 ROWS = [
     (layer, re.findall(r"`([\w/]+)`", cell))
     for layer, section in enumerate(_SECTIONS)

@@ -14,6 +14,7 @@ from pathlib import Path
 
 import click
 import pytest
+from manual_pages import PAGE_FILES, page_text
 
 import twisted_kv
 from twisted_kv import errors
@@ -24,9 +25,9 @@ from twisted_kv.state_machine.operations import OPERATION_NAMES
 
 ROOT = Path(__file__).resolve().parent.parent
 README = (ROOT / "README.md").read_text()
-COMMANDS = (ROOT / "docs" / "commands.md").read_text()
-JSON_OUTPUT = (ROOT / "docs" / "json.md").read_text()
-OPTIONS = (ROOT / "docs" / "options.md").read_text()
+COMMANDS = (ROOT / "docs" / "reference" / "commands.md").read_text()
+JSON_OUTPUT = (ROOT / "docs" / "reference" / "json.md").read_text()
+OPTIONS = (ROOT / "docs" / "reference" / "options.md").read_text()
 
 
 def blocks(text: str, language: str) -> list[str]:
@@ -60,7 +61,7 @@ def test_the_readme_begins_with_two_commands() -> None:
 
 
 def test_the_readme_and_the_site_list_the_same_pages_in_the_same_order() -> None:
-    listed = re.findall(r"\]\(docs/([a-z-]+)\.md\)", README.partition("## Documentation")[2])
+    listed = re.findall(r"\]\(docs/([a-z/-]+)\.md\)", README.partition("## Documentation")[2])
     lines = "".join(blocks((ROOT / "docs" / "index.md").read_text(), "{toctree}")).splitlines()
     assert listed == [line for line in lines if line and line[0] != ":"]
 
@@ -68,11 +69,12 @@ def test_the_readme_and_the_site_list_the_same_pages_in_the_same_order() -> None
 def test_the_site_lists_every_page_once() -> None:
     lines = "".join(blocks((ROOT / "docs" / "index.md").read_text(), "{toctree}")).splitlines()
     listed = [line for line in lines if line and line[0] != ":"]
-    assert sorted(["index", *listed]) == sorted(page.stem for page in (ROOT / "docs").glob("*.md"))
+    assert sorted(listed) == sorted(f"{file.parent.name}/{name}" for name, file in PAGE_FILES.items())
+    assert len([*(ROOT / "docs").rglob("*.md")]) == len(listed) + 1, "only the index stands outside the parts"
 
 
 def test_the_figures_of_the_readme_are_those_of_the_benchmarks() -> None:
-    benchmarks = (ROOT / "docs" / "benchmarks.md").read_text()
+    benchmarks = (ROOT / "docs" / "internals" / "benchmarks.md").read_text()
     figures = re.findall(r"\d+,\d{3}", README.partition("## Figures")[2].partition("\n## ")[0])
     assert len(figures) >= 10
     assert [figure for figure in figures if figure not in benchmarks] == []
@@ -129,7 +131,7 @@ def test_every_documented_command_exists() -> None:
 
 def test_every_operation_is_in_the_documents() -> None:
     for page in ("clients", "perspective-broker"):
-        text = (ROOT / "docs" / f"{page}.md").read_text()
+        text = page_text(page)
         assert [name for name in OPERATION_NAMES.values() if f"`{name}(key" not in text] == [], page
 
 

@@ -1,4 +1,4 @@
-"""docs/logs.md lists every event that a server logs, with its level and fields."""
+"""docs/reference/logs.md lists every event that a server logs, with its level and fields."""
 
 from __future__ import annotations
 
@@ -11,7 +11,7 @@ from typing import NamedTuple
 import pytest
 
 ROOT = Path(__file__).resolve().parent.parent
-DOCUMENT = (ROOT / "docs" / "logs.md").read_text()
+DOCUMENT = (ROOT / "docs" / "reference" / "logs.md").read_text()
 MEMBER = frozenset({"kind", "gid", "node"})
 """The fields for which ``*member*`` stands in the document."""
 LEVELS = ("debug", "info", "warn", "error", "failure", "critical")

@@ -1,4 +1,4 @@
-"""The public test kit, as described in docs/testing.md."""
+"""The public test kit, as described in docs/programming/testing.md."""
 
 from __future__ import annotations
 
@@ -25,8 +25,8 @@ from twisted_kv.errors import KVError, Unavailable, WrongType
 from twisted_kv.state_machine.operations import OPERATION_NAMES
 from twisted_kv.testing import Misused, SimulatedCluster, Stuck
 
-PAGE = Path(__file__).parents[1] / "docs" / "testing.md"
-REFERENCE = (Path(__file__).parents[1] / "docs" / "api.md").read_text()
+PAGE = Path(__file__).parents[1] / "docs" / "programming" / "testing.md"
+REFERENCE = (Path(__file__).parents[1] / "docs" / "reference" / "api.md").read_text()
 
 
 @pytest.fixture(scope="module")
@@ -56,7 +56,7 @@ def test_the_fixture_in_the_document_starts_a_store(tmp_path: Path) -> None:
 
 
 def test_every_public_name_is_in_the_reference() -> None:
-    """docs/api.md lists all members that have a docstring."""
+    """docs/reference/api.md lists all members that have a docstring."""
     for kind, brackets in ((testing.SimulatedCluster, ""), (testing.RecordedHistory, "()")):
         assert f".. autoclass:: twisted_kv.testing.{kind.__name__}{brackets}\n   :members:\n" in REFERENCE
         for name, member in vars(kind).items():

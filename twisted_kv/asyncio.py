@@ -1,4 +1,4 @@
-"""Clients for asyncio, whose calls are coroutines. See docs/clients.md.
+"""Clients for asyncio, whose calls are coroutines. See docs/programming/clients.md.
 
     async with Clerk("tcp:127.0.0.1:7000") as clerk:
         await clerk.put("k", "v")

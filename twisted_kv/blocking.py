@@ -1,4 +1,4 @@
-"""Clients whose calls block, for any number of threads. See docs/clients.md.
+"""Clients whose calls block, for any number of threads. See docs/programming/clients.md.
 
     with Clerk("tcp:127.0.0.1:7000") as clerk:
         clerk.put("k", "v")

@@ -1,4 +1,4 @@
-"""The keys of the store as a Dask bag. See docs/mapreduce.md."""
+"""The keys of the store as a Dask bag. See docs/programming/mapreduce.md."""
 
 from __future__ import annotations
 

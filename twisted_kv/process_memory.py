@@ -1,4 +1,4 @@
-"""Finds how much memory this process may use, and how much of that is left for data (docs/memory.md).
+"""Finds how much memory this process may use, and how much of that is left for data (docs/operate/memory.md).
 
 The limit is the lowest of the machine's memory, the limits of the process' control groups, and its resource limits.
 Sources: proc(5), getrlimit(2), and the kernel's cgroup-v2.rst and cgroup-v1/memory.rst.

@@ -1,4 +1,4 @@
-"""Keeps requests and answers in transit within the memory that is really free (docs/memory.md).
+"""Keeps requests and answers in transit within the memory that is really free (docs/operate/memory.md).
 
 Each kind of buffer has a fixed limit, which suits a large machine. Together they can exceed what the data of a small or
 full server have left. There is one guard for the whole process, since all buffers take from the same memory.

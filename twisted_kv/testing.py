@@ -18,8 +18,8 @@ the application uses          its tests use
             cluster.run(my_deferred_application(clerk))
             cluster.history.check()
 
-Neither runs or imports a reactor. See docs/testing.md. The names in this module are public; ``twisted_kv.simulation``
-below it may change in any version.
+Neither runs or imports a reactor. See docs/programming/testing.md. The names in this module are public;
+``twisted_kv.simulation`` below it may change in any version.
 """
 
 from __future__ import annotations

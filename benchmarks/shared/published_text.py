@@ -1,4 +1,4 @@
-"""Turns the results of ``publish`` into the measured sections of the README and of docs/benchmarks.md."""
+"""Turns the results of ``publish`` into the measured sections of the README and of docs/internals/benchmarks.md."""
 
 from __future__ import annotations
 

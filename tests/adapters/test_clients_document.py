@@ -1,4 +1,4 @@
-"""Runs the examples in docs/clients.md, keys.md, locks.md, queues.md, watches.md and perspective-broker.md.
+"""Runs the examples in docs/programming/clients.md, keys.md, locks.md, queues.md, watches.md and perspective-broker.md.
 
 ``print`` must print the comment beside it, or the text below the example. Examples that are not whole programs run in
 coroutines with Clerks of asyncio and of Twisted, and with threads without ``await`` and ``async``, as the pages say.
@@ -20,13 +20,13 @@ BLOCK = re.compile(r"^```python\n(.*?)^```$\n(?:```text\n(.*?)^```$)?", re.DOTAL
 EXAMPLES = [
     (example, shown)
     for page in ("clients.md", "keys.md", "locks.md", "queues.md", "watches.md")
-    for example, shown in BLOCK.findall((DOCS / page).read_text())
+    for example, shown in BLOCK.findall((DOCS / "programming" / page).read_text())
     if "print(" in example or not re.search(r"^(async def|def|class) ", example, re.MULTILINE)
 ]
 PROGRAMS = [each for each in EXAMPLES if re.search(r"import .*\bClerk\b", each[0])]
 [ADMINISTRATION] = [example for example, _ in EXAMPLES if "ControllerClerk" in example]
 FRAGMENTS = [each for each in EXAMPLES if each not in PROGRAMS and each[0] != ADMINISTRATION]
-[(PLAIN_CALLS, _)] = BLOCK.findall((DOCS / "perspective-broker.md").read_text())
+[(PLAIN_CALLS, _)] = BLOCK.findall((DOCS / "other-clients" / "perspective-broker.md").read_text())
 AROUND = {
     "asyncio": """
 import asyncio
@@ -145,7 +145,9 @@ asyncio.run(main())
 @pytest.mark.usefixtures("store")
 def test_one_instance_of_a_service_works(run: Any) -> None:
     """Another one takes over when the first does not lead any more."""
-    [recipe] = [block for block, _ in BLOCK.findall((DOCS / "locks.md").read_text()) if "run_service" in block]
+    [recipe] = [
+        block for block, _ in BLOCK.findall((DOCS / "programming" / "locks.md").read_text()) if "run_service" in block
+    ]
     assert run(recipe + TWO_INSTANCES) == "[] [True, True]\n"
 
 

@@ -221,7 +221,9 @@ def test_a_large_export_is_refused_with_advice(monkeypatch: pytest.MonkeyPatch) 
 
 
 def test_the_document_has_the_recommended_command() -> None:
-    assert import_formats._REDIS_ADVICE in (Path(__file__).parents[2] / "docs" / "redis.md").read_text()
+    assert (
+        import_formats._REDIS_ADVICE in (Path(__file__).parents[2] / "docs" / "other-clients" / "redis.md").read_text()
+    )
 
 
 @given(

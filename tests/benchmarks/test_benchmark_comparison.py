@@ -24,7 +24,7 @@ from benchmarks.throughput import PEERS, command
 
 ROOT = Path(__file__).resolve().parent.parent.parent
 RUN = [sys.executable, "-m", "benchmarks", "throughput"]
-DOCUMENT = (ROOT / "docs" / "benchmarks.md").read_text()
+DOCUMENT = (ROOT / "docs" / "internals" / "benchmarks.md").read_text()
 
 
 def still_running(out: Path) -> list[str]:

@@ -1,4 +1,4 @@
-"""Runs the examples of docs/storage.md, and compares their output with the page."""
+"""Runs the examples of docs/internals/storage.md, and compares their output with the page."""
 
 from __future__ import annotations
 
@@ -21,7 +21,7 @@ from twisted_kv.cli.all_commands import cli
 from twisted_kv.storage.schema import DATA, LOG
 
 ROOT = Path(__file__).resolve().parents[2]
-PAGE = (ROOT / "docs" / "storage.md").read_text()
+PAGE = (ROOT / "docs" / "internals" / "storage.md").read_text()
 
 
 def shown() -> list[tuple[str, str]]:

@@ -1,4 +1,4 @@
-"""Messages and saves of Raft and Paxos, as docs/consensus.md lists them."""
+"""Messages and saves of Raft and Paxos, as docs/internals/consensus.md lists them."""
 
 from collections import Counter
 

@@ -1,4 +1,4 @@
-"""Makes the screenshots of docs/console.md: a real cluster of hosts under load, then while a host is removed.
+"""Makes the screenshots of docs/operate/console.md: a real cluster of hosts under load, then while a host is removed.
 
 Needs the same programs as the tests of the console.
 

@@ -71,7 +71,10 @@ def test_pods_start_before_the_token_exists(workload: dict[str, Any]) -> None:
     [mount] = [mount for mount in container(workload)["volumeMounts"] if mount["mountPath"] == str(file.parent)]
     [volume] = [each for each in workload["spec"]["template"]["spec"]["volumes"] if each["name"] == mount["name"]]
     assert volume["secret"]["optional"] and "subPath" not in mount
-    assert f"{volume['secret']['secretName']} --from-file={file.name}=" in (DEPLOY.parent / "deploy.md").read_text()
+    assert (
+        f"{volume['secret']['secretName']} --from-file={file.name}="
+        in (DEPLOY.parent / "operate" / "deploy.md").read_text()
+    )
 
 
 def test_peers_find_each_other_before_they_are_ready(workload: dict[str, Any]) -> None:

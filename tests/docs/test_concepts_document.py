@@ -1,4 +1,4 @@
-"""The examples in docs/concepts.md are right."""
+"""The examples in docs/start/concepts.md are right."""
 
 from __future__ import annotations
 
@@ -7,7 +7,7 @@ from pathlib import Path
 
 from twisted_kv.state_machine.key_shards import shard_of
 
-PAGE = (Path(__file__).resolve().parents[2] / "docs" / "concepts.md").read_text()
+PAGE = (Path(__file__).resolve().parents[2] / "docs" / "start" / "concepts.md").read_text()
 
 
 def test_the_shards_of_the_example_keys() -> None:

@@ -1,4 +1,4 @@
-"""Runs the functions in docs/keys.md, locks.md and queues.md, and tests what these pages and watches.md promise.
+"""Runs the functions on the pages about keys, locks, queues and watches, and tests what these pages promise.
 
 ``tests/adapters/test_clients_document.py`` runs the other examples.
 """
@@ -8,19 +8,18 @@ from __future__ import annotations
 import asyncio
 import re
 from collections.abc import Iterator
-from pathlib import Path
 from types import SimpleNamespace
 from typing import Any
 
 import pytest
+from manual_pages import page_text
 from twisted.internet.defer import CancelledError, Deferred
 
 import twisted_kv.asyncio
 from twisted_kv import OutcomeUnknown, Unavailable, blocking
 from twisted_kv.testing import RealStore, SimulatedClerk, SimulatedCluster
 
-DOCS = Path(__file__).resolve().parents[2] / "docs"
-PAGES = "".join((DOCS / f"{page}.md").read_text() for page in ("keys", "locks", "queues", "watches"))
+PAGES = "".join(page_text(page) for page in ("keys", "locks", "queues", "watches"))
 
 
 @pytest.fixture(scope="module")

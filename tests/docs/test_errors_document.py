@@ -1,4 +1,4 @@
-"""docs/errors.md has every error and every exit status, with the right attributes; its example works."""
+"""docs/programming/errors.md has every error and every exit status, with the right attributes; its example works."""
 
 from __future__ import annotations
 
@@ -14,7 +14,7 @@ from twisted_kv.cli.command_runner import ExitStatus
 from twisted_kv.testing import RealStore
 
 ROOT = Path(__file__).resolve().parents[2]
-PAGE = (ROOT / "docs" / "errors.md").read_text()
+PAGE = (ROOT / "docs" / "programming" / "errors.md").read_text()
 ROWS = [[cell.strip().strip("`") for cell in line.split("|")[1:-1]] for line in PAGE.splitlines() if line[:1] == "|"]
 KINDS = [name for name in errors.__all__ if name[0].isupper()]
 

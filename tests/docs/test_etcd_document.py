@@ -1,4 +1,4 @@
-"""Runs the commands of docs/etcd.md: two servers, one of them in place of etcd."""
+"""Runs the commands of docs/other-clients/etcd.md: two servers, one of them in place of etcd."""
 
 from __future__ import annotations
 
@@ -21,7 +21,7 @@ import pytest
 
 from twisted_kv.admin.local_cluster import free_ports, twistd
 
-DOCUMENT = Path(__file__).resolve().parents[2] / "docs" / "etcd.md"
+DOCUMENT = Path(__file__).resolve().parents[2] / "docs" / "other-clients" / "etcd.md"
 PAGE = DOCUMENT.read_text().partition("## Programs that were written for etcd")[2].partition("\n## ")[0]
 MOVE = DOCUMENT.read_text().partition("### Move from etcd")[2].partition("\n##")[0]
 BLOCKS = [

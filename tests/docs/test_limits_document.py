@@ -1,21 +1,20 @@
-"""The limits in docs/limits.md are equal to the constants of the package."""
+"""The limits in docs/reference/limits.md are equal to the constants of the package."""
 
 from __future__ import annotations
 
 import importlib
 import math
 import re
-from pathlib import Path
 from typing import Any
 
 import pytest
+from manual_pages import page_text
 
 import twisted_kv.constants as constants
 from twisted_kv.transport.broker import Limits
 from twisted_kv.transport.listener import ConnectionLimits
 
-DOCS = Path(__file__).resolve().parents[2] / "docs"
-PAGE = (DOCS / "limits.md").read_text()
+PAGE = page_text("limits")
 UNITS = {
     "": 1,
     **dict.fromkeys(("bytes", "items", "level", "levels", "s"), 1),
@@ -27,13 +26,17 @@ SOURCES = {
     "Size of a key in UTF-8, which must not be empty": ("constants.KEY_BYTES_MAX",),
     "Size of a value by default, also after an append": ("constants.VALUE_BYTES_DEFAULT",),
     "Size of a value with the highest `--value-bytes-max`": ("constants.VALUE_BYTES_CEILING",),
-    "Size of a value in a [plain script](perspective-broker.md#large-values)": ("transport.jelly.STRING_BYTES_MAX",),
+    "Size of a value in a [plain script](../other-clients/perspective-broker.md#large-values)": (
+        "transport.jelly.STRING_BYTES_MAX",
+    ),
     "Steps of a transaction; the same limit applies to its conditions": ("state_machine.transactions.STEPS_MAX",),
     "Size of a transaction, with about 15 bytes for each step; the same limit applies to its results": (
         "constants.VALUE_BYTES_CEILING",
     ),
     "Size of the undecided transactions of one group": ("state_machine.group.spanning_transactions.OPEN_BYTES_MAX",),
-    "Length of a [turn](keys.md#keys-that-many-clients-change)": ("state_machine.commit_commands.TURN_SECONDS_MAX",),
+    "Length of a [turn](../programming/keys.md#keys-that-many-clients-change)": (
+        "state_machine.commit_commands.TURN_SECONDS_MAX",
+    ),
     "Undecided transactions over several groups whose first keys are in one shard": (
         "state_machine.group.spanning_transactions.OPEN_MAX",
     ),
@@ -226,7 +229,7 @@ def test_figures_are_equal_to_the_constants(what: str) -> None:
 
 @pytest.mark.parametrize(("page", "words", "source", "unit"), ON_OTHER_PAGES)
 def test_figures_on_other_pages(page: str, words: str, source: str, unit: int) -> None:
-    text = " ".join((DOCS / f"{page}.md").read_text().split())
+    text = " ".join(page_text(page).split())
     pattern = words.replace("|", r"\|").replace("{}", r"([\d,]+)")
     assert [int(found.replace(",", "")) * unit for found in re.findall(pattern, text)] == [value_of(source)]
 

@@ -22,12 +22,12 @@ def pictures() -> Any:
 
 
 def test_pictures_are_up_to_date_and_used() -> None:
-    pages = "".join(page.read_text() for page in DOCS.glob("*.md"))
+    pages = "".join(page.read_text() for page in DOCS.rglob("*.md"))
     drawn = pictures().drawn()
     assert {path.name for path in drawn} == {path.name for path in (DOCS / "pictures").glob("*.svg")}
     for path, text in drawn.items():
         assert path.read_text(encoding="utf-8") == text, "run python docs/pictures/draw.py"
-        assert f"(pictures/{path.name})" in pages
+        assert f"pictures/{path.name})" in pages
 
 
 def test_pictures_are_self_contained_and_not_clipped() -> None:

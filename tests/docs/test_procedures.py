@@ -1,4 +1,4 @@
-"""Runs all commands of the pages on maintenance and troubleshooting, on the local cluster of docs/by-hand.md.
+"""Runs all commands of the pages on maintenance and troubleshooting, on the local cluster of by-hand.md.
 
 ``…`` in an endpoint stands for this host. Steps that the pages describe only in text, such as editing a file, are in
 ``PREPARATIONS``.
@@ -13,10 +13,11 @@ from pathlib import Path
 from textwrap import dedent
 
 import pytest
+from manual_pages import page_text
 from page_runner import DOCS, run_blocks, shell_blocks, with_free_ports, working_directory
 
 PAGES = ("upgrade", "procedures", "backup", "losses", "rare-cases")
-WALK = (DOCS / "by-hand.md").read_text()
+WALK = (DOCS / "without-hosts" / "by-hand.md").read_text()
 
 THIRD_GROUP = """
 [groups.102]
@@ -68,7 +69,7 @@ for one in 7001 7401; do twisted-kv --controller tls:127.0.0.1:$one hash | tail 
 
 def sections(name: str) -> dict[str, list[str]]:
     """Return title → blocks, for the sections of a page that have blocks. Those of numbered steps are indented."""
-    page = (DOCS / f"{name}.md").read_text().replace("…", "127.0.0.1")
+    page = page_text(name).replace("…", "127.0.0.1")
     page = re.sub(r"^ +```sh\n.*?```$", lambda block: dedent(block[0]), page, flags=re.DOTALL | re.MULTILINE)
     parts = re.split(r"^## (.+)$", page, flags=re.MULTILINE)[1:]
     found = {
@@ -105,7 +106,7 @@ IN_OTHER_TESTS = (
 def test_every_procedure_has_a_test() -> None:
     assert sorted(PROCEDURES) == sorted([*ON_ONE_CLUSTER, *IN_OTHER_TESTS])
     assert PREPARATIONS.keys() <= {*ON_ONE_CLUSTER}
-    written = sum((DOCS / f"{page}.md").read_text().count("```sh") for page in PAGES)
+    written = sum(page_text(page).count("```sh") for page in PAGES)
     assert sum(map(len, PROCEDURES.values())) == written
 
 

@@ -1,4 +1,4 @@
-"""Runs the programs of docs/redis.md, but those for Django (tests/processes), Flask and Celery (tests/redis)."""
+"""Runs the programs of docs/other-clients/redis.md, but those for Django, Flask and Celery, which have own tests."""
 
 from __future__ import annotations
 
@@ -22,7 +22,7 @@ from twisted_kv.redis.dispatch import COMMANDS, OTHER_COMMANDS
 from twisted_kv.redis.execution.view import KEYS_MAX
 
 DOCS = Path(__file__).resolve().parents[2] / "docs"
-PAGE = (DOCS / "redis.md").read_text()
+PAGE = (DOCS / "other-clients" / "redis.md").read_text()
 BLOCKS = re.findall(r"^ *```(?:sh|python)\n(.*?)^ *```$", PAGE, re.S | re.M)
 SECONDS_MAX = 120
 
@@ -58,7 +58,7 @@ def twisted_kv(*words: str) -> tuple[int, str]:
 
 def test_the_page_names_the_commands_that_are_served() -> None:
     served = (
-        (DOCS / "redis-commands.md")
+        (DOCS / "other-clients" / "redis-commands.md")
         .read_text()
         .partition("## Commands that work as in Redis")[2]
         .partition("## Refused")[0]

@@ -1,4 +1,4 @@
-"""Runs all commands of docs/security.md, with one kv-node."""
+"""Runs all commands of docs/operate/security.md, with one kv-node."""
 
 from __future__ import annotations
 
@@ -9,7 +9,7 @@ from pathlib import Path
 import pytest
 from page_runner import DOCS, run_blocks, shell_blocks, with_free_ports, working_directory
 
-PAGE = (DOCS / "security.md").read_text()
+PAGE = (DOCS / "operate" / "security.md").read_text()
 # On the page, the first server runs in the foreground at the default port, and the cluster on other hosts.
 REPLACEMENTS = {
     "twistd -n kv-node": "mkdir run; twistd --pidfile run/node.pid kv-node --listen tcp:7000:interface=127.0.0.1",

@@ -1,4 +1,4 @@
-"""Runs the commands and programs of docs/quickstart.md and docs/tutorial.md, and checks docs/install.md.
+"""Runs the commands and programs of quickstart.md and tutorial.md in docs/start, and checks install.md.
 
 A block of Python whose first line is ``# NAME.py`` belongs to that file.
 """
@@ -16,11 +16,10 @@ from contextlib import ExitStack, contextmanager
 from pathlib import Path
 
 import pytest
+from manual_pages import page_text
 from page_runner import DOCS, run_blocks, shell_blocks, with_free_ports, working_directory
 
-INSTALL, QUICK_START, TUTORIAL, KEYS = [
-    (DOCS / f"{page}.md").read_text() for page in ("install", "quickstart", "tutorial", "keys")
-]
+INSTALL, QUICK_START, TUTORIAL, KEYS = [page_text(page) for page in ("install", "quickstart", "tutorial", "keys")]
 SECONDS_MAX = 120
 
 

@@ -1,4 +1,4 @@
-"""docs/symptoms.md quotes messages that exist, and docs/monitor.md explains every alert."""
+"""docs/troubleshoot/symptoms.md quotes messages that exist, and docs/operate/monitor.md explains every alert."""
 
 from __future__ import annotations
 
@@ -30,7 +30,7 @@ def test_the_headings_of_the_symptoms_quote_messages() -> None:
     """An operator searches the page for the text of a message, so a reworded message needs a new heading."""
     modules = [module for module in PACKAGE.rglob("*.py") if "simulation" not in module.relative_to(PACKAGE).parts]
     texts = "\n".join(text for module in modules for text in texts_of(module))
-    headings = re.findall(r"^### .*$", (DOCS / "symptoms.md").read_text(), re.MULTILINE)
+    headings = re.findall(r"^### .*$", (DOCS / "troubleshoot" / "symptoms.md").read_text(), re.MULTILINE)
     quoted = re.findall(r"`(.+?)`", "\n".join(headings))
     assert len(quoted) > 40
     assert [text for text in quoted if any(part.strip() not in texts for part in EXAMPLE_NUMBER.split(text))] == []
@@ -39,7 +39,7 @@ def test_the_headings_of_the_symptoms_quote_messages() -> None:
 def test_every_alert_is_explained_with_its_severity() -> None:
     rules = (PACKAGE / "web" / "ready" / "alerts.yaml").read_text()
     alerts = re.findall(r"- alert: (\w+).*?severity: (\w+)", rules, re.DOTALL)
-    critical, _, warnings = (DOCS / "monitor.md").read_text().partition("These alerts are warnings")
+    critical, _, warnings = (DOCS / "operate" / "monitor.md").read_text().partition("These alerts are warnings")
     explained = [
         (name, severity)
         for severity, text in (("critical", critical), ("warning", warnings))

@@ -1,4 +1,4 @@
-"""Runs all commands of "A local cluster" in docs/by-hand.md, and compares their output with the page.
+"""Runs all commands of "A local cluster" in docs/without-hosts/by-hand.md, and compares their output with the page.
 
 ``…`` in the output on the page matches any text within a line; on a line of its own, it matches any lines.
 """
@@ -12,7 +12,7 @@ from pathlib import Path
 import pytest
 from page_runner import DOCS, run_blocks, shell_blocks, with_free_ports, working_directory
 
-PAGE = (DOCS / "by-hand.md").read_text().partition("## A local cluster")[2].partition("\n## ")[0]
+PAGE = (DOCS / "without-hosts" / "by-hand.md").read_text().partition("## A local cluster")[2].partition("\n## ")[0]
 
 
 def pattern_of(shown: str) -> re.Pattern[str]:

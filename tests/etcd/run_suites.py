@@ -109,7 +109,7 @@ ETCD3_REFUSED = (
     "TestEtcd3::test_snapshot",
     "TestAlarms",
 )
-"""They need what docs/etcd.md lists as different or refused."""
+"""They need what docs/other-clients/etcd.md lists as different or refused."""
 DEFAULT_PORT = """
 import os, etcd3
 host, _, *others = etcd3.client.__defaults__

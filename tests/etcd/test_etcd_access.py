@@ -59,7 +59,7 @@ def test_a_user_acts_with_a_token(closed: EtcdTestServer) -> None:
 
 
 def test_a_user_with_rights_to_some_keys_has_leases_and_locks(closed: EtcdTestServer) -> None:
-    """As Patroni needs them, with the rights that docs/etcd.md recommends."""
+    """As Patroni needs them, with the rights that docs/other-clients/etcd.md recommends."""
     token = f"Authorization: {log_in(closed)[1]['token']}"
 
     def ask(path: str, **fields: Any) -> Any:

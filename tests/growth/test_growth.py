@@ -13,7 +13,7 @@ from growth_table import KNOWN_FAULTS, TABLE, Row
 import twisted_kv
 
 PACKAGE = Path(twisted_kv.__file__).parent
-API = Path(__file__).parents[2] / "docs" / "api.md"
+API = Path(__file__).parents[2] / "docs" / "reference" / "api.md"
 TASKS = (
     *("checkpoint", "restart", "snapshot", "expiry", "comparison", "move", "backup", "restore"),
     *("status", "metrics", "trimming", "sweeper"),

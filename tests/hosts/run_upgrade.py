@@ -1,4 +1,4 @@
-"""Upgrades three hosts of the last release one at a time, as docs/upgrade.md says: ``python run_upgrade.py``.
+"""Upgrades three hosts of the last release one at a time, as docs/operate/upgrade.md says: ``python run_upgrade.py``.
 
 The cluster has TLS and two groups. An application of each version (upgrade_client.py) runs all the time. One host
 returns to the old version on the way, and some are killed instead of stopped.

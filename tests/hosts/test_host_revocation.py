@@ -1,4 +1,4 @@
-"""Access is taken back as docs/security.md says, on real hosts."""
+"""Access is taken back as docs/operate/security.md says, on real hosts."""
 
 from __future__ import annotations
 
@@ -21,7 +21,7 @@ from twisted_kv.hosts.host_directory import HostDirectory
 from twisted_kv.hosts.tokens import parse_token
 from twisted_kv.transport.tls import Identity
 
-PAGE = (Path(__file__).resolve().parents[2] / "docs" / "security.md").read_text()
+PAGE = (Path(__file__).resolve().parents[2] / "docs" / "operate" / "security.md").read_text()
 
 pytestmark = [
     pytest.mark.process,

@@ -172,7 +172,7 @@ def test_two_of_three_hosts_are_lost_and_the_third_is_recovered(hosts):
 
 @pytest.mark.long
 def test_a_damaged_directory_is_replaced_by_itself_or_moved_away(hosts, tmp_path):
-    """Both ways of docs/repair.md, "A damaged directory"."""
+    """Both ways of docs/troubleshoot/repair.md, "A damaged directory"."""
 
     def member():
         [directory] = hosts.data(3).glob("group-*")

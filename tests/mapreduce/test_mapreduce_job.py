@@ -197,7 +197,7 @@ async def test_a_user_needs_rights_for_the_source_the_results_and_the_lock(tmp_p
 @pytest.mark.process
 def test_the_script_of_the_manual(clerk, tmp_path):
     """Its functions are those of ``__main__``, and it has no ``if __name__``."""
-    page = (Path(__file__).parents[2] / "docs" / "mapreduce.md").read_text()
+    page = (Path(__file__).parents[2] / "docs" / "programming" / "mapreduce.md").read_text()
     blocks = [block.partition("```")[0] for block in page.split("```python\n")[1:]]
     clerk.put_many({"text/1": "To be or not", "text/2": "to be"})
     for number, block in enumerate(blocks):

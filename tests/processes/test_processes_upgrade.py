@@ -1,4 +1,4 @@
-"""Upgrades of real clusters, as docs/upgrade.md describes them: from the older formats, and to a next version."""
+"""Upgrades of real clusters, by docs/operate/upgrade.md: from the older formats, and to a next version."""
 
 from __future__ import annotations
 

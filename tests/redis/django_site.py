@@ -1,4 +1,4 @@
-"""A Django site whose cache and sessions have the settings of docs/redis.md: ``python django_site.py PORT URL``."""
+"""A Django site with the settings of docs/other-clients/redis.md: ``python django_site.py PORT URL``."""
 
 from __future__ import annotations
 
@@ -13,7 +13,7 @@ from django.core.management import execute_from_command_line
 from django.http import HttpRequest, JsonResponse
 from django.urls import path
 
-DOCUMENT = Path(__file__).resolve().parents[2] / "docs" / "redis.md"
+DOCUMENT = Path(__file__).resolve().parents[2] / "docs" / "other-clients" / "redis.md"
 
 
 def visit(request: HttpRequest) -> JsonResponse:

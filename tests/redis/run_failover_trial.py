@@ -1,4 +1,4 @@
-"""Runs the settings of docs/redis-failover.md on three hosts with two groups and TLS, and kills the preferred host.
+"""Runs the settings of redis-failover.md on three hosts with two groups and TLS, and kills the preferred host.
 
     python tests/redis/run_failover_trial.py --jobs 1500     all packages; pip and npm install them
     python tests/redis/run_failover_trial.py rq haproxy      some of them, with 10,000 jobs
@@ -34,7 +34,7 @@ HERE = Path(__file__).resolve().parent
 sys.path.append(str(HERE.parent / "hosts"))
 from real_hosts import LIMIT_SECONDS, RealHosts, wait_until  # noqa: E402
 
-MANUAL = HERE.parents[1] / "docs" / "redis-failover.md"
+MANUAL = HERE.parents[1] / "docs" / "other-clients" / "redis-failover.md"
 HOSTS, BALANCER, PORT = (1, 2, 3), 9, 6379
 WORKERS = 2
 RQ_WORKERS = 6

@@ -170,7 +170,7 @@ def test_malformed_messages_of_peers_are_bad_requests(make_group):
 
 
 def test_a_lost_connection_to_the_leader_starts_an_earlier_election(make_group):
-    """See "Leader failures" in docs/consensus.md."""
+    """See "Leader failures" in docs/internals/consensus.md."""
 
     def seconds_without_a_leader(connection_lost):
         group = make_group()

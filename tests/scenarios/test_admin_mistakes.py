@@ -1,4 +1,4 @@
-"""Mistakes of administrators, and their repair as in docs/rare-cases.md."""
+"""Mistakes of administrators, and their repair as in docs/without-hosts/rare-cases.md."""
 
 from __future__ import annotations
 

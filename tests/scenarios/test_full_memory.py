@@ -1,4 +1,4 @@
-"""Groups that run out of memory, with whole clusters in virtual time (docs/memory.md)."""
+"""Groups that run out of memory, with whole clusters in virtual time (docs/operate/memory.md)."""
 
 from __future__ import annotations
 

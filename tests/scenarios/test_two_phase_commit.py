@@ -1,4 +1,4 @@
-"""Transactions over several groups, with whole clusters in virtual time (docs/two-phase-commit.md)."""
+"""Transactions over several groups, with whole clusters in virtual time (docs/internals/two-phase-commit.md)."""
 
 from __future__ import annotations
 

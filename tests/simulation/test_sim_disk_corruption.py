@@ -92,7 +92,7 @@ def read_copy(path, other):
 
 
 def test_the_last_two_transactions_are_never_flipped(tmp_path):
-    """They cannot be results from torn writes (docs/storage.md)."""
+    """They cannot be results from torn writes (docs/internals/storage.md)."""
     directory = opened(tmp_path)
     for index in (1, 2):
         directory.log.save(Ready(entries=(Entry(index, 1),)))

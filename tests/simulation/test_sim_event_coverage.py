@@ -87,7 +87,7 @@ def test_repeated_steps_of_a_migration(world: World, coverage: Coverage):
 
 
 def test_rows_of_a_served_copy(world: World, coverage: Coverage):
-    """See docs/moving-shards.md."""
+    """See docs/internals/moving-shards.md."""
     walk = PullRows(1, 2, Cursor(("key", "a"), False, 7), 100, False)
     coverage.on_rows_sent(walk, PullAnswer("rows", (), Cursor(("key", "b"), False, 7)))
     coverage.on_rows_sent(

@@ -205,7 +205,7 @@ def all_are_changed(rows):
     [(one_is_gone, "is missing"), (one_is_added, "should not exist"), (all_are_changed, "differs")],
 )
 def test_a_copy_that_differs_from_its_source_is_detected(harness: CheckedGroups, alter, text):
-    """See docs/moving-shards.md."""
+    """See docs/internals/moving-shards.md."""
     harness.alter = alter
     harness.assign(2, 1)
     assert harness.checkers[0] == COMPLETE_COPY

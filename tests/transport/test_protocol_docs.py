@@ -1,4 +1,4 @@
-"""Compare docs/protocol.md and docs/perspective-broker.md with the code.
+"""Compare docs/internals/protocol.md and docs/other-clients/perspective-broker.md with the code.
 
 See tests/docs/test_limits_document.py for the limits.
 """
@@ -13,7 +13,7 @@ from twisted_kv.transport.chunks import PARTS_IN_FLIGHT, TRANSFER_IDLE_SECONDS
 from twisted_kv.transport.connection import TIMEOUTS
 
 DOCS = Path(__file__).resolve().parents[2] / "docs"
-DOC = (DOCS / "protocol.md").read_text()
+DOC = (DOCS / "internals" / "protocol.md").read_text()
 
 
 def rows_of(page):
@@ -47,7 +47,7 @@ def test_every_verb_constant_has_a_comment():
 def test_the_plain_functions_and_their_arguments():
     import inspect
 
-    table = {row[0]: row[1] for row in rows_of((DOCS / "perspective-broker.md").read_text())}
+    table = {row[0]: row[1] for row in rows_of((DOCS / "other-clients" / "perspective-broker.md").read_text())}
     for server, names in (("group", group_functions(None)), ("controller", controller_functions(None))):
         listed = dict(re.findall(r"`(\w+)\(([^)]*)\)`", table[server]))
         listed.pop("status")

@@ -1,4 +1,4 @@
-"""docs/metrics.md has every metric and no other; the dashboard and the alerts use only existing ones."""
+"""docs/reference/metrics.md has every metric and no other; the dashboard and the alerts use only existing ones."""
 
 from __future__ import annotations
 
@@ -15,7 +15,7 @@ from twisted_kv.web.metric_definitions import METRICS
 from twisted_kv.web.metric_values import OUTCOMES
 from twisted_kv.web.process_metrics import ProcessMetrics
 
-DOCUMENT = (Path(__file__).resolve().parents[2] / "docs" / "metrics.md").read_text()
+DOCUMENT = (Path(__file__).resolve().parents[2] / "docs" / "reference" / "metrics.md").read_text()
 READY = Path(twisted_kv.web.__path__[0]) / "ready"
 DASHBOARD = json.loads((READY / "dashboard.json").read_text())
 [GROUP] = yaml.safe_load((READY / "alerts.yaml").read_text())["groups"]

@@ -79,7 +79,7 @@ SAFE_EVENT_FIELDS: Final = frozenset(
         "consensus",
     )
 )
-"""Text fields of events (docs/logs.md) that are known to contain no key, value or secret."""
+"""Text fields of events (docs/reference/logs.md) that are known to contain no key, value or secret."""
 
 ALWAYS_LEFT_OUT: Final = {
     "keys and values": "never collected; there are only their numbers and sizes",

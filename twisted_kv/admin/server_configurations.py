@@ -410,7 +410,7 @@ port = 7101
 hosts = ["alpha", "beta", "gamma"]
 port = 7201
 
-# Options for the files of all servers that have them: see docs/options.md. {name} stands for the name of
+# Options for the files of all servers that have them: see docs/reference/options.md. {name} stands for the name of
 # the server, {host} for that of its host.
 [options]
 # No encryption or authentication: use this only if nobody else can reach these ports.

@@ -1,4 +1,4 @@
-"""Describes how full the memory of a group is, from the status of its members (docs/memory.md)."""
+"""Describes how full the memory of a group is, from the status of its members (docs/operate/memory.md)."""
 
 from __future__ import annotations
 

@@ -1,7 +1,7 @@
-"""The directory of a host: its record, its certificates, and a subdirectory for each server (docs/storage.md).
+"""The directory of a host: its record, its certificates, and a subdirectory for each server.
 
 Commands on the same machine talk to the host through two files in it. So they need no certificate and no running
-controller, only the right to write there.
+controller, only the right to write there. See docs/internals/storage.md.
 """
 
 from __future__ import annotations

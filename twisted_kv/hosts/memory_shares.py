@@ -1,4 +1,4 @@
-"""Divides the memory of a host among its members of groups (docs/memory.md).
+"""Divides the memory of a host among its members of groups (docs/operate/memory.md).
 
 They get equal shares, so that one group cannot take the room of another. But a new server does not take away what the
 present ones need for their data, and a server whose data exceed its share gets what the others do not need.

@@ -1,4 +1,4 @@
-"""MapReduce over the keys of the store, on Dask (docs/mapreduce.md).
+"""MapReduce over the keys of the store, on Dask (docs/programming/mapreduce.md).
 
 Begin with ``job``, which has ``run``. ``partitions`` reads the input, and ``output`` writes the results.
 """

@@ -1,4 +1,4 @@
-"""Writes the log as JSON, one object per line (docs/logs.md).
+"""Writes the log as JSON, one object per line (docs/reference/logs.md).
 
 It goes where twistd would write its own log: to standard output in the foreground, otherwise to ``--logfile`` or
 twistd.log, which is rotated by size and at SIGUSR1. ``--logger`` of twistd takes precedence.

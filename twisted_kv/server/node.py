@@ -64,7 +64,7 @@ from twisted_kv.transport.protocol import (
 GID: Final = 1
 SINGLE: Final = (
     "a kv-node is a single server, whose members cannot be changed. To add servers, stop it, and start kv-host with "
-    "the same directory (docs/hosts.md)"
+    "the same directory (docs/operate/hosts.md)"
 )
 ANNOUNCE_PAUSE_SECONDS: Final = 0.5
 _LOOPBACK_FOR: Final = {"0.0.0.0": "127.0.0.1", "::": "::1", "": "127.0.0.1"}

@@ -1,7 +1,7 @@
-"""Remote functions for scripts that have only Twisted: plain values in, plain values out (docs/perspective-broker.md).
+"""Remote functions for scripts that have only Twisted: plain values in, plain values out.
 
 Each call goes through a Clerk of this server, which finds the leader or the owner of the shard. The Clerk checks the
-arguments.
+arguments. See docs/other-clients/perspective-broker.md.
 """
 
 from __future__ import annotations

@@ -1,7 +1,7 @@
 """The commands, queries and rows of two-phase commit, for transactions whose shards are in several groups.
 
 The *home* of a transaction is the shard that has its session. The leader of the home's group locks a *part* of the
-transaction in each group, logs the decision, and has the parts finished (docs/two-phase-commit.md).
+transaction in each group, logs the decision, and has the parts finished (docs/internals/two-phase-commit.md).
 """
 
 from __future__ import annotations

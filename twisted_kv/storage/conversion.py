@@ -1,4 +1,4 @@
-"""Converts the files of older versions: data of format 1 or 2, logs of format 1 (docs/storage.md).
+"""Converts the files of older versions: data of format 1 or 2, logs of format 1 (docs/internals/storage.md).
 
 Each file is converted by itself into a new one, which replaces it when both are complete. So a full disk changes
 nothing, and after a crash the next start converts what is left.

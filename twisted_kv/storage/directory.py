@@ -2,7 +2,7 @@
 
 No crash can remove one of the files, or make the log begin after the data or have an older term: such a directory is
 refused. If the log lacks the entry of the data's position, the process crashed while it installed a snapshot, after the
-data and before the log; that is completed now. See docs/storage.md.
+data and before the log; that is completed now. See docs/internals/storage.md.
 """
 
 from __future__ import annotations

@@ -1,4 +1,4 @@
-"""Verbs and messages between clients, servers and administrators' programs. See docs/protocol.md.
+"""Verbs and messages between clients, servers and administrators' programs. See docs/internals/protocol.md.
 
 Every verb has one message as argument and one as result. Expected refusals are results (``NotLeading``, ``Unsettled``,
 ``Busy``, ``Rejected``); an exception means a bug.

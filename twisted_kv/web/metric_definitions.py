@@ -1,4 +1,4 @@
-"""All metrics: name, kind, labels and help text. docs/metrics.md explains them; ``samples`` has their values.
+"""All metrics: name, kind, labels and help text. docs/reference/metrics.md explains them; ``samples`` has their values.
 
 Names follow the conventions of Prometheus: base units, and ``_total`` for counters. The number of values of a label is
 limited: no label contains a key, a value or a name that a user chose.

@@ -1,4 +1,4 @@
-# A cluster of three hosts on one machine, each in its own container and volume. docs/deploy.md has the commands.
+# A cluster of three hosts on one machine, each in its own container and volume. docs/operate/deploy.md has the commands.
 # The network has no access to the outside, and no port is published.
 name: twisted-kv
 

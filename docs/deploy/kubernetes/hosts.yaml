@@ -1,4 +1,4 @@
-# A cluster of hosts. docs/deploy.md has the commands that found it.
+# A cluster of hosts. docs/operate/deploy.md has the commands that found it.
 apiVersion: v1
 kind: Service
 metadata:

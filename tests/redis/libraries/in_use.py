@@ -12,7 +12,7 @@ from django_redis.cache import RedisCache
 from limits.strategies import FixedWindowRateLimiter, SlidingWindowCounterRateLimiter
 
 SERVER = f"redis://127.0.0.1:{os.environ['REDIS_PORT']}"
-PAGE = (Path(__file__).resolve().parents[3] / "docs" / "redis.md").read_text()
+PAGE = (Path(__file__).resolve().parents[3] / "docs" / "other-clients" / "redis.md").read_text()
 
 
 def test_the_flask_program_of_the_manual():

@@ -1,4 +1,4 @@
-"""Runs commands while groups are full (docs/memory.md): those that add data get OOM, and the others go on.
+"""Runs commands while groups are full (docs/operate/memory.md): those that add data get OOM, and the others go on.
 
 The store refuses a transaction that needs more room. But many commands share a transaction, and even the removal of a
 member can make a page larger. So after a refusal each command is judged by its effect on the view, and the changes

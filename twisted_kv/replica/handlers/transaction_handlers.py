@@ -1,4 +1,4 @@
-"""Handles the requests of two-phase commit, and the calls that wait for it (docs/two-phase-commit.md)."""
+"""Handles the requests of two-phase commit, and the calls that wait for it (docs/internals/two-phase-commit.md)."""
 
 from __future__ import annotations
 

@@ -1,8 +1,8 @@
-"""Lets the functions of transactions take turns on keys that many clients change (docs/two-phase-commit.md, "Turns").
+"""Lets the functions of transactions take turns on keys that many clients change.
 
 While an attempt has its turn, the leader delays the writes of others to its keys, so the attempt is likely to commit.
 Turns are in the memory of the leader only, and end after a time. A turn that is lost costs another attempt, and never
-a wrong result: every commit checks what its function has read.
+a wrong result: every commit checks what its function has read. See docs/internals/two-phase-commit.md, "Turns".
 """
 
 from __future__ import annotations

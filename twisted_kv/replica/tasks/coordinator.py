@@ -1,7 +1,7 @@
 """Drives two-phase commit at the leader: for the transactions whose home is in its group, and for its old locks.
 
 The work is derived from the rows of the state machine, so a new leader, or the next owner of a shard, continues it. Two
-leaders at a time do no harm, since the first Decide in the home's log wins (docs/two-phase-commit.md).
+leaders at a time do no harm, since the first Decide in the home's log wins (docs/internals/two-phase-commit.md).
 """
 
 from __future__ import annotations

@@ -1,6 +1,7 @@
-"""Compares the data of a group with its capacity, and logs when the group becomes full or has room (docs/memory.md).
+"""Compares the data of a group with its capacity, and logs when the group becomes full or has room.
 
-Only the leader decides. The state machine then refuses the same writes on all members (state_machine/keys/growth).
+Only the leader decides. The state machine then refuses the same writes on all members (state_machine/keys/growth). See
+docs/operate/memory.md.
 """
 
 from __future__ import annotations

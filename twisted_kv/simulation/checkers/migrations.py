@@ -5,7 +5,7 @@
 - Replicas that have applied the same commands derive the same tasks.
 - A write is logged only if the group serves at least one of its shards.
 
-See docs/moving-shards.md. Results of client operations are checked by ``ReferenceModel``.
+See docs/internals/moving-shards.md. Results of client operations are checked by ``ReferenceModel``.
 """
 
 from __future__ import annotations

@@ -1,8 +1,8 @@
 """The keys and leases of one shard in the reference model: what each operation must do and answer.
 
-Written separately from the state machine, after the rules in docs/clients.md: only the same mistake in both is missed.
-Each command works on a copy of all keys, which is thrown away if a step is refused. What a command has changed is found
-by comparing both.
+Written separately from the state machine, after the rules in docs/programming/clients.md: only the same mistake in both
+is missed. Each command works on a copy of all keys, which is thrown away if a step is refused. What a command has
+changed is found by comparing both.
 """
 
 from __future__ import annotations

@@ -66,7 +66,7 @@ class Nemesis(Crashes, CrashPoints, NetworkFaults, ProcessFaults):
         it.
 
         That leader may have applied less of the log than its predecessor, and has to continue the copy of the shard
-        (docs/moving-shards.md).
+        (docs/internals/moving-shards.md).
         """
 
         def isolate(member: str) -> None:

@@ -1,4 +1,4 @@
-"""Copies of members' directories that an operator restores later, which docs/storage.md forbids.
+"""Copies of members' directories that an operator restores later, which docs/internals/storage.md forbids.
 
 A copy is restored only if this does no harm: nothing may depend on what the member acknowledged or promised since then.
 At any other time an acknowledged write could be lost, and no program could detect it.

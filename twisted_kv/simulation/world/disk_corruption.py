@@ -3,7 +3,7 @@
 A killed process loses nothing that it wrote, and closing an SQLite connection checkpoints its write-ahead log. So the
 files are first put back to their state at the power failure. Then the last transaction is torn, which must be harmless,
 or one bit is flipped, which must be harmless or detected. The last two transactions of a write-ahead log are never
-flipped, because there damage looks like a torn write (docs/storage.md).
+flipped, because there damage looks like a torn write (docs/internals/storage.md).
 """
 
 from __future__ import annotations

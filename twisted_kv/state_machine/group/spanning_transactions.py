@@ -1,7 +1,7 @@
 """Executes transactions over several shards: in one log entry if the group serves all, else by two-phase commit.
 
-Every step of two-phase commit can be repeated or come late (docs/two-phase-commit.md). The leader derives from the rows
-which step comes next (replica/tasks/coordinator).
+Every step of two-phase commit can be repeated or come late (docs/internals/two-phase-commit.md). The leader derives
+from the rows which step comes next (replica/tasks/coordinator).
 """
 
 from __future__ import annotations

@@ -1,4 +1,4 @@
-"""Decides which writes a full group refuses (docs/memory.md).
+"""Decides which writes a full group refuses (docs/operate/memory.md).
 
 A write is refused if the keys that it names need more room afterwards. Locks and the bookkeeping of queues are left
 out of that sum while the group has a *reserve*, so that programs can still coordinate, and work off their jobs.

@@ -1,4 +1,4 @@
-"""The operation that takes or finishes a job of a queue (docs/design.md, "Queues").
+"""The operation that takes or finishes a job of a queue (docs/internals/design.md, "Queues").
 
 A queue is ordinary keys with one tag, so they are in one shard:
 

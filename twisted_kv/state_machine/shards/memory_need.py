@@ -1,4 +1,4 @@
-"""Estimates how much memory the data of a shard copy need, for the limit on memory (docs/memory.md).
+"""Estimates how much memory the data of a shard copy need, for the limit on memory (docs/operate/memory.md).
 
 The estimate is no part of the replicated state, so it can follow the implementation from version to version.
 """

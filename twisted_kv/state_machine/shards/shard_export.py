@@ -1,6 +1,6 @@
 """Reads a moving shard for its destination, in chunks: first all rows, then those that changed meanwhile.
 
-Each row has the value of the moment at which it is read (docs/moving-shards.md).
+Each row has the value of the moment at which it is read (docs/internals/moving-shards.md).
 """
 
 from __future__ import annotations

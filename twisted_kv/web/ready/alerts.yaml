@@ -1,5 +1,5 @@
 # Alert rules for Prometheus: https://prometheus.io/docs/prometheus/latest/configuration/alerting_rules/
-# Adapt the thresholds to your cluster. docs/metrics.md explains the metrics.
+# Adapt the thresholds to your cluster. docs/reference/metrics.md explains the metrics.
 groups:
   - name: twisted-kv
     rules:
@@ -120,7 +120,7 @@ groups:
           summary: "Group {{ $labels.gid }} is degraded: one server serves alone"
           description: >-
             New writes are on one disk only, and the group stops if this server fails. Start the other one, or replace
-            it. See "A group of two" in docs/procedures.md.
+            it. See "A group of two" in docs/without-hosts/procedures.md.
 
       - alert: TwistedKvMemberAlone
         expr: twisted_kv_has_leader == 0
@@ -153,7 +153,7 @@ groups:
           summary: "A certificate of {{ $labels.instance }} expires soon, or its new files do not match"
           description: >-
             After that, new connections fail. Renew the certificate, or replace the authority if it expires first; no
-            restart is needed. See "Renew certificates" and "Replace the authority" in docs/procedures.md.
+            restart is needed. See "Renew certificates" and "Replace the authority" in docs/without-hosts/procedures.md.
 
       - alert: TwistedKvSlowFsync
         expr: >-
@@ -195,7 +195,7 @@ groups:
           summary: "{{ $labels.kind }} {{ $labels.gid }} node {{ $labels.node }} does not vote"
           description: >-
             It has not caught up after it was added, was away from its group of two, or lost its directory. The group
-            survives fewer failures than it should. See "votes when it has caught up" in docs/symptoms.md.
+            survives fewer failures than it should. See "votes when it has caught up" in docs/troubleshoot/symptoms.md.
 
       - alert: TwistedKvMigrationStuck
         expr: >-
@@ -207,7 +207,7 @@ groups:
           summary: "Shard migrations of group {{ $labels.gid }} make no progress"
           description: >-
             Shards are moving, but no data was received or sent for 15 minutes. The other group may be down, or have
-            other endpoints than configured: see "Correct the address of a group" in docs/procedures.md.
+            other endpoints than configured: see "Correct the address of a group" in docs/without-hosts/procedures.md.
 
       - alert: TwistedKvDiskFull
         expr: twisted_kv_disk_full == 1

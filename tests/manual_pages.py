@@ -1,0 +1,10 @@
+"""The pages of the manual by their names, which are unique among its parts."""
+
+from pathlib import Path
+
+PAGE_FILES = {file.stem: file for file in (Path(__file__).resolve().parents[1] / "docs").glob("*/*.md")}
+
+
+def page_text(name: str) -> str:
+    """Return the Markdown of a page."""
+    return PAGE_FILES[name].read_text()
