@@ -441,7 +441,7 @@ def settings_from(kind: Kind, given: Mapping[str, Any], config: Mapping[str, Any
 
 
 def _check_together(settings: Settings) -> None:
-    if settings.kind == "host":  # the other checks depend on its directory (server/host_start)
+    if settings.kind == "host":  # the other checks depend on its directory (hosts/host_start)
         if settings.join_token and settings.join_file:
             raise BadSettings("--join and --join-file exclude each other: give the token in one way")
         return

@@ -24,8 +24,8 @@ from twisted.spread import pb
 from twisted_kv.credentials import LOGIN, PROVE, Credentials, load_security
 from twisted_kv.etcd.grpc_messages import METHODS
 from twisted_kv.server.common_setup import CommonSetup
-from twisted_kv.server.reactor_lag import ReactorLag
 from twisted_kv.server.server import ServerParts
+from twisted_kv.server_process.reactor_lag import ReactorLag
 from twisted_kv.server_settings import Settings
 from twisted_kv.state_machine.users import Users
 from twisted_kv.transport import scram

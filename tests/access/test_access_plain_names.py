@@ -2,9 +2,9 @@
 
 import pytest
 
+from twisted_kv.access.client_cache import CALLERS_MAX, ClientCache
 from twisted_kv.access.roles import CallerRole, RolePermissions
 from twisted_kv.errors import NotAuthorized
-from twisted_kv.server.client_cache import CALLERS_MAX, ClientCache
 from twisted_kv.state_machine.users import Users
 from twisted_kv.transport.tls import Identity
 

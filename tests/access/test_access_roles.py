@@ -12,7 +12,7 @@ from twisted.internet.defer import Deferred, succeed
 from twisted_kv.access.roles import ALLOWED_ROLES, CallerRole, RolePermissions, caller_of, role_of
 from twisted_kv.errors import BadRequest, NotAuthorized, Unavailable
 from twisted_kv.replica.handlers.controller_handlers import FORWARDED
-from twisted_kv.server.script_api import controller_functions, group_functions
+from twisted_kv.script_api import controller_functions, group_functions
 from twisted_kv.state_machine.commands import (
     CLOSE_SESSIONS,
     READS,

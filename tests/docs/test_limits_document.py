@@ -121,7 +121,7 @@ SOURCES = {
     "Time without a leader before an election, by default": ("constants.ELECTION_TICKS",),
     "Moving shards that a status lists": ("state_machine.shards.status.PENDING_TOLD_MAX",),
     "Servers that a controller remembers although their groups have not joined": (
-        "server.unjoined_groups.SERVERS_MAX",
+        "cluster_status.unjoined_groups.SERVERS_MAX",
     ),
     "Connections to `--web`": ("web.restricted_http.CONNECTIONS_MAX",),
     "Silence on an HTTP connection to `--web` or `--etcd` that has no call in progress": (

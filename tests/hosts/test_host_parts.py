@@ -19,6 +19,7 @@ from twisted_kv.client_environment import CredentialsFile, find_controllers, fin
 from twisted_kv.constants import PLACES_MAX
 from twisted_kv.credentials import load_security
 from twisted_kv.errors import BadRequest, StartRefused, Unavailable
+from twisted_kv.hosts import host_start
 from twisted_kv.hosts.certificates import HostCertificates
 from twisted_kv.hosts.host_directory import FoundReplica, HostDirectory, InitRequest
 from twisted_kv.hosts.messages import (
@@ -34,7 +35,6 @@ from twisted_kv.hosts.messages import (
 )
 from twisted_kv.hosts.supervisor import RETRY_SECONDS, HostRecord, ProcessState, Supervisor
 from twisted_kv.hosts.tokens import JoinToken, parse_token
-from twisted_kv.server import host_start
 from twisted_kv.server_settings import BadSettings, settings_from
 from twisted_kv.state_machine.hosts import HostAddress, HostRow, PlacementSettings
 from twisted_kv.transport.broker import UNAUTHENTICATED

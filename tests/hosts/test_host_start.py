@@ -15,13 +15,13 @@ from twisted.logger import capturedLogs
 
 from twisted_kv.admin.certs import names_exactly
 from twisted_kv.errors import StartRefused
+from twisted_kv.hosts import host_start
 from twisted_kv.hosts.certificates import HostCertificates
 from twisted_kv.hosts.host_directory import HostDirectory
+from twisted_kv.hosts.host_options import host_settings
 from twisted_kv.hosts.messages import Assignment, ReportAnswer, as_answer
 from twisted_kv.hosts.supervisor import RETRY_SECONDS, HostRecord, ProcessState, Supervisor
 from twisted_kv.hosts.tokens import JoinToken
-from twisted_kv.server import host_start
-from twisted_kv.server.host_options import host_settings
 from twisted_kv.state_machine.hosts import HostAddress, HostRow
 
 TOKEN = JoinToken(("tcp:127.0.0.2:7000",), "0123456789ab", b"", "secret")

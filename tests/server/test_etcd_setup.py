@@ -8,7 +8,7 @@ from fake_access import fake_access
 from twisted.internet.defer import Deferred, fail, succeed
 from twisted.internet.task import Clock
 
-from twisted_kv.server import client_cache
+from twisted_kv.access import client_cache
 from twisted_kv.server.common_setup import CommonSetup
 from twisted_kv.server.etcd_setup import EtcdSetup
 from twisted_kv.server_settings import Settings

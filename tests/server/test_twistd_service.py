@@ -15,8 +15,8 @@ from twisted.scripts._twistd_unix import UnixApplicationRunner
 
 from twisted_kv.errors import StartRefused
 from twisted_kv.server import twistd_service
-from twisted_kv.server.sd_notify import SupervisorNotifier
 from twisted_kv.server.twistd_service import STOP_SECONDS, ServerService, StartFailed, error_text
+from twisted_kv.server_process.sd_notify import SupervisorNotifier
 
 
 class Reactor(Clock):

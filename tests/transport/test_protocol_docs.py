@@ -7,7 +7,7 @@ import re
 from pathlib import Path
 
 from twisted_kv.constants import KIB, WIRE_PART_BYTES
-from twisted_kv.server.script_api import controller_functions, group_functions
+from twisted_kv.script_api import controller_functions, group_functions
 from twisted_kv.transport import chunks, protocol
 from twisted_kv.transport.chunks import PARTS_IN_FLIGHT, TRANSFER_IDLE_SECONDS
 from twisted_kv.transport.connection import TIMEOUTS

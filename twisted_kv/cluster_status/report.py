@@ -1,6 +1,6 @@
 """The status of a member and the report of a cluster as structs, and their conversion from and to plain values.
 
-Servers send their status as a dictionary (server/status). A new field needs a line in ``MemberStatus``, with a default
+Servers send their status as a dictionary (member_status). A new field needs a line in ``MemberStatus``, with a default
 for older servers. A new finding needs a line in ``ClusterReport``, its value in ``collector``, and a message in
 ``problems``.
 """
@@ -124,7 +124,7 @@ class MemberStatus(ServerFields):
     endpoint: str = ""
     moved: bool = False  # it answers at an address that the configuration lacks
 
-    # The server (server/status, server/reactor_lag)
+    # The server (member_status, server_process/reactor_lag)
     version: str = ""
     compiled: bool = False
     stall_ms: float = 0.0
@@ -166,7 +166,7 @@ class MemberStatus(ServerFields):
     shards: int = 0
     migrations: int = 0
 
-    # Only controllers (server/status, server/unjoined_groups)
+    # Only controllers (member_status, unjoined_groups)
     configurations: int = 0
     config: ConfigurationStatus | None = None
     former: dict[int, list[str]] = {}

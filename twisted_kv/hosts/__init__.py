@@ -4,6 +4,6 @@ At the controllers, begin with ``arranger``, which executes the steps of placeme
 administrators, and ``observer`` keeps what the leader knows. On a host, begin with ``supervisor``, which follows the
 host's row of the table. These four and ``gateway`` get their clock and network from outside, and run in the simulator.
 
-``processes``, ``host_directory``, ``certificates``, ``machine`` and ``tokens`` are the parts of a real machine.
-server/host assembles them into ``twistd kv-host``.
+``host_start``, ``processes``, ``host_directory``, ``certificates``, ``machine`` and ``tokens`` are the parts of a real
+machine. server/host assembles them into ``twistd kv-host``.
 """

@@ -248,7 +248,7 @@ class _ServerProcess(ProcessProtocol):
                 self._reported_problem = line.removeprefix(PROBLEM_PREFIX)
             elif line.startswith(CLAIM_PREFIX):
                 self.claim_bytes = int(line.removeprefix(CLAIM_PREFIX))
-            else:  # as for systemd (server/sd_notify)
+            else:  # as for systemd (server_process/sd_notify)
                 self._silent_checks = 0
                 if line == "READY=1":
                     self.state = ProcessState(is_listening=True)

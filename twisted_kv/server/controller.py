@@ -8,18 +8,18 @@ from typing import Any, ClassVar
 
 from twisted.python.failure import Failure
 
+from twisted_kv.access.client_cache import ClientCache
 from twisted_kv.client.routing.current_endpoints import CurrentEndpoints
-from twisted_kv.server.client_cache import ClientCache
+from twisted_kv.cluster_status.member_status import controller_status
+from twisted_kv.cluster_status.unjoined_groups import UnjoinedGroups
+from twisted_kv.script_api import controller_functions
 from twisted_kv.server.common_setup import CommonSetup, make_service
-from twisted_kv.server.event_buffer import RecentEvents
 from twisted_kv.server.factory import UserTable, controller_clerk, make_arranger, make_controller
 from twisted_kv.server.options import PeerOptions, flags_of, parameters_of
-from twisted_kv.server.reactor_lag import ReactorLag
-from twisted_kv.server.script_api import controller_functions
 from twisted_kv.server.server import ListeningServer, ServerParts
-from twisted_kv.server.status import controller_status
 from twisted_kv.server.twistd_service import ServerService
-from twisted_kv.server.unjoined_groups import UnjoinedGroups
+from twisted_kv.server_process.event_buffer import RecentEvents
+from twisted_kv.server_process.reactor_lag import ReactorLag
 from twisted_kv.server_settings import Kind, Settings
 from twisted_kv.web.monitor import ServerMonitor
 

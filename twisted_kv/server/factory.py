@@ -41,8 +41,8 @@ from twisted_kv.replica.handlers.history_limits import HistoryLimits
 from twisted_kv.replica.handlers.long_poll import LongPolls
 from twisted_kv.replica.member import Member
 from twisted_kv.replica.member_parts import MemberParts
-from twisted_kv.server.open_files import connections_max
-from twisted_kv.server.state_machine_events import event_logger
+from twisted_kv.server_process.open_files import connections_max
+from twisted_kv.server_process.state_machine_events import event_logger
 from twisted_kv.server_settings import Settings
 from twisted_kv.state_machine.controller.config_controller import ControllerMachine
 from twisted_kv.state_machine.controller_commands import ConfigurationAnswer, QueryConfiguration

@@ -8,20 +8,20 @@ from typing import Any, ClassVar
 
 from twisted.python.failure import Failure
 
+from twisted_kv.access.client_cache import ClientCache
 from twisted_kv.client.routing.current_endpoints import CurrentEndpoints
+from twisted_kv.cluster_status.member_status import group_loads, group_machine, group_status
+from twisted_kv.cluster_status.unjoined_groups import UnjoinedAnnouncer
 from twisted_kv.process_memory import ProcessMemory
 from twisted_kv.replica.tasks.known_controllers import KnownControllers
-from twisted_kv.server.client_cache import ClientCache
+from twisted_kv.script_api import ScriptFunction, group_functions
 from twisted_kv.server.common_setup import CommonSetup, make_service
-from twisted_kv.server.event_buffer import RecentEvents
 from twisted_kv.server.factory import UserTable, key_clerk, make_group_member
 from twisted_kv.server.options import ControllersOption, PeerOptions, flags_of, parameters_of
-from twisted_kv.server.reactor_lag import ReactorLag
-from twisted_kv.server.script_api import ScriptFunction, group_functions
 from twisted_kv.server.server import ListeningServer, ServerParts
-from twisted_kv.server.status import group_loads, group_machine, group_status
 from twisted_kv.server.twistd_service import ServerService
-from twisted_kv.server.unjoined_groups import UnjoinedAnnouncer
+from twisted_kv.server_process.event_buffer import RecentEvents
+from twisted_kv.server_process.reactor_lag import ReactorLag
 from twisted_kv.server_settings import Kind, Settings
 from twisted_kv.transport.local_calls import LocalCalls
 from twisted_kv.web.monitor import ServerMonitor
@@ -69,7 +69,7 @@ def group_server(
         current = CurrentEndpoints(lambda: controllers)
         clerks = ClientCache(lambda caller: key_clerk(current, reactor, network, caller, cluster), group_functions)
         lag, events = ReactorLag(reactor), RecentEvents()
-        announcer = UnjoinedAnnouncer(settings, member.peers, controllers, machine, network, reactor)
+        announcer = UnjoinedAnnouncer(settings.gid, settings.node, member.peers, controllers, machine, network, reactor)
         web.set_members(lag, (settings, member), redis=redis.listener)
         timed = web.with_timing(member)
         local = LocalCalls(network, reactor, lambda: (member.peers.get(settings.node),), timed.handlers)

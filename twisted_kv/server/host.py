@@ -16,24 +16,24 @@ from twisted.internet.threads import deferToThreadPool
 from twisted.logger import Logger
 from twisted.python.failure import Failure
 
+from twisted_kv.access.client_cache import ClientCache
 from twisted_kv.client.routing.current_endpoints import CurrentEndpoints
 from twisted_kv.client.routing.leader_pool import LeaderPool
 from twisted_kv.credentials import Credentials, load_security
 from twisted_kv.errors import StartRefused
 from twisted_kv.hosts.gateway import HostGateway
 from twisted_kv.hosts.host_directory import HostDirectory
+from twisted_kv.hosts.host_start import HostStart
 from twisted_kv.hosts.processes import ChildProcesses
 from twisted_kv.hosts.supervisor import HostRecord, ServerAddresses, Supervisor
-from twisted_kv.server.client_cache import ClientCache
+from twisted_kv.script_api import controller_functions, group_functions
 from twisted_kv.server.common_setup import CommonSetup, make_service
 from twisted_kv.server.factory import Failed, controller_clerk, fresh_random, key_clerk
-from twisted_kv.server.host_start import HostStart
 from twisted_kv.server.options import ServiceOptions, flags_of, parameters_of
-from twisted_kv.server.reactor_lag import HOST_PROBE_SECONDS, ReactorLag
-from twisted_kv.server.script_api import controller_functions, group_functions
 from twisted_kv.server.server import ListeningServer, ServerParts, close_in_order
 from twisted_kv.server.twistd_service import ServerService, ignore_stray_signals
 from twisted_kv.server.web_setup import make_web_server
+from twisted_kv.server_process.reactor_lag import HOST_PROBE_SECONDS, ReactorLag
 from twisted_kv.server_settings import Kind, Settings
 from twisted_kv.state_machine.hosts import ServerRow
 from twisted_kv.state_machine.members import CONTROLLERS

@@ -26,11 +26,11 @@ from twisted_kv.replica.membership.removal import REMOVED
 from twisted_kv.request_memory import request_memory
 from twisted_kv.server.controller import controller_server
 from twisted_kv.server.group import group_server
-from twisted_kv.server.json_log import format_event
-from twisted_kv.server.reactor_setup import prepare_reactor
-from twisted_kv.server.sd_notify import WATCHDOG_MESSAGES, SupervisorNotifier, one_line
 from twisted_kv.server.server import ListeningServer
 from twisted_kv.server.twistd_service import ServerService, freeze_gc, ignore_stray_signals
+from twisted_kv.server_process.json_log import format_event
+from twisted_kv.server_process.reactor_setup import prepare_reactor
+from twisted_kv.server_process.sd_notify import WATCHDOG_MESSAGES, SupervisorNotifier, one_line
 from twisted_kv.server_settings import Kind, settings_from
 from twisted_kv.web.monitor import ServerMonitor
 

@@ -22,16 +22,18 @@ from twisted.internet.task import deferLater
 from twisted.logger import Logger
 from twisted.python.failure import Failure
 
+from twisted_kv.access.client_cache import ClientCache
 from twisted_kv.client.controller_clerk import ControllerClerk
+from twisted_kv.cluster_status.member_status import controller_status, group_loads, group_status
+from twisted_kv.cluster_status.unjoined_groups import UnjoinedGroups
 from twisted_kv.codec import Malformed
 from twisted_kv.errors import KVError, StartRefused
 from twisted_kv.interfaces import Handler
 from twisted_kv.replica.membership.greetings import Greetings
 from twisted_kv.replica.membership.member_record import MemberRecord
 from twisted_kv.replica.membership.verdict import Moment, refusal_of
-from twisted_kv.server.client_cache import ClientCache
+from twisted_kv.script_api import ScriptFunction, controller_functions, group_functions
 from twisted_kv.server.common_setup import CommonSetup, make_service
-from twisted_kv.server.event_buffer import RecentEvents
 from twisted_kv.server.factory import (
     UserTable,
     controller_clerk,
@@ -41,12 +43,10 @@ from twisted_kv.server.factory import (
     make_group_member,
 )
 from twisted_kv.server.options import ServiceOptions, flags_of, parameters_of
-from twisted_kv.server.reactor_lag import ReactorLag
-from twisted_kv.server.script_api import ScriptFunction, controller_functions, group_functions
 from twisted_kv.server.server import ListeningServer, ServerParts
-from twisted_kv.server.status import controller_status, group_loads, group_status
 from twisted_kv.server.twistd_service import ServerService
-from twisted_kv.server.unjoined_groups import UnjoinedGroups
+from twisted_kv.server_process.event_buffer import RecentEvents
+from twisted_kv.server_process.reactor_lag import ReactorLag
 from twisted_kv.server_settings import Kind, Settings
 from twisted_kv.state_machine.commands import Refused
 from twisted_kv.transport.local_calls import LocalCalls

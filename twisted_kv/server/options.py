@@ -1,4 +1,4 @@
-"""Command lines of the three services, made from the table of options in ``settings``.
+"""Command lines of the services, made from the table of options in ``server_settings``.
 
 A mistake ends the program with one line on standard error and status 1. With a UsageError, twistd would print its whole
 help text first, on standard output.
@@ -14,8 +14,8 @@ from twisted.logger import ILogObserver
 from twisted.python import usage
 
 from twisted_kv._version import __version__, program_name
-from twisted_kv.server.host_options import host_settings
-from twisted_kv.server.json_log import JsonLogUnsupported, json_observer
+from twisted_kv.hosts.host_options import host_settings
+from twisted_kv.server_process.json_log import JsonLogUnsupported, json_observer
 from twisted_kv.server_settings import BadSettings, Kind, Settings, options_of, settings_from
 from twisted_kv.storage.text_files import read_toml
 

@@ -14,15 +14,15 @@ from twisted.internet.defer import Deferred, ensureDeferred, maybeDeferred, succ
 from twisted.internet.threads import deferToThreadPool
 from twisted.logger import Logger
 
+from twisted_kv.access.client_cache import ClientCache
 from twisted_kv.access.control import AccessControl
 from twisted_kv.client.clerk import Clerk
 from twisted_kv.client.routing.current_endpoints import CurrentEndpoints
 from twisted_kv.errors import StartRefused
 from twisted_kv.interfaces import INetwork
-from twisted_kv.server.client_cache import ClientCache
 from twisted_kv.server.factory import key_clerk
-from twisted_kv.server.open_files import connections_max
 from twisted_kv.server.server import close_in_order
+from twisted_kv.server_process.open_files import connections_max
 from twisted_kv.server_settings import Settings
 from twisted_kv.transport.endpoints import host_of, server_endpoint
 from twisted_kv.transport.network import PBNetwork

@@ -1,4 +1,4 @@
-"""A server with one listener: what all three services have in common.
+"""A server with one listener: what all services have in common.
 
 Start: open the existing directories, listen, make the missing directories, then let the groups form. Stop: hand over
 leadership, close the listener, the helpers, the files and the connections.
@@ -15,8 +15,8 @@ from twisted.python.failure import Failure
 
 from twisted_kv.interfaces import Handler
 from twisted_kv.replica.log.ready_loop import Replica
-from twisted_kv.server.directories import Directories
-from twisted_kv.server.script_api import ScriptFunction
+from twisted_kv.script_api import ScriptFunction
+from twisted_kv.server_process.directories import Directories
 from twisted_kv.state_machine.users import ANONYMOUS, OutdatedUsers, Users
 from twisted_kv.transport.dispatcher import Authenticate
 from twisted_kv.transport.listener import ListeningPort

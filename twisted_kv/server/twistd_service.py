@@ -27,8 +27,8 @@ from twisted.python.failure import Failure
 from twisted_kv._version import __version__
 from twisted_kv.errors import StartRefused
 from twisted_kv.heap import use_one_arena
-from twisted_kv.server.sd_notify import SupervisorNotifier, notifier_from
 from twisted_kv.server.server import IRunnable
+from twisted_kv.server_process.sd_notify import SupervisorNotifier, notifier_from
 
 STOP_SECONDS = 8.0
 """Limit of a stop; the process must end within 10 s of SIGTERM."""

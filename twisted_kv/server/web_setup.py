@@ -12,6 +12,7 @@ from typing import TYPE_CHECKING, Any
 
 from twisted.internet.defer import Deferred, ensureDeferred, succeed
 
+from twisted_kv.access.client_cache import ClientCache, IClosable
 from twisted_kv.access.control import AccessControl
 from twisted_kv.client.clerk import Clerk
 from twisted_kv.client.controller_clerk import ControllerClerk
@@ -25,17 +26,16 @@ from twisted_kv.interfaces import Handler
 from twisted_kv.replica.log.ready_loop import Replica
 from twisted_kv.replica.member import Member
 from twisted_kv.replica.tasks.known_controllers import KnownControllers
-from twisted_kv.server.client_cache import ClientCache, IClosable
 from twisted_kv.server.factory import controller_clerk, key_clerk
-from twisted_kv.server.reactor_lag import ReactorLag
 from twisted_kv.server.server import IMember, close_in_order
-from twisted_kv.server.server_changes import ServerChanges
+from twisted_kv.server_process.reactor_lag import ReactorLag
 from twisted_kv.server_settings import Settings
 from twisted_kv.state_machine.group.shard_group import GroupMachine
 from twisted_kv.state_machine.shards.status import ShardStats
 from twisted_kv.transport.endpoints import loopback_only
 from twisted_kv.transport.network import PBNetwork
 from twisted_kv.web.monitor import ServerMonitor
+from twisted_kv.web.server_changes import ServerChanges
 from twisted_kv.web.server_view import HostView, IRedisListener, MemberView, ServerView
 
 if TYPE_CHECKING:

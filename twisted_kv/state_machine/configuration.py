@@ -10,7 +10,7 @@ from __future__ import annotations
 from collections.abc import Mapping, Sequence
 from functools import cached_property
 from types import MappingProxyType
-from typing import Final
+from typing import Any, Final
 
 import msgspec
 
@@ -115,6 +115,15 @@ def empty_configuration(shards: int = SHARDS_DEFAULT, value_bytes_max: int = VAL
     """Return configuration 0, without groups."""
     nothing = (None,) * shards
     return Configuration(0, (NO_GROUP,) * shards, (), nothing, nothing, (), value_bytes_max)
+
+
+def plain_configuration(configuration: Configuration) -> dict[str, Any]:
+    """Return a configuration as plain values: num, shards (a list of gids), groups (gid → list of endpoints)."""
+    return {
+        "num": configuration.num,
+        "shards": list(configuration.shards),
+        "groups": {gid: list(endpoints) for gid, endpoints in configuration.groups.items()},
+    }
 
 
 def next_configuration(previous: Configuration, members: Sequence[GroupEntry], shards: Sequence[int]) -> Configuration:

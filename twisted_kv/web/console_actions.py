@@ -28,7 +28,7 @@ HOST_ID_CHARACTERS_MAX = 64
 
 ControllerFunctions = Mapping[str, Callable[..., Deferred[Any]]]
 """The functions ``query``, ``move`` and ``leave`` of a ControllerClerk; ``servers`` and ``change_servers`` of
-server/server_changes; at a host also ``hosts``, ``remove_host`` and ``keep_host`` of a HostAdmin."""
+web/server_changes; at a host also ``hosts``, ``remove_host`` and ``keep_host`` of a HostAdmin."""
 
 
 class HostRemoval(NamedTuple):

@@ -29,7 +29,7 @@ class IRedisListener(Protocol):
 
 
 class IReactorLag(Protocol):
-    """For how long the reactor was blocked, in seconds (server/reactor_lag)."""
+    """For how long the reactor was blocked, in seconds (server_process/reactor_lag)."""
 
     @property
     def longest(self) -> float: ...

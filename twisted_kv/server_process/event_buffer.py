@@ -16,7 +16,7 @@ from zope.interface import implementer
 from twisted_kv.codec import Malformed
 from twisted_kv.errors import BadRequest
 from twisted_kv.interfaces import Handler
-from twisted_kv.server.json_log import event_fields
+from twisted_kv.server_process.json_log import event_fields
 from twisted_kv.transport.protocol import ADM_EVENTS, EVENTS, EVENTS_REQUEST, Events
 
 EVENTS_MAX: Final = 500

@@ -8,20 +8,19 @@ import pytest
 from twisted.internet.defer import Deferred, fail, gatherResults, succeed
 from twisted.python.failure import Failure
 
+from twisted_kv import script_api
 from twisted_kv.client.calls.transactions import Enqueue, Get, Increment, Transacted
 from twisted_kv.client.coordination.watched_changes import Change
 from twisted_kv.entry import Entry
 from twisted_kv.errors import BadRequest, OutcomeUnknown, Unavailable, ValueTooLarge
-from twisted_kv.server import script_api
-from twisted_kv.server.script_api import (
+from twisted_kv.script_api import (
     PAGE_ITEMS,
     STRING_BYTES_MAX,
     ScriptFunction,
     controller_functions,
     group_functions,
-    plain_configuration,
 )
-from twisted_kv.state_machine.configuration import Configuration, GroupEntry
+from twisted_kv.state_machine.configuration import Configuration, GroupEntry, plain_configuration
 from twisted_kv.state_machine.operations import OPERATION_NAMES
 from twisted_kv.testing import SimulatedCluster
 from twisted_kv.transport.broker import LIMITS

@@ -9,7 +9,7 @@ from twisted.logger import Logger
 from twisted.python.failure import Failure
 
 from twisted_kv.errors import BadRequest
-from twisted_kv.server.event_buffer import EVENTS_MAX, LINE_CHARACTERS_MAX, TEXT_CHARACTERS_MAX, RecentEvents
+from twisted_kv.server_process.event_buffer import EVENTS_MAX, LINE_CHARACTERS_MAX, TEXT_CHARACTERS_MAX, RecentEvents
 from twisted_kv.transport.protocol import ADM_EVENTS, EVENTS, EVENTS_REQUEST, EventsRequest
 
 LOG = Logger("kv.test")

@@ -14,8 +14,8 @@ from twisted.logger import capturedLogs
 from twisted.python.failure import Failure
 
 from twisted_kv.errors import StartRefused
-from twisted_kv.server import directories as module
-from twisted_kv.server.directories import CHECK_SECONDS, Directories
+from twisted_kv.server_process import directories as module
+from twisted_kv.server_process.directories import CHECK_SECONDS, Directories
 from twisted_kv.server_settings import Settings
 from twisted_kv.storage.directory import open_directory
 from twisted_kv.storage.disk_executor import DirectDisk

@@ -48,11 +48,11 @@ LOOKUP_SECONDS: Final = 30.0
 LISTENERS: Final = ("web", "etcd", "redis")
 LOOPBACK: Final = "127.0.0.1"
 
+_log: Final = Logger("twisted_kv.server.host_start.HostStart")
+
 
 class HostStart:
     """The start of one host. Methods raise StartRefused."""
-
-    log = Logger()
 
     def __init__(self, settings: Settings, directory: HostDirectory, reactor: Any) -> None:
         self._settings = settings
@@ -77,7 +77,7 @@ class HostStart:
             except OSError as error:
                 if reactor.seconds() >= deadline:
                     text = "--address {name} cannot be resolved ({error}), so the host listens on IPv4"
-                    self.log.warn(text, event="address_unknown", name=name, error=error.strerror)
+                    _log.warn(text, event="address_unknown", name=name, error=error.strerror)
                     break
                 await deferLater(reactor, RETRY_SECONDS)
         bound: Any = {option: self._bind(at) for option in LISTENERS if (at := getattr(settings, option))}
@@ -119,7 +119,7 @@ class HostStart:
             )
             if (file := self._settings.join_file) is not None and not self._file_text:
                 text = "--join-file {file} is missing or empty, so the host waits for a token there. " + text
-            self.log.info(text, event="host_waits", path=str(self._directory.path), file=file and str(file))
+            _log.info(text, event="host_waits", path=str(self._directory.path), file=file and str(file))
         while token is None and (request := self._directory.take_init_request()) is None:
             await deferLater(self._reactor, POLL_SECONDS)
             token = self._read_token()
@@ -143,9 +143,7 @@ class HostStart:
                 raise
             if certificates is not None:
                 certificates.accept(answer)
-            self.log.info(
-                "This host has joined cluster {cluster}", event="host_joined", cluster=answer.assignment.cluster
-            )
+            _log.info("This host has joined cluster {cluster}", event="host_joined", cluster=answer.assignment.cluster)
         while certificates is not None and not certificates.has("host"):
             await certificates.renew(supervisor)
             await deferLater(self._reactor, POLL_SECONDS)
@@ -198,7 +196,7 @@ class HostStart:
         if record.options:
             options = " ".join([f"--{name} {raw}" for name, raw in record.options.items()])
             text = "This host keeps these options until one is given anew, or with the value none: {options}"
-            self.log.info(text, event="options_kept", options=options)
+            _log.info(text, event="options_kept", options=options)
         if record != stored:
             self.save(record)
         if certificates is not None:
@@ -266,7 +264,7 @@ class HostStart:
                 raise wrong
             if not has_warned:
                 has_warned = True
-                self.log.warn(
+                _log.warn(
                     "This host cannot join yet, and keeps trying: {error}. If the hosts that the token names are dead "
                     "or removed, make a new token with twisted-kv host token",
                     event="join_waits",
@@ -343,7 +341,7 @@ class HostStart:
     def _ignore_file(self, reason: str) -> None:
         self._refused_text = self._file_text
         text = "--join-file {file} is ignored until it changes: {error}"
-        self.log.warn(text, event="token_ignored", file=str(self._settings.join_file), error=reason)
+        _log.warn(text, event="token_ignored", file=str(self._settings.join_file), error=reason)
 
     def _check_file_unchanged(self) -> None:
         if self._read_file()[0] not in ("", self._file_text):

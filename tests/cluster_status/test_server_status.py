@@ -5,7 +5,7 @@ from typing import Any
 import pytest
 
 from twisted_kv._version import __version__, is_compiled
-from twisted_kv.server.status import controller_status, group_loads, group_status
+from twisted_kv.cluster_status.member_status import controller_status, group_loads, group_status
 from twisted_kv.state_machine.commands import Read
 from twisted_kv.state_machine.configuration import Configuration, GroupEntry, ShardOwner
 from twisted_kv.state_machine.group.shard_group import GroupMachine, ShardStats

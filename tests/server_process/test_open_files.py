@@ -8,7 +8,7 @@ from pathlib import Path
 
 import pytest
 
-from twisted_kv.server.open_files import connections_max
+from twisted_kv.server_process.open_files import connections_max
 from twisted_kv.server_settings import Settings
 
 

@@ -12,11 +12,11 @@ from twisted.logger import LogEvent, globalLogPublisher
 from twisted_kv.admin.member_admin import RETRY_SECONDS
 from twisted_kv.client.controller_clerk import Owner
 from twisted_kv.errors import BadRequest
-from twisted_kv.server import server_changes
-from twisted_kv.server.server_changes import ServerChanges
 from twisted_kv.state_machine.commands import Done, Refused
 from twisted_kv.state_machine.members import GroupMember, ServerChange, encode_report, formed_members, report_of
 from twisted_kv.transport.protocol import CHANGE_MEMBERS, Iam
+from twisted_kv.web import server_changes
+from twisted_kv.web.server_changes import ServerChanges
 
 
 class Cluster:

@@ -1,21 +1,19 @@
 from __future__ import annotations
 
-from pathlib import Path
 from typing import Any
 
 import pytest
 from twisted.internet.task import Clock
 from twisted.python.failure import Failure
 
-from twisted_kv.errors import BadRequest
-from twisted_kv.server.unjoined_groups import (
+from twisted_kv.cluster_status.unjoined_groups import (
     ANNOUNCE_SECONDS,
     EXPIRY_SECONDS,
     SERVERS_MAX,
     UnjoinedAnnouncer,
     UnjoinedGroups,
 )
-from twisted_kv.server_settings import Settings
+from twisted_kv.errors import BadRequest
 from twisted_kv.state_machine.configuration import Configuration, GroupEntry
 from twisted_kv.transport.protocol import WAITS, WHO_WAITS, Waits
 
@@ -48,8 +46,7 @@ class Env:
         self.peers = {node: f"tcp:g{node}:1" for node in (1, 2, 3)}
 
     def announcer(self, gid: int = 101, node: int = 1) -> UnjoinedAnnouncer:
-        settings = Settings("group", Path(), "tcp:0", node, {}, ("down", "c1"), gid)
-        return UnjoinedAnnouncer(settings, self.peers, settings.controllers, self.machine, self.network, self.clock)
+        return UnjoinedAnnouncer(gid, node, self.peers, ("down", "c1"), self.machine, self.network, self.clock)
 
     def announce(self, gid: int, node: int, endpoint: str = "e") -> None:
         self.unjoined.handlers[WHO_WAITS](WAITS.encode(Waits(gid, node, endpoint)))

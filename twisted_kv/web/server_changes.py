@@ -8,7 +8,7 @@ from __future__ import annotations
 
 from collections.abc import Callable, Mapping, Sequence
 from random import Random
-from typing import Any, ClassVar, Final
+from typing import Any, Final
 
 from twisted.internet.defer import CancelledError, Deferred, ensureDeferred, succeed
 from twisted.internet.interfaces import IReactorTime
@@ -23,6 +23,8 @@ from twisted_kv.state_machine.members import MembersReport, ServerChange
 
 TIMEOUT_SECONDS: Final = 5.0
 
+_log: Final = Logger("twisted_kv.server.server_changes.ServerChanges")
+
 
 class ServerChanges:
     """The changes that were requested at this server.
@@ -30,8 +32,6 @@ class ServerChanges:
     Args:
         controllers: returns the endpoints of the controllers.
     """
-
-    log: ClassVar[Logger] = Logger()
 
     def __init__(self, controllers: Callable[[], Sequence[str]], clock: IReactorTime, network: INetwork) -> None:
         self._controllers = controllers
@@ -74,7 +74,7 @@ class ServerChanges:
         del self._running[running]
         if not isinstance(result, Failure):
             voters = ", ".join(map(str, result.incarnations))
-            self.log.info(
+            _log.info(
                 "The change of the servers is complete: the voters are {voters}",
                 event="servers_changed",
                 gid=change.gid,
@@ -84,4 +84,4 @@ class ServerChanges:
             self._report(change.gid, f"the change of the servers has ended early: {result.getErrorMessage()}")
 
     def _report(self, gid: int, line: str) -> None:
-        self.log.warn("{line}", event="servers_changing", gid=gid, line=line)
+        _log.warn("{line}", event="servers_changing", gid=gid, line=line)

@@ -6,7 +6,7 @@ from twisted.internet.task import Clock
 from twisted.logger import formatEvent, globalLogPublisher
 
 from twisted_kv.access.refusals import RefusalCounters
-from twisted_kv.server.state_machine_events import event_logger
+from twisted_kv.server_process.state_machine_events import event_logger
 from twisted_kv.state_machine.controller.config_controller import ConfigurationCreated
 from twisted_kv.state_machine.shards.status import AccessDenied, ConfigurationApplied, PhaseChanged
 

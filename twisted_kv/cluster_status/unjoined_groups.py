@@ -14,7 +14,6 @@ from twisted.internet.defer import Deferred, fail, succeed
 from twisted_kv.codec import Malformed
 from twisted_kv.errors import BadRequest
 from twisted_kv.interfaces import Handler, INetwork
-from twisted_kv.server_settings import Settings
 from twisted_kv.state_machine.group.shard_group import GroupMachine
 from twisted_kv.transport.protocol import WAITS, WHO_WAITS, Waits
 
@@ -27,7 +26,7 @@ class UnjoinedAnnouncer:
     """Announces a server to the controllers while its group is in no configuration.
 
     Args:
-        settings: of the server.
+        gid, node: of the server.
         peers: node → endpoint of the members, this one included; none while this server waits to be added to a group.
         controllers: endpoints of the controllers; can change.
         machine: state machine of the group, as applied by this server.
@@ -35,7 +34,8 @@ class UnjoinedAnnouncer:
 
     def __init__(
         self,
-        settings: Settings,
+        gid: int,
+        node: int,
         peers: Mapping[int, str],
         controllers: Sequence[str],
         machine: GroupMachine,
@@ -43,8 +43,8 @@ class UnjoinedAnnouncer:
         clock: Any,
     ) -> None:
         self._controllers = controllers
-        self._gid = settings.gid
-        self._node = settings.node
+        self._gid = gid
+        self._node = node
         self._peers = peers
         self._machine = machine
         self._network = network

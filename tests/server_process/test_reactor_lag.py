@@ -6,7 +6,7 @@ import pytest
 from twisted.internet.task import Clock
 from twisted.logger import globalLogPublisher
 
-from twisted_kv.server.reactor_lag import PROBE_SECONDS, RECENT_SECONDS, WARN_SECONDS, ReactorLag
+from twisted_kv.server_process.reactor_lag import PROBE_SECONDS, RECENT_SECONDS, WARN_SECONDS, ReactorLag
 
 
 @pytest.fixture

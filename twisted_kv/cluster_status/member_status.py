@@ -12,8 +12,7 @@ from typing import Any, Final
 
 from twisted_kv._version import __version__, is_compiled
 from twisted_kv.replica.member import Member
-from twisted_kv.server.script_api import plain_configuration
-from twisted_kv.state_machine.configuration import NO_GROUP
+from twisted_kv.state_machine.configuration import NO_GROUP, plain_configuration
 from twisted_kv.state_machine.controller_commands import QueryConfiguration
 from twisted_kv.state_machine.group.shard_group import GroupMachine
 

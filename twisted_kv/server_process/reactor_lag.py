@@ -20,6 +20,8 @@ RECENT_SECONDS: Final = 60.0
 WARN_SECONDS: Final = 0.25
 """A lag of this length is logged: a longer one may cause an election."""
 
+_log: Final = Logger("twisted_kv.server.reactor_lag.ReactorLag")
+
 
 class ReactorLag:
     """Measures the lag from now on.
@@ -27,8 +29,6 @@ class ReactorLag:
     Attributes:
         longest: seconds, since the start.
     """
-
-    log = Logger()
 
     def __init__(self, clock: IReactorTime, probe_seconds: float = PROBE_SECONDS) -> None:
         self._clock = clock
@@ -72,7 +72,7 @@ class ReactorLag:
         self._recent.append((now, lag))
         self._drop_before(now - RECENT_SECONDS)
         if lag >= WARN_SECONDS:
-            self.log.warn("The reactor was blocked for {seconds:.2f} s", event="reactor_stalled", seconds=lag)
+            _log.warn("The reactor was blocked for {seconds:.2f} s", event="reactor_stalled", seconds=lag)
         self._schedule()
 
     def _drop_before(self, time: float) -> None:

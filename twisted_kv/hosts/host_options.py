@@ -1,6 +1,6 @@
 """The options that a host keeps in its record, so that a restart needs only ``--data``.
 
-Address, port, zone and places are in its row instead (server/host_start).
+Address, port, zone and places are in its row instead (hosts/host_start).
 """
 
 from __future__ import annotations

@@ -22,7 +22,7 @@ from twisted_kv.client.coordination.watches import KeyWatch
 from twisted_kv.constants import KIB, MIB
 from twisted_kv.entry import Entry
 from twisted_kv.errors import OutcomeUnknown, ValueTooLarge
-from twisted_kv.state_machine.configuration import Configuration
+from twisted_kv.state_machine.configuration import plain_configuration
 from twisted_kv.state_machine.operations import OPERATION_NAMES
 from twisted_kv.state_machine.rows import Value
 from twisted_kv.transport.broker import LIMITS
@@ -111,15 +111,6 @@ def controller_functions(clerk: ControllerClerk) -> dict[str, ScriptFunction]:
         return clerk.query(num).addCallback(plain_configuration)
 
     return {name.__name__: name for name in (join, leave, move, readdress, query)}
-
-
-def plain_configuration(configuration: Configuration) -> dict[str, Any]:
-    """Return a configuration as plain values: num, shards (a list of gids), groups (gid → list of endpoints)."""
-    return {
-        "num": configuration.num,
-        "shards": list(configuration.shards),
-        "groups": {gid: list(endpoints) for gid, endpoints in configuration.groups.items()},
-    }
 
 
 async def _read_items(found: AsyncIterable[tuple[str, Value]]) -> list[list[Any]]:

@@ -5,7 +5,7 @@ import time
 import pytest
 from twisted.internet.base import ReactorBase
 
-from twisted_kv.server.reactor_setup import prepare_reactor
+from twisted_kv.server_process.reactor_setup import prepare_reactor
 
 
 class Reactor(ReactorBase):

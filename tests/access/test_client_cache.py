@@ -5,8 +5,8 @@ from __future__ import annotations
 import pytest
 from twisted.internet.defer import Deferred, succeed
 
-from twisted_kv.server import client_cache
-from twisted_kv.server.client_cache import ClientCache
+from twisted_kv.access import client_cache
+from twisted_kv.access.client_cache import ClientCache
 
 
 class Clerk:

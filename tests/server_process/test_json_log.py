@@ -14,7 +14,7 @@ from twisted.logger import Logger, LogLevel
 from twisted.python.failure import Failure
 from twisted.python.logfile import LogFile
 
-from twisted_kv.server.json_log import JsonLogUnsupported, format_event, json_observer
+from twisted_kv.server_process.json_log import JsonLogUnsupported, format_event, json_observer
 
 
 def logged(level: LogLevel = LogLevel.info, text: str = "", **fields: Any) -> dict[str, Any]:

@@ -17,7 +17,7 @@ from twisted_kv.transport.rate_limited_log import RateLimitedLogger
 
 SHARDS_SHOWN_MAX: Final = 8
 
-log = Logger()
+log = Logger("twisted_kv.server.state_machine_events")
 
 
 StateEvent = ConfigurationApplied | PhaseChanged | AccessDenied | ConfigurationCreated

@@ -9,7 +9,13 @@ from tempfile import TemporaryDirectory
 import pytest
 from twisted.internet.task import Clock
 
-from twisted_kv.server.sd_notify import STATUS_SECONDS, NotifySocket, SupervisorNotifier, notifier_from, one_line
+from twisted_kv.server_process.sd_notify import (
+    STATUS_SECONDS,
+    NotifySocket,
+    SupervisorNotifier,
+    notifier_from,
+    one_line,
+)
 
 
 class Env:

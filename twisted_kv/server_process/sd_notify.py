@@ -22,6 +22,8 @@ WATCHDOG_MESSAGES: Final = 4
 Describe = Callable[[], str]
 """Returns the state of the server in a few words, without keys and values."""
 
+_log: Final = Logger("twisted_kv.server.sd_notify.NotifySocket")
+
 
 class SupervisorNotifier:
     """Sends the state of a server to its supervisor.
@@ -87,8 +89,6 @@ def notifier_from(environment: Mapping[str, str], clock: Any) -> SupervisorNotif
 class NotifySocket:
     """Sends each message as a datagram to a Unix socket; @ at the start means the abstract namespace."""
 
-    log = Logger()
-
     def __init__(self, address: str) -> None:
         self._address = "\0" + address[1:] if address.startswith("@") else address
         self._error_logged = False
@@ -102,7 +102,7 @@ class NotifySocket:
         except OSError as error:
             if not self._error_logged:
                 self._error_logged = True
-                self.log.warn("Cannot notify the supervisor: {error}", event="supervisor_unheard", error=str(error))
+                _log.warn("Cannot notify the supervisor: {error}", event="supervisor_unheard", error=str(error))
 
 
 def one_line(text: str) -> str:
