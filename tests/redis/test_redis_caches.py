@@ -33,6 +33,19 @@ def test_the_commands_of_a_task_need_no_read(server: SimulatedRedis, client: Con
     assert verbs.count("kv_write") == 4 and "kv_read" not in verbs
 
 
+def test_new_keys_are_guessed_until_another_listener_changes_a_key(listeners: list[SimulatedRedis]) -> None:
+    client, other = [listener.connect(1) for listener in listeners]
+    for _ in range(caches.ALONE_STREAK_MIN + 1):
+        client.ask("INCR n")
+    client.ask_all(*[f"HSET job{number} state new" for number in range(30)])
+    verbs = record_verbs(listeners[0])
+    assert client.ask("HSET job1 state taken") == 0 and "kv_read" not in verbs
+    other.ask("DEL job2 job3")
+    assert client.ask("HSET job2 state taken") == 1
+    verbs.clear()
+    assert client.ask("HSET job3 state taken") == 1 and verbs.count("kv_write") == 1
+
+
 @pytest.mark.parametrize(
     ("change", "request_", "reply"),
     [

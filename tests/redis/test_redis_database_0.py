@@ -9,6 +9,7 @@ from simulated_redis import SHARDS, Connection, SimulatedRedis
 from twisted.internet.defer import ensureDeferred, gatherResults
 
 from twisted_kv.redis import dispatch
+from twisted_kv.redis.execution.commits import Commit
 from twisted_kv.replica.handlers import group_handlers
 from twisted_kv.state_machine.key_shards import shard_of
 from twisted_kv.state_machine.keys import transaction_checks
@@ -66,6 +67,24 @@ def test_a_busy_key_does_not_starve_a_transaction_over_groups(server: SimulatedR
     counted, _ = client.ask_all("MULTI", f"INCR {a}", f"INCR {b}", "EXEC")[-1]
     assert counted < 40
     server.cluster.run(gatherResults(busy))
+
+
+@pytest.mark.pure
+def test_clients_of_the_same_keys_share_transactions_and_send_few_in_vain(
+    server: SimulatedRedis, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """As the workers of a queue do. After a pause, each of them is in a queue of its own."""
+    (a, b), cluster, results, send = keys_of_groups(server), server.cluster, [], Commit.send
+    server.connect().ask(f"MSET {a} 0 {b} 0")
+    monkeypatch.setattr(Commit, "send", lambda *both: send(*both).addCallback(lambda ok: results.append(ok) or ok))
+    kinds = [[f"INCR {a}"], [f"INCR {b}"], *[["MULTI", f"INCR {a}", f"INCR {b}", "EXEC"]] * 2]
+    cluster.pause(*cluster.groups[101])
+    work = [ensureDeferred(repeat(server.connect(), [requests] * 10)) for requests in kinds * 4]
+    cluster.pass_time(0.5)
+    cluster.resume(*cluster.groups[101])
+    cluster.run(gatherResults(work))
+    assert server.connect().ask(f"MGET {a} {b}") == [b"120", b"120"]
+    assert results.count(True) < 40 and results.count(False) < 3
 
 
 @pytest.mark.pure

@@ -17,10 +17,12 @@ from twisted.internet.interfaces import IDelayedCall
 from twisted_kv.client.clerk import Clerk
 from twisted_kv.constants import CALL_TIMEOUT_SECONDS, MIB
 from twisted_kv.redis.commands import key_commands, string_commands
+from twisted_kv.redis.execution.batches import CommandBatch
 from twisted_kv.redis.execution.command_queue import CommandQueue, Queued, QueueName, Replies
 from twisted_kv.redis.execution.flushing import delete_prefixes
 from twisted_kv.redis.execution.jobs import QueuedCommand
 from twisted_kv.redis.execution.key_reader import KeyReader
+from twisted_kv.redis.execution.recent_writes import RecentWrites
 from twisted_kv.redis.execution.shared import SharedParts
 from twisted_kv.redis.execution.view import BATCH_KEYS, KEYS_MAX, Version, View
 from twisted_kv.redis.replies import OK, RedisError, Reply
@@ -39,7 +41,7 @@ class RedisStore:
 
     Attributes:
         user_count: connections that are using it; it must not be closed meanwhile.
-        commit_seconds: the usual time of a write.
+        writes: the latest ones of its queues.
     """
 
     def __init__(self, clerk: Clerk, shared: SharedParts) -> None:
@@ -55,7 +57,7 @@ class RedisStore:
         self._shards = 0
         self._contended: dict[str, QueueName] = {}
         self._contended_until = self._by_shard_until = self._small_until = 0.0
-        self.commit_seconds = 0.0
+        self.writes = RecentWrites(self._clock)
         self.user_count = 0
 
     def close(self) -> Deferred[None]:
@@ -152,14 +154,15 @@ class RedisStore:
             del self._queues[queue.name]
         self._aside.discard(queue)
 
-    def on_conflict(self, queue: CommandQueue, keys: Sequence[str]) -> None:
-        """A transaction over several groups is slower than that of one group, and would lose against it again.
-
-        So all commands on these keys share its queue for a while.
-        """
-        if not isinstance(queue.name, int) and len(queue.name | self._groups_of(keys)) > 1:
-            self._contended.update(dict.fromkeys(keys, queue.name))
+    def on_conflict(self, name: QueueName, batch: CommandBatch, keys: Iterable[str]) -> QueueName:
+        """For a while, all commands on the keys of the batch share the queue for its groups and those of its rival."""
+        if isinstance(name, int) or batch.is_long:
+            return name
+        name = name.union(self._groups_of([*batch.view.used]), batch.rival_groups)
+        if len(name) > 1:
+            self._contended.update(dict.fromkeys(chain(keys, batch.view.used), name))
             self._contended_until = self._clock.seconds() + CONTENDED_SECONDS
+        return name
 
     def on_old_servers(self, queue: CommandQueue, jobs: Iterable[Queued], is_large: bool) -> bool:
         """Until all servers are upgraded, large commands are divided, or each shard has its own queue."""

@@ -8,6 +8,7 @@ conflicts the batch takes a turn (client/calls/turns), so that the other writers
 from __future__ import annotations
 
 from collections.abc import Callable, Collection, Sequence
+from itertools import islice
 from typing import Any, Final
 
 from twisted.internet.defer import Deferred, ensureDeferred
@@ -22,6 +23,7 @@ from twisted_kv.redis.execution.commits import Commit, ViewChanges
 from twisted_kv.redis.execution.full_groups import run_without_growth
 from twisted_kv.redis.execution.jobs import QueuedCommand, run_all, run_one, spend
 from twisted_kv.redis.execution.key_reader import KeyReader
+from twisted_kv.redis.execution.recent_writes import RecentWrites
 from twisted_kv.redis.execution.shared import SharedParts
 from twisted_kv.redis.execution.view import BATCH_KEYS, Outdated, View
 from twisted_kv.redis.replies import Reply
@@ -50,7 +52,7 @@ class CommandBatch:
     Attributes:
         view: of the present attempt.
         committing: its write, while that is under way.
-        commit_seconds: how long its write has taken.
+        rival_groups: those of the queue whose batch has made the last attempt fail, if that is known.
         is_large: whether servers of an earlier version would refuse that write for its size.
         is_withdrawn: whether ``withdraw`` was called during a write.
         has_company: whether the commands are those of several clients.
@@ -62,6 +64,7 @@ class CommandBatch:
         clerk: Clerk,
         reader: KeyReader,
         shared: SharedParts,
+        writes: RecentWrites,
         groups: Collection[object],
         serve: Callable[[View], Any] | None,
         is_given_up: Callable[[], bool],
@@ -69,11 +72,12 @@ class CommandBatch:
         self._clerk = clerk
         self._reader = reader
         self._shared = shared
+        self._writes = writes
         self._groups = groups
         self._serve = serve
         self._is_given_up = is_given_up
         self._clock = shared.background.clock
-        self._began = self._clock.seconds()
+        self._began = self._attempt_began = self._clock.seconds()
         self._replies: list[Reply] = []
         # Gid → error, of the groups that have refused the batch because they are full.
         self._full: dict[int, GroupFull] = {}
@@ -83,7 +87,7 @@ class CommandBatch:
         self._attempt_seconds = 0.0
         self.view = View(reader, 0)
         self.committing: Deferred[Any] | None = None
-        self.commit_seconds = 0.0
+        self.rival_groups: Collection[object] = ()
         self.is_large = self.is_withdrawn = self.has_company = False
         self.conflicts = 0
 
@@ -104,14 +108,14 @@ class CommandBatch:
 
     async def attempt(self, jobs: Sequence[QueuedCommand]) -> list[Reply] | None:
         """Run the commands and write their changes; return their replies, or None if that must be repeated."""
-        last, now = self.view, self._clock.seconds()
-        if self.conflicts >= ATTEMPTS_MIN and now >= self._began + CALL_TIMEOUT_SECONDS:
+        last = self.view
+        if self.conflicts >= ATTEMPTS_MIN and self._clock.seconds() >= self._began + CALL_TIMEOUT_SECONDS:
             raise Unavailable("others changed these keys all the time")
         try:
             if self.conflicts >= (1 if self.is_long else CONFLICTS_BEFORE_TURN):
                 await self._take_turn(last)
-                now = self._clock.seconds()
             last.check_abandoned()
+            self._attempt_began = self._clock.seconds()
             # The time of a view is before its reads, so that no key expires between two commands of a MULTI.
             self.view = view = View(self._reader, self._shared.background.now())
             view.is_shared, self._replies = last.is_shared, []
@@ -124,7 +128,9 @@ class CommandBatch:
         finally:
             self._end_turn()
         self.conflicts += 1
-        self._attempt_seconds = self._clock.seconds() - now
+        self._attempt_seconds = self._clock.seconds() - self._attempt_began
+        rival = self._writes.rival(self.view.used.keys(), self._attempt_began)
+        self.rival_groups = () if rival is None else rival.groups
         self._release()
         return None
 
@@ -205,19 +211,27 @@ class CommandBatch:
             await self._shared.sweeper.register(paged)
         if commit.is_spanning and self.is_shared:
             await self._wait_for_other_groups(view, commit, shard_count)
-        view.check_abandoned()
-        if self._is_given_up():
+        # A rival may have written a key before it was read here. So in the end only the store decides.
+        yields = bool(view.used) and self.conflicts < CONFLICTS_BEFORE_TURN and not self.is_long
+        if yields and await self._writes.has_lost(view.used.keys(), self._attempt_began):
             return False
-        began, self.is_large = self._clock.seconds(), commit.is_large
+        view.check_abandoned()
+        return not self._is_given_up() and await self._send(view, commit)
+
+    async def _send(self, view: View, commit: Commit) -> bool:
+        write = self._writes.begin(islice(view.changes, BATCH_KEYS), self._groups)
+        self.is_large, has_succeeded = commit.is_large, False
         self.committing = committing = commit.send(self._clerk)
         if self.is_shared:
             self._clerk._calls.limit_holding(committing, SHARED_HELD_SECONDS)
         may_be_new = commit.is_spanning or commit.is_large
         timer = self._clock.callLater(OLD_SERVERS_SECONDS, self._check_level) if may_be_new else None
         try:
-            return await committing
+            has_succeeded = await committing
+            return has_succeeded
         finally:
-            self.committing, self.commit_seconds = None, self._clock.seconds() - began
+            self.committing = None
+            self._writes.end(write, has_succeeded)
             if timer is not None and timer.active():
                 timer.cancel()
 

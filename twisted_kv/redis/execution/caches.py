@@ -13,19 +13,23 @@ from typing import Final, Generic, NamedTuple, TypeVar
 
 from twisted_kv.constants import KIB, MIB
 from twisted_kv.redis.execution.view import View
-from twisted_kv.redis_values.stored_keys import Item, to_stored
+from twisted_kv.redis_values.stored_keys import to_stored
+from twisted_kv.state_machine.rows import Value
 
 PAGE_BYTES_MAX: Final = 16 * MIB
 """Of the stored form. The nodes take several times as much memory."""
 KEY_BYTES_MAX: Final = 8 * MIB
 GUESS_BYTES_MAX: Final = 32 * KIB
 """A guess is confirmed by a condition that contains it, so a larger value is read."""
-REMEMBERED_MAX: Final = 16
-"""The keys of a transaction that has read more are not remembered: many commands share its read."""
+REMEMBERED_MAX: Final = 256
+"""The keys of a transaction that has read and written more are not remembered: many commands share its read."""
 STREAK_MIN: Final = 2
 """A key is guessed after so many transactions in a row have found it as the one before had left it. A wrong guess costs
 a write, so keys that other listeners change too are read."""
+ALONE_STREAK_MIN: Final = 32
+"""After so many keys in a row were found unchanged, new keys are guessed too, such as those of a single job."""
 
+_DOUBTED: Final = -1
 _ENTRY_BYTES: Final = 200
 
 T = TypeVar("T")
@@ -71,39 +75,51 @@ class KeyState(NamedTuple):
 
 
 class Guesses:
-    """The keys that the transactions of one user have read. Nobody gets a guess from another user."""
+    """The keys that the transactions of one user have used. Nobody gets a guess from another user."""
 
     def __init__(self, cache: SizedCache[KeyState], caller: str) -> None:
         self._cache = cache
         self._prefix = caller + "\n"
+        self._streak = 0
 
     def get(self, key: str) -> KeyState | None:
         """Return the state of a key if it is probably unchanged."""
         state = self._cache.get(self._prefix + key)
-        return state if state is not None and state.streak >= STREAK_MIN else None
+        streak_min = 0 if self._streak >= ALONE_STREAK_MIN else STREAK_MIN
+        return state if state is not None and state.streak >= streak_min else None
 
-    def remember(self, view: View, written: Mapping[str, Item | None]) -> None:
+    def remember(self, view: View, written: Mapping[str, Value | None]) -> None:
         """The transaction of a view has succeeded, and has stored these values."""
-        if len(view.found) > REMEMBERED_MAX:
+        if not view.found or len(view.found) + len(written) > REMEMBERED_MAX:
             self.forget(view.guessed)
             return
-        for key, (version, item) in view.found.items():
-            before = version if type(version) is bytes else _bytes_of(key, item)
-            after = _bytes_of(key, written[key]) if key in written else before
-            name, size = self._prefix + key, len(after or b"")
+        for key in {**view.found, **written}:
+            name, before = self._prefix + key, stored_bytes(view, key) if key in view.found else None
             last = self._cache.get(name)
-            if size > GUESS_BYTES_MAX:
-                self._cache.remove(name)
-            else:
-                streak = last.streak + 1 if last is not None and last.value == before else 0
-                self._cache.add(name, KeyState(after, streak), _ENTRY_BYTES + len(name) + size)
+            streak = 0 if last is None else last.streak
+            if last is not None and key in view.found:
+                streak, self._streak = (streak + 1, self._streak + 1) if last.value == before else (_DOUBTED, 0)
+            self._store(name, KeyState(_to_bytes(written[key]) if key in written else before, streak))
 
     def forget(self, keys: Iterable[str]) -> None:
         """Read these keys the next time."""
         for key in keys:
-            self._cache.remove(self._prefix + key)
+            if (state := self._cache.get(self._prefix + key)) is not None:
+                self._store(self._prefix + key, KeyState(state.value, _DOUBTED))
+
+    def _store(self, name: str, state: KeyState) -> None:
+        size = len(state.value or b"")
+        if size > GUESS_BYTES_MAX:
+            self._cache.remove(name)
+        else:
+            self._cache.add(name, state, _ENTRY_BYTES + len(name) + size)
 
 
-def _bytes_of(key: str, item: Item | None) -> bytes | None:
-    stored = None if item is None else to_stored(key, item)
+def stored_bytes(view: View, key: str) -> bytes | None:
+    """Return the stored value of a key that a view has read or guessed; None if it is absent."""
+    version, item = view.found[key]
+    return version if type(version) is bytes else None if item is None else _to_bytes(to_stored(key, item))
+
+
+def _to_bytes(stored: Value | None) -> bytes | None:
     return stored.encode() if isinstance(stored, str) else stored

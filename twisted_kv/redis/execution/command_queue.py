@@ -3,12 +3,14 @@
 The commands that have arrived, from all connections, form a batch. So one of them can delay all others: by its own
 work, or by waiting for a locked key or for a group that is down. Therefore a batch that makes no progress is *set
 aside*: each of its clients continues in a queue of its own, and a new queue takes the other commands.
+
+Batches that use the same keys would conflict. So the commands of the one that loses go into a shared queue.
 """
 
 from __future__ import annotations
 
 from collections import deque
-from collections.abc import Callable, Iterable, Sequence
+from collections.abc import Callable, Iterable
 from typing import Final, Protocol
 
 from twisted.internet.defer import CancelledError, Deferred, ensureDeferred
@@ -19,14 +21,15 @@ from twisted_kv.errors import BadRequest, GroupFull, KVError, NotAuthorized, Una
 from twisted_kv.redis.execution.batches import CommandBatch
 from twisted_kv.redis.execution.jobs import Divisible, QueuedCommand
 from twisted_kv.redis.execution.key_reader import KeyReader
+from twisted_kv.redis.execution.recent_writes import RecentWrites
 from twisted_kv.redis.execution.shared import SharedParts
 from twisted_kv.redis.execution.view import BATCH_KEYS, View
 from twisted_kv.redis.execution.waiters import IUserStore
 from twisted_kv.redis.replies import Reply, translated
 from twisted_kv.state_machine.transactions import OLD_SERVERS
 
-STALL_SECONDS: Final = 0.1
-"""A batch is set aside if it makes no progress for so long, and for twice the usual time of a write."""
+MOVES_MAX: Final = 4
+"""Commands go into another queue after so many conflicts. One that is too slow to share a batch must take a turn."""
 FINISHED_SECONDS: Final = 1.0
 """A command that has worked for so long is finished even if its client leaves. Otherwise a script that takes longer
 than the client's timeout would never succeed."""
@@ -45,7 +48,7 @@ class Replies:
     Attributes:
         done: fires with the list when it is complete.
         deadline: the jobs must begin before this time of the clock.
-        has_returned: whether the jobs have come back from a queue of their own to a shared one.
+        moves: how often the jobs have gone into another queue after a conflict.
     """
 
     def __init__(
@@ -54,7 +57,8 @@ class Replies:
         self._replies: list[Reply] = [None] * count
         self._missing = count
         self._on_cancelled = on_cancelled
-        self._is_cancelled = self._is_begun = self.has_returned = False
+        self._is_cancelled = self._is_begun = False
+        self.moves = 0
         self._whole = whole
         self.deadline = deadline
         self.done: Deferred[list[Reply]] = Deferred(self._cancel)
@@ -94,13 +98,9 @@ Queued = tuple[QueuedCommand, Replies, int]
 
 
 class IQueueOwner(IUserStore, Protocol):
-    """The store of a user (redis/store).
+    """The store of a user (redis/store)."""
 
-    Attributes:
-        commit_seconds: the usual time of a write.
-    """
-
-    commit_seconds: float
+    writes: RecentWrites
 
     def queue_of(self, name: QueueName, is_shared: bool = True) -> CommandQueue:
         """Return the shared queue with a name, or a new one for a single client."""
@@ -114,8 +114,8 @@ class IQueueOwner(IUserStore, Protocol):
     def on_idle(self, queue: CommandQueue) -> None:
         """A queue has no jobs."""
 
-    def on_conflict(self, queue: CommandQueue, keys: Sequence[str]) -> None:
-        """A transaction with these keys has failed, because one of them was changed."""
+    def on_conflict(self, name: QueueName, batch: CommandBatch, keys: Iterable[str]) -> QueueName:
+        """Return the name of the queue in which a batch should be repeated. ``keys``: those of its jobs."""
 
     def on_old_servers(self, queue: CommandQueue, jobs: Iterable[Queued], is_large: bool) -> bool:
         """A group is too old for a transaction. Queue the jobs again and return True, if that can help."""
@@ -159,7 +159,9 @@ class CommandQueue:
         self._reader.begin_turn()
         serve = self._serve if self._shared.waiters.by_key and self._serves_waiters else None
         groups = () if isinstance(self.name, int) else self.name
-        self._batch = batch = CommandBatch(self._clerk, self._reader, self._shared, groups, serve, self._is_given_up)
+        self._batch = batch = CommandBatch(
+            self._clerk, self._reader, self._shared, self._store.writes, groups, serve, self._is_given_up
+        )
         batch.view.is_shared = self.is_shared
         ensureDeferred(self._execute(batch))
         self._watch(batch, None)
@@ -217,9 +219,7 @@ class CommandQueue:
                 self._on_succeeded(batch, results)
 
     def _on_succeeded(self, batch: CommandBatch, results: list[Reply]) -> None:
-        store, view = self._store, batch.view
-        if batch.commit_seconds and self.is_shared:
-            store.commit_seconds += (batch.commit_seconds - store.commit_seconds) / 4
+        view = batch.view
         if self._jobs:  # only the last client can have further jobs
             self._jobs[-1][1].finish_anyway()
         if results and isinstance(results[0], Divisible):
@@ -243,20 +243,19 @@ class CommandQueue:
 
         Clients that were set aside together, as in an election, may write the same keys. One batch does so faster.
         """
-        if self.is_shared:
-            self._store.on_conflict(self, [*batch.view.used])
+        name = self._store.on_conflict(self.name, batch, [key for job, _, _ in self._jobs for key in job.keys])
+        if not self._jobs or self._jobs_max == 1 or (name == self.name if self.is_shared else self._waiting):
             return True
-        if not self._jobs or self._jobs_max == 1:
-            return True
-        whole = self._jobs[0][1].whole
-        if batch.has_company:
+        clients = {replies.whole for _, replies, _ in self._jobs}
+        if batch.is_long or any(each.moves >= MOVES_MAX for each in clients):
+            if self.is_shared or not batch.has_company:
+                return True
             self._divide_batch()
-        elif batch.is_long or whole.has_returned or self._waiting:
-            return True
-        else:
-            whole.has_returned, shared = True, self._store.queue_of(self.name)
-            for queued in self._take_all():
-                shared.add(*queued)
+            return False
+        for each in clients:
+            each.moves += 1
+        for queued in self._take_all():
+            self._store.queue_of(name).add(*queued)
         return False
 
     # ── setting aside ──────────────────────────────────────────────────────────────────────────────
@@ -265,8 +264,7 @@ class CommandQueue:
         if self._batch is not batch or not self.is_shared:
             return
         if progress != batch.progress:
-            seconds = STALL_SECONDS + 2 * self._store.commit_seconds
-            self._timer = self._clock.callLater(seconds, self._watch, batch, batch.progress)
+            self._timer = self._clock.callLater(self._store.writes.stall_seconds, self._watch, batch, batch.progress)
             return
         self._stop_sharing()
         batch.view.is_shared = False

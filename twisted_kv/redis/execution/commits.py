@@ -21,6 +21,7 @@ from twisted_kv.redis_values.tree import TreeNode, each
 from twisted_kv.state_machine.key_shards import has_whole_tag, shards_of
 from twisted_kv.state_machine.keys.growth import from_reserve
 from twisted_kv.state_machine.keys.leases import TTL_MS_MAX
+from twisted_kv.state_machine.rows import Value
 from twisted_kv.state_machine.transactions import (
     LEVEL_0_STEPS_MAX,
     LEVEL_1_SPANNING_BYTES_MAX,
@@ -144,7 +145,7 @@ class ViewChanges:
         self._view = view
         self._written: list[tuple[str, TreeNode, int]] = []
         self._deleted: list[str] = []
-        self._collections: dict[str, Item] = {}
+        self._stored: dict[str, Value | None] = {}
         self.steps: list[Step] = []
         self.size = 0
         self.paged: list[str] = []
@@ -155,7 +156,8 @@ class ViewChanges:
             if item is None or item.roots or item.deadline or key in view.used:
                 others.append(key)
             else:  # as ``_add_key``, faster: most writes are a plain SET
-                self._put(key, to_stored(key, item), 0)
+                stored = self._stored[key] = to_stored(key, item)
+                self._put(key, stored, 0)
         each(self._add_key, others)
         if view.messages:
             for key, data in rows_of_messages(view.messages, sender).items():
@@ -163,7 +165,7 @@ class ViewChanges:
 
     def remember(self, cache: SizedCache[TreeNode], guesses: Guesses) -> None:
         """Bring the caches up to date; the steps were executed."""
-        guesses.remember(self._view, {**self._view.changes, **self._collections} if self._view.found else {})
+        guesses.remember(self._view, self._stored)
         for key in self._deleted:
             cache.remove(key)
         for key, node, size in self._written:
@@ -174,14 +176,15 @@ class ViewChanges:
         item: Item | None = view.changes[key]
         old = view.found[key][1] if key in view.used else None
         if item is not None and item.roots:
-            item = self._collections[key] = self._add_pages(key, PageChanges(view, key, old, item))
+            item = self._add_pages(key, PageChanges(view, key, old, item))
             if item.kind == "stream" and len(item.roots) > 1 and (old is None or len(old.roots) < 2):
                 self.gates += _gates_for(key)
         elif old is not None and old.pages:
             self.abandoned.append(key)
-        if item is not None:
+        stored = self._stored[key] = None if item is None else to_stored(key, item)
+        if item is not None and stored is not None:
             ttl_ms = item.deadline and item.deadline - view.now + 1
-            self._put(key, to_stored(key, item), ttl_ms if ttl_ms <= TTL_MS_MAX else 0)
+            self._put(key, stored, ttl_ms if ttl_ms <= TTL_MS_MAX else 0)
         elif old is not None or key not in view.used:
             self.steps.append(Step("d", key))
 

@@ -1,0 +1,89 @@
+"""The latest writes of the batches of one user, from which a batch learns that another one is ahead of it.
+
+A transaction that is certain to fail is then not sent. It would lock its keys in several groups for as long as one that
+succeeds, and so would delay the next batches until they are set aside, and conflict too.
+"""
+
+from __future__ import annotations
+
+import math
+from collections import deque
+from collections.abc import Collection, Iterable, KeysView
+from contextlib import suppress
+from typing import Final
+
+from twisted.internet.defer import Deferred, TimeoutError
+from twisted.internet.interfaces import IReactorTime
+
+STALL_SECONDS: Final = 0.1
+"""A batch has stalled if it makes no progress for so long, and for twice the usual time of a write."""
+WRITES_MAX: Final = 16
+"""A conflict with an earlier write is found by the store."""
+
+
+class Write:
+    """The write of a batch.
+
+    Attributes:
+        groups: those of its queue.
+        ended_at: infinite while it is under way.
+        waiting: fire when it ends.
+    """
+
+    def __init__(self, keys: frozenset[str], groups: Collection[object], began_at: float) -> None:
+        self.keys = keys
+        self.groups = groups
+        self.began_at = began_at
+        self.ended_at = math.inf
+        self.waiting: list[Deferred[None]] = []
+
+
+class RecentWrites:
+    """These writes.
+
+    Attributes:
+        stall_seconds: as described at STALL_SECONDS.
+    """
+
+    def __init__(self, clock: IReactorTime) -> None:
+        self._clock = clock
+        self._writes: deque[Write] = deque(maxlen=WRITES_MAX)
+        self.stall_seconds = STALL_SECONDS
+
+    def begin(self, keys: Iterable[str], groups: Collection[object]) -> Write:
+        """Return a new write of some keys; ``end`` must follow."""
+        self._writes.append(write := Write(frozenset(keys), groups, self._clock.seconds()))
+        return write
+
+    def end(self, write: Write, has_succeeded: bool) -> None:
+        """End a write."""
+        now = self._clock.seconds()
+        write.ended_at = now if has_succeeded else -math.inf
+        if has_succeeded:  # one that has waited for an election must count little
+            seconds = min(now - write.began_at, self.stall_seconds)
+            self.stall_seconds += (STALL_SECONDS + 2 * seconds - self.stall_seconds) / 4
+        for waiting in write.waiting:
+            if not waiting.called:
+                waiting.callback(None)
+
+    def rival(self, keys: KeysView[str], since: float) -> Write | None:
+        """Return the latest write of one of these keys that has succeeded since some time, or is under way.
+
+        One that has stalled does not count, since it may wait for a group that these keys do not need.
+        """
+        stalled = self._clock.seconds() - self.stall_seconds
+        for write in reversed(self._writes):
+            counts = write.began_at > stalled if write.ended_at == math.inf else write.ended_at > since
+            if counts and not keys.isdisjoint(write.keys):
+                return write
+        return None
+
+    async def has_lost(self, keys: KeysView[str], since: float) -> bool:
+        """Return whether a rival has written one of these keys since some time; wait for one that is under way."""
+        write = self.rival(keys, since)
+        if write is not None and write.ended_at == math.inf:
+            write.waiting.append(ended := Deferred[None]())
+            with suppress(TimeoutError):
+                await ended.addTimeout(write.began_at + self.stall_seconds - self._clock.seconds(), self._clock)
+            write = self.rival(keys, since)
+        return write is not None
