@@ -13,13 +13,18 @@ from twisted.internet.tcp import Connection
 
 
 def writer(transport: Any) -> Callable[[bytes], None]:
-    """Return the function to write to a transport: ``write``, unless it is a socket whose state can be checked."""
-    # The attributes are private to Twisted; without them data are sent later, not lost.
+    """Return the function to write to a transport: ``write``, unless it is a socket whose state can be checked.
+
+    The attributes that are used here are private to Twisted. Without them data are sent later, not lost.
+    """
+    write: Callable[[bytes], None] = transport.write
+    if hasattr(transport, "_aggregator"):
+        return _tls_writer(transport)
     if not isinstance(transport, Connection) or not hasattr(transport, "_tempDataBuffer"):
-        return transport.write  # type: ignore[no-any-return]
+        return write
 
     def send(data: bytes) -> None:
-        # Not if data are queued, which must be sent first, nor with TLS.
+        # Not if data are queued, which must be sent first, nor after ``startTLS``.
         if transport.connected and not (
             transport._tempDataBuffer or transport.dataBuffer or transport.disconnecting or transport.TLS
         ):
@@ -31,6 +36,18 @@ def writer(transport: Any) -> Callable[[bytes], None]:
                 return
             data = data[taken:]
         # Also after a lost connection, which the reactor reports later.
-        transport.write(data)
+        write(data)
+
+    return send
+
+
+def _tls_writer(transport: Any) -> Callable[[bytes], None]:
+    """Twisted's TLS collects data for one turn, and the socket below it waits for a further one."""
+    flush, encrypt = transport._aggregator.flush, type(transport).write
+    transport.transport.write = writer(transport.transport)
+
+    def send(data: bytes) -> None:
+        flush()
+        encrypt(transport, data)
 
     return send
