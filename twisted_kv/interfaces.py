@@ -99,6 +99,9 @@ class IConsensus(Protocol):
                 fails the read when a Ready reports the new role.
         """
 
+    def lone_read_index(self) -> int | None:
+        """Return the index for a linearizable read if this leader is the only voter; None if ``read`` must be used."""
+
     def ready(self) -> Ready | None:
         """Return what must be saved, sent and applied, or None. Must not be called again before ``advance``."""
 

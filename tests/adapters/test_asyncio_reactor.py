@@ -49,6 +49,19 @@ def test_timers_do_not_follow_the_wall_clock(monkeypatch: pytest.MonkeyPatch) ->
     on_a_loop(step)
 
 
+def test_calls_without_a_delay_need_no_timer() -> None:
+    async def step(reactor: Any) -> None:
+        loop: Any = asyncio.get_running_loop()
+        ran: list[int] = []
+        calls = [reactor.callLater(0, ran.append, number) for number in range(3)]
+        calls[1].cancel()
+        assert not ran and not loop._scheduled
+        await asyncio.sleep(0)
+        assert ran == [0, 2] and not any(call.active() for call in calls)
+
+    on_a_loop(step)
+
+
 def test_it_changes_neither_the_loop_nor_the_process() -> None:
     """It is not registered as the I/O thread, sets no signal handlers and does not stop the loop."""
     import signal

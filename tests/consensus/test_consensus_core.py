@@ -43,6 +43,25 @@ def test_each_ready_returns_a_limited_number_of_committed_entries(kind):
 
 
 @BOTH
+def test_only_a_leader_without_other_voters_needs_no_round_for_a_read(kind):
+    node = kind(1, frozenset({1}))
+    while node.status.role is not Role.LEADER:
+        assert node.core.lone_read_index() is None
+        node.core.tick()
+        if (ready := node.core.ready()) is not None:
+            node.core.advance(ready)
+    assert node.core.lone_read_index() is None, "it does not know yet what was committed before"
+    node.settle()
+    assert node.core.lone_read_index() == node.status.commit > 0
+    one_of_three = kind()
+    one_of_three.lead()
+    one_of_three.core._state.commit = one_of_three.status.last
+    one_of_three.settle()
+    assert one_of_three.status.up_to_date
+    assert one_of_three.core.lone_read_index() is None
+
+
+@BOTH
 def test_a_ready_is_returned_once_and_must_be_advanced(kind):
     node = alone(kind)
     node.core.propose(b"a")

@@ -84,6 +84,9 @@ class OneGroup:
     def read(self, query: Any) -> Deferred[Any]:
         return succeed(self.machine.query(query))
 
+    def read_at_once(self, query: Any) -> Any:
+        return self.machine.query(query)
+
     def query(self, query: Any) -> Any:
         return self.machine.query(query)
 

@@ -107,6 +107,10 @@ class SimulatedRedis:
             self.stores[caller] = RedisStore(self._make_clerk(caller, caller), self.shared)
         return self.stores[caller]
 
+    def read_from(self, name: str) -> None:
+        """Behave as if this listener were in the process of a member, until that is killed."""
+        self.shared.read_at_once = self.cluster._open_cluster.running(name).member.read_at_once
+
     def connect(self, database: int = 0) -> Connection:
         connection = Connection(self)
         if database:

@@ -64,6 +64,9 @@ class FakeReplica(WorksAtOnce):
     def read(self, query):
         return self.submit(query)
 
+    def read_at_once(self, query):
+        return None
+
     def query(self, query):
         return self.held
 

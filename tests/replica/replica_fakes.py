@@ -26,6 +26,7 @@ class ScriptedCore:
         self.proposed = []
         self.reads = []
         self.compacted = []
+        self.lone_index = None
 
     def tick(self):
         self.ticks += 1
@@ -46,6 +47,9 @@ class ScriptedCore:
         if not self.leading:
             raise NotLeader(3)
         self.reads.append(token)
+
+    def lone_read_index(self):
+        return self.lone_index
 
     def ready(self):
         return self.readys.popleft() if self.readys else None

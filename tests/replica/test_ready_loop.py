@@ -144,6 +144,26 @@ def test_an_overwritten_command_fails(env):
     assert env.failure_of(waiting).check(Overwritten)
 
 
+@pytest.mark.parametrize(
+    "obstacle",
+    [
+        lambda env: setattr(env.core, "lone_index", None),
+        lambda env: setattr(env.core, "lone_index", 1),
+        lambda env: env.replica.run(iter([SLICE_WORK] * 3)),
+        lambda env: env.replica.pause(),
+        lambda env: env.replica.stop(),
+        lambda env: ensureDeferred(env.replica.end_epoch()),
+    ],
+    ids=["other voters", "an entry is not applied", "long work", "a snapshot", "stopped", "other members"],
+)
+def test_the_only_voter_reads_at_once_unless_it_must_wait(env, obstacle):
+    env.lead()
+    env.core.lone_index = 0
+    assert env.replica.read_at_once("q") == ("q", 0) and env.counts.reads == 1
+    obstacle(env)
+    assert env.replica.read_at_once("q") is None
+
+
 def test_hazard_21_a_read_waits_until_its_index_is_applied(env):
     env.lead()
     answer = env.replica.read("q")

@@ -117,7 +117,7 @@ def test_nothing_is_written_after_close(pair):
     assert b"last words" in read(other)
 
 
-def test_tls_connections_use_the_normal_write(pair, monkeypatch):
+def test_connections_after_start_tls_use_the_normal_write(pair, monkeypatch):
     transport, other, _ = pair
     written = []
     monkeypatch.setattr(transport, "TLS", True, raising=False)

@@ -18,6 +18,7 @@ from twisted.spread import banana
 from twisted_kv import credentials
 from twisted_kv.credentials import Credentials, load_security
 from twisted_kv.interfaces import LostAnswer, NotSent
+from twisted_kv.transport import fast_codec
 from twisted_kv.transport.network import PBNetwork
 from twisted_kv.transport.tls import Identity, binding_of, identity_from
 
@@ -34,6 +35,26 @@ async def test_both_sides_authenticate(certificates: Certificates) -> None:
             assert await server.call_as(certificates.of("client/bob"), host) == b"hello"
         assert await server.call_as(Credentials(certificates.ca)) == b"hello"
     assert server.identities == [Identity("prod", "client", "bob")] * 2 + [None]
+
+
+@reactor_test()
+async def test_messages_are_written_at_once_and_in_order(certificates: Certificates) -> None:
+    """So that the followers save an entry at the same time as the leader, also with TLS."""
+    transports: list[Any] = []
+    async with TLSServer(certificates.of("node/1")) as server:
+        security, endpoint = load_security(Credentials(certificates.ca)), f"tls:localhost:{server.served.port}"
+        network = PBNetwork(server.served.reactor, security=security, login=lambda _, t: succeed(transports.append(t)))
+        await network.call(endpoint, "echo", b"connect", 5.0)
+        (transport,) = transports
+        collected = fast_codec.encode_call(1, b"note", False, b"written before" * 2)
+        notes: list[bytes] = []
+        server.served.handlers["note"] = lambda body: succeed(notes.append(body) or b"")
+        transport.write(collected)
+        answer = network.call(endpoint, "note", b"written at once", 5.0)
+        assert not transport._aggregator._buffer and transport.transport not in server.served.reactor.getWriters()
+        await answer
+        assert notes == [b"written before" * 2, b"written at once"]
+        await network.close()
 
 
 @reactor_test()

@@ -69,12 +69,19 @@ class ClientCache:
 
     def names(self, caller: str) -> Mapping[str, Callable[..., Any]]:
         """Return plain name → function that acts for this caller."""
+        return self._use(caller).functions
+
+    def client(self, caller: str) -> Any:
+        """Return the client of this caller."""
+        return self._use(caller).clerk
+
+    def _use(self, caller: str) -> _Client:
         if caller not in self._clients:
             clerk = self._make(caller)
             self._clients[caller] = _Client(clerk, self._names(clerk), self._close_oldest)
             self._close_oldest()
         self._clients.move_to_end(caller)
-        return self._clients[caller].functions
+        return self._clients[caller]
 
     def close(self) -> Deferred[None]:
         """Close all clients; fires when they are closed."""

@@ -25,6 +25,7 @@ from twisted.internet.defer import Deferred
 from twisted_kv.adapters import client_log
 from twisted_kv.client_environment import clients_without_controllers
 from twisted_kv.transport.resolver import Resolver
+from twisted_kv.undelayed_call import UndelayedCall
 
 _CLOCK: Final = getattr(time, "CLOCK_BOOTTIME", time.CLOCK_MONOTONIC)
 """Linux stops its CLOCK_MONOTONIC while the machine sleeps; macOS and BSD do not."""
@@ -134,6 +135,13 @@ class LoopReactor(AsyncioSelectorReactor):
 
     def seconds(self) -> float:
         return time.clock_gettime(_CLOCK)
+
+    def callLater(self, delay: float, callable: Callable[..., Any], *args: Any, **kwargs: Any) -> Any:
+        if delay:
+            return super().callLater(delay, callable, *args, **kwargs)  # type: ignore[no-untyped-call]
+        call = UndelayedCall((callable, args, kwargs))
+        self._loop.call_soon(call.run)
+        return call
 
     def installWaker(self) -> None:
         """Do nothing: threads wake the loop by ``call_soon_threadsafe``."""

@@ -98,6 +98,11 @@ class Core(Generic[S]):
             raise NotLeader(self._state.leader)
         role.reads.add(token)
 
+    def lone_read_index(self) -> int | None:
+        state = self._state
+        is_alone = not state.others and isinstance(state.role, LeaderBase)
+        return state.commit if is_alone and self._has_applied_earlier_terms() else None
+
     # ── output ─────────────────────────────────────────────────────────────────────────────────────
 
     def ready(self) -> Ready | None:

@@ -7,7 +7,7 @@ Core, state machine, disk, network and clock are passed in (``MemberParts``), so
 
 from __future__ import annotations
 
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Mapping, Sequence
 from typing import Any, ClassVar, Protocol
 
 from twisted.internet.defer import Deferred, ensureDeferred, fail, succeed
@@ -34,8 +34,20 @@ from twisted_kv.replica.membership.removal import REMOVED, Removal
 from twisted_kv.replica.running_member import RunningMember
 from twisted_kv.replica.stats import Stats
 from twisted_kv.replica.tasks.reconciler import Tasks
+from twisted_kv.state_machine.commands import Outcome, Read
 from twisted_kv.state_machine.members import Members
-from twisted_kv.transport.protocol import HELLO, IAM, PEER_HELLO, PEER_ROWS, PEER_STEP, WHO, Hello, Iam
+from twisted_kv.transport.protocol import (
+    HELLO,
+    IAM,
+    KV_READ,
+    PEER_HELLO,
+    PEER_ROWS,
+    PEER_STEP,
+    WHO,
+    Hello,
+    Iam,
+    Outcomes,
+)
 
 
 class IPhase(Protocol):
@@ -151,6 +163,14 @@ class Member:
         closed: Deferred[None] = Deferred()
         self._begin_stop(hand_over=True).addBoth(closed.callback)
         return closed
+
+    def read_at_once(self, query: Read) -> Sequence[Outcome] | None:
+        """Execute a KV_READ for a listener in this process; None if it would have to wait."""
+        replica = self._answering()
+        outcomes: Sequence[Outcome] | None = None if replica is None else replica.read_at_once(query)
+        if outcomes is not None:
+            self.parts.stats.count_answer(KV_READ, Outcomes)
+        return outcomes
 
     def use_peers(self, peers: Mapping[NodeID, str]) -> None:
         """Replace the addresses that this server was started with (membership/member_changes)."""

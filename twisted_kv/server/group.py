@@ -75,6 +75,7 @@ def group_server(
         local = LocalCalls(network, reactor, lambda: (member.peers.get(settings.node),), timed.handlers)
         etcd.connect(local, lambda: controllers, cluster)
         redis.connect(local, lambda: controllers, cluster)
+        redis.read_from(member)
         redis.announce(settings.peers.get(settings.node, ""))
         own: dict[str, ScriptFunction] = {
             "status": lag.add_to(partial(group_status, member)),

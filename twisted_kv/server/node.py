@@ -118,6 +118,7 @@ def node_server(settings: Settings, reactor: Any, failed: Callable[[Failure], No
         )
         etcd.connect(local, lambda: (endpoint,))
         redis.connect(local, lambda: (endpoint,))
+        redis.read_from(group)
         announcement = Announcement(admin, settings.advertise or endpoint, reactor, failed)
 
         controller_fields = unjoined.add_to(lag.add_to(partial(controller_status, controller)))

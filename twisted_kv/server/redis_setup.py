@@ -20,6 +20,7 @@ from twisted_kv.client.clerk import Clerk
 from twisted_kv.client.routing.current_endpoints import CurrentEndpoints
 from twisted_kv.errors import StartRefused
 from twisted_kv.interfaces import INetwork
+from twisted_kv.replica.member import Member
 from twisted_kv.server.factory import key_clerk
 from twisted_kv.server.server import close_in_order
 from twisted_kv.server_process.open_files import connections_max
@@ -50,7 +51,7 @@ class RedisSetup:
         self._access = access
         self._controllers: Callable[[], Sequence[str]] = tuple
         self._cluster: Callable[[], str] = str
-        self._stores = ClientCache(self._make_store, lambda store: {"store": lambda: store}, _is_used)
+        self._stores = ClientCache(self._make_store, lambda store: {}, _is_used)
         self._factory: RedisFactory | None = None
         self._port: Any = None
 
@@ -74,6 +75,11 @@ class RedisSetup:
             cluster: as for ``key_clerk``.
         """
         self._calls, self._controllers, self._cluster = network, controllers, cluster
+
+    def read_from(self, member: Member) -> None:
+        """Let the listener ask the member of a group in this process directly."""
+        if self.listener is not None:
+            self.listener.shared.read_at_once = member.read_at_once
 
     def announce(self, endpoint: str) -> None:
         """Let the other listeners name this one to their clients. ``endpoint`` is that of the server."""
@@ -116,7 +122,7 @@ class RedisSetup:
                 reactor, lambda: time.time_ns() // 1_000_000, lambda: self._make_clerk(""), self._run_in_thread
             )
         )
-        listener = RedisListener(self._access, self._store_of, reactor, shared)
+        listener = RedisListener(self._access, self._stores.client, reactor, shared)
         self._factory = RedisFactory(listener, connections_max(self._settings))
         try:
             server = server_endpoint(reactor, endpoint)
@@ -127,10 +133,6 @@ class RedisSetup:
 
     def _run_in_thread(self, work: Callable[[], Any]) -> Deferred[Any]:
         return deferToThreadPool(self._reactor, self._reactor.getThreadPool(), work)
-
-    def _store_of(self, caller: str) -> RedisStore:
-        store: RedisStore = self._stores.names(caller)["store"]()
-        return store
 
     def _make_store(self, caller: str) -> RedisStore:
         from twisted_kv.redis.store import RedisStore

@@ -1,19 +1,17 @@
-"""Prepares the reactor of a server: a monotonic clock, and a cheap way for calls without a delay.
-
-Each request has such calls, which wait for the other requests of the same turn. As timers, they would cost a tenth of
-a read, since Twisted keeps all timers in one heap.
-"""
+"""Prepares the reactor of a server: a monotonic clock, and fewer steps for events and for calls without a delay."""
 
 from __future__ import annotations
 
 import time
 from collections.abc import Callable
+from functools import partial
 from typing import Any, Final
 
 from twisted.internet.base import ReactorBase
-from twisted.logger import Logger
 
-_log: Final = Logger()
+from twisted_kv.undelayed_call import UndelayedCall
+
+_USED_BY_POLL: Final = ("_poller", "_selectables", "_doReadOrWrite")
 
 
 def prepare_reactor(reactor: Any) -> None:
@@ -24,27 +22,17 @@ def prepare_reactor(reactor: Any) -> None:
         calls = UndelayedCalls(reactor)
         reactor.callLater, reactor.runUntilCurrent, reactor.timeout = calls.call_later, calls.run, calls.timeout
         reactor.stop = calls.stop
+        # These names are private to Twisted. Without one of them, its own method is used.
+        if type(reactor).__name__ == "EPollReactor" and all(hasattr(reactor, name) for name in _USED_BY_POLL):
+            reactor.doIteration = partial(_poll, reactor)
 
 
-class UndelayedCall:
-    """The part of IDelayedCall that is used of a call without a delay."""
-
-    __slots__ = ("call",)
-
-    def __init__(self, call: tuple[Callable[..., Any], tuple[Any, ...], dict[str, Any]]) -> None:
-        self.call: Any = call
-
-    def active(self) -> bool:
-        """Return whether it has neither run nor been cancelled."""
-        return self.call is not None
-
-    def getTime(self) -> float:
-        """Return a time that has passed."""
-        return 0.0
-
-    def cancel(self) -> None:
-        """Do not run it."""
-        self.call = None
+def _poll(reactor: Any, timeout: float | None) -> None:
+    """Serve the connections that are ready. Twisted would set up a context of its old log for each event."""
+    selectables = reactor._selectables
+    for descriptor, event in reactor._poller.poll(-1 if timeout is None else timeout, len(selectables)):
+        if (selectable := selectables.get(descriptor)) is not None:  # else an earlier event has closed it
+            reactor._doReadOrWrite(selectable, descriptor, event)
 
 
 class UndelayedCalls:
@@ -70,12 +58,7 @@ class UndelayedCalls:
         calls, self._calls = self._calls, []
         self._run_timers()
         for each in calls:
-            if each.call is not None:
-                (function, arguments, keywords), each.call = each.call, None
-                try:
-                    function(*arguments, **keywords)
-                except BaseException:
-                    _log.failure("A call of the reactor failed", event="call_failed")
+            each.run()
 
     def timeout(self) -> float | None:
         """Replaces ``timeout``."""

@@ -16,7 +16,6 @@ from twisted.internet.task import deferLater
 from twisted_kv.client.calls.key_scans import KeyScan
 from twisted_kv.client.clerk import Clerk
 from twisted_kv.constants import CALL_TIMEOUT_SECONDS
-from twisted_kv.entry import Entry
 from twisted_kv.errors import OutcomeUnknown, Unavailable
 from twisted_kv.redis.execution.caches import Guesses
 from twisted_kv.redis.execution.commits import Commit
@@ -41,10 +40,10 @@ class KeyReader:
     def __init__(self, clerk: Clerk, shared: SharedParts) -> None:
         self._clerk = clerk
         self._background = shared.background
-        self._clock = clock = shared.background.clock
+        self._clock = shared.background.clock
         self._cache = shared.pages
-        self._values = ShardReads(clerk, clock, reads_entries=False)
-        self._entries = ShardReads(clerk, clock, reads_entries=True)
+        self._values = ShardReads(clerk, shared, False, self.begin_turn)
+        self._entries = ShardReads(clerk, shared, True, self.begin_turn)
         self._turn_began = 0.0
         self.guesses = Guesses(shared.keys, clerk.caller)
 
@@ -59,29 +58,23 @@ class KeyReader:
 
     async def read_strings(self, keys: Sequence[str], now: int) -> list[bytes | None] | None:
         """Return the values of keys at one moment, faster than ``read_keys``; None if that must be used."""
-        stored, is_snapshot = await self._values.read(keys, shards_of(keys, await self.count_shards()))
+        stored, is_snapshot = await self._values.read(keys)
         return values_of(stored, now) if stored is not None and is_snapshot else None
 
     async def read_keys(self, keys: Sequence[str], now: int) -> tuple[Found, bool]:
-        shard_count = await self.count_shards()
-        shards = shards_of(keys, shard_count)
         while True:
-            fields, is_snapshot = await self._entries.read(keys, shards)
-            if fields is None:
-                entries = await gather([self._clerk.entry(key) for key in keys])
-            else:
-                entries = [each and Entry(*each) for each in fields]
+            read, is_snapshot = await self._entries.read(keys)
+            entries = await gather([self._clerk.entry(key) for key in keys]) if read is None else read
             found: Found = {}
-            expired: dict[int, dict[str, int]] = {}
-            for key, shard, entry in zip(keys, shards, entries, strict=True):
+            expired: dict[str, int] = {}
+            for key, entry in zip(keys, entries, strict=True):
                 item = None if entry is None else from_stored(key, entry.value)
                 found[key] = 0 if entry is None else entry.revision, item
                 if item is not None and item.has_expired(now):
-                    expired.setdefault(shard, {})[key] = entry.revision
+                    expired[key] = entry.revision
             if not expired:
-                self.begin_turn()
-                return found, len(keys) == 1 or (fields is not None and is_snapshot)
-            await self._delete_if_unchanged([*expired.values()], shard_count)
+                return found, len(keys) == 1 or (read is not None and is_snapshot)
+            await self._delete_if_unchanged(expired)
 
     async def read_revisions(self, keys: Sequence[str], now: int) -> tuple[dict[str, Version], bool]:
         """As ``read_keys``, for any number of keys, but return only their revisions."""
@@ -94,7 +87,7 @@ class KeyReader:
 
     async def read_pages(self, keys: Sequence[str]) -> Pages:
         keys = keys[:PAGES_PER_READ]
-        stored, _ = await self._values.read(keys, shards_of(keys, await self.count_shards()))
+        stored, _ = await self._values.read(keys)
         if stored is None:
             stored = await gather([self._clerk.get(key, None) for key in keys])
         pages: Pages = {}
@@ -104,7 +97,6 @@ class KeyReader:
                 self._cache.add(key, *pages[key])
         if len(pages) < len(keys):
             raise PageMissing(next(key for key in keys if key not in pages))
-        self.begin_turn()
         return pages
 
     def guess_key(self, key: str, now: int) -> tuple[Version, Item | None] | None:
@@ -155,9 +147,13 @@ class KeyReader:
             start = end_of_prefix(start[: start.index(PAGE_MARK) + 1])
         return {key: item.kind for key, item in items.items()}, start
 
-    async def _delete_if_unchanged(self, by_shard: list[dict[str, int]], shard_count: int) -> None:
+    async def _delete_if_unchanged(self, expired: dict[str, int]) -> None:
         """The server does this, since the user may have only the right to read."""
-        commits = [Commit(revisions, [Step("d", key) for key in revisions], shard_count) for revisions in by_shard]
+        shard_count = await self.count_shards()
+        by_shard: dict[int, dict[str, int]] = {}
+        for key, shard in zip(expired, shards_of([*expired], shard_count), strict=True):
+            by_shard.setdefault(shard, {})[key] = expired[key]
+        commits = [Commit(some, [Step("d", key) for key in some], shard_count) for some in by_shard.values()]
         try:
             await gather([commit.send(self._background.clerk()) for commit in commits])
         except OutcomeUnknown as error:

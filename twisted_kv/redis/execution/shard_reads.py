@@ -1,21 +1,27 @@
 """Reads the keys that all connections of a user need in one reactor turn, with one request to each group.
 
 This is faster than a call of the Clerk for each key, and the keys of a group are of one moment. Nothing is repeated:
-after any failure the caller uses the Clerk, which also finds the new leader or group.
+after any failure the caller uses the Clerk, which also finds the new leader or group. If the member in this process
+can answer without waiting, there is nothing to collect, so it is asked at once.
 """
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 from typing import Any, Final
 
 from twisted.internet.defer import Deferred, succeed
-from twisted.internet.interfaces import IDelayedCall, IReactorTime
+from twisted.internet.interfaces import IDelayedCall
 
 from twisted_kv.client.calls.range_reader import ATTEMPT_SECONDS
 from twisted_kv.client.clerk import Clerk
 from twisted_kv.client.routing.leader_client import LeaderClient
+from twisted_kv.constants import CALL_TIMEOUT_SECONDS
+from twisted_kv.entry import Entry
+from twisted_kv.redis.execution.shared import SharedParts
 from twisted_kv.state_machine.commands import READS, Done, Read
+from twisted_kv.state_machine.key_shards import shards_of
+from twisted_kv.state_machine.operations import check_key
 from twisted_kv.transport.protocol import KV_READ, Outcomes
 
 BATCH_KEYS: Final = 1000
@@ -42,20 +48,39 @@ class ShardReads:
     """The reads of one Clerk.
 
     Args:
-        reads_entries: whether the result of a key is its Entry as a list, in place of its value.
+        reads_entries: whether the result of a key is its Entry in place of its value.
+        on_waited: called when the reactor has had a turn during a read.
     """
 
-    def __init__(self, clerk: Clerk, clock: IReactorTime, reads_entries: bool) -> None:
+    def __init__(self, clerk: Clerk, shared: SharedParts, reads_entries: bool, on_waited: Callable[[], None]) -> None:
         self._clerk = clerk
-        self._clock = clock
+        self._clock = shared.background.clock
+        self._shared = shared
+        self._on_waited = on_waited
         self._reads_entries = reads_entries
         self._keys: list[str] = []
         self._shards: list[int] = []
         self._waiting: list[tuple[Deferred[Results], int]] = []
         self._timer: IDelayedCall | None = None
 
-    def read(self, keys: Sequence[str], shards: Sequence[int]) -> Deferred[Results]:
-        """Read keys, given the shard of each."""
+    async def read(self, keys: Sequence[str]) -> Results:
+        """Read at most BATCH_KEYS keys."""
+        outcomes = self._shared.read_at_once(self._query(keys))
+        if outcomes is not None and not any(map(check_key, keys)):
+            values = [outcome.value for outcome in outcomes if type(outcome) is Done]
+            if len(values) == len(keys):
+                return values, True
+        shard_count = await self._clerk.count_shards(self._clock.seconds() + CALL_TIMEOUT_SECONDS)
+        results, is_snapshot = await self._read_with_others(keys, shards_of(keys, shard_count))
+        self._on_waited()
+        if self._reads_entries and results is not None:
+            results = [fields and Entry(*fields) for fields in results]
+        return results, is_snapshot
+
+    def _query(self, keys: Sequence[str]) -> Read:
+        return Read(tuple(keys), self._clerk.caller, self._clerk.cluster, self._reads_entries)
+
+    def _read_with_others(self, keys: Sequence[str], shards: Sequence[int]) -> Deferred[Results]:
         done: Deferred[Results] = Deferred()
         self._keys += keys
         self._shards += shards
@@ -92,8 +117,8 @@ class ShardReads:
     def _ask(self, leader: LeaderClient | None, keys: list[str]) -> Deferred[list[Any]]:
         if leader is None or not leader.leader_known or self._clerk.is_closed:
             return succeed([_FAILED] * len(keys))
-        query = Read(tuple(keys), self._clerk.caller, self._clerk.cluster, self._reads_entries)
-        return leader.attempt(KV_READ, READS.encode(query), ATTEMPT_SECONDS).addCallback(_results_of, len(keys))
+        body = READS.encode(self._query(keys))
+        return leader.attempt(KV_READ, body, ATTEMPT_SECONDS).addCallback(_results_of, len(keys))
 
 
 def _collect(answer: list[Any], places: list[tuple[_Read, int]], results: list[Any]) -> None:

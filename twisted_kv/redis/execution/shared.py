@@ -2,19 +2,27 @@
 
 from __future__ import annotations
 
+from collections.abc import Callable, Sequence
+
 from twisted_kv.redis.execution.background import ListenerTasks
 from twisted_kv.redis.execution.caches import KEY_BYTES_MAX, PAGE_BYTES_MAX, KeyState, SizedCache
 from twisted_kv.redis.execution.channels import Channels
 from twisted_kv.redis.execution.sweeper import Sweeper
 from twisted_kv.redis.execution.waiters import Waiters
 from twisted_kv.redis_values.tree import TreeNode
+from twisted_kv.state_machine.commands import Outcome, Read
 
 
 class SharedParts:
-    """These parts. They end when ``background`` is closed."""
+    """These parts. They end when ``background`` is closed.
+
+    Attributes:
+        read_at_once: that of the group's member in this process (replica/member), if there is one.
+    """
 
     def __init__(self, background: ListenerTasks) -> None:
         self.background = background
+        self.read_at_once: Callable[[Read], Sequence[Outcome] | None] = lambda query: None
         self.pages = SizedCache[TreeNode](PAGE_BYTES_MAX)  # a user reaches a page only through its key
         self.keys = SizedCache[KeyState](KEY_BYTES_MAX)
         self.sweeper = Sweeper(background)

@@ -90,7 +90,7 @@ _log: Final = Logger("twisted_kv.replica.old_owners.OlderGroups")
 _CHUNK_WORK: Final = SLICE_WORK // 2
 """To read a chunk of a moving shard, or to sort some of its keys. Several groups ask for several shards at a time."""
 CHECKED_AT_ONCE_BYTES: Final = 32 * KIB
-"""The transactions of a longer request are checked in slices."""
+"""The transactions of a longer request are checked in slices, and its keys are read in a job of the replica."""
 
 
 class IGroupMachine(Protocol):
@@ -286,7 +286,9 @@ class GroupHandlers(Handlers):
             refused = check_key(key)
             if refused is not None:
                 return self._reject(refused.text, refused.error)
-        return self._read(query, self._outcomes)
+        replica = self._replica()
+        outcomes = replica.read_at_once(query) if replica is not None and len(body) <= CHECKED_AT_ONCE_BYTES else None
+        return self._read(query, self._outcomes) if outcomes is None else self._answer(self._outcomes(outcomes))
 
     def open(self, body: bytes) -> Deferred[Any]:
         """Handle KV_OPEN."""

@@ -121,7 +121,7 @@ class Replica:
     @property
     def level(self) -> int:
         """Feature level of the group as of the last applied entry (state_machine/feature_level)."""
-        return int(self._machine.status()["level"])
+        return self._machine.level
 
     @property
     def is_leader(self) -> bool:
@@ -234,6 +234,13 @@ class Replica:
         self._core.read(token)
         self.wake()
         return self._reads.add(token, query)
+
+    def read_at_once(self, query: Any) -> Any:
+        """Return the answer of ``read`` to a short query if that needs no peer and no waiting; otherwise None."""
+        if self._core.lone_read_index() != self._applied or self._is_passive or self._paused or not self._queue.is_idle:
+            return None
+        self._stats.reads += 1
+        return self._machine.query(query)
 
     def read_at(self, index: int, query: Any) -> Deferred[Any]:
         """Answer a query with the state after entry ``index`` or a later one, also if this replica does not lead.

@@ -56,6 +56,11 @@ class WorkQueue:
         self._is_stopped = False
         self._next: IDelayedCall | None = None
 
+    @property
+    def is_idle(self) -> bool:
+        """Whether no job has begun or waits."""
+        return not self._is_busy
+
     def add(self, work: Work[Any], done: Deferred[Any]) -> None:
         """Do some work after all earlier jobs, then fire ``done`` with its result, before the next job begins.
 
