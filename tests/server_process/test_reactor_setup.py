@@ -1,10 +1,16 @@
 """A server's reactor runs calls without a delay when and in the order in which Twisted does."""
 
+import itertools
+import socket
 import time
+from types import SimpleNamespace
 
 import pytest
 from twisted.internet.base import ReactorBase
+from twisted.internet.protocol import Protocol
+from twisted.internet.tcp import Connection
 
+from twisted_kv.server_process import reactor_setup
 from twisted_kv.server_process.reactor_setup import prepare_reactor
 
 
@@ -48,3 +54,65 @@ def test_a_reactor_that_such_a_call_stops_does_not_wait():
     assert reactor.timeout() == 0
     reactor.runUntilCurrent()
     assert ended
+
+
+@pytest.fixture
+def polled():
+    """Return a prepared reactor, and a function that lets one poll find so many connections ready."""
+    epoll = pytest.importorskip("twisted.internet.epollreactor")
+    reactor, pairs, received = epoll.EPollReactor(), [socket.socketpair() for _ in range(2)], []
+    prepare_reactor(reactor)
+    for ours, _ in pairs:
+        protocol = Protocol()
+        protocol.dataReceived = received.append
+        reactor.addReader(Connection(ours, protocol, reactor))
+
+    def poll(count):
+        received.clear()
+        for _, other in pairs[:count]:
+            other.send(b"request")
+        reactor.doIteration(1)
+        assert received == [b"request"] * count
+
+    yield reactor, poll
+    reactor.waker.connectionLost(None)
+    reactor._poller.close()
+    for end in itertools.chain(*pairs):
+        end.close()
+
+
+def calls_in_one_turn(reactor, count):
+    """Return how many of some calls run in one turn, if each of them adds the next."""
+    ran = []
+
+    def call():
+        ran.append(True)
+        if len(ran) < count:
+            reactor.callLater(0, call)
+
+    reactor.callLater(0, call)
+    reactor.runUntilCurrent()
+    in_first_turn = len(ran)
+    while len(ran) < count:
+        reactor.runUntilCurrent()
+    return in_first_turn
+
+
+def test_a_request_waits_for_others_only_if_some_have_come_together(polled, monkeypatch):
+    reactor, poll = polled
+    monkeypatch.setattr(reactor_setup, "time", SimpleNamespace(monotonic=lambda: 1.0))
+    for _ in range(reactor_setup.QUIET_POLLS):
+        assert calls_in_one_turn(reactor, 5) == 1
+        poll(1)
+    assert calls_in_one_turn(reactor, 5) == 5
+    poll(2)
+    assert calls_in_one_turn(reactor, 5) == 1
+
+
+def test_connections_are_served_between_slices_of_long_work(polled, monkeypatch):
+    reactor, poll = polled
+    for _ in range(reactor_setup.QUIET_POLLS):
+        poll(1)
+    seconds = itertools.count(1.0, 0.6 * reactor_setup.CHAINED_SECONDS_MAX)
+    monkeypatch.setattr(reactor_setup, "time", SimpleNamespace(monotonic=lambda: next(seconds)))
+    assert calls_in_one_turn(reactor, 5) == 2

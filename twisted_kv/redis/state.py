@@ -2,8 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterator
-from contextlib import contextmanager
+from collections.abc import Callable
 from dataclasses import dataclass, field
 
 from twisted.internet.defer import Deferred
@@ -151,12 +150,6 @@ class RedisClient:
                 self.listener.shared.channels.remove(kind, name, self)
         self.subscriptions = {}
 
-    @contextmanager
-    def using_store(self) -> Iterator[RedisStore]:
-        """Return the store of its user, which stays open within the block."""
-        store = self.listener.store_of(self.caller)
-        store.user_count += 1
-        try:
-            yield store
-        finally:
-            store.user_count -= 1
+    def using_store(self) -> RedisStore:
+        """Return the store of its user. It stays open within a ``with`` block."""
+        return self.listener.store_of(self.caller)

@@ -60,6 +60,13 @@ class RedisStore:
         self.writes = RecentWrites(self._clock)
         self.user_count = 0
 
+    def __enter__(self) -> RedisStore:
+        self.user_count += 1
+        return self
+
+    def __exit__(self, kind: object, error: object, traceback: object) -> None:
+        self.user_count -= 1
+
     def close(self) -> Deferred[None]:
         """End all calls."""
         closed = self._clerk.close()

@@ -1,16 +1,19 @@
-"""Prepares the reactor of a server: a monotonic clock, and fewer steps for events and for calls without a delay."""
+"""Prepares the reactor of a server: a monotonic clock, and fewer steps for each request."""
 
 from __future__ import annotations
 
 import time
 from collections.abc import Callable
-from functools import partial
 from typing import Any, Final
 
 from twisted.internet.base import ReactorBase
 
 from twisted_kv.undelayed_call import UndelayedCall
 
+QUIET_POLLS: Final = 8
+"""Requests count as arriving alone when so many polls in a row have found only one connection ready."""
+CHAINED_SECONDS_MAX: Final = 0.002
+"""A call without a delay also ends a slice of long work, and then the connections must be served."""
 _USED_BY_POLL: Final = ("_poller", "_selectables", "_doReadOrWrite")
 
 
@@ -19,31 +22,29 @@ def prepare_reactor(reactor: Any) -> None:
     reactor.seconds = time.monotonic
     # Other reactors, such as that for asyncio, have their own loop.
     if type(reactor).callLater is ReactorBase.callLater and "callLater" not in vars(reactor):
-        calls = UndelayedCalls(reactor)
-        reactor.callLater, reactor.runUntilCurrent, reactor.timeout = calls.call_later, calls.run, calls.timeout
-        reactor.stop = calls.stop
+        loop = ServerLoop(reactor)
+        reactor.callLater, reactor.runUntilCurrent, reactor.timeout = loop.call_later, loop.run, loop.timeout
+        reactor.stop = loop.stop
         # These names are private to Twisted. Without one of them, its own method is used.
         if type(reactor).__name__ == "EPollReactor" and all(hasattr(reactor, name) for name in _USED_BY_POLL):
-            reactor.doIteration = partial(_poll, reactor)
+            reactor.doIteration = loop.poll
 
 
-def _poll(reactor: Any, timeout: float | None) -> None:
-    """Serve the connections that are ready. Twisted would set up a context of its old log for each event."""
-    selectables = reactor._selectables
-    for descriptor, event in reactor._poller.poll(-1 if timeout is None else timeout, len(selectables)):
-        if (selectable := selectables.get(descriptor)) is not None:  # else an earlier event has closed it
-            reactor._doReadOrWrite(selectable, descriptor, event)
+class ServerLoop:
+    """Runs calls without a delay when the reactor would: after the timers that are due, and before it waits again.
 
-
-class UndelayedCalls:
-    """Runs calls without a delay when the reactor would: after the timers that are due, and before it waits again."""
+    A request passes through several such calls. Each lets it wait for one turn, so that others can join its batch.
+    While requests arrive alone, nobody would join, so the calls run one after the other.
+    """
 
     def __init__(self, reactor: Any) -> None:
+        self._reactor = reactor
         self._call_later = reactor.callLater
         self._run_timers = reactor.runUntilCurrent
         self._timeout = reactor.timeout
         self._stop = reactor.stop
         self._calls: list[UndelayedCall] = []
+        self._quiet_polls = 0
 
     def call_later(self, delay: float, function: Callable[..., Any], /, *arguments: Any, **keywords: Any) -> Any:
         """Replaces ``callLater``."""
@@ -53,12 +54,27 @@ class UndelayedCalls:
         self._calls.append(call)
         return call
 
+    def poll(self, timeout: float | None) -> None:
+        """Replaces ``doIteration``, which sets up a context of Twisted's old log for each event."""
+        reactor = self._reactor
+        events = reactor._poller.poll(-1 if timeout is None else timeout, len(reactor._selectables))
+        if events:
+            self._quiet_polls = self._quiet_polls + 1 if len(events) == 1 else 0
+        for descriptor, event in events:
+            if (selectable := reactor._selectables.get(descriptor)) is not None:  # else an earlier event has closed it
+                reactor._doReadOrWrite(selectable, descriptor, event)
+
     def run(self) -> None:
-        """Replaces ``runUntilCurrent``. Calls that are added meanwhile wait until the connections have been served."""
+        """Replaces ``runUntilCurrent``."""
         calls, self._calls = self._calls, []
+        until = time.monotonic() + CHAINED_SECONDS_MAX if calls and self._quiet_polls >= QUIET_POLLS else 0.0
         self._run_timers()
-        for each in calls:
-            each.run()
+        while calls:
+            for each in calls:
+                each.run()
+            if not until or time.monotonic() > until:
+                break
+            calls, self._calls = self._calls, []
 
     def timeout(self) -> float | None:
         """Replaces ``timeout``."""

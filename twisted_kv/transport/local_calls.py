@@ -10,6 +10,7 @@ from twisted.internet.interfaces import IReactorTime
 from twisted.logger import Logger
 from twisted.python.failure import Failure
 
+from twisted_kv.fast_deferred import FastDeferred
 from twisted_kv.interfaces import Handler, INetwork, LostAnswer
 
 
@@ -42,7 +43,7 @@ class LocalCalls:
         if handler is None or endpoint not in self._own_endpoints():
             return self._network.call(endpoint, verb, body, timeout)
 
-        answer: Deferred[bytes] = Deferred(lambda _: timer.cancel())
+        answer: Deferred[bytes] = FastDeferred(lambda _: timer.cancel())
         timer = self._clock.callLater(timeout, lambda: answer.errback(LostAnswer(f"{endpoint} did not answer in time")))
 
         def on_result(result: Any) -> None:

@@ -18,6 +18,7 @@ from twisted.internet.interfaces import IDelayedCall
 
 from twisted_kv.client.clerk import Clerk
 from twisted_kv.errors import BadRequest, GroupFull, KVError, NotAuthorized, Unavailable
+from twisted_kv.fast_deferred import FastDeferred
 from twisted_kv.redis.execution.batches import CommandBatch
 from twisted_kv.redis.execution.jobs import Divisible, QueuedCommand
 from twisted_kv.redis.execution.key_reader import KeyReader
@@ -61,7 +62,7 @@ class Replies:
         self.moves = 0
         self._whole = whole
         self.deadline = deadline
-        self.done: Deferred[list[Reply]] = Deferred(self._cancel)
+        self.done: Deferred[list[Reply]] = FastDeferred(self._cancel)
 
     @property
     def whole(self) -> Replies:
