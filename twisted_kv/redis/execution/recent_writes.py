@@ -21,7 +21,7 @@ WRITES_MAX: Final = 16
 """A conflict with an earlier write is found by the store."""
 
 
-class Write:
+class BatchWrite:
     """The write of a batch.
 
     Attributes:
@@ -47,15 +47,15 @@ class RecentWrites:
 
     def __init__(self, clock: IReactorTime) -> None:
         self._clock = clock
-        self._writes: deque[Write] = deque(maxlen=WRITES_MAX)
+        self._writes: deque[BatchWrite] = deque(maxlen=WRITES_MAX)
         self.stall_seconds = STALL_SECONDS
 
-    def begin(self, keys: Iterable[str], groups: Collection[object]) -> Write:
+    def begin(self, keys: Iterable[str], groups: Collection[object]) -> BatchWrite:
         """Return a new write of some keys; ``end`` must follow."""
-        self._writes.append(write := Write(frozenset(keys), groups, self._clock.seconds()))
+        self._writes.append(write := BatchWrite(frozenset(keys), groups, self._clock.seconds()))
         return write
 
-    def end(self, write: Write, has_succeeded: bool) -> None:
+    def end(self, write: BatchWrite, has_succeeded: bool) -> None:
         """End a write."""
         now = self._clock.seconds()
         write.ended_at = now if has_succeeded else -math.inf
@@ -66,7 +66,7 @@ class RecentWrites:
             if not waiting.called:
                 waiting.callback(None)
 
-    def rival(self, keys: KeysView[str], since: float) -> Write | None:
+    def rival(self, keys: KeysView[str], since: float) -> BatchWrite | None:
         """Return the latest write of one of these keys that has succeeded since some time, or is under way.
 
         One that has stalled does not count, since it may wait for a group that these keys do not need.
