@@ -2,24 +2,21 @@
 
 from __future__ import annotations
 
-import json
-import subprocess
 import time
 from collections import Counter
 from collections.abc import Callable, Sequence
 from itertools import count
 from pathlib import Path
-from typing import Any, Final
+from typing import Final
 
 import click
 
-from benchmarks.peers.measured_system import python
 from benchmarks.shared.child_processes import Failed
 from benchmarks.shared.load_task_and_outcome import TIMEOUT_SECONDS
 from benchmarks.shared.machine import cpu_seconds_of
 from benchmarks.shared.measurement import Results, Workspace, out_option, run_measurement
+from benchmarks.shared.our_hosts import Hosts
 from benchmarks.shared.report import Table
-from twisted_kv.admin.local_cluster import twistd
 from twisted_kv.blocking import Clerk
 from twisted_kv.hosts.host_directory import read_access
 from twisted_kv.state_machine.key_shards import shard_of
@@ -31,39 +28,17 @@ WINDOW_SECONDS: Final = 3.0
 SECONDS_MAX: Final = 180.0
 
 
-class Hosts:
-    """The hosts, each at its own address of loopback."""
-
-    def __init__(self, workspace: Workspace, replicas: int) -> None:
-        self._workspace = workspace
-        self._replicas = replicas
-        self.data = str(workspace.servers / "host-1")
-
-    def start(self, number: int, *options: str) -> None:
-        """Start a host. With as many places as replicas, there are as many groups as hosts."""
-        own = [f"--data={self._workspace.servers}/host-{number}", f"--address=127.0.52.{number}"]
-        command = [*twistd(), "--nodaemon", "--pidfile=", "kv-host", *own, f"--servers={self._replicas}", *options]
-        self._workspace.children.start(f"host-{number}", command)
-
-    def run(self, *words: str) -> Any:
-        """Run ``twisted-kv``, and return its output. Raises Failed."""
-        command = python("twisted_kv.cli", f"--data={self.data}", f"--timeout={TIMEOUT_SECONDS:g}", "--json", *words)
-        result = subprocess.run(command, capture_output=True, text=True, timeout=SECONDS_MAX, check=False)
-        if result.returncode != 0:
-            raise Failed(f"twisted-kv {words[0]}: {result.stderr.strip()}")
-        return json.loads(result.stdout)
-
-    def writes(self) -> Counter[str]:
-        """Return gid → the writes that the group has executed; all members count them."""
-        return Counter({gid: members[0]["writes"] for gid, members in self.run("status")["groups"].items()})
+def writes(hosts: Hosts) -> Counter[str]:
+    """Return gid → the writes that the group has executed; all members count them."""
+    return Counter({gid: members[0]["writes"] for gid, members in hosts.run("status")["groups"].items()})
 
 
 def busiest_share(hosts: Hosts, write: Callable[[], object]) -> float:
     """Write for a while. Return the writes of the busiest group as a multiple of the mean."""
-    before, until = hosts.writes(), time.monotonic() + WINDOW_SECONDS
+    before, until = writes(hosts), time.monotonic() + WINDOW_SECONDS
     while time.monotonic() < until:
         write()
-    executed = hosts.writes() - before
+    executed = writes(hosts) - before
     return max(executed.values()) / (executed.total() / HOSTS)
 
 
@@ -84,12 +59,8 @@ def command(replicas: int, idle: float, out: Path | None) -> int:
     rows: list[tuple[str, str]] = []
 
     def measure(workspace: Workspace) -> None:
-        hosts, begun = Hosts(workspace, replicas), time.monotonic()
-        hosts.start(1)
-        token = hosts.run("host", "init", f"--replicas={replicas}", f"--balance-after={BALANCE_SECONDS}")["token"]
-        for number in range(2, HOSTS + 1):
-            hosts.start(number, f"--join={token}")
-        hosts.run("host", "list", f"--hosts={HOSTS}")
+        begun, settings = time.monotonic(), [f"--replicas={replicas}", f"--balance-after={BALANCE_SECONDS}"]
+        hosts = Hosts(workspace, HOSTS, replicas, settings)  # so there are as many groups as hosts
         rows.append(("from the first start until all servers are in place, s", f"{time.monotonic() - begun:.0f}"))
 
         pids = workspace.children.pids().values()

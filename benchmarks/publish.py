@@ -53,6 +53,7 @@ class Program:
 BOTH: Final = {COMPILED: "", PURE: ""}
 COMPARISON: Final = "throughput --rounds 1 --seconds 1.5 --warmup 0.5 --keys 10000"
 SHORT: Final = "--seconds 0.7 --warmup 0.3"
+TINY_TURNS: Final = "--rounds 1 --seconds 0"
 PROGRAMS: Final = (
     Program(
         "throughput",
@@ -61,10 +62,21 @@ PROGRAMS: Final = (
         {COMPILED: "--peers ours,paxos,grpc,etcd", PURE: "--peers ours,grpc"},
         rounds=3,
     ),
+    Program("one-thread", "one-thread --rounds 5 --seconds 0.4", TINY_TURNS, BOTH),
+    Program("job-queue", "job-queue --rounds 3 --seconds 1.5", f"{TINY_TURNS} --workers 2", {COMPILED: ""}),
+    Program("round-trips", "round-trips", "", {PURE: ""}),
+    Program("new-client", "new-client --rounds 3", TINY_TURNS, {PURE: ""}),
+    Program(
+        "groups",
+        "groups --groups 1,2,4 --rounds 2 --warmup 2 --seconds 5",
+        "--groups 1 --rounds 1 --warmup 0 --seconds 1",
+        {COMPILED: ""},
+    ),
     Program("data-calls", f"{COMPARISON} --data-calls", SHORT, {COMPILED: "--peers ours,etcd", PURE: "--peers ours"}),
-    Program("redis", "redis-clients --rounds 3 --seconds 0.4 --keys 10000", "--rounds 1 --seconds 0 --keys 99", BOTH),
+    Program("redis", "redis-clients --rounds 3 --seconds 0.4 --keys 10000", f"{TINY_TURNS} --keys 99", BOTH),
+    Program("floor", "redis-floor --rounds 5 --seconds 0.3", TINY_TURNS, {COMPILED: ""}),
     Program("transactions", "transactions --rounds 3 --seconds 2", "--rounds 1 --seconds 0.2", {COMPILED: ""}),
-    Program("celery", "celery-tasks --rounds 2 --tasks 600", "--rounds 1 --tasks 5", {COMPILED: ""}),
+    Program("celery", "celery-tasks --rounds 4 --seconds 1.5", TINY_TURNS, {COMPILED: ""}),
     Program("collections", "redis-collections --rounds 3", "--rounds 1 --members 2000 --commands 20", {COMPILED: ""}),
     Program("failover", "failover --peers ours,etcd --rounds 1 --times 10 --period 4", "--times 1", {COMPILED: ""}),
     Program("many-keys", "many-keys --keys 1000000", "--keys 1000", {COMPILED: ""}),

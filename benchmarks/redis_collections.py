@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 from collections.abc import Sequence
-from dataclasses import asdict
 from pathlib import Path
 from statistics import median
 from typing import Any, Final
@@ -11,9 +10,10 @@ from typing import Any, Final
 import click
 import redis
 
-from benchmarks.redis_clients import Sample, System, run_benchmark, start_systems
 from benchmarks.shared.measurement import Results, Workspace, out_option, run_measurement
+from benchmarks.shared.redis_servers import RedisSystem, start_node, start_redis
 from benchmarks.shared.report import Table
+from benchmarks.shared.trees import OWN
 
 SMALL: Final = 1000
 FILLED_AT_ONCE: Final = 5000
@@ -34,12 +34,12 @@ def fill(client: Any, size: int) -> None:
         client.zadd(f"zset{size}", members)
 
 
-def tables(samples: dict[tuple[str, str], list[tuple[Sample, Sample]]], large: int) -> list[Table]:
+def tables(samples: dict[tuple[str, str], list[tuple[float, float]]], large: int) -> list[Table]:
     """Return the medians of the rates, and of how many times longer a command takes on the large collection."""
 
-    def cells(pairs: Sequence[tuple[Sample, Sample]]) -> list[str]:
-        rates = [f"{median(sample.rate for sample in side):,.0f}" for side in zip(*pairs, strict=True)]
-        return [*rates, f"{median(one.rate / other.rate for one, other in pairs):.2f}"]
+    def cells(pairs: Sequence[tuple[float, float]]) -> list[str]:
+        rates = [f"{median(side):,.0f}" for side in zip(*pairs, strict=True)]
+        return [*rates, f"{median(one / other for one, other in pairs):.2f}"]
 
     header = ("commands per second", f"{SMALL:,} members", f"{large:,} members", "ratio of the times")
     return [Table(header, [(f"{system}, {load}", *cells(pairs)) for (system, load), pairs in samples.items()])]
@@ -56,17 +56,17 @@ def command(rounds: int, members: int, commands: int, out: Path | None) -> int:
     Results go to a directory: collections.txt, collections.md, collections.json, and the logs of all processes.
     """
     about = ["HSET and ZADD change a member that is chosen at random; the list is cut to its size after each run"]
-    samples: dict[tuple[str, str], list[tuple[Sample, Sample]]] = {}
+    samples: dict[tuple[str, str], list[tuple[float, float]]] = {}
 
-    def run(workspace: Workspace, system: System, name: str, connections: int, size: int) -> Sample:
+    def run(system: RedisSystem, name: str, connections: int, size: int) -> float:
         options = ["-c", str(connections), "-r", str(size), *COMMANDS[name].format(size).split()]
-        sample = run_benchmark(workspace, system, name, commands * min(connections, 5), options)
+        timing = system.benchmark(options, commands * min(connections, 5))
         with redis.Redis(port=system.port, host="127.0.0.1") as client:
             client.ltrim(f"list{size}", -size, -1)
-        return sample
+        return timing.operations / timing.seconds
 
     def measure(workspace: Workspace) -> None:
-        systems = [system for system in start_systems(workspace, with_group=False)[1] if system.database == 0]
+        systems = [start_redis(workspace, about), start_node(workspace, OWN)]
         for system in systems:
             with redis.Redis(port=system.port, host="127.0.0.1", socket_timeout=60) as client:
                 fill(client, SMALL)
@@ -75,12 +75,12 @@ def command(rounds: int, members: int, commands: int, out: Path | None) -> int:
             for system in systems:
                 for name in COMMANDS:
                     for connections, load in ((1, f"{name}, one connection"), (50, f"{name}, 50 connections")):
-                        small, large = [run(workspace, system, name, connections, size) for size in (SMALL, members)]
+                        small, large = [run(system, name, connections, size) for size in (SMALL, members)]
                         samples.setdefault((system.title, load), []).append((small, large))
             workspace.log(f"round {number + 1} of {rounds} has ended")
 
     def get_results() -> Results:
-        plain = [asdict(sample) for pairs in samples.values() for pair in pairs for sample in pair]
+        plain = [{"system": key[0], "load": key[1], "rates": pairs} for key, pairs in samples.items()]
         return Results(about, tables(samples, members), plain)
 
     return run_measurement("collections", out, measure, get_results)

@@ -1,12 +1,12 @@
-"""An application of Celery with its default settings. As a program it runs tasks, and prints how many per second."""
+"""An application of Celery with its default settings. As a program it sends tasks (loads/dialogue)."""
 
 from __future__ import annotations
 
 import os
-import sys
-import time
 
 from celery import Celery
+
+from benchmarks.loads.dialogue import serve
 
 app = Celery("benchmark", broker=os.environ["BROKER_URL"], backend=os.environ["BROKER_URL"])
 
@@ -17,14 +17,11 @@ def add(one: int, other: int) -> int:
     return one + other
 
 
-def run(count: int) -> float:
-    """Send tasks, and wait for all results; return the rate."""
-    began = time.monotonic()
+def run(count: int) -> None:
+    """Send tasks, and wait for all results."""
     results = [add.delay(number, 1) for number in range(count)]
     assert [result.get(timeout=120) for result in results] == [*range(1, count + 1)]
-    return count / (time.monotonic() - began)
 
 
 if __name__ == "__main__":
-    run(20)
-    print(run(int(sys.argv[1])))
+    serve({"tasks": run})

@@ -34,14 +34,44 @@ class Children:
     def __init__(self, logs: Path) -> None:
         self._logs = logs
         self._running: dict[str, subprocess.Popen[bytes]] = {}
+        self._clients: set[str] = set()
 
-    def start(self, name: str, command: Sequence[str]) -> None:
-        """Start a server, which runs until ``stop``.
+    def start(self, name: str, command: Sequence[str], is_client: bool = False) -> None:
+        """Start a process that runs until ``stop``.
+
+        Args:
+            is_client: it is stopped before the servers, for which it would otherwise wait.
 
         Raises:
             Failed: the program does not exist.
         """
         self._start(name, command, None)
+        if is_client:
+            self._clients.add(name)
+
+    def start_dialogue(self, name: str, command: Sequence[str]) -> None:
+        """Start a client for ``write_line`` and ``read_line``, which runs until ``stop``."""
+        self._start(name, command, subprocess.PIPE, subprocess.PIPE)
+        self._clients.add(name)
+
+    def write_line(self, name: str, line: str) -> None:
+        """Write to the standard input of a process. If it has ended, ``read_line`` reports that."""
+        stream = self._running[name].stdin
+        assert stream is not None
+        with suppress(BrokenPipeError):
+            os.write(stream.fileno(), f"{line}\n".encode())
+
+    def read_line(self, name: str) -> str:
+        """Wait for the next line of a process's output.
+
+        Raises:
+            Failed: it has ended.
+        """
+        stream = self._running[name].stdout
+        assert stream is not None
+        if not (line := stream.readline()):
+            raise Failed(f"{name} ended with status {self.wait(name, STOP_SECONDS)}: {self.tail(name)}")
+        return line.decode()
 
     def start_with_output(self, name: str, command: Sequence[str]) -> subprocess.Popen[bytes]:
         """Start a process whose ``stdout`` the caller reads."""
@@ -77,8 +107,7 @@ class Children:
             status = _kill_process(process)
         # Not before: if a signal interrupts the wait, ``stop`` must find the process.
         del self._running[name]
-        if process.stdout is not None:
-            process.stdout.close()
+        _close_pipes(process)
         return status
 
     def signal(self, name: str, signum: int) -> None:
@@ -90,19 +119,10 @@ class Children:
         self._running[name].kill()
 
     def stop(self) -> None:
-        """End all processes with SIGTERM, then SIGKILL."""
+        """End all processes, the clients first."""
         running, self._running = self._running, {}
-        for process in running.values():
-            with suppress(ProcessLookupError):
-                process.send_signal(signal.SIGTERM)
-        deadline = time.monotonic() + STOP_SECONDS
-        for process in running.values():
-            try:
-                process.wait(max(0.0, deadline - time.monotonic()))
-            except subprocess.TimeoutExpired:
-                _kill_process(process)
-            if process.stdout is not None:
-                process.stdout.close()
+        for are_clients in (True, False):
+            _stop_processes([process for name, process in running.items() if (name in self._clients) == are_clients])
 
     def tail(self, name: str) -> str:
         """Return the end of a process's error output, on one line."""
@@ -111,14 +131,14 @@ class Children:
             return " ".join(text[-TAIL_CHARACTERS:].split()) or "no output"
         return "no output"
 
-    def _start(self, name: str, command: Sequence[str], out: int | None) -> None:
+    def _start(self, name: str, command: Sequence[str], out: int | None, stdin: int = subprocess.DEVNULL) -> None:
         # Otherwise each server could compile the package again, and would start later than an installed one.
         environment = {key: value for key, value in os.environ.items() if key != "PYTHONDONTWRITEBYTECODE"}
         with open(self._logs / f"{name}.log", "ab") as log, _deferred_signals():
             try:
                 self._running[name] = subprocess.Popen(
                     command,
-                    stdin=subprocess.DEVNULL,
+                    stdin=stdin,
                     stdout=log if out is None else out,
                     stderr=log,
                     cwd=ROOT,
@@ -144,6 +164,28 @@ def _deferred_signals() -> Iterator[None]:
             signal.signal(signum, handler)
     for number in received[:1]:
         signal.raise_signal(number)
+
+
+def _stop_processes(processes: Sequence[subprocess.Popen[bytes]]) -> None:
+    """Send SIGTERM, also to frozen processes, and after STOP_SECONDS send SIGKILL."""
+    for process in processes:
+        process.send_signal(signal.SIGTERM)
+        process.send_signal(signal.SIGCONT)
+        if process.stdin is not None:
+            process.stdin.close()
+    deadline = time.monotonic() + STOP_SECONDS
+    for process in processes:
+        try:
+            process.wait(max(0.0, deadline - time.monotonic()))
+        except subprocess.TimeoutExpired:
+            _kill_process(process)
+        _close_pipes(process)
+
+
+def _close_pipes(process: subprocess.Popen[bytes]) -> None:
+    for stream in (process.stdin, process.stdout):
+        if stream is not None:
+            stream.close()
 
 
 def _kill_process(process: subprocess.Popen[bytes]) -> int:

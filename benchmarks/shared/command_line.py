@@ -8,6 +8,7 @@ from __future__ import annotations
 import signal
 import sys
 from collections.abc import Callable, Collection
+from importlib.util import find_spec
 
 import click
 
@@ -41,6 +42,12 @@ def counts(_: click.Context, __: click.Parameter, text: str) -> list[int]:
     if min(chosen) < 1:
         raise click.BadParameter(f"{text!r} is not numbers like 1,64,256")
     return chosen
+
+
+def require(module: str) -> None:
+    """Fail at once if a load process could not import a module."""
+    if find_spec(module) is None:
+        raise click.ClickException(f"this benchmark needs the module {module}: pip install -e '.[bench]'")
 
 
 def main(command: click.Command) -> None:

@@ -9,6 +9,7 @@ import os
 import platform
 import sqlite3
 import time
+from collections.abc import Collection
 from contextlib import suppress
 from dataclasses import dataclass
 from pathlib import Path
@@ -136,8 +137,18 @@ def _busy_ticks(stat: str) -> int:
 
 def cpu_seconds_of(pid: int) -> float:
     """Return the processor time of a process in seconds; 0 if it has ended."""
-    fields = _text(f"/proc/{pid}/stat").rpartition(")")[2].split()
-    return (int(fields[11]) + int(fields[12])) / os.sysconf("SC_CLK_TCK") if fields else 0.0
+    try:
+        # The clock of another process, as clock_getcpuclockid(3) makes it. /proc counts only hundredths of a second.
+        return time.clock_gettime(~pid << 3 | 2)
+    except OSError:
+        return 0.0
+
+
+def cpu_seconds_with_children(pids: Collection[int]) -> float:
+    """Return the processor time of some processes and of their running children, such as the servers of hosts."""
+    stats = {int(path.name): _text(f"{path}/stat").rpartition(")")[2].split() for path in Path("/proc").glob("[0-9]*")}
+    children = [pid for pid, fields in stats.items() if fields and int(fields[1]) in pids]
+    return sum(map(cpu_seconds_of, [*pids, *children]))
 
 
 def memory_bytes_of(pid: int, field: str = "VmRSS") -> int:

@@ -16,6 +16,7 @@ import twisted_kv
 from benchmarks.peers.measured_system import python
 from benchmarks.shared.child_processes import Children, Failed
 from benchmarks.shared.load_task_and_outcome import TIMEOUT_SECONDS
+from benchmarks.shared.trees import OWN, Tree
 from twisted_kv._version import __version__, is_compiled
 from twisted_kv.admin.local_cluster import free_ports, twistd
 
@@ -38,11 +39,18 @@ class Cluster:
         gids: its groups, with ``replicas`` servers each.
         controllers: number of controllers.
         consensus: of all servers.
+        tree: the version of the servers and of the commands.
     """
 
     def __init__(
-        self, gids: Sequence[int], controllers: int = 1, replicas: int = REPLICAS, consensus: str = "raft"
+        self,
+        gids: Sequence[int],
+        controllers: int = 1,
+        replicas: int = REPLICAS,
+        consensus: str = "raft",
+        tree: Tree = OWN,
     ) -> None:
+        self._tree = tree
         self._consensus_option = f"--consensus={consensus}"
         self._controllers = free_ports(controllers)
         ports = iter(free_ports(len(gids) * replicas))
@@ -50,13 +58,18 @@ class Cluster:
 
     def commands(self, directory: Path) -> dict[str, list[str]]:
         """Return name of a process → its command. With the same directory, a server continues with its data."""
-        commands = _commands("controller", ["kv-controller", self._consensus_option], self._controllers, directory)
+        commands = _commands(
+            f"{self._tree.prefix}controller", ["kv-controller", self._consensus_option], self._controllers, directory
+        )
         connect_options = [f"--controller={endpoint}" for endpoint in self.endpoints()]
         for gid, ports in self._groups.items():
             commands |= _commands(
-                f"group-{gid}", ["kv-group", f"--gid={gid}", self._consensus_option, *connect_options], ports, directory
+                self._group_name(gid),
+                ["kv-group", f"--gid={gid}", self._consensus_option, *connect_options],
+                ports,
+                directory,
             )
-        return commands
+        return {name: self._tree.command(*words) for name, words in commands.items()}
 
     def start(self, children: Children, directory: Path) -> None:
         """Start all servers, without waiting for them.
@@ -78,7 +91,7 @@ class Cluster:
 
     def members(self, gid: int) -> tuple[str, ...]:
         """Return the process names of a group's servers, by node number."""
-        return tuple(_process(f"group-{gid}", node) for node, _ in enumerate(self._groups[gid], 1))
+        return tuple(_process(self._group_name(gid), node) for node, _ in enumerate(self._groups[gid], 1))
 
     def join(self, gids: Sequence[int]) -> None:
         """Join groups in one configuration; waits for their servers."""
@@ -92,7 +105,9 @@ class Cluster:
             Failed: the exit status is not 0.
         """
         connect_options = [word for endpoint in self.endpoints() for word in ("-c", endpoint)]
-        command = python("twisted_kv.cli", *connect_options, f"--timeout={TIMEOUT_SECONDS:g}", "--json", *words)
+        command = self._tree.command(
+            *python("twisted_kv.cli", *connect_options, f"--timeout={TIMEOUT_SECONDS:g}", "--json", *words)
+        )
         result = subprocess.run(command, capture_output=True, text=True, timeout=2 * TIMEOUT_SECONDS, check=False)
         if result.returncode != 0:
             raise Failed(f"twisted-kv {words[0]}: {result.stderr.strip()}")
@@ -114,8 +129,11 @@ class Cluster:
                 raise Failed(f"group {gid} is still degraded")
         for member in report["groups"][str(gid)]:
             if member["role"] == "leader":
-                return _process(f"group-{gid}", member["node"])
+                return _process(self._group_name(gid), member["node"])
         raise Failed(f"no member of group {gid} leads")
+
+    def _group_name(self, gid: int) -> str:
+        return f"{self._tree.prefix}group-{gid}"
 
 
 def _commands(name: str, service: list[str], ports: Sequence[int], directory: Path) -> dict[str, list[str]]:

@@ -141,14 +141,11 @@ def _figure(turn: Turn, line: str, column: str) -> str:
     return next(each for each in table.lines if each[0].startswith(line))[table.head.index(column)]
 
 
-def _beside_redis(turns: Sequence[Turn]) -> Table:
-    """Each build has its own rounds, in which Redis was measured again."""
-    head = [title for turn in turns for title in (BUILDS[turn.build], "Redis beside it")]
-    lines = [
-        (command, *(_figure(turn, store, command) for turn in turns for store in ("kv-node, database 0", "Redis")))
-        for command in ("SET", "GET")
-    ]
-    return Table(("operations per second, Redis' own benchmark, one server", *head), lines)
+def _beside(turns: Sequence[Turn], title: str, ours: str, peer: str, loads: Sequence[str]) -> Table:
+    """Each build has its own rounds, in which the peer was measured again."""
+    head = [title for turn in turns for title in (BUILDS[turn.build], f"{peer} beside it")]
+    lines = [(load, *(_figure(turn, store, load) for turn in turns for store in (ours, peer))) for load in loads]
+    return Table((title, *head), lines)
 
 
 def _readme(cells: Cells, runs: Mapping[str, Sequence[Turn]], description: Sequence[str]) -> str:
@@ -157,11 +154,16 @@ def _readme(cells: Cells, runs: Mapping[str, Sequence[Turn]], description: Seque
     for row, (_, *figures) in zip(ROWS, _rates(cells, ROWS, BY_GRPC).lines, strict=True):
         if row.clients > row.connections:
             lines.append((f"{row.kind} with etcd's own client, {row.clients} clients", *figures))
+    title = "ms for a call, one thread in Python, three hosts with TLS"
+    one_thread = _beside(runs["one-thread"], title, "twisted-kv", "etcd", ("put", "get", "lock and release"))
+    title = "operations per second, Redis' own benchmark, one server"
+    redis = _beside(runs["redis"], title, "kv-node, database 0", "Redis", ("SET", "GET"))
     [failover] = runs["failover"]
     return (
         f"The machine had {description[1].partition(',')[0]}.\n\n"
         f"{Table(native.head, lines).markdown()}\n"
-        f"{_beside_redis(runs['redis']).markdown()}\n"
+        f"{one_thread.markdown()}\n"
+        f"{redis.markdown()}\n"
         f"After a leader was killed, the next put took {_figure(failover, 'twisted-kv', 'median')} ms in the median "
         f"(etcd: {_figure(failover, 'etcd', 'median')} ms).\n"
     )

@@ -69,7 +69,10 @@ def test_every_module_is_a_benchmark_whose_function_takes_its_options(name: str)
     explained = CliRunner().invoke(benchmarks, [name, "--help"])
     assert explained.exit_code == 0, explained.output
     each = import_module(f"benchmarks.{FILES[name].stem}").command
-    assert {parameter.name for parameter in each.params} == set(inspect.signature(each.callback).parameters)
+    taken = set(inspect.signature(each.callback).parameters)
+    if "options" in taken:  # they are passed on to run_by_turns
+        taken ^= {"options", "rounds", "seconds", "against", "out"}
+    assert {parameter.name for parameter in each.params} == taken
 
 
 def test_the_help_lists_the_benchmarks_without_their_extras(monkeypatch: pytest.MonkeyPatch) -> None:

@@ -11,7 +11,7 @@ import pytest
 from benchmarks.__main__ import FILES
 from benchmarks.publish import PAGES, PROGRAMS, Program, run_turn, turns_of
 from benchmarks.shared.child_processes import ROOT
-from benchmarks.shared.published_text import SECTION, Turn, _beside_redis, _own_tables, fill
+from benchmarks.shared.published_text import SECTION, Turn, _beside, _own_tables, fill
 
 PROGRAM = """
 import pathlib, sys
@@ -56,7 +56,7 @@ def test_the_tables_of_both_builds_become_one_and_replace_the_old_section(tmp_pa
     )
 
 
-def test_each_build_stands_beside_redis_from_its_own_rounds(tmp_path: Path) -> None:
+def test_each_build_stands_beside_from_its_own_rounds(tmp_path: Path) -> None:
     turns = [Turn("redis", build, 0, ("file",), tmp_path / build) for build in ("compiled", "pure")]
     for turn, (ours, theirs) in zip(turns, ("29", "18"), strict=True):
         turn.directory.mkdir()
@@ -64,7 +64,10 @@ def test_each_build_stands_beside_redis_from_its_own_rounds(tmp_path: Path) -> N
         (turn.directory / "tables.json").write_text(
             json.dumps({"tables": [{"head": ["", "SET", "GET"], "lines": lines}]})
         )
-    assert _beside_redis(turns).lines == [("SET", "2", "9", "1", "8"), ("GET", "20", "90", "10", "80")]
+    assert _beside(turns, "", "kv-node", "Redis", ("SET", "GET")).lines == [
+        ("SET", "2", "9", "1", "8"),
+        ("GET", "20", "90", "10", "80"),
+    ]
 
 
 def test_every_program_exists_and_has_its_section() -> None:

@@ -30,4 +30,4 @@ def test_every_command_runs_on_both_sizes(tmp_path: Path) -> None:
     words = ["--rounds", "1", "--members", "2000", "--commands", "20", "--out", str(tmp_path)]
     result = CliRunner().invoke(redis_collections.command, words, standalone_mode=False)
     assert result.return_value == 0, result.output
-    assert len(json.loads((tmp_path / "collections.json").read_text())["samples"]) == 2 * 3 * 2 * 2
+    assert len(json.loads((tmp_path / "collections.json").read_text())["samples"]) == 2 * 3 * 2

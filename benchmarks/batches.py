@@ -1,0 +1,38 @@
+"""Measures puts and gets of many callers that share a Clerk, for the comparison of two commits by turns."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator, Sequence
+from functools import partial
+from typing import Any, Final
+
+import click
+
+from benchmarks.peers.measured_system import python
+from benchmarks.shared.measurement import Workspace
+from benchmarks.shared.our_cluster import Cluster
+from benchmarks.shared.trees import Tree
+from benchmarks.shared.turns import CLIENTS_CPU, RATE, SERVERS_CPU, Clients, System, Turn, run_by_turns, turn_options
+
+GID: Final = 100
+
+
+@click.command()
+@click.option("--callers", default=64, type=click.IntRange(1), help="Calls that are under way at a time.")
+@click.option("--replicas", default=3, type=click.IntRange(1), help="Servers of the group.")
+@turn_options(rounds=9, seconds=0.7)
+def command(callers: int, replicas: int, **options: Any) -> int:
+    """Measure batched puts and gets on one group; --against adds the version to compare with."""
+    about = [f"one group of {replicas} servers; {callers} callers share one Clerk, with values of 256 bytes"]
+
+    def start(workspace: Workspace, trees: Sequence[Tree]) -> Iterator[Turn]:
+        for tree in trees:
+            cluster = Cluster([GID], replicas=replicas, tree=tree)
+            cluster.start(workspace.children, workspace.servers)
+            cluster.join([GID])
+            system = System("twisted-kv", tuple(cluster.commands(workspace.servers)), tree)
+            words = tree.command(*python("benchmarks.loads.callers", str(callers), *cluster.endpoints()))
+            client = Clients(workspace, f"{tree.prefix}client", words)
+            yield from (Turn(system, load, partial(client.run, load), first_count=2000) for load in ("put", "get"))
+
+    return run_by_turns("batches", start, [RATE, CLIENTS_CPU, SERVERS_CPU], about, **options)

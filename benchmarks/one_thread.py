@@ -1,0 +1,77 @@
+"""Measures one thread with the blocking Clerk on three hosts with TLS, beside etcd with TLS and a client for Python."""
+
+from __future__ import annotations
+
+import time
+from collections.abc import Iterator, Sequence
+from functools import partial
+from importlib.metadata import version
+from typing import Any, Final
+
+import click
+
+from benchmarks.peers.etcd import Etcd, find_server
+from benchmarks.peers.measured_system import Missing, first_line, python
+from benchmarks.shared.child_processes import Failed
+from benchmarks.shared.command_line import require
+from benchmarks.shared.load_task_and_outcome import TIMEOUT_SECONDS
+from benchmarks.shared.measurement import Workspace
+from benchmarks.shared.our_hosts import Hosts
+from benchmarks.shared.trees import Tree
+from benchmarks.shared.turns import CLIENTS_CPU, LATENCY, SERVERS_CPU, Clients, System, Turn, run_by_turns, turn_options
+
+LOADS: Final = {"put": "put", "get": "get", "lock and release": "lock"}
+"""Title → name in the load processes."""
+
+
+def start_etcd(workspace: Workspace, about: list[str]) -> Iterator[Turn]:
+    """Start three members, which make their own certificates, and their client. Raises Failed."""
+    try:
+        etcd, directory = Etcd(find_server(), scheme="https"), workspace.servers / "etcd"
+    except Missing as missing:
+        raise Failed(str(missing)) from None
+    about.append(
+        f"{first_line([find_server(), '--version'])}, with the client etcd-sdk-python {version('etcd-sdk-python')}"
+    )
+    etcd.start(workspace.children, directory)
+    names, deadline = tuple(etcd.commands(directory)), time.monotonic() + TIMEOUT_SECONDS
+    # A member writes the key after the certificate.
+    while len([*directory.glob("*/fixtures/client/key.pem")]) < len(names):
+        workspace.children.check()
+        if time.monotonic() > deadline:
+            raise Failed("etcd has made no certificates")
+        time.sleep(0.1)
+    certificates = directory / "members.pem"
+    certificates.write_text("".join(file.read_text() for file in directory.glob("*/fixtures/client/cert.pem")))
+    port = etcd.endpoints()[0].rpartition(":")[2]
+    client = Clients(workspace, "etcd-client", python("benchmarks.loads.blocking_etcd", str(certificates), port))
+    for title, load in LOADS.items():
+        yield Turn(System("etcd", names), title, partial(client.run, load))
+
+
+def start_hosts(workspace: Workspace, tree: Tree) -> Iterator[Turn]:
+    """Start three hosts with one group, and their client. Raises Failed."""
+    hosts = Hosts(workspace, count=3, places=1, tree=tree)
+    words = tree.command("env", hosts.add_user(), *python("benchmarks.loads.blocking_clerk"))
+    system, client = System("twisted-kv", hosts.names, tree), Clients(workspace, f"{tree.prefix}client", words)
+    for title, load in LOADS.items():
+        yield Turn(system, title, partial(client.run, load))
+    yield Turn(system, "take and finish a job", partial(client.run, "job"), prepare=partial(client.run, "add-jobs"))
+
+
+@click.command()
+@click.option("--etcd/--no-etcd", default=True, help="Whether etcd takes part.")
+@turn_options(rounds=7, seconds=0.5)
+def command(etcd: bool, **options: Any) -> int:
+    """Measure one call at a time, as a view or a script makes them; it needs Linux and the extras tls and bench."""
+    about = ["one thread makes one call at a time, with values of 256 bytes; all connections use TLS"]
+    if etcd:
+        require("pyetcd")
+
+    def start(workspace: Workspace, trees: Sequence[Tree]) -> Iterator[Turn]:
+        if etcd:
+            yield from start_etcd(workspace, about)
+        for tree in trees:
+            yield from start_hosts(workspace, tree)
+
+    return run_by_turns("one-thread", start, [LATENCY, CLIENTS_CPU, SERVERS_CPU], about, **options)
