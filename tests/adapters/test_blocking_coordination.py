@@ -88,7 +88,7 @@ def test_a_change_that_comes_with_an_interrupt_is_not_lost() -> None:
             self.changes[:0] = changes
 
     background, fake = Background(), cast(Any, FakeWatch())
-    watch = Watch(background, fake)
+    watch = Watch(background, None, fake)
     background.interrupts = True
     with pytest.raises(KeyboardInterrupt):
         next(watch)
@@ -130,7 +130,7 @@ def test_a_lock_is_released_also_if_control_c_comes_before_that_has_begun() -> N
     go_on = threading.Event()
     with Interrupted(Fake, (), {}) as background:
         fake: Any = background._call(succeed)
-        lock, lease = Lock(background, lambda client: client), Lease(background, fake)
+        lock, lease = Lock(background, lambda client: client), Lease(background, fake, fake)
         lock.acquire()
         for step in (lock.release, lease.revoke):
             go_on.clear()
@@ -167,8 +167,8 @@ def test_a_forked_child_leaves_locks_leases_and_watches_to_its_parent(run_in_for
     with background:
         locked: Any = background._call(succeed)
         leased, watched = Fake(), Fake()
-        lock, lease = Lock(background, lambda client: client), Lease(background, cast(Any, leased))
-        watch = Watch(background, cast(Any, watched))
+        lock, lease = Lock(background, lambda client: client), Lease(background, locked, cast(Any, leased))
+        watch = Watch(background, locked, cast(Any, watched))
         lock.acquire()
 
         def leave() -> str:
@@ -184,6 +184,17 @@ def test_a_forked_child_leaves_locks_leases_and_watches_to_its_parent(run_in_for
         assert run_in_fork(leave) == "(1, 0, 0) False"
         lock.release()
         assert (locked.count, next(watch)) == (2, 1)
+
+
+def test_each_request_is_one_call_of_the_background_thread(node: str, monkeypatch: pytest.MonkeyPatch) -> None:
+    calls: list[object] = []
+    with blocking.Clerk([node]) as clerk:
+        queue, call = clerk.queue("counted"), clerk._call
+        queue.put("job")
+        monkeypatch.setattr(clerk, "_call", lambda function: calls.append(function) or call(function))
+        with queue.next(), clerk.lease(ttl=10), clerk.lock("counted"):
+            assert len(calls) == 3
+        assert len(calls) == 6
 
 
 def test_a_closed_client_has_lost_its_leases(node: str) -> None:

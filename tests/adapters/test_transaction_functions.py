@@ -60,6 +60,18 @@ def test_a_function_of_a_thread_runs_again_after_a_conflict(node: str) -> None:
         assert seen == [None, "new"] and clerk.queue("b").count() == 1
 
 
+def test_keys_are_iterated_in_the_thread_of_the_caller(node: str) -> None:
+    """A query of Django, for example, is no iterator, and refuses to run in a thread with an event loop."""
+
+    class Keys:
+        def __iter__(self):
+            return iter([clerk.get("l/name")])
+
+    with blocking.Clerk([node]) as clerk:
+        clerk.put_many({"l/name": "l/key", "l/key": "value"})
+        assert clerk.get_many(Keys()) == clerk.transaction(lambda tx: tx.get_many(Keys())) == {"l/key": "value"}
+
+
 def test_an_exception_in_a_thread_writes_nothing(node: str) -> None:
     def fail(tx):
         tx.put("e/key", "")

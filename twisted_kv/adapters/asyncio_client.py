@@ -7,7 +7,7 @@ are handled by the wrapped Deferred client.
 from __future__ import annotations
 
 import asyncio
-from collections.abc import AsyncIterator, Awaitable, Callable, Coroutine, Iterable
+from collections.abc import AsyncIterator, Awaitable, Callable, Coroutine
 from functools import partial
 from types import TracebackType
 from typing import Any, Concatenate, ParamSpec, Self, TypeVar, Unpack
@@ -123,46 +123,34 @@ def _start(_: Any, call: Callable[[], Deferred[Any]]) -> Deferred[Any]:
 _await: Callable[[Clerk, Callable[[], Deferred[Any]]], Awaitable[Any]] = as_coroutine(_start)
 
 
+def as_tx_read(
+    method: Callable[Concatenate[Any, P], Deferred[T]],
+) -> Callable[Concatenate[Tx, P], Coroutine[Any, Any, T]]:
+    """Return a read of a transaction as a coroutine method."""
+
+    async def call(self: Tx, /, *args: P.args, **kwargs: P.kwargs) -> T:
+        return await method(self, *args, **kwargs)
+
+    return copy_signature(call, method)
+
+
+def as_tx_scan(method: Callable[Concatenate[Any, P], KeyIterator[T]]) -> Callable[Concatenate[Tx, P], AsyncIterator[T]]:
+    """Return a scan of a transaction for ``async for``."""
+
+    def call(self: Tx, /, *args: P.args, **kwargs: P.kwargs) -> AsyncIterator[T]:
+        return method(self, *args, **kwargs)
+
+    return copy_signature(call, method, "AsyncIterator[{}]")
+
+
 class Tx(optimistic.TransactionWrites):
     """What the function of ``Clerk.transaction`` reads and writes with. Reads see its earlier writes."""
 
-    @copied_from(optimistic.Tx.get)
-    async def get(self, key: str, default: Any = "") -> Any:
-        return (await self.get_many([key])).get(key, default)
-
-    @copied_from(optimistic.Tx.get_many)
-    async def get_many(self, keys: Iterable[str]) -> dict[str, Any]:
-        values: dict[str, Any] = await self._read(keys)
-        return values
-
-    @copied_from(optimistic.Tx.items, "AsyncIterator[{}]")
-    def items(
-        self,
-        prefix: str,
-        *,
-        start: str | None = None,
-        end: str | None = None,
-        reverse: bool = False,
-        limit: int | None = None,
-    ) -> AsyncIterator[tuple[str, Any]]:
-        return self._scan("items", prefix, start, end, reverse, limit)
-
-    @copied_from(optimistic.Tx.keys, "AsyncIterator[{}]")
-    def keys(
-        self,
-        prefix: str,
-        *,
-        start: str | None = None,
-        end: str | None = None,
-        reverse: bool = False,
-        limit: int | None = None,
-    ) -> AsyncIterator[str]:
-        return self._scan("keys", prefix, start, end, reverse, limit)
-
-    @copied_from(optimistic.Tx.count)
-    async def count(self, prefix: str, *, start: str | None = None, end: str | None = None) -> int:
-        count: int = await self._count(prefix, start, end)
-        return count
+    get = as_tx_read(optimistic.Tx.get)
+    get_many = as_tx_read(optimistic.Tx.get_many)
+    items = as_tx_scan(optimistic.Tx.items)
+    keys = as_tx_scan(optimistic.Tx.keys)
+    count = as_tx_read(optimistic.Tx.count)
 
 
 TxFunction = Callable[[Tx], Awaitable[T]]

@@ -233,11 +233,12 @@ def as_blocking(
 
 
 def with_listed_keys(method: F) -> F:
-    """Return a method that reads an iterator of keys in the thread of its caller, where that may call the store."""
+    """Return a method that iterates over keys in the thread of its caller, where that may use a store or database."""
 
     @wraps(method)
     def call(self: Any, /, keys: Any, **kwargs: Any) -> Any:
-        return method(self, [*keys] if isinstance(keys, Iterator) else keys, **kwargs)
+        is_many = isinstance(keys, Iterable) and not isinstance(keys, str | bytes)
+        return method(self, [*keys] if is_many else keys, **kwargs)
 
     return cast(F, call)
 
@@ -269,46 +270,32 @@ def as_lock(method: Callable[Concatenate[C_co, P], locks.Lock], kind: type[L]) -
     return copy_signature(call, method)
 
 
+def as_tx_read(method: Callable[Concatenate[Any, P], Deferred[T]]) -> Callable[Concatenate[Tx, P], T]:
+    """Return a read of a transaction. It blocks without further help, since the Tx was given ``Clerk._call``."""
+
+    def call(self: Tx, /, *args: P.args, **kwargs: P.kwargs) -> T:
+        return cast(T, method(self, *args, **kwargs))
+
+    return copy_signature(call, method)
+
+
+def as_tx_scan(method: Callable[Concatenate[Any, P], KeyIterator[T]]) -> Callable[Concatenate[Tx, P], Iterator[T]]:
+    """Return a scan of a transaction for a ``for`` loop."""
+
+    def call(self: Tx, /, *args: P.args, **kwargs: P.kwargs) -> Iterator[T]:
+        return _iterate(method(self, *args, **kwargs), self._read_page)
+
+    return copy_signature(call, method, "Iterator[{}]")
+
+
 class Tx(optimistic.TransactionWrites):
     """What the function of ``Clerk.transaction`` reads and writes with. Reads see its earlier writes."""
 
-    @copied_from(optimistic.Tx.get)
-    def get(self, key: str, default: Any = "") -> Any:
-        return self.get_many([key]).get(key, default)
-
-    @copied_from(optimistic.Tx.get_many)
-    def get_many(self, keys: Iterable[str]) -> dict[str, Any]:
-        values: dict[str, Any] = self._read(optimistic.listed_keys(keys))
-        return values
-
-    @copied_from(optimistic.Tx.items, "Iterator[{}]")
-    def items(
-        self,
-        prefix: str,
-        *,
-        start: str | None = None,
-        end: str | None = None,
-        reverse: bool = False,
-        limit: int | None = None,
-    ) -> Iterator[tuple[str, Any]]:
-        return _iterate(self._scan("items", prefix, start, end, reverse, limit), self._read_page)
-
-    @copied_from(optimistic.Tx.keys, "Iterator[{}]")
-    def keys(
-        self,
-        prefix: str,
-        *,
-        start: str | None = None,
-        end: str | None = None,
-        reverse: bool = False,
-        limit: int | None = None,
-    ) -> Iterator[str]:
-        return _iterate(self._scan("keys", prefix, start, end, reverse, limit), self._read_page)
-
-    @copied_from(optimistic.Tx.count)
-    def count(self, prefix: str, *, start: str | None = None, end: str | None = None) -> int:
-        count: int = self._count(prefix, start, end)
-        return count
+    get = as_tx_read(optimistic.Tx.get)
+    get_many = with_listed_keys(as_tx_read(optimistic.Tx.get_many))
+    items = as_tx_scan(optimistic.Tx.items)
+    keys = as_tx_scan(optimistic.Tx.keys)
+    count = as_tx_read(optimistic.Tx.count)
 
 
 TxFunction = Callable[[Tx], T]
@@ -428,8 +415,8 @@ class Clerk(BlockingClient[twisted_kv.Clerk]):
     def watch(
         self, prefix: str = "", *, start: str | None = None, end: str | None = None, after: str | None = None
     ) -> Watch:
-        begun = self._call(lambda wrapped: succeed(wrapped.watch(prefix, start=start, end=end, after=after)))
-        return Watch(self, begun)
+        begin = methodcaller("watch", prefix, start=start, end=end, after=after)
+        return self._call(lambda client: succeed(Watch(self, client, begin(client))))
 
     @copied_from(twisted_kv.Clerk.live_dict, "LiveDict")
     def live_dict(self, prefix: str = "") -> LiveDict:
@@ -442,7 +429,8 @@ class Clerk(BlockingClient[twisted_kv.Clerk]):
 
     @copied_from(twisted_kv.Clerk.lease)
     def lease(self, ttl: float) -> Lease:
-        return Lease(self, self._call(lambda wrapped: wrapped.lease(ttl)))
+        lease: Lease = self._call(lambda client: client.lease(ttl).addCallback(partial(Lease, self, client)))
+        return lease
 
 
 class ControllerClerk(BlockingClient[twisted_kv.ControllerClerk]):

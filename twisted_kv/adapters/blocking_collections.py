@@ -5,9 +5,10 @@ from __future__ import annotations
 import os
 import threading
 from collections.abc import Callable, Iterator
+from functools import partial
 from typing import Any, Self
 
-from twisted.internet.defer import succeed
+from twisted.internet.defer import Deferred, succeed
 
 from twisted_kv.adapters.asyncio_coordination import keep_in
 from twisted_kv.adapters.blocking_coordination import Background, OfClient, set_when
@@ -27,9 +28,9 @@ class LiveDict(OfClient, live_dict.LiveMapping):
     """
 
     def __init__(self, background: Background, make: Callable[[Any], live_dict.LiveDict]) -> None:
-        super().__init__(background)
+        client, self._wrapped = background._call(lambda client: succeed((client, make(client))))
+        super().__init__(background, client)
         self._make = make
-        self._wrapped = background._call(lambda client: succeed(make(client)))
         self._process = os.getpid()
 
     def read(self) -> live_dict.PresentValues:
@@ -69,14 +70,14 @@ class Job(OfClient):
         lost: is set when another worker may do the job.
     """
 
-    def __init__(self, background: Background, wrapped: job_queue.Job) -> None:
-        super().__init__(background)
+    def __init__(self, background: Background, client: Any, wrapped: job_queue.Job) -> None:
+        super().__init__(background, client)
         self.value: Any = wrapped.value
         self.attempt = wrapped.attempt
         self.token = wrapped.token
         self.lost = threading.Event()
         self._wrapped = wrapped
-        background._call(lambda _: set_when(wrapped.lost, self.lost, background))
+        set_when(wrapped.lost, self.lost, background)
 
     @property
     def is_lost(self) -> bool:
@@ -122,9 +123,13 @@ class JobQueue(Iterator[Job]):
     def next(self) -> Job:
         """Wait for a job, also while the servers do not answer."""
         found: list[job_queue.Job] = []
+
+        def take(client: Any) -> Deferred[Job]:
+            taken = self._make(client).next().addCallback(keep_in, found)
+            return taken.addCallback(partial(Job, self._background, client))
+
         try:
-            wrapped = self._background._call(lambda client: self._make(client).next().addCallback(keep_in, found))
-            return Job(self._background, wrapped)
+            return self._background._call(take)
         except BaseException:
             # An interrupt, such as Ctrl-C. A job may have come at the same moment.
             self._background._start(lambda _: succeed([job._return_unused() for job in found]))

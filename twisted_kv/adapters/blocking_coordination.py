@@ -32,11 +32,15 @@ class Background(Protocol):
 
 
 class OfClient:
-    """Something of a Deferred client. After a fork the child has another client, and leaves this to its parent."""
+    """Something of a Deferred client. After a fork the child has another client, and leaves this to its parent.
 
-    def __init__(self, background: Background) -> None:
+    Watches, leases and jobs are created in the background thread, by the call that returns them: each further call of
+    that thread would take about as long as the work of a request in the client.
+    """
+
+    def __init__(self, background: Background, client: Any) -> None:
         self._background = background
-        self._client = background._call(succeed)
+        self._client = client
 
     def _ask(self, step: Callable[[], Deferred[T]]) -> T:
         """Take a step in the background thread, and return its result.
@@ -84,11 +88,11 @@ class Watch(OfClient, Iterator[Change]):
         started: is set when no later change can be missed, or the watch was refused: then the next change raises why.
     """
 
-    def __init__(self, background: Background, wrapped: KeyWatch) -> None:
-        super().__init__(background)
+    def __init__(self, background: Background, client: Any, wrapped: KeyWatch) -> None:
+        super().__init__(background, client)
         self.started = threading.Event()
         self._wrapped = wrapped
-        background._call(lambda _: set_when(wrapped.started, self.started))
+        set_when(wrapped.started, self.started)
 
     @property
     def position(self) -> str:
@@ -130,12 +134,12 @@ class Lease(OfClient):
         lost: is set when the lease cannot be relied on any more, except after ``revoke``.
     """
 
-    def __init__(self, background: Background, wrapped: leases.Lease) -> None:
-        super().__init__(background)
+    def __init__(self, background: Background, client: Any, wrapped: leases.Lease) -> None:
+        super().__init__(background, client)
         self.lost = threading.Event()
         self._wrapped = wrapped
         self._process = os.getpid()
-        background._call(lambda _: set_when(wrapped.lost, self.lost, background))
+        set_when(wrapped.lost, self.lost, background)
 
     @property
     def wrapped(self) -> leases.Lease:
@@ -176,9 +180,8 @@ class Lock(OfClient):
     """
 
     def __init__(self, background: Background, make: Callable[[Any], locks.Lock]) -> None:
+        super().__init__(background, None)
         self.lost = threading.Event()
-        self._background = background
-        self._client: Any = None
         self._make = make
         self._wrapped: locks.Lock | None = None
         self._next_loss: Deferred[None] | None = None
@@ -256,8 +259,8 @@ class Once(Lock):
             self.release()
 
 
-def set_when(happened: Deferred[None], event: threading.Event, needed: object = None) -> Deferred[None]:
-    """Set an event when a Deferred fires. Returns a Deferred that fires at once.
+def set_when(happened: Deferred[None], event: threading.Event, needed: object = None) -> None:
+    """Set an event when a Deferred fires.
 
     Args:
         needed: a Clerk that renews a lease. While the Deferred refers to it, the background thread does not end.
@@ -267,4 +270,3 @@ def set_when(happened: Deferred[None], event: threading.Event, needed: object = 
         event.set()
 
     happened.addBoth(on_happened, needed)
-    return succeed(None)

@@ -5,7 +5,7 @@ The clients for asyncio and threads run the function themselves, and use ``attem
 
 from __future__ import annotations
 
-from collections.abc import Awaitable, Callable, Coroutine, Iterable
+from collections.abc import Awaitable, Callable, Iterable
 from inspect import isasyncgenfunction, isawaitable, iscoroutine, isgeneratorfunction
 from operator import call
 from typing import Any, TypeVar, cast
@@ -14,7 +14,7 @@ from twisted.internet.defer import CancelledError, Deferred, ensureDeferred, suc
 
 from twisted_kv.client.batching.pending_calls import plain_text
 from twisted_kv.client.calls.attempts import Attempts
-from twisted_kv.client.calls.key_scans import KeyIterator, KeyScan, PageRequest, What
+from twisted_kv.client.calls.key_scans import KeyIterator, KeyScan, PageRequest
 from twisted_kv.client.calls.leases import AnyLease
 from twisted_kv.client.calls.transactions import AnyStep, Append, Delete, Enqueue, Increment, Put
 from twisted_kv.errors import BadRequest, WrongType
@@ -58,32 +58,18 @@ class TransactionWrites:
         """Add a job to the queue of this name."""
         self._add(Enqueue(queue, value))
 
-    def _read(self, keys: Iterable[str]) -> Any:
-        """Return the values of the keys that exist, through ``run``."""
-        return self._request(lambda: self._attempts.read(self._attempt, listed_keys(keys)))
-
-    def _count(self, prefix: str, start: str | None, end: str | None) -> Any:
-        """Return the number of keys in a range, through ``run``."""
-        request = KeyScan("keys", prefix, start, end, False, None).request
-        if request is None:
-            return self._run(lambda: succeed(0))
-        return self._request(lambda: self._attempts.count(self._attempt, request))
-
-    def _scan(
-        self, what: What, prefix: str, start: str | None, end: str | None, reverse: bool, limit: int | None
-    ) -> KeyIterator[Any]:
-        return KeyIterator(self._read_page, KeyScan(what, prefix, start, end, reverse, limit), None)
-
     def _read_page(self, request: PageRequest, timeout: None = None) -> Any:
         """Return the next page of a scan, through ``run``."""
         return self._request(lambda: self._attempts.read_page(self._attempt, request))
 
-    def _request(self, begin: Callable[[], Coroutine[Any, Any, Any]]) -> Any:
-        async def request() -> Any:
+    def _request(self, begin: Callable[[], Awaitable[T]]) -> Deferred[T]:
+        """Make a read in the Clerk's reactor. Another kind of Clerk gets what its ``run`` makes of the Deferred."""
+
+        async def request() -> T:
             self._check_running()
             return await begin()
 
-        return self._run(lambda: ensureDeferred(request()))
+        return cast("Deferred[T]", self._run(lambda: ensureDeferred(request())))
 
     def _end(self, commits: bool) -> Any:
         """End this attempt, with its writes or without. Return through ``run`` whether it was valid."""
@@ -103,13 +89,19 @@ class TransactionWrites:
 class Tx(TransactionWrites):
     """What the function of ``Clerk.transaction`` reads and writes with. Reads see its earlier writes."""
 
+    # The Tx of the other Clerks borrow these methods, so they may use only TransactionWrites.
+
     def get(self, key: str, default: Any = "") -> Deferred[Any]:
         """Read a value; ``default`` if the key is absent."""
-        return self.get_many([key]).addCallback(lambda values: values.get(key, default))
+
+        async def read() -> Any:
+            return (await self._attempts.read(self._attempt, listed_keys([key]))).get(key, default)
+
+        return self._request(read)
 
     def get_many(self, keys: Iterable[str]) -> Deferred[dict[str, Any]]:
         """Read many keys at once. Fires with a dict of those that exist."""
-        return cast("Deferred[dict[str, Any]]", self._read(keys))
+        return self._request(lambda: self._attempts.read(self._attempt, listed_keys(keys)))
 
     def items(
         self,
@@ -125,7 +117,7 @@ class Tx(TransactionWrites):
         The prefix must contain a whole tag. ``start``, ``end``, ``reverse``, ``limit``: as for ``Clerk.items``. The
         function runs again if another client adds, changes or deletes a key in the part of the range that was read.
         """
-        return self._scan("items", prefix, start, end, reverse, limit)
+        return KeyIterator(self._read_page, KeyScan("items", prefix, start, end, reverse, limit), None)
 
     def keys(
         self,
@@ -137,14 +129,15 @@ class Tx(TransactionWrites):
         limit: int | None = None,
     ) -> KeyIterator[str]:
         """Iterate over keys in order, as ``items`` does. A changed value does not make the function run again."""
-        return self._scan("keys", prefix, start, end, reverse, limit)
+        return KeyIterator(self._read_page, KeyScan("keys", prefix, start, end, reverse, limit), None)
 
     def count(self, prefix: str, *, start: str | None = None, end: str | None = None) -> Deferred[int]:
         """Count keys without reading them. The arguments are those of ``items``. Fires with their number.
 
         The function runs again only if that number changes.
         """
-        return cast("Deferred[int]", self._count(prefix, start, end))
+        request = KeyScan("keys", prefix, start, end, False, None).request
+        return self._request(lambda: succeed(0) if request is None else self._attempts.count(self._attempt, request))
 
 
 TxFunction = Callable[[Tx], Awaitable[T]]
