@@ -14,14 +14,14 @@ from twisted_kv.consensus.raft.state import State
 from twisted_kv.consensus.settings import CoreSettings
 from twisted_kv.consensus.types import Entry, Position
 from twisted_kv.simulation.checkers import checkers
+from twisted_kv.simulation.cores.fuzzer.checker import CoreClusterChecker
 from twisted_kv.simulation.cores.fuzzer.cluster import (
     ClusterSettings,
     CoreCluster,
-    CoreClusterChecker,
     CoreMember,
-    MachineState,
     RequestRates,
 )
+from twisted_kv.simulation.cores.fuzzer.stores import MachineState
 from twisted_kv.simulation.cores.model_checker.core_adapters import CoreView, Disk, RaftAdapter
 from twisted_kv.simulation.world.world import World
 

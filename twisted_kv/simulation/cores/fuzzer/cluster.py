@@ -5,18 +5,13 @@ work, and messages are delivered. Delays and faults are set from outside (``faul
 checkers and the coverage counters of the whole simulation.
 
 Each member executes a Ready as ``interfaces.IConsensus`` demands. A save takes some turns; if the member is killed
-meanwhile, the save is on the disk or not. The state machine only hashes its commands.
-
-Over all members and restarts, committed entries must be on the disks of a majority, members that have applied the same
-index must have the same state, an acknowledged command must be applied, and a read must return everything that was
-acknowledged before it began.
+meanwhile, the save is on the disk or not.
 """
 
 from __future__ import annotations
 
-import zlib
-from collections.abc import Callable, Collection, Mapping, Sequence
-from typing import TYPE_CHECKING, Any, Final
+from collections.abc import Callable, Mapping, Sequence
+from typing import Any, Final
 
 import msgspec
 
@@ -44,32 +39,20 @@ from twisted_kv.constants import TICK_SECONDS
 from twisted_kv.interfaces import IConsensus
 from twisted_kv.replica.log.snapshots import is_of_later_term
 from twisted_kv.simulation.checkers.checkers import (
-    DURABLE,
-    EQUAL_DIGESTS,
-    LINEARIZABLE,
     ON_MAJORITY,
-    STATE_MACHINE_SAFETY,
-    ReportViolation,
     Violation,
 )
 from twisted_kv.simulation.checkers.core_kinds import CoreKind
 from twisted_kv.simulation.checkers.event_coverage import Coverage
 from twisted_kv.simulation.checkers.invariants import InvariantChecker
 from twisted_kv.simulation.checkers.raft_kind import RAFT
+from twisted_kv.simulation.cores.fuzzer.checker import CheckedMember, CoreClusterChecker
 from twisted_kv.simulation.cores.fuzzer.network import CoreNetwork
+from twisted_kv.simulation.cores.fuzzer.stores import MachineState, MemoryLog
 from twisted_kv.simulation.cores.model_checker.core_adapters import CORE_ADAPTERS, CoreAdapter, CoreView, Disk
-from twisted_kv.simulation.cores.model_checker.history import (
-    ConsensusHistory,
-    durable_entries,
-    find_lost_entry,
-    update_history,
-)
 from twisted_kv.simulation.nemesis.observed_member import ObservedCore, ObservedLog, ObservedMember
 from twisted_kv.simulation.world.directory_copies import has_log_of_leader
 from twisted_kv.simulation.world.world import World, chance, one_of, shuffled
-
-if TYPE_CHECKING:
-    from twisted_kv.simulation.nemesis.observed_member import ObservedLog
 
 GID: Final = 1
 LEARNER_SEEN_TURNS: Final = 4
@@ -82,39 +65,6 @@ class Killed(Exception):
 
 class DiskOutdated(Exception):
     """The core reports that the disk lacks entries that the member has acknowledged."""
-
-
-class MachineState(msgspec.Struct, frozen=True):
-    """The state after an entry: a digest of all commands up to it."""
-
-    index: int = 0
-    term: int = 0
-    digest: int = 0
-
-    def with_entry(self, entry: Entry) -> MachineState:
-        """Return the state after the next entry."""
-        return MachineState(entry.index, entry.term, zlib.crc32(b"\0".join([b"", *entry.commands]), self.digest + 1))
-
-
-class MemoryLog:
-    """A log store in memory. ``core`` decides which entries an installed snapshot leaves."""
-
-    def __init__(self, core: CoreAdapter) -> None:
-        self.disk = Disk()
-        self._adapter = core
-
-    def restore(self) -> Restored:
-        return Restored(self.disk.hard_state, self.disk.boundary, self.disk.entries)
-
-    def save(self, ready: Ready) -> None:
-        self.disk = self.disk.after_save(ready)
-
-    def reset(self, index: int, term: int) -> None:
-        self.disk = self._adapter.install_snapshot(self.disk, Position(index, term))
-
-    def trim(self, index: int, term: int, rows_max: int) -> bool:
-        self.disk = self.disk.after_truncation(Position(index, term))
-        return True
 
 
 class CoreMember:
@@ -172,20 +122,17 @@ class CoreMember:
         assert not self.up
         if not self._adapter.log_fits(self.log.disk, Position(self.rows.index, self.rows.term)):
             # It was killed after it committed a snapshot and before it reset its log, or this cannot be excluded.
-            self._wrap_log().reset(self.rows.index, self.rows.term)
+            self._cluster.wrap_log(self).reset(self.rows.index, self.rows.term)
         self._reset_memory()
-        self.store = self._wrap_log()
+        self.store = self._cluster.wrap_log(self)
         self.core = self._cluster.make_core(self, self.store.restore(), self.rows.index)
         self.up, self.is_paused = True, False
         self._cluster.cluster_checker.on_core_changed(self)
 
-    def _wrap_log(self) -> ObservedLog:
-        return self._cluster.wrap_log(self, self.log)
-
     def crash(self, durable: bool) -> None:
         """End the process. ``durable``: whether a save in progress reaches the disk."""
         self.up = self.is_paused = False
-        self._close_after_fork()
+        self._forget_requests()
         if durable and self.saving is not None and self.saving.must_save and not self.full:
             self.store.save(self.saving)
         self._cluster.cluster_checker.on_log_truncated(self)
@@ -278,7 +225,7 @@ class CoreMember:
             if ready.standing is not None:
                 self.soft_state = ready.standing
                 if ready.standing.role is not Role.LEADER:
-                    self._close_after_fork()
+                    self._forget_requests()
             self._send(ready.early)
             self.saving, self._saving_ticks = ready, 0
             self._save_due = turn + (self._cluster.draw_save_delay(self) if ready.must_save else 0)
@@ -315,10 +262,10 @@ class CoreMember:
 
     def _report_stall(self, event: SaveStalled | DiskFull) -> None:
         self.is_stalled = True
-        self._close_after_fork()
+        self._forget_requests()
         self.step(event)
 
-    def _close_after_fork(self) -> None:
+    def _forget_requests(self) -> None:
         """Forget all waiting requests. Their outcome stays unknown."""
         self._proposals.clear()
         self._cluster.cluster_checker.on_reads_abandoned(self._reads)
@@ -326,7 +273,7 @@ class CoreMember:
 
     def _send(self, messages: tuple[Any, ...]) -> None:
         for message in messages:
-            self._cluster.post(message)
+            self._cluster.network.post(message)
 
     def _apply(self, entry: Entry) -> None:
         self.machine = self.machine.with_entry(entry)
@@ -394,99 +341,6 @@ class CoreMember:
             self.core.compact(cut.index)
             self.store.trim(cut.index, cut.term, 1 << 30)
             self._cluster.cluster_checker.on_core_changed(self)
-
-
-class CoreClusterChecker:
-    """Checks one cluster. Its members report everything that they do.
-
-    Args:
-        report: called with each violation: the name of the checker, and a text.
-        core: adapter for the kind of core.
-        view_of: returns the visible state of a member's core.
-
-    Attributes:
-        history: the committed entries, and how fresh each read must be.
-        states: index → the state after it, which must be the same at every member.
-        done: number of commands and reads that were answered.
-    """
-
-    def __init__(self, report: ReportViolation, core: CoreAdapter, view_of: Callable[[CoreMember], CoreView]) -> None:
-        self._report = report
-        self._core = core
-        self._view_of = view_of
-        self._wiped_disks: dict[int, Disk] = {}
-        self.members: Sequence[CoreMember] = ()
-        self.history = ConsensusHistory()
-        self.states: dict[int, MachineState] = {}
-        self.done = 0
-
-    # ── cores ──────────────────────────────────────────────────────────────────────────────────────
-
-    def on_core_changed(self, member: CoreMember) -> None:
-        """Check whether new entries are committed."""
-        if member.status.commit > len(self.history.committed):
-            # Leaders are checked by InvariantChecker.
-            self._update_history(member, self._view_of(member)._replace(is_leader=False), 0, ())
-            self._check_majority()
-
-    # ── machines and clients ───────────────────────────────────────────────────────────────────────
-
-    def on_applied(self, member: CoreMember, entry: Entry) -> None:
-        """Compare the member's state with that of others at the same index."""
-        state = MachineState(entry.index, self._core.common_part(entry).term, member.machine.digest)
-        known = self.states.setdefault(entry.index, state)
-        if known != state:
-            self._report(EQUAL_DIGESTS, f"{member.name} has {state}, another member {known}")
-
-    def on_acknowledged(self, member: CoreMember, entry: Entry, commands: tuple[bytes, ...]) -> None:
-        """Check that the acknowledged commands are those of the applied entry."""
-        if commands != entry.commands:
-            self._report(DURABLE, f"{member.name} acknowledges {commands}, and has applied {entry}")
-        self.done += len(commands)
-        self._update_history(member, EMPTY_VIEW, entry.index, ())
-
-    def on_read_started(self, token: int) -> None:
-        """Record what this read must return at least."""
-        self.history = self.history._replace(reads=(*self.history.reads, (token, self.history.read_index_min)))
-
-    def on_read_answered(self, member: CoreMember, token: int) -> None:
-        """Check that the state was new enough for this read."""
-        self.done += 1
-        self._update_history(member, EMPTY_VIEW, 0, ((token, member.machine.index),))
-
-    def on_reads_abandoned(self, tokens: Collection[int]) -> None:
-        """Forget reads that will not be answered."""
-        if tokens:
-            kept = tuple([read for read in self.history.reads if read[0] not in tokens])
-            self.history = self.history._replace(reads=kept)
-
-    # ── disks ──────────────────────────────────────────────────────────────────────────────────────
-
-    def on_log_truncated(self, member: CoreMember) -> None:
-        """Check the disks after entries were deleted."""
-        self._check_majority()
-
-    def on_wiped(self, member: CoreMember) -> None:
-        """Record the disk that a member loses. From now on the member is a non-voting copy, so its new disk does not
-        count."""
-        self._wiped_disks[member.number] = member.log.disk
-
-    def _check_majority(self) -> None:
-        past = self.history
-        disks = [self._wiped_disks.get(member.number, member.log.disk) for member in self.members]
-        if problem := find_lost_entry(past, [durable_entries(past, disk) for disk in disks]):
-            self._report(ON_MAJORITY, problem)
-
-    def _update_history(
-        self, member: CoreMember, view: CoreView, acknowledged: int, answered: tuple[tuple[int, int], ...]
-    ) -> None:
-        self.history, problem = update_history(self._core, self.history, member.number, view, acknowledged, answered)
-        if problem:
-            self._report(LINEARIZABLE if answered else STATE_MACHINE_SAFETY, f"{member.name}: {problem}")
-
-
-EMPTY_VIEW = CoreView(False, 0, 0, Position(), ())
-"""Stands for a core whose state does not matter."""
 
 
 class ClusterSettings(msgspec.Struct, frozen=True):
@@ -594,19 +448,16 @@ class CoreCluster:
         self._cores[member.number] = core
         return ObservedCore(core, self._observed(member), applied, self.world.clock)
 
-    def _view_of(self, member: CoreMember) -> CoreView:
+    def _view_of(self, member: CheckedMember) -> CoreView:
         return self._adapter.view_of(self._cores[member.number])
 
-    def wrap_log(self, member: CoreMember, disk: MemoryLog) -> ObservedLog:
+    def wrap_log(self, member: CoreMember) -> ObservedLog:
         """Return the log store that the member uses, with its checkers."""
         # With Paxos, a save of newly chosen slots counts as a vote, so that members are killed at these saves too.
-        return ObservedLog(disk, self._observed(member), lambda: (member.rows.index, member.rows.term), RAFT)
+        return ObservedLog(member.log, self._observed(member), lambda: (member.rows.index, member.rows.term), RAFT)
 
     def _observed(self, member: CoreMember) -> ObservedMember:
         return ObservedMember(self.invariant_checker, self.coverage, GID, member.node, member.name)
-
-    def post(self, message: Any) -> None:
-        self.network.post(message)
 
     def draw_save_delay(self, member: CoreMember) -> int:
         """Draw how many turns the next save takes."""
@@ -741,7 +592,7 @@ class CoreCluster:
                 self._run_member(member, self._process_readys)
 
     def _run_member(self, member: CoreMember, work: Callable[[CoreMember], None]) -> None:
-        """Run ``finish_work``, and kill or wipe the member if it raises ``Killed`` or ``DiskOutdated``."""
+        """Run ``work``, and kill or wipe the member if it raises ``Killed`` or ``DiskOutdated``."""
         if not member.up:
             return
         try:
