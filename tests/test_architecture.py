@@ -17,9 +17,8 @@ ROOT = Path(__file__).resolve().parent.parent
 PACKAGE = ROOT / "twisted_kv"
 
 SHARED, PURE, IO, REPLICAS, TOP = range(5)
-_SECTIONS = (
-    (ROOT / "docs" / "internals" / "packages.md").read_text().partition("## Other folders")[0].split("\n### ")[1:]
-)
+_MAP, _, OLDER_CODE = (ROOT / "docs" / "internals" / "packages.md").read_text().partition("## Code for older versions")
+_SECTIONS = _MAP.split("\n### ")[1:]
 ROWS = [
     (layer, re.findall(r"`([\w/]+)`", cell))
     for layer, section in enumerate(_SECTIONS)
@@ -195,6 +194,12 @@ def test_former_names_only_import() -> None:
         _, *rest = tree.body
         assert all(isinstance(step, ast.ImportFrom) or former.endswith("__main__") for step in rest), former
         assert not any(former in imports_of(module) for module in MODULES), former
+
+
+def test_the_map_lists_the_code_for_older_versions() -> None:
+    cells = "".join(re.findall(r"^\| (`.+?) \|", OLDER_CODE.partition("## Other folders")[0], re.MULTILINE))
+    listed = {f"twisted_kv.{name.replace('/', '.')}" for name in re.findall(r"`(.+?)`", cells)}
+    assert listed == {*FORMER_NAMES, "twisted_kv.storage.conversion", *(name for name in MODULES if ".older_" in name)}
 
 
 def test_the_command_line_does_not_import_the_servers() -> None:

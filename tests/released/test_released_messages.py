@@ -16,7 +16,7 @@ from released_contents import HERE
 from renamed_classes import RENAMED, name_today, today
 
 from twisted_kv.codec import Malformed
-from twisted_kv.state_machine.group.old_commands import OLD_MARK, decode_old
+from twisted_kv.state_machine.group.older_commands import OLD_MARK, decode_old
 from twisted_kv.transport.protocol import ROWS_ANSWER
 
 MESSAGES = json.loads((HERE / "messages.json").read_text())

@@ -17,7 +17,7 @@ import pytest
 from row_helpers import read_rows
 
 from twisted_kv.errors import StartRefused
-from twisted_kv.state_machine.group.old_commands import OLD_MARK
+from twisted_kv.state_machine.group.older_commands import OLD_MARK
 from twisted_kv.storage import conversion
 from twisted_kv.storage.directory import open_directory
 from twisted_kv.storage.errors import Damaged

@@ -29,7 +29,7 @@ from twisted_kv.state_machine.configuration import Configuration
 from twisted_kv.state_machine.controller.config_controller import CLUSTER_SPACE, CONFIGURATION_SPACE
 from twisted_kv.state_machine.controller_commands import CONTROLLER_COMMANDS
 from twisted_kv.state_machine.group.group_state import AppliedConfiguration
-from twisted_kv.state_machine.group.old_commands import OLD_MARK, decode_old, unmarked
+from twisted_kv.state_machine.group.older_commands import OLD_MARK, decode_old, unmarked
 from twisted_kv.state_machine.keys.expiry import EXPIRY_SPACE, ExpiryTable
 from twisted_kv.state_machine.keys.jobs import JOB_CHANGES
 from twisted_kv.state_machine.keys.key_table import KEY_SPACE

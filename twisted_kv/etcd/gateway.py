@@ -67,9 +67,9 @@ NAME: Final = "twisted-kv"
 RANGE: Final = "/v3/kv/range"
 KEEP_ALIVE: Final = "/v3/lease/keepalive"
 WATCH_HEALTH: Final = "/v3/maintenance/health/watch"
+"""A stream that needs no authentication."""
 HASHED_KEYS: Final = 100
 """So many keys are in memory at a time for a checksum."""
-"""A stream that needs no authentication."""
 
 
 class Asked(NamedTuple):
@@ -123,7 +123,7 @@ class Gateway:
         self.calls: dict[str, Call] = {
             RANGE: self._range,
             "/v3/kv/put": partial(self._execute_keeping, operations.put),
-            "/v3/kv/deleterange": partial(self._execute, operations.delete_range),
+            "/v3/kv/deleterange": self._delete_range,
             "/v3/kv/txn": partial(self._execute_keeping, operations.transact),
             "/v3/kv/compaction": self._compact,
             "/v3/lease/grant": self._grant,
@@ -145,7 +145,7 @@ class Gateway:
             KEEP_ALIVE: self._keep_all_alive,
         }
         self.streams: Mapping[str, Stream] = {
-            "/v3/watch": self._watch,
+            "/v3/watch": lambda asked, send: serve_watch(store, asked.caller, asked.fields, self._header, send),
             "/v3/election/observe": lambda asked, send: locks.observe(asked.caller, asked.fields, send),
             WATCH_HEALTH: self._watch_health,
         }
@@ -156,10 +156,6 @@ class Gateway:
             "/v3/maintenance/status": self._status,
             "/v3/maintenance/health": self._health,
         }
-
-    async def _watch(self, asked: Asked, send: Send) -> None:
-        """Serve a watch until it ends."""
-        await serve_watch(self._store, asked.caller, asked.fields, self._header, send)
 
     async def check_health(self) -> None:
         """Raise an error if the space cannot be read."""
@@ -181,9 +177,8 @@ class Gateway:
 
     # ── keys ───────────────────────────────────────────────────────────────────────────────────────
 
-    async def _execute(self, translate: Callable[[Space, Fields], EtcdOperation], asked: Asked) -> dict[str, Any]:
-        operation = translate(self._store.space, asked.fields)
-        done = await large_results.execute(self._store, asked.caller, operation)
+    async def _execute(self, caller: str, operation: EtcdOperation) -> dict[str, Any]:
+        done = await large_results.execute(self._store, caller, operation)
         result = done if operation.step.steps else done.results[0]
         return await in_turns(operation.answer(self._header(done.revision), result), self._store.clock)
 
@@ -193,7 +188,7 @@ class Gateway:
         """Execute a put or a transaction. Values and leases that it keeps are read before, and must not change."""
         kept = operations.kept_keys(self._store.space, asked.fields)
         if not kept:
-            return await self._execute(lambda space, fields: translate(space, fields, NOTHING_KEPT), asked)
+            return await self._execute(asked.caller, translate(self._store.space, asked.fields, NOTHING_KEPT))
         if len(kept) > LEVEL_0_STEPS_MAX:
             raise EtcdError(*TOO_MANY_OPERATIONS)
         while True:
@@ -208,6 +203,9 @@ class Gateway:
             if done.succeeded:
                 result = TransactionResult(*done.results[0]) if operation.step.steps else done.results[0]
                 return await in_turns(operation.answer(self._header(done.revision), result), self._store.clock)
+
+    async def _delete_range(self, asked: Asked) -> dict[str, Any]:
+        return await self._execute(asked.caller, operations.delete_range(self._store.space, asked.fields))
 
     async def _range(self, asked: Asked) -> dict[str, Any]:
         request = RangeRequest(self._store.space, asked.fields)

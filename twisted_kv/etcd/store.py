@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Callable
+from functools import partial
 from typing import Final
 
 from msgspec.structs import replace
@@ -14,10 +15,10 @@ from twisted_kv.client.calls.transactions import check_size
 from twisted_kv.client.clerk import Clerk
 from twisted_kv.client.coordination.shard_changes import next_changes
 from twisted_kv.constants import CALL_TIMEOUT_SECONDS, KIB
-from twisted_kv.entry import Entry
 from twisted_kv.errors import BadRequest, Closed, GroupFull, Unavailable, by_name
 from twisted_kv.etcd.history_keeper import HistoryKeeper
 from twisted_kv.etcd.leader_probe import NO_LEADER_SECONDS, PROBE_SECONDS, LeaderProbe
+from twisted_kv.etcd.older_reads import read_from_older_server
 from twisted_kv.etcd.operations import EtcdOperation
 from twisted_kv.etcd.result_decoding import decode_result
 from twisted_kv.etcd.space import Space
@@ -115,7 +116,8 @@ class EtcdStore:
         try:
             page = await self._clerk_of(caller)._reader.read_at(query, self.clock.seconds() + CALL_TIMEOUT_SECONDS)
         except BadRequest:
-            return await self._read_from_older_server(caller, query)
+            changes = partial(self.next_changes, caller, waits=False)
+            return await read_from_older_server(query, partial(self.read, caller), changes)
         self._note(page.present)
         return page
 
@@ -191,27 +193,6 @@ class EtcdStore:
 
     def _note(self, revision: int) -> None:
         self._known_revision = (self.cluster, max(self.known_revision, revision))
-
-    async def _read_from_older_server(self, caller: str, query: ReadAt) -> PageAt:
-        """Answer a query while the leader is not upgraded: read up to 16 MiB at once, and undo the later changes."""
-        limit = None if query.revision or query.reverse else query.keys_max
-        step = Step(READ_STEP, query.start, end=query.end, keys_max=limit, lacks_values=query.lacks_values)
-        read = await self.read(caller, step)
-        count, stored = (len(read.results[0]), read.results[0]) if limit is None else read.results[0]
-        present = {entry.key: entry for entry in (Entry(*fields) for fields in stored)}
-        undone: dict[str, Entry | None] = {}
-        following, key = (query.revision or read.revision) + 1, ""
-        while following <= read.revision:
-            page = await self.next_changes(caller, (query.start, query.end), following, key, waits=False)
-            if page.lost:
-                return PageAt((), 0, read.revision, read.revision)
-            for change in page.changes:
-                if change.revision <= read.revision:
-                    undone.setdefault(change.key, change.old)
-            following, key = page.positions[0].revision, page.positions[0].key
-        entries = [entry for _, entry in sorted((present | undone).items(), reverse=query.reverse) if entry is not None]
-        count += len(entries) - len(present)
-        return PageAt(tuple(entries[: query.keys_max]), count, query.revision or read.revision, read.revision)
 
 
 def _with_locks_from_reserve(transaction: Transaction) -> Transaction:

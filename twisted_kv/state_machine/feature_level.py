@@ -70,7 +70,7 @@ class LevelState:
 
     Attributes:
         has_begun: whether a command of the present format was applied.
-        old_facts: until then, what old commands need to know of those before them (state_machine/group/old_commands).
+        old_facts: until then, what old commands need to know of those before them (state_machine/group/older_commands).
     """
 
     def __init__(self, store: Callable[[str, str, str | None], None]) -> None:

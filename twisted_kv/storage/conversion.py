@@ -24,7 +24,7 @@ from twisted_kv.codec import Codec
 from twisted_kv.consensus.types import Entry, Position
 from twisted_kv.errors import StartRefused
 from twisted_kv.state_machine.feature_level import LEVEL_ROW, LEVEL_SPACE
-from twisted_kv.state_machine.group.old_commands import (
+from twisted_kv.state_machine.group.older_commands import (
     OLD_ENTRY_SPACE,
     OLD_LEVEL,
     OLD_MARK,

@@ -30,7 +30,7 @@ from twisted_kv.storage.data_store import DataStore
 from twisted_kv.storage.disk_executor import PROBE_FILE
 from twisted_kv.storage.log_store import LogStore
 from twisted_kv.storage.nested_stores import NODE_PARTS, holds_replica
-from twisted_kv.storage.old_members import convert_members, has_old_members
+from twisted_kv.storage.older_members import convert_members, has_old_members
 from twisted_kv.storage.schema import DATA, LOG, empty_file
 from twisted_kv.storage.sqlite_file import DURABLE, UNFINISHED, check_sqlite, disk_bytes
 

@@ -20,6 +20,7 @@ from twisted.internet.interfaces import IDelayedCall, IReactorTime
 from twisted.logger import Logger
 from twisted.python.failure import Failure
 
+from twisted_kv.client.batching.older_servers import is_too_new
 from twisted_kv.client.batching.pending_calls import Call, Session
 from twisted_kv.client.routing.failed_attempts import MAYBE_EXECUTED, busy_retry_after, failure_text, outcome_unknown
 from twisted_kv.client.routing.leader_client import LeaderClient
@@ -29,7 +30,7 @@ from twisted_kv.state_machine.commands import Outcome, WrongGroup
 from twisted_kv.state_machine.commit_commands import HELD_REQUESTS, HeldKind, HeldRequest
 from twisted_kv.state_machine.keys.leases import CHANGE_LEASE
 from twisted_kv.state_machine.operations import CHANGE_JOB
-from twisted_kv.state_machine.transactions import LEVEL_1_SPANNING_BYTES_MAX, LEVEL_1_STEPS_MAX, NEW_VERBS, OLD_SERVERS
+from twisted_kv.state_machine.transactions import OLD_SERVERS
 from twisted_kv.transport.protocol import KV_WAIT, Busy, Outcomes, Rejected
 
 BATCH_CALLS_MAX: Final = 128
@@ -43,13 +44,6 @@ DEADLINE_MARGIN_SECONDS: Final = 0.01
 RETRY_MARGIN_SECONDS: Final = 0.05
 """While the leader is unknown, a call with less time left than this is not retried."""
 KEY_LOCKED: Final = "a transaction has locked a key"
-_UNKNOWN_TO_OLD_SERVERS: Final = (
-    "Invalid enum value",
-    "not a transaction: Invalid enum value",
-    f"not a transaction: Expected `array` of length <= {LEVEL_1_STEPS_MAX} ",
-    f"a transaction with keys of several shards has at most {LEVEL_1_SPANNING_BYTES_MAX} bytes",
-)
-"""How earlier releases reject a new verb, a new condition, and a transaction above their limits."""
 _BY_NUMBER: Final = attrgetter("number")
 
 
@@ -105,11 +99,6 @@ class Request(msgspec.Struct, frozen=True):
     on_rejected: Callable[[Rejected], None]
     on_retry: Callable[[Any], None]
     call_count: int = 0
-
-
-def is_too_new(verb: str, answer: Rejected) -> bool:
-    """Return whether a call was rejected because some server of the group has a version that does not know it."""
-    return answer.error == "Unavailable" or (verb in NEW_VERBS and answer.text.startswith(_UNKNOWN_TO_OLD_SERVERS))
 
 
 class Batcher(ABC):

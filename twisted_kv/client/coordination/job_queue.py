@@ -158,7 +158,6 @@ class JobQueue:
         self._prefix = queue_prefix("queue", name)
         self._ttl = ttl
         self._draw_number = draw_number
-        self._older = OlderQueue(routes, self._prefix, draw_number)
         self._make_turn()  # checks the time to live
 
     def put(self, value: str | bytes, *, id: str | None = None, timeout: float | None = None) -> Deferred[None]:
@@ -200,6 +199,9 @@ class JobQueue:
     def _make_turn(self) -> Lock:
         return Lock(self._routes, self._clock, self._key("turn", ""), self._ttl, None)
 
+    def _older_queue(self) -> OlderQueue:
+        return OlderQueue(self._routes, self._prefix, self._draw_number)
+
     async def _next(self) -> Job:
         while True:
             job: Job | None = None
@@ -234,7 +236,7 @@ class JobQueue:
             try:
                 deadline = self._clock.seconds() + self._routes.timeout
                 taken = await lease.begin_by(self._prefix, partial(self._request_job, lease), deadline)
-                taken = taken or await self._older.take(lease)
+                taken = taken or await self._older_queue().take(lease)
             except BaseException:
                 lease.revoke()
                 raise
@@ -289,7 +291,7 @@ class JobQueue:
                 if isinstance(finished, FinishedJob):
                     job._lease.forget()
                 else:
-                    finished = await self._older.finish(change)
+                    finished = await self._older_queue().finish(change)
             except Closed:
                 raise
             except (OutcomeUnknown, Overloaded, Unavailable) as error:

@@ -23,7 +23,7 @@ from twisted_kv.interfaces import IDataStore, ILogStore
 from twisted_kv.replica.membership.lost_servers import LOST_FACT
 from twisted_kv.replica.membership.verdict import EXCLUDED_FACT, OUTDATED_FACT
 from twisted_kv.state_machine.commands import GROUP_COMMANDS, SetMembers
-from twisted_kv.state_machine.group.old_commands import unmarked
+from twisted_kv.state_machine.group.older_commands import unmarked
 from twisted_kv.state_machine.members import GroupMember, Members, Membership, Relation, read_membership
 
 _MEMBERS: Codec[SetMembers] = Codec(SetMembers)

@@ -44,8 +44,8 @@ def apply_change(
 ) -> Configuration | Refused:
     """Return the configuration that follows ``newest``, or ``newest`` itself if nothing has to change.
 
-    ``shared_address_advice`` differs only for old commands (state_machine/group/old_commands); without one, an address
-    of another group is not refused.
+    ``shared_address_advice`` differs only for old commands (state_machine/group/older_commands); without one, an
+    address of another group is not refused.
     """
     if shared_address_advice and (refused := _check_unique(newest, change, shared_address_advice)):
         return refused

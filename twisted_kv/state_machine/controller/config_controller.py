@@ -45,7 +45,7 @@ from twisted_kv.state_machine.controller_commands import (
     SetUser,
 )
 from twisted_kv.state_machine.feature_level import LEVEL_SPACE, LevelState
-from twisted_kv.state_machine.group.old_commands import (
+from twisted_kv.state_machine.group.older_commands import (
     OLD_MARK,
     controller_rules,
     raise_old_level,

@@ -41,7 +41,7 @@ from twisted_kv.state_machine.commit_commands import CommitSteps
 from twisted_kv.state_machine.configuration import Configuration, GroupEntry, ShardOwner
 from twisted_kv.state_machine.group.client_requests import ClientRequests
 from twisted_kv.state_machine.group.group_state import AppliedConfiguration, Controllers, GroupState
-from twisted_kv.state_machine.group.old_commands import OLD_MARK, OldGroupCommands
+from twisted_kv.state_machine.group.older_commands import OLD_MARK, OldGroupCommands
 from twisted_kv.state_machine.group.range_preparation import NeededRange
 from twisted_kv.state_machine.group.shard_moves import APPLIED, IGNORED, ShardMoves, refuse_cluster
 from twisted_kv.state_machine.keys.expiry import EXPIRY_SPACE

@@ -124,7 +124,7 @@ class Shard:
             self._change_log.count = max(self._change_log.count, first)
 
     def forget_changes(self) -> None:
-        """Empty the change log: of a discarded copy, or after an old command (state_machine/group/old_commands)."""
+        """Empty the change log: of a discarded copy, or after an old command (state_machine/group/older_commands)."""
         if self._change_log is not None:
             self._change_log.clear(self.first_change)
 

@@ -1,0 +1,21 @@
+"""Recognizes the answers of servers whose version does not know a call, which is then repeated after their upgrade."""
+
+from __future__ import annotations
+
+from typing import Final
+
+from twisted_kv.state_machine.transactions import LEVEL_1_SPANNING_BYTES_MAX, LEVEL_1_STEPS_MAX, NEW_VERBS
+from twisted_kv.transport.protocol import Rejected
+
+_UNKNOWN_TO_OLD_SERVERS: Final = (
+    "Invalid enum value",
+    "not a transaction: Invalid enum value",
+    f"not a transaction: Expected `array` of length <= {LEVEL_1_STEPS_MAX} ",
+    f"a transaction with keys of several shards has at most {LEVEL_1_SPANNING_BYTES_MAX} bytes",
+)
+"""How earlier releases reject a new verb, a new condition, and a transaction above their limits."""
+
+
+def is_too_new(verb: str, answer: Rejected) -> bool:
+    """Return whether a call was rejected because some server of the group has a version that does not know it."""
+    return answer.error == "Unavailable" or (verb in NEW_VERBS and answer.text.startswith(_UNKNOWN_TO_OLD_SERVERS))
