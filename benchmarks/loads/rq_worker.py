@@ -5,30 +5,30 @@ It is a SimpleWorker, which does not fork for each job, and keeps no results.
 
 from __future__ import annotations
 
-import signal
 import sys
+from typing import Any
 
 from redis import Redis
-from rq import Queue, SimpleWorker
+from rq import Queue, SimpleWorker  # type: ignore[import-not-found, import-untyped, unused-ignore]
 
-from benchmarks.loads.dialogue import VALUE, serve
+from benchmarks.loads.dialogue import VALUE, one_by_one, serve
 
 
 def main(port: str) -> None:
     """Serve the loads."""
     queue = Queue("jobs", connection=Redis("127.0.0.1", int(port)))
+    worker: Any = SimpleWorker([queue], connection=queue.connection)
 
     def add_jobs(count: int) -> None:
         queue.enqueue_many([Queue.prepare_data(len, (VALUE,), result_ttl=0) for _ in range(count)])
 
-    def do_jobs(count: int) -> None:
-        worker = SimpleWorker([queue], connection=queue.connection)
-        worker.work(burst=True, max_jobs=count, logging_level="WARNING")
-        signal.signal(signal.SIGTERM, signal.SIG_DFL)  # the worker has left its own handler
-        worker.refresh()
-        assert worker.successful_job_count == count, "RQ has done other jobs than were asked for"
+    def do_job(_: str) -> None:
+        """Do what the loop of ``worker.work`` does for one job. Its start and its end would count for each turn."""
+        worker.execute_job(*worker.dequeue_job_and_maintain_ttl(None))
+        worker.heartbeat()
 
-    serve({"add-jobs": add_jobs, "job": do_jobs})
+    worker.register_birth()
+    serve({"add-jobs": add_jobs, "job": one_by_one(do_job)})
 
 
 if __name__ == "__main__":
