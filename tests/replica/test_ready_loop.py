@@ -87,12 +87,22 @@ def test_a_ready_is_processed_in_order(env):
     ("other", "is_first"), [({}, True), ({"cut": 2}, False), ({"hard_state": HardState(2, 0)}, False)]
 )
 def test_saved_entries_are_applied_before_later_ones_are_saved(env, other, is_first):
+    env.lead()
+    env.core.advanced.clear()
     env.core.readys.append(Ready(entries=(Entry(2, 1, (b"d",)),), committed=(Entry(1, 1, (b"c",)),), **other))
     env.replica.wake()
     turn(env.clock)
     assert env.events == [("applied", (1,))] * is_first and env.core.advanced == []
     env.disk.finish()
     assert env.events.count(("applied", (1,))) == len(env.core.advanced) == 1
+
+
+def test_a_follower_acknowledges_entries_before_it_applies_earlier_ones(env):
+    env.core.readys.append(Ready(entries=(Entry(2, 1, (b"d",)),), messages=("ack",), committed=(Entry(1, 1, (b"c",)),)))
+    env.replica.wake()
+    turn(env.clock)
+    env.disk.finish()
+    assert env.events == [("saved", (2,)), ("sent", "ack"), ("applied", (1,))]
 
 
 def test_a_ready_waits_for_the_previous_save(env):

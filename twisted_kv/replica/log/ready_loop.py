@@ -414,8 +414,11 @@ class Replica:
         if ready.standing is not None:
             self._on_soft_state(ready.standing)
         self._messenger.send(ready.early)
-        self._was_applied_first = bool(ready.committed or ready.reads) and ready.can_apply_first
-        if self._was_applied_first:  # under load, nearly every answer would otherwise wait for one more save
+        # Under load, nearly every answer of a leader would otherwise wait for one more save. A follower saves first,
+        # since its leader waits for that.
+        is_awaited = bool(ready.committed or ready.reads) and self._standing.role is Role.LEADER
+        self._was_applied_first = is_awaited and ready.can_apply_first
+        if self._was_applied_first:
             self._apply_and_read(ready)
         if not ready.must_save:
             self._on_saved(ready)
