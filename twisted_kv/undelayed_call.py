@@ -7,38 +7,65 @@ a read, since Twisted and asyncio keep all timers in heaps.
 from __future__ import annotations
 
 from collections.abc import Callable
+from functools import partial
 from typing import Any, Final
 
+from twisted.internet.error import AlreadyCalled
 from twisted.logger import Logger
 
 _log: Final = Logger()
 
 
 class UndelayedCall:
-    """The part of IDelayedCall that is used of a call without a delay."""
+    """An IDelayedCall. A program that embeds a service shares its reactor, and may postpone such a call.
 
-    __slots__ = ("_call",)
+    Args:
+        call: the function, its arguments and its keywords.
+        call_later: makes a real timer.
+    """
 
-    def __init__(self, call: tuple[Callable[..., Any], tuple[Any, ...], dict[str, Any]]) -> None:
+    __slots__ = ("_call", "_call_later", "_timer")
+
+    def __init__(self, call: tuple[Callable[..., Any], Any, Any], call_later: Callable[..., Any]) -> None:
         self._call: Any = call
+        self._call_later = call_later
+        self._timer: Any = None
 
     def active(self) -> bool:
         """Return whether it has neither run nor been cancelled."""
-        return self._call is not None
+        return self._call is not None or (self._timer is not None and self._timer.active())
 
     def getTime(self) -> float:
-        """Return a time that has passed."""
-        return 0.0
+        """Return a time that has passed, unless it was postponed."""
+        return 0.0 if self._timer is None else float(self._timer.getTime())
 
     def cancel(self) -> None:
         """Do not run it."""
         self._call = None
+        if self._timer is not None:
+            self._timer.cancel()
+
+    def delay(self, secondsLater: float) -> None:
+        """Run it so much later."""
+        self._as_timer().delay(secondsLater)
+
+    def reset(self, secondsFromNow: float) -> None:
+        """Run it after so long."""
+        self._as_timer().reset(secondsFromNow)
 
     def run(self) -> None:
-        """Call the function, unless this was cancelled. An exception is logged."""
+        """Call the function, unless this was cancelled or postponed. An exception is logged."""
         if self._call is not None:
             (function, arguments, keywords), self._call = self._call, None
             try:
                 function(*arguments, **keywords)
             except BaseException:
                 _log.failure("A call of the reactor failed", event="call_failed")
+
+    def _as_timer(self) -> Any:
+        if self._call is not None:
+            (function, arguments, keywords), self._call = self._call, None
+            self._timer = self._call_later(0, partial(function, *arguments, **keywords))
+        if self._timer is None:
+            raise AlreadyCalled
+        return self._timer

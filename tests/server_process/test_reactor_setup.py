@@ -7,6 +7,7 @@ from types import SimpleNamespace
 
 import pytest
 from twisted.internet.base import ReactorBase
+from twisted.internet.error import AlreadyCalled
 from twisted.internet.protocol import Protocol
 from twisted.internet.tcp import Connection
 
@@ -42,6 +43,26 @@ def test_calls_without_a_delay(is_prepared, logged_errors):
     assert ran == ["first turn", "next turn"] and reactor.timeout() > 0
     assert len(logged_errors) == 1
     logged_errors.clear()
+
+
+@pytest.mark.parametrize("is_prepared", [False, True])
+def test_such_calls_can_be_postponed(is_prepared):
+    reactor, ran, now = Reactor(), [], [100.0]
+    if is_prepared:
+        prepare_reactor(reactor)
+    reactor.seconds = lambda: now[0]
+    delayed, reset, cancelled = [reactor.callLater(0, ran.append, name) for name in ("delayed", "reset", "cancelled")]
+    delayed.delay(2)
+    reset.reset(1)
+    cancelled.reset(1)
+    cancelled.cancel()
+    reactor.runUntilCurrent()
+    assert not ran and delayed.active() and delayed.getTime() == 102 and not cancelled.active()
+    now[0] += 2
+    reactor.runUntilCurrent()
+    assert ran == ["reset", "delayed"] and not delayed.active()
+    with pytest.raises(AlreadyCalled):
+        delayed.reset(1)
 
 
 def test_a_reactor_that_such_a_call_stops_does_not_wait():

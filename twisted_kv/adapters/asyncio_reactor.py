@@ -137,9 +137,10 @@ class LoopReactor(AsyncioSelectorReactor):
         return time.clock_gettime(_CLOCK)
 
     def callLater(self, delay: float, callable: Callable[..., Any], *args: Any, **kwargs: Any) -> Any:
+        call_later: Callable[..., Any] = super().callLater
         if delay:
-            return super().callLater(delay, callable, *args, **kwargs)  # type: ignore[no-untyped-call]
-        call = UndelayedCall((callable, args, kwargs))
+            return call_later(delay, callable, *args, **kwargs)
+        call = UndelayedCall((callable, args, kwargs), call_later)
         self._loop.call_soon(call.run)
         return call
 

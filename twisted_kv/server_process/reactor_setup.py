@@ -50,7 +50,7 @@ class ServerLoop:
         """Replaces ``callLater``."""
         if delay:
             return self._call_later(delay, function, *arguments, **keywords)
-        call = UndelayedCall((function, arguments, keywords))
+        call = UndelayedCall((function, arguments, keywords), self._call_later)
         self._calls.append(call)
         return call
 
