@@ -6,8 +6,10 @@ import math
 from random import Random
 from types import SimpleNamespace
 
+import msgspec
 import pytest
 
+from twisted_kv.redis.commands.lists import ListValue
 from twisted_kv.redis.execution.pages import PageChanges
 from twisted_kv.redis.execution.view import View
 from twisted_kv.redis_values import tree as trees
@@ -30,9 +32,13 @@ class Stored:
     def tree(self) -> Tree:
         return Tree(self.item.roots[0], self._load)
 
-    def save(self, tree: Tree) -> PageChanges:
+    def view(self) -> View:
         view = View(SimpleNamespace(cached_page=self.pages.get), 0)
-        changes = PageChanges(view, KEY, self.item, Item(b"", 0, "list", (tree.root,), self.item.pages))
+        view.found[KEY] = 1, self.item
+        return view
+
+    def save(self, tree: Tree, counters: bytes = b"") -> PageChanges:
+        changes = PageChanges(self.view(), KEY, self.item, Item(counters, 0, "list", (tree.root,), self.item.pages))
         assert not changes.written.keys() & self.pages.keys(), "a page never changes"
         for key in changes.deleted:
             del self.pages[key]
@@ -45,7 +51,9 @@ class Stored:
         nodes = [*self.item.roots]
         for node in nodes:
             references = node.values if node.height else []
-            assert all(len(reference) <= trees.PATCH_BYTES_MAX for reference in references)
+            patches = [patch for reference in references if (patch := reference[trees.NUMBER_BYTES :])]
+            assert sum(map(len, patches)) <= trees.PATCH_BYTES_MAX
+            assert all(len(msgspec.msgpack.decode(patch)) <= trees.PATCH_CHANGES_MAX for patch in patches)
             nodes += [self._load(reference[: trees.NUMBER_BYTES]) for reference in references]
         assert len(nodes) - 1 == len(self.pages)
 
@@ -54,7 +62,7 @@ class Stored:
         return self.pages[self.item.pages + number.hex()]
 
 
-@pytest.mark.parametrize("patch_bytes", [8, 40, 400])
+@pytest.mark.parametrize("patch_bytes", [8, 100, 8000])
 def test_keys(new_seed: int, monkeypatch: pytest.MonkeyPatch, patch_bytes: int) -> None:
     monkeypatch.setattr(trees, "PATCH_BYTES_MAX", patch_bytes)
     monkeypatch.setattr(trees, "NODE_BYTES_MAX", 40)
@@ -87,7 +95,35 @@ def test_positions(new_seed: int) -> None:
         assert stored.tree.slice(0, len(twin))[1] == twin and stored.tree.slice(start, stop)[1] == twin[start:stop]
 
 
-def test_a_change_of_one_member_needs_one_path() -> None:
+@pytest.mark.parametrize("changes_max", [2, 24])
+def test_numbered_lists(new_seed: int, monkeypatch: pytest.MonkeyPatch, changes_max: int) -> None:
+    """Now and then a change is in the middle, or is made by an older listener, which knows only positions."""
+    monkeypatch.setattr(trees, "PATCH_CHANGES_MAX", changes_max)
+    random, stored, twin = Random(new_seed), Stored(), []
+    for number in range(400):
+        members = ListValue(view := stored.view(), KEY)
+        is_right, count, choice = random.random() < 0.5, random.choice([1, 1, 1, 2, 30]), random.random()
+        values, place = [b"%d.%d" % (number, each) for each in range(count)], random.randint(0, len(twin))
+        if choice < 0.45:
+            members.push(is_right, values)
+            twin = twin + values if is_right else values[::-1] + twin
+        elif choice < 0.9:
+            assert members.pop(is_right, count) == [twin.pop(-is_right) for _ in twin[:count]]
+        elif choice < 0.98:
+            members.splice(place, min(len(twin), place + (choice < 0.97)), values[:1])
+            twin[place : place + (choice < 0.97)] = values[:1]
+        if choice < 0.98:
+            members.save()
+            stored.save(members.tree, (view.changes[KEY] or Item(b"")).value)
+        else:
+            stored.save(stored.tree.splice(0, 0, values))
+            twin[:0] = values
+        stored.check_that_no_page_is_left_over()
+        assert stored.tree.slice(0, len(stored.tree))[1] == twin
+
+
+def test_a_change_of_one_member_needs_one_path(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(trees, "PATCH_BYTES_MAX", 200)
     stored = Stored()
     stored.save(stored.tree.update({b"%05d" % number: b"" for number in range(4096)}))
     changed = stored.tree.update({b"02000": bytes(1000)})

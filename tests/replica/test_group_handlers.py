@@ -63,7 +63,7 @@ def group(replica):
 
 def test_the_request_body_is_logged_unchanged(group, replica):
     replica.answer = (Done(),)
-    assert decoded(group["kv_write"](WRITE)) == Outcomes(1, (Done(),))
+    assert decoded(group["kv_write"](WRITE)) == Outcomes(1, (Done(),), feature_level=1)
     assert replica.submitted == [WRITE]
 
 
@@ -127,7 +127,7 @@ def test_without_a_configuration_no_write_is_too_large(replica):
 def test_scenario_31_misdirected_writes_do_not_grow_the_log(group, replica):
     """Clients retry them until the shard has moved."""
     write = GROUP_COMMANDS.encode(Write((put(key="elsewhere"),)))
-    assert decoded(group["kv_write"](write)) == Outcomes(1, (WrongGroup(3, 9),))
+    assert decoded(group["kv_write"](write)) == Outcomes(1, (WrongGroup(3, 9),), feature_level=1)
     assert replica.submitted == []
 
 

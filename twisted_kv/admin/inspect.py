@@ -35,7 +35,7 @@ from twisted_kv.state_machine.keys.jobs import JOB_CHANGES
 from twisted_kv.state_machine.keys.key_table import KEY_SPACE
 from twisted_kv.state_machine.keys.leases import CHANGE_LEASE, LEASE_CHANGES
 from twisted_kv.state_machine.keys.records import numbers_of, value_in
-from twisted_kv.state_machine.operations import CHANGE_JOB, OPERATION_NAMES, TRANSACT_SPANNING, size_of
+from twisted_kv.state_machine.operations import CHANGE_JOB, EDIT, OPERATION_NAMES, TRANSACT_SPANNING, size_of
 from twisted_kv.state_machine.rows import MACHINE_SHARD, Row, RowKey
 from twisted_kv.state_machine.sessions import COUNTER_ROW, describe_row
 from twisted_kv.state_machine.shards.migration import COPY_ROWS
@@ -69,6 +69,7 @@ _VERB_NAMES: Final = {verb: name.replace("_", "") for verb, name in OPERATION_NA
     TRANSACT_SPANNING: "transactspanning",
     CHANGE_LEASE: "lease",
     CHANGE_JOB: "job",
+    EDIT: "edit",
 }
 Report = dict[str, Any]
 

@@ -1,12 +1,12 @@
 """A B+ tree that counts its entries and is never modified: a change returns a new tree, which shares the other nodes.
 
-All collections of Redis are such trees. An entry is found by its key or by its position, in O(log n). A list uses only
-positions. A node is removed when it is empty, and never merged with its neighbour, so a change reads only the nodes on
-its path (Johnson and Shasha, "B-trees with inserts and deletes: why free-at-empty is better than merge-at-half", 1993).
+All collections of Redis are such trees. An entry is found by its key or by its position, in O(log n). A node is removed
+when it is empty, and never merged with its neighbour, so a change reads only the nodes on its path
+(Johnson and Shasha, "B-trees with inserts and deletes: why free-at-empty is better than merge-at-half", 1993).
 
 A small change by key does not rewrite the pages on its path. It is kept as a *patch* in the reference to the first of
-them, and moves down a level when that patch is full. So one write of a page serves several changes (Brodal and
-Fagerberg, "Lower bounds for external memory dictionaries", 2003).
+them, and moves down a level when that patch or its node is full. So one write of a page serves several changes (Brodal
+and Fagerberg, "Lower bounds for external memory dictionaries", 2003).
 """
 
 from __future__ import annotations
@@ -23,12 +23,15 @@ from twisted_kv.constants import KIB
 ENTRIES_MAX = 64
 NODE_BYTES_MAX = 8 * KIB
 """A node with more entries or bytes is split. No constants: tests make them small."""
-PATCH_BYTES_MAX = 200
-"""Of a reference that is stored. Until then it can be four times as long, so that few commands must read a page."""
+PATCH_CHANGES_MAX = 24
+PATCH_BYTES_MAX = 8 * KIB
+"""Of one patch, and of all patches of a node, when it is stored. Until then a patch can be twice as long, so that few
+commands must read a page."""
 NUMBER_BYTES: Final = 8
 
-_Patch = dict[bytes, tuple[bytes | None, bool]]
-"""Key → its new value (None: it is removed), and whether it was present."""
+_Change = tuple[bytes | None, bool]
+"""The new value of a key (None: it is removed), and whether it was present."""
+_Patch = dict[bytes, _Change]
 _PATCHES: Final = msgspec.msgpack.Decoder(_Patch)
 
 T = TypeVar("T")
@@ -142,14 +145,12 @@ class Tree:
         if present is None:
             present = {key for key, old in zip(changes, each(self.get, changes), strict=True) if old is not None}
         patch = {key: (value, key in present) for key, value in changes.items()}
-        return self._with_root(self._update(self.root, patch))
+        root = self._update_one(self.root, *next(iter(patch.items()))) if len(patch) == 1 else None
+        return self._with_root(self._update(self.root, patch)) if root is None else Tree(root, self._load)
 
-    def splice(self, start: int, stop: int, values: Sequence[bytes] = ()) -> Tree:
-        """Return the tree with other values in place of those at some positions. They have empty keys."""
-        is_push = start == stop and len(values) == 1 and start in (0, len(self))
-        if is_push and (root := self._push(self.root, -1 if start else 0, values[0])) is not None:  # faster
-            return Tree(root, self._load)
-        return self._with_root(self._splice(self.root, start, stop, values))
+    def splice(self, start: int, stop: int, values: Sequence[bytes] = (), keys: Sequence[bytes] = ()) -> Tree:
+        """Return the tree with other entries in place of those at some positions. By default they have empty keys."""
+        return self._with_root(self._splice(self.root, start, stop, keys or [b""] * len(values), values))
 
     def flush(self) -> Tree:
         """Return the tree without patches that are too long to be stored."""
@@ -178,45 +179,54 @@ class Tree:
             counts[place] += (change[0] is not None) - change[1]
         for place, own in by_child.items():
             patched = _with_patch(values[place], own) if type(values[place]) is bytes and counts[place] else None
-            if patched is not None and len(patched) <= 4 * PATCH_BYTES_MAX:
+            if patched is not None:
                 values[place] = patched
             else:
                 opened.append(place)
         changed = TreeNode(node.height, node.keys, values, counts)
         return _with_children(changed, opened, lambda place: self._update(self._child(node, place), by_child[place]))
 
+    def _update_one(self, node: TreeNode, key: bytes, change: _Change) -> TreeNode | None:
+        """As ``_update``, faster; return None if a page must be read, or a node would be split or left out."""
+        if not node.height:
+            leaf = self._update(node, {key: change})
+            return leaf if leaf.keys and not _is_too_large(leaf) else None
+        place = bisect_right(node.keys, key, 1) - 1
+        values, counts, child = [*node.values], [*node.counts], node.values[place]
+        counts[place] += (change[0] is not None) - change[1]
+        child = _with_patch(child, {key: change}) if type(child) is bytes else self._update_one(child, key, change)
+        values[place] = child
+        return None if child is None or not counts[place] else TreeNode(node.height, node.keys, values, counts)
+
     def _flush(self, node: TreeNode) -> TreeNode:
-        children = enumerate(node.values if node.height else ())
-        places = [place for place, child in children if type(child) is not bytes or len(child) > PATCH_BYTES_MAX]
+        places, patched, size = [], [], 0
+        for place, child in enumerate(node.values if node.height else ()):
+            if type(child) is not bytes or (len(child) > NUMBER_BYTES and _patch_length(child) > PATCH_CHANGES_MAX):
+                places.append(place)
+            elif len(child) > NUMBER_BYTES:
+                patched.append(place)
+                size += len(child)
+        if size > PATCH_BYTES_MAX:
+            patched.sort(key=lambda place: len(node.values[place]))
+        while size > PATCH_BYTES_MAX:
+            places.append(patched.pop())
+            size -= len(node.values[places[-1]])
         return _with_children(node, places, lambda place: self._flush(self._child(node, place)))
 
-    def _push(self, node: TreeNode, end: int, value: bytes) -> TreeNode | None:
-        """Return a node with a value added at an end, which is 0 or -1; None if its leaf would have to be split."""
+    def _splice(
+        self, node: TreeNode, start: int, stop: int, keys: Sequence[bytes], values: Sequence[bytes]
+    ) -> TreeNode:
         if not node.height:
-            keys = [*node.keys, b""] if end else [b"", *node.keys]
-            values = [*node.values, value] if end else [value, *node.values]
-            leaf = TreeNode(0, keys, values, [])
-            return None if _is_too_large(leaf) else leaf
-        child = self._push(self._child(node, end), end, value)
-        if child is None:
-            return None
-        values, counts = [*node.values], [*node.counts]
-        values[end] = child
-        counts[end] += 1
-        return TreeNode(node.height, node.keys, values, counts)
-
-    def _splice(self, node: TreeNode, start: int, stop: int, values: Sequence[bytes]) -> TreeNode:
-        if not node.height:
-            keys = [*node.keys[:start], *[b""] * len(values), *node.keys[stop:]]
+            keys = [*node.keys[:start], *keys, *node.keys[stop:]]
             return TreeNode(0, keys, [*node.values[:start], *values, *node.values[stop:]], [])
         parts = {place: (first, end) for place, first, end in _overlaps(node, start, stop)}
         first_place = min(parts)
 
         def change(place: int) -> TreeNode:
-            (first, end), added = parts[place], values if place == first_place else ()
-            if end - first == node.counts[place] and not added:
+            (first, end), added = parts[place], (keys, values) if place == first_place else ((), ())
+            if end - first == node.counts[place] and not added[0]:
                 return EMPTY
-            return self._splice(self._child(node, place), first, end, added)
+            return self._splice(self._child(node, place), first, end, *added)
 
         return _with_children(node, [*parts], change)
 
@@ -243,12 +253,23 @@ def _patch_of(reference: bytes) -> _Patch:
     return _PATCHES.decode(reference[NUMBER_BYTES:]) if len(reference) > NUMBER_BYTES else {}
 
 
-def _with_patch(reference: bytes, later: _Patch) -> bytes:
-    """Return a reference with further changes."""
+def _patch_length(reference: bytes) -> int:
+    """Return the number of changes in a patch, without decoding it. Source: the specification of MessagePack, "map"."""
+    first = reference[NUMBER_BYTES]
+    return first - 0x80 if first < 0xDE else int.from_bytes(reference[NUMBER_BYTES + 1 : NUMBER_BYTES + 3])
+
+
+def _with_patch(reference: bytes, later: _Patch) -> bytes | None:
+    """Return a reference with further changes; None if its patch would be too long."""
     patch = _patch_of(reference)
-    for key, change in later.items():
-        patch[key] = change[0], patch.get(key, change)[1]
-    return reference[:NUMBER_BYTES] + msgspec.msgpack.encode(patch)
+    for key, (value, is_present) in later.items():
+        is_stored = patch.pop(key)[1] if key in patch else is_present
+        if is_stored or value is not None:
+            patch[key] = value, is_stored
+        if len(patch) > 2 * PATCH_CHANGES_MAX:
+            return None
+    encoded = msgspec.msgpack.encode(patch) if patch else b""
+    return reference[:NUMBER_BYTES] + encoded if len(encoded) <= 2 * PATCH_BYTES_MAX else None
 
 
 def _with_children(node: TreeNode, places: list[int], child_at: Callable[[int], TreeNode]) -> TreeNode:

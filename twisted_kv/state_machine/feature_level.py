@@ -35,6 +35,8 @@ SHARING_LEVEL: Final = 2
 """Transactions that only read a key can lock it together."""
 LARGE_LEVEL: Final = 2
 """Transactions can have STEPS_MAX steps and 16 MiB, and a condition can count the keys of a range."""
+EDITS_LEVEL: Final = 2
+"""An operation can carry only the difference between the old value and the new one."""
 DROPPED_HOSTS_LEVEL: Final = 2
 """The table of hosts remembers deleted rows, whose certificates stay revoked."""
 

@@ -11,7 +11,8 @@ from collections.abc import Callable, Collection, Mapping
 from typing import Any, Final, Literal, NamedTuple
 
 from twisted_kv.constants import KEY_BYTES_MAX
-from twisted_kv.state_machine.feature_level import JOBS_LEVEL, SPANNING_LEVEL
+from twisted_kv.state_machine.edits import apply_edit
+from twisted_kv.state_machine.feature_level import EDITS_LEVEL, JOBS_LEVEL, SPANNING_LEVEL
 from twisted_kv.state_machine.outcomes import Done, Outcome, Refused
 from twisted_kv.state_machine.rows import Value
 from twisted_kv.state_machine.slices import Work, finish
@@ -91,6 +92,15 @@ def increment(old: Value | None, argument: Value | None, value_bytes_max: int) -
     return str(total), Done(str(total))
 
 
+def edit(old: Value | None, argument: Value | None, value_bytes_max: int) -> Result:
+    """Apply an edit (state_machine/edits) to bytes. Refused with Conflict if it was made for another value."""
+    new = apply_edit(old, argument) if type(old) is bytes and type(argument) is bytes else None
+    if new is None:
+        return old, Refused("Conflict", "this is no edit of the present value")
+    refused = _check_value("value", new, value_bytes_max)
+    return (new, _DONE) if refused is None else (old, refused)
+
+
 class Rules(NamedTuple):
     """What the servers have to know of an operation.
 
@@ -125,6 +135,13 @@ OPERATIONS: Final[Mapping[str, Rules]] = {
 OPERATION_NAMES: Final = {verb: rules.execute.__name__ for verb, rules in OPERATIONS.items()}
 """Verb → name of the operation, which is also that of the Clerk's method and of the remote function."""
 
+EDIT: Final = "z"
+RULES: Final[Mapping[str, Rules]] = {
+    **OPERATIONS,
+    EDIT: Rules(edit, argument="value", reveals="computed", ends_ttl=False, level=EDITS_LEVEL),
+}
+"""Also of the operation for which clients have no method. The listener for Redis changes collections with it."""
+
 TRANSACT: Final = "t"
 """The verb of a transaction (state_machine/transactions), also as a step of another one."""
 TRANSACT_SPANNING: Final = "x"
@@ -135,7 +152,7 @@ CHANGE_JOB: Final = "j"
 """The verb of a TakeJob or a FinishJob (state_machine/keys/jobs)."""
 
 LEVELS: Final[Mapping[str, int]] = {
-    **{verb: rules.level for verb, rules in OPERATIONS.items()},
+    **{verb: rules.level for verb, rules in RULES.items()},
     TRANSACT: 0,
     TRANSACT_SPANNING: SPANNING_LEVEL,
     CHANGE_LEASE: 0,
@@ -209,7 +226,7 @@ def check_operation(operation: Any, value_bytes_max: int) -> Refused | None:
 
 def check_write(verb: str, key: object, value: object, value_bytes_max: int) -> Refused | None:
     """Return why verb, key or value of a write are invalid, or None."""
-    rules = OPERATIONS.get(verb)
+    rules = RULES.get(verb)
     if rules is None:
         return Refused("BadRequest", f"the verb is none of {', '.join(OPERATIONS)}")
     return check_key(key) or _check_value(rules.argument, value, value_bytes_max)

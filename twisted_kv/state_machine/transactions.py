@@ -23,7 +23,7 @@ from twisted_kv.state_machine.key_ranges import common_prefix
 from twisted_kv.state_machine.operations import (
     CHANGE_JOB,
     LEVELS,
-    OPERATIONS,
+    RULES,
 )
 from twisted_kv.state_machine.operations import TRANSACT as TRANSACT
 from twisted_kv.state_machine.operations import TRANSACT_SPANNING as TRANSACT_SPANNING
@@ -46,7 +46,7 @@ DEPTH_MAX: Final = 8
 OLD_SERVERS: Final = "not every server of the group has a version that knows this call; it works when all are upgraded"
 
 _TELLING_VERBS: Final = frozenset(
-    [READ_STEP, CHANGE_JOB, *[verb for verb, rules in OPERATIONS.items() if rules.reveals in ("value", "computed")]]
+    [READ_STEP, CHANGE_JOB, *[verb for verb, rules in RULES.items() if rules.reveals in ("value", "computed")]]
 )
 """Those whose results need the right to read."""
 READ_VERBS: Final = frozenset({READ_STEP, READ_LEASE})
@@ -100,7 +100,7 @@ class Step(msgspec.Struct, frozen=True, array_like=True, omit_defaults=True, gc=
     """Reads or changes a key.
 
     Attributes:
-        verb: READ_STEP, READ_LEASE, TRANSACT, or one of ``OPERATIONS``.
+        verb: READ_STEP, READ_LEASE, TRANSACT, or one of ``RULES``.
         text, data: the argument; at most one of them is not None.
         ttl_ms: only of a put: the key expires after this time; 0: never.
         lease: only of a put: the key ends with this lease; 0: with none. Of READ_LEASE the lease, 0: all of the

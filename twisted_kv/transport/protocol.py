@@ -162,12 +162,14 @@ class Outcomes(msgspec.Struct, frozen=True, array_like=True, tag="oc"):
 
     ``level``: OPENED_LEVEL in answers to KV_OPEN; 0 from servers that cannot close sessions.
     ``servers_num``: grows when the group learns of a new configuration or of other controllers; 0: not in this answer.
+    ``feature_level``: of the group; 0 also from servers that do not send it.
     """
 
     node: int
     outcomes: tuple[Outcome, ...]
     level: int = 0
     servers_num: int = 0
+    feature_level: int = 0
 
 
 class PresentControllers(msgspec.Struct, frozen=True, array_like=True, tag="pc"):

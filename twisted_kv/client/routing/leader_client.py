@@ -80,6 +80,7 @@ class LeaderClient:
     Attributes:
         leader_known: whether the current server executed the latest request.
         latency: recent maximum of the response times in seconds, which decays with each answer.
+        feature_level: of the group, by the latest outcomes; it can be higher.
         foreign_cluster: id of another cluster if every server belongs to that one, by its latest attempt; else "".
         successor: id of the last other cluster that has answered that it was restored from a backup of the caller's.
     """
@@ -110,6 +111,7 @@ class LeaderClient:
         self._timeouts: dict[int, int] = {}
         self._busy_answers = 0
         self.latency = 0.0
+        self.feature_level = 0
         self._retry_at = 0.0
         self._last_number = 0
         self._in_flight: dict[int, Deferred[Any]] = {}
@@ -280,6 +282,8 @@ class LeaderClient:
         elif is_unconfigured(answer):
             self._try_next(index)  # it may have founded a group of its own, after it has lost its disk
         elif kind is not Rejected:
+            if kind is Outcomes:
+                self.feature_level = answer.feature_level
             if verb not in HELD_SECONDS:
                 self.latency = max(self._clock.seconds() - sent_at, LATENCY_DECAY * self.latency)
             if index == self._current or not self.leader_known:

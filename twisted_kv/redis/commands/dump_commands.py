@@ -13,6 +13,7 @@ from twisted_kv.redis.arguments import integer
 from twisted_kv.redis.commands.consumer_groups import DumpedGroup, dump_groups, restore_groups
 from twisted_kv.redis.commands.containers import Container, check_count
 from twisted_kv.redis.commands.key_commands import deadline_of
+from twisted_kv.redis.commands.lists import LIST, ListValue
 from twisted_kv.redis.commands.sorted_set_commands import ZSET, store, unpack
 from twisted_kv.redis.commands.streams import COUNTERS_BYTES, FIELDS, STREAM, Stream
 from twisted_kv.redis.execution.jobs import Command
@@ -43,9 +44,10 @@ def dump(view: View, key: str) -> Reply:
     if item is None:
         return None
     groups = dump_groups(Stream(view, key)) if item.kind == STREAM else []
-    data = _MARK + msgspec.msgpack.encode(
-        _Dump(item.kind, item.value, *Container(view, key, item.kind).entries(), groups)
-    )
+    value, (keys, values) = item.value, Container(view, key, item.kind).entries()
+    if item.kind == LIST:  # its numbers depend on its past
+        value, keys = b"", [b""] * len(keys)
+    data = _MARK + msgspec.msgpack.encode(_Dump(item.kind, value, keys, values, groups))
     return data + zlib.crc32(data).to_bytes(4)
 
 
@@ -85,9 +87,10 @@ def _store(
         view.put(key, value)
     elif kind == ZSET and all(len(score) == 8 and not math.isnan(unpack(score)) for score in values):
         store(view, key, [(member, unpack(score)) for member, score in entries.items()])
-    elif kind == "list":
-        container.tree = container.tree.splice(0, 0, values)
-        container.save()
+    elif kind == LIST:
+        members = ListValue(view, key, is_new=True)
+        members.push(True, values)
+        members.save()
     elif kind == "hash" or (kind == "set" and not any(values)):
         container.update(entries)
         container.save()

@@ -1,20 +1,20 @@
-"""The commands on lists (https://redis.io/docs/latest/commands/?group=list). A list is a tree without keys."""
+"""The commands on lists (https://redis.io/docs/latest/commands/?group=list)."""
 
 from __future__ import annotations
 
-from collections.abc import Iterator, Sequence
+from collections.abc import Iterator
 from functools import partial
 from itertools import islice
 from typing import Any, Final
 
 from twisted_kv.redis.arguments import INTEGER_MAX, NOT_POSITIVE, at_least, integer, positions, timeout_of
-from twisted_kv.redis.commands.containers import Container, check_count, pop_from_first
+from twisted_kv.redis.commands.containers import check_count, pop_from_first
+from twisted_kv.redis.commands.lists import LIST, ListValue
 from twisted_kv.redis.execution.jobs import ALL_BUT_LAST, TWO_KEYS, Blocked, Command, first_of, spend
 from twisted_kv.redis.execution.view import View
 from twisted_kv.redis.replies import NO_ARRAY, NO_SUCH_KEY, OK, SYNTAX, RedisError, Reply, wrong_arity
 from twisted_kv.redis_values.stored_keys import name_of
 
-LIST: Final = "list"
 SEARCHED_MAX: Final = 1_000_000
 """Members that LREM, LPOS and LINSERT compare."""
 
@@ -28,12 +28,12 @@ _RANK_ZERO: Final = (
 def push(is_right: bool, view: View, key: str, *values: bytes) -> int:
     """LPUSH and RPUSH key value…"""
     check_count(len(values))
-    members = Container(view, key, LIST)
+    members = ListValue(view, key)
     # A waiting client takes a member before the store can refuse it. The margin lets Celery record a task in a hash.
     size, limit = max(map(len, values)), view.source.value_bytes_max() * 1023 // 1024
     if size > limit:
         raise RedisError(f"ERR the member has {size} bytes, the limit for a list is {limit}")
-    _add(members, is_right, values)
+    members.push(is_right, values)
     members.save()
     return len(members)
 
@@ -67,12 +67,12 @@ def lmove(view: View, key: str, other: str, source_end: bytes = b"RIGHT", other_
     """LMOVE key other LEFT|RIGHT LEFT|RIGHT, and RPOPLPUSH key other"""
     takes_right, adds_right = _is_right(source_end), _is_right(other_end)
     view.require((key, other))
-    source = Container(view, key, LIST)
+    source = ListValue(view, key)
     if not source:
         return None
-    destination = source if other == key else Container(view, other, LIST)
-    values = _take(source, takes_right, 1)
-    _add(destination, adds_right, values)
+    destination = source if other == key else ListValue(view, other)
+    values = source.pop(takes_right, 1)
+    destination.push(adds_right, values)
     destination.save()
     source.save()
     return values[0]
@@ -91,26 +91,26 @@ def blmove(view: View, key: str, other: str, *words: bytes) -> Reply:
 def lrange(view: View, key: str, first: bytes, last: bytes) -> Reply:
     """LRANGE key first last"""
     ends = integer(first), integer(last)
-    members = Container(view, key, LIST)
+    members = ListValue(view, key)
     return members.entries(*positions(*ends, len(members)))[1]
 
 
 def lindex(view: View, key: str, index: bytes) -> Reply:
     """LINDEX key index"""
-    members = Container(view, key, LIST)
+    members = ListValue(view, key)
     place = _place(members, index) if members else None
     return None if place is None else members.entries(place, place + 1)[1][0]
 
 
 def lset(view: View, key: str, index: bytes, value: bytes) -> Reply:
     """LSET key index value"""
-    members = Container(view, key, LIST)
+    members = ListValue(view, key)
     if not members:
         raise RedisError(NO_SUCH_KEY)
     place = _place(members, index)
     if place is None:
         raise RedisError("ERR index out of range")
-    members.tree = members.tree.splice(place, place + 1, [value])
+    members.splice(place, place + 1, [value])
     members.save()
     return OK
 
@@ -118,10 +118,11 @@ def lset(view: View, key: str, index: bytes, value: bytes) -> Reply:
 def ltrim(view: View, key: str, first: bytes, last: bytes) -> Reply:
     """LTRIM key first last"""
     ends = integer(first), integer(last)
-    members = Container(view, key, LIST)
+    members = ListValue(view, key)
     start, stop = positions(*ends, len(members))
     if stop - start < len(members):
-        members.tree = members.tree.splice(stop, len(members)).splice(0, start)
+        members.splice(stop, len(members))
+        members.splice(0, start)
         members.save()
     return OK
 
@@ -130,27 +131,27 @@ def linsert(view: View, key: str, side: bytes, pivot: bytes, value: bytes) -> Re
     """LINSERT key BEFORE|AFTER pivot value"""
     if side.upper() not in (b"BEFORE", b"AFTER"):
         raise RedisError(SYNTAX)
-    members = Container(view, key, LIST)
+    members = ListValue(view, key)
     place = next(_search(members, pivot, False), None)
     if place is None:
         return -1 if members else 0
     place += side.upper() == b"AFTER"
-    members.tree = members.tree.splice(place, place, [value])
+    members.splice(place, place, [value])
     members.save()
     return len(members)
 
 
 def lrem(view: View, key: str, number: bytes, value: bytes) -> Reply:
     """LREM key count value"""
-    count, members = integer(number), Container(view, key, LIST)
+    count, members = integer(number), ListValue(view, key)
     places = sorted(islice(_search(members, value, count < 0), min(abs(count), INTEGER_MAX) or None))
     check_count(len(places))
     if len(places) * 100 > len(members):  # it is faster to replace all between the first and the last
         kept = [each for each in members.tree.slice(places[0], places[-1] + 1)[1] if each != value]
-        members.tree = members.tree.splice(places[0], places[-1] + 1, kept)
+        members.splice(places[0], places[-1] + 1, kept)
     else:
         for place in reversed(places):
-            members.tree = members.tree.splice(place, place + 1)
+            members.splice(place, place + 1)
     if places:
         members.save()
     return len(places)
@@ -170,7 +171,7 @@ def lpos(view: View, key: str, value: bytes, *words: bytes) -> Reply:
             length = at_least(0, words[place + 1], "ERR MAXLEN can't be negative")
         else:
             raise RedisError(SYNTAX)
-    found = islice(_search(Container(view, key, LIST), value, rank < 0, length), abs(rank) - 1, None)
+    found = islice(_search(ListValue(view, key), value, rank < 0, length), abs(rank) - 1, None)
     if count is None:
         return next(found, None)
     places = [*islice(found, count or None)]
@@ -184,33 +185,20 @@ def _is_right(end: bytes) -> bool:
     return end.upper() == b"RIGHT"
 
 
-def _place(members: Container, index: bytes) -> int | None:
+def _place(members: ListValue, index: bytes) -> int | None:
     place = integer(index)
     return place % len(members) if -len(members) <= place < len(members) else None
 
 
-def _add(members: Container, is_right: bool, values: Sequence[bytes]) -> None:
-    place = len(members) if is_right else 0
-    members.tree = members.tree.splice(place, place, values if is_right else values[::-1])
-
-
-def _take(members: Container, is_right: bool, count: int) -> list[bytes]:
-    size = len(members)
-    start, stop = (max(0, size - count), size) if is_right else (0, min(count, size))
-    values = members.entries(start, stop)[1]
-    members.tree = members.tree.splice(start, stop)
-    return values[::-1] if is_right else values
-
-
 def _pop(view: View, key: str, is_right: bool, count: int) -> list[bytes]:
-    members = Container(view, key, LIST)
-    values = _take(members, is_right, count)
+    members = ListValue(view, key)
+    values = members.pop(is_right, count)
     if values:
         members.save()
     return values
 
 
-def _search(members: Container, value: bytes, is_reverse: bool, length: int = 0) -> Iterator[int]:
+def _search(members: ListValue, value: bytes, is_reverse: bool, length: int = 0) -> Iterator[int]:
     """Yield the positions of a value among so many members from one end; 0: among all."""
     size, done = len(members), 0
     while done < min(size, length or size):
@@ -242,7 +230,7 @@ COMMANDS: Final[dict[bytes, Command]] = {
     b"blmpop": Command(partial(pop_from_first, LIST, _ENDS, _pop, True), -5, None, can_block=True),
     b"blmove": Command(blmove, 6, TWO_KEYS, can_block=True),
     b"brpoplpush": Command(blmove, 4, TWO_KEYS, can_block=True),
-    b"llen": Command(lambda view, key: len(Container(view, key, LIST)), 2),
+    b"llen": Command(lambda view, key: len(ListValue(view, key)), 2),
     b"lrange": Command(lrange, 4),
     b"lindex": Command(lindex, 3),
     b"lset": Command(lset, 4),

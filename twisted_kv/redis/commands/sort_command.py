@@ -12,7 +12,7 @@ from twisted_kv.redis.arguments import double, integer
 from twisted_kv.redis.commands.containers import Container, check_count
 from twisted_kv.redis.commands.hash_commands import HASH, hget
 from twisted_kv.redis.commands.key_commands import type_
-from twisted_kv.redis.commands.list_commands import LIST
+from twisted_kv.redis.commands.lists import LIST, ListValue
 from twisted_kv.redis.commands.set_commands import SET
 from twisted_kv.redis.commands.sorted_set_commands import ZSET, SortedSet
 from twisted_kv.redis.commands.string_commands import get
@@ -59,8 +59,8 @@ def sort(may_store: bool, client: RedisClient, view: View, name: bytes, *words: 
         return values
     stored = [value or b"" for value in values]
     view.count_bytes(sum(map(len, stored)))  # GET can repeat a large member, and each page gets a copy
-    result = Container(view, client.key(options.destination), LIST, is_new=True)
-    result.tree = result.tree.splice(0, 0, stored)
+    result = ListValue(view, client.key(options.destination), is_new=True)
+    result.push(True, stored)
     result.save()
     return len(values)
 

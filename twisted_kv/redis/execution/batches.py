@@ -18,7 +18,8 @@ from twisted_kv.client.calls.attempts import turn_seconds
 from twisted_kv.client.calls.turns import Turn, Wanted
 from twisted_kv.client.clerk import Clerk
 from twisted_kv.constants import CALL_TIMEOUT_SECONDS, ENTRY_BYTES_MAX
-from twisted_kv.errors import GroupFull, KVError, Unavailable, ValueTooLarge
+from twisted_kv.errors import BadRequest, GroupFull, KVError, Unavailable, ValueTooLarge
+from twisted_kv.redis.execution.channels import PREFIX as CHANNELS
 from twisted_kv.redis.execution.commits import Commit, ViewChanges
 from twisted_kv.redis.execution.full_groups import run_without_growth
 from twisted_kv.redis.execution.jobs import QueuedCommand, run_all, run_one, spend
@@ -27,6 +28,7 @@ from twisted_kv.redis.execution.recent_writes import RecentWrites
 from twisted_kv.redis.execution.shared import SharedParts
 from twisted_kv.redis.execution.view import BATCH_KEYS, Outdated, View
 from twisted_kv.redis.replies import Reply
+from twisted_kv.state_machine.feature_level import EDITS_LEVEL
 from twisted_kv.state_machine.key_shards import shards_of
 from twisted_kv.state_machine.transactions import OLD_SERVERS, Condition, Step
 
@@ -159,7 +161,9 @@ class CommandBatch:
             await run_without_growth(view, jobs, self._refusal_for, self._serve, self._replies)
         else:
             await run_all(view, jobs, self._serve, self._replies)
-        changes: ViewChanges = await run_one(view, ViewChanges, self._shared.channels.sender)
+        # An edit also fails in a full group, and if its shard has just moved to an older one.
+        may_edit = not self.conflicts and bool(view.used and view.changes) and await self._know_edits(view)
+        changes: ViewChanges = await run_one(view, ViewChanges, self._shared.channels.sender, may_edit)
         if not changes.steps:
             if view.guessed:
                 await run_one(view, View.require_read, [*view.used])
@@ -177,6 +181,12 @@ class CommandBatch:
         changes.remember(self._shared.pages, self._reader.guesses)
         self._shared.sweeper.sweep_soon(changes.abandoned)
         return True
+
+    async def _know_edits(self, view: View) -> bool:
+        """Return whether all groups of a write have answered with EDITS_LEVEL."""
+        keys = [*view.used, *view.changes, *[CHANNELS] * bool(view.messages)]
+        leaders = map(self._clerk.leader_of, {*shards_of(keys, await self._reader.count_shards())})
+        return all(leader is not None and leader.feature_level >= EDITS_LEVEL for leader in leaders)
 
     def _refusal_for(self, key: str) -> GroupFull | None:
         return self._full.get(self._clerk._gid_of(key))
@@ -224,11 +234,15 @@ class CommandBatch:
         self.committing = committing = commit.send(self._clerk)
         if self.is_shared:
             self._clerk._calls.limit_holding(committing, SHARED_HELD_SECONDS)
-        may_be_new = commit.is_spanning or commit.is_large
+        may_be_new = commit.is_spanning or commit.is_large or commit.has_edits
         timer = self._clock.callLater(OLD_SERVERS_SECONDS, self._check_level) if may_be_new else None
         try:
             has_succeeded = await committing
             return has_succeeded
+        except (BadRequest, Unavailable) as error:
+            if commit.has_edits and (isinstance(error, BadRequest) or OLD_SERVERS in error.text):
+                return False
+            raise
         finally:
             self.committing = None
             self._writes.end(write, has_succeeded)

@@ -7,20 +7,23 @@ from typing import Any, Final
 
 import msgspec
 from twisted.internet.defer import Deferred
+from twisted.python.failure import Failure
 
 from twisted_kv.client.clerk import Clerk
 from twisted_kv.constants import VALUE_BYTES_CEILING
-from twisted_kv.errors import BadRequest, ValueTooLarge
-from twisted_kv.redis.execution.caches import Guesses, SizedCache
+from twisted_kv.errors import BadRequest, Conflict, ValueTooLarge
+from twisted_kv.redis.execution.caches import Guesses, SizedCache, stored_bytes
 from twisted_kv.redis.execution.channels import MESSAGE_TTL_MS, rows_of_messages
 from twisted_kv.redis.execution.jobs import spend
-from twisted_kv.redis.execution.pages import PageChanges
+from twisted_kv.redis.execution.pages import PAGE_WORK, PageChanges
 from twisted_kv.redis.execution.view import BATCH_KEYS, Version, View
 from twisted_kv.redis_values.stored_keys import Item, prefix_of_pages, to_stored
 from twisted_kv.redis_values.tree import TreeNode, each
+from twisted_kv.state_machine.edits import EDITED_BYTES_MAX, make_edit
 from twisted_kv.state_machine.key_shards import has_whole_tag, shards_of
 from twisted_kv.state_machine.keys.growth import from_reserve
 from twisted_kv.state_machine.keys.leases import TTL_MS_MAX
+from twisted_kv.state_machine.operations import EDIT
 from twisted_kv.state_machine.rows import Value
 from twisted_kv.state_machine.transactions import (
     LEVEL_0_STEPS_MAX,
@@ -52,6 +55,7 @@ class Commit:
         shards: each of its shards → one of its keys there.
         is_spanning: whether it has keys of several shards.
         is_large: whether it is too large for groups below LARGE_LEVEL.
+        has_edits: whether it needs EDITS_LEVEL.
 
     Raises:
         BadRequest: it has too many steps, or is too large.
@@ -67,13 +71,16 @@ class Commit:
         gates: Sequence[Condition] = (),
     ) -> None:
         keys = [*versions, *[step.key for step in steps]]
-        self._key, self._depth, self._has_conditions = keys[0], 0, bool(versions)
+        edited = {step.key for step in steps if step.verb == EDIT}
+        if edited:  # an edit confirms a guess by itself
+            versions = {key: each for key, each in versions.items() if type(each) is int or key not in edited}
+        self._key, self._depth, self._has_conditions, self.has_edits = keys[0], 0, bool(versions), bool(edited)
         self.shards = dict(zip(shards_of(keys, shard_count), keys, strict=True))
         self.is_spanning, self.is_large = len(self.shards) > 1, False
         if uses_reserve:
             steps = [from_reserve(step) for step in steps]
-        elif not (versions or turn) and len(steps) == 1 and steps[0].verb == "p" and not steps[0].ttl_ms:  # faster
-            self._verb, self._argument = "p", steps[0].argument
+        elif not (versions or turn) and len(steps) == 1 and steps[0].verb in ("p", EDIT) and not steps[0].ttl_ms:
+            self._verb, self._argument = steps[0].verb, steps[0].argument  # faster
             return
         if len(steps) > STEPS_MAX:
             raise BadRequest(f"this would change {len(steps)} keys and pages; a transaction can change {STEPS_MAX}")
@@ -89,7 +96,8 @@ class Commit:
 
     def send(self, clerk: Clerk) -> Deferred[bool]:
         """Fires with whether all keys had their versions. The Clerk can withdraw this Deferred."""
-        return clerk._begin(self._verb, self._key, self._argument, None, None).addCallback(self._has_succeeded)
+        sent = clerk._begin(self._verb, self._key, self._argument, None, None)
+        return sent.addCallbacks(self._has_succeeded, _on_refused)
 
     def _has_succeeded(self, encoded: Any) -> bool:
         if not self._has_conditions:
@@ -115,6 +123,11 @@ class Commit:
         return transaction
 
 
+def _on_refused(failure: Failure) -> bool:
+    failure.trap(Conflict)  # of an edit
+    return False
+
+
 def _condition(key: str, version: Version) -> Condition:
     if isinstance(version, bytes):
         return Condition(key, "bytes", "=", data=version)
@@ -132,6 +145,7 @@ class ViewChanges:
 
     Args:
         sender: identifies this listener in published messages.
+        may_edit: whether the root of a collection is written as an edit (state_machine/edits).
 
     Attributes:
         size: about how many bytes the steps have.
@@ -140,9 +154,10 @@ class ViewChanges:
         gates: one for each stream that gets its first consumer group. An older listener would drop the groups.
     """
 
-    def __init__(self, view: View, sender: bytes) -> None:
+    def __init__(self, view: View, sender: bytes, may_edit: bool = False) -> None:
         spend(len(view.changes) // 2)
         self._view = view
+        self._may_edit = may_edit
         self._written: list[tuple[str, TreeNode, int]] = []
         self._deleted: list[str] = []
         self._stored: dict[str, Value | None] = {}
@@ -183,6 +198,12 @@ class ViewChanges:
             self.abandoned.append(key)
         stored = self._stored[key] = None if item is None else to_stored(key, item)
         if item is not None and stored is not None:
+            if self._may_edit and item.roots and old is not None and old.roots and old.deadline == item.deadline:
+                before = stored_bytes(view, key) or b""
+                if type(stored) is bytes and max(len(before), len(stored)) <= EDITED_BYTES_MAX:
+                    spend(PAGE_WORK)
+                    self._put(key, make_edit(before, stored), 0, EDIT)
+                    return
             ttl_ms = item.deadline and item.deadline - view.now + 1
             self._put(key, stored, ttl_ms if ttl_ms <= TTL_MS_MAX else 0)
         elif old is not None or key not in view.used:
@@ -201,9 +222,9 @@ class ViewChanges:
             self.abandoned.append(key)
         return pages.item
 
-    def _put(self, key: str, value: str | bytes, ttl_ms: int) -> None:
+    def _put(self, key: str, value: str | bytes, ttl_ms: int, verb: str = "p") -> None:
         self.size += len(key) + len(value)
         if isinstance(value, str):
-            self.steps.append(Step("p", key, value, None, ttl_ms))
+            self.steps.append(Step(verb, key, value, None, ttl_ms))
         else:
-            self.steps.append(Step("p", key, None, value, ttl_ms))
+            self.steps.append(Step(verb, key, None, value, ttl_ms))

@@ -242,12 +242,12 @@ class Handlers:
             if type(value) is str or type(value) is bytes:
                 size += len(value)
                 if size > OUTCOMES_CHARACTERS_MAX and place:
-                    return Outcomes(self._node, outcomes[:place], 0, self._servers_num())
-        return Outcomes(self._node, outcomes, 0, self._servers_num())
+                    return Outcomes(self._node, outcomes[:place], 0, *self._group_facts())
+        return Outcomes(self._node, outcomes, 0, *self._group_facts())
 
-    def _servers_num(self) -> int:
-        """Return the field of ``Outcomes``."""
-        return 0
+    def _group_facts(self) -> tuple[int, int]:
+        """Return the fields ``servers_num`` and ``feature_level`` of ``Outcomes``."""
+        return 0, 0
 
     @staticmethod
     def _answer(answer: Any) -> Deferred[Any]:

@@ -299,8 +299,8 @@ class GroupHandlers(Handlers):
             return self._reject("not a request for sessions")
         return self._submit(body, self._opened)
 
-    def _servers_num(self) -> int:
-        return self._machine.servers_num
+    def _group_facts(self) -> tuple[int, int]:
+        return self._machine.servers_num, self._machine.level
 
     def _opened(self, outcomes: tuple[Outcome, ...]) -> Outcomes:
         return Outcomes(self._node, outcomes, OPENED_LEVEL)

@@ -95,8 +95,8 @@ class TransactionHandlers(Handlers):
         answers |= {KV_WAIT: self.wait}
         return {verb: self._handler(verb, answering) for verb, answering in answers.items()}
 
-    def _servers_num(self) -> int:
-        return self._machine.servers_num
+    def _group_facts(self) -> tuple[int, int]:
+        return self._machine.servers_num, self._machine.level
 
     # ── calls that wait ────────────────────────────────────────────────────────────────────────────
 

@@ -2,9 +2,11 @@
 
 from __future__ import annotations
 
+import hashlib
 import re
 import zlib
 from collections.abc import Iterable, Iterator
+from contextlib import suppress
 from typing import Any, Final
 
 from twisted_kv.simulation.checkers.linearizability import fnv1a
@@ -17,7 +19,7 @@ Part = tuple[str, str, str | None]
 
 _LOWEST, _HIGHEST = -(2**63), 2**63 - 1
 
-RIGHTS: Final = {"r": "r", "p": "w", "a": "w", "d": "w", "h": "rw", "i": "rw", "l": "w", "j": "rw"}
+RIGHTS: Final = {"r": "r", "p": "w", "a": "w", "d": "w", "h": "rw", "i": "rw", "l": "w", "j": "rw", "z": "rw"}
 """Letter of an operation, "r" for every read → whether it needs the right to read, to write, or both."""
 ENDS_TTL: Final = "pd"
 """Operations after which a key no longer expires as before."""
@@ -137,6 +139,8 @@ def execute(old: Any, verb: str, value: Any, value_bytes_max: int) -> tuple[Any,
             return fnv1a(_to_bytes(old) + _to_bytes(value)), Done("" if old is None else old)
         case "i":
             return _add(old, int(value))
+        case "z":
+            return _edit(old, value, value_bytes_max)
     raise AssertionError(f"the rules of the simulator do not contain the operation {verb!r}")
 
 
@@ -148,6 +152,15 @@ def _add(old: Any, added: int) -> tuple[Any, Done | Refused]:
         return old, Refused("WrongType", "")
     total = number + added
     return (str(total), Done(str(total))) if _LOWEST <= total <= _HIGHEST else (old, Refused("BadRequest", ""))
+
+
+def _edit(old: Any, edit: Any, value_bytes_max: int) -> tuple[Any, Done | Refused]:
+    if isinstance(old, bytes) and isinstance(edit, bytes) and edit[:16] == hashlib.sha256(old).digest()[:16]:
+        with suppress(zlib.error):
+            new = (stream := zlib.decompressobj(-15, old)).decompress(edit[16:])
+            if stream.eof and len(new) - len(old) <= len(edit) and max(len(old), len(new)) <= 32_768:
+                return (new, Done()) if len(new) <= value_bytes_max else (old, Refused("ValueTooLarge", ""))
+    return old, Refused("Conflict", "")
 
 
 def _to_bytes(value: Any) -> bytes:

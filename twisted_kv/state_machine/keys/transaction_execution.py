@@ -20,7 +20,7 @@ from twisted_kv.state_machine.keys.key_table import NO_END, KeyTable
 from twisted_kv.state_machine.keys.leases import KEYS_PER_LEASE_MAX, End
 from twisted_kv.state_machine.keys.records import entry_of, make_record, next_record, numbers_of, value_in
 from twisted_kv.state_machine.large_dict import with_room
-from twisted_kv.state_machine.operations import OPERATIONS, size_of, total_size
+from twisted_kv.state_machine.operations import RULES, size_of, total_size
 from twisted_kv.state_machine.quoting import quote
 from twisted_kv.state_machine.rows import Value
 from twisted_kv.state_machine.slices import KEY_WORK, STEP_WORK, Work
@@ -290,7 +290,7 @@ class _Execution:
     def _change(self, step: Step) -> Work[Any]:
         record = self._record(step.key)
         old = None if record is None or step.verb == "p" else value_in(record)  # a put would not use this copy
-        rules = OPERATIONS[step.verb]
+        rules = RULES[step.verb]
         argument = step.data if step.text is None else step.text
         if rules.in_slices is None:
             new, outcome = rules.execute(old, argument, self._value_bytes_max)

@@ -26,7 +26,7 @@ from twisted_kv.state_machine.keys.leases import CHANGE_LEASE, LEASE_CHANGES, En
 from twisted_kv.state_machine.keys.records import value_in
 from twisted_kv.state_machine.keys.transaction_execution import execute_transaction
 from twisted_kv.state_machine.large_dict import with_room
-from twisted_kv.state_machine.operations import CHANGE_JOB, OPERATIONS, size_of
+from twisted_kv.state_machine.operations import CHANGE_JOB, RULES, size_of
 from twisted_kv.state_machine.rows import Batch, Rows, Value
 from twisted_kv.state_machine.sessions import NUMBERS_SKIPPED, Sessions, request_digest
 from twisted_kv.state_machine.shards.change_log import ChangeLog
@@ -224,7 +224,7 @@ class Shard:
             yield from self._expire(due, sorted([lease for lease in leases if keys.leases.is_overdue(lease)]))
 
     def _change_key(self, operation: Operation, value_bytes_max: int, full: FullGroup | None) -> Work[Outcome]:
-        key, rules = operation.key, OPERATIONS[operation.verb]
+        key, rules = operation.key, RULES[operation.verb]
         old = self.keys.get(key)
         if (
             rules.reveals == "value"
