@@ -15,7 +15,6 @@ import msgspec
 from twisted.internet.defer import Deferred, ensureDeferred
 from twisted.internet.interfaces import IReactorTime
 from twisted.internet.task import deferLater
-from twisted.logger import Logger
 
 from twisted_kv.consensus.types import NotLeader
 from twisted_kv.constants import KIB, VALUE_BYTES_CEILING
@@ -25,6 +24,7 @@ from twisted_kv.replica.handlers.base import NOT_READY_SECONDS, AnswerFunction, 
 from twisted_kv.replica.handlers.follower_reads import FollowerReads
 from twisted_kv.replica.handlers.load_shedding import LoadLimiter
 from twisted_kv.replica.handlers.lock_queue import QueuedCall
+from twisted_kv.replica.handlers.older_groups import OlderGroups
 from twisted_kv.replica.handlers.turns import Turns
 from twisted_kv.replica.log.pending import LeadershipLost, Overwritten, ReadAbandoned
 from twisted_kv.replica.log.work_queue import in_turns
@@ -57,7 +57,6 @@ from twisted_kv.state_machine.keys.footprints import access_of_write
 from twisted_kv.state_machine.keys.transaction_checks import check_request, check_steps
 from twisted_kv.state_machine.move_commands import (
     DROPS,
-    OTHER_FORMAT,
     PULL_FORMAT,
     PULLS,
     RECEIVED_PULLS,
@@ -86,7 +85,6 @@ from twisted_kv.transport.protocol import (
     Rejected,
 )
 
-_log: Final = Logger("twisted_kv.replica.old_owners.OlderGroups")
 _CHUNK_WORK: Final = SLICE_WORK // 2
 """To read a chunk of a moving shard, or to sort some of its keys. Several groups ask for several shards at a time."""
 CHECKED_AT_ONCE_BYTES: Final = 32 * KIB
@@ -419,18 +417,3 @@ def call_of_write(operation: Operation) -> QueuedCall:
     """Return the call of a valid operation, without its shards."""
     turn = turn_of(operation.value) if operation.verb in TRANSACTION_VERBS else 0
     return QueuedCall(access_of_write(operation), turn=turn)
-
-
-class OlderGroups:
-    """Logs once for each group that no shards move to or from it, because it has another format."""
-
-    def __init__(self) -> None:
-        self._logged: set[int] = set()
-
-    def report(self, gid: int) -> str:
-        """Return the reason for a refusal."""
-        reason = OTHER_FORMAT.format(gid)
-        if gid not in self._logged:
-            self._logged.add(gid)
-            _log.warn("Shards wait: {reason}", event="older_group", gid=gid, reason=reason)
-        return reason

@@ -12,7 +12,7 @@ from twisted.internet.interfaces import IReactorTime
 
 from twisted_kv.errors import KVError, Unavailable
 from twisted_kv.interfaces import LeaderCall
-from twisted_kv.replica.handlers.group_handlers import OlderGroups
+from twisted_kv.replica.handlers.older_groups import OlderGroups
 from twisted_kv.state_machine.commands import Done
 from twisted_kv.state_machine.configuration import Configuration, GroupEntry
 from twisted_kv.state_machine.controller_commands import ConfigurationAnswer
