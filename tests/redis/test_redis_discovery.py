@@ -7,7 +7,7 @@ from typing import Any
 import pytest
 from simulated_redis import RunningRedis, SimulatedRedis
 
-from twisted_kv.redis.execution.listeners import LEASE_SECONDS, ListenerAddress
+from twisted_kv.redis.execution.listeners import LEASE_SECONDS, PREFIX, ListenerAddress
 from twisted_kv.testing import SimulatedCluster
 
 MASTER = "SENTINEL GET-MASTER-ADDR-BY-NAME any"
@@ -59,11 +59,27 @@ def test_a_listener_that_is_cut_off_is_replaced_and_does_not_return_as_master(
     cluster.pass_time(LEASE_SECONDS + 1)
     second.check((MASTER, [b"second", b"6379"]), ("SENTINEL REPLICAS m", []))
     first.check((MASTER, "no array"), ("SENTINEL MASTERS", []))
+    cluster.pass_time(10)
     assert first.ask("CLUSTER SLOTS").startswith("-TRYAGAIN")
     cluster.heal()
     cluster.pass_time(10)
     assert not first.transport.connected and second.transport.connected, "the clients of both would conflict"
     assert listeners[0].connect().ask(MASTER) == [b"second", b"6379"] and len(second.ask("SENTINEL REPLICAS m")) == 1
+
+
+def test_while_the_group_of_the_register_is_down_listeners_name_themselves(
+    cluster: SimulatedCluster, listeners: list[SimulatedRedis]
+) -> None:
+    first, second = [listener.connect() for listener in listeners]
+    cluster.kill(*cluster.groups[listeners[0].shared.background.clerk()._gid_of(PREFIX)])
+    assert first.ask(MASTER) == second.ask(MASTER) == "no array"
+    cluster.pass_time(3)
+    assert (first.ask(MASTER), second.ask(MASTER)) == ([b"first", b"6379"], [b"second", b"6379"])
+    cluster.restart(*cluster.dead)
+    cluster.pass_time(10)
+    (master, _), connections = listeners[0].connect().ask(MASTER), {b"first": first, b"second": second}
+    assert [name for name, each in connections.items() if each.transport.connected] == [master]
+    assert listeners[1].connect().ask(MASTER)[0] == master
 
 
 def test_loopback_is_not_named_to_clients_of_other_addresses(cluster: SimulatedCluster, server: SimulatedRedis) -> None:

@@ -39,7 +39,7 @@ async def delete_prefixes(clerk: Clerk, reader: KeyReader, clock: IReactorTime, 
     shard_count = await reader.count_shards()
     by_group: dict[int, list[tuple[str, str]]] = {}
     for prefix in prefixes:
-        for key in _key_of_each_shard(prefix, shard_count):
+        for key in key_of_each_shard(prefix, shard_count):
             by_group.setdefault(clerk._gid_of(key), []).append((key, prefix))
     try:
         await gather([ensureDeferred(delete_in_group(parts)) for parts in by_group.values()])
@@ -51,7 +51,7 @@ async def delete_prefixes(clerk: Clerk, reader: KeyReader, clock: IReactorTime, 
                 await clerk.delete_many(keys)
 
 
-def _key_of_each_shard(prefix: str, shard_count: int) -> list[str]:
+def key_of_each_shard(prefix: str, shard_count: int) -> list[str]:
     """Return a key with a prefix for each shard that can have such keys."""
     keys = {shard_of(prefix, shard_count): prefix}
     numbers = count()

@@ -4,6 +4,8 @@ Each listener keeps a key with its address under a lease, so the key is gone soo
 off from the cluster. The listener with the oldest key is the *preferred* one. So all listeners name the same one, and
 a listener that returns does not draw new clients away from those that are connected. If it had only stalled, it
 closes its connections, so that its clients join the others. Clients of two listeners would conflict for ever.
+
+While the group of the register is down, a listener that reaches another group names itself.
 """
 
 from __future__ import annotations
@@ -14,15 +16,16 @@ from contextlib import suppress
 from typing import Final, NamedTuple
 
 import msgspec
-from twisted.internet.defer import TimeoutError
+from twisted.internet.defer import DeferredList, TimeoutError
 
 from twisted_kv.client.calls.key_scans import KeyScan
 from twisted_kv.client.calls.leases import Lease
 from twisted_kv.constants import CALL_TIMEOUT_SECONDS
 from twisted_kv.entry import Entry
-from twisted_kv.errors import KVError
+from twisted_kv.errors import KVError, Unavailable
 from twisted_kv.redis.execution.background import ListenerTasks
 from twisted_kv.redis.execution.commits import Commit
+from twisted_kv.redis.execution.flushing import key_of_each_shard
 from twisted_kv.state_machine.transactions import Step
 
 PREFIX: Final = "{redis:listeners}"
@@ -30,6 +33,7 @@ LEASE_SECONDS: Final = 3.0
 LEAVE_SECONDS: Final = 1.0
 READ_SECONDS: Final = 2.0
 """A listener that cannot read the register for so long sends its client to another one."""
+_PROBED_PREFIX: Final = "redis-listeners/"
 
 
 class ListenerAddress(NamedTuple):
@@ -47,7 +51,7 @@ class Listeners:
 
     Attributes:
         own: the address of this listener; None: it is not in the register.
-        on_replaced: called when it has entered again after its key had expired, and another listener is preferred.
+        on_replaced: called when it may have clients, although another listener has been preferred for some time.
     """
 
     def __init__(self, background: ListenerTasks) -> None:
@@ -55,6 +59,7 @@ class Listeners:
         self._key = PREFIX + secrets.token_hex(8)
         self._lease: Lease | None = None
         self._created = 0
+        self._is_unreadable = self._names_itself = self._has_named_itself = False
         self.own: ListenerAddress | None = None
         self.on_replaced: Callable[[], None] = lambda: None
 
@@ -72,8 +77,17 @@ class Listeners:
 
     async def read(self) -> list[ListenerAddress]:
         """Return the live listeners, the preferred one first. Raises the errors of a Clerk."""
+        if self._names_itself and self.own is not None:
+            return [self.own]
+        try:
+            entries = await self._read_entries()
+        except Unavailable:
+            if not self._is_unreadable:
+                self._is_unreadable = True
+                self._background.start(self._bridge_outage)
+            raise
         addresses: dict[ListenerAddress, None] = {}
-        for entry in await self._read_entries():
+        for entry in entries:
             with suppress(msgspec.DecodeError):  # a Clerk has put this
                 addresses[_ADDRESSES.decode(entry.value)] = None
         return [*addresses]
@@ -84,6 +98,27 @@ class Listeners:
             page = await self._background.clerk()._read_page(scan.request, timeout=READ_SECONDS)
             entries += [Entry(*fields) for _, fields in scan.take(page)]
         return sorted(entries, key=lambda entry: entry.created)
+
+    async def _bridge_outage(self) -> None:
+        """Is repeated until the register can be read. Its first read, which is the second one, outlasts an election."""
+        try:
+            entries = await self._read_entries()
+        except Unavailable:
+            self._names_itself = await self._reaches_another_group()
+            self._has_named_itself |= self._names_itself
+            raise
+        is_replaced = self._has_named_itself and [entry.key for entry in entries[:1]] != [self._key]
+        self._is_unreadable = self._names_itself = self._has_named_itself = False
+        if is_replaced:
+            self.on_replaced()
+
+    async def _reaches_another_group(self) -> bool:
+        clerk = self._background.clerk()
+        shard_count = await clerk.count_shards(self._background.clock.seconds() + READ_SECONDS)
+        keys = {clerk._gid_of(key): key for key in key_of_each_shard(_PROBED_PREFIX, shard_count)}
+        reads = [clerk.get(key, timeout=READ_SECONDS) for key in keys.values()]
+        first = await DeferredList(reads, fireOnOneCallback=True, consumeErrors=True)
+        return type(first) is tuple  # a list if all have failed
 
     async def _check_age(self) -> None:
         for place, entry in enumerate(await self._read_entries()):
