@@ -13,6 +13,7 @@ from twisted_kv.state_machine.keys import key_table
 from twisted_kv.state_machine.keys.key_order import KeyOrder
 from twisted_kv.state_machine.keys.key_table import (
     KEY_SPACE,
+    NO_END,
     REVISION_ROW,
     REVISION_SPACE,
     KeyTable,
@@ -87,19 +88,24 @@ def test_many_deletions_at_once_have_the_effect_of_single_ones(written_at: int |
     for table in (at_once, singly):
         for number, key in enumerate(keys):
             table.change(key, ["", "2😀", b"3"][number % 3])
+            table.expiries.set(key, number % 7)
+            if number == 400:  # the times to live of the later keys have not begun
+                finish(table.expiries.advance(0))
         table.take_changes()
         table.group_order = KeyOrder(table.records.parts, table.__contains__)
         assert table.order.count("", None) == table.group_order.count("", None) == 1000
     changed: dict[str, Any] = dict.fromkeys(["absent", *keys[:700]])
     if written_at is not None:
         changed[keys[written_at]] = next_record(None, "new", at_once.revision + 1)
-    finish(at_once.store_all(changed, {}))
+    finish(at_once.store_all(changed, dict.fromkeys(changed, NO_END)))
     singly.revision += 1
     for key, record in changed.items():
         singly.store(key, record)
+        singly.expiries.set(key, 0)
 
     def state(table: KeyTable) -> list[Any]:
         sizes = [table.bytes, table.wide_bytes, table.databases.sums, table.group_order.is_outdated]
+        sizes += [table.expiries.name_bytes, table.expiries.of_database("redis:"), table.expiries.next_deadline()]
         return [*sizes, table.digest(), [*table.order.range("", None)], table.take_changes()]
 
     assert state(at_once) == state(singly) and len(at_once) == 300 + (written_at is not None)

@@ -26,11 +26,11 @@ def test_it_has_the_keys_and_the_order_of_a_dict(items, asked):
     assert (asked in mapping, mapping.get(asked)) == (asked in expected, expected.get(asked))
 
 
-@given(st.lists(st.dictionaries(KEYS, st.integers(), max_size=3)))
-def test_it_is_updated_as_a_dict_is(updates):
+@given(st.lists(st.dictionaries(KEYS, st.integers(), max_size=3)), st.sampled_from([list, sorted]))
+def test_it_is_updated_as_a_dict_is(updates, order):
     expected, mapping = {"b": 0}, LargeDict({"b": 0})
     with patch.object(large_dict, "LARGE_KEYS", 4):
-        for items in updates:
+        for items in [dict(order(each.items())) for each in updates]:
             expected.update(items)
             mapping.update(items)
     assert [*mapping.items()] == [*expected.items()] == [(key, mapping[key]) for key in expected]

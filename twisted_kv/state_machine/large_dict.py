@@ -6,7 +6,7 @@ A dict that grows looks at all its keys at once, and so does one that is freed. 
 from __future__ import annotations
 
 import gc
-from bisect import bisect_left
+from bisect import bisect_left, bisect_right
 from collections import deque
 from collections.abc import Callable, Iterable, Iterator, MutableMapping, Sized
 from itertools import chain
@@ -122,19 +122,25 @@ class LargeDict(MutableMapping[str, V]):
             self._highest = key
         else:
             self._index[hash(key) % INDEX_PARTS][key] = part
-        if len(part) >= LARGE_KEYS:
-            self._tops.append(self._highest)
-            self._last = {}
-            self._parts.append(self._last)
+        self._end_full_part()
 
     def update(self, other: Any = (), /) -> None:  # type: ignore[override]
         keys = [*other] if type(other) is dict else []
-        is_ascending = bool(keys) and keys[0] > self._highest and keys == sorted(keys)
-        if is_ascending and len(self._last) + len(keys) < LARGE_KEYS and self._first.keys().isdisjoint(keys):  # faster
-            self._last.update(other)
-            self._highest = keys[-1]
-        else:
+        if not 0 < len(keys) < LARGE_KEYS or keys != sorted(keys):
             super().update(other)
+            return
+        # The same, faster.
+        rest, last, index = dict(other), self._last, self._index
+        first, end = bisect_left(self._tops, keys[0]) + 1, bisect_left(self._tops, keys[-1]) + 2
+        for part in (self._first, *self._parts[first:end]):
+            for key in part.keys() & rest.keys():
+                part[key] = rest.pop(key)
+        keys = [*rest]
+        for key in keys[: bisect_right(keys, self._highest)]:
+            index[hash(key) % INDEX_PARTS].setdefault(key, last)[key] = rest.pop(key)
+        last.update(rest)
+        self._highest = keys[-1] if rest else self._highest
+        self._end_full_part()
 
     def __delitem__(self, key: str) -> None:
         raise NotImplementedError
@@ -144,6 +150,12 @@ class LargeDict(MutableMapping[str, V]):
 
     def items(self) -> Any:
         return chain(*[part.items() for part in self._parts])
+
+    def _end_full_part(self) -> None:
+        if len(self._last) >= LARGE_KEYS:
+            self._tops.append(self._highest)
+            self._last = {}
+            self._parts.append(self._last)
 
     def _part_of(self, key: str) -> dict[str, V]:
         """Return the dict that has a key, or will have it."""

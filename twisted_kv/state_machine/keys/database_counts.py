@@ -5,7 +5,20 @@ They follow from the keys, and are no part of the stored state.
 
 from __future__ import annotations
 
+from collections.abc import Collection
+
 from twisted_kv.constants import REDIS_PAGE_MARK, REDIS_PREFIXES
+
+
+def count_alike(keys: Collection[str]) -> bool:
+    """Return whether all of some keys count for the same database, so that one of them can stand for all.
+
+    >>> count_alike(["redis:a", "redis:b"]), count_alike(["redis:a", "{redis:1}a"]), count_alike([])
+    (True, False, False)
+    """
+    lowest, highest = min(keys, default=""), max(keys, default="")
+    is_one = any(lowest.startswith(prefix) and highest.startswith(prefix) for prefix in REDIS_PREFIXES)
+    return is_one and REDIS_PAGE_MARK not in "".join(keys)
 
 
 class DatabaseCounts:

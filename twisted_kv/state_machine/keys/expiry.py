@@ -17,9 +17,9 @@ from typing import Any, Final
 
 import msgspec
 
-from twisted_kv.state_machine.keys.database_counts import DatabaseCounts
+from twisted_kv.state_machine.keys.database_counts import DatabaseCounts, count_alike
 from twisted_kv.state_machine.large_dict import discard, large_sorted_list, store_hashes, with_room
-from twisted_kv.state_machine.object_sizes import memory_size, shrink
+from twisted_kv.state_machine.object_sizes import memory_size, shrink, shrink_now
 from twisted_kv.state_machine.rows import EncodedRows, Rows, Value
 from twisted_kv.state_machine.slices import KEY_WORK, STEP_WORK, Work, in_order
 
@@ -128,6 +128,27 @@ class ExpiryTable:
         if ttl_ms or lease:
             self._add(None, name, ttl_ms, lease, owner)
         self._mark(name)
+        if not self.entries:
+            self._set_clock(_UNUSED)
+
+    def remove_all(self, names: Collection[str]) -> None:
+        """Let these never expire. This is faster than ``set`` for the entries of a cache of Redis."""
+        removed = [expiry for name in names if (expiry := self.entries.get(name)) is not None]
+        deadlines = [expiry.deadline for expiry in removed if expiry.deadline is not None]
+        names = [expiry.name for expiry in removed]
+        if len(deadlines) < len(removed) or self._listener is not None or not count_alike(names):
+            for name in names:
+                self.set(name, 0)
+            return
+        for expiry in removed:
+            del self.entries[expiry.name]
+            self._deadlines.discard(expiry)
+        shrink_now(self.entries)
+        self.name_bytes -= sum(map(memory_size, names))
+        for counts, amount in ((self._expiring, len(names)), (self._begun, len(names)), (self._times, sum(deadlines))):
+            counts.add(removed[0].name, -amount)
+        self._changed = with_room(self._changed, len(names))
+        self._changed.update(dict.fromkeys(names))
         if not self.entries:
             self._set_clock(_UNUSED)
 

@@ -13,7 +13,7 @@ from typing import Any, Final, Protocol, TypeVar
 
 from twisted_kv.entry import Entry
 from twisted_kv.state_machine.keys.creation_order import CreationOrders
-from twisted_kv.state_machine.keys.database_counts import DatabaseCounts
+from twisted_kv.state_machine.keys.database_counts import DatabaseCounts, count_alike
 from twisted_kv.state_machine.keys.expiry import EXPIRY_SPACE, ExpiryTable
 from twisted_kv.state_machine.keys.footprints import Footprint
 from twisted_kv.state_machine.keys.history import HISTORY_SPACE, ChangedKey, History, row_name
@@ -243,7 +243,10 @@ class KeyTable:
             yield STEP_WORK + len(old or "")
         if self.history.is_kept:
             yield from self.history.add_all(self.revision, changes)
-        for key, end in ends.items():
+        unset: Iterable[tuple[str, End]] = ends.items()
+        if len(ends) > DELETED_AT_ONCE:
+            unset = yield from self._remove_first_ends(iter(unset))
+        for key, end in unset:
             if end is not NO_END or key in self.expiries.entries:
                 self.expiries.set(key, end.ttl_ms, end.lease)
                 yield STEP_WORK
@@ -264,6 +267,13 @@ class KeyTable:
             shrink_now(part)
             yield len(part) * KEY_WORK // 16
         return chain(some.items(), changes)
+
+    def _remove_first_ends(self, ends: Iterator[tuple[str, End]]) -> Work[Iterable[tuple[str, End]]]:
+        """As ``_delete_first``, for keys that no longer end."""
+        while (some := dict(islice(ends, DELETED_AT_ONCE))) and all(end is NO_END for end in some.values()):
+            self.expiries.remove_all(some)
+            yield 2 * KEY_WORK * len(some)
+        return chain(some.items(), ends)
 
     def start_history(self) -> int:
         """Record the changes from now on; return the first recorded revision.
@@ -365,8 +375,11 @@ class KeyTable:
         self.bytes += sign * (size_of(names) + sum(map(len, values)) - sum(map(line_length, values)))
         if not names.isascii():
             self.wide_bytes += sign * (sum(map(memory_size, records)) - size_of(names))
-        for key in records if "redis:" in names else ():
-            self.databases.add(key, sign)
+        if "redis:" in names and count_alike(records):  # faster
+            self.databases.add(next(iter(records)), sign * len(records))
+        elif "redis:" in names:
+            for key in records:
+                self.databases.add(key, sign)
 
     def digest(self) -> int:
         """Return a hash of keys, values and revisions, independent of their order."""
