@@ -49,10 +49,11 @@ WORKER_COMMANDS = {
 NAMES = (*WORKER_COMMANDS, "django", "haproxy", "planned-stop")
 LOST_MAX = {"celery": WORKERS}
 PAUSE_SECONDS_MAX = 10.0
-SECONDS_PER_JOB = 0.015
-"""The delayed jobs are due so much later for each of them, so that all are sent by then."""
-RESTART_SECONDS, END_SECONDS = 45.0, 150.0
-"""When no job has ended for so long, the workers are restarted; and the remaining jobs count as lost."""
+END_SECONDS = 150.0
+"""When no job has ended for so long, and none is delayed, the remaining ones count as lost."""
+CELERY_END_SECONDS = 50.0
+DRAMATIQ_RESTART_SECONDS = 15.0
+"""Dramatiq takes a job back only from a worker that has ended."""
 
 
 class Cluster:
@@ -152,11 +153,11 @@ class Programs:
 
     def wait(self, is_done: Callable[[], object], seconds: float = LIMIT_SECONDS) -> bool:
         """Return whether a condition holds before no further job has been accepted or executed for some time."""
-        progress, progress_at = 0, time.monotonic()
+        progress, progress_at = 0, time.time()
         while not is_done():
             if (count := len(self.numbers("accepted")) + len(self.numbers("executed"))) > progress:
-                progress, progress_at = count, time.monotonic()
-            if time.monotonic() > progress_at + seconds:
+                progress, progress_at = count, time.time()
+            if time.time() > max([progress_at, *self.numbers("due")]) + seconds:
                 return False
             for name in [name for name, process in self._running.items() if process.poll() is not None]:
                 self.exits += self._running[name].returncode != -signal.SIGKILL
@@ -185,22 +186,25 @@ def run_jobs(cluster: Cluster, programs: Programs, package: str, count: int) -> 
     for name in workers:
         programs.start(name, WORKER_COMMANDS[package])
     sender = f"with_{package}.{'mjs' if package == 'bullmq' else 'py'}"
-    programs.start("sender", f"{sender} {count} {SECONDS_PER_JOB * count / 2}")
+    programs.start("sender", f"{sender} {count}")
     assert programs.wait(lambda: programs.lines("held"), END_SECONDS), "no worker has begun job 0"
     programs.kill(programs.name_of(programs.lines("held")[0][0]))
     pause = kill_host(cluster, programs, cluster.preferred(), min(count // 10, 200))
-    stuck = 0
-    if not programs.wait(is_done, RESTART_SECONDS + SECONDS_PER_JOB * count / 2):
+    is_recovered, stuck = programs.wait(lambda: 0 in programs.numbers("executed"), END_SECONDS), 0
+    if package == "dramatiq" and not programs.wait(is_done, DRAMATIQ_RESTART_SECONDS):
         stuck = count - len(programs.numbers("executed"))
         programs.kill(*workers)
-        programs.wait(is_done, END_SECONDS - RESTART_SECONDS)
+    programs.wait(is_done, CELERY_END_SECONDS if package == "celery" else END_SECONDS)
+    due = max([0, *programs.numbers("due")])
+    delayed = sum([number >= count // 2 and at < due for number, at in programs.lines("accepted")])
     executed = [number for number, _ in programs.lines("executed") if number >= 0]
     lost = count - len({*executed})
     has_results = any(number < 0 for number, _ in programs.lines("accepted"))
     return (
-        pause <= PAUSE_SECONDS_MAX and lost <= LOST_MAX.get(package, 0) and 0 in executed and has_results,
-        f"pause {pause:.1f} s; of {count} jobs {lost} were lost, {len(executed) - len({*executed})} executed again, "
-        f"and {max(0, stuck - lost)} only after a restart of the workers; processes have exited {programs.exits} times",
+        pause <= PAUSE_SECONDS_MAX and lost <= LOST_MAX.get(package, 0) and is_recovered and has_results,
+        f"pause {pause:.1f} s; of {count} jobs {delayed} were due at one moment, {lost} were lost, "
+        f"{len(executed) - len({*executed})} executed again, and {max(0, stuck - lost)} only after a restart of the "
+        f"workers; processes have exited {programs.exits} times",
     )
 
 

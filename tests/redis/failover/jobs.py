@@ -8,6 +8,8 @@ from contextlib import suppress
 
 RECOVERY_SECONDS = 10
 """After this time, a package takes a worker for dead. The defaults are between a minute and an hour."""
+DELAY_FACTOR = 1.25
+"""The second half of the jobs is delayed by so many times as long as the first half has taken to send."""
 
 
 def record(file, number):
@@ -27,7 +29,7 @@ def work(number):
 def send_all(send, can_delay=True):
     """Call ``send(number, due)`` for all jobs; the second half is due at one moment. Some packages recover jobs only
     while others arrive, so job -1 is then sent again and again."""
-    count, delay = int(sys.argv[1]), float(sys.argv[2])
+    count, began = int(sys.argv[1]), time.time()
 
     def send_one(number, due=None):
         while True:
@@ -38,7 +40,8 @@ def send_all(send, can_delay=True):
 
     with ThreadPoolExecutor(8) as senders:
         [*senders.map(send_one, range(count // 2))]
-        due = time.time() + delay if can_delay else None
+        due = int(time.time() + (time.time() - began) * DELAY_FACTOR) if can_delay else None
+        record("due", due or 0)
         [*senders.map(lambda number: send_one(number, due), range(count // 2, count))]
     while True:
         send_one(-1)

@@ -5,7 +5,7 @@ import { Queue, Worker } from "bullmq";
 import { connection } from "./connection.mjs";
 
 const record = (file, number) => appendFileSync(file, `${number} ${Date.now() / 1000}\n`);
-const [count, delay] = process.argv.slice(2).map(Number);
+const [count] = process.argv.slice(2).map(Number), began = Date.now();
 
 async function work({ data: { number } }) {
   if (number === 0 && !existsSync("held")) {
@@ -28,6 +28,8 @@ if (count === undefined) {
   const sendAll = (next, end, due) =>
     Promise.all(Array.from({ length: 8 }, async () => { while (next < end) await send(next++, due); }));
   await sendAll(0, count >> 1, 0);
-  await sendAll(count >> 1, count, Date.now() + 1000 * delay);
+  const due = Math.floor((Date.now() + (Date.now() - began) * 1.25) / 1000);
+  record("due", due);
+  await sendAll(count >> 1, count, 1000 * due);
   for (;;) await send(-1, 0).then(() => sleep(200));
 }
