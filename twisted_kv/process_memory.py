@@ -140,6 +140,11 @@ class ProcessMemory:
         """Return the limit of this process and its children together. Resource limits apply to each by itself."""
         return self._given_bytes or min(limit for limit, _ in (self._of_machine(), *self._of_cgroups()))
 
+    def private_bytes(self, pid: str) -> int:
+        """Return the memory of another process, without mapped files; 0 if it is not known."""
+        _, resident, shared, *_ = self._sizes_of(pid)
+        return resident - shared
+
     def _sizes_of(self, process: str) -> list[int]:
         """Return the figures of a process' file ``statm`` in bytes; zeros if there is none."""
         try:
@@ -148,11 +153,11 @@ class ProcessMemory:
             return [0] * 7
 
     def _of_children(self) -> int:
-        """Return the memory of the servers of a host and of the processes for scripts, without mapped files."""
+        """Return the memory of the servers of a host and of the processes for scripts."""
         children = []
         with suppress(*_UNREADABLE):
             children = (self._root / f"proc/self/task/{os.getpid()}/children").read_text().split()
-        return sum([resident - shared for _, resident, shared, *_ in map(self._sizes_of, children)])
+        return sum(map(self.private_bytes, children))
 
     def _of_machine(self) -> tuple[int, int]:
         try:

@@ -31,11 +31,15 @@ class RequestMemory:
 
     def lacks_room(self, size: int) -> bool:
         """Return whether too little memory is free to handle so many bytes."""
+        return self.has_less_free(COPIES * size)
+
+    def has_less_free(self, wanted_bytes: int) -> bool:
+        """Return whether less than this is free."""
         if self.memory is None:
             return False
         if (now := self.memory.now()) >= self._read_at + READING_SECONDS:
-            self._read_at, self._free_bytes = now, self.memory.free_after_trim(COPIES * size)
-        return COPIES * size > self._free_bytes
+            self._read_at, self._free_bytes = now, self.memory.free_after_trim(wanted_bytes)
+        return wanted_bytes > self._free_bytes
 
     def exceeds(self, held_bytes: int, bytes_max: int) -> bool:
         """Return whether the buffers of one kind must not hold so much."""

@@ -3,6 +3,8 @@
 from __future__ import annotations
 
 import errno
+import math
+import sys
 import time
 from itertools import pairwise
 from typing import Any
@@ -11,7 +13,10 @@ import pytest
 from simulated_redis import Connection, SimulatedRedis
 from twisted.internet.defer import ensureDeferred, gatherResults
 
+from twisted_kv.constants import MIB
+from twisted_kv.process_memory import ProcessMemory
 from twisted_kv.redis.lua import processes as lua_processes
+from twisted_kv.request_memory import request_memory
 
 pytestmark = pytest.mark.process
 
@@ -120,6 +125,24 @@ def test_the_memory_of_a_script_is_limited(client: Connection) -> None:
     endless = "local s = string.rep('a', 2e6) while true do redis.call('rpush', 'a', s) end"
     assert "have more than 134217728 bytes" in run(client, endless)
     assert client.ask("EXISTS a") == 0
+
+
+@pytest.mark.pure
+@pytest.mark.skipif(sys.platform != "linux", reason="only Linux tells the memory of a process")
+def test_scripts_use_only_memory_that_is_free(server: SimulatedRedis, monkeypatch: pytest.MonkeyPatch) -> None:
+    memory, lua, free = ProcessMemory(now=time.monotonic), server.factory.listener.lua, [1 << 40]
+    monkeypatch.setattr(memory, "free_after_trim", lambda _: free[0])
+    monkeypatch.setattr(request_memory, "memory", memory)
+    monkeypatch.setattr(request_memory, "_read_at", -math.inf)
+    monkeypatch.setattr(lua_processes, "PROCESS_BYTES", 40 * MIB)
+    large = "local t = {} for i = 1, 50 do t[i] = string.rep('a', 1e6) .. i end for i = 1, 1e7 do end return #t"
+    assert run(server.connect(), large) == 50 and not lua._idle, "its memory is given back"
+    free[0] = 0
+    assert "too little free memory for the script" in run(server.connect(), large)
+    clients = [server.connect(database) for database in range(4)]
+    for client in clients:
+        client.send(["EVAL", "return redis.call('incr', 'n')", 0])
+    assert [client.replies() for client in clients] == [[1]] * 4 and len(lua._idle) == 1
 
 
 def test_a_script_has_the_rights_of_its_user(server: SimulatedRedis, client: Connection) -> None:

@@ -28,6 +28,7 @@ from twisted.internet.task import deferLater
 from twisted_kv.constants import MIB
 from twisted_kv.redis.execution.key_reader import TURN_SECONDS
 from twisted_kv.redis.replies import RedisError
+from twisted_kv.request_memory import request_memory
 
 HAS_LUA = find_spec("lupa") is not None
 SCRIPT_SECONDS_MAX = 4.0
@@ -42,6 +43,9 @@ SCRIPT_MEMORY_BYTES_MAX = 64 * MIB
 START_SECONDS_MAX: Final = 30.0
 PROCESSES_MAX: Final = 8
 """So many scripts run at a time, and so many processes wait for the next one."""
+PROCESS_BYTES: Final = 96 * MIB
+"""A process may always have so much memory. A larger one ends with its script, or as soon as less is free than it has.
+Scripts run one at a time unless twice as much is free."""
 POLL_SECONDS: Final = 0.002
 """The reactor waits so long for a process before it does other work. Most answers come much sooner."""
 WAITED_SECONDS_MIN: Final = 0.25
@@ -130,6 +134,7 @@ class _Process:
         stop_reason: why it was killed; "": it was not.
         waits_since: when it has sent a message that the listener is still answering, by the listener's clock.
         is_evicted: whether it was killed meanwhile, to make room.
+        size: its memory in bytes, when a script last made the listener wait.
     """
 
     def __init__(self, caller: str, clock: IReactorTime) -> None:
@@ -137,6 +142,7 @@ class _Process:
         self.stop_reason = ""
         self.waits_since = math.inf
         self.is_evicted = False
+        self.size = 0
         self._clock = clock
         self._turn_began = time.monotonic()
         self._socket, other = socket.socketpair()
@@ -194,9 +200,16 @@ class _Process:
             self._poll.register(self._socket, event)
             if not is_turn_over and self._poll.poll(1000 * POLL_SECONDS):
                 return
+            self._check_memory()
             await deferLater(self._clock, 0 if is_turn_over else POLL_SECONDS / 2)
             self._turn_began = time.monotonic()
         raise ScriptStopped(self.stop_reason)
+
+    def _check_memory(self) -> None:
+        if request_memory.memory is not None:
+            self.size = request_memory.memory.private_bytes(str(self._child.pid))
+            if self.size > PROCESS_BYTES and request_memory.has_less_free(self.size):
+                raise LimitExceeded("the server has too little free memory for the script")
 
 
 class LuaProcesses:
@@ -300,8 +313,8 @@ class LuaProcesses:
                 await process.ask(["start"], time.monotonic() + START_SECONDS_MAX)
             result = await talk(process, time.monotonic() + SCRIPT_SECONDS_MAX)
             self._idle.append(process)
-            if len(self._idle) > PROCESSES_MAX:
-                self._idle.pop(0).stop("")
+            if process.size > PROCESS_BYTES or len(self._idle) > PROCESSES_MAX:
+                self._idle.pop(-1 if process.size > PROCESS_BYTES else 0).stop("")
             return result
         except BaseException:
             process.stop("the script was stopped")
@@ -314,7 +327,7 @@ class LuaProcesses:
 
     async def _wait_for_room(self) -> None:
         """Wait until fewer scripts run. Those that wait for a group that is down must not stop all others."""
-        while len(self._busy) >= PROCESSES_MAX:
+        while len(self._busy) >= PROCESSES_MAX or (self._busy and request_memory.has_less_free(2 * PROCESS_BYTES)):
             process = min(self._busy, key=lambda each: each.waits_since)
             if self._clock.seconds() - process.waits_since > WAITED_SECONDS_MIN:
                 self._busy.remove(process)
