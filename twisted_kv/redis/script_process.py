@@ -12,6 +12,7 @@ import secrets
 import signal
 import socket
 import sys
+import time
 from contextlib import suppress
 from importlib.resources import files
 from typing import TYPE_CHECKING, Any, Final
@@ -40,8 +41,8 @@ class _Parent:
         self._file = self._socket.makefile("rb")
 
     def send(self, *message: Any) -> None:
-        """Send a message."""
-        data = msgspec.msgpack.encode(message)
+        """Send a message, and the processor time so far."""
+        data = msgspec.msgpack.encode((*message, time.process_time()))
         self._socket.sendall(len(data).to_bytes(4) + data)
 
     def receive(self) -> Any:

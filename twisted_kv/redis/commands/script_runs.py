@@ -109,8 +109,9 @@ class _Run:
         self._page_needs = self._keys_sent = self._pages_sent = 0
         self.wanted: dict[str, None] | None = None
 
-    def count_work(self, seconds: float) -> None:
+    def count_work(self, seconds: float, processor_seconds: float) -> None:
         self._view.work_seconds += seconds
+        self._view.processor_seconds += processor_seconds
 
     async def answer(self, verb: str, *words: Any) -> list[Any]:
         self._view.check_abandoned()

@@ -35,7 +35,8 @@ from twisted_kv.state_machine.transactions import OLD_SERVERS, Condition, Step
 CONFLICTS_BEFORE_TURN: Final = 4
 """A turn costs further requests, and delays the listener that is winning."""
 LONG_SECONDS: Final = 0.1
-"""A batch that has worked for so long takes a turn after its first conflict."""
+"""A batch that has used so much processor time takes a turn after its first conflict. By the clock, all scripts would
+seem long on a busy machine, and would then run one at a time."""
 ATTEMPTS_MIN: Final = CONFLICTS_BEFORE_TURN + 2
 """A batch has so many attempts however long they take."""
 OLD_SERVERS_SECONDS: Final = 1.0
@@ -106,7 +107,7 @@ class CommandBatch:
     @property
     def is_long(self) -> bool:
         """Whether the present attempt has done much work."""
-        return self.view.work_seconds > LONG_SECONDS or len(self.view.used) > BATCH_KEYS
+        return self.view.processor_seconds > LONG_SECONDS or len(self.view.used) > BATCH_KEYS
 
     async def attempt(self, jobs: Sequence[QueuedCommand]) -> list[Reply] | None:
         """Run the commands and write their changes; return their replies, or None if that must be repeated."""

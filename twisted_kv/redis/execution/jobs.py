@@ -203,11 +203,12 @@ def _reply_soon(job: QueuedCommand, view: View) -> Reply:
 
 
 def _reply_in_thread(job: QueuedCommand, view: View) -> Reply:
-    began = time.monotonic()
+    began, used = time.monotonic(), time.thread_time()
     try:
         return job.reply(view)
     finally:
         view.work_seconds += time.monotonic() - began
+        view.processor_seconds += time.thread_time() - used
 
 
 async def run_one(view: View, run: Callable[..., Reply], *arguments: Any) -> Reply:

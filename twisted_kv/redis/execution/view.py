@@ -99,6 +99,7 @@ class View:
         is_trial: whether commands run on it only to learn what they need.
         is_shared: whether the commands of several clients may run on it.
         work_seconds: for how long scripts, and commands in threads, have run on it.
+        processor_seconds: the processor time of these.
         is_abandoned: whether its commands are repeated on other views. They then get Outdated.
         pages: those that the commands have used, or that were read.
         wanted_keys, wanted_pages: what the next ``load`` reads.
@@ -117,7 +118,7 @@ class View:
         self.seed = random.getrandbits(64)
         self.is_snapshot = True
         self.is_trial = self.is_abandoned = False
-        self.work_seconds = 0.0
+        self.work_seconds = self.processor_seconds = 0.0
         self.is_shared = True
         self.pages: dict[str, TreeNode] = {}
         self.wanted_keys: dict[str, None] = {}

@@ -89,7 +89,7 @@ class IScriptHost(Protocol):
     async def answer(self, verb: str, *words: Any) -> list[Any]:
         """Answer a message of the process. An exception aborts the run."""
 
-    def count_work(self, seconds: float) -> None:
+    def count_work(self, seconds: float, processor_seconds: float) -> None:
         """The process has worked for so long."""
 
 
@@ -135,6 +135,7 @@ class _Process:
         waits_since: when it has sent a message that the listener is still answering, by the listener's clock.
         is_evicted: whether it was killed meanwhile, to make room.
         size: its memory in bytes, when a script last made the listener wait.
+        processor_seconds: its processor time at its last message.
     """
 
     def __init__(self, caller: str, clock: IReactorTime) -> None:
@@ -143,6 +144,7 @@ class _Process:
         self.waits_since = math.inf
         self.is_evicted = False
         self.size = 0
+        self.processor_seconds = 0.0
         self._clock = clock
         self._turn_began = time.monotonic()
         self._socket, other = socket.socketpair()
@@ -182,6 +184,7 @@ class _Process:
         except OSError:
             raise ScriptStopped(self.stop_reason or "the process for Lua has ended during the script") from None
         answer: list[Any] = msgspec.msgpack.decode(memoryview(received)[4:])
+        self.processor_seconds = answer.pop()
         return answer
 
     def stop(self, reason: str) -> None:
@@ -250,10 +253,10 @@ class LuaProcesses:
             last_deadline, calls = time.monotonic() + TOTAL_SECONDS_MAX, 0
             message: list[Any] | None = ["run", *script, protocol, local_after, SCRIPT_SECONDS_MAX]
             while True:
-                asked = time.monotonic()
+                asked, used = time.monotonic(), process.processor_seconds
                 verb, *words = await process.ask(message, deadline)
                 began = time.monotonic()
-                host.count_work(began - asked)
+                host.count_work(began - asked, process.processor_seconds - used)
                 if verb in ("reply", "memory"):
                     break
                 if verb == "import":  # the time for that is not the script's; the next message lowers the deadline
