@@ -37,8 +37,8 @@ from real_hosts import LIMIT_SECONDS, RealHosts, wait_until  # noqa: E402
 MANUAL = HERE.parents[1] / "docs" / "other-clients" / "redis-failover.md"
 HOSTS, BALANCER, PORT = (1, 2, 3), 9, 6379
 WORKERS = 2
-RQ_WORKERS = 6
-"""A worker of RQ has one job at a time, and sends about ten requests for it."""
+RQ_WORKERS = 12
+"""A worker of RQ has one job at a time, and sends about a dozen requests for it."""
 WORKER_COMMANDS = {
     "celery": "-m celery -A with_celery worker -c 2 --without-mingle --without-gossip -n {name}",
     "rq": "-m rq.cli worker -c rq_settings -w with_rq.Worker --with-scheduler --maintenance-interval 5 -q",

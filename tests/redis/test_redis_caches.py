@@ -33,6 +33,15 @@ def test_the_commands_of_a_task_need_no_read(server: SimulatedRedis, client: Con
     assert verbs.count("kv_write") == 4 and "kv_read" not in verbs
 
 
+def test_transactions_share_one_read_also_after_a_guess(server: SimulatedRedis, client: Connection) -> None:
+    make_guessed(client, "INCR n")
+    clients, verbs = [server.connect(1) for _ in range(5)], record_verbs(server)
+    client.send("INCR n")
+    for number, each in enumerate(clients):
+        each.send("MULTI", f"HSET job{number} state new", "INCR n", "EXEC")
+    assert [each.replies()[-1][0] for each in clients] == [1] * 5 and verbs.count("kv_read") == 1
+
+
 def test_new_keys_are_guessed_until_another_listener_changes_a_key(listeners: list[SimulatedRedis]) -> None:
     client, other = [listener.connect(1) for listener in listeners]
     for _ in range(caches.ALONE_STREAK_MIN + 1):

@@ -77,7 +77,8 @@ def unwatch(client: RedisClient) -> Reply:
 
 
 def _begin(view: View, watched: Mapping[str, Version], jobs: Sequence[QueuedCommand], keys: set[str]) -> Reply:
-    if view.is_trial or not (view.found or all(map(view.has, keys))):
+    has_read = len(view.found) > len(view.guessed)
+    if view.is_trial or not (has_read or all(map(view.has, keys))):
         # NotRead lets the queue add what its other jobs need, so that one read serves them all.
         try_all(view.trial(), jobs)
     view.require_read(watched)
