@@ -110,6 +110,7 @@ class Programs:
         self._environment = environment(PORT) | {"PASSWORD": cluster.password, "PYTHONPATH": str(directory)}
         self._commands: dict[str, str] = {}
         self._running: dict[str, subprocess.Popen[bytes]] = {}
+        self._lines: dict[str, list[tuple[int, float]]] = {}
         self.exits = 0
         shutil.copytree(HERE / "failover", directory)
         shutil.copy(cluster.authority, directory)
@@ -144,9 +145,10 @@ class Programs:
 
     def lines(self, file: str) -> list[tuple[int, float]]:
         """Return the numbers that programs have recorded, each with its time."""
-        path = self._directory / file
-        lines = path.read_text().split("\n")[:-1] if path.exists() else []
-        return [(int(number), float(at)) for number, at in map(str.split, lines)]
+        path, known = self._directory / file, self._lines.setdefault(file, [])
+        new = path.read_text().split("\n")[len(known) : -1] if path.exists() else []
+        known += [(int(number), float(at)) for number, at in map(str.split, new)]
+        return known
 
     def numbers(self, file: str) -> set[int]:
         return {number for number, _ in self.lines(file) if number >= 0}
@@ -163,7 +165,7 @@ class Programs:
                 self.exits += self._running[name].returncode != -signal.SIGKILL
                 self.kill(name)
                 self.start(name, self._commands[name])
-            time.sleep(0.25)
+            time.sleep(0.5)
         return True
 
 
