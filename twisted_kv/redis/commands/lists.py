@@ -32,7 +32,11 @@ class ListValue(Container):
     def push(self, is_right: bool, values: Sequence[bytes]) -> None:
         """Add values at an end, one after the other."""
         place = len(self) if is_right else 0
-        self.splice(place, place, values if is_right else values[::-1])
+        if self._first and len(values) == 1:  # as below, faster
+            self._first -= not is_right
+            self.tree = self.tree.update({(self._first + place).to_bytes(_KEY_BYTES): values[0]}, ())
+        else:
+            self.splice(place, place, values if is_right else values[::-1])
 
     def pop(self, is_right: bool, count: int) -> list[bytes]:
         """Remove and return up to so many values from an end."""

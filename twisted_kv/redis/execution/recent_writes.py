@@ -83,7 +83,8 @@ class RecentWrites:
         write = self.rival(keys, since)
         if write is not None and write.ended_at == math.inf:
             write.waiting.append(ended := Deferred[None]())
+            seconds = max(0.0, write.began_at + self.stall_seconds - self._clock.seconds())
             with suppress(TimeoutError):
-                await ended.addTimeout(write.began_at + self.stall_seconds - self._clock.seconds(), self._clock)
+                await ended.addTimeout(seconds, self._clock)
             write = self.rival(keys, since)
         return write is not None

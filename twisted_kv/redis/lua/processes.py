@@ -134,7 +134,7 @@ class _Process:
         stop_reason: why it was killed; "": it was not.
         waits_since: when it has sent a message that the listener is still answering, by the listener's clock.
         is_evicted: whether it was killed meanwhile, to make room.
-        size: its memory in bytes, when a script last made the listener wait.
+        size: its memory in bytes, as last measured while a script made the listener wait.
         processor_seconds: its processor time at its last message.
     """
 
@@ -146,7 +146,7 @@ class _Process:
         self.size = 0
         self.processor_seconds = 0.0
         self._clock = clock
-        self._turn_began = time.monotonic()
+        self._turn_began = self._measured_at = time.monotonic()
         self._socket, other = socket.socketpair()
         command = [sys.executable, "-P", "-m", "twisted_kv.redis.script_process", str(SCRIPT_MEMORY_BYTES_MAX)]
         variables = {**os.environ, "PYTHONPATH": os.pathsep.join(sys.path)}
@@ -203,7 +203,9 @@ class _Process:
             self._poll.register(self._socket, event)
             if not is_turn_over and self._poll.poll(1000 * POLL_SECONDS):
                 return
-            self._check_memory()
+            if now - self._measured_at > TURN_SECONDS:
+                self._measured_at = now
+                self._check_memory()
             await deferLater(self._clock, 0 if is_turn_over else POLL_SECONDS / 2)
             self._turn_began = time.monotonic()
         raise ScriptStopped(self.stop_reason)
