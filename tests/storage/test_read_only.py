@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import io
 import os
 import sqlite3
 from pathlib import Path
@@ -12,6 +13,7 @@ from row_helpers import write_rows
 
 from twisted_kv.consensus.types import Position
 from twisted_kv.errors import StartRefused
+from twisted_kv.storage import read_only
 from twisted_kv.storage.errors import Damaged
 from twisted_kv.storage.read_only import (
     TookTooLong,
@@ -103,6 +105,21 @@ def test_the_process_that_uses_a_directory(tmp_path: Path) -> None:
     directory.close()
     assert process_with_lock(str(tmp_path)) is None
     assert process_with_lock(str(tmp_path / "nowhere")) is None
+
+
+def test_a_lock_is_found_although_the_list_of_linux_skips_it_once(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    lock = tmp_path / "lock"
+    lock.write_text(f"{os.getpid()}\n")
+    lists = iter(["", f"1: FLOCK  ADVISORY  WRITE {os.getpid()} 00:00:{lock.stat().st_ino} 0 EOF"])
+
+    def open_file(path: str, *mode: str, **_: str) -> object:
+        return io.StringIO(next(lists, "")) if path == "/proc/locks" else open(path, *mode)
+
+    monkeypatch.setattr(read_only, "open", open_file, raising=False)
+    assert process_with_lock(str(tmp_path)) == os.getpid()
+    assert process_with_lock(str(tmp_path)) is None
 
 
 def test_a_file_of_another_kind_is_refused(tmp_path: Path) -> None:

@@ -22,6 +22,8 @@ from twisted_kv.storage.sqlite_file import check_pages, check_sqlite, damaged, r
 
 _LOCK_SECONDS: Final = 1.0
 _STEPS_BETWEEN: Final = 20_000
+_LOCK_READINGS: Final = 8
+"""Linux returns its list of locks page by page, and skips entries if other locks are released between two pages."""
 
 
 class TookTooLong(Exception):
@@ -124,14 +126,22 @@ def process_with_lock(directory: str) -> int | None:
             text = file.read(20).strip()
     except OSError:
         return None
-    named, device = int(text) if text.isdigit() else 0, f"{os.major(found.st_dev):02x}:{os.minor(found.st_dev):02x}:"
+    named = int(text) if text.isdigit() else 0
+    is_alive = bool(named) and _is_running(named)
     try:
-        with open("/proc/locks", encoding="ascii") as locks:
-            held = [fields[4:6] for fields in map(str.split, locks) if fields[5].endswith(f":{found.st_ino}")]
-        # Files on other disks have the same inode numbers. Btrfs and overlays report another device here than to stat.
-        return next((int(pid) for pid, at in held if at.startswith(device) or int(pid) == named), None)
+        readings = (_find_lock(found, named) for _ in range(_LOCK_READINGS if is_alive else 1))
+        return next(filter(None, readings), None)
     except (OSError, IndexError, ValueError):
-        return named if named and _is_running(named) else None
+        return named if is_alive else None
+
+
+def _find_lock(file: os.stat_result, named: int) -> int | None:
+    """Return the process that holds a lock of a file, by the list of Linux."""
+    device = f"{os.major(file.st_dev):02x}:{os.minor(file.st_dev):02x}:"
+    with open("/proc/locks", encoding="ascii") as locks:
+        held = [fields[4:6] for fields in map(str.split, locks) if fields[5].endswith(f":{file.st_ino}")]
+    # Files on other disks have the same inode numbers. Btrfs and overlays report another device here than to stat.
+    return next((int(pid) for pid, at in held if at.startswith(device) or int(pid) == named), None)
 
 
 def check_data(connection: sqlite3.Connection, path: str) -> FileContent:
