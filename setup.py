@@ -1,4 +1,4 @@
-"""Metadata stands in pyproject.toml; here is what it cannot say: the twistd plugin, and the compiled modules.
+"""Metadata stands in pyproject.toml; here is what it cannot say: the twistd plugin and the compiled modules.
 
 With TWISTED_KV_COMPILED=1, mypyc compiles the modules on the path of every call. If that fails, for example without a C
 compiler, the package is installed as pure Python, which does the same more slowly; pip shows the reason only with -v.
@@ -6,11 +6,14 @@ With TWISTED_KV_COMPILED=required the installation fails instead, and pip always
 """
 
 import os
+import re
+import shutil
 import sys
 import sysconfig
 from pathlib import Path
 
 from setuptools import find_packages, setup
+from setuptools.command.build import build
 from setuptools.command.build_ext import build_ext
 
 IS_REQUIRED = os.environ.get("TWISTED_KV_COMPILED") == "required"
@@ -58,6 +61,22 @@ def extensions():
         return []
 
 
+def description():
+    """Return the README without its pictures and its links to other files, which a package index does not have."""
+    text = re.sub(r"!\[[^]]*\]\([^):]*\)\n*", "", Path("README.md").read_text(encoding="utf-8"))
+    text = re.sub(r"\[([^]]*)\]\([^):]*\)", r"\1", text)
+    return f"{text}\nThe source archive has these pages in its folder `docs`.\n"
+
+
+class CleanBuild(build):
+    """Begins with an empty folder, because a wheel would also get the modules that an earlier build has left there."""
+
+    def run(self):
+        """Delete and build."""
+        shutil.rmtree(Path(self.build_lib, "twisted_kv"), ignore_errors=True)
+        super().run()
+
+
 class OptionalBuild(build_ext):
     """Compiles all extensions or none."""
 
@@ -84,6 +103,8 @@ def warn(reason):
 
 
 setup(
+    long_description=description(),
+    long_description_content_type="text/markdown",
     # Keeps an editable install on a plain .pth, so that twistd finds twisted/plugins in the checkout.
     package_dir={"": "."},
     # twisted/plugins has no __init__.py and must not get one: it is merged into Twisted's own.
@@ -94,7 +115,7 @@ setup(
         "twisted_kv.redis.lua": ["*.lua"],
     },
     ext_modules=extensions() if IS_REQUESTED else [],
-    cmdclass={"build_ext": OptionalBuild},
+    cmdclass={"build": CleanBuild, "build_ext": OptionalBuild},
     # The type checker needs what the package imports.
     setup_requires=["mypy[mypyc]>=1.19", "mypy-zope>=1.0.14", "twisted>=26.4", "msgspec>=0.20", "zlib-ng>=0.5"]
     if IS_REQUESTED

@@ -1,10 +1,16 @@
 """All of a release but the upload: ``tox -e release``.
 
-Builds sdist and wheel of the commit that is checked out, twice, in two places, and compares them byte by byte; looks
-at what is in them; installs the wheel into an empty environment, with what is locked, and keeps a value in a kv-node
-there; lists what was installed with it (CycloneDX); looks for known vulnerabilities in what is locked, and says at the
-end if it could not; checks that NEWS.md has a section for this version. Leaves the files and SHA256SUMS in DIST. Asks
-nobody but the package index, and without advisories in a file the service of pip-audit.
+1. Builds the source archive and the pure wheel of the commit that is checked out, in two places, compares them byte by
+   byte, and checks their contents.
+2. Installs the wheel with the locked packages into an empty environment, and lists these packages (CycloneDX). A
+   kv-node must keep a value there, and the demo must run.
+3. Looks for known vulnerabilities in the locked packages, and says at the end if it could not.
+4. Builds a compiled wheel from the source archive. Installs that wheel, the source archive and the commit by its git
+   URL, each as a user would into an empty environment, and runs the demo there.
+
+It leaves the files and SHA256SUMS in DIST. The compiled wheel is for one Python and one system, and is not meant for
+the index, so it is in DIST/compiled. The program connects only to the package index, and without a file of advisories
+to the service of pip-audit.
 
     python .ci/release.py [DIST [ADVISORIES]]
 """
@@ -65,6 +71,10 @@ def release(work: Path, target: Path, advisories: Sequence[str]) -> None:
     os.environ["SOURCE_DATE_EPOCH"] = epoch = told("git", "-C", ROOT, "log", "-1", "--format=%ct").strip()
     if told("git", "-C", ROOT, "status", "--porcelain").strip():
         say("note: what is not committed is not in it")
+    version = version_in((ROOT / "twisted_kv" / "_version.py").read_text())
+    check_news((ROOT / "NEWS.md").read_text(), version)
+    for name in ("TWISTED_KV_COMPILED", "PYTHONPATH"):
+        os.environ.pop(name, None)
     os.umask(0o022)  # modes are part of what is built
     with step(f"built twice from {commit[:12]}, and the same bytes came out"):
         first, second = (built(work / place, int(epoch)) for place in ("one", "two or more"))
@@ -72,23 +82,30 @@ def release(work: Path, target: Path, advisories: Sequence[str]) -> None:
             raise Wrong(f"two builds differ: {sums(first)} and {sums(second)}")
     [sdist], [wheel] = first.glob("*.tar.gz"), first.glob("*.whl")
     with step("sdist and wheel hold what they should, and agree on the version"):
-        version = version_in((ROOT / "twisted_kv" / "_version.py").read_text())
         check_sdist(sdist, told("git", "-C", ROOT, "ls-files").splitlines(), version)
         check_wheel(wheel, version)
         run(sys.executable, "-m", "check_wheel_contents", "--toplevel", "twisted_kv,twisted", wheel)
         run(sys.executable, "-m", "twine", "check", "--strict", sdist, wheel)
     with step("installed in an empty environment, it keeps a value"):
-        programs = installed(work / "empty", wheel)
+        lock = ("--require-hashes", "--requirement", ROOT / "requirements" / "runtime.lock")
+        programs = installed(work / "locked", lock, ("--no-deps", wheel))
         check_installed(programs, work, version)
+    with step("the pure wheel runs the demo"):
+        check_demo(programs, work, f"twisted-kv {version}")
     with step("what was installed with it is listed"):
         bill = first / f"twisted_kv-{version}.cdx.json"
         bare = ["--pyproject", ROOT / "pyproject.toml", "--output-reproducible", "--output-file", bill]
         run(sys.executable, "-m", "cyclonedx_py", "environment", *bare, programs / "python")
     with step("known vulnerabilities were looked for in what is locked"):
         audit = audited(advisories)
-    with step("NEWS.md has a section for this version"):
-        check_news((ROOT / "NEWS.md").read_text(), version)
-    target.mkdir(parents=True, exist_ok=True)
+    for name, source in (("source archive", sdist), ("git URL", f"twisted-kv @ git+{ROOT.as_uri()}@{commit}")):
+        with step(f"the {name} runs the demo"):
+            check_demo(installed(work / name.replace(" ", "-"), [source]), work, f"twisted-kv {version}")
+    with step("a compiled wheel is built"):
+        compiled = compiled_wheel(sdist, work / "compiled")
+    with step("the compiled wheel runs the demo"):
+        check_demo(installed(work / "compiled-wheel", [compiled]), work, f"twisted-kv (compiled) {version}")
+    shutil.copytree(compiled.parent, target / "compiled", dirs_exist_ok=True)
     for file in sorted(first.iterdir()):
         shutil.copy(file, target)
     lines = "".join(f"{digest}  {name}\n" for name, digest in sums(first).items())
@@ -190,15 +207,29 @@ def version_in(text: str) -> str:
     return found[1]
 
 
-def installed(place: Path, wheel: Path) -> Path:
-    """The folder of programs of an environment that has this wheel, and what it needs as it is locked."""
-    venv.create(place, with_pip=True)
-    programs = place / "bin"
-    install = (programs / "python", "-m", "pip", "install", "--quiet", "--disable-pip-version-check")
-    run(*install, "--require-hashes", "--requirement", ROOT / "requirements" / "runtime.lock")
-    run(*install, "--no-deps", wheel)
-    run(programs / "python", "-m", "pip", "check")
-    return programs
+def compiled_wheel(sdist: Path, place: Path) -> Path:
+    """Return a wheel with compiled modules, built from the source archive. A cached wheel could be a pure one."""
+    pip = (sys.executable, "-m", "pip", "wheel", "--no-deps", "--no-cache-dir")
+    run("env", "TWISTED_KV_COMPILED=required", *pip, "--wheel-dir", place, sdist)
+    [wheel] = place.glob("*.whl")
+    return wheel
+
+
+def installed(place: Path, *installations: Sequence[object]) -> Path:
+    """Return the folder of programs of a new environment, after ``pip install`` with each of these argument lists."""
+    venv.create(place, symlinks=True)
+    pip = (sys.executable, "-m", "pip", "--python", place / "bin" / "python")
+    for arguments in installations:
+        run(*pip, "install", "--quiet", *arguments)
+    run(*pip, "check")
+    return place / "bin"
+
+
+def check_demo(programs: Path, work: Path, name: str) -> None:
+    """The installation has this name and version, and the demo succeeds outside the checkout."""
+    if name not in (said := told(programs / "twistd", "kv-host", "--version", cwd=work)):
+        raise Wrong(f"twistd says {said.strip()}, not {name}")
+    told(programs / "twisted-kv", "demo", cwd=work)
 
 
 def check_installed(programs: Path, work: Path, version: str) -> None:

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import ast
 import os
+import re
 import shutil
 import subprocess
 import sys
@@ -16,7 +17,7 @@ import pytest
 from twisted_kv._version import __version__
 
 ROOT = Path(__file__).resolve().parent.parent
-SERVICES = ("kv-controller", "kv-group", "kv-node")
+SERVICES = ("kv-controller", "kv-group", "kv-host", "kv-node")
 TWISTD_HELP = "from twisted.scripts.twistd import run; import sys; sys.argv = ['twistd', '--help']; run()"
 
 pytestmark = pytest.mark.process
@@ -65,13 +66,17 @@ def test_the_services_are_not_listed_without_the_package(bare_python: Path) -> N
 
 
 def test_a_wheel(clone: Path, bare_python: Path, tmp_path: Path) -> None:
+    (clone / "build" / "lib" / "twisted_kv").mkdir(parents=True)
+    (clone / "build" / "lib" / "twisted_kv" / "removed_module.py").touch()
     command = [sys.executable, "-m", "pip", "wheel", "-q", "--no-deps", "--wheel-dir", str(tmp_path), str(clone)]
     subprocess.run(command, check=True, timeout=300)
     [wheel] = tmp_path.glob("twisted_kv-*.whl")
     names = zipfile.ZipFile(wheel).namelist()
     own_files = [name for name in names if name.startswith("twisted/")]
     assert own_files == ["twisted/plugins/twisted_kv_plugin.py"], "the rest of twisted/ belongs to Twisted"
-    assert "twisted_kv/py.typed" in names
+    assert "twisted_kv/py.typed" in names and "twisted_kv/removed_module.py" not in names
+    metadata = zipfile.ZipFile(wheel).read(f"twisted_kv-{__version__}.dist-info/METADATA").decode()
+    assert "## An example" in metadata and not re.search(r"\]\((?!https:)", metadata), "an index has no other files"
     assert {"twisted_kv/web/ready/alerts.yaml", "twisted_kv/web/ready/dashboard.json"} <= {*names}
     console = {path.name for path in (ROOT / "twisted_kv" / "web" / "console").iterdir()}
     assert {"index.html"} < console

@@ -90,6 +90,23 @@ def test_the_news_have_a_section_for_this_version(releasing: ModuleType) -> None
             releasing.check_news(news, "0.3.0")
 
 
+def test_one_command_writes_a_version_everywhere(releasing: ModuleType, tmp_path: Path) -> None:
+    program = runpy.run_path(str(ROOT / ".ci" / "set_version.py"))
+    files = [program[name] for name in ("VERSION", "KUBERNETES", "FORMATS", "LEVELS", "NEWS")]
+    for name in files:
+        (tmp_path / name).parent.mkdir(parents=True, exist_ok=True)
+        (tmp_path / name).write_text((ROOT / name).read_text())
+    for version in ("8.0.0.dev0", "8.0.0", "9.0.0.dev0", "9.0.0.dev1", "9.0.0"):
+        program["set_version"](tmp_path, version)
+        module, kubernetes, formats, levels, news = [(tmp_path / name).read_text() for name in files]
+        assert releasing.version_in(module) == version and f"newTag: {version}\n" in kubernetes
+        assert f'"{version}": {{"feature level": {FEATURE_LEVEL},' in formats
+        assert ".dev" in version or "in no release yet" not in levels
+        releasing.check_news(news, version)
+    with pytest.raises(SystemExit, match="was used before"):
+        program["set_version"](tmp_path, "8.0.0")
+
+
 def test_times_and_owners_are_removed_from_an_sdist(releasing: ModuleType, tmp_path: Path) -> None:
     files = {"a": "1", "b": "2"}
     one = sdist(tmp_path / "one", files, mtime=1, owner="alice")

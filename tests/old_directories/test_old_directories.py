@@ -9,6 +9,7 @@ from __future__ import annotations
 
 import base64
 import json
+import re
 import sqlite3
 import subprocess
 import sys
@@ -18,28 +19,49 @@ from contextlib import closing, contextmanager
 from pathlib import Path
 
 import pytest
-from write_old_directory import APPENDED, DELETED, HASHED, HERE, LATE, OCTETS, TEXTS
+from redis import Redis
+from write_old_directory import (
+    APPENDED,
+    DAY_SECONDS,
+    DELETED,
+    HASHED,
+    HERE,
+    LATE,
+    MEMBERS,
+    OCTETS,
+    PHASES,
+    TEXTS,
+    pack,
+    write_store,
+)
 
+from twisted_kv._version import __version__
 from twisted_kv.admin.local_cluster import free_ports, twistd
 from twisted_kv.blocking import Clerk
 
-ARCHIVES = {
-    "af9ac92": "without users",
-    "86e330f": "with users",
-}
+ARCHIVES = sorted(path.name.removeprefix("written_by_").removesuffix(".tar.xz") for path in HERE.glob("*.tar.xz"))
+BEFORE_0_2 = ("af9ac92", "86e330f")
+"""These have only plain keys. The first has no users."""
+PRESENT = "present"
+"""An archive that the test writes, so that the program works when a release needs it."""
 
 
-@pytest.fixture(params=ARCHIVES)
-def store(request: pytest.FixtureRequest, tmp_path: Path) -> Path:
+@pytest.fixture
+def store(revision: str, tmp_path: Path) -> Path:
     """The directory of a kv-node of an older version."""
-    with tarfile.open(HERE / f"written_by_{request.param}.tar.xz") as tar:
+    archive = HERE / f"written_by_{revision}.tar.xz"
+    if revision == PRESENT:
+        write_store(HERE.parents[1], tmp_path / "written")
+        (archive := tmp_path / "archive").write_bytes(pack(tmp_path / "written"))
+    with tarfile.open(archive) as tar:
         tar.extraction_filter = getattr(tarfile, "tar_filter", None)  # Python 3.11.2 has none
         tar.extractall(tmp_path / "kv")
     return tmp_path / "kv"
 
 
-def test_every_archive_is_opened() -> None:
-    assert {path.name.partition(".")[0].removeprefix("written_by_") for path in HERE.glob("*.tar.*")} == ARCHIVES.keys()
+def test_each_earlier_release_has_an_archive() -> None:
+    released = re.findall(r"^## (\S+) \(\d", (HERE.parents[1] / "NEWS.md").read_text(), re.MULTILINE)
+    assert {*BEFORE_0_2, *{*released} - {"0.1.0", __version__}} <= {each.removeprefix("v") for each in ARCHIVES}
 
 
 def rows(file: Path, query: str) -> list[tuple[object, ...]]:
@@ -47,6 +69,7 @@ def rows(file: Path, query: str) -> list[tuple[object, ...]]:
         return connection.execute(query).fetchall()
 
 
+@pytest.mark.parametrize("revision", ARCHIVES)
 def test_archives_contain_all_kinds_of_data(store: Path) -> None:
     """Rows of every kind, and log entries after the checkpoint."""
     group = store / "group"
@@ -58,11 +81,11 @@ def test_archives_contain_all_kinds_of_data(store: Path) -> None:
 
 
 @contextmanager
-def serve(store: Path) -> Iterator[str]:
+def serve(store: Path, *options: str) -> Iterator[str]:
     """Run a kv-node of the present version; yield its endpoint."""
     port = free_ports(1)[0]
     listen = f"tcp:{port}:interface=127.0.0.1"
-    command = [*twistd(), "-n", "--pidfile=", "kv-node", "--data", str(store), "--listen", listen]
+    command = [*twistd(), "-n", "--pidfile=", "kv-node", "--data", str(store), "--listen", listen, *options]
     process = subprocess.Popen(command, cwd=store.parent, stdout=subprocess.DEVNULL)
     try:
         yield f"tcp:127.0.0.1:{port}"
@@ -71,19 +94,37 @@ def serve(store: Path) -> Iterator[str]:
         process.wait(timeout=120)
 
 
+def check_kinds(clerk: Clerk, redis: Redis, phase: str) -> None:
+    assert 0 < clerk.entry(f"{phase}/expiring").ttl <= DAY_SECONDS and clerk.entry(f"{phase}/leased").lease
+    assert clerk.count(f"{phase}/atomic/") == 8
+    with clerk.queue(phase).next() as job:
+        assert (job.value, clerk.queue(phase).count()) == ("waiting", 2)
+    assert redis.get(f"{phase}/string") == "v" and 0 < redis.ttl(f"{phase}/string") <= DAY_SECONDS
+    assert redis.lrange(f"{phase}/list", 0, -1) == redis.zrange(f"{phase}/sorted", 0, -1) == MEMBERS
+    assert redis.smembers(f"{phase}/set") == {*redis.hkeys(f"{phase}/hash")} == {*MEMBERS}
+    assert redis.xrange(f"{phase}/stream") == [("1-1", {"field": "v"})]
+    assert redis.xpending(f"{phase}/stream", "group")["pending"] == 1
+
+
 @pytest.mark.long
 @pytest.mark.process
-def test_an_old_directory_is_served_and_written(store: Path) -> None:
+@pytest.mark.parametrize("revision", [*ARCHIVES, PRESENT])
+def test_an_old_directory_is_served_and_written(store: Path, revision: str) -> None:
     """All keys are read, and an append continues the old value."""
-    with serve(store) as endpoint:
+    [redis_port] = free_ports(1)
+    with serve(store, "--redis", f"tcp:{redis_port}:interface=127.0.0.1") as endpoint:
         command = [sys.executable, "-m", "twisted_kv.cli", "-c", endpoint, "--timeout", "60", "dump"]
         result = subprocess.run(command, capture_output=True, text=True, timeout=120, check=False)
-        assert (result.returncode, result.stderr) == (0, "")
+        notes = "" if revision in BEFORE_0_2 else "twisted-kv: 4 keys with a lease were left out: .*\n"
+        assert result.returncode == 0 and re.fullmatch(notes, result.stderr), result.stderr
         dump = [json.loads(line) for line in result.stdout.splitlines()]
-        with Clerk([endpoint]) as clerk:
+        with Clerk([endpoint], timeout=120) as clerk, Redis("127.0.0.1", redis_port, decode_responses=True) as redis:
+            for phase in () if revision in BEFORE_0_2 else PHASES:
+                check_kinds(clerk, redis, phase)
             clerk.append("appended", "four")
             appended = clerk.get("appended")
     found = {each["key"]: each.get("value", base64.b64decode(each.get("value_base64", ""))) for each in dump}
+    found = {key: value for key, value in found.items() if not any(phase in key for phase in PHASES)}
     assert found.pop(HASHED).isdigit()
     assert DELETED not in found
     assert found == {**TEXTS, **OCTETS, **APPENDED, **LATE}

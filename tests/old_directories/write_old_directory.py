@@ -1,22 +1,25 @@
 """Writes the directories of a kv-node of an older version: ``tests/old_directories/write_old_directory.py REVISION``.
 
 It runs in a clone with the packages that this revision needs. The revision is extracted from git into a temporary
-directory, and its own server and clients write the data below. Then the server is killed, so some entries are only in
-the log, after a checkpoint. ``written_by_REVISION.tar.xz`` next to this file contains the directories of the controller
-and the group, without the ballast, user names and times.
+directory, and its own server and clients write the data below. The server is killed twice, so each kind of data is
+both in a checkpoint and only in the log. ``written_by_REVISION.tar.xz`` next to this file contains the directories of
+the controller and the group, without the ballast, user names and times.
 """
 
 from __future__ import annotations
 
 import io
 import os
-import socket
 import subprocess
 import sys
 import tarfile
 import tempfile
-import time
 from pathlib import Path
+
+from redis import Redis
+
+from twisted_kv.admin.local_cluster import free_ports
+from twisted_kv.blocking import Clerk, ControllerClerk
 
 HERE = Path(__file__).resolve().parent
 FILES = ("log.sqlite3", "log.sqlite3-wal", "data.sqlite3", "data.sqlite3-wal")
@@ -28,36 +31,56 @@ HASHED = "hashed"
 DELETED = "deleted"
 LATE = {f"late/{number}": "not in a checkpoint" for number in range(3)}
 
-CHILD = """
-import sys
-from twisted.internet.defer import ensureDeferred
-from twisted.internet.task import react
-from twisted_kv import Clerk, ControllerClerk
+PHASES = {"checkpointed": 8000, "logged": -1}
+"""Name → the size of the log at which the server writes a checkpoint."""
+MEMBERS = [f"member {number}" for number in range(600)]
+"""So many that a collection of Redis has several pages."""
+DAY_SECONDS = 86_400
+LIMIT_SECONDS = 120
 
-sys.path.insert(0, {here!r})
-import write_old_directory as contents
 
-async def write(reactor):
-    clerk, admin = Clerk([{endpoint!r}], reactor), ControllerClerk([{endpoint!r}], reactor)
-    for key, value in {{**contents.TEXTS, **contents.OCTETS}}.items():
-        await clerk.put(key, value, timeout=30)
-    for piece in ("one", "two", "three"):
-        await clerk.append("appended", piece)
-    await clerk.put_hash(contents.HASHED, "x")
-    await clerk.put(contents.DELETED, "v")
-    await clerk.delete(contents.DELETED)
-    await admin.leave([1])
-    await admin.join({{1: [{endpoint!r}]}})
-    for number in range(80):
-        await clerk.put("text/0", "v" * 250)
-    await clerk.put("text/0", contents.TEXTS["text/0"])
-    for key, value in contents.LATE.items():
-        await clerk.put(key, value)
-    await clerk.close()
-    await admin.close()
+def write_kinds(clerk: Clerk, redis: Redis, phase: str) -> object:
+    """Write what exists since version 0.2. Return a lease and a job, which are held until the caller drops them."""
+    clerk.put(f"{phase}/expiring", "v", ttl=DAY_SECONDS)
+    clerk.put_many({f"{phase}/atomic/{number}": "v" for number in range(8)}, atomic=True)
+    queue = clerk.queue(phase, ttl=DAY_SECONDS)
+    for job in ("done", "taken", "waiting"):
+        queue.put(job)
+    with queue.next():
+        pass
+    lease = clerk.lease(DAY_SECONDS).__enter__()
+    clerk.put(f"{phase}/leased", "v", lease=lease)
+    redis.set(f"{phase}/string", "v", ex=DAY_SECONDS)
+    redis.rpush(f"{phase}/list", *MEMBERS)
+    redis.sadd(f"{phase}/set", *MEMBERS)
+    redis.hset(f"{phase}/hash", mapping=dict.fromkeys(MEMBERS, "v"))
+    redis.zadd(f"{phase}/sorted", {member: score for score, member in enumerate(MEMBERS)})
+    redis.xadd(f"{phase}/stream", {"field": "v"}, id="1-1")
+    redis.xgroup_create(f"{phase}/stream", "group", id="0")
+    redis.xreadgroup("group", "consumer", {f"{phase}/stream": ">"})
+    return lease, queue.next()
 
-react(lambda reactor: ensureDeferred(write(reactor)))
-"""
+
+def write_phase(endpoint: str, redis_port: str, phase: str) -> None:
+    """Write with the clients of the revision, and end the process."""
+    clerk = Clerk([endpoint], timeout=LIMIT_SECONDS)
+    if phase == "checkpointed":
+        clerk.put_many(TEXTS | OCTETS)
+        for piece in ("one", "two", "three"):
+            clerk.append("appended", piece)
+        clerk.put_hash(HASHED, "x")
+        clerk.put(DELETED, "v")
+        clerk.delete(DELETED)
+        with ControllerClerk([endpoint], timeout=LIMIT_SECONDS) as admin:
+            admin.leave([1])
+            admin.join({1: [endpoint]})
+    else:
+        clerk.put_many(LATE)
+    _held = write_kinds(clerk, Redis("127.0.0.1", int(redis_port), socket_timeout=LIMIT_SECONDS), phase)
+    for _ in range(80):
+        clerk.put("text/0", "v" * 250)
+    clerk.put("text/0", TEXTS["text/0"])
+    os._exit(0)
 
 
 def main(revision: str) -> None:
@@ -78,20 +101,17 @@ def main(revision: str) -> None:
 
 def write_store(source: Path, data: Path) -> None:
     """Let the version in ``source`` write ``data``."""
-    with socket.socket() as free:
-        free.bind(("127.0.0.1", 0))
-        port = free.getsockname()[1]
-    environment = {**os.environ, "PYTHONPATH": str(source)}
-    listen = f"tcp:{port}:interface=127.0.0.1"
-    server = ["-m", "twisted", "--log-file", os.devnull, "kv-node", "--data", data, "--listen", listen]
-    process = subprocess.Popen([sys.executable, *server, "--log-bytes-max", "8000"], cwd=source, env=environment)
-    try:
-        child = CHILD.format(here=str(HERE), endpoint=f"tcp:127.0.0.1:{port}")
-        subprocess.run([sys.executable, "-c", child], cwd=source, env=environment, check=True, timeout=120)
-        time.sleep(1)  # let a started checkpoint end
-    finally:
-        process.kill()
-        process.wait()
+    port, redis_port = free_ports(2)
+    options = {"cwd": source, "env": {**os.environ, "PYTHONPATH": f"{source}{os.pathsep}{HERE}"}}
+    server = [sys.executable, "-m", "twisted", "--log-file", os.devnull, "kv-node", "--data", data]
+    server += ["--listen", f"tcp:{port}:interface=127.0.0.1", "--redis", f"tcp:{redis_port}:interface=127.0.0.1"]
+    client = [sys.executable, "-c", "import sys, write_old_directory as it; it.write_phase(*sys.argv[1:])"]
+    for phase, log_bytes_max in PHASES.items():
+        with subprocess.Popen([*server, f"--log-bytes-max={log_bytes_max}"], **options) as process:
+            try:
+                subprocess.run([*client, f"tcp:127.0.0.1:{port}", str(redis_port), phase], check=True, **options)
+            finally:
+                process.kill()
 
 
 def pack(data: Path) -> bytes:
