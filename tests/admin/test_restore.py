@@ -42,6 +42,7 @@ class Clerk:
 
     def __init__(self, **data: Any) -> None:
         self.data = data
+        self.leased: list[str] = []
         self.puts: list[str] = []
         self.puts_max = 1 << 30
 
@@ -54,7 +55,8 @@ class Clerk:
 
     def scan(self, shard: int, after: str | None, bytes_max: int, *, timeout: float) -> Deferred[Scanned]:
         keys = sorted(key for key in self.data if shard_of(key, 2) == shard and (after is None or key > after))
-        return succeed(Scanned(tuple(keys[:1]), tuple(self.data[key] for key in keys[:1]), len(keys) <= 1))
+        values, ends = tuple(self.data[key] for key in keys[:1]), dict.fromkeys(self.leased, (1000, 7))
+        return succeed(Scanned(tuple(keys[:1]), values, len(keys) <= 1, ends=ends))
 
 
 def run_restore(
@@ -86,6 +88,14 @@ def test_a_cluster_with_other_data_is_refused(archive: Archive, held: dict[str, 
     with pytest.raises(CommandRefused, match="nothing was written: --merge"):
         run_restore(clerk, archive)
     assert clerk.puts == []
+
+
+def test_a_cluster_whose_only_keys_have_a_lease_counts_as_empty(archive: Archive) -> None:
+    clerk = Clerk(listener="x")
+    clerk.leased = ["listener", "a"]
+    assert run_restore(clerk, archive) == RestoreCounts(keys=3, written=3)
+    clerk.data["a"] = "another"
+    assert run_restore(clerk, archive, "merge") == RestoreCounts(keys=3, same=2, kept=1)
 
 
 def test_merge_writes_only_missing_keys(archive: Archive) -> None:

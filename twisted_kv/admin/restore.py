@@ -59,7 +59,8 @@ class RestoreCounts:
         written: written by this restore; ``replaced`` of them had another value.
         same: already had the value of the backup.
         kept: had another value, and kept it; with the pages of such collections.
-        others: keys of the cluster that are not in the backup; they were not changed.
+        others: keys of the cluster that are not in the backup; they were not changed. Keys with a lease do not count,
+            because no backup has them, and each listener for Redis keeps one in a new cluster.
         leased: keys of locks in a backup of format 1; they were left out, and are not counted in ``keys``.
     """
 
@@ -100,9 +101,11 @@ async def restore(
     """
     if not any(configuration.shards):
         raise CommandRefused("no group has joined this cluster: join one first; nothing was written")
-    there = await _hash_values(clerk, configuration, timeout)
+    there, leased = await _hash_values(clerk, configuration, timeout)
     collections = _Collections(there, keeps_values=mode == "merge")
-    done: RestoreCounts = run_read(lambda: _count_keys(archive, there, collections, configuration.value_bytes_max))
+    done: RestoreCounts = run_read(
+        lambda: _count_keys(archive, there, leased, collections, configuration.value_bytes_max)
+    )
     if mode == "empty" and (done.others or done.kept):
         raise CommandRefused(
             f"the cluster holds {done.others} keys that are not in the backup and {done.kept} with another value; "
@@ -117,14 +120,17 @@ async def restore(
     return done
 
 
-async def _hash_values(clerk: Clerk, configuration: Configuration, timeout: float) -> dict[str, int]:
-    """Return key → hash of its value, of all keys of the cluster."""
+async def _hash_values(clerk: Clerk, configuration: Configuration, timeout: float) -> tuple[dict[str, int], set[str]]:
+    """Return key → hash of its value, of all keys of the cluster; and the keys that have a lease."""
     there: dict[str, int] = {}
+    leased: set[str] = set()
     for shard, holder in enumerate(configuration.holders):
         if holder is not None:
             async for stored in scan_shard(clerk, shard, timeout):
                 there[stored.key] = hash_item(stored.key, stored.value)
-    return there
+                if stored.has_lease:
+                    leased.add(stored.key)
+    return there, leased
 
 
 class _Collections:
@@ -172,10 +178,10 @@ class _Collections:
 
 
 def _count_keys(
-    archive: Archive, there: dict[str, int], collections: _Collections, value_bytes_max: int
+    archive: Archive, there: dict[str, int], leased: set[str], collections: _Collections, value_bytes_max: int
 ) -> RestoreCounts:
     """Read all files to the end, and return the numbers of keys that are equal or differ."""
-    found = RestoreCounts()
+    found = RestoreCounts(others=len(there) - len(leased))
     for facts in archive.manifest.shards:
         for line, (key, value, _, has_lease) in enumerate(archive.read_shard(facts), 1):
             if has_lease:
@@ -190,11 +196,11 @@ def _count_keys(
                     "--value-bytes-max"
                 )
             if key in there:
+                found.others -= key not in leased
                 if there[key] == hash_item(key, value):
                     found.same += 1
                 else:
                     found.kept += 1
-    found.others = len(there) - found.same - found.kept
     return found
 
 
