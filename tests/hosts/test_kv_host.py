@@ -286,3 +286,18 @@ def test_a_server_that_is_killed_is_started_again_and_its_error_is_shown(hosts):
     assert hosts.kv("get", "a") == "1"
     os.kill(hosts.server_pids(1)["group-1-1"], signal.SIGKILL)
     assert hosts.kv("get", "a") == "1" and "group-1-1 has ended, and is started again" in hosts.log(1)
+
+
+@pytest.mark.long
+def test_a_group_is_recovered_although_the_directory_of_another_one_is_lost(hosts):
+    hosts.found(count=3, servers=2)
+    placed = hosts.settle(1, 2, 3)
+    hosts.kv("hash")
+    hosts.kill(1, 2, 3)
+    shutil.rmtree(hosts.data(1) / next(name for name in placed[1] if name.startswith("group-1-")))
+    hosts.restart(1)
+    wait_until(lambda: len(hosts.server_pids(1)) == len(placed[1]), "the servers run")
+    hosts.run("recover", "--data", hosts.data(1), "--yes", "--newer-servers-lost", status=1)
+    assert "repeat the command on a host that has a sound copy" in hosts.kv("recover", "--yes", status=1)
+    roles = {server["gid"]: server["role"] for server in hosts.overview()["hosts"][0]["servers"]}
+    assert roles[2] == "leader" != roles[1]

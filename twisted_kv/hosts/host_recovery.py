@@ -27,6 +27,9 @@ from twisted_kv.storage.read_only import process_with_lock
 POLL_SECONDS: Final = 0.2
 START_SECONDS: Final = 60.0
 """A recovered server must start, and the controllers then check for some seconds that the lost ones are silent."""
+NO_COPY_HERE: Final = (
+    "repeat the command on a host that has a sound copy. If none has, restore a backup into a new cluster"
+)
 
 
 class HostRecovery:
@@ -60,24 +63,35 @@ class HostRecovery:
     ) -> list[Report]:
         """Recover the servers, and return a report for each. End at the first one that the user does not confirm.
 
+        An empty, damaged or outdated directory of a group raises its error only after the other groups are recovered.
+
         Args:
             recover_directory: recovers a stopped server; the field ``recovered`` of its result says whether it has.
             newer_servers_lost: as for ``readdress``.
         """
         servers, reports = sorted(self._assignment.row.needed_servers, key=lambda server: server.id), []
+        unusable: list[str] = []
         for are_controllers in (True, False):
             some = [server for server in servers if (server.gid == CONTROLLERS) == are_controllers]
             for server in await self._find_lost(some):
                 with self._directory.pausing([server.name]):
                     await self._wait_until_stopped(server)
-                    reports.append(await recover_directory(self._directory.path / server.name))
+                    try:
+                        reports.append(await recover_directory(self._directory.path / server.name))
+                    except CommandRefused as refused:
+                        reason, is_unusable, _ = str(refused).partition(": leave ")
+                        if not is_unusable:
+                            raise
+                        unusable.append(reason)
+                        continue
                 if not reports[-1]["recovered"]:
                     return reports
-            await (
-                self._wait_for_controllers(bool(reports))
-                if are_controllers
-                else self._claim(some, reports, newer_servers_lost)
-            )
+            if not are_controllers:
+                await self._claim(some, reports, newer_servers_lost)
+            elif not unusable:
+                await self._wait_for_controllers(bool(reports))
+            if unusable:
+                raise CommandRefused(f"{'; '.join(unusable)}: {NO_COPY_HERE}")
         return reports
 
     async def _wait_until_stopped(self, server: ServerRow) -> None:
