@@ -12,11 +12,11 @@ import click
 from benchmarks.peers.measured_system import python
 from benchmarks.shared.command_line import counts, list_of, require
 from benchmarks.shared.measurement import Workspace
+from benchmarks.shared.our_cluster import start_kv_node
 from benchmarks.shared.our_hosts import Hosts
 from benchmarks.shared.redis_servers import start_redis
 from benchmarks.shared.trees import Tree
 from benchmarks.shared.turns import CLIENTS_CPU, RATE, SERVERS_CPU, Clients, System, Turn, run_by_turns, turn_options
-from twisted_kv.admin.local_cluster import free_ports, twistd
 
 SYSTEMS: Final = ("rq", "node", "hosts")
 WORKER: Final = python("benchmarks.loads.blocking_clerk")
@@ -24,12 +24,8 @@ WORKER: Final = python("benchmarks.loads.blocking_clerk")
 
 def start_node(workspace: Workspace, tree: Tree) -> tuple[System, list[str]]:
     """Start a kv-node; return it, and the command of a worker."""
-    name, [port] = f"{tree.prefix}node", free_ports(1)
-    options = [f"--data={workspace.servers / name}", f"--listen=tcp:{port}:interface=127.0.0.1"]
-    workspace.children.start(name, tree.command(*twistd(), "--nodaemon", "--pidfile=", "kv-node", *options))
-    return System("kv-node", (name,), tree), tree.command(
-        "env", f"TWISTED_KV_CONTROLLERS=tcp:127.0.0.1:{port}", *WORKER
-    )
+    name, endpoint = start_kv_node(workspace.children, workspace.servers, tree=tree)
+    return System("kv-node", (name,), tree), tree.command("env", f"TWISTED_KV_CONTROLLERS={endpoint}", *WORKER)
 
 
 def start_hosts(workspace: Workspace, tree: Tree) -> tuple[System, list[str]]:

@@ -19,8 +19,8 @@ from benchmarks.shared.child_processes import Failed
 from benchmarks.shared.load_task_and_outcome import TIMEOUT_SECONDS
 from benchmarks.shared.machine import cpu_seconds_of
 from benchmarks.shared.measurement import Results, Workspace, out_option, run_measurement
+from benchmarks.shared.our_cluster import start_kv_node
 from benchmarks.shared.report import Table
-from twisted_kv.admin.local_cluster import free_ports, twistd
 from twisted_kv.blocking import Clerk
 
 TEXT_CHARACTERS: Final = 100_000
@@ -84,10 +84,8 @@ def command(rounds: int, texts: int, out: Path | None) -> int:
     samples: list[Sample] = []
 
     def measure(workspace: Workspace) -> None:
-        [port] = free_ports(1)
-        endpoint, files, result = f"tcp:127.0.0.1:{port}", workspace.servers / "texts", workspace.servers / "result"
-        options = [f"--data={workspace.servers / 'node'}", f"--listen=tcp:{port}:interface=127.0.0.1"]
-        workspace.children.start("node", [*twistd(), "--nodaemon", "--pidfile=", "kv-node", *options])
+        _, endpoint = start_kv_node(workspace.children, workspace.servers)
+        files, result = workspace.servers / "texts", workspace.servers / "result"
         files.mkdir()
 
         def on_files(system: str, workers: int) -> dict[str, int]:

@@ -15,7 +15,8 @@ from redis.backoff import ConstantBackoff
 from redis.retry import Retry
 
 from benchmarks.shared.child_processes import Children, Failed
-from twisted_kv.admin.local_cluster import free_ports, twistd
+from benchmarks.shared.our_cluster import start_kv_node
+from twisted_kv.admin.local_cluster import free_ports
 
 TIMEOUT_SECONDS: Final = 5.0
 """The default of redis-py."""
@@ -64,10 +65,9 @@ def measure_all(client: redis.Redis, entries: int, messages: int, members: int) 
 
 def measure(directory: Path, entries: int, messages: int, members: int) -> dict[str, float]:
     """Measure database 1 of a new kv-node."""
-    children, (native, port) = Children(directory), free_ports(2)
-    options = [f"--listen=tcp:{native}:interface=127.0.0.1", f"--redis=tcp:{port}:interface=127.0.0.1"]
+    children, [port] = Children(directory), free_ports(1)
     try:
-        children.start("node", [*twistd(), "--nodaemon", "--pidfile=", "kv-node", f"--data={directory}/kv", *options])
+        start_kv_node(children, directory, f"--redis=tcp:{port}:interface=127.0.0.1")
         with redis.Redis("127.0.0.1", port, 1, socket_timeout=600, retry=Retry(ConstantBackoff(0.2), 600)) as client:
             return dict(measure_all(client, entries, messages, members))
     finally:

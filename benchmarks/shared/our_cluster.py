@@ -1,4 +1,4 @@
-"""A twisted-kv cluster of any size on loopback, each server in its own process."""
+"""A kv-node, or a cluster of any size, on loopback, each server in its own process."""
 
 from __future__ import annotations
 
@@ -30,6 +30,14 @@ def version() -> str:
     revision = subprocess.run(describe, capture_output=True, text=True, check=False).stdout.strip()
     build = ("compiled" if is_compiled() else "pure Python") + (f", {revision}" if revision else "")
     return f"{__version__} ({build}), Twisted {twisted.__version__}, msgspec {msgspec.__version__}"
+
+
+def start_kv_node(children: Children, directory: Path, *options: str, tree: Tree = OWN) -> tuple[str, str]:
+    """Start a kv-node, without waiting for it. Return the name of its process, and its endpoint. Raises Failed."""
+    name, [port] = f"{tree.prefix}node", free_ports(1)
+    own = [f"--data={directory / name}", f"--listen=tcp:{port}:interface=127.0.0.1"]
+    children.start(name, tree.command(*twistd(), "--nodaemon", "--pidfile=", "kv-node", *own, *options))
+    return name, f"tcp:127.0.0.1:{port}"
 
 
 class Cluster:

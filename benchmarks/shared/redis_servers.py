@@ -13,10 +13,10 @@ from benchmarks.peers.redis import Redis
 from benchmarks.shared.child_processes import Failed
 from benchmarks.shared.load_task_and_outcome import TIMEOUT_SECONDS
 from benchmarks.shared.measurement import Workspace
-from benchmarks.shared.our_cluster import Cluster
+from benchmarks.shared.our_cluster import Cluster, start_kv_node
 from benchmarks.shared.trees import Tree
 from benchmarks.shared.turns import System, Timing
-from twisted_kv.admin.local_cluster import free_ports, twistd
+from twisted_kv.admin.local_cluster import free_ports
 
 GID = 100
 
@@ -65,9 +65,8 @@ def start_redis(workspace: Workspace, about: list[str]) -> RedisSystem:
 
 def start_node(workspace: Workspace, tree: Tree) -> RedisSystem:
     """Start a kv-node. Raises Failed."""
-    name, (native, port) = f"{tree.prefix}node", free_ports(2)
-    options = [f"--data={workspace.servers / name}", f"--listen=tcp:{native}:interface=127.0.0.1", _option(port)]
-    workspace.children.start(name, tree.command(*twistd(), "--nodaemon", "--pidfile=", "kv-node", *options))
+    [port] = free_ports(1)
+    name, _ = start_kv_node(workspace.children, workspace.servers, _option(port), tree=tree)
     return RedisSystem("kv-node", (name,), tree, port=port).wait()
 
 

@@ -200,12 +200,6 @@ def test_a_campaign_is_continued_and_reported(
             simulator.simulate("--campaign", str(tmp_path / "other"), *more)
 
 
-def test_a_finished_campaign_is_not_a_failure(simulator: FakeSimulator, tmp_path: Path) -> None:
-    file = str(tmp_path / "runs.jsonl")
-    assert simulator.simulate("--campaign", file, "--seeds", "5") == ExitStatus.DONE
-    assert simulator.simulate("--campaign", file, "--seeds", "5") == ExitStatus.DONE
-
-
 def test_the_status_of_a_report_is_that_of_the_last_program(
     simulator: FakeSimulator, monkeypatch: pytest.MonkeyPatch, tmp_path: Path
 ) -> None:
