@@ -33,6 +33,7 @@ def write(cluster, gid, size_bytes, prefix="data"):
 # ── a full group ───────────────────────────────────────────────────────────────────────────────────
 
 
+@pytest.mark.quick
 def test_a_full_group_refuses_growth_until_keys_are_deleted(consensus):
     with limited_cluster(members=3, consensus=consensus) as cluster:
         cluster.limit()
