@@ -45,4 +45,4 @@ def send_all(send, can_delay=True):
         [*senders.map(lambda number: send_one(number, due), range(count // 2, count))]
     while True:
         send_one(-1)
-        time.sleep(0.2)
+        time.sleep(1)

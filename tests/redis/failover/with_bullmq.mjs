@@ -31,5 +31,5 @@ if (count === undefined) {
   const due = Math.floor((Date.now() + (Date.now() - began) * 1.25) / 1000);
   record("due", due);
   await sendAll(count >> 1, count, 1000 * due);
-  for (;;) await send(-1, 0).then(() => sleep(200));
+  for (;;) await send(-1, 0).then(() => sleep(1000));
 }
