@@ -36,9 +36,8 @@ from real_hosts import LIMIT_SECONDS, RealHosts, wait_until  # noqa: E402
 
 MANUAL = HERE.parents[1] / "docs" / "other-clients" / "redis-failover.md"
 HOSTS, BALANCER, PORT = (1, 2, 3), 9, 6379
-WORKERS = 2
-RQ_WORKERS = 12
-"""A worker of RQ has one job at a time, and sends about a dozen requests for it."""
+WORKERS = {"celery": 6, "rq": 30, "dramatiq": 6, "bullmq": 2, "taskiq": 2}
+"""Most workers send one request at a time, and those of RQ about twenty for a job. Those of several share a write."""
 WORKER_COMMANDS = {
     "celery": "-m celery -A with_celery worker -c 2 --without-mingle --without-gossip -n {name}",
     "rq": "-m rq.cli worker -c rq_settings -w with_rq.Worker --with-scheduler --maintenance-interval 5 -q",
@@ -47,7 +46,7 @@ WORKER_COMMANDS = {
     "taskiq": "-m taskiq worker with_taskiq:broker --workers 1 --max-async-tasks 8 --ack-type when_executed",
 }
 NAMES = (*WORKER_COMMANDS, "django", "haproxy", "planned-stop")
-LOST_MAX = {"celery": WORKERS}
+LOST_MAX = {"celery": WORKERS["celery"]}
 PAUSE_SECONDS_MAX = 10.0
 END_SECONDS = 150.0
 """When no job has ended for so long, and none is delayed, the remaining ones count as lost."""
@@ -184,7 +183,7 @@ def run_jobs(cluster: Cluster, programs: Programs, package: str, count: int) -> 
         has_ended = any(number < 0 for number, _ in programs.lines("accepted"))
         return has_ended and programs.numbers("accepted") <= programs.numbers("executed")
 
-    workers = [f"worker{number}" for number in range(RQ_WORKERS if package == "rq" else WORKERS)]
+    workers = [f"worker{number}" for number in range(WORKERS[package])]
     for name in workers:
         programs.start(name, WORKER_COMMANDS[package])
     sender = f"with_{package}.{'mjs' if package == 'bullmq' else 'py'}"

@@ -38,7 +38,7 @@ def send_all(send, can_delay=True):
                 return record("accepted", number)
             time.sleep(0.1)
 
-    with ThreadPoolExecutor(8) as senders:
+    with ThreadPoolExecutor(32) as senders:
         [*senders.map(send_one, range(count // 2))]
         due = int(time.time() + (time.time() - began) * DELAY_FACTOR) if can_delay else None
         record("due", due or 0)

@@ -16,7 +16,7 @@ async function work({ data: { number } }) {
 }
 
 if (count === undefined) {
-  const options = { connection, concurrency: 4, lockDuration: 10_000, stalledInterval: 5000, maxStalledCount: 9 };
+  const options = { connection, concurrency: 16, lockDuration: 10_000, stalledInterval: 5000, maxStalledCount: 9 };
   new Worker("trial", work, options).on("error", console.error);
 } else {
   const queue = new Queue("trial", { connection }).on("error", console.error);
@@ -26,7 +26,7 @@ if (count === undefined) {
     record("accepted", number);
   };
   const sendAll = (next, end, due) =>
-    Promise.all(Array.from({ length: 8 }, async () => { while (next < end) await send(next++, due); }));
+    Promise.all(Array.from({ length: 32 }, async () => { while (next < end) await send(next++, due); }));
   await sendAll(0, count >> 1, 0);
   const due = Math.floor((Date.now() + (Date.now() - began) * 1.25) / 1000);
   record("due", due);
