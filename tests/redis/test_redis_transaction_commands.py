@@ -95,3 +95,12 @@ def test_a_transaction_that_only_deletes_is_divided(client: Connection, keys_max
     assert client.ask(["MSET", *[word for key in keys[1:] for word in (key, 1)]]) == "OK"
     assert client.ask_all("MULTI", *[f"DEL {key}" for key in keys], "EXEC")[-1] == [0, *[1] * len(keys[1:])]
     assert client.ask("DBSIZE") == 0
+
+
+def test_a_trim_that_removes_nothing_ends_a_watch(client: Connection) -> None:
+    client.check(("RPUSH k 1", 1), ("WATCH k", "OK"), ("LTRIM k 0 -1", "OK"), ("MULTI", "OK"), ("EXEC", "no array"))
+
+
+def test_a_subcommand_with_too_few_arguments_aborts_a_transaction(client: Connection) -> None:
+    _, refused, ended = client.ask_all("MULTI", "XGROUP DESTROY s", "EXEC")
+    assert "'xgroup|destroy'" in refused and ended.startswith("-EXECABORT")

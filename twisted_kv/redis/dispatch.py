@@ -21,6 +21,8 @@ from twisted_kv.redis.commands import database_commands as database
 from twisted_kv.redis.commands import info_commands
 from twisted_kv.redis.commands import script_commands as scripts
 from twisted_kv.redis.commands import transaction_commands as transaction
+from twisted_kv.redis.commands.group_commands import XGROUP_ARITIES, check_subcommand
+from twisted_kv.redis.commands.stream_info import XINFO_ARITIES
 from twisted_kv.redis.commands.string_commands import put_all
 from twisted_kv.redis.commands.table import DATA_COMMANDS, NESTED_COMMANDS, check_arity, make_job, unknown_command
 from twisted_kv.redis.execution.jobs import Blocked, Command, QueuedCommand
@@ -43,6 +45,7 @@ _IN_MULTI: Final = (b"exec", b"discard", b"multi", b"watch", b"quit", b"reset")
 _WHILE_SUBSCRIBED: Final = (b"quit", b"reset", *channels.SUBSCRIPTION_COMMANDS)
 _QUEUED_AS_THEY_ARE: Final = (b"info", b"command", b"config", b"pubsub", b"script")
 """Commands that can be part of a MULTI although they use no view. To repeat them does no harm."""
+_SUBCOMMAND_ARITIES: Final = {b"xgroup": XGROUP_ARITIES, b"xinfo": XINFO_ARITIES}
 _OF_HTTP: Final = (b"post", b"host:")
 """A web page can make a browser on this machine send a request whose body contains commands."""
 
@@ -205,6 +208,8 @@ def _queue(multi: Multi, request: Request) -> Reply:
     name, client = request[0].lower(), multi.client
     if (command := COMMANDS.get(name) or NESTED_COMMANDS.get(name)) is not None:
         job = make_job(command, request, client)
+        if name in _SUBCOMMAND_ARITIES:
+            check_subcommand(name.decode(), _SUBCOMMAND_ARITIES[name], request[1], len(request))
     elif (run := _find(request)) is connection.select:
         multi.client = replace(client)
         try:

@@ -34,7 +34,7 @@ LOOKS_PER_CLAIM: Final = 10
 SEARCHED_TOGETHER: Final = 20_000
 """Of the pending entries among which XPENDING looks for idle ones."""
 
-_XGROUP_WORDS: Final = {b"create": -5, b"setid": -5, b"destroy": 4, b"createconsumer": 5, b"delconsumer": 5}
+XGROUP_ARITIES: Final = {b"create": -5, b"setid": -5, b"destroy": 4, b"createconsumer": 5, b"delconsumer": 5}
 _NEEDS_KEY: Final = (
     "ERR The XGROUP subcommand requires the key to exist. "
     "Note that for CREATE you may want to use the MKSTREAM option to create an empty stream automatically."
@@ -70,7 +70,7 @@ def text_of(id_: bytes) -> bytes:
 
 def xgroup(view: View, subcommand: bytes, *arguments: Any) -> Reply:
     """XGROUP CREATE | SETID | DESTROY | CREATECONSUMER | DELCONSUMER key group …"""
-    check_subcommand("xgroup", _XGROUP_WORDS, subcommand, 2 + len(arguments))
+    check_subcommand("xgroup", XGROUP_ARITIES, subcommand, 2 + len(arguments))
     verb, (key, name, *words) = subcommand.lower(), arguments
     may_create, entries_read = _xgroup_options(subcommand, words[1:])
     stream = Stream(view, key)

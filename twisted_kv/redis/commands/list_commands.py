@@ -123,6 +123,7 @@ def ltrim(view: View, key: str, first: bytes, last: bytes) -> Reply:
     if stop - start < len(members):
         members.splice(stop, len(members))
         members.splice(0, start)
+    if members.item is not None:  # as in Redis, it ends a WATCH even if it removes nothing
         members.save()
     return OK
 

@@ -13,12 +13,12 @@ from twisted_kv.redis.replies import NO_SUCH_KEY, RedisError, Reply, shown
 from twisted_kv.redis_values.tree import each
 
 FULL_COUNT: Final = 10
-_WORDS: Final = {b"stream": -3, b"groups": 3, b"consumers": 4}
+XINFO_ARITIES: Final = {b"stream": -3, b"groups": 3, b"consumers": 4}
 
 
 def xinfo(view: View, subcommand: bytes, *arguments: Any) -> Reply:
     """XINFO STREAM key [FULL [COUNT number]], XINFO GROUPS key, and XINFO CONSUMERS key group"""
-    check_subcommand("xinfo", _WORDS, subcommand, 2 + len(arguments))
+    check_subcommand("xinfo", XINFO_ARITIES, subcommand, 2 + len(arguments))
     stream, words = Stream(view, arguments[0]), arguments[1:]
     if stream.item is None:
         raise RedisError(NO_SUCH_KEY)
