@@ -10,7 +10,7 @@ import time
 from contextlib import suppress
 from typing import Any
 
-import pyetcd  # type: ignore[import-not-found, import-untyped, unused-ignore]
+import pyetcd
 
 from benchmarks.loads.dialogue import VALUE, one_by_one, serve
 from benchmarks.shared.load_task_and_outcome import TIMEOUT_SECONDS

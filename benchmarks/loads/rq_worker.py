@@ -9,7 +9,7 @@ import sys
 from typing import Any
 
 from redis import Redis
-from rq import Queue, SimpleWorker  # type: ignore[import-not-found, import-untyped, unused-ignore]
+from rq import Queue, SimpleWorker
 
 from benchmarks.loads.dialogue import VALUE, one_by_one, serve
 
