@@ -43,6 +43,9 @@ COMPILED = {
 """Folder → modules. Others define message types, whose annotations msgspec reads, or are used rarely."""
 TYPE_CHECKER = ["--follow-imports=silent", "--ignore-missing-imports", "--no-warn-unused-ignores"]
 """Only errors in the compiled modules count: the build has no optional libraries, such as those for TLS."""
+LEAK_AND_REMEDY = ("PyObject_Str(CPyTagged_AsObject(n))", "PyObject_Str(CPyTagged_LongAsObject(n))")
+"""The runtime of mypyc 2.4 never frees an int of more than 62 bits that was turned into text, such as the number of a
+lease. The remedy borrows the reference. It is applied to the copy of the runtime in the folder of the build."""
 
 
 def extensions():
@@ -55,10 +58,13 @@ def extensions():
         return []
     files = [f"{folder}/{name}.py" for folder, names in COMPILED.items() for name in names.split()]
     try:
-        return mypycify([*TYPE_CHECKER, *files], opt_level="3", debug_level="0", multi_file=True)
+        modules = mypycify([*TYPE_CHECKER, *files], opt_level="3", debug_level="0", multi_file=True)
     except SystemExit:
         warn("mypyc reported the errors above")
         return []
+    for source in [Path(name) for module in modules for name in module.sources if name.endswith("misc_ops.c")]:
+        source.write_text(source.read_text(encoding="utf-8").replace(*LEAK_AND_REMEDY), encoding="utf-8")
+    return modules
 
 
 def description():
