@@ -247,7 +247,7 @@ def check_installed(programs: Path, work: Path, version: str) -> None:
     with node(programs, work, port):
         told(*kv, "put", "greeting", "hello", cwd=work)
     with node(programs, work, port) as process:
-        if (said := told(*kv, "get", "greeting", cwd=work)) != "hello\n":
+        if (said := told(*kv, "get", "greeting", cwd=work)) != "hello":
             raise Wrong(f"hello was put, and {said!r} came back")
         process.terminate()
         if process.wait(timeout=15) != -signal.SIGTERM:
