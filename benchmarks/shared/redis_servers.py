@@ -7,6 +7,7 @@ import subprocess
 import time
 from collections.abc import Sequence
 from dataclasses import dataclass
+from math import inf
 
 from benchmarks.peers.measured_system import Missing
 from benchmarks.peers.redis import Redis
@@ -47,8 +48,8 @@ class RedisSystem(System):
         if ended.returncode != 0:
             raise Failed(f"redis-benchmark on {self.title}: {ended.stderr.strip()}")
         *_, row = csv.DictReader(ended.stdout.splitlines())
-        # The rate is infinite if the run takes less than a millisecond.
-        return Timing(count, count / float(row["rps"]) or elapsed, float(row["p50_latency_ms"]))
+        rate = float(row["rps"])  # 0 or infinite, by the version, if the run takes less than a millisecond
+        return Timing(count, count / rate if 0 < rate < inf else elapsed, float(row["p50_latency_ms"]))
 
 
 def start_redis(workspace: Workspace, about: list[str]) -> RedisSystem:
