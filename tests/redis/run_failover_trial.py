@@ -46,7 +46,8 @@ WORKER_COMMANDS = {
     "taskiq": "-m taskiq worker with_taskiq:broker --workers 1 --max-async-tasks 8 --ack-type when_executed",
 }
 NAMES = (*WORKER_COMMANDS, "django", "haproxy", "planned-stop")
-LOST_MAX = {"celery": WORKERS["celery"]}
+LOST_MAX = {"celery": WORKERS["celery"] + 1}
+"""One for each connection that the host breaks, and one for the worker that is killed."""
 PAUSE_SECONDS_MAX = 10.0
 END_SECONDS = 150.0
 """When no job has ended for so long, and none is delayed, the remaining ones count as lost."""

@@ -69,6 +69,17 @@ def test_a_busy_key_does_not_starve_a_transaction_over_groups(server: SimulatedR
     server.cluster.run(gatherResults(busy))
 
 
+def test_a_large_transaction_takes_a_turn_after_its_first_conflict(server: SimulatedRedis) -> None:
+    (a, _), client, clerk, turns = keys_of_groups(server), server.connect(), server.store_of("")._clerk, []
+    new_turn = clerk._new_turn
+    clerk._new_turn = lambda *arguments: turns.append(arguments) or new_turn(*arguments)
+    busy = ensureDeferred(repeat(server.connect(), [[f"INCR {a}"]] * 30))
+    server.cluster.pass_time(0.05)
+    replies = client.ask_all("MULTI", f"INCR {a}", *[f"INCR job{number}" for number in range(310)], "EXEC")
+    assert replies[-1][1:] == [1] * 310 and len(turns) == 1
+    server.cluster.run(busy)
+
+
 @pytest.mark.pure
 def test_clients_of_the_same_keys_share_transactions_and_send_few_in_vain(
     server: SimulatedRedis, monkeypatch: pytest.MonkeyPatch

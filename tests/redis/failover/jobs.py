@@ -36,7 +36,7 @@ def send_all(send, can_delay=True):
             with suppress(Exception):  # it was not accepted
                 send(number, due)
                 return record("accepted", number)
-            time.sleep(0.1)
+            time.sleep(1)  # each new connection with TLS takes processor time from the servers
 
     with ThreadPoolExecutor(32) as senders:
         [*senders.map(send_one, range(count // 2))]

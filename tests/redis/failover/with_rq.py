@@ -4,6 +4,11 @@ import jobs
 from kv_hosts import connect
 from rq import Queue, Retry, SimpleWorker
 
+# A worker that loses its connection during the maintenance would keep this lock for 15 minutes.
+Queue.acquire_maintenance_lock = lambda queue: bool(
+    queue.connection.set(queue.registry_cleaning_key, 1, nx=True, ex=jobs.RECOVERY_SECONDS)
+)
+
 
 class Worker(SimpleWorker):
     """It starts no process for each job, which would take most of the time of the trial."""

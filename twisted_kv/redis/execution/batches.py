@@ -37,6 +37,8 @@ CONFLICTS_BEFORE_TURN: Final = 4
 LONG_SECONDS: Final = 0.1
 """A batch that has used so much processor time takes a turn after its first conflict. By the clock, all scripts would
 seem long on a busy machine, and would then run one at a time."""
+LONG_KEYS: Final = 300
+"""So does a single client that has used more keys, as RQ's scheduler does."""
 ATTEMPTS_MIN: Final = CONFLICTS_BEFORE_TURN + 2
 """A batch has so many attempts however long they take."""
 OLD_SERVERS_SECONDS: Final = 1.0
@@ -107,7 +109,8 @@ class CommandBatch:
     @property
     def is_long(self) -> bool:
         """Whether the present attempt has done much work."""
-        return self.view.processor_seconds > LONG_SECONDS or len(self.view.used) > BATCH_KEYS
+        keys_max = BATCH_KEYS if self.has_company else LONG_KEYS
+        return self.view.processor_seconds > LONG_SECONDS or len(self.view.used) > keys_max
 
     async def attempt(self, jobs: Sequence[QueuedCommand]) -> list[Reply] | None:
         """Run the commands and write their changes; return their replies, or None if that must be repeated."""

@@ -75,8 +75,8 @@ class Replies:
         return self._is_cancelled and not self._is_begun if self._whole is None else self._whole.is_cancelled
 
     def is_late(self, now: float) -> bool:
-        """Return whether the jobs may not begin any more."""
-        return now >= self.deadline and not self.whole._is_begun
+        """Return whether the jobs may not begin any more. Those that have had a conflict have begun."""
+        return now >= self.deadline and not self.whole._is_begun and not self.whole.moves
 
     def finish_anyway(self) -> None:
         """Execute the remaining jobs also if the client leaves, and after the deadline."""
