@@ -30,9 +30,8 @@ def start_etcd(workspace: Workspace, about: list[str]) -> Iterator[Turn]:
         etcd, directory = Etcd(find_server(), scheme="https"), workspace.servers / "etcd"
     except Missing as missing:
         raise Failed(str(missing)) from None
-    about.append(
-        f"{first_line([find_server(), '--version'])}, with the client etcd-sdk-python {version('etcd-sdk-python')}"
-    )
+    server = first_line([find_server(), "--version"]).rpartition(" ")[2]
+    about.append(f"the client of etcd {server} is etcd-sdk-python {version('etcd-sdk-python')}")
     etcd.start(workspace.children, directory)
     names, deadline = tuple(etcd.commands(directory)), time.monotonic() + TIMEOUT_SECONDS
     # A member writes the key after the certificate.
