@@ -96,17 +96,17 @@ def lost_tasks(records: Records) -> list[dict]:
     return [each for each in records["accepted"] if each["number"] not in executed]
 
 
-def check_load(records: Records) -> Iterator[str]:
+def check_load(records: Records, with_levels: bool) -> Iterator[str]:
     if not all(records[kind] for kind in ("sample", "checked", "compared")):
         yield "the run has not reached its last check"
         return
-    if not all(last_quarters(records, "fault")):
+    if with_levels and not all(last_quarters(records, "fault")):
         yield "a quarter of the run had no fault"
-    for quarter in last_quarters(records, "step"):
+    for steps in last_quarters(records, "step") if with_levels else [records["step"]]:
         for client in CLIENTS:
-            done, begun = len(durations(quarter, client)), sum(each["name"] == client for each in quarter)
+            done, begun = len(durations(steps, client)), sum(each["name"] == client for each in steps)
             if done < STEPS_MIN or 2 * done <= begun:
-                yield f"the client {client} has completed only {done} of {begun} steps in a quarter of the run"
+                yield f"the client {client} has completed only {done} of {begun} steps in a part of the run"
 
 
 def check_data(records: Records) -> Iterator[str]:
@@ -140,7 +140,7 @@ def check_processes(records: Records) -> Iterator[str]:
             yield f"{each['file']} has an error: {each['line']}"
 
 
-def judge(records: Records) -> tuple[list[str], list[str]]:
+def judge(records: Records, with_levels: bool = True) -> tuple[list[str], list[str]]:
     """Return the lines of the report, and the problems."""
     lines = [f"{'client':14}{'steps':>8}{'failed':>8}{'median ms':>11}{'99 % ms':>9}{'longest s':>11}"]
     for client in CLIENTS:
@@ -151,9 +151,9 @@ def judge(records: Records) -> tuple[list[str], list[str]]:
     tasks = f"{len(lost_tasks(records))} of {len(records['accepted'])} tasks of Celery were lost"
     lines += ["", f"There were {len(records['fault'])} faults, and {tasks}."]
     lines += [f"The hosts have logged {len(records['logged'])} errors.", ""]
-    too_little = [*check_load(records)]
+    too_little = [*check_load(records, with_levels)]
     problems = [*check_data(records), *check_processes(records), *too_little]
-    if not too_little:
+    if with_levels and not too_little:
         found = [*figures(records)]
         lines += [f"{'quarter':52}{'third':>9}{'fourth':>9}{'limit':>9}", *map(str, found), ""]
         problems += [f"not level: {each.name}" for each in found if each.fourth > each.limit]

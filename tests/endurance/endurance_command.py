@@ -5,6 +5,7 @@ from __future__ import annotations
 import argparse
 import itertools
 import json
+import math
 import random
 import re
 import shutil
@@ -48,23 +49,23 @@ def sampling(cluster: Cluster, pause_seconds: float) -> Iterator[None]:
 
 
 def wait(cluster: Cluster, until: float) -> None:
+    cluster.supervise()
     while (seconds := until - time.monotonic()) > 0:
-        cluster.supervise()
         time.sleep(min(seconds, 1))
+        cluster.supervise()
 
 
 def inject_faults(cluster: Cluster, options: argparse.Namespace) -> None:
+    """Inject each fault when it is due and the hosts are at rest. On a slow machine the run thus takes longer."""
     faults = Faults(cluster, options.fault_every / 6, random.Random(options.seed))
-    began = time.monotonic()
-    ends = began + 60 * options.minutes
-    for number, fault in enumerate(itertools.cycle(faults.all)):
-        wait(cluster, min(began + (number + 0.25) * options.fault_every, ends))
-        if time.monotonic() >= ends:
-            return
+    began, count = time.monotonic(), math.ceil(60 * options.minutes / options.fault_every)
+    for number, fault in zip(range(count), itertools.cycle(faults.all)):
+        wait(cluster, began + (number + 0.25) * options.fault_every)
         cluster.hosts.settle(*HOSTS)
         report(f"{(time.monotonic() - began) / 60:6.1f} min  {fault.__name__}")
         record("fault", name=fault.__name__)
         fault()
+    wait(cluster, began + count * options.fault_every)
 
 
 def run(directory: Path, options: argparse.Namespace) -> None:
@@ -95,6 +96,7 @@ def parse(arguments: list[str]) -> argparse.Namespace:
     parser.add_argument("--rate", type=float, default=1, help="a factor for the rate of calls (%(default)s)")
     parser.add_argument("--seed", type=int, default=0, help="selects the hosts, servers and shards of the faults")
     parser.add_argument("--directory", type=Path, help="a new directory for data, logs and records, which is kept")
+    parser.add_argument("--no-levels", action="store_true", help="for short runs, in which caches are still filling")
     parser.add_argument("--judge", type=Path, metavar="DIRECTORY", help="only judge the records of an earlier run")
     parser.add_argument("host_options", nargs="*", help="further options of the hosts, after --")
     options = parser.parse_args(arguments)
@@ -115,7 +117,7 @@ def main(arguments: list[str]) -> int:
         directory.mkdir(parents=True, exist_ok=True)
         report(f"The run writes to {directory}.")
         run(directory, options)
-    lines, problems = judge(read_records(directory))
+    lines, problems = judge(read_records(directory), with_levels=not options.no_levels)
     report("\n".join([*lines, *problems[:PROBLEMS_SHOWN]]))
     report(f"FAILED with {len(problems)} problems; see {directory}." if problems else "Passed.")
     if not problems and not named:

@@ -84,6 +84,8 @@ def test_each_damage_is_the_only_problem(expected):
     DAMAGE[expected](records)
     (problem,) = judge(records)[1]
     assert expected in problem
+    is_about_quarters = any(words in expected for words in ("not level", "completed only", "no fault"))
+    assert judge(records, with_levels=False)[1] == ([] if is_about_quarters else [problem])
 
 
 @pytest.mark.parametrize(("kinds_missing", "status"), [((), 0), (("checked",), 1), (("sample",), 1)])
