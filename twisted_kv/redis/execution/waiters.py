@@ -171,6 +171,8 @@ class Waiters:
                 ahead += not waiter.stalled_at or self._background.now() - waiter.stalled_at < RESERVED_MS
                 self._held.add(key)
                 continue
+            if waiter.stalled_at:  # if it stalls again, the later waiters need another read
+                self._held.add(key)
             waiter.reply = NO_ARRAY  # no other transaction may serve it while this one reads
             view.served.append(waiter)
             reply = await run_one(view, waiter.blocked.take, key)
