@@ -84,7 +84,12 @@ class Cluster:
         wait_until(is_ready, "all listeners are named")
 
     def preferred(self) -> int:
-        return int(self.sentinel.discover_master("mymaster")[0].rpartition(".")[2])
+        def find() -> int | None:
+            with suppress(RedisConnectionError):  # no master is named during a long election
+                return int(self.sentinel.discover_master("mymaster")[0].rpartition(".")[2])
+            return None
+
+        return wait_until(find, "a master is named")
 
     def kill(self, number: int) -> float:
         """Kill a host and its servers at one moment, which is returned."""
