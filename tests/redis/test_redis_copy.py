@@ -13,6 +13,7 @@ from twisted_kv.admin import redis_copy
 from twisted_kv.admin.redis_copy import RedisCopied, RedisCopy
 from twisted_kv.errors import CommandRefused
 from twisted_kv.redis.execution import commits
+from twisted_kv.redis_values import tree
 
 TARGET, FIRST, SECOND = 1, 2, 3
 """Each of these ports is the database with that number."""
@@ -106,6 +107,7 @@ def test_a_collection_that_exceeds_one_transaction_is_copied(
     source, target = server.connect(FIRST), server.connect(TARGET)
     source.ask_all(*[add.format(f"{number:02}" + "x" * 1000) for number in range(60)], "PEXPIRE k 9000")
     monkeypatch.setattr(redis_copy, "BYTES_PER_STEP", 10_000)
+    monkeypatch.setattr(tree, "PATCH_BYTES_MAX", 200)  # as with the real limits, patches are a small part of a write
     monkeypatch.setattr(commits, "VALUE_BYTES_CEILING", 22_000 if "Z" in add else 14_000)
     assert copy() == RedisCopied(1)
     assert target.ask(read) == source.ask(read) and target.ask("PTTL k") > 0
