@@ -723,8 +723,8 @@ _OPTIONS: Final = (
     Option(
         "round-trip-ms",
         number(1, 10_000),
-        "Longest time of a message between two peers and back; the same on all. A leader that fails is replaced after "
-        f"four to eight times as long (default {ROUND_TRIP_MS_DEFAULT}).",
+        "Longest time of a message between two peers and back, plus that of a sync of the disk; the same on all. A "
+        f"leader that fails is replaced after four to eight times as long (default {ROUND_TRIP_MS_DEFAULT}).",
         (*_WITH_PEERS, "host"),
         ROUND_TRIP_MS_DEFAULT,
     ),

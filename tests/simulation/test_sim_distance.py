@@ -37,3 +37,25 @@ def test_entries_that_take_longer_than_a_heartbeat_do_not_flood_a_slow_link(tmp_
         for number in range(5):
             assert harness.wait(harness.clerk.put(f"k{number}", "v" * 50_000, timeout=3)) is None
         harness.end()
+
+
+@pytest.mark.parametrize("consensus", ["raft", "paxos"])
+@pytest.mark.parametrize("slow", ["network", "disks"])
+def test_puts_and_transactions_over_groups_succeed_if_the_round_trip_is_set(tmp_path, consensus, slow):
+    knobs = msgspec.structs.replace(DEFAULT_KNOBS, settings=settings_for(1.5))
+    groups = {100: 3, 101: 3}
+    harness = ClusterSetup(
+        tmp_path, groups=groups, controllers=1, consensus=dict.fromkeys(groups, consensus), knobs=knobs
+    )
+    cluster, clerk, keys = harness.cluster, harness.clerk, [f"key{number}" for number in range(10)]
+    harness.wait(clerk.put_many(dict.fromkeys(keys, "old")))
+    assert {*map(clerk._gid_of, keys)} == {*groups}
+    if slow == "network":
+        cluster.hub.conditions = Conditions(request_seconds=(0.7, 0.7), reply_seconds=(0.7, 0.7))
+    else:
+        for name in [name for gid in groups for name in cluster.groups[gid]]:
+            cluster.disks(name)[0].seconds = (1.2, 1.2)
+    assert harness.wait(clerk.put("k", "v", timeout=30)) is None
+    assert harness.wait(clerk.put_many(dict.fromkeys(keys, "new"), atomic=True, timeout=40)) is None
+    assert harness.wait(clerk.get_many(keys, timeout=30)) == dict.fromkeys(keys, "new")
+    harness.end()

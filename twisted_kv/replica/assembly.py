@@ -78,7 +78,7 @@ def assemble_group(
         failed: called when the server must stop, for example because all controllers belong to another cluster.
         machine: the state machine of ``parts``, without the wrapper of a simulation.
         controllers: the endpoints that were given to this server.
-        make_leader_call: takes the last two arguments of client/routing/leader_pool, or none.
+        make_leader_call: takes the optional arguments of client/routing/leader_pool.
         compare_seconds: approximate time between two comparisons of the members' data.
     Raises:
         StartRefused: the directory does not match the parts.
@@ -121,9 +121,8 @@ def assemble_group(
         return {**handlers, **load.handlers, **pauses.handlers, **hashes.handlers, **check.handlers(hashes)}
 
     def make_tasks(replica: Replica) -> GroupTasks:
-        tasks = GroupTasks(
-            parts, replica, machine, make_leader_call(), asked_at, check, stop, transactions.take_steps, pauses, ages
-        )
+        ask = make_leader_call(extra_seconds=parts.extra_seconds)
+        tasks = GroupTasks(parts, replica, machine, ask, asked_at, check, stop, transactions.take_steps, pauses, ages)
         member.long_polls.observe(tasks.coordinator.poke)
         return tasks
 

@@ -12,7 +12,7 @@ from twisted.internet.interfaces import IReactorTime
 
 from twisted_kv.codec import Codec
 from twisted_kv.consensus.types import NodeID, Restored
-from twisted_kv.constants import ELECTION_TICKS, REPLACE_SECONDS_DEFAULT
+from twisted_kv.constants import ELECTION_TICKS, REPLACE_SECONDS_DEFAULT, TICK_SECONDS
 from twisted_kv.interfaces import IConsensus, IDataStore, IDisk, ILogStore, INetwork, IStateMachine
 from twisted_kv.replica.group_memory import GroupMemory
 from twisted_kv.replica.stats import Stats
@@ -94,6 +94,11 @@ class MemberParts:
     is_spare: bool = False
     replace_seconds: float = REPLACE_SECONDS_DEFAULT
     memory: GroupMemory = field(default_factory=GroupMemory)
+
+    @property
+    def extra_seconds(self) -> float:
+        """By how much ``--round-trip-ms`` has raised the election timeout. Saves and votes may take so much longer."""
+        return max(0, self.election_ticks - ELECTION_TICKS) * TICK_SECONDS
 
     @property
     def log_fields(self) -> Mapping[str, Any]:

@@ -76,6 +76,7 @@ class LeaderClient:
         on_failed_round: called when none of the servers has executed a request.
         gid: of the group to which the servers belong; 0: unknown, or the controllers.
         cluster: returns the id of the caller's cluster, or "". An answer of another one counts as none.
+        extra_seconds: added to the timeout of each attempt, if the servers are known to be slow.
 
     Attributes:
         leader_known: whether the current server executed the latest request.
@@ -94,6 +95,7 @@ class LeaderClient:
         on_failed_round: Callable[[], None] = lambda: None,
         gid: int = 0,
         cluster: Callable[[], str] = str,
+        extra_seconds: float = 0.0,
     ) -> None:
         assert endpoints, "no endpoints"
         self._endpoints = tuple(endpoints)
@@ -123,6 +125,7 @@ class LeaderClient:
         self.successor = ""
         self._gid = gid
         self._cluster = cluster
+        self._extra_seconds = extra_seconds
         # Index → what the server is in place of one of the group.
         self._wrong_servers: dict[int, str] = {}
         self.leader_known = False
@@ -172,7 +175,7 @@ class LeaderClient:
             # A retry before the answer can have arrived would slow down a slow server even more.
             seconds = max(ATTEMPT_SECONDS, LATENCIES_PER_ATTEMPT * self.latency)
             seconds *= 2 ** min(self._timeouts.get(index, 0), TIMEOUT_DOUBLINGS_MAX)
-            seconds += HELD_SECONDS.get(verb, 0.0)
+            seconds += HELD_SECONDS.get(verb, 0.0) + self._extra_seconds
         timeout = max(0.0, min(seconds + len(body) / BYTES_PER_SECOND_MIN, seconds_max))
         request: Deferred[Any] = self._network.call(self._endpoints[index], verb, body, timeout)
         number = self._track(request)

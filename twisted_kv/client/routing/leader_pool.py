@@ -6,6 +6,7 @@ Only for queries and for commands that can be repeated: it does not report wheth
 from __future__ import annotations
 
 from collections.abc import Callable, Sequence
+from functools import partial
 from random import Random
 from typing import Any, Final
 
@@ -23,7 +24,7 @@ class LeaderPool:
     """Cache of leader clients; the least recently used one is evicted when it is full.
 
     Args:
-        cluster: as for ``LeaderClient``.
+        cluster, extra_seconds: as for ``LeaderClient``.
         on_other_cluster: called with the id of another cluster if all servers of a request belong to that one.
     """
 
@@ -34,11 +35,12 @@ class LeaderPool:
         network: INetwork,
         cluster: Callable[[], str] = str,
         on_other_cluster: Callable[[str], object] = str,
+        extra_seconds: float = 0.0,
     ) -> None:
         self._clock = clock
-        self._random = random
-        self._network = network
-        self._cluster = cluster
+        self._make_client = partial(
+            LeaderClient, clock=clock, random=random, network=network, cluster=cluster, extra_seconds=extra_seconds
+        )
         self._on_other_cluster = on_other_cluster
         self._clients: dict[tuple[str, ...], LeaderClient] = {}
 
@@ -54,7 +56,7 @@ class LeaderPool:
             raise Unavailable("no server is known for this request")
         client = self._clients.pop(endpoints, None)
         if client is None:
-            client = LeaderClient(endpoints, self._clock, self._random, self._network, cluster=self._cluster)
+            client = self._make_client(endpoints)
             self._evict_idle()
         self._clients[endpoints] = client
         try:

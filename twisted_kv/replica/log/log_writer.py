@@ -48,6 +48,7 @@ class LogWriter:
         self._store = parts.directory.log
         self._disk = parts.log_disk
         self._clock = parts.clock
+        self._stall_seconds = STALL_SECONDS + parts.extra_seconds
         self._stats = parts.stats
         self._log_fields = parts.log_fields
         self._free_disk_space = free_disk_space
@@ -78,7 +79,7 @@ class LogWriter:
     def check(self) -> None:
         """Report a save that takes too long. Called at each tick."""
         seconds = 0.0 if self._begun_at is None else self._clock.seconds() - self._begun_at
-        if self.problem is None and seconds > STALL_SECONDS + self._large_bytes / BYTES_PER_SECOND_MIN:
+        if self.problem is None and seconds > self._stall_seconds + self._large_bytes / BYTES_PER_SECOND_MIN:
             _log.error(
                 "A save has not finished for {seconds:.1f} s", event="save_stalled", **self._log_fields, seconds=seconds
             )

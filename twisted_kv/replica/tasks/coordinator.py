@@ -19,7 +19,7 @@ from twisted.python.failure import Failure
 
 from twisted_kv.replica.handlers.lock_ages import LockAges, SeenLock
 from twisted_kv.replica.log.work_queue import in_turns
-from twisted_kv.replica.tasks.step_sender import StepSender, seconds_for
+from twisted_kv.replica.tasks.step_sender import StepSender
 from twisted_kv.state_machine.commands import Done, Outcome, Refused, WrongGroup
 from twisted_kv.state_machine.commit_commands import (
     ABORTED,
@@ -69,7 +69,7 @@ class _Voting:
 
     Attributes:
         shards: key → shard.
-        extra_seconds: the time that its size adds to each limit.
+        extra_seconds: the time that its size and ``--round-trip-ms`` add to each limit.
         votes: shard → the vote of its group.
         parts: the shards of one group → their step.
         waits_for: each group that is asked → why it has not voted.
@@ -228,7 +228,7 @@ class Coordinator:
         yield len(row.transaction)
         transaction = TRANSACTIONS.decode(row.transaction)
         shards = yield from self._spanning.shards_of(transaction)
-        return _Voting(id_, transaction, shards, seconds_for(len(row.transaction)))
+        return _Voting(id_, transaction, shards, self._sender.seconds_for(len(row.transaction)))
 
     def _groups_of(self, shards: Iterable[int]) -> dict[int, tuple[int, ...]]:
         groups: dict[int, list[int]] = {}

@@ -115,7 +115,7 @@ class GroupTasks(Tasks):
             gid, replica.members, machine, partial(self._configuration, gid=gid), self._get_claim, on_failed
         )
         self._reporter = Reporter(gid, replica, ask_controllers, partial(self._configuration, -1, gid), clock)
-        sender = StepSender(gid, machine, take_steps, ask, self._newest_configuration, clock)
+        sender = StepSender(gid, machine, take_steps, ask, self._newest_configuration, clock, parts.extra_seconds)
         self.coordinator = Coordinator(gid, machine, sender, ages, lambda: replica.is_leader, clock)
         # (gid, joined) of the old owner of each shard that is being copied, and of those that waited at the last check.
         self._copying: list[tuple[int, int]] = []

@@ -37,11 +37,6 @@ REFRESH_SECONDS: Final = 0.2
 _Batch = list[tuple[CommitStep, "Deferred[Outcome]"]]
 
 
-def seconds_for(size: int) -> float:
-    """Return how much longer than for a small part a slow group may need to vote on one of this many bytes."""
-    return min(size / LOCKED_BYTES_PER_SECOND, LARGE_SECONDS_MAX)
-
-
 class StepSender:
     """Knows where the shards are, and sends steps there.
 
@@ -49,6 +44,7 @@ class StepSender:
         take_steps: executes steps in this group (replica/handlers/transaction_handlers).
         ask: sends a request to the leader among some endpoints.
         newest: fetches the newest configuration. The applied one can be old, while a move blocks the next one.
+        extra_seconds: as in MemberParts.
 
     Attributes:
         silent: the groups that have not answered their last request.
@@ -62,6 +58,7 @@ class StepSender:
         ask: LeaderCall,
         newest: Callable[[], Awaitable[Configuration]],
         clock: IReactorTime,
+        extra_seconds: float,
     ) -> None:
         self._gid = gid
         self._machine = machine
@@ -69,6 +66,7 @@ class StepSender:
         self._ask = ask
         self._newest = newest
         self._clock = clock
+        self._extra_seconds = extra_seconds
         self._fetched = Configuration()
         self._fetched_at = -REFRESH_SECONDS
         # Shard → the group that another one has named, and the configuration that was known then.
@@ -76,6 +74,10 @@ class StepSender:
         self._batches: dict[tuple[int, type, bool], tuple[_Batch, IDelayedCall]] = {}
         self._requests: dict[Deferred[None], None] = {}
         self.silent: set[int] = set()
+
+    def seconds_for(self, size: int) -> float:
+        """Return how much longer a vote on so many bytes may take than one on a small part in a fast cluster."""
+        return self._extra_seconds + min(size / LOCKED_BYTES_PER_SECOND, LARGE_SECONDS_MAX)
 
     def gid_of(self, shard: int) -> int:
         """Return the group that probably serves a shard; 0: none."""
@@ -158,7 +160,7 @@ class StepSender:
         body = COMMIT_STEPS.encode(command)
         try:
             return await self._ask(
-                member.endpoints if member else (), verb, body, REQUEST_SECONDS + seconds_for(len(body))
+                member.endpoints if member else (), verb, body, REQUEST_SECONDS + self.seconds_for(len(body))
             )
         except KVError as error:
             return error

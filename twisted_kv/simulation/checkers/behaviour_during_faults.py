@@ -22,10 +22,9 @@ from twisted.python.failure import Failure
 
 from twisted_kv.consensus.quorum import is_quorum
 from twisted_kv.consensus.types import Ready, Role
-from twisted_kv.constants import ELECTION_TICKS
+from twisted_kv.constants import ELECTION_TICKS, TICK_SECONDS
 from twisted_kv.interfaces import Handler, IDisk, INetwork, LostAnswer, SaveRefused
 from twisted_kv.replica.handlers.controller_handlers import FORWARDED
-from twisted_kv.replica.log.log_writer import STALL_SECONDS
 from twisted_kv.replica.log.ready_loop import Replica
 from twisted_kv.simulation.checkers.checkers import (
     LEADER_HAS_DISK,
@@ -129,7 +128,8 @@ class ServiceChecker:
         replica, now = self._replica(), self._clock.seconds()
         if replica is None:
             return
-        is_hanging = self._saving_since is not None and now - self._saving_since > LIMIT_FACTOR * STALL_SECONDS
+        stall_seconds = max(ELECTION_TICKS, self._state.settings.election_ticks) * TICK_SECONDS
+        is_hanging = self._saving_since is not None and now - self._saving_since > LIMIT_FACTOR * stall_seconds
         if is_hanging and replica.is_leader:
             self._report(
                 LEADER_HAS_DISK,

@@ -222,8 +222,8 @@ class MemberFactory:
         def failed(failure: Failure) -> None:
             stopped(host, failure)
 
-        def make_leader_call(*arguments: Any) -> LeaderCall:
-            call_leader = LeaderPool(clock, random, network, *arguments)
+        def make_leader_call(*arguments: Any, **options: Any) -> LeaderCall:
+            call_leader = LeaderPool(clock, random, network, *arguments, **options)
 
             def call(endpoints: Sequence[str], verb: str, body: bytes, timeout: float) -> Deferred[Any]:
                 if spec.key < 0 and member.record.phase == "waiting":
