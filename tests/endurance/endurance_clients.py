@@ -177,7 +177,7 @@ def attempt(name: str, function: Callable[..., object], *arguments: int) -> bool
     except WrongAnswer as wrong:
         record("wrong", name=name, text=str(wrong))
     except Exception as failure:
-        error = f"{type(failure).__name__}: {failure}"[:200]
+        error = f"{type(failure).__name__}: {failure}"[:500]
     record("step", name=name, seconds=round(time.monotonic() - began, 5), error=error)
     return error is None
 

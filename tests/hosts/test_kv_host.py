@@ -301,3 +301,18 @@ def test_a_group_is_recovered_although_the_directory_of_another_one_is_lost(host
     assert "repeat the command on a host that has a sound copy" in hosts.kv("recover", "--yes", status=1)
     roles = {server["gid"]: server["role"] for server in hosts.overview()["hosts"][0]["servers"]}
     assert roles[2] == "leader" != roles[1]
+
+
+@pytest.mark.long
+def test_a_host_stops_in_time_while_its_servers_hang_and_a_client_of_redis_waits(hosts):
+    hosts.found(host_options=["--insecure", "--redis", f"tcp:6379:interface={hosts.address(1)}"])
+    with socket.create_connection((hosts.address(1), 6379), timeout=120) as client:
+        client.sendall(b"SET a 1\r\n")
+        assert client.recv(100) == b"+OK\r\n"
+        for pid in hosts.server_pids(1).values():
+            os.kill(pid, signal.SIGSTOP)
+        client.sendall(b"SET a 2\r\n")
+        with redis.Redis(hosts.address(1)) as other:
+            assert other.ping()  # so the listener has read the command too
+        hosts.kill(1, signum=signal.SIGTERM)
+    assert "kv-host has stopped" in hosts.log(1) and "not clean" not in hosts.log(1)

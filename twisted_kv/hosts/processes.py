@@ -124,11 +124,11 @@ class ChildProcesses:
     def _claims(self, names: Iterable[str]) -> dict[str, int]:
         return {name: self._children[name].claim_bytes if name in self._children else 0 for name in names}
 
-    def close(self) -> Deferred[None]:
-        """Stop all servers; each hands over its leadership first."""
+    def close(self, seconds: float) -> Deferred[None]:
+        """Stop all servers, and kill those that have not ended after so long. Each hands over its leadership first."""
         if self._checks.running:
             self._checks.stop()
-        stopping = [child.stop() for child in (*self._children.values(), *self._stopping)]
+        stopping = [child.stop(seconds) for child in (*self._children.values(), *self._stopping)]
         return gatherResults(stopping).addCallback(lambda _: None)
 
     async def _stop(self, server: ServerRow, delete: bool) -> None:
@@ -202,7 +202,7 @@ class _ServerProcess(ProcessProtocol):
             self._last_words = f"it has not answered for {HANG_CHECKS * CHECK_SECONDS:g} s"
             self._signal(self._process, "KILL")
 
-    def stop(self) -> Deferred[None]:
+    def stop(self, seconds: float = STOP_SECONDS) -> Deferred[None]:
         """End the process. The next check starts it again."""
         if self._process is None:
             return succeed(None)
@@ -211,7 +211,7 @@ class _ServerProcess(ProcessProtocol):
         if not self._is_ending:
             self._is_ending = True
             self._signal(self._process, "TERM")
-            late = self._reactor.callLater(STOP_SECONDS, self._signal, self._process, "KILL")
+            late = self._reactor.callLater(seconds, self._signal, self._process, "KILL")
             ended.addCallback(lambda _: late.cancel() if late.active() else None)
         return ended
 

@@ -24,7 +24,7 @@ from twisted_kv.errors import StartRefused
 from twisted_kv.hosts.gateway import HostGateway
 from twisted_kv.hosts.host_directory import HostDirectory
 from twisted_kv.hosts.host_start import HostStart
-from twisted_kv.hosts.processes import ChildProcesses
+from twisted_kv.hosts.processes import STOP_SECONDS, ChildProcesses
 from twisted_kv.hosts.supervisor import HostRecord, ServerAddresses, Supervisor
 from twisted_kv.script_api import controller_functions, group_functions
 from twisted_kv.server.common_setup import CommonSetup, make_service
@@ -110,8 +110,15 @@ class HostServer:
         """Fires when the servers have stopped, and everything is closed."""
         self._is_stopping = True
         self._running.cancel()
-        server, close = self._server, self._children.close
-        steps = [close] if server is None else [server.drain, close, server.stop]
+        server, kill_at = self._server, self._reactor.seconds() + STOP_SECONDS
+
+        def close() -> Deferred[None]:
+            """The servers and the listeners stop at the same time, in what the drain has left of the time limit."""
+            stopping = succeed(None) if server is None else server.stop()
+            seconds = max(0.0, kill_at - self._reactor.seconds())
+            return close_in_order(lambda: self._children.close(seconds), lambda: stopping)
+
+        steps = [close] if server is None else [server.drain, close]
         return close_in_order(*steps).addCallback(lambda _: self._directory.close())
 
     def _on_failed(self, failure: Failure) -> None:
