@@ -26,23 +26,34 @@ def work(number):
     return number
 
 
-def send_all(send, can_delay=True):
-    """Call ``send(number, due)`` for all jobs; the second half is due at one moment. Some packages recover jobs only
-    while others arrive, so job -1 is then sent again and again."""
+def insist(function, *arguments):
+    while True:
+        with suppress(Exception):  # it was not accepted
+            return function(*arguments)
+        time.sleep(1)  # each new connection with TLS takes processor time from the servers
+
+
+def send_all(send, send_together=None, delay_factor=DELAY_FACTOR):
+    """Call ``send(number, due)`` for all jobs; the second half is due at one moment. A package without delayed jobs
+    gets that half by ``send_together(numbers)``. Some packages recover jobs only while others arrive, so job -1 is then
+    sent again and again."""
     count, began = int(sys.argv[1]), time.time()
 
     def send_one(number, due=None):
-        while True:
-            with suppress(Exception):  # it was not accepted
-                send(number, due)
-                return record("accepted", number)
-            time.sleep(1)  # each new connection with TLS takes processor time from the servers
+        insist(send, number, due)
+        record("accepted", number)
 
     with ThreadPoolExecutor(32) as senders:
         [*senders.map(send_one, range(count // 2))]
-        due = int(time.time() + (time.time() - began) * DELAY_FACTOR) if can_delay else None
-        record("due", due or 0)
-        [*senders.map(lambda number: send_one(number, due), range(count // 2, count))]
+        second_half = range(count // 2, count)
+        if send_together:
+            insist(send_together, second_half)
+            for number in second_half:
+                record("accepted", number)
+            record("due", int(time.time()) + 1)
+        else:
+            record("due", due := int(time.time() + (time.time() - began) * delay_factor))
+            [*senders.map(lambda number: send_one(number, due), second_half)]
     while True:
         send_one(-1)
         time.sleep(1)

@@ -26,4 +26,4 @@ def send(number, due):
 
 if __name__ == "__main__":
     queue = Queue(connection=connect())
-    jobs.send_all(send)
+    jobs.send_all(send, delay_factor=2.5)  # a delayed job takes more requests than another one
