@@ -65,7 +65,7 @@ PROGRAMS: Final = (
     Program("one-thread", "one-thread --rounds 5 --seconds 0.4", TINY_TURNS, BOTH),
     Program("job-queue", "job-queue --rounds 3 --seconds 1.5", f"{TINY_TURNS} --workers 2", {COMPILED: ""}),
     Program("round-trips", "round-trips", "", {PURE: ""}),
-    Program("new-client", "new-client --rounds 3", TINY_TURNS, {PURE: ""}),
+    Program("new-client", "new-client --rounds 11", TINY_TURNS, {PURE: ""}),
     Program(
         "groups",
         "groups --groups 1,2,4 --rounds 2 --warmup 2 --seconds 5",
