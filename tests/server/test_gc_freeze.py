@@ -2,7 +2,7 @@
 
 import gc
 
-from twisted_kv.server.twistd_service import freeze_gc
+from twisted_kv.server_process.garbage import freeze_gc
 
 
 def test_present_objects_are_not_visited_again() -> None:

@@ -1,7 +1,9 @@
 from __future__ import annotations
 
+import gc
 import os
 import time
+import weakref
 from collections.abc import Callable
 from typing import Any
 
@@ -16,6 +18,7 @@ from twisted.scripts._twistd_unix import UnixApplicationRunner
 from twisted_kv.errors import StartRefused
 from twisted_kv.server import twistd_service
 from twisted_kv.server.twistd_service import STOP_SECONDS, ServerService, StartFailed, error_text
+from twisted_kv.server_process import garbage
 from twisted_kv.server_process.sd_notify import SupervisorNotifier
 
 
@@ -220,6 +223,20 @@ def test_a_stop_has_a_time_limit(logged_errors: list[dict[str, Any]]) -> None:
     assert len(logged_errors) == 1
     logged_errors.clear()
     stopping.callback(None)
+
+
+@pytest.mark.parametrize(("blocks", "is_freed"), [(garbage.BLOCKS_MAX, True), (garbage.BLOCKS_MAX + 1, False)])
+def test_a_quiet_server_frees_old_cycles_unless_it_has_many_objects(monkeypatch, request, blocks, is_freed):
+    monkeypatch.setattr(garbage.sys, "getallocatedblocks", lambda: blocks)
+    gc.disable()
+    request.addfinalizer(gc.enable)
+    env, connection = Env(), Clock()
+    env.service.startService()
+    connection.itself, closed = connection, weakref.ref(connection)
+    gc.collect(1)  # it is old now
+    del connection
+    env.reactor.advance(garbage.COLLECT_SECONDS)
+    assert (closed() is None) is is_freed
 
 
 def test_a_failure_while_stopping_is_ignored() -> None:

@@ -17,9 +17,10 @@ from twisted_kv.server.factory import Failed, make_authenticator, make_network
 from twisted_kv.server.options import ServiceOptions
 from twisted_kv.server.redis_setup import RedisSetup
 from twisted_kv.server.server import IRunnable, ListeningServer, ServerParts, close_in_order
-from twisted_kv.server.twistd_service import ServerService, freeze_gc
+from twisted_kv.server.twistd_service import ServerService
 from twisted_kv.server.web_setup import WebSetup
 from twisted_kv.server_process.directories import Directories
+from twisted_kv.server_process.garbage import freeze_gc
 from twisted_kv.server_process.reactor_setup import prepare_reactor
 from twisted_kv.server_settings import Settings
 from twisted_kv.storage.disk_executor import disk_for_long_work

@@ -27,7 +27,8 @@ from twisted_kv.request_memory import request_memory
 from twisted_kv.server.controller import controller_server
 from twisted_kv.server.group import group_server
 from twisted_kv.server.server import ListeningServer
-from twisted_kv.server.twistd_service import ServerService, freeze_gc, ignore_stray_signals
+from twisted_kv.server.twistd_service import ServerService, ignore_stray_signals
+from twisted_kv.server_process.garbage import freeze_gc
 from twisted_kv.server_process.json_log import format_event
 from twisted_kv.server_process.reactor_setup import prepare_reactor
 from twisted_kv.server_process.sd_notify import WATCHDOG_MESSAGES, SupervisorNotifier, one_line

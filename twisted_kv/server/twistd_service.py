@@ -7,7 +7,6 @@ asynchronous failure of a start, and exits with 0 after ``reactor.stop``.
 from __future__ import annotations
 
 import atexit
-import gc
 import os
 import re
 import resource
@@ -21,6 +20,7 @@ from typing import Any, Final
 
 from twisted.application.service import Service
 from twisted.internet.defer import Deferred
+from twisted.internet.task import LoopingCall
 from twisted.logger import ILogObserver, Logger
 from twisted.python.failure import Failure
 
@@ -28,12 +28,12 @@ from twisted_kv._version import __version__
 from twisted_kv.errors import StartRefused
 from twisted_kv.heap import use_one_arena
 from twisted_kv.server.server import IRunnable
+from twisted_kv.server_process.garbage import COLLECT_SECONDS, collect_if_quick
 from twisted_kv.server_process.sd_notify import SupervisorNotifier, notifier_from
 
 STOP_SECONDS = 8.0
 """Limit of a stop; the process must end within 10 s of SIGTERM."""
 
-_YOUNG_OBJECTS_MAX: Final = 10_000
 _REPORTED_BYTES: Final = 100
 _DIRECTORIES = re.compile(r"/[^\s:;,]*/")
 
@@ -50,17 +50,6 @@ class StartFailed(SystemExit, Exception):
     def __init__(self, line: str) -> None:
         super().__init__(shorten_error(line, _REPORTED_BYTES - len("1 StartFailed: ")))
         self.code = 1
-
-
-def freeze_gc() -> None:
-    """Collect garbage once, then exclude all present objects from later collections.
-
-    A full collection would visit all of them each time, and block the reactor meanwhile. Collections also become rarer:
-    by default, the objects of a few hundred requests in progress cause one after the other.
-    """
-    gc.collect()
-    gc.freeze()
-    gc.set_threshold(_YOUNG_OBJECTS_MAX)
 
 
 def keep_memory_out_of_dumps() -> None:
@@ -116,6 +105,8 @@ class ServerService(Service):
         self._starting = False
         self._start_error: Failure | None = None
         self._ended = False
+        self._collections = LoopingCall(collect_if_quick)
+        self._collections.clock = reactor
 
     def setServiceParent(self, parent: Any) -> None:
         """Set the log observer of the application, before twistd starts logging."""
@@ -154,7 +145,7 @@ class ServerService(Service):
     def stopService(self) -> Deferred[None] | None:
         """Stop the server; fires when it has stopped, or after STOP_SECONDS."""
         super().stopService()
-        self._ended = True
+        self._end()
         if self._server is None:
             return None
         self._notifier.report_stopping()
@@ -170,6 +161,12 @@ class ServerService(Service):
     def _started(self, server: IRunnable) -> None:
         if not self._ended:
             self._notifier.report_ready(server.describe)
+            self._collections.start(COLLECT_SECONDS, now=False)
+
+    def _end(self) -> None:
+        self._ended = True
+        if self._collections.running:
+            self._collections.stop()
 
     def _stopped(self, _: None) -> None:
         self.log.info("{service} has stopped", event="server_stopped", service=self.name)
@@ -178,13 +175,13 @@ class ServerService(Service):
         if self._starting:
             self._start_error = failure
         elif not self._ended:
-            self._ended = True
+            self._end()
             self._report_error(failure)
             self._set_exit_status(1)
             self._reactor.stop()
 
     def _fail_start(self, failure: Failure) -> None:
-        self._ended = True
+        self._end()
         line = self._report_error(failure)
         if threading.active_count() == 1:
             raise StartFailed(line)

@@ -1,0 +1,33 @@
+"""Decides when the garbage collector of a server runs."""
+
+from __future__ import annotations
+
+import gc
+import sys
+from typing import Final
+
+COLLECT_SECONDS: Final = 60.0
+BLOCKS_MAX: Final = 750_000
+"""About twice the objects of a server without data."""
+_YOUNG_OBJECTS_MAX: Final = 10_000
+
+
+def freeze_gc() -> None:
+    """Collect garbage once, then exclude all present objects from later collections.
+
+    A full collection would visit all of them each time, and block the reactor meanwhile. Collections also become rarer:
+    by default, the objects of a few hundred requests in progress cause one after the other.
+    """
+    gc.collect()
+    gc.freeze()
+    gc.set_threshold(_YOUNG_OBJECTS_MAX)
+
+
+def collect_if_quick() -> None:
+    """Collect all garbage, unless the process has so many objects that this could block the reactor for long.
+
+    A closed connection is a cycle of references. Python collects old objects only after many new ones, so the memory of
+    a quiet server would rise for hours, as if it had a leak.
+    """
+    if sys.getallocatedblocks() <= BLOCKS_MAX:
+        gc.collect()
