@@ -28,7 +28,7 @@ if (count === undefined) {
   const sendAll = (next, end, due) =>
     Promise.all(Array.from({ length: 32 }, async () => { while (next < end) await send(next++, due); }));
   await sendAll(0, count >> 1, 0);
-  const due = Math.floor((Date.now() + (Date.now() - began) * 1.25) / 1000);
+  const due = Math.floor((Date.now() + (Date.now() - began) * 1.75) / 1000);
   record("due", due);
   await sendAll(count >> 1, count, 1000 * due);
   for (;;) await send(-1, 0).then(() => sleep(1000));
