@@ -1,4 +1,4 @@
-"""The application of a run: ``endurance_clients.py RATE``. It ends when its standard input is closed.
+"""The application of a run: ``endurance_clients.py RATE FILLS``. It ends when its standard input is closed.
 
 Each client repeats one step on a fixed number of keys, and checks the answers against what was acknowledged. It keeps
 nothing else, so the memory of this process must be level too. With ``--die``, the process takes a lock, a lease and a
@@ -197,10 +197,12 @@ def insist(function: Callable[[], object]) -> None:
         time.sleep(1)
 
 
-def main(rate: float) -> None:
+def main(rate: float, fills: int) -> None:
     import kv_hosts
 
-    with Clerk(timeout=LIMIT_SECONDS) as clerk:
+    # The watch gets no change, but makes all shards keep their histories throughout the run.
+    with Clerk(timeout=LIMIT_SECONDS) as clerk, clerk.watch("unused/") as watch:
+        threading.Thread(target=list, args=[watch], daemon=True).start()
         etcd, redis = Etcd([address for address, _ in kv_hosts.HOSTS], kv_hosts.PASSWORD), kv_hosts.connect()
         registers = {
             "native": Registers(500, clerk.get, clerk.put),
@@ -208,8 +210,8 @@ def main(rate: float) -> None:
             "redis": Registers(50, lambda key: redis.hget("hash", key), lambda *item: redis.hset("hash", *item)),
         }
         accounts, stopping = Accounts(clerk), threading.Event()
-        for name, each in registers.items():
-            insist(partial(each.fill, 50 if name == "native" else 1))
+        for name in ["native"] * fills + ["etcd", "redis"]:
+            insist(partial(registers[name].fill, 50 if name == "native" else 1))
         steps = {
             "native": (registers["native"].step, 0.2),
             "transaction": (accounts.step, 2),
@@ -239,4 +241,4 @@ def main(rate: float) -> None:
 
 
 if __name__ == "__main__":
-    die() if sys.argv[1] == "--die" else main(float(sys.argv[1]))
+    die() if sys.argv[1] == "--die" else main(float(sys.argv[1]), int(sys.argv[2]))

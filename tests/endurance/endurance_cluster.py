@@ -24,6 +24,8 @@ HOSTS, LASTING, OTHERS = (1, 2, 3), 1, (2, 3)
 """The processes of one host are never ended, because a process that is restarted often cannot show a leak."""
 LOG_BYTES_MAX = 2**20
 """The log is so short that each quarter of a run has many checkpoints."""
+HISTORY_BYTES = 2**20
+"""The history of watches is always at this limit. Otherwise its size would follow the calls and the restarts."""
 WORKER = "-m celery -A endurance_tasks worker --pool solo --without-mingle --without-gossip"
 
 
@@ -49,7 +51,7 @@ class Cluster:
     def __exit__(self, *_: object) -> None:
         self.kill_programs(*self._programs)
 
-    def start(self, rate: float) -> None:
+    def start(self, rate: float, fills: int) -> None:
         hosts = self.hosts
         hosts.start(1, *self._options(1), servers=2)
         token = hosts.kv("host", "init").splitlines()[-1]
@@ -68,7 +70,7 @@ class Cluster:
             "TWISTED_KV_CREDENTIALS": str(hosts.credentials()),
         }
         self.start_program("worker", *WORKER.split())
-        self.start_program("application", "-m", "endurance_clients", str(rate))
+        self.start_program("application", "-m", "endurance_clients", str(rate), str(fills))
 
     def start_program(self, name: str, *arguments: str) -> subprocess.Popen[bytes]:
         with open(f"{name}.out", "ab") as log:
@@ -125,7 +127,7 @@ class Cluster:
     def _options(self, number: int) -> list[object]:
         interface = f"interface={self.hosts.address(number)}"
         listeners = ["--redis", f"tcp:6379:{interface}", "--etcd", f"tcp:{ETCD_PORT}:{interface}"]
-        return [*listeners, "--log-bytes-max", LOG_BYTES_MAX, *self._host_options]
+        return [*listeners, "--log-bytes-max", LOG_BYTES_MAX, "--history-bytes", HISTORY_BYTES, *self._host_options]
 
 
 class Faults:

@@ -23,6 +23,8 @@ from endurance_records import FILE, read_records, record
 from real_hosts import RealHosts, wait_until
 
 SAMPLES_PER_FAULT = 12
+FILLS = 60
+"""The keys are written so often before the run, so that the histories and the data files reach their full size."""
 PROBLEMS_SHOWN = 20
 RECOVERY_SECONDS = 60
 """Celery runs the tasks of a dead worker again within this time."""
@@ -72,7 +74,7 @@ def run(directory: Path, options: argparse.Namespace) -> None:
     host_options = ["--history-seconds", max(1, min(300, round(60 * options.minutes / 8))), *options.host_options]
     with chdir(directory), RealHosts(directory) as hosts, Cluster(hosts, host_options) as cluster:
         record("options", **{name: str(value) for name, value in vars(options).items()})
-        cluster.start(options.rate)
+        cluster.start(options.rate, 1 if options.no_levels else FILLS)
         wait_until(lambda: cluster.supervise() or read_records(directory)["filled"], "all keys are written")
         with sampling(cluster, options.fault_every / SAMPLES_PER_FAULT):
             inject_faults(cluster, options)
