@@ -145,6 +145,18 @@ def test_scripts_use_only_memory_that_is_free(server: SimulatedRedis, monkeypatc
     assert [client.replies() for client in clients] == [[1]] * 4 and len(lua._idle) == 1
 
 
+@pytest.mark.pure
+def test_scripts_that_are_loaded_together_start_one_process(server: SimulatedRedis, monkeypatch) -> None:
+    monkeypatch.setattr(lua_processes, "TURN_SECONDS", 60.0)  # as on a fast machine
+    clients = [server.connect() for _ in range(300)]
+    for number, client in enumerate(clients):
+        client.send(["SCRIPT", "LOAD", f"return {number}" if number else "return ("])
+    (error,), *digests = [client.replies() for client in clients]
+    assert error.startswith("-ERR Error compiling")
+    assert [clients[0].ask(["EVALSHA", digest, 0]) for (digest,) in digests[::149]] == [1, 150, 299]
+    assert len(server.factory.listener.lua._idle) == 1
+
+
 def test_a_script_has_the_rights_of_its_user(server: SimulatedRedis, client: Connection) -> None:
     client.ask("SET secret 1")
     digest = client.ask(["SCRIPT", "LOAD", "table.insert(_G, 'left behind')"])

@@ -225,18 +225,26 @@ class LuaProcesses:
         self._idle: list[_Process] = []
         self._busy: list[_Process] = []
         self._entrance = DeferredLock()
+        self._compiler = DeferredLock()
         self._freed: Deferred[None] | None = None
         self._is_closed = False
 
     async def compile(self, caller: str, digest: bytes, text: bytes) -> None:
-        """Raise a RedisError if a text is no valid Lua."""
+        """Raise a RedisError if a text is no valid Lua.
+
+        Texts are compiled one at a time. After a failover all clients load their scripts at once, and to start a
+        process for each of them takes much longer.
+        """
 
         async def talk(process: _Process, deadline: float) -> bytes:
             error: bytes = (await process.ask(["compile", digest, text], deadline))[0]
             return error
 
         try:
-            error = await self._use(caller, talk)
+            async with self._compiler:
+                if self._compiler.waiting:  # otherwise each would run within the release of the one before
+                    await deferLater(self._clock, 0)
+                error = await self._use(caller, talk)
         except ScriptStopped as stopped:
             raise RedisError(f"ERR {stopped}") from None
         if error:
