@@ -113,6 +113,7 @@ class Programs:
     def __init__(self, cluster: Cluster, packages: Path, directory: Path) -> None:
         self._directory, self._python = directory, packages / "venv" / "bin" / "python"
         self._environment = environment(PORT) | {"PASSWORD": cluster.password, "PYTHONPATH": str(directory)}
+        self._environment["SSL_CERT_FILE"] = "ca.pem"  # as in the manual
         self._commands: dict[str, str] = {}
         self._running: dict[str, subprocess.Popen[bytes]] = {}
         self._lines: dict[str, list[tuple[int, float]]] = {}
