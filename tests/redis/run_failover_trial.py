@@ -138,7 +138,7 @@ class Programs:
         program = [] if words[0] == "haproxy" else ["node" if words[0].endswith(".mjs") else self._python]
         with open(self._directory / f"{name}.log", "ab") as log:
             options = {"cwd": self._directory, "env": self._environment, "stdout": log, "stderr": log}
-            self._running[name] = subprocess.Popen([*program, *words], start_new_session=True, **options)
+            self._running[name] = subprocess.Popen([*program, *words], process_group=0, **options)
 
     def kill(self, *names: str) -> None:
         for name in names:
@@ -260,7 +260,7 @@ def run(cluster: Cluster, name: str, packages: Path, directory: Path, count: int
 
 
 def alone(number: int, command: list[str]) -> list[str]:
-    """Linux divides processor time by sessions. Each worker has one, so each host needs one too."""
+    """Linux divides processor time by sessions. So each host gets as much as all clients together."""
     return ["setsid", *command]
 
 
