@@ -273,3 +273,8 @@ def test_streams_decode_equally_in_any_pieces(stream: bytes, step: int) -> None:
     except ProtocolViolation:
         return
     assert decoder._held <= 64 + 200
+
+
+def test_the_defaults_of_each_codec_can_be_encoded() -> None:
+    target = Codecs(0)
+    assert Verdict(True, "decoded") in [target.feed([name, seal(b"\x90"), False]) for name in target.codecs]

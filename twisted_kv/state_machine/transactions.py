@@ -187,12 +187,15 @@ class Transaction(msgspec.Struct, frozen=True, array_like=True):
         return {place: Transaction(*map(tuple, some)) for place, some in lists.items()}
 
 
+_EMPTY_LIST: Final = msgspec.Raw(b"\x90")
+
+
 class _InTurn(msgspec.Struct, frozen=True, array_like=True):
     """A Transaction with the number of its turn (replica/handlers/turns). Its own decoder ignores that field."""
 
-    when: msgspec.Raw = msgspec.Raw()
-    then: msgspec.Raw = msgspec.Raw()
-    otherwise: msgspec.Raw = msgspec.Raw()
+    when: msgspec.Raw = _EMPTY_LIST
+    then: msgspec.Raw = _EMPTY_LIST
+    otherwise: msgspec.Raw = _EMPTY_LIST
     turn: int = 0
 
 
