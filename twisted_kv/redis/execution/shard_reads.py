@@ -26,6 +26,8 @@ from twisted_kv.transport.protocol import KV_READ, Outcomes
 
 BATCH_KEYS: Final = 1000
 """So many keys are sent without waiting for the end of the turn."""
+AT_ONCE_KEYS_MAX: Final = 100
+"""More keys always take a request. A large command makes many such reads, and the reactor must run between them."""
 
 _FAILED: Final = object()
 
@@ -65,7 +67,7 @@ class ShardReads:
 
     async def read(self, keys: Sequence[str]) -> Results:
         """Read at most BATCH_KEYS keys."""
-        outcomes = self._shared.read_at_once(self._query(keys))
+        outcomes = self._shared.read_at_once(self._query(keys)) if len(keys) <= AT_ONCE_KEYS_MAX else None
         if outcomes is not None and not any(map(check_key, keys)):
             values = [outcome.value for outcome in outcomes if type(outcome) is Done]
             if len(values) == len(keys):
