@@ -10,6 +10,7 @@ from hypothesis import strategies as st
 
 from twisted_kv.entry import Entry
 from twisted_kv.state_machine.keys import key_table
+from twisted_kv.state_machine.keys.footprints import Footprint
 from twisted_kv.state_machine.keys.key_order import KeyOrder
 from twisted_kv.state_machine.keys.key_table import (
     KEY_SPACE,
@@ -162,3 +163,15 @@ def test_tables_that_grow_equally_fast_are_split_at_different_times(monkeypatch:
             table.change(f"key/{len(table) * 32 + shard:09}", "v")
         sizes.append(len(table))
     assert len({*sizes}) > 20 and 100 < min(sizes) <= max(sizes) <= 201
+
+
+@pytest.mark.parametrize("every", [1, 10])
+def test_expiring_keys_are_found_in_order_whether_they_are_many_or_few(every: int) -> None:
+    table, names = KeyTable(), [f"{number:03}" for number in range(100)]
+    for name in names:
+        table.change(name, "v")
+    for name in reversed(names[::every]):
+        table.expiries.set(name, 1000)
+    footprint = Footprint(["000", 7], [("010", "060")])
+    found = finish(table.find_expiring(footprint, lambda key: table.expiries.get(key) and key))
+    assert found == ["000", *names[10:60:every]]

@@ -397,12 +397,12 @@ def _prolongs_overdue(keys: KeyTable, footprint: Footprint, leases: Iterable[int
         return False
     if any(lease in locked and keys.leases.is_overdue(str(lease)) for lease in leases):
         return True
-    return bool((yield from keys.find_in(footprint, lambda key: keys.expiries.is_overdue(key) and key in locked)))
+    return bool((yield from keys.find_expiring(footprint, lambda key: keys.expiries.is_overdue(key) and key in locked)))
 
 
 def _leases_of(keys: KeyTable, footprint: Footprint) -> Work[tuple[int, ...]]:
     """Return the leases of the keys of a part: to end one of them would delete a locked key."""
     if not keys.leases.entries:
         return ()
-    leases = yield from keys.find_in(footprint, keys.expiries.lease_of)
+    leases = yield from keys.find_expiring(footprint, keys.expiries.lease_of)
     return tuple(sorted(set(leases)))

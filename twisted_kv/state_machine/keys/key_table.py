@@ -35,7 +35,7 @@ from twisted_kv.state_machine.packed_records import pack, unpack
 from twisted_kv.state_machine.parted_dict import PartedDict, UnchangedRows
 from twisted_kv.state_machine.rows import KEY_SPACE as KEY_SPACE
 from twisted_kv.state_machine.rows import Rows, Value
-from twisted_kv.state_machine.slices import KEY_WORK, STEP_WORK, Work
+from twisted_kv.state_machine.slices import KEY_WORK, STEP_WORK, Work, in_order
 
 REVISION_SPACE: Final = "revision"
 """Space of one row of a moving shard. On disk, it is part of the row of the copy (migration.CopyRow)."""
@@ -400,17 +400,35 @@ class KeyTable:
         """Return the keys from ``start`` on and before ``end``, in ascending order. Call ``order.sort`` before."""
         return self.order.range(start, end)
 
-    def find_in(self, footprint: Footprint, find: Callable[[str], T | None]) -> Work[list[T]]:
-        """Return what a function finds for the keys that a footprint names, and for those in its ranges."""
+    def find_expiring(self, footprint: Footprint, find: Callable[[str], T | None]) -> Work[list[T]]:
+        """Return what a function finds for the keys that a footprint names, and for those in its ranges.
+
+        The function must find nothing for a key that never expires, since it need not be called for these.
+        """
         if footprint.ranges:
             yield from self.order.sort()
         named = [name for name in footprint.names if isinstance(name, str)]
+        in_ranges: list[Iterable[str]] = []
+        for start, end in footprint.ranges:
+            some = yield from self._maybe_expiring(start, end)
+            in_ranges.append(some)
         found: list[T] = []
-        for key in chain(named, *[self.order.range(start, end) for start, end in footprint.ranges]):
+        for key in chain(named, *in_ranges):
             if result := find(key):
                 found.append(result)
             yield KEY_WORK
         return found
+
+    def _maybe_expiring(self, start: str, end: str | None) -> Work[Iterator[str]]:
+        """Return the keys of a range in ascending order; only those that expire, if that is less work."""
+        if self.order.count(start, end) <= 2 * len(self.expiries):
+            return self.order.range(start, end)
+        keys: list[str] = []
+        for key in self.expiries.entries:
+            if start <= key and (end is None or key < end):
+                keys.append(key)
+            yield KEY_WORK
+        return (yield from in_order(keys))
 
     @property
     def order(self) -> KeyOrder:

@@ -219,7 +219,9 @@ class Shard:
         if keys.expiries.entries or keys.leases.entries:
             locked = keys.locks.locked
             leases = {str(name) for name in footprint.names if isinstance(name, int) and name not in locked}
-            overdue = yield from keys.find_in(footprint, lambda key: key if keys.expiries.is_overdue(key) else None)
+            overdue = yield from keys.find_expiring(
+                footprint, lambda key: key if keys.expiries.is_overdue(key) else None
+            )
             due = [key for key in overdue if key not in locked]
             yield from self._expire(due, sorted([lease for lease in leases if keys.leases.is_overdue(lease)]))
 
