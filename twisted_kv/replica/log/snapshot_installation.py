@@ -208,6 +208,7 @@ class SnapshotInstaller:
             raise
         except GeneratorExit:
             # Python frees a simulated server that was killed. To cancel the request would resume this coroutine.
+            request.addErrback(lambda _: None)
             request = succeed(b"")
             raise
         finally:
