@@ -31,19 +31,21 @@ PUTS: Final = 2000
 PREFIX: Final = {"key": base64.b64encode(b"events/").decode(), "range_end": base64.b64encode(b"events0").decode()}
 MEASURED_TWISTD: Final = """
 import sys, time
+from functools import partial
 from twisted.internet import reactor
 from twisted.scripts.twistd import run
 
-turns, poll, last = open(sys.argv.pop(1), "a", buffering=1), reactor.doIteration, time.thread_time()
+turns, last = open(sys.argv.pop(1), "a", buffering=1), time.thread_time()
 
-def measured_poll(seconds):
+def measured_poll(poll, seconds):
     global last
     begun, last = last, time.thread_time()
     if last - begun > 0.001:
         print(time.time(), last - begun, file=turns)
     poll(seconds)
 
-reactor.doIteration = measured_poll
+# The server replaces this method when it starts.
+reactor.callWhenRunning(lambda: setattr(reactor, "doIteration", partial(measured_poll, reactor.doIteration)))
 run()
 """
 
