@@ -43,6 +43,7 @@ from twisted_kv.simulation.runner import recovery, single_run
 from twisted_kv.simulation.runner.core_run import CorePlan, run_cores
 from twisted_kv.simulation.runner.hosts_run import HOSTS_PLAN, run_hosts
 from twisted_kv.simulation.runner.single_run import run_seed
+from twisted_kv.simulation.workloads import spanning
 from twisted_kv.state_machine.claims import Claims
 from twisted_kv.state_machine.controller import config_changes as changes
 from twisted_kv.state_machine.controller.config_controller import ControllerMachine
@@ -431,7 +432,12 @@ def first_violations(plan):
 
 
 def read_keys_one_by_one(monkeypatch):
-    """Each read of a function is linearizable, but together they see half of a transaction."""
+    """Each read of a function is linearizable, but together they see half of a transaction.
+
+    All clients use the accounts, so that a transfer often falls between two reads.
+    """
+    for client in spanning.SpanningClient.__subclasses__():
+        monkeypatch.setattr(client, "_transact", spanning.TransferClient._transact)
     monkeypatch.setattr(Attempt, "is_of_one_moment", True)
     return first_violations("transactions")
 
