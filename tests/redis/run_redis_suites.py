@@ -58,6 +58,8 @@ DIFFERENT = {
     "the order of the fields in a small hash": "Hash ziplist of various encodings",
     "the format of Redis' own DUMP": "Loading from legacy",
     "the internal nodes of a stream": "XDEL fuzz test|XTRIM with MAXLEN option basic|(XADD|XTRIM) with LIMIT",
+    "a listener also serves clients of Redis Cluster, so it accepts READONLY": "test_readonly_invalid_cluster_state$",
+    "the lag of a later Redis; Redis 7.0 gives the same lag as here": "test_xgroup_create_entriesread$",
 }
 """Reason → pattern for the names of the tests that can fail because of it."""
 PARTS = (
@@ -96,7 +98,7 @@ class Suite(NamedTuple):
 
 SUITES = {
     "redis-py": Suite(
-        450,
+        464,
         (),
         (
             *[f"tests/test_{name}.py" for name in ("commands", "pipeline", "lock", "encoding")],
