@@ -1,15 +1,17 @@
-"""Writes the directories of a kv-node of an older version: ``tests/old_directories/write_old_directory.py REVISION``.
+"""Writes the directories of an older version: ``tests/old_directories/write_old_directory.py REVISION``.
 
 It runs in a clone with the packages that this revision needs. The revision is extracted from git into a temporary
 directory, and its own server and clients write the data below. The server is killed twice, so each kind of data is
-both in a checkpoint and only in the log. ``written_by_REVISION.tar.xz`` next to this file contains the directories of
-the controller and the group, without the ballast, user names and times.
+both in a checkpoint and only in the log. Then a host takes over a copy of this kv-node, and is killed too. It has no
+TLS, so that no private key is committed. ``written_by_REVISION.tar.xz`` next to this file contains the directories of
+the controller, the group and the host, without the ballast, user names and times.
 """
 
 from __future__ import annotations
 
 import io
 import os
+import shutil
 import subprocess
 import sys
 import tarfile
@@ -22,7 +24,14 @@ from twisted_kv.admin.local_cluster import free_ports
 from twisted_kv.blocking import Clerk, ControllerClerk
 
 HERE = Path(__file__).resolve().parent
-FILES = ("log.sqlite3", "log.sqlite3-wal", "data.sqlite3", "data.sqlite3-wal")
+sys.path.append(str(HERE.parent / "hosts"))
+
+from real_hosts import RealHosts  # noqa: E402
+
+FILES = ("log.sqlite3", "log.sqlite3-wal", "data.sqlite3", "data.sqlite3-wal", "host.json")
+HOST = "host-1"
+ZONE = "cellar"
+HISTORY_SECONDS = 77
 
 TEXTS = {f"text/{number}": f"value {number} é" for number in range(40)}
 OCTETS = {"octets": b"\x00\xff" * 500}
@@ -36,6 +45,8 @@ PHASES = {"checkpointed": 8000, "logged": -1}
 MEMBERS = [f"member {number}" for number in range(600)]
 """So many that a collection of Redis has several pages."""
 DAY_SECONDS = 86_400
+YEAR_2100 = 4_102_444_800
+"""Keys of Redis expire by the wall clock, also while they are in an archive. Other keys expire only in a server."""
 LIMIT_SECONDS = 120
 
 
@@ -50,7 +61,7 @@ def write_kinds(clerk: Clerk, redis: Redis, phase: str) -> object:
         pass
     lease = clerk.lease(DAY_SECONDS).__enter__()
     clerk.put(f"{phase}/leased", "v", lease=lease)
-    redis.set(f"{phase}/string", "v", ex=DAY_SECONDS)
+    redis.set(f"{phase}/string", "v", exat=YEAR_2100)
     redis.rpush(f"{phase}/list", *MEMBERS)
     redis.sadd(f"{phase}/set", *MEMBERS)
     redis.hset(f"{phase}/hash", mapping=dict.fromkeys(MEMBERS, "v"))
@@ -83,6 +94,14 @@ def write_phase(endpoint: str, redis_port: str, phase: str) -> None:
     os._exit(0)
 
 
+def write_host(data: str) -> None:
+    """Let a host of the revision take over a copy of the kv-node."""
+    with RealHosts(data) as hosts:
+        for part in ("controller", "group"):
+            shutil.copytree(hosts.path / part, hosts.data(1) / part)
+        hosts.found("--replicas", 1, host_options=("--insecure", "--zone", ZONE, "--history-seconds", HISTORY_SECONDS))
+
+
 def main(revision: str) -> None:
     """Write one archive."""
     with tempfile.TemporaryDirectory() as folder:
@@ -112,19 +131,21 @@ def write_store(source: Path, data: Path) -> None:
                 subprocess.run([*client, f"tcp:127.0.0.1:{port}", str(redis_port), phase], check=True, **options)
             finally:
                 process.kill()
+    host = [sys.executable, "-c", "import sys, write_old_directory as it; it.write_host(sys.argv[1])"]
+    subprocess.run([*host, data], check=True, **options)
 
 
 def pack(data: Path) -> bytes:
     """Return an archive of the files, without user names and times."""
     archive = io.BytesIO()
     with tarfile.open(fileobj=archive, mode="w:xz") as tar:
-        for part in ("controller", "group"):
-            folder = tarfile.TarInfo(part)
-            folder.type, folder.mode = tarfile.DIRTYPE, 0o700
-            tar.addfile(folder)
-            for name in FILES:
-                content = (data / part / name).read_bytes()
-                entry = tarfile.TarInfo(f"{part}/{name}")
+        for path in sorted(data.rglob("*")):
+            entry = tarfile.TarInfo(str(path.relative_to(data)))
+            if path.is_dir():
+                entry.type, entry.mode = tarfile.DIRTYPE, 0o700
+                tar.addfile(entry)
+            elif path.name in FILES:
+                content = path.read_bytes()
                 entry.size, entry.mode = len(content), 0o600
                 tar.addfile(entry, io.BytesIO(content))
     return archive.getvalue()
