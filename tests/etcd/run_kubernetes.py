@@ -70,7 +70,7 @@ class ApiServer:
         with self.log.open("w") as log, subprocess.Popen(self._command, stdout=log, stderr=log) as process:
             try:
                 wait_until(lambda: process.poll() is not None or self.call("GET", "/readyz")[0] == 200)
-                assert process.poll() is None, self.log.read_text()[-2000:]
+                assert process.poll() is None, "the API server has ended"
                 yield
             finally:
                 process.kill()
@@ -194,7 +194,9 @@ def main() -> None:
                 try:
                     await deferToThread(check, kube, run, options)
                 except Exception:
-                    report(kube.log.read_text()[-5000:])
+                    # Each of hundreds of connections reports a killed member, which would hide the cause.
+                    lines = [line for line in kube.log.read_text().splitlines() if "createTransport" not in line]
+                    report("\n".join(lines[-500:]))
                     raise
                 finally:
                     killing.cancel()
