@@ -6,6 +6,8 @@ import gc
 import sys
 from typing import Final
 
+from twisted_kv.heap import return_free_memory
+
 COLLECT_SECONDS: Final = 60.0
 BLOCKS_MAX: Final = 750_000
 """About twice the objects of a server without data."""
@@ -27,7 +29,9 @@ def collect_if_quick() -> None:
     """Collect all garbage, unless the process has so many objects that this could block the reactor for long.
 
     A closed connection is a cycle of references. Python collects old objects only after many new ones, so the memory of
-    a quiet server would rise for hours, as if it had a leak.
+    a quiet server would rise for hours, as if it had a leak. The gaps that freed buffers leave in the heap add up too,
+    so they are returned to the system.
     """
     if sys.getallocatedblocks() <= BLOCKS_MAX:
         gc.collect()
+        return_free_memory()
