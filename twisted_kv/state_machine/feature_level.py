@@ -6,7 +6,7 @@ raises the level with a command when every member understands the next one, and 
 version refuses to open a directory whose level it does not understand.
 
 What is new joins the highest level until a release has that, and then begins the next one. Level 0 is that of
-commit c818954e, and level 1 that of commit 087eefe5; level 2 is in no release yet.
+commit c818954e, and level 1 that of commit 087eefe5; level 2 is that of version 0.2.0.
 """
 
 from __future__ import annotations
