@@ -8,20 +8,32 @@ import pytest
 
 PROGRAM = """
 import mmap
+import sys
 from pathlib import Path
 from twisted_kv.server_process.garbage import collect_if_quick
 
 def resident_bytes():
     return int(Path("/proc/self/statm").read_text().split()[1]) * mmap.PAGESIZE
 
-buffers = [b"x" * (100_000 + number) for number in range(400)]
+buffers = [b"x" * (100_000 + number) for number in range(int(sys.argv[1]))]
 del buffers[::2]
 before = resident_bytes()
 collect_if_quick()
 print(before - resident_bytes())
 """
 
+pytestmark = pytest.mark.skipif(
+    platform.libc_ver()[0] != "glibc" or sys.platform != "linux", reason="it needs Linux and glibc"
+)
 
-@pytest.mark.skipif(platform.libc_ver()[0] != "glibc" or sys.platform != "linux", reason="it needs Linux and glibc")
+
+def returned_bytes(buffers):
+    return int(subprocess.check_output([sys.executable, "-c", PROGRAM, str(buffers)], timeout=120))
+
+
 def test_freed_buffers_between_living_ones_leave_the_resident_memory():
-    assert int(subprocess.check_output([sys.executable, "-c", PROGRAM], timeout=120)) > 10_000_000
+    assert returned_bytes(400) > 10_000_000
+
+
+def test_a_large_heap_is_not_searched_for_gaps():
+    assert returned_bytes(1600) < 10_000_000

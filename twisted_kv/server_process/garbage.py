@@ -6,11 +6,15 @@ import gc
 import sys
 from typing import Final
 
+from twisted_kv.constants import MIB
 from twisted_kv.heap import return_free_memory
+from twisted_kv.process_memory import ProcessMemory
 
 COLLECT_SECONDS: Final = 60.0
 BLOCKS_MAX: Final = 750_000
 """About twice the objects of a server without data."""
+TRIMMED_BYTES_MAX: Final = 128 * MIB
+"""A larger process keeps the gaps in its heap: each gap takes a system call, also if it was returned before."""
 _YOUNG_OBJECTS_MAX: Final = 10_000
 
 
@@ -30,8 +34,9 @@ def collect_if_quick() -> None:
 
     A closed connection is a cycle of references. Python collects old objects only after many new ones, so the memory of
     a quiet server would rise for hours, as if it had a leak. The gaps that freed buffers leave in the heap add up too,
-    so they are returned to the system.
+    so a small process returns them to the system.
     """
     if sys.getallocatedblocks() <= BLOCKS_MAX:
         gc.collect()
+    if ProcessMemory().private_bytes("self") <= TRIMMED_BYTES_MAX:
         return_free_memory()
