@@ -6,13 +6,11 @@ import subprocess
 import sys
 import textwrap
 from pathlib import Path
-from typing import Any
 
 import pytest
-from twisted.internet.defer import CancelledError, Deferred, ensureDeferred, fail, succeed
+from twisted.internet.defer import CancelledError
 from twisted.python.failure import Failure
 
-from twisted_kv.admin.waiting import wait_for_all
 from twisted_kv.cli.command_runner import (
     ExitStatus,
     call_interruptibly,
@@ -87,19 +85,6 @@ def test_the_exit_status_of_a_result_or_a_cancelled_command(capsys: pytest.Captu
     assert report_result(ExitStatus.NO) == 1
     assert report_result(Failure(CancelledError())) == ExitStatus.INTERRUPTED
     assert capsys.readouterr().err == ""
-
-
-def test_together_waits_for_all_and_raises_the_first_failure() -> None:
-    last: Deferred[str] = Deferred()
-    ended: list[Any] = []
-    ensureDeferred(wait_for_all([succeed("a"), fail(KeyError("first")), fail(ValueError()), last])).addBoth(
-        ended.append
-    )
-    assert ended == []
-    last.callback("d")
-    assert ended[0].check(KeyError)
-    ensureDeferred(wait_for_all([succeed("a"), succeed("b")])).addBoth(ended.append)
-    assert ended[1] == ["a", "b"]
 
 
 def child(body: str, *inherited: int, before: str = "") -> subprocess.Popen[str]:

@@ -10,7 +10,9 @@ from collections.abc import Callable, Mapping
 from functools import partial, update_wrapper
 from typing import Any, Final, Protocol
 
-from twisted.internet.defer import Deferred, gatherResults
+from twisted.internet.defer import Deferred
+
+from twisted_kv.waiting import gather
 
 CALLERS_MAX: Final = 64
 
@@ -86,7 +88,7 @@ class ClientCache:
     def close(self) -> Deferred[None]:
         """Close all clients; fires when they are closed."""
         kept, self._clients = self._clients, OrderedDict()
-        return gatherResults([client.clerk.close() for client in kept.values()]).addCallback(lambda _: None)
+        return gather([client.clerk.close() for client in kept.values()]).addCallback(lambda _: None)
 
     def _close_oldest(self) -> None:
         """Close clients without pending calls, but not the newest: its first call is about to begin."""

@@ -19,7 +19,6 @@ from twisted.internet.task import deferLater
 from twisted_kv.admin.backup_directory import Archive, ArchiveWriter, Manifest, ShardEntry, ShardFile, make_manifest
 from twisted_kv.admin.backup_snapshots import RETRY_SECONDS, GroupSnapshots, GroupUnreadable, ask_server
 from twisted_kv.admin.backup_sources import FoundCopy, is_complete, is_of_old_server, parse_copy, select_copies
-from twisted_kv.admin.waiting import wait_for_all
 from twisted_kv.client.routing.cluster_vote import query_newest
 from twisted_kv.client.routing.leader_pool import LeaderPool
 from twisted_kv.cluster_status.number_ranges import format_ranges
@@ -38,6 +37,7 @@ from twisted_kv.transport.protocol import (
     CutRows,
     RowsRequest,
 )
+from twisted_kv.waiting import wait_for_all
 
 STEPS_PER_TURN: Final = 200
 """Keys that are verified in one reactor turn."""

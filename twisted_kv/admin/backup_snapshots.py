@@ -13,7 +13,6 @@ from typing import Any, Final, NamedTuple, TypeVar
 from twisted.internet.defer import ensureDeferred
 from twisted.internet.task import deferLater
 
-from twisted_kv.admin.waiting import wait_for_all
 from twisted_kv.codec import Malformed
 from twisted_kv.constants import UNKNOWN_NAME
 from twisted_kv.errors import KVError, NotAuthorized
@@ -32,6 +31,7 @@ from twisted_kv.transport.protocol import (
     NotLeading,
     PauseRequest,
 )
+from twisted_kv.waiting import wait_for_all
 
 T = TypeVar("T")
 

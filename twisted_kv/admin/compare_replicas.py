@@ -14,7 +14,6 @@ from twisted.internet.defer import ensureDeferred
 from twisted.internet.task import deferLater
 
 from twisted_kv.admin.backup import groups_with_data
-from twisted_kv.admin.waiting import wait_for_all
 from twisted_kv.client.routing.cluster_vote import query_newest
 from twisted_kv.client.routing.leader_pool import LeaderPool
 from twisted_kv.codec import Malformed
@@ -23,6 +22,7 @@ from twisted_kv.interfaces import CallNotAuthorized, INetwork, LostAnswer, NotSe
 from twisted_kv.state_machine.configuration import Configuration, GroupEntry
 from twisted_kv.state_machine.keys.key_value_hash import MASK, format_hash
 from twisted_kv.transport.protocol import ADM_DIGESTS, ANSWERS, DIGESTS_REQUEST, Digests, DigestsRequest
+from twisted_kv.waiting import wait_for_all
 
 ENTRIES_AHEAD_MIN: Final = 8
 ENTRIES_AHEAD_MAX: Final = 1 << 14

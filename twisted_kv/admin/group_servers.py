@@ -9,7 +9,7 @@ from __future__ import annotations
 from collections.abc import Callable, Mapping, Sequence
 from typing import Any, Final, NamedTuple
 
-from twisted.internet.defer import Deferred, gatherResults
+from twisted.internet.defer import Deferred
 from twisted.internet.interfaces import IReactorTime
 from twisted.internet.task import deferLater
 
@@ -19,6 +19,7 @@ from twisted_kv.errors import BadRequest, KVError, NoSuchGroup
 from twisted_kv.interfaces import LeaderCall
 from twisted_kv.state_machine.members import ADDRESS_IN_USE, Members, MembersReport, ServerChange
 from twisted_kv.transport.protocol import KV_CONTROLLERS, WHO_REQUEST, Who
+from twisted_kv.waiting import gather
 
 PROBE_SECONDS: Final = 2.0
 KNOWN_SECONDS: Final = 5.0
@@ -148,7 +149,7 @@ class GroupServers:
         waiting = dict((await self._clerk.query(timeout=self._seconds)).groups)
         deadline = self._clock.seconds() + KNOWN_SECONDS
         while waiting and self._clock.seconds() < deadline:
-            knowing = await gatherResults([self._knows_one(endpoints, staying) for endpoints in waiting.values()])
+            knowing = await gather([self._knows_one(endpoints, staying) for endpoints in waiting.values()])
             waiting = {gid: waiting[gid] for gid, knows in zip(waiting, knowing, strict=True) if not knows}
             if waiting:
                 await deferLater(self._clock, RETRY_SECONDS)

@@ -27,7 +27,6 @@ from twisted_kv.admin.redis_collections import (
     refuse,
     register,
 )
-from twisted_kv.admin.waiting import wait_for_all
 from twisted_kv.client.clerk import Clerk
 from twisted_kv.constants import KEY_BYTES_MAX, MIB, ROWS_CHUNK_BYTES
 from twisted_kv.errors import BadRequest, CommandRefused, GroupFull, KVError, by_name
@@ -35,6 +34,7 @@ from twisted_kv.redis_values.paged_values import damage_text, has_pages, owner_o
 from twisted_kv.state_machine.configuration import Configuration
 from twisted_kv.state_machine.operations import check_key
 from twisted_kv.state_machine.rows import Value
+from twisted_kv.waiting import wait_for_all
 
 PUTS_IN_FLIGHT_MAX = 256
 BYTES_IN_FLIGHT_MAX: Final = 4 * MIB

@@ -15,7 +15,6 @@ from typing import Final, NamedTuple
 from twisted.internet.defer import Deferred
 
 from twisted_kv.admin.import_formats import KeyEntry, StoredKey
-from twisted_kv.admin.waiting import wait_for_all
 from twisted_kv.client.clerk import Clerk
 from twisted_kv.client.coordination.watches import KeyWatch
 from twisted_kv.constants import REDIS_REGISTER
@@ -24,6 +23,7 @@ from twisted_kv.redis_values.paged_values import PagedValue, damage_text, has_pa
 from twisted_kv.redis_values.stored_keys import prefix_of_pages
 from twisted_kv.state_machine.quoting import quote
 from twisted_kv.state_machine.rows import Value
+from twisted_kv.waiting import wait_for_all
 
 PAGES_PER_READ: Final = 128
 COLLECTIONS_AT_ONCE: Final = 16

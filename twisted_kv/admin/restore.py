@@ -26,7 +26,6 @@ from twisted_kv.admin.backup_directory import Archive, DamagedBackup, Manifest
 from twisted_kv.admin.import_export import BYTES_IN_FLIGHT_MAX, PUTS_IN_FLIGHT_MAX, scan_shard
 from twisted_kv.admin.import_formats import StoredKey
 from twisted_kv.admin.redis_collections import Report, check_collections, refuse
-from twisted_kv.admin.waiting import wait_for_all
 from twisted_kv.client.clerk import Clerk
 from twisted_kv.client.controller_clerk import ControllerClerk
 from twisted_kv.client.routing.leader_pool import LeaderPool
@@ -40,6 +39,7 @@ from twisted_kv.state_machine.revisions import RAISE_REVISIONS, RaiseRevisions
 from twisted_kv.state_machine.rows import Value
 from twisted_kv.state_machine.transactions import OLD_SERVERS
 from twisted_kv.transport.protocol import ADM_REVISIONS
+from twisted_kv.waiting import wait_for_all
 
 RETRY_SECONDS: Final = 0.2
 _STAGES: Final = 3

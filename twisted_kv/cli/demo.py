@@ -18,7 +18,6 @@ from twisted.internet.defer import CancelledError, Deferred, ensureDeferred
 from twisted.internet.task import deferLater
 
 from twisted_kv.admin.local_cluster import MIXED, Child, LocalCluster
-from twisted_kv.admin.waiting import wait_for_all
 from twisted_kv.cluster_status.number_ranges import counted
 from twisted_kv.errors import CommandRefused, KVError
 from twisted_kv.hosts.host_admin import HostAdmin
@@ -28,6 +27,7 @@ from twisted_kv.hosts.tokens import VALID_SECONDS_DEFAULT
 from twisted_kv.state_machine.hosts import PlacementSettings
 from twisted_kv.state_machine.members import CONTROLLERS
 from twisted_kv.transport.network import PBNetwork
+from twisted_kv.waiting import wait_for_all
 
 HOSTS_MIN = 3
 PLACES = ("--servers", "2")

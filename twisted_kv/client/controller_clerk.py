@@ -10,7 +10,7 @@ from collections.abc import Callable, Collection, Iterable, Mapping, Sequence
 from typing import Any, NamedTuple
 
 import msgspec
-from twisted.internet.defer import Deferred, ensureDeferred, gatherResults, succeed
+from twisted.internet.defer import Deferred, ensureDeferred, succeed
 from twisted.internet.interfaces import IReactorTime
 from twisted.python.failure import Failure
 
@@ -68,6 +68,7 @@ from twisted_kv.transport.protocol import (
     Iam,
     Who,
 )
+from twisted_kv.waiting import gather
 
 
 class Owner(NamedTuple):
@@ -403,7 +404,7 @@ class ControllerClerk:
         if self._closed:
             raise closed_error()
         refusals: list[str] = []
-        answers = await gatherResults([self._identify(endpoint, timeout, refusals) for endpoint in servers])
+        answers = await gather([self._identify(endpoint, timeout, refusals) for endpoint in servers])
         if refusals and len(refusals) == len(servers):
             raise NotAuthorized(refusals[0])
         return dict(zip(servers, answers, strict=True))

@@ -10,7 +10,7 @@ from functools import cache, partial
 from math import ceil
 from typing import Any, Final, NamedTuple
 
-from twisted.internet.defer import Deferred, FirstError, gatherResults
+from twisted.internet.defer import Deferred
 from twisted.internet.task import deferLater
 
 from twisted_kv.access.etcd_tokens import EtcdTokens
@@ -56,6 +56,7 @@ from twisted_kv.state_machine.transactions import (
     Step,
     TransactionResult,
 )
+from twisted_kv.waiting import gather
 
 VERSION: Final = "3.5.13"
 """The version of etcd whose calls these are. Clients choose paths and features by it: Kubernetes uses requests for
@@ -250,11 +251,7 @@ class Gateway:
         """Renew the leases of a client. Those that wait are renewed together: each needs an entry in the log."""
         while requests := await receive():
             renewals = [Deferred.fromCoroutine(self._keep_alive(Asked(fields, caller))) for fields in requests]
-            try:
-                answers = await gatherResults(renewals, consumeErrors=True)
-            except FirstError as error:
-                error.subFailure.raiseException()
-            for answer in answers:
+            for answer in await gather(renewals):
                 await send(answer)
 
     async def _revoke(self, asked: Asked) -> dict[str, Any]:

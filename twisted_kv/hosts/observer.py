@@ -10,7 +10,7 @@ from collections.abc import Callable, Mapping, Sequence
 from math import inf
 from typing import Any, Final
 
-from twisted.internet.defer import ensureDeferred, gatherResults
+from twisted.internet.defer import ensureDeferred
 from twisted.internet.interfaces import IReactorTime
 
 from twisted_kv.errors import KVError
@@ -36,6 +36,7 @@ from twisted_kv.transport.protocol import (
     CutRequest,
     GroupLoad,
 )
+from twisted_kv.waiting import gather
 
 ASK_SECONDS: Final = 1.5
 SERVER_SECONDS_MIN: Final = 60
@@ -148,7 +149,7 @@ class ClusterObserver:
         gids = sorted({CONTROLLERS, *newest.groups, *[server.gid for row in rows for server in row.needed_servers]})
         peers = self.peers()
         endpoints = {gid: sorted({*peers.get(gid, {}).values(), *newest.groups.get(gid, ())} - {""}) for gid in gids}
-        answers = await gatherResults([ensureDeferred(self._ask_group(gid, endpoints[gid])) for gid in gids])
+        answers = await gather([ensureDeferred(self._ask_group(gid, endpoints[gid])) for gid in gids])
         found = {gid: answer for gid, answer in zip(gids, answers, strict=True) if answer is not None}
         self._groups = {gid: state for gid, (state, _) in found.items()}
         self._count_silent_servers()

@@ -17,7 +17,7 @@ from contextlib import suppress
 from typing import Any, Final
 
 import msgspec
-from twisted.internet.defer import Deferred, ensureDeferred, gatherResults, succeed
+from twisted.internet.defer import Deferred, ensureDeferred, succeed
 from twisted.internet.error import ProcessExitedAlready
 from twisted.internet.protocol import ProcessProtocol
 from twisted.internet.task import LoopingCall
@@ -30,6 +30,7 @@ from twisted_kv.hosts.memory_shares import divide, memory_for_groups
 from twisted_kv.hosts.supervisor import ProcessState, ServerAddresses
 from twisted_kv.process_memory import DATA_SHARE, LIMIT_BYTES_MIN, ProcessMemory
 from twisted_kv.state_machine.hosts import HostRow, ServerRow
+from twisted_kv.waiting import gather
 
 REPORT_FD: Final = 3
 METRICS_FD: Final = 4
@@ -105,7 +106,7 @@ class ChildProcesses:
 
     def metrics(self) -> Deferred[list[bytes]]:
         """Return the metrics of the servers as texts; an empty one for a server that does not answer in time."""
-        return gatherResults([child.metrics() for child in self._children.values() if child.state.is_listening])
+        return gather([child.metrics() for child in self._children.values() if child.state.is_listening])
 
     def free_bytes(self) -> tuple[int, int]:
         limit, free = self._memory.shared_limit(), self._memory.limit_and_free()[1]
@@ -129,7 +130,7 @@ class ChildProcesses:
         if self._checks.running:
             self._checks.stop()
         stopping = [child.stop(seconds) for child in (*self._children.values(), *self._stopping)]
-        return gatherResults(stopping).addCallback(lambda _: None)
+        return gather(stopping).addCallback(lambda _: None)
 
     async def _stop(self, server: ServerRow, delete: bool) -> None:
         if (child := self._children.pop(server.name, None)) is not None:

@@ -15,13 +15,14 @@ import sys
 from collections.abc import Callable
 from typing import TYPE_CHECKING, Any, Final
 
-from twisted.internet.defer import CancelledError, Deferred, DeferredSemaphore, gatherResults
+from twisted.internet.defer import CancelledError, Deferred, DeferredSemaphore
 from twisted.python.failure import Failure
 
 from twisted_kv.constants import WIRE_BODY_BYTES_MAX, WIRE_PART_BYTES
 from twisted_kv.errors import BadRequest, KVError, OutcomeUnknown, Overloaded
 from twisted_kv.interfaces import LostAnswer, NotSent
 from twisted_kv.request_memory import request_memory
+from twisted_kv.waiting import gather
 
 if TYPE_CHECKING:
     from twisted.internet.interfaces import IReactorTime
@@ -290,7 +291,7 @@ async def _call_in_slots(call: Callable[[int], Deferred[Any]], count: int, slots
             slots.release()
             break
         under_way.append(call(index).addBoth(answered, index))
-    await gatherResults(under_way)
+    await gather(under_way)
     if failures:
         assert failures[0] is not None
         raise failures[0]

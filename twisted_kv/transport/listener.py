@@ -11,7 +11,7 @@ from __future__ import annotations
 from functools import partial
 from typing import TYPE_CHECKING, Any, ClassVar, Final, NamedTuple
 
-from twisted.internet.defer import Deferred, gatherResults, maybeDeferred
+from twisted.internet.defer import Deferred, maybeDeferred
 from twisted.logger import Logger
 from twisted.spread import pb
 
@@ -20,6 +20,7 @@ from twisted_kv.transport.broker import LIMITS, LimitedBroker, Limits, Unread
 from twisted_kv.transport.dispatcher import ConnectionRoot, Dispatcher
 from twisted_kv.transport.jelly import PlainOnly
 from twisted_kv.transport.rate_limited_log import RateLimitedLogger
+from twisted_kv.waiting import gather
 
 if TYPE_CHECKING:
     from twisted.internet.interfaces import IAddress, IDelayedCall, IListeningPort, IReactorTime
@@ -257,7 +258,7 @@ class ListeningPort:
     def stop(self) -> Deferred[None]:
         """Stop listening, send pending answers and close all connections. Fires when that is done."""
         stopped: Deferred[Any] = maybeDeferred(self._port.stopListening)
-        return gatherResults([stopped, self._factory.stop()]).addCallback(lambda _: None)
+        return gather([stopped, self._factory.stop()]).addCallback(lambda _: None)
 
 
 def _limit_accepts(port: Any) -> None:

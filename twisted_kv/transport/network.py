@@ -6,7 +6,7 @@ from collections.abc import Callable, Collection, Mapping
 from functools import partial
 from typing import TYPE_CHECKING, Any, Protocol
 
-from twisted.internet.defer import Deferred, fail, gatherResults
+from twisted.internet.defer import Deferred, fail
 
 from twisted_kv.errors import StartRefused
 from twisted_kv.interfaces import Handler, NotSent
@@ -16,6 +16,7 @@ from twisted_kv.transport.endpoints import ITlsClient, client_endpoint, server_e
 from twisted_kv.transport.listener import CONNECTION_LIMITS, ConnectionLimits, ListeningPort, ServerFactory
 from twisted_kv.transport.rate_limited_log import RateLimitedLogger
 from twisted_kv.transport.resolver import shared_resolver
+from twisted_kv.waiting import gather
 
 if TYPE_CHECKING:
     from twisted.internet.interfaces import IStreamServerEndpoint
@@ -143,7 +144,7 @@ class PBNetwork:
             self._resolver.close()
         self._closed = True
         links = [*self._connections.values(), *self._retiring]
-        return gatherResults([link.close() for link in links]).addCallback(lambda _: None)
+        return gather([link.close() for link in links]).addCallback(lambda _: None)
 
     def _connection(self, endpoint: str) -> Connection:
         link = self._connections.get(endpoint)

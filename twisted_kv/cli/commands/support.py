@@ -15,7 +15,6 @@ import msgspec
 from click.shell_completion import get_completion_class
 
 from twisted_kv.admin import debug_bundle
-from twisted_kv.admin.waiting import wait_for_all
 from twisted_kv.cli import render
 from twisted_kv.cli.command_groups import cli
 from twisted_kv.cli.command_runner import ExitStatus
@@ -25,6 +24,7 @@ from twisted_kv.cluster_status import query as asking
 from twisted_kv.cluster_status.report import to_plain
 from twisted_kv.errors import KVError, Overloaded, Unavailable
 from twisted_kv.hosts.host_admin import HostAdmin
+from twisted_kv.waiting import wait_for_all
 
 SUPPORT = cli.add_section("Support")
 

@@ -12,7 +12,7 @@ from typing import Any, Final, NamedTuple, Protocol, TypeVar, cast
 
 import msgspec
 from msgspec.structs import replace
-from twisted.internet.defer import Deferred, DeferredList, ensureDeferred, succeed
+from twisted.internet.defer import Deferred, ensureDeferred, succeed
 from twisted.internet.interfaces import IDelayedCall, IReactorTime
 
 from twisted_kv.client.batching.batcher import KEY_LOCKED
@@ -42,6 +42,7 @@ from twisted_kv.state_machine.commit_commands import HELD_REQUESTS, HeldRequest
 from twisted_kv.state_machine.key_ranges import end_of_prefix
 from twisted_kv.state_machine.key_shards import has_whole_tag, shard_of, shards_of
 from twisted_kv.transport.protocol import KV_SCAN, KV_WAIT
+from twisted_kv.waiting import wait_for_all
 
 RETRY_SECONDS: Final = 0.1
 ATTEMPT_SECONDS: Final = 2.0
@@ -296,11 +297,7 @@ async def _gather(answers: Sequence[Coroutine[Any, Any, T]]) -> list[T]:
     """Wait for all answers at the same time; if one fails, raise its error after the last one."""
     if len(answers) == 1:
         return [await answers[0]]
-    ended: list[tuple[bool, Any]] = await DeferredList(map(ensureDeferred, answers), consumeErrors=True)
-    for succeeded, result in ended:
-        if not succeeded:
-            result.raiseException()
-    return [result for _, result in ended]
+    return await wait_for_all([*map(ensureDeferred, answers)])
 
 
 BATCH_RANGES_MAX: Final = 64

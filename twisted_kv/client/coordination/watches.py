@@ -14,7 +14,7 @@ from functools import partial
 from typing import Any, Final, Protocol
 from weakref import ref
 
-from twisted.internet.defer import Deferred, FirstError, TimeoutError, ensureDeferred, fail, gatherResults, succeed
+from twisted.internet.defer import Deferred, TimeoutError, ensureDeferred, fail, succeed
 from twisted.internet.interfaces import IReactorTime
 from twisted.python.failure import Failure
 
@@ -43,6 +43,7 @@ from twisted_kv.entry import Entry
 from twisted_kv.errors import BadRequest, Closed, Unavailable
 from twisted_kv.state_machine.commands import FROM_NOW_ON, RangePage, ShardChange, ShardPosition
 from twisted_kv.state_machine.key_shards import shard_of
+from twisted_kv.waiting import gather
 
 PAGE_SECONDS: Final = 10.0
 
@@ -390,11 +391,11 @@ class KeyWatch:
         """Call ``ask`` with the shards of each group. Raises Unavailable if some have moved."""
         answers = [ensureDeferred(ask(some)) for some in self._by_leader(shards)]
         try:
-            await gatherResults(answers, consumeErrors=True)
-        except FirstError as error:
+            await gather(answers)
+        except Exception:
             for answer in answers:
                 answer.cancel()
-            error.subFailure.raiseException()
+            raise
         if self._missing:
             raise Unavailable("some shards have moved")
 

@@ -12,11 +12,12 @@ from twisted.internet.interfaces import IReactorTime
 from twisted_kv.client.clerk import Clerk
 from twisted_kv.constants import CALL_TIMEOUT_SECONDS
 from twisted_kv.errors import BadRequest
-from twisted_kv.redis.execution.key_reader import KeyReader, gather
+from twisted_kv.redis.execution.key_reader import KeyReader
 from twisted_kv.redis.execution.view import BATCH_KEYS
 from twisted_kv.state_machine.key_ranges import end_of_prefix
 from twisted_kv.state_machine.key_shards import has_whole_tag, shard_of
 from twisted_kv.state_machine.transactions import TRANSACT, TRANSACTIONS, Transaction, deletion_in_shard
+from twisted_kv.waiting import wait_for_all
 
 DELETION_SECONDS_MAX: Final = 300.0
 """For the keys of one shard, once a leader has got the request."""
@@ -42,7 +43,7 @@ async def delete_prefixes(clerk: Clerk, reader: KeyReader, clock: IReactorTime, 
         for key in key_of_each_shard(prefix, shard_count):
             by_group.setdefault(clerk._gid_of(key), []).append((key, prefix))
     try:
-        await gather([ensureDeferred(delete_in_group(parts)) for parts in by_group.values()])
+        await wait_for_all([ensureDeferred(delete_in_group(parts)) for parts in by_group.values()])
     except BadRequest:  # an older leader deletes only ranges with a tag
         for prefix in prefixes:
             start: str | None = ""

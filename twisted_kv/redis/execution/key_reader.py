@@ -10,7 +10,6 @@ from collections.abc import Callable, Sequence
 from typing import Any, Final
 
 from msgspec.structs import replace
-from twisted.internet.defer import Deferred, DeferredList
 from twisted.internet.task import deferLater
 
 from twisted_kv.client.calls.key_scans import KeyScan
@@ -28,6 +27,7 @@ from twisted_kv.redis_values.tree import TreeNode
 from twisted_kv.state_machine.key_ranges import end_of_prefix
 from twisted_kv.state_machine.key_shards import shards_of
 from twisted_kv.state_machine.transactions import Step
+from twisted_kv.waiting import wait_for_all
 
 PAGES_PER_READ: Final = 128
 TURN_SECONDS: Final = 0.02
@@ -64,7 +64,7 @@ class KeyReader:
     async def read_keys(self, keys: Sequence[str], now: int) -> tuple[Found, bool]:
         while True:
             read, is_snapshot = await self._entries.read(keys)
-            entries = await gather([self._clerk.entry(key) for key in keys]) if read is None else read
+            entries = await wait_for_all([self._clerk.entry(key) for key in keys]) if read is None else read
             found: Found = {}
             expired: dict[str, int] = {}
             for key, entry in zip(keys, entries, strict=True):
@@ -89,7 +89,7 @@ class KeyReader:
         keys = keys[:PAGES_PER_READ]
         stored, _ = await self._values.read(keys)
         if stored is None:
-            stored = await gather([self._clerk.get(key, None) for key in keys])
+            stored = await wait_for_all([self._clerk.get(key, None) for key in keys])
         pages: Pages = {}
         for key, data in zip(keys, stored, strict=True):
             if data is not None and (node := decode_page(data)) is not None:
@@ -155,12 +155,6 @@ class KeyReader:
             by_shard.setdefault(shard, {})[key] = expired[key]
         commits = [Commit(some, [Step("d", key) for key in some], shard_count) for some in by_shard.values()]
         try:
-            await gather([commit.send(self._background.clerk()) for commit in commits])
+            await wait_for_all([commit.send(self._background.clerk()) for commit in commits])
         except OutcomeUnknown as error:
             raise Unavailable(f"an expired key could not be deleted: {error.text}") from None
-
-
-async def gather(calls: list[Deferred[Any]]) -> list[Any]:
-    """Return all results, or raise the first error, when all calls have ended."""
-    ended: Any = await DeferredList(calls, consumeErrors=True)
-    return [result if succeeded else result.raiseException() for succeeded, result in ended]

@@ -9,9 +9,8 @@ from collections.abc import Collection, Iterable, Mapping
 from typing import Any, Final
 
 import msgspec
-from twisted.internet.defer import Deferred, FirstError, ensureDeferred, gatherResults
+from twisted.internet.defer import Deferred, ensureDeferred
 from twisted.logger import Logger
-from twisted.python.failure import Failure
 
 from twisted_kv.codec import Malformed
 from twisted_kv.interfaces import LostAnswer, NotSent
@@ -20,6 +19,7 @@ from twisted_kv.replica.membership.member_record import MemberRecord
 from twisted_kv.replica.membership.verdict import Evidence, Moment, StopReason, must_stop
 from twisted_kv.state_machine.members import CONTROLLERS
 from twisted_kv.transport.protocol import HELLO, PEER_HELLO, Hello
+from twisted_kv.waiting import gather
 
 _log: Final = Logger("twisted_kv.replica.greetings.Greetings")
 CALL_SECONDS: Final = 1.0
@@ -99,8 +99,7 @@ class Greetings:
 
     def ask_all(self, endpoints: Iterable[str]) -> Deferred[list[Hello | None]]:
         """Ask several servers at the same time."""
-        asked = gatherResults([ensureDeferred(self.ask(endpoint)) for endpoint in endpoints], consumeErrors=True)
-        return asked.addErrback(_first_error)
+        return gather([ensureDeferred(self.ask(endpoint)) for endpoint in endpoints])
 
     def judge(self, moment: Moment, answers: Mapping[str, Hello | None]) -> StopReason | None:
         """Return why this server must stop, given the answers to its greetings by endpoint; None if it may go on."""
@@ -119,8 +118,3 @@ class Greetings:
     def _is_for_this_group(self, hello: Hello) -> bool:
         parts = self._parts
         return (hello.kind, hello.gid, hello.consensus) == (parts.kind, parts.gid, parts.consensus)
-
-
-def _first_error(failure: Failure) -> Failure:
-    assert isinstance(failure.value, FirstError)
-    return failure.value.subFailure

@@ -12,7 +12,7 @@ from collections.abc import Awaitable, Callable, Collection, Coroutine
 from contextlib import suppress
 from typing import Any, Final
 
-from twisted.internet.defer import ensureDeferred, gatherResults
+from twisted.internet.defer import ensureDeferred
 from twisted.internet.interfaces import IDelayedCall
 from twisted.logger import Logger
 from twisted.python.failure import Failure
@@ -32,6 +32,7 @@ from twisted_kv.state_machine.commands import GROUP_COMMANDS, SetMembers
 from twisted_kv.state_machine.controller_commands import CONFIGURATION_QUERIES, ConfigurationAnswer, QueryConfiguration
 from twisted_kv.state_machine.members import Members, Relation
 from twisted_kv.transport.protocol import CTL_QUERY, Hello
+from twisted_kv.waiting import gather
 
 CHECK_SECONDS: Final = 0.5
 LEADERLESS_SECONDS: Final = 1.5
@@ -137,7 +138,7 @@ class MemberChanges:
     async def _ask_members(self, further: str = "") -> None:
         others = [endpoint for node, endpoint in self._parts.peers.items() if node != self._parts.node]
         endpoints = dict.fromkeys([further, *others])
-        answers = await gatherResults([ensureDeferred(self.ask(each)) for each in endpoints])
+        answers = await gather([ensureDeferred(self.ask(each)) for each in endpoints])
         other_group = self._greetings.judge(Moment.PEERS, dict(zip(endpoints, answers, strict=True)))
         verdict = await self._greetings.find_copy([self._record.members.endpoints.get(self._parts.node, "")])
         if other_group and not await self._may_have_claim():

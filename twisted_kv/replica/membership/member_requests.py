@@ -9,7 +9,7 @@ from collections.abc import Callable, Mapping
 from typing import Any, Final
 
 import msgspec
-from twisted.internet.defer import Deferred, ensureDeferred, gatherResults
+from twisted.internet.defer import Deferred, ensureDeferred
 from twisted.internet.task import deferLater
 
 from twisted_kv.codec import Malformed
@@ -34,6 +34,7 @@ from twisted_kv.transport.protocol import (
     NotLeading,
     Who,
 )
+from twisted_kv.waiting import gather
 
 ANSWERS_SECONDS_MAX: Final = 2 * ELECTION_TICKS * TICK_SECONDS
 """A voter that has not answered a new leader for so long is inactive, or copies the data."""
@@ -142,7 +143,7 @@ class MemberRequests(Handlers):
     async def _report(self, replica: Replica, members: Members) -> Done:
         others = [node for node in members.endpoints if node != self._node]
         found = [ensureDeferred(self._progress(replica, members, node)) for node in others]
-        return Done(encode_report(report_of(members, self._node, tuple(await gatherResults(found)))))
+        return Done(encode_report(report_of(members, self._node, tuple(await gather(found)))))
 
     async def _progress(self, replica: Replica, members: Members, node: NodeID) -> ServerProgress:
         """Return how far another member is. A learner that lacks many entries says how much it has copied."""

@@ -11,7 +11,7 @@ from __future__ import annotations
 from collections.abc import Callable, Mapping
 from typing import Any, Final, Literal, NamedTuple
 
-from twisted.internet.defer import Deferred, ensureDeferred, gatherResults
+from twisted.internet.defer import Deferred, ensureDeferred
 from twisted.internet.interfaces import IDelayedCall
 from twisted.internet.task import deferLater
 from twisted.logger import Logger
@@ -39,6 +39,7 @@ from twisted_kv.transport.protocol import (
     DigestsRequest,
     MajorityHashes,
 )
+from twisted_kv.waiting import gather
 
 _log: Final = Logger("twisted_kv.replica.consistency_check.ConsistencyCheck")
 NEVER: Final = -1
@@ -295,7 +296,7 @@ class ConsistencyCheck(Handlers):
             self._hashes.hashes(at) if node == self._node else self._ask(endpoint, body)
             for node, endpoint in peers.items()
         ]
-        answers = await gatherResults(asked, consumeErrors=True)
+        answers = await gather(asked)
         found = zip(peers, answers, strict=True)
         return {node: answer for node, answer in found if isinstance(answer, Digests) and answer.node == node}
 

@@ -11,7 +11,7 @@ from dataclasses import dataclass, field
 from math import inf
 from typing import Any, Final
 
-from twisted.internet.defer import CancelledError, Deferred, FirstError, ensureDeferred, gatherResults
+from twisted.internet.defer import CancelledError, Deferred, ensureDeferred
 from twisted.internet.interfaces import IDelayedCall, IReactorTime
 from twisted.internet.task import deferLater
 from twisted.logger import Logger
@@ -40,6 +40,7 @@ from twisted_kv.state_machine.group.spanning_transactions import OPEN_MAX
 from twisted_kv.state_machine.keys.transaction_execution import spanning_outcome
 from twisted_kv.state_machine.slices import KEY_WORK, Work
 from twisted_kv.state_machine.transactions import TRANSACTIONS, Transaction, encode_in_turn, turn_of
+from twisted_kv.waiting import gather
 
 _log: Final = Logger("twisted_kv.replica.coordinator.Coordinator")
 CHECK_SECONDS: Final = 0.1
@@ -257,9 +258,7 @@ class Coordinator:
                 await self._lock(voting, asked[0], steps[asked[0]], is_slow)
             else:
                 locking = [ensureDeferred(self._lock(voting, gid, steps[gid], is_slow)) for gid in asked]
-                await gatherResults(locking, consumeErrors=True)
-        except FirstError as error:
-            error.subFailure.raiseException()
+                await gather(locking)
         finally:
             self._doubting -= bool(doubted)
 

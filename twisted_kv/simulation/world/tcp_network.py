@@ -11,7 +11,7 @@ from __future__ import annotations
 from collections.abc import Callable, Mapping, Sequence
 from typing import Final
 
-from twisted.internet.defer import Deferred, gatherResults, succeed
+from twisted.internet.defer import Deferred, succeed
 from twisted.internet.task import deferLater
 from twisted.python.failure import Failure
 
@@ -24,6 +24,7 @@ from twisted_kv.simulation.world.world import Host, World, chance
 from twisted_kv.transport.listener import ListeningPort
 from twisted_kv.transport.network import PBNetwork
 from twisted_kv.transport.protocol import PEER_STEP
+from twisted_kv.waiting import gather
 
 UNKNOWN_ERROR_TEXT: Final = "the handler failed with an error type that the client does not know"
 
@@ -84,7 +85,7 @@ class TcpHub(Hub):
             return succeed(None)
         for endpoint in [endpoint for endpoint, served in self._listening_ports.items() if served[0] is host]:
             self.stop_listening(endpoint)
-        closing = gatherResults([*transport.closing_ports, transport.network.close()])
+        closing = gather([*transport.closing_ports, transport.network.close()])
         # Calls in flight fail in the turn in which the last connection closes, some of them after this callback.
         return closing.addCallback(lambda _: deferLater(host.clock, 0, self._find_leaks, host, transport))
 

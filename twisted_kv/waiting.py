@@ -1,0 +1,34 @@
+"""Waits for calls that run at the same time."""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from typing import Any, TypeVar
+
+from twisted.internet.defer import Deferred, DeferredList, FirstError, gatherResults  # noqa: TID251
+from twisted.python.failure import Failure
+
+T = TypeVar("T")
+
+
+def gather(deferreds: Sequence[Deferred[T]]) -> Deferred[list[T]]:
+    """Fire with all results in order, or fail as soon as one fails. The others go on, and their errors are dropped.
+
+    Twisted's ``gatherResults`` wraps the error in ``FirstError``, so that callers do not recognize a cancellation, and
+    by default it also logs the error as unhandled.
+    """
+    return gatherResults(deferreds, consumeErrors=True).addErrback(_first_error)
+
+
+def _first_error(failure: Failure) -> Failure:
+    assert isinstance(failure.value, FirstError)
+    return failure.value.subFailure
+
+
+async def wait_for_all(deferreds: Sequence[Deferred[Any]]) -> list[Any]:
+    """Wait until all have ended, and return their results in order; raise the first failure, if there is one."""
+    ended = await DeferredList(deferreds, consumeErrors=True)
+    for succeeded, result in ended:
+        if not succeeded:
+            result.raiseException()
+    return [result for _, result in ended]
