@@ -15,6 +15,7 @@ from collections.abc import Awaitable, Callable, Iterator, Sequence
 from concurrent.futures import Executor, ProcessPoolExecutor
 from contextlib import contextmanager
 from functools import partial
+from importlib import import_module
 from itertools import count
 from multiprocessing import get_context
 from pathlib import Path
@@ -164,10 +165,10 @@ def measure(directory: Path, seconds: float, rounds: int, replicas: int, keys: i
             children.start(name, measuring_turns(words, directory / f"{name}.turns"))
         cluster.join(GIDS)
         with (
-            ProcessPoolExecutor(PROCESSES, get_context("spawn")) as pool,
+            ProcessPoolExecutor(PROCESSES, get_context("spawn"), import_module, (__name__,)) as pool,
             blocking.Clerk(cluster.endpoints(), timeout=WAIT_SECONDS) as clerk,
         ):
-            [*pool.map(time.sleep, [0.1] * PROCESSES)]  # starts the processes
+            [*pool.map(time.sleep, [0.1] * PROCESSES)]  # the processes start and import before the first warmup
             clerk.put(STOCK, str(10**9))
             owners, loads = clerk.configuration().shards, Loads(cluster, children, pool, seconds, rounds)
             by_gid = {owners[shard_of(f"key/{number}", len(owners))]: f"key/{number}" for number in range(100)}
