@@ -53,7 +53,7 @@ async def main(reactor, keys, names, *endpoints):
                 await network.call(endpoint, WHO, WHO_REQUEST.encode(Who()), 60)
                 print("accepted")
             except Exception as error:
-                print("revoked" if "is revoked" in str(error) else "failed")
+                print("revoked" if "is revoked" in str(error) else f"{endpoint} failed: {error!r}")
         await network.close()
 
 task.react(main, sys.argv[1:])
@@ -65,7 +65,7 @@ def answers(hosts, keys, *numbers):
     names = " ".join(path.stem for path in keys.glob("*.pem") if path.stem != "ca")
     ports = [(number, 7000 + slot) for number in numbers for slot in slots_of(hosts, number)]
     endpoints = [f"tls:{hosts.address(number)}:{port}" for number, port in ports]
-    return {*subprocess.check_output([sys.executable, "-c", ASK_ALL, keys, names, *endpoints], text=True).split()}
+    return {*subprocess.check_output([sys.executable, "-c", ASK_ALL, keys, names, *endpoints], text=True).splitlines()}
 
 
 def slots_of(hosts, number):
