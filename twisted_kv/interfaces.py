@@ -45,7 +45,15 @@ class SaveRefused(Exception):
 
 
 class NotSent(Exception):
-    """The request certainly did not reach the server."""
+    """The request certainly did not reach the server.
+
+    Attributes:
+        is_connected: whether there was a connection, so that the server has refused the request or was too slow.
+    """
+
+    def __init__(self, *args: object, is_connected: bool = False) -> None:
+        super().__init__(*args)
+        self.is_connected = is_connected
 
 
 class CallNotAuthorized(NotSent):

@@ -1,18 +1,24 @@
 """``Connection``: connects when it is used, reconnects after errors, and detects unresponsive peers."""
 
+import random
+from types import SimpleNamespace
+
 import pytest
 from pb_testing import MemoryTransport, echo
-from twisted.internet.defer import CancelledError, Deferred, succeed
+from twisted.internet.defer import CancelledError, Deferred, fail, succeed
 from twisted.internet.error import ConnectionRefusedError
-from twisted.internet.task import Clock
+from twisted.internet.task import Clock, deferLater
 from twisted.logger import globalLogPublisher
 
+from twisted_kv.client.routing.leader_client import LeaderClient
 from twisted_kv.constants import MIB, OUTBOX_BYTES_MAX, WIRE_BODY_BYTES_MAX, WIRE_PART_BYTES
 from twisted_kv.errors import KeyTooLong, NotAuthorized, Overloaded
 from twisted_kv.interfaces import CallNotAuthorized, LostAnswer, NotSent
+from twisted_kv.request_memory import request_memory
 from twisted_kv.transport.connection import MISSING_SECONDS, SLOW_UPLOAD_SECONDS, TIMEOUTS, Connection
 from twisted_kv.transport.dispatcher import Dispatcher
 from twisted_kv.transport.listener import CONNECTION_LIMITS, ServerFactory
+from twisted_kv.transport.protocol import ANSWERS, Outcomes
 from twisted_kv.transport.rate_limited_log import RateLimitedLogger
 
 
@@ -754,3 +760,45 @@ def test_the_reason_of_a_missing_connection_is_logged_at_growing_intervals():
     finally:
         globalLogPublisher.removeObserver(events.append)
     env.connection.close()
+
+
+# ── with the retries of a client ───────────────────────────────────────────────────────────────────
+
+EXECUTED = Outcomes(1, ())
+
+
+def write_with_retries(env, size):
+    """Return a list that gets the answer, and whether an earlier attempt may have been executed."""
+    network = SimpleNamespace(call=lambda _, *request: env.connection.call(*request))
+    client = LeaderClient(["there"], env.clock, random.Random(1), network)
+    fired = []
+    Deferred.fromCoroutine(client.call("write", b"x" * size, 120.0, is_write=True)).addBoth(fired.append)
+    return fired
+
+
+@pytest.mark.parametrize("size", [2 * MIB, 8 * MIB])
+def test_a_large_request_gets_through_a_slow_link(size):
+    env = connected(handlers={"write": lambda _: succeed(ANSWERS.encode(EXECUTED))})
+    fired = write_with_retries(env, size)
+    while not fired:
+        env.advance(1.3, pumping=False)
+        env.turn()  # two parts, so the link carries 0.4 MB in a second
+    assert fired == [(EXECUTED, False)]
+
+
+@pytest.mark.parametrize("refused", ["part", "request"])
+def test_a_server_that_has_refused_gets_the_usual_time_for_its_next_answer(refused, monkeypatch):
+    """The short attempt for an unreachable server would make the outcome of the write unknown."""
+    refusals = [refused]
+
+    def refuses(what):
+        return refusals == [what] and bool(refusals.pop())
+
+    def write(_):
+        return fail(Overloaded()) if refuses("request") else deferLater(env.clock, 0.8, ANSWERS.encode, EXECUTED)
+
+    env = connected(handlers={"write": write})
+    monkeypatch.setattr(request_memory, "exceeds", lambda *_: refuses("part"))
+    fired = write_with_retries(env, WIRE_PART_BYTES + 1)
+    env.advance(5)
+    assert not refusals and fired == [(EXECUTED, False)]

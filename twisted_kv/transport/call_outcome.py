@@ -35,7 +35,8 @@ class CallOutcome:
             return failure
         if isinstance(error, NotAuthorized):
             return Failure(CallNotAuthorized(error.text))
-        return Failure((NotSent if error.definite else LostAnswer)(f"{self._name}: {error.described()}"))
+        text = f"{self._name}: {error.described()}"
+        return Failure(NotSent(text, is_connected=True) if error.definite else LostAnswer(text))
 
     def on_timeout(self, result: Any, seconds: float) -> Any:
         """Convert a timeout; without a connection, name the cause and not the time."""
@@ -44,4 +45,4 @@ class CallOutcome:
         within = f"within {max(0.01, round(seconds, 2)):g} s"
         if self.request_sent:
             raise LostAnswer(f"{self._name}: no answer {within}")
-        raise self._connection_error() or NotSent(f"{self._name}: not all was sent {within}")
+        raise self._connection_error() or NotSent(f"{self._name}: not all was sent {within}", is_connected=True)

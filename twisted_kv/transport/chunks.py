@@ -142,7 +142,7 @@ class Uploads:
             self._reserve.release(unfinished.size)
 
     def expire(self) -> None:
-        """Discard transfers without progress for UNTOUCHED_SECONDS."""
+        """Discard transfers without progress for TRANSFER_IDLE_SECONDS."""
         before = self._clock.seconds() - TRANSFER_IDLE_SECONDS
         for upload in [key for key, unfinished in self._unfinished.items() if unfinished.touched_at < before]:
             self.cancel(upload)
@@ -199,7 +199,7 @@ class Answers:
         self._reserve.release(len(answer))
 
     def expire(self) -> None:
-        """Discard transfers without progress for UNTOUCHED_SECONDS."""
+        """Discard transfers without progress for TRANSFER_IDLE_SECONDS."""
         before = self._clock.seconds() - TRANSFER_IDLE_SECONDS
         for number in [key for key, (_, touched_at) in self._kept.items() if touched_at < before]:
             self.forget(number)
@@ -236,7 +236,8 @@ async def upload_parts(call: Call, slots: DeferredSemaphore, upload: int, body: 
         call(CANCEL, upload, pbanswer=False)
         raise
     except (KVError, LostAnswer, NotSent) as error:
-        raise NotSent(f"a part of the request did not arrive: {error}") from None
+        is_refused = isinstance(error, KVError)
+        raise NotSent(f"a part of the request did not arrive: {error}", is_connected=is_refused) from None
 
 
 async def fetch_parts(call: Call, slots: DeferredSemaphore, number: int, size: int) -> bytes:

@@ -168,15 +168,16 @@ class LeaderClient:
         if self._closed:
             return succeed(NotReached("this client is closed"))
         index = self._current
+        seconds = len(body) / BYTES_PER_SECOND_MIN
         if index in self._unreachable:
             # The network reconnects by itself, at growing intervals; meanwhile another server may lead.
-            seconds = UNREACHABLE_ATTEMPT_SECONDS
+            seconds += UNREACHABLE_ATTEMPT_SECONDS
         else:
             # A retry before the answer can have arrived would slow down a slow server even more.
-            seconds = max(ATTEMPT_SECONDS, LATENCIES_PER_ATTEMPT * self.latency)
+            seconds += max(ATTEMPT_SECONDS, LATENCIES_PER_ATTEMPT * self.latency)
             seconds *= 2 ** min(self._timeouts.get(index, 0), TIMEOUT_DOUBLINGS_MAX)
             seconds += HELD_SECONDS.get(verb, 0.0) + self._extra_seconds
-        timeout = max(0.0, min(seconds + len(body) / BYTES_PER_SECOND_MIN, seconds_max))
+        timeout = max(0.0, min(seconds, seconds_max))
         request: Deferred[Any] = self._network.call(self._endpoints[index], verb, body, timeout)
         number = self._track(request)
         if verb in HELD_SECONDS:
@@ -264,7 +265,8 @@ class LeaderClient:
             return answer
         # An attempt at an unreachable server is so short that its end says nothing about the time that answers take.
         was_short = index in self._unreachable
-        if kind is NotReached:
+        is_unreachable = kind is NotReached and not _is_slow_or_refusing(result)
+        if is_unreachable:
             self._unreachable.add(index)
         else:
             self._unreachable.discard(index)
@@ -274,7 +276,7 @@ class LeaderClient:
         if kind is NotLeading or kind is Unsettled:
             self._try_next(index, answer.leader)
         elif kind is NoAnswer or kind is NotReached:
-            is_timeout = kind is NoAnswer and self._clock.seconds() >= sent_at + 0.99 * timeout
+            is_timeout = not is_unreachable and self._clock.seconds() >= sent_at + 0.99 * timeout
             if is_timeout and not was_short and index == self._current:
                 self._timeouts[index] = self._timeouts.get(index, 0) + 1
             self._try_next(index)
@@ -428,6 +430,11 @@ class LeaderClient:
         others = sorted([(index + step) % count for step in range(1, count + 1)], key=self._asked_last.__contains__)
         self._current = next(other for other in others if other not in self._tried)
         self._asked_last.discard(self._current)
+
+
+def _is_slow_or_refusing(result: bytes | Failure) -> bool:
+    """Return whether a request was not sent although there was a connection. A shorter attempt would fail again."""
+    return isinstance(result, Failure) and isinstance(result.value, NotSent) and result.value.is_connected
 
 
 def refers_to(answer: Any, gid: int) -> bool:
