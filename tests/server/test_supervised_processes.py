@@ -101,7 +101,7 @@ def test_a_server_notifies_its_supervisor_and_uses_the_inherited_socket(supervis
         process = supervisor.start(node_with_socket(bound, "systemd:domain=INET:name=kv"), WATCHDOG_USEC="400000")
         assert supervisor.wait_for(lambda line: line == "READY=1")[0].startswith("READY=1\nSTATUS=controller node 1: ")
     assert kv(f"tcp:127.0.0.1:{port}", "put", "k", "v") == (0, "", "")
-    output = supervisor.wait_for(lambda line: line.startswith("STATUS=") and line.count("leader in term") == 2)
+    output = supervisor.wait_for(lambda line: line.startswith("STATUS=") and line.count(": leader in term") == 2)
     assert "group 1 node 1: leader in term 1" in output[-1]
     supervisor.wait_for(lambda line: line == "WATCHDOG=1")
     process.send_signal(signal.SIGTERM)
