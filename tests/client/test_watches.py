@@ -17,6 +17,7 @@ from twisted_kv.client.coordination.watched_changes import encode_position
 from twisted_kv.client.coordination.watches import KeyWatch
 from twisted_kv.constants import WATCH_HELD_SECONDS
 from twisted_kv.entry import Entry
+from twisted_kv.replica.handlers import watch_handlers
 from twisted_kv.state_machine.commands import FROM_NOW_ON, WATCHES, ChangesPage, RangePage, ShardChange, ShardPosition
 from twisted_kv.state_machine.configuration import shard_of
 from twisted_kv.testing import SimulatedClerk, SimulatedCluster
@@ -111,6 +112,47 @@ def test_nothing_is_missed_while_leaders_die_and_the_shard_moves(cluster: Simula
     cluster.run(done)
     assert [change.value for change in seen] == [str(number) for number in range(count)]
     assert not any(change.resync for change in seen)
+
+
+@pytest.mark.parametrize("consensus", ["raft", "paxos"])
+def test_a_member_that_leads_again_keeps_the_history(consensus: str, monkeypatch: pytest.MonkeyPatch) -> None:
+    """It got its last watch long ago, but another leader has got one since then."""
+    kept_seconds = 40
+    monkeypatch.setattr(watch_handlers, "HISTORY_KEPT_SECONDS", kept_seconds)
+
+    def watch_a_change() -> Change:
+        watch = clerk.watch("k")
+        cluster.run(watch.started)
+        cluster.pass_time(1)
+        cluster.run(clerk.put("k", "seen"))
+        change = cluster.run(watch.next())
+        watch.close()
+        return change
+
+    def change_leader() -> None:
+        leader = cluster.leader(100)
+        cluster.partition([leader], [name for name in cluster.groups[100] if name != leader])
+        cluster.pass_time(3)
+        cluster.heal()
+        cluster.pass_time(1)
+
+    with SimulatedCluster(groups=1, controllers=1, shards=1, consensus=consensus) as cluster:
+        clerk = cluster.clerk()
+        watch_a_change()
+        first = cluster.leader(100)
+        change_leader()
+        assert cluster.leader(100) != first
+        cluster.pass_time(kept_seconds)
+        for _ in range(20):
+            position = watch_a_change().position
+            cluster.run(clerk.put("k", "not yet seen"))
+            change_leader()
+            if cluster.leader(100) == first:
+                break
+        assert cluster.leader(100) == first
+        watch = clerk.watch("k", after=position)
+        assert facts([cluster.run(watch.next())]) == [("k", "not yet seen", "seen")]
+        watch.close()
 
 
 def test_a_leader_that_hangs_delays_changes_for_seconds_only() -> None:

@@ -212,8 +212,12 @@ def test_a_history_ends_when_nobody_has_watched_for_a_while(group: FakeGroup) ->
     waiting.addErrback(lambda _: None)
 
 
-def test_a_new_leader_begins_to_count(group: FakeGroup) -> None:
+@pytest.mark.parametrize("has_led_before", [False, True])
+def test_a_new_leader_begins_to_count(group: FakeGroup, has_led_before: bool) -> None:
     """It does not know when somebody watched before."""
+    if has_led_before:
+        group.watch(ShardPosition(1, 6))
+        group.polls.release()
     group.clock.advance(HISTORY_KEPT_SECONDS)
     group.change(1)
     assert group.stopped == []

@@ -248,6 +248,7 @@ class WatchPolls:
 
         ``at_once``: in this turn of the reactor, because the member stops.
         """
+        self._watched_at.clear()  # the watches go to another member, so these times are wrong if this one leads again
         for held in list(self._held.values()):
             for poll in list(held.polls):
                 self._forget(poll)
