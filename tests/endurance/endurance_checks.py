@@ -17,7 +17,7 @@ Records = dict[str, list[dict]]
 
 LASTING = re.compile(r"application|host-1(/.*)?")
 """The processes that no fault ends. The others are too young to show a leak."""
-CLERKS = ("native", "transaction", "new Clerk")
+CLERKS = ("native", "transaction", "watch", "new Clerk")
 """A Clerk hides all faults of a run. The other clients get errors when their host fails."""
 CLIENTS = (*CLERKS, "etcd", "etcdctl", "redis", "celery")
 STEPS_MIN = 3

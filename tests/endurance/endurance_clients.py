@@ -16,9 +16,10 @@ import sys
 import sysconfig
 import threading
 import time
-from collections.abc import Callable
+from collections.abc import Callable, Iterable
 from concurrent.futures import ThreadPoolExecutor
 from functools import partial
+from queue import SimpleQueue
 
 from endurance_records import record
 
@@ -98,6 +99,27 @@ class Accounts:
     def check(self) -> None:
         found = {key: int(self._clerk.get(key) or 0) for key in self._balances}
         expect(found == self._balances, f"the accounts are {found} instead of {self._balances}")
+
+
+class WatchedKeys:
+    """Keys whose watch is open throughout the run and must deliver each write exactly once."""
+
+    PREFIX = "watched/"
+
+    def __init__(self, watch: Iterable, put: Callable[[str, str], object]) -> None:
+        self._put, self._changes = put, SimpleQueue()
+        threading.Thread(target=self._receive, args=[watch], daemon=True).start()
+
+    def step(self, number: int) -> None:
+        key, value = f"{self.PREFIX}{number % 100}", str(number)
+        self._put(key, value)
+        change = self._changes.get(timeout=LIMIT_SECONDS)
+        expect(not change.resync, "the watch has delivered the present state instead of its changes")
+        expect((change.key, change.value) == (key, value), f"{change.key}={change.value} came instead of {key}={value}")
+
+    def _receive(self, watch: Iterable) -> None:
+        for change in watch:
+            self._changes.put(change)
 
 
 def visit(number: int) -> None:
@@ -200,9 +222,9 @@ def insist(function: Callable[[], object]) -> None:
 def main(rate: float, fills: int) -> None:
     import kv_hosts
 
-    # The watch gets no change, but makes all shards keep their histories throughout the run.
-    with Clerk(timeout=LIMIT_SECONDS) as clerk, clerk.watch("unused/") as watch:
-        threading.Thread(target=list, args=[watch], daemon=True).start()
+    # The watch also makes all shards keep their histories throughout the run.
+    with Clerk(timeout=LIMIT_SECONDS) as clerk, clerk.watch(WatchedKeys.PREFIX) as watch:
+        watched = WatchedKeys(watch, clerk.put)
         etcd, redis = Etcd([address for address, _ in kv_hosts.HOSTS], kv_hosts.PASSWORD), kv_hosts.connect()
         registers = {
             "native": Registers(500, clerk.get, clerk.put),
@@ -215,6 +237,7 @@ def main(rate: float, fills: int) -> None:
         steps = {
             "native": (registers["native"].step, 0.2),
             "transaction": (accounts.step, 2),
+            "watch": (watched.step, 2),
             "new Clerk": (visit, 10),
             "etcd": (registers["etcd"].step, 1),
             "etcdctl": (etcd.lock, 10),

@@ -2,10 +2,11 @@
 
 import json
 from collections import defaultdict
+from types import SimpleNamespace
 
 import pytest
 from endurance_checks import CLIENTS, MIB, judge
-from endurance_clients import Accounts, Registers, WrongAnswer
+from endurance_clients import Accounts, Registers, WatchedKeys, WrongAnswer
 from endurance_command import main
 from endurance_records import FILE
 
@@ -116,6 +117,19 @@ def test_a_register_may_have_an_unanswered_value_but_no_older_one():
             registers.check()
         with pytest.raises(WrongAnswer):
             registers.step(4)
+
+
+@pytest.mark.parametrize(
+    ("second", "resync"), [(0, False), (2, False), (1, True)], ids=["repeated", "skipped", "resync"]
+)
+def test_a_wrong_change_of_the_watch_is_noticed(second, resync):
+    def change(number, resync=False):
+        return SimpleNamespace(key=f"watched/{number}", value=str(number), resync=resync)
+
+    watched = WatchedKeys([change(0), change(second, resync)], put=lambda key, value: None)
+    watched.step(0)
+    with pytest.raises(WrongAnswer):
+        watched.step(1)
 
 
 def test_a_lost_transaction_is_noticed():
