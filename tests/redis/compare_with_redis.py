@@ -209,11 +209,13 @@ class Connections:
 
     Attributes:
         queued: the commands since MULTI; None outside of it.
+        last_type: the latest reply of Redis to TYPE.
     """
 
     def __init__(self, ports: list[int]) -> None:
         self.clients = [SocketClient(port) for port in ports]
         self.queued: list[list[Any]] | None = None
+        self.last_type = "none"
 
     def draw(self, random: Random) -> list[list[Any]]:
         """Return a pipeline. Commands that only Redis takes after MULTI are not sent there."""
@@ -230,6 +232,8 @@ class Connections:
             if request[0] == "DBSIZE":
                 # Redis counts an expired key until some command finds it.
                 requests.append(["SCAN", 0, "COUNT", 1000])
+            if request[0] == "SORT":
+                requests.append(["TYPE", request[1]])
             is_end = request[0] == "EXEC" or request == ["DISCARD"]
             may_be_in_multi = request == ["MULTI"] or (may_be_in_multi and not is_end)
             requests.append(request)
@@ -242,12 +246,17 @@ class Connections:
             queued.append(request)
         elif name == "EXEC" or (name, theirs) in (("MULTI", "OK"), ("DISCARD", "OK")):
             self.queued = [] if name == "MULTI" else None
+        elif name == "TYPE":
+            self.last_type = theirs
         if type(theirs) is not type(ours) or isinstance(theirs, str):
             return bool(theirs == ours)
         if name == "EXEC" and queued and theirs:
             return len(theirs) == len(ours) and all(map(self.is_same, queued, theirs, ours))
         if name in TIMES and theirs > 0 and (name.endswith("TTL") or theirs < FAR * TIMES[name]):
             return bool(abs(theirs - ours) <= SECONDS_DIFFERENT_MAX * TIMES[name])
+        if name == "SORT" and request[2:4] == ["BY", "none"] and self.last_type == "set":
+            # This does not sort, and Redis has another order for the members of a set after each start.
+            return in_order("HGETALL", theirs) == in_order("HGETALL", ours)
         if name in ("XPENDING", "XINFO"):
             return bool(without_idle_times(request, theirs) == without_idle_times(request, ours))
         if name in f"{UNORDERED} {UNORDERED_PAIRS}".split() and isinstance(theirs, list):
