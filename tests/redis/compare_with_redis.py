@@ -30,7 +30,9 @@ CHOICES: dict[str, list[Any]] = {
     "any": ["{t}a", "{t}b", "a", "b", "]", "-", ""],
     # The keys of a type, and seldom another one.
     **{name: [f"{name[0]}1", f"{name[0]}2", f"{name[0]}{{}}3"] * 9 + ["c"] for name in ("hash", "list", "set", "zset")},
-    **{name: [f"{name[0]}1", f"{name[0]}2"] * 9 + ["c"] for name in ("xstream", "geo")},
+    "xstream": ["x1", "x2"] * 9 + ["c"],
+    # The key "c" can have scores such as "inf". Redis makes places of them by a conversion that C leaves undefined.
+    "geo": ["g1", "g2"] * 9 + ["p1"],
     "pf": ["p1", "p2"] * 9 + ["words"],  # no string, since the bytes of a HyperLogLog differ
     "member": ["a", "b", "c", "", "1", "2", "10", b"\xff\0", "m7", "m50", "m150", "w" * 5000],
     "lex": ["a", "b", "c", "", "cc", "m7"],
