@@ -3,7 +3,7 @@
 from functools import cache
 from importlib.util import find_spec
 
-__version__ = "0.2.0"
+__version__ = "0.3.0.dev0"
 
 
 @cache

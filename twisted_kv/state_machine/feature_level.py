@@ -6,7 +6,7 @@ raises the level with a command when every member understands the next one, and 
 version refuses to open a directory whose level it does not understand.
 
 What is new joins the highest level until a release has that, and then begins the next one. Level 0 is that of
-commit c818954e, and level 1 that of commit 087eefe5; level 2 is that of version 0.2.0.
+commit c818954e, and level 1 that of commit 087eefe5; level 2 is that of version 0.2.0. Level 3 is in no release yet.
 """
 
 from __future__ import annotations
@@ -19,7 +19,7 @@ import msgspec
 from twisted_kv._version import __version__
 from twisted_kv.errors import StartRefused
 
-FEATURE_LEVEL: Final = 2
+FEATURE_LEVEL: Final = 3
 """The highest level that this version understands."""
 RESTORES_LEVEL: Final = 1
 """The controllers store from which clusters backups were restored."""
