@@ -6,6 +6,7 @@ The simulator replaces network, disk and clock by implementing them.
 from __future__ import annotations
 
 from collections.abc import Callable, Collection, Iterable, Iterator, Mapping, Sequence
+from math import inf
 from random import Random
 from typing import TYPE_CHECKING, Any, Protocol, TypeVar
 
@@ -351,11 +352,16 @@ class INetwork(Protocol):
     def send(self, endpoint: str, verb: str, body: bytes) -> None:
         """Send a message without an answer. It may be lost; never raises. Small messages can overtake large ones."""
 
-    def call(self, endpoint: str, verb: str, body: bytes, timeout: float) -> Deferred[bytes]:
+    def call(self, endpoint: str, verb: str, body: bytes, timeout: float, seconds_max: float = inf) -> Deferred[bytes]:
         """Send a request. Fires with the reply; can be cancelled.
 
         Fails with NotSent if the request certainly did not reach the server, and with LostAnswer (lost connection,
         timeout) if it may have.
+
+        Args:
+            timeout: seconds without progress after which the call fails. It begins anew with each part of a large
+                request or reply that arrives.
+            seconds_max: after so long the call fails whatever its progress; only for the timeout that a user has set.
         """
 
     def watch(self, endpoint: str, lost: Callable[[], None]) -> None:

@@ -11,6 +11,7 @@ import json
 import sys
 from collections import Counter
 from dataclasses import dataclass
+from math import inf
 from pathlib import Path
 from typing import Any, Final
 
@@ -58,9 +59,9 @@ class CountedNetwork(PBNetwork):
         super().__init__(reactor)
         self._calls = calls
 
-    def call(self, endpoint: str, verb: str, body: bytes, timeout: float) -> Deferred[bytes]:
+    def call(self, endpoint: str, verb: str, body: bytes, timeout: float, seconds_max: float = inf) -> Deferred[bytes]:
         self._calls[verb] += 1
-        return super().call(endpoint, verb, body, timeout)
+        return super().call(endpoint, verb, body, timeout, seconds_max)
 
 
 async def run_task(reactor: Any, task: IdleGroups) -> str:

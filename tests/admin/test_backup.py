@@ -36,13 +36,13 @@ class Network:
         self.before: Callable[[str, str], Deferred[Any] | None] = lambda endpoint, verb: None
         self.changed: Callable[[str, bytes], bytes] = lambda verb, answer: answer
 
-    def call(self, endpoint: str, verb: str, body: bytes, timeout: float) -> Deferred[bytes]:
+    def call(self, endpoint: str, verb: str, body: bytes, timeout: float, *limit: float) -> Deferred[bytes]:
         self.sent.append((endpoint, verb))
         first = self.before(endpoint, verb)
         if first is None:
-            sent = self._handler.call(endpoint, verb, body, timeout)
+            sent = self._handler.call(endpoint, verb, body, timeout, *limit)
         else:
-            sent = first.addCallback(lambda _: self._handler.call(endpoint, verb, body, timeout))
+            sent = first.addCallback(lambda _: self._handler.call(endpoint, verb, body, timeout, *limit))
         return sent.addCallback(partial(self.changed, verb))
 
 

@@ -118,9 +118,9 @@ class TurningAway:
     def __init__(self, handler: Any) -> None:
         self._handler = handler
 
-    def call(self, endpoint: str, verb: str, body: bytes, timeout: float) -> Any:
+    def call(self, endpoint: str, verb: str, body: bytes, timeout: float, *limit: float) -> Any:
         if verb == CTL_QUERY:
-            return self._handler.call(endpoint, verb, body, timeout)
+            return self._handler.call(endpoint, verb, body, timeout, *limit)
         return fail(CallNotAuthorized(f"{verb} is not for user bob"))
 
 

@@ -24,7 +24,7 @@ class Network:
         self.answers = answers
         self.is_closed = False
 
-    def call(self, endpoint: str, verb: str, body: bytes, timeout: float) -> Deferred[Any]:
+    def call(self, endpoint: str, verb: str, body: bytes, timeout: float, *limit: float) -> Deferred[Any]:
         answer = self.answers[endpoint]
         return fail(answer) if isinstance(answer, Exception) else succeed(answer)
 

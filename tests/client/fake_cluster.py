@@ -328,7 +328,7 @@ class FakeNetwork:
     def send(self, endpoint: str, verb: str, body: bytes) -> None:
         raise AssertionError("clients send nothing one-way")
 
-    def call(self, endpoint: str, verb: str, body: bytes, timeout: float) -> Deferred[bytes]:
+    def call(self, endpoint: str, verb: str, body: bytes, timeout: float, *limit: float) -> Deferred[bytes]:
         if verb == CTL_QUERY and CONFIGURATION_QUERIES.decode(body).cluster == NO_CLUSTER:
             return self._vote(endpoint, body)
         self.calls.append((endpoint, verb))

@@ -26,7 +26,7 @@ class Network:
         self.clusters = clusters
         self.silent: list[Deferred[bytes]] = []
 
-    def call(self, endpoint: str, verb: str, body: bytes, timeout: float) -> Deferred[bytes]:
+    def call(self, endpoint: str, verb: str, body: bytes, timeout: float, *limit: float) -> Deferred[bytes]:
         cluster = self.clusters[endpoint]
         if cluster == SILENT:
             self.silent.append(Deferred())
@@ -85,7 +85,7 @@ def test_a_cancelled_vote_cancels_its_requests() -> None:
 
 def test_the_first_release_answers_with_a_configuration() -> None:
     class Old(Network):
-        def call(self, endpoint: str, verb: str, body: bytes, timeout: float) -> Deferred[bytes]:
+        def call(self, endpoint: str, verb: str, body: bytes, timeout: float, *limit: float) -> Deferred[bytes]:
             return succeed(ANSWERS.encode(ConfigurationAnswer(self.clusters[endpoint], empty_configuration(), "")))
 
     network: Any = Old({"a": "ours", "b": "ours"})
@@ -109,10 +109,12 @@ def test_slow_controllers_of_the_same_cluster_cause_no_warning(voters: tuple[str
     """On a busy machine, only the host at c0 has answered within the second."""
 
     class Slow(Network):
-        def call(self, endpoint: str, verb: str, body: bytes, timeout: float) -> Deferred[bytes]:
+        def call(self, endpoint: str, verb: str, body: bytes, timeout: float, *limit: float) -> Deferred[bytes]:
             if verb == WHO:
                 return succeed(IAM.encode(Iam(0, 0, "", "ours", voters=tuple(enumerate(voters)))))
-            return super().call(endpoint, verb, body, timeout) if endpoint == "c0" else fail(LostAnswer("timeout"))
+            return (
+                super().call(endpoint, verb, body, timeout, *limit) if endpoint == "c0" else fail(LostAnswer("timeout"))
+            )
 
     network: Any = Slow({"c0": "ours"})
     with capturedLogs() as events:

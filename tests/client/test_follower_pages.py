@@ -31,7 +31,7 @@ class Env:
         self.answers: dict[str, Any] = dict.fromkeys(FakeLeader.endpoints, PAGE)
         self.pages = FollowerPages(self, self.clock)  # type: ignore[arg-type]
 
-    def call(self, endpoint: str, verb: str, body: bytes, timeout: float) -> Deferred[bytes]:
+    def call(self, endpoint: str, verb: str, body: bytes, timeout: float, *limit: float) -> Deferred[bytes]:
         query = SCANS.decode(body)
         assert isinstance(query, ReadRange) and query.by_follower and verb == KV_SCAN
         self.asked.append(endpoint)

@@ -324,7 +324,7 @@ def test_after_not_authorized_no_other_server_is_tried():
     """All servers have the same users."""
 
     class RefusingNetwork:
-        def call(self, endpoint, verb, body, timeout):
+        def call(self, endpoint, verb, body, timeout, *limit):
             self.attempted_endpoints = endpoint
             return fail(CallNotAuthorized("you may not"))
 

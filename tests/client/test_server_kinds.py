@@ -35,7 +35,7 @@ IS_CONTROLLER = IAM.encode(Iam(0, 1, "identity"))
 )
 def test_all_servers_must_be_of_groups(answers: list[Any], found: str) -> None:
     class Network:
-        def call(self, endpoint: str, verb: str, body: bytes, timeout: float) -> Deferred[bytes]:
+        def call(self, endpoint: str, verb: str, body: bytes, timeout: float, *limit: float) -> Deferred[bytes]:
             answer = answers[int(endpoint)]
             return fail(answer) if isinstance(answer, Exception) else succeed(answer)
 

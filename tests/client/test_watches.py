@@ -315,7 +315,7 @@ def test_many_first_watches_share_their_requests(cluster: SimulatedCluster) -> N
     clerk = cluster.clerk()
     requests: list[str] = []
 
-    def call(endpoint: str, verb: str, body: bytes, timeout: float) -> Deferred[bytes]:
+    def call(endpoint: str, verb: str, body: bytes, timeout: float, *limit: float) -> Deferred[bytes]:
         requests.append(verb)
         return original(endpoint, verb, body, timeout)
 

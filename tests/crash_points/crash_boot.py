@@ -201,7 +201,7 @@ class EmptyNetwork:
     def send(self, endpoint: str, verb: str, body: bytes) -> None:
         pass
 
-    def call(self, endpoint: str, verb: str, body: bytes, timeout: float) -> Deferred[bytes]:
+    def call(self, endpoint: str, verb: str, body: bytes, timeout: float, *limit: float) -> Deferred[bytes]:
         return fail(NotSent("no server listens"))
 
     def watch(self, endpoint: str, lost: object) -> None:
@@ -214,10 +214,10 @@ class EmptyNetwork:
 class _WithController(EmptyNetwork):
     """A restarted group waits for a controller. This one has no report."""
 
-    def call(self, endpoint: str, verb: str, body: bytes, timeout: float) -> Deferred[bytes]:
+    def call(self, endpoint: str, verb: str, body: bytes, timeout: float, *limit: float) -> Deferred[bytes]:
         if verb == CTL_QUERY:
             return succeed(ANSWERS.encode(ConfigurationAnswer("C", Configuration(), "")))
-        return super().call(endpoint, verb, body, timeout)
+        return super().call(endpoint, verb, body, timeout, *limit)
 
 
 def _first_line(failure: Failure) -> str:

@@ -199,7 +199,7 @@ class Leader(EmptyNetwork):
         self.position = (0, 0)
         self.received: list[Any] = []
 
-    def call(self, endpoint: str, verb: str, body: bytes, timeout: float) -> Deferred[bytes]:
+    def call(self, endpoint: str, verb: str, body: bytes, timeout: float, *limit: float) -> Deferred[bytes]:
         """Answer requests for formation, and for rows in two chunks."""
         if verb == PEER_HELLO:
             hello = HELLO.decode(body)

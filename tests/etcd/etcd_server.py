@@ -101,7 +101,7 @@ class OneGroup:
 
     # As a network.
 
-    def call(self, endpoint: str, verb: str, body: bytes, timeout: float) -> Deferred[bytes]:
+    def call(self, endpoint: str, verb: str, body: bytes, timeout: float, *limit: float) -> Deferred[bytes]:
         answer: Deferred[bytes] = Deferred()
         self.clock.callLater(0, self._answer, answer, verb, body)
         return answer

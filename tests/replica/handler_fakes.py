@@ -45,7 +45,7 @@ class FakeReplica(WorksAtOnce):
         self.leader_calls = []
         self.leader_answer = NotSent("not connected")
 
-    def call(self, endpoint, verb, body, timeout):
+    def call(self, endpoint, verb, body, timeout, *limit):
         self.leader_calls.append((endpoint, verb, body))
         return (
             fail(self.leader_answer)

@@ -76,7 +76,7 @@ class MemoryNetwork:
         if endpoint in self.handlers and endpoint not in self.cut:
             self.handlers[endpoint][verb](body)
 
-    def call(self, endpoint, verb, body, timeout):
+    def call(self, endpoint, verb, body, timeout, *limit):
         if endpoint not in self.handlers or endpoint in self.cut:
             return fail(NotSent("no listener"))
         if verb == PEER_HELLO and HELLO.decode(body).node in self.deaf:

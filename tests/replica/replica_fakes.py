@@ -140,7 +140,7 @@ class RecordingNetwork:
     def send(self, endpoint, verb, body):
         self.sent.append((endpoint, verb, body))
 
-    def call(self, endpoint, verb, body, timeout):
+    def call(self, endpoint, verb, body, timeout, *limit):
         handlers = self.handlers.get(endpoint)
         return fail(NotSent("no listener")) if handlers is None else handlers[verb](body)
 

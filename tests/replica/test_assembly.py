@@ -31,7 +31,7 @@ class Network:
     def __init__(self, answers):
         self.answers = answers
 
-    def call(self, endpoint, verb, body, timeout):
+    def call(self, endpoint, verb, body, timeout, *limit):
         return succeed(ANSWERS.encode(self.answers[endpoint]))
 
 

@@ -41,9 +41,9 @@ def delay_snapshots(group, seconds):
     """Delay each chunk of a snapshot."""
     call = group.network.call
 
-    def slow(endpoint, verb, body, timeout):
+    def slow(endpoint, verb, body, timeout, *limit):
         if verb != "peer_rows":
-            return call(endpoint, verb, body, timeout)
+            return call(endpoint, verb, body, timeout, *limit)
         return deferLater(group.clock, seconds, call, endpoint, verb, body, timeout)
 
     group.network.call = slow

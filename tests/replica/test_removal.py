@@ -72,9 +72,9 @@ def test_a_removed_server_can_be_stopped_while_it_asks_the_others(changing):
     removed = next(node for node in group.members if node != group.leader())
     call, asked = group.network.call, []
 
-    def hold(endpoint, verb, body, timeout):
+    def hold(endpoint, verb, body, timeout, *limit):
         if verb != PEER_HELLO or HELLO.decode(body).phase != "removed":
-            return call(endpoint, verb, body, timeout)
+            return call(endpoint, verb, body, timeout, *limit)
         asked.append(endpoint)
         return Deferred()
 

@@ -370,8 +370,8 @@ class _TwoNetworks:
     def send(self, endpoint: str, verb: str, body: bytes) -> None:
         self._network_of(endpoint).send(endpoint, verb, body)
 
-    def call(self, endpoint: str, verb: str, body: bytes, timeout: float) -> Deferred[bytes]:
-        return self._network_of(endpoint).call(endpoint, verb, body, timeout)
+    def call(self, endpoint: str, verb: str, body: bytes, timeout: float, *limit: float) -> Deferred[bytes]:
+        return self._network_of(endpoint).call(endpoint, verb, body, timeout, *limit)
 
     def watch(self, endpoint: str, lost: Callable[[], None]) -> None:
         self._network_of(endpoint).watch(endpoint, lost)

@@ -424,9 +424,9 @@ class LossyNetwork:
         elif not self._lost():
             self._clock.callLater(self._delay(), self._network.send, endpoint, verb, body)
 
-    def call(self, endpoint: str, verb: str, body: bytes, timeout: float) -> Deferred[bytes]:
+    def call(self, endpoint: str, verb: str, body: bytes, timeout: float, *limit: float) -> Deferred[bytes]:
         if not self._conditions.unreliable:
-            return self._network.call(endpoint, verb, body, timeout)
+            return self._network.call(endpoint, verb, body, timeout, *limit)
         return ensureDeferred(self._call(endpoint, verb, body, timeout))
 
     def watch(self, endpoint: str, lost: Callable[[], None]) -> None:

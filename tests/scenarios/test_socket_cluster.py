@@ -40,7 +40,7 @@ class EchoNetwork:
     def send(self, endpoint: str, verb: str, body: bytes) -> None:
         self.received.append(body)
 
-    def call(self, endpoint: str, verb: str, body: bytes, timeout: float) -> Deferred[bytes]:
+    def call(self, endpoint: str, verb: str, body: bytes, timeout: float, *limit: float) -> Deferred[bytes]:
         self.received.append(body)
         return succeed(body)
 

@@ -24,7 +24,7 @@ class EmptyNetwork:
 
     def send(self, endpoint: str, verb: str, body: bytes) -> None: ...
 
-    def call(self, endpoint: str, verb: str, body: bytes, timeout: float) -> Deferred[bytes]:
+    def call(self, endpoint: str, verb: str, body: bytes, timeout: float, *limit: float) -> Deferred[bytes]:
         return fail(NotSent())
 
     def watch(self, endpoint: str, lost: object) -> None: ...

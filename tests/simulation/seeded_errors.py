@@ -192,7 +192,7 @@ class SilentNetwork:
         self.error = error
         self.send = self.close = self.watch = None
 
-    def call(self, endpoint, verb, body, timeout):
+    def call(self, endpoint, verb, body, timeout, *limit):
         return fail(self.error)
 
 

@@ -49,7 +49,7 @@ class Recorder:
     def on_result(self, *what):
         self.told_of.append(what)
 
-    def call(self, endpoint, verb, body, timeout):
+    def call(self, endpoint, verb, body, timeout, *limit):
         self.bodies.append(body)
         return succeed(b"")
 

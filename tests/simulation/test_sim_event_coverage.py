@@ -162,7 +162,7 @@ class EchoNetwork:
 
     send = close = watch = None
 
-    def call(self, endpoint, verb, body, timeout):
+    def call(self, endpoint, verb, body, timeout, *limit):
         return succeed(body)
 
 

@@ -23,7 +23,7 @@ class ScriptedNetwork:
         self.asked = []
         self.send = self.close = self.watch = None
 
-    def call(self, endpoint, verb, body, timeout):
+    def call(self, endpoint, verb, body, timeout, *limit):
         self.asked.append((endpoint, verb, body, timeout))
         return succeed(self.answers.popleft())
 

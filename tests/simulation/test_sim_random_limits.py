@@ -19,7 +19,7 @@ class RecordingNetwork:
         self.sent = []
         self.send = self.close = self.watch = None
 
-    def call(self, endpoint, verb, body, timeout):
+    def call(self, endpoint, verb, body, timeout, *limit):
         self.sent.append((verb, body))
         return succeed(b"")
 

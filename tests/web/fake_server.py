@@ -91,7 +91,7 @@ class FakeNetwork:
         self.held: dict[str, Deferred[bytes]] = {}
         self.asked: list[tuple[str, str]] = []
 
-    def call(self, endpoint: str, verb: str, body: bytes, timeout: float) -> Deferred[bytes]:
+    def call(self, endpoint: str, verb: str, body: bytes, timeout: float, *limit: float) -> Deferred[bytes]:
         self.asked.append((endpoint, verb))
         if endpoint in self.held:
             return self.held[endpoint]

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Collection, Mapping
+from math import inf
 from typing import Any
 
 from twisted.internet.defer import Deferred, maybeDeferred, succeed
@@ -38,11 +39,12 @@ class LocalCalls:
         self._own_endpoints = own_endpoints
         self._handlers = handlers
 
-    def call(self, endpoint: str, verb: str, body: bytes, timeout: float) -> Deferred[bytes]:
+    def call(self, endpoint: str, verb: str, body: bytes, timeout: float, seconds_max: float = inf) -> Deferred[bytes]:
         handler = self._handlers.get(verb)
         if handler is None or endpoint not in self._own_endpoints():
-            return self._network.call(endpoint, verb, body, timeout)
+            return self._network.call(endpoint, verb, body, timeout, seconds_max)
 
+        timeout = min(timeout, seconds_max)
         answer: Deferred[bytes] = FastDeferred(lambda _: timer.cancel())
         timer = self._clock.callLater(timeout, lambda: answer.errback(LostAnswer(f"{endpoint} did not answer in time")))
 

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Callable, Collection, Mapping
 from functools import partial
+from math import inf
 from typing import TYPE_CHECKING, Any, Protocol
 
 from twisted.internet.defer import Deferred, fail
@@ -79,14 +80,14 @@ class PBNetwork:
         else:
             link.send(verb, body)
 
-    def call(self, endpoint: str, verb: str, body: bytes, timeout: float) -> Deferred[bytes]:
+    def call(self, endpoint: str, verb: str, body: bytes, timeout: float, seconds_max: float = inf) -> Deferred[bytes]:
         """Send a request; the Deferred fires with the answer and may be cancelled.
 
         It fails with NotSent if the request was certainly not executed (bad endpoint, no connection, refused, sent only
         in part), with LostAnswer if it may have been.
         """
         try:
-            return self._connection(endpoint).call(verb, body, timeout)
+            return self._connection(endpoint).call(verb, body, min(timeout, seconds_max))
         except NotSent as error:
             return fail(error)
 

@@ -14,6 +14,7 @@ own host, with limits that a correct member never reaches:
 from __future__ import annotations
 
 from collections.abc import Callable, Mapping
+from math import inf
 from typing import Any, Final
 
 from twisted.internet.defer import Deferred
@@ -214,8 +215,8 @@ class ForwardingChecker:
         self.watch = network.watch
         self.close = network.close
 
-    def call(self, endpoint: str, verb: str, body: bytes, timeout: float) -> Deferred[bytes]:
-        answer = self._network.call(endpoint, verb, body, timeout)
+    def call(self, endpoint: str, verb: str, body: bytes, timeout: float, seconds_max: float = inf) -> Deferred[bytes]:
+        answer = self._network.call(endpoint, verb, body, timeout, seconds_max)
         if verb.startswith(FORWARDED) and verb != FORWARDED + CTL_QUERY:
             answer.addErrback(self._on_error, body)
         if verb == FORWARDED + CTL_CHANGE:

@@ -8,6 +8,7 @@ caller is known whatever happens to it on the way.
 from __future__ import annotations
 
 from collections.abc import Mapping
+from math import inf
 from typing import Any, Final, NamedTuple
 
 import msgspec
@@ -91,7 +92,7 @@ class AuthenticatedNetwork:
             )
         self._network.send(endpoint, verb, body)
 
-    def call(self, endpoint: str, verb: str, body: bytes, timeout: float) -> Deferred[bytes]:
+    def call(self, endpoint: str, verb: str, body: bytes, timeout: float, seconds_max: float = inf) -> Deferred[bytes]:
         codec = _CODECS.get(verb)
         if codec is not None:
             command = codec.decode(body)
@@ -105,4 +106,4 @@ class AuthenticatedNetwork:
             if self._identity.claimed_caller != self._identity.caller:
                 command = msgspec.structs.replace(command, caller=self._identity.caller)
             body = codec.encode(command)
-        return self._network.call(endpoint, verb, body, timeout)
+        return self._network.call(endpoint, verb, body, timeout, seconds_max)

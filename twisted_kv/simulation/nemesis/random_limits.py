@@ -8,6 +8,7 @@ from __future__ import annotations
 
 from collections.abc import Iterator, Sequence
 from contextlib import ExitStack, contextmanager
+from math import inf
 from random import Random
 from typing import Final
 from unittest.mock import patch
@@ -183,9 +184,9 @@ class _SmallChunks:
         self.watch = network.watch
         self.close = network.close
 
-    def call(self, endpoint: str, verb: str, body: bytes, timeout: float) -> Deferred[bytes]:
+    def call(self, endpoint: str, verb: str, body: bytes, timeout: float, seconds_max: float = inf) -> Deferred[bytes]:
         if verb == SHARD_PULL:
             body = PULLS.encode(msgspec.structs.replace(PULLS.decode(body), bytes_max=self._chunk_bytes))
         elif verb == PEER_ROWS:
             body = ROWS_REQUEST.encode(msgspec.structs.replace(ROWS_REQUEST.decode(body), bytes_max=self._chunk_bytes))
-        return self._network.call(endpoint, verb, body, timeout)
+        return self._network.call(endpoint, verb, body, timeout, seconds_max)

@@ -10,6 +10,7 @@ from __future__ import annotations
 import zlib
 from collections import Counter
 from collections.abc import Callable, Mapping, Sequence
+from math import inf
 from typing import Final
 
 import msgspec
@@ -348,8 +349,8 @@ class SimulatedNetwork:
         if not (self._closed or self._host.clock.stopped):
             self._hub.send_request(SimulatedRequest(self._hub, self._host, endpoint, verb, body))
 
-    def call(self, endpoint: str, verb: str, body: bytes, timeout: float) -> Deferred[bytes]:
-        request = SimulatedRequest(self._hub, self._host, endpoint, verb, body)
+    def call(self, endpoint: str, verb: str, body: bytes, timeout: float, seconds_max: float = inf) -> Deferred[bytes]:
+        request, timeout = SimulatedRequest(self._hub, self._host, endpoint, verb, body), min(timeout, seconds_max)
         answer: Deferred[bytes] = Deferred(lambda _: self._end_call(request))
         request.answer = answer
         request.on_settled = lambda: self._end_call(request)

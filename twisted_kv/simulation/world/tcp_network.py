@@ -9,6 +9,7 @@ Endpoints are ``tcp:HOST:PORT``, with the name of a simulated host.
 from __future__ import annotations
 
 from collections.abc import Callable, Mapping, Sequence
+from math import inf
 from typing import Final
 
 from twisted.internet.defer import Deferred, succeed
@@ -176,9 +177,9 @@ class _ObservedNetwork:
         if not self._host.clock.stopped:
             self._network.send(endpoint, verb, body)
 
-    def call(self, endpoint: str, verb: str, body: bytes, timeout: float) -> Deferred[bytes]:
+    def call(self, endpoint: str, verb: str, body: bytes, timeout: float, seconds_max: float = inf) -> Deferred[bytes]:
         self._count(verb, body)
-        return self._network.call(endpoint, verb, body, timeout).addErrback(self._check_error, verb)
+        return self._network.call(endpoint, verb, body, timeout, seconds_max).addErrback(self._check_error, verb)
 
     def _check_error(self, failure: Failure, verb: str) -> Failure:
         """Report an unknown error that was taken for NotSent: the outcome of such a call is unknown."""
