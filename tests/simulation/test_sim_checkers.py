@@ -26,7 +26,8 @@ from twisted_kv.consensus.types import Entry, HardState, Restored, TransferLeade
 from twisted_kv.errors import Unavailable
 from twisted_kv.placement import rules
 from twisted_kv.replica.handlers.group_handlers import GroupHandlers
-from twisted_kv.replica.log import checkpoints
+from twisted_kv.replica.log import checkpoints, work_queue
+from twisted_kv.replica.log.checkpoints import Checkpoints
 from twisted_kv.replica.log.peer_messages import PeerMessenger
 from twisted_kv.replica.log.ready_loop import Replica
 from twisted_kv.replica.tasks import coordinator
@@ -42,6 +43,7 @@ from twisted_kv.simulation.nemesis.random_limits import Knobs
 from twisted_kv.simulation.runner import recovery, single_run
 from twisted_kv.simulation.runner.core_run import CorePlan, run_cores
 from twisted_kv.simulation.runner.hosts_run import HOSTS_PLAN, run_hosts
+from twisted_kv.simulation.runner.neighbours_run import NEIGHBOURS_PLANS, run_neighbours
 from twisted_kv.simulation.runner.single_run import run_seed
 from twisted_kv.simulation.workloads import spanning
 from twisted_kv.state_machine.claims import Claims
@@ -447,6 +449,16 @@ def lock_keys_for_a_group_that_is_down(monkeypatch):
     return first_violations("outages")
 
 
+def do_work_in_one_slice(monkeypatch):
+    monkeypatch.setattr(work_queue, "SLICE_WORK", 1 << 60)
+    return run_neighbours(1, NEIGHBOURS_PLANS["range-deletion"]).violations
+
+
+def never_send_a_snapshot(monkeypatch):
+    monkeypatch.setattr(Checkpoints, "install_snapshot", lambda *_: None)
+    return run_neighbours(1, NEIGHBOURS_PLANS["returning-member"]).violations
+
+
 def change_what_is_read(monkeypatch):
     get = Clerk.get
     garbled = lambda value: f"{value}?"  # noqa: E731
@@ -586,6 +598,8 @@ FAULTS = {
     checkers.LINEARIZABLE: forget_sessions,
     checkers.SERIALIZABLE: read_keys_one_by_one,
     checkers.FAILURE_STAYS: lock_keys_for_a_group_that_is_down,
+    checkers.LIGHT_CALLS: do_work_in_one_slice,
+    checkers.LARGE_WORK_ENDS: never_send_a_snapshot,
     checkers.EXACTLY_ONCE: store_a_token_twice,
     checkers.READ_YOUR_WRITES: change_what_is_read,
     checkers.DECIDED: give_up_searching,

@@ -25,7 +25,7 @@ def test_every_fault_is_used_by_a_plan():
 
 def test_the_readme_lists_every_plan():
     page = Path(__file__).with_name("README.md").read_text().partition("## `twisted-kv explore`")[0]
-    assert sorted(re.findall(r"^\| `([\w-]+)` \|", page, re.MULTILINE)) == sorted(many_runs.PLANS)
+    assert sorted(re.findall(r"^\| `([\w-]+)` \|", page, re.MULTILINE)) == sorted(many_runs.NAMED_PLANS)
 
 
 def test_only_plans_without_faults_are_gentle():

@@ -25,7 +25,7 @@ from twisted_kv.simulation.runner.campaign import Campaign, CampaignError, by_pr
 from twisted_kv.simulation.runner.many_runs import (
     ALL,
     CORE_SUFFIXES,
-    PLANS,
+    NAMED_PLANS,
     delay_interrupts,
     discard_logs,
     plan_of,
@@ -86,7 +86,7 @@ class SimulateOptions:
         try:
             plan_of(plan or PLAN, 0)
         except KeyError:
-            names = f"{', '.join((*PLANS, ALL))}, each also with /{' or /'.join(CORE_SUFFIXES)}"
+            names = f"{', '.join((*NAMED_PLANS, ALL))}, each also with /{' or /'.join(CORE_SUFFIXES)}"
             raise click.BadParameter(f"there is no plan {plan!r}; the plans are {names}", param_hint="--plan") from None
         if demand_rare and (plan or PLAN).partition("/")[0] != ALL:
             raise click.UsageError("--demand-rare needs --plan all: no single plan reaches all rare events")

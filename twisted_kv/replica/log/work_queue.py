@@ -7,6 +7,7 @@ changes what a long read has begun to read. Between two slices the reactor serve
 from __future__ import annotations
 
 from collections import deque
+from collections.abc import Callable
 from typing import Any, Final, TypeVar
 
 from twisted.internet.defer import Deferred
@@ -23,6 +24,8 @@ SLICE_WORK = slices.SLICE_WORK
 """No constant: in some simulated runs it is small."""
 PAUSE_SECONDS: Final = 0.001
 """Between two whole slices. A turn reads only 64 KiB of a connection, and a heartbeat may follow a large entry."""
+do_step: Callable[[Work[Any]], int] = next
+"""Does work up to its next yield. No constant: in some simulated runs the work takes time."""
 
 T = TypeVar("T")
 
@@ -32,7 +35,7 @@ async def in_turns(work: Work[T], clock: IReactorTime) -> T:
     left = slices.SLICE_WORK
     try:
         while True:
-            left -= next(work)
+            left -= do_step(work)
             if left <= 0:
                 await deferLater(clock, 0)
                 left = slices.SLICE_WORK
@@ -88,7 +91,7 @@ class WorkQueue:
             work, done = jobs[0]
             try:
                 while left > 0 and jobs:
-                    left -= next(work)
+                    left -= do_step(work)
             except StopIteration as end:
                 result: Any = end.value
             except Exception:

@@ -52,6 +52,8 @@ CHANGED_ONCE: Final = "changed once"
 LINEARIZABLE: Final = "linearizable"
 SERIALIZABLE: Final = "serializable"
 FAILURE_STAYS: Final = "a failure stays where it is"
+LIGHT_CALLS: Final = "light calls go on"
+LARGE_WORK_ENDS: Final = "large work ends"
 DECIDED: Final = "decided"
 EXACTLY_ONCE: Final = "exactly once"
 DURABLE: Final = "durable"
@@ -113,6 +115,8 @@ CHECKERS: Final[Mapping[str, str]] = {
     LINEARIZABLE: "the calls on each key have an order in which one register would return the same results",
     SERIALIZABLE: "transactions over several keys have a serial order, and every read and backup has the whole sum",
     FAILURE_STAYS: "while a group is down, calls that need neither it nor its locked keys succeed in bounded time",
+    LIGHT_CALLS: "while something is slow, large or cut off, small calls on other keys succeed in bounded time",
+    LARGE_WORK_ENDS: "large requests succeed, and a member catches up under writes, also over slow links",
     DECIDED: "the search for this order ended within its limit of steps",
     EXACTLY_ONCE: "an appended token is stored once at most, and the tokens of a client are in the order of its calls",
     DURABLE: "every acknowledged token is stored at the end",

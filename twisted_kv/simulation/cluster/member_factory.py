@@ -293,6 +293,7 @@ class MemberFactory:
     def _make_disk(self, host: Host, process_name: str, purpose: str) -> SimulatedDisk:
         disk = SimulatedDisk(host, self._world.random_for(f"{process_name}/{purpose}"))
         disk.needs_space = _needs_space
+        disk.size_of = _size_of
         disk.on_disk_full = partial(self._on_disk_full, host.name)
         disk.on_false_failure = partial(self._coverage.on_false_failure, host.name)
         return disk
@@ -357,3 +358,19 @@ def _roll_back(work: Callable[[], Any]) -> None:
 
 def _needs_space(work: Callable[[], Any]) -> bool:
     return method_name(work) in METHODS_NEEDING_SPACE
+
+
+def _size_of(work: Callable[[], Any], result: Any) -> int:
+    """Return about how many bytes a method of a store has written or read."""
+    match method_name(work), getattr(work, "args", ()):
+        case "save", [ready]:
+            return sum(len(command) for entry in ready.entries for command in entry.commands)
+        case "write", [batches]:
+            return sum(batch.size for batch in batches)
+        case "append", [runs]:
+            return sum(len(run.rows) for run in runs)
+        case "runs", _:
+            return sum(len(run.rows) for run in result)
+        case "rows", _:
+            return sum(row.size for row in result)
+    return 0

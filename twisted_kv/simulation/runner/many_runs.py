@@ -24,6 +24,7 @@ from twisted_kv.simulation.nemesis.plans import MIXED, Plan
 from twisted_kv.simulation.runner import single_run
 from twisted_kv.simulation.runner.core_run import CORES_PLAN, CorePlan, run_cores
 from twisted_kv.simulation.runner.hosts_run import HOSTS_PLAN, HostsPlan, run_hosts
+from twisted_kv.simulation.runner.neighbours_run import NEIGHBOURS_PLANS, NeighboursPlan, run_neighbours
 from twisted_kv.simulation.runner.reports import Report
 from twisted_kv.simulation.world.world import Event
 
@@ -35,10 +36,12 @@ CORE_SUFFIXES: Final = ("paxos", MIXED)
 """Suffixes of a plan's name that select other consensus cores; the default is Raft. Plans for cores alone have no
 "mixed"."""
 
-AnyPlan = Plan | HostsPlan | CorePlan
+AnyPlan = Plan | HostsPlan | CorePlan | NeighboursPlan
 
 PLANS: Final[Mapping[str, AnyPlan]] = {**plans.PLANS, HOSTS_PLAN.name: HOSTS_PLAN, CORES_PLAN.name: CORES_PLAN}
-"""All plans by name: those for clusters, the one for hosts, and the one for consensus cores alone."""
+"""The plans of ``ALL`` by name: those for clusters, the one for hosts, and the one for consensus cores alone."""
+NAMED_PLANS: Final[Mapping[str, AnyPlan]] = {**PLANS, **NEIGHBOURS_PLANS}
+"""Also the plans that run only if they are named."""
 
 
 def run_seed(seed: int, plan: AnyPlan, sink: Callable[[Event], None] | None = None) -> Report:
@@ -51,6 +54,8 @@ def run_seed(seed: int, plan: AnyPlan, sink: Callable[[Event], None] | None = No
         return run_cores(seed, plan, sink)
     if isinstance(plan, HostsPlan):
         return run_hosts(seed, plan, sink)
+    if isinstance(plan, NeighboursPlan):
+        return run_neighbours(seed, plan, sink)
     return single_run.run_seed(seed, plan, sink)
 
 
@@ -64,7 +69,8 @@ def plan_of(name: str, seed: int) -> AnyPlan:
         KeyError: there is no such plan.
     """
     name, slash, consensus = name.partition("/")
-    plans = {each: plan for each, plan in PLANS.items() if consensus != MIXED or not isinstance(plan, CorePlan)}
+    known = PLANS if name == ALL else NAMED_PLANS
+    plans = {each: plan for each, plan in known.items() if consensus != MIXED or not isinstance(plan, CorePlan)}
     plan = plans[name] if name != ALL else list(plans.values())[seed % len(plans)]
     if not slash:
         return plan

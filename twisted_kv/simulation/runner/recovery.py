@@ -166,9 +166,13 @@ class RecoveryPhase:
         self._wait_for_changes(watchers)
         self._read_all_keys()
         self._scan_all_shards()
+        self.check_equal(healed)
+        self._check_elections(healed)
+
+    def check_equal(self, healed: Mapping[int, Sequence[str]]) -> None:
+        """Wait until these members have finished all work, and compare their digests."""
         self._wait_until_settled(healed, "after the last reads")
         self._compare_digests(healed)
-        self._check_elections(healed)
 
     def wait_for_calls(self, actors: Sequence[Any]) -> None:
         """Stop the clients, and wait until their calls have returned."""

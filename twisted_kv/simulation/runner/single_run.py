@@ -12,8 +12,10 @@ import os
 import re
 import tempfile
 import traceback
+from abc import ABC, abstractmethod
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import contextmanager
+from functools import partial
 from typing import Final
 
 import msgspec
@@ -42,6 +44,7 @@ from twisted_kv.simulation.checkers.raft_kind import RAFT
 from twisted_kv.simulation.cluster.cluster import CONTROLLERS, Cluster, ClusterOptions
 from twisted_kv.simulation.nemesis.nemesis import Nemesis
 from twisted_kv.simulation.nemesis.plans import DISK_LOSSES, LOSING_DISKS, Plan
+from twisted_kv.simulation.nemesis.random_limits import Knobs
 from twisted_kv.simulation.runner.clients import SHARDS, SHORT_RUN_SHARE, RunClients, checker_of
 from twisted_kv.simulation.runner.recovery import RECOVERY_SECONDS, SETTLE_SECONDS, RecoveryPhase, RecoveryTimeout
 from twisted_kv.simulation.runner.reports import CHECKER, RUN, Report, shorten_events
@@ -71,10 +74,15 @@ def run_seed(seed: int, plan: Plan, sink: Callable[[Event], None] | None = None)
         sink: called with every event of the trace.
     """
     world = World(seed, sink)
+    shape = draw_shape(world.random_for("shape"), plan)
+    return execute_run(plan.name, shape.knobs, partial(SingleRun, world, plan, shape))
+
+
+def execute_run(plan: str, knobs: Knobs, make_run: Callable[[str], ClusterRun]) -> Report:
+    """Make a run in a temporary directory, execute it, and return the report."""
     with tempfile.TemporaryDirectory(prefix="twisted-kv-", dir=memory_directory()) as path:
-        shape = draw_shape(world.random_for("shape"), plan)
-        run = SingleRun(world, plan, shape, path)
-        with shape.knobs.patched(), _observing_logs(run), collecting_afterwards():
+        run = make_run(path)
+        with knobs.patched(), _observing_logs(run), collecting_afterwards():
             try:
                 run.execute()
             except RecoveryTimeout as stuck:
@@ -83,32 +91,99 @@ def run_seed(seed: int, plan: Plan, sink: Callable[[Event], None] | None = None)
                 run.recorded_violations.append(Violation(RUN_COMPLETED, traceback.format_exc()))
             finally:
                 run.close()
-            digest = world.trace.digest()
+            digest = run.world.trace.digest()
     violations = tuple(dict.fromkeys(run.violations()))
     return Report(
-        seed,
-        plan.name,
+        run.world.seed,
+        plan,
         violations,
         tuple(shorten_events(run.notable_events(), violations)) if violations else (),
         digest,
         run.figures(),
-        dict(world.reached),
+        dict(run.world.reached),
         "" if violations else run.void(),
     )
 
 
-class SingleRun:
+class ClusterRun(ABC):
+    """A run with one cluster: collects the violations of its invariants and the failures that it logs."""
+
+    def __init__(self, world: World, path: str, options: ClusterOptions) -> None:
+        self.world = world
+        self.recorded_violations: list[Violation] = []
+        self._path = path
+        self._cluster = Cluster(world, path, options)
+        self._cluster.checker.now = world.clock.seconds
+        self._cluster.checker.on_violation = self._on_violation
+
+    @abstractmethod
+    def execute(self) -> None:
+        """Run all phases."""
+
+    @abstractmethod
+    def figures(self) -> Mapping[str, float]:
+        """Return how much was done."""
+
+    @abstractmethod
+    def void(self) -> str:
+        """Return why this run proves nothing, or ""."""
+
+    def close(self) -> None:
+        """Close all files."""
+        for name in self._cluster.alive:
+            self._cluster.kill(name)
+        self._cluster.strays.stop(*self._cluster.strays.running)
+
+    def violations(self) -> Iterator[Violation]:
+        """Yield all violations."""
+        yield from self._cluster.checker.violations
+        yield from self.recorded_violations
+        for failure in self._cluster.hub.handler_errors:
+            if failure.check(InjectedError, InjectedDiskFull) is None:
+                yield Violation(HANDLER_ERRORS, failure.getTraceback())
+        yield from (Violation(UNKNOWN_ERROR_UNKNOWN, line) for line in self._cluster.hub.wrong_refusals)
+
+    def notable_events(self) -> Sequence[Event]:
+        """Return the notable events."""
+        return [*self.world.trace.notable_events]
+
+    def on_log_event(self, event: LogEvent) -> None:
+        """Add a log event to the notable events. A logged failure that was not injected is a violation.
+
+        Events of a killed process are ignored: a fault can happen in the middle of a call, which then continues to its
+        end.
+        """
+        if self.world.clock.running in self._cluster.dead:
+            return
+        failure = event.get("log_failure")
+        if event["log_level"] >= LogLevel.info and event.get("log_format"):
+            facts = {} if failure is None or failure.type is None else {"failure": failure.type.__name__}
+            self.world.trace.record_notable(self.world.clock.running, self._log_text(event), **facts)
+        if failure is not None and failure.check(InjectedError, InjectedDiskFull) is None:
+            violation = Violation(LOGGED_FAILURES, f"by {self.world.clock.running}: {failure.getTraceback()}")
+            self.recorded_violations.append(violation)
+            self._on_violation(violation)
+
+    def _on_violation(self, violation: Violation) -> None:
+        """Add the violation to the notable events."""
+        self.world.trace.record_notable(CHECKER, f"reports: {violation.checker}")
+
+    def _log_text(self, event: LogEvent) -> str:
+        """Return the text of a log event in one line, without paths and addresses, so that it is the same in every
+        run."""
+        line = formatEvent(event).replace(self._path, "…").partition("\n")[0]
+        return re.sub(r"0x[0-9a-f]+", "0x…", line)
+
+
+class SingleRun(ClusterRun):
     """One run: the cluster, its clients, the nemesis, and the violations."""
 
     def __init__(self, world: World, plan: Plan, shape: Shape, path: str) -> None:
-        self.world = world
-        self.recorded_violations: list[Violation] = []
         self._plan = plan
         self._shape = shape
-        self._path = path
         self._history = CallHistory(world.trace.record)
         self._consensus = draw_consensus(world.random_for("consensus"), plan.consensus, (CONTROLLERS, *shape.groups))
-        self._cluster = Cluster(
+        super().__init__(
             world,
             path,
             ClusterOptions(
@@ -130,8 +205,6 @@ class SingleRun:
             plan = msgspec.structs.replace(plan, faults=faults)
         self._nemesis = Nemesis(world, self._cluster, plan)
         self._cluster.checker.on_elected = self._nemesis.on_elected
-        self._cluster.checker.now = world.clock.seconds
-        self._cluster.checker.on_violation = self._on_violation
         self._users = UserWorkload(world, self._cluster, SHARDS, self.recorded_violations) if plan.shape.users else None
         self._clients = RunClients(world, self._cluster, plan, shape, self._history, self._users)
         self._operators: list[Operator] = [ServerReplacer(world, self._cluster)] if shape.replacements else []
@@ -189,20 +262,9 @@ class SingleRun:
                 self.recorded_violations.append(Violation(NO_LEAKS, "some members have not stopped in time"))
             self.recorded_violations += [Violation(NO_LEAKS, line) for line in self._cluster.hub.leaks]
 
-    def close(self) -> None:
-        """Close all files."""
-        for name in self._cluster.alive:
-            self._cluster.kill(name)
-        self._cluster.strays.stop(*self._cluster.strays.running)
-
     def violations(self) -> Iterator[Violation]:
         """Yield all violations."""
-        yield from self._cluster.checker.violations
-        yield from self.recorded_violations
-        for failure in self._cluster.hub.handler_errors:
-            if failure.check(InjectedError, InjectedDiskFull) is None:
-                yield Violation(HANDLER_ERRORS, failure.getTraceback())
-        yield from (Violation(UNKNOWN_ERROR_UNKNOWN, line) for line in self._cluster.hub.wrong_refusals)
+        yield from super().violations()
         for operator in self._operators:
             yield from (Violation(SERVERS_REPLACED, line) for line in operator.violations)
         for hostile in self._hostile_clients:
@@ -249,23 +311,6 @@ class SingleRun:
             "events": self.world.events,
             "seconds": round(self.world.clock.seconds(), 1),
         }
-
-    def on_log_event(self, event: LogEvent) -> None:
-        """Add a log event to the notable events. A logged failure that was not injected is a violation.
-
-        Events of a killed process are ignored: a fault can happen in the middle of a call, which then continues to its
-        end.
-        """
-        if self.world.clock.running in self._cluster.dead:
-            return
-        failure = event.get("log_failure")
-        if event["log_level"] >= LogLevel.info and event.get("log_format"):
-            facts = {} if failure is None or failure.type is None else {"failure": failure.type.__name__}
-            self.world.trace.record_notable(self.world.clock.running, self._log_text(event), **facts)
-        if failure is not None and failure.check(InjectedError, InjectedDiskFull) is None:
-            violation = Violation(LOGGED_FAILURES, f"by {self.world.clock.running}: {failure.getTraceback()}")
-            self.recorded_violations.append(violation)
-            self._on_violation(violation)
 
     # ── phases ─────────────────────────────────────────────────────────────────────────────────────
 
@@ -343,19 +388,9 @@ class SingleRun:
             reactor = hub.streams.reactor(world.host("hostile-client"))
             yield HostileClient(reactor, world.random_for("hostile-client"), self._servers)
 
-    def _on_violation(self, violation: Violation) -> None:
-        """Add the violation to the notable events."""
-        self.world.trace.record_notable(CHECKER, f"reports: {violation.checker}")
-
-    def _log_text(self, event: LogEvent) -> str:
-        """Return the text of a log event in one line, without paths and addresses, so that it is the same in every
-        run."""
-        line = formatEvent(event).replace(self._path, "…").partition("\n")[0]
-        return re.sub(r"0x[0-9a-f]+", "0x…", line)
-
 
 @contextmanager
-def _observing_logs(run: SingleRun) -> Iterator[None]:
+def _observing_logs(run: ClusterRun) -> Iterator[None]:
     globalLogPublisher.addObserver(run.on_log_event)  # type: ignore[arg-type]
     try:
         yield

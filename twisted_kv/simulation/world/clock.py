@@ -42,6 +42,7 @@ class VirtualClock:
         self._calls_this_instant = 0
         self._queue: list[tuple[float, int, Timer]] = []
         self._world_calls = _CallOwner("world")
+        self._running_owner = self._world_calls
         self.running = ""
 
     def seconds(self) -> float:
@@ -52,6 +53,11 @@ class VirtualClock:
 
     def getDelayedCalls(self) -> list[IDelayedCall]:
         return list(self._world_calls.timers)
+
+    def spend(self, work: int) -> None:
+        """Keep the host whose call is running busy for the time that its processor needs for this work."""
+        owner = self._running_owner
+        owner.busy_until = max(self._now, owner.busy_until) + work / owner.work_per_second
 
     def next_due(self) -> float | None:
         """Return the time of the next call; None if there is none."""
@@ -98,8 +104,10 @@ class VirtualClock:
         if self._calls_this_instant > CALLS_PER_INSTANT_MAX:
             raise Runaway(f"more than {CALLS_PER_INSTANT_MAX} calls at {self._now:.6f} s")
         owner = timer.owner
-        if owner.paused_calls is None:
-            self.running = owner.name
+        if owner.busy_until > self._now:
+            self._enqueue(timer, owner.busy_until)
+        elif owner.paused_calls is None:
+            self._running_owner, self.running = owner, owner.name
             timer.fire()
         else:
             owner.paused_calls.append((timer.order, timer))
@@ -117,7 +125,8 @@ class VirtualClock:
         assert delay >= 0, f"a call {-delay} s ago"
         timer = Timer(self, owner, work, args, kwargs)
         owner.timers[timer] = None
-        due = self._now + delay
+        # As in a reactor, what arrives during the work of a turn is handled before the calls that the turn requests.
+        due = (math.nextafter(owner.busy_until, math.inf) if owner.busy_until > self._now else self._now) + delay
         # Rounding must not swallow a delay: a caller that waits for the rest of a deadline would never see it pass.
         self._enqueue(timer, math.nextafter(due, math.inf) if delay and due == self._now else due)
         return timer
@@ -151,7 +160,7 @@ class HostClock:
     def seconds(self) -> float:
         if self._frozen is not None:
             return self._local_time
-        return self._local_time + (self._clock.seconds() - self._updated_at) * self._rate
+        return self._local_time + (max(self._clock.seconds(), self._owner.busy_until) - self._updated_at) * self._rate
 
     def callLater(self, delay: float, callable: Callable[..., Any], *args: object, **kwargs: object) -> IDelayedCall:
         """Schedule a call as a reactor does. On a stopped host the call never runs."""
@@ -168,6 +177,10 @@ class HostClock:
         """Set the speed: host seconds per world second. Calls that are already scheduled keep their due time."""
         assert rate > 0 and self._frozen is None
         self._local_time, self._updated_at, self._rate = self.seconds(), self._clock.seconds(), rate
+
+    def set_processor(self, work_per_second: float) -> None:
+        """Let counted work (state_machine/slices) take time. Calls that become due meanwhile wait for its end."""
+        self._owner.work_per_second = work_per_second
 
     def jump(self, seconds: float) -> None:
         """Jump ahead by this many seconds. Calls that were due in between run now, in their order."""
@@ -303,5 +316,7 @@ class _CallOwner:
 
     def __init__(self, name: str) -> None:
         self.name = name
+        self.work_per_second = math.inf
+        self.busy_until = 0.0
         self.timers: dict[Timer, None] = {}
         self.paused_calls: list[tuple[int, Timer]] | None = None

@@ -11,6 +11,7 @@ import sqlite3
 from collections import deque
 from collections.abc import Callable
 from functools import partial
+from math import inf
 from random import Random
 from typing import Any, Final, TypeVar
 
@@ -38,6 +39,8 @@ class SimulatedDisk:
 
     Attributes:
         seconds: (least, most) duration of a piece of work; NO_LATENCY: it is done before ``run`` returns.
+        bytes_per_second: work takes longer by its size at this speed, unless ``seconds`` is NO_LATENCY.
+        size_of: returns the bytes that a piece of work has written or read, given its result.
         stalled: the disk hangs: nothing runs until ``resume``.
         full: work that needs space is not done, and fails with SaveRefused.
         needs_space: returns whether a piece of work needs space; by default all work does.
@@ -55,6 +58,8 @@ class SimulatedDisk:
         self._busy = False
         self._report_result: Callable[[], None] = lambda: None
         self.seconds = seconds
+        self.bytes_per_second = inf
+        self.size_of: Callable[[Callable[[], Any], Any], int] = lambda work, result: 0
         self.stalled = False
         self.full = False
         self.fails_before = 0.0
@@ -105,7 +110,7 @@ class SimulatedDisk:
         if self._is_dead_after(trap):
             return
         if seconds_left > 0:
-            self._clock.callLater(seconds_left, self._finish)
+            self._clock.callLater(seconds_left + self._queue[0].size / self.bytes_per_second, self._finish)
         else:
             self._finish()
 
@@ -125,6 +130,7 @@ class SimulatedDisk:
             if fails_before and piece.touches_disk:
                 raise InjectedError("simulated disk I/O error")
             result = piece.work()
+            piece.size = self.size_of(piece.work, result)
             if fails_after and piece.touches_disk:
                 self.on_false_failure(piece.work)
                 raise InjectedError("simulated disk I/O error")
@@ -150,6 +156,7 @@ class _Work:
     def __init__(self, work: Callable[[], Any], touches_disk: bool = True) -> None:
         self.work = work
         self.touches_disk = touches_disk
+        self.size = 0
         self.result: Deferred[Any] = Deferred()
 
 

@@ -8,6 +8,7 @@ from __future__ import annotations
 
 from collections.abc import Iterable, Sequence
 from itertools import permutations
+from math import inf
 from typing import Final
 
 import msgspec
@@ -16,11 +17,12 @@ from twisted_kv.simulation.world.name_resolver import LookupFault
 
 
 class Conditions(msgspec.Struct, frozen=True, kw_only=True):
-    """How a link treats messages. Pairs are (least, most) seconds, uniformly distributed; all other fields are
-    probabilities.
+    """How a link treats messages. Pairs are (least, most) seconds, uniformly distributed; fields without a unit
+    are probabilities.
 
     Attributes:
         request_seconds, reply_seconds: latency.
+        bytes_per_second: bandwidth, which all connections of the link share; only on simulated TCP.
         request_loss, reply_loss: the message is lost.
         silence: share of the lost messages after which the caller sees nothing until its timeout; otherwise it sees a
             lost connection.
@@ -35,6 +37,7 @@ class Conditions(msgspec.Struct, frozen=True, kw_only=True):
 
     request_seconds: tuple[float, float] = (0.001, 0.005)
     reply_seconds: tuple[float, float] = (0.001, 0.005)
+    bytes_per_second: float = inf
     request_loss: float = 0.0
     reply_loss: float = 0.0
     silence: float = 0.4

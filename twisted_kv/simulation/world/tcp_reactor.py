@@ -5,6 +5,7 @@ Protocols see what they would see with Twisted's own sockets:
 
 - Written data is sent in the next turn of the host, split anywhere, as far as the receive window allows. A producer
   that writes more is paused.
+- The connections of a link with a bandwidth share one queue, from which the data arrives in packets.
 - Loss delays all data that follows, and sometimes breaks the connection. Where a message is withheld, its direction of
   the connection is frozen until ``TcpConnections.thaw``.
 - Data for a link that is cut is sent again at growing intervals. If the link stays cut, the sender gives up, and the
@@ -22,6 +23,7 @@ import zlib
 from collections import deque
 from collections.abc import Callable, Iterable, Sequence
 from functools import partial
+from math import inf
 from random import Random
 from typing import Any, Final
 
@@ -59,6 +61,8 @@ BUFFER_BYTES: Final = 1 << 16
 READ_BYTES: Final = 1 << 16
 WINDOW_BYTES: Final = 1 << 17
 """Receive window: the most that can be in flight or unread in one direction."""
+PACKET_BYTES: Final = 1 << 14
+"""The most that arrives at once over a link with a bandwidth."""
 
 RETRANSMIT_SECONDS: Final = (0.2, 0.4)
 """Time until lost data is sent again; it doubles with each further loss."""
@@ -398,7 +402,11 @@ class SimulatedSocket:
             return
         while data:
             size = len(data) if chance(random, WHOLE_WRITES_SHARE) else 1 + int(random.random() * len(data))
-            self.outgoing.put(self.other.on_data, data[:size], delay=delay)
+            queued = 0.0
+            if link.bytes_per_second < inf:
+                size = min(size, PACKET_BYTES)
+                queued = self._streams.occupy(self.host.name, self.peer_name, size / link.bytes_per_second)
+            self.outgoing.put(self.other.on_data, data[:size], delay=delay + queued)
             data = data[size:]
         if chance(random, link.withhold * FROZEN_SHARE):
             self._streams.freeze_direction(self.outgoing)
@@ -458,6 +466,7 @@ class TcpConnections:
         self._sockets: dict[SimulatedSocket, None] = {}
         self._frozen: dict[Direction, None] = {}
         self._without_power: set[str] = set()
+        self._link_free_at: dict[tuple[str, str], float] = {}
         self._last_port = 50_000
 
     def reactor(self, host: Host) -> HostReactor:
@@ -523,6 +532,12 @@ class TcpConnections:
         """Deliver nothing more in this direction until ``thaw``."""
         way.frozen = True
         self._frozen[way] = None
+
+    def occupy(self, source: str, target: str, seconds: float) -> float:
+        """Occupy a link for so long, after what it carries already. Return the seconds until then."""
+        now = self.world.clock.seconds()
+        free_at = self._link_free_at[source, target] = max(now, self._link_free_at.get((source, target), 0.0)) + seconds
+        return free_at - now
 
     def draw_latency(self, source: str, target: str, asking: bool) -> float:
         """Draw the latency from source to target. ``asking``: the source is the client of the connection."""

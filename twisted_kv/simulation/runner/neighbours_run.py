@@ -1,0 +1,176 @@
+"""Runs one seed in which something is slow, large or cut off, and checks a light client while that lasts.
+
+Links have a bandwidth, disks a speed, and the work that slices count takes time. The members use the production
+transport. After a lasting fault (cluster/lasting_faults.py) has begun, the calls of the light client must succeed. From
+``NOTICE_SECONDS`` later, and during large work (workloads/neighbours.py), they must also end within a bound.
+"""
+
+from __future__ import annotations
+
+import sys
+from collections.abc import Callable, Coroutine, Iterator, Mapping
+from contextlib import ExitStack, contextmanager
+from functools import partial
+from itertools import count
+from typing import Any, Final
+from unittest.mock import patch
+
+import msgspec
+from twisted.internet.defer import ensureDeferred
+
+from twisted_kv.constants import CALL_TIMEOUT_SECONDS
+from twisted_kv.replica.log import work_queue
+from twisted_kv.simulation.checkers.checkers import LARGE_WORK_ENDS, LIGHT_CALLS, Violation
+from twisted_kv.simulation.checkers.history import CallHistory
+from twisted_kv.simulation.cluster.cluster import CONTROLLERS, ClusterOptions
+from twisted_kv.simulation.cluster.lasting_faults import LASTING_FAULTS, MACHINES, Machines
+from twisted_kv.simulation.nemesis.random_limits import DEFAULT_KNOBS
+from twisted_kv.simulation.runner.recovery import RecoveryPhase
+from twisted_kv.simulation.runner.reports import NEMESIS, RUN, Report
+from twisted_kv.simulation.runner.run_parameters import draw_consensus
+from twisted_kv.simulation.runner.single_run import ClusterRun, execute_run
+from twisted_kv.simulation.workloads.actor import ClientContext
+from twisted_kv.simulation.workloads.neighbours import LARGE_WORK, WORK_SECONDS_MAX, LightClient, NoWork
+from twisted_kv.simulation.world.clock import VirtualClock
+from twisted_kv.simulation.world.world import Event, World, one_of
+from twisted_kv.state_machine.slices import Work
+
+BOUND_SECONDS: Final = 0.5
+"""For a small call, besides what the fault and the work allow. Alone it takes up to a tenth of this."""
+NOTICE_SECONDS: Final = 3.0
+"""Time to notice a fault."""
+CALLS_MIN: Final = 3
+GROUPS: Final = {100: MACHINES, 101: MACHINES}
+LIGHT_CLIENT: Final = "light-client"
+SCALED_LIMITS: Final = (
+    "SLICE_WORK",
+    "LARGER_STEP_WORK",
+    "SORTED_AT_ONCE",
+    "EXPIRED_AT_ONCE",
+    "DELETED_AT_ONCE",
+    "_PUTS_AT_ONCE",
+    "_CHECKED_AT_ONCE",
+)
+"""Names of the constants of state machines and replicas that divide work. They shrink with the speed of processors."""
+
+
+class NeighboursPlan(msgspec.Struct, frozen=True):
+    """A plan from which each run draws one lasting fault and one kind of large work; "": none."""
+
+    name: str
+    faults: tuple[str, ...] = ("",)
+    work: tuple[str, ...] = ("",)
+    consensus: str = "raft"
+
+
+NEIGHBOURS_PLANS: Final[Mapping[str, NeighboursPlan]] = {
+    plan.name: plan
+    for plan in (
+        NeighboursPlan("neighbours", ("", *LASTING_FAULTS), ("", *LARGE_WORK)),
+        *[NeighboursPlan(name, faults=(name,)) for name in LASTING_FAULTS],
+        *[NeighboursPlan(name, work=(name,)) for name in LARGE_WORK],
+    )
+}
+
+
+def run_neighbours(seed: int, plan: NeighboursPlan, sink: Callable[[Event], None] | None = None) -> Report:
+    """Run one seed, and return the report. ``sink`` is called with every event of the trace."""
+    return execute_run(plan.name, DEFAULT_KNOBS, partial(NeighboursRun, World(seed, sink), plan))
+
+
+class NeighboursRun(ClusterRun):
+    """One run."""
+
+    def __init__(self, world: World, plan: NeighboursPlan, path: str) -> None:
+        random = world.random_for("shape")
+        self._fault_name, self._work_name = one_of(random, plan.faults), one_of(random, plan.work)
+        self._kind = LARGE_WORK.get(self._work_name, NoWork)
+        cores = draw_consensus(world.random_for("consensus"), plan.consensus, (CONTROLLERS, *GROUPS))
+        options = ClusterOptions(MACHINES, GROUPS, log_bytes_max=self._kind.log_bytes_max, wire=True, consensus=cores)
+        super().__init__(world, path, options)
+        self._light: LightClient | None = None
+        self._work_seconds = 0.0
+
+    def execute(self) -> None:
+        world, cluster, fault = self.world, self._cluster, LASTING_FAULTS.get(self._fault_name)
+        world.trace.record_notable(RUN, "begins", fault=self._fault_name, work=self._work_name)
+        recovery = RecoveryPhase(world, cluster, GROUPS, CallHistory(), self.recorded_violations)
+        recovery.form_cluster()
+        machines = Machines(cluster, self._kind.speeds, world.random_for(NEMESIS), LIGHT_CLIENT)
+        light = self._light = LightClient(self._context(LIGHT_CLIENT), cluster)
+        work = self._kind(self._context("large-client"), cluster)
+        with _taking_time(world.clock, self._kind.speeds.scale):
+            light.start()
+            self._finish(work.prepare())
+            world.run_for(0.5)
+            machines.set_speeds()
+            bound = BOUND_SECONDS + work.delay_seconds
+            if fault is not None:
+                world.trace.record_notable(RUN, "the fault begins", fault=self._fault_name)
+                bound += fault(machines)
+                world.run_for(NOTICE_SECONDS)
+            light.set_bound(bound)
+            world.trace.record_notable(RUN, "the work begins", work=self._work_name, bound=bound)
+            began = world.clock.seconds()
+            self._finish(work.do())
+            self._work_seconds = world.clock.seconds() - began
+            recovery.wait_for_calls([light])
+        if not (light.violations or self.recorded_violations):
+            world.trace.record_notable(RUN, "the fault ends")
+            cluster.hub.heal()
+            recovery.check_equal(recovery.all_members())
+
+    def violations(self) -> Iterator[Violation]:
+        yield from super().violations()
+        beside = " and ".join(filter(None, (self._fault_name, self._work_name))) or "nothing"
+        for text in self._light.violations if self._light else ():
+            yield Violation(LIGHT_CALLS, f"beside {beside}, {text}")
+
+    def void(self) -> str:
+        calls = self.figures()["calls"]
+        return f"{calls} calls during the work, at least {CALLS_MIN} are needed" if calls < CALLS_MIN else ""
+
+    def figures(self) -> Mapping[str, float]:
+        return {
+            "calls": self._light.calls if self._light else 0,
+            "longest": round(self._light.longest_seconds, 2) if self._light else 0,
+            "work": round(self._work_seconds, 1),
+            "faults": bool(self._fault_name) + bool(self._work_name),
+            "events": self.world.events,
+            "seconds": round(self.world.clock.seconds(), 1),
+        }
+
+    def _finish(self, work: Coroutine[Any, Any, None]) -> None:
+        """Run until some large work has ended, or the light client has found a violation."""
+        results: list[Any] = []
+        light = self._light
+        assert light is not None
+        ensureDeferred(work).addBoth(results.append)
+        if not self.world.run_until(lambda: bool(results or light.violations), 2 * WORK_SECONDS_MAX):
+            self.recorded_violations.append(Violation(LARGE_WORK_ENDS, f"{self._work_name} has not ended"))
+        elif results and results[0] is not None:
+            text = f"{self._work_name} beside {self._fault_name or 'no fault'}: {results[0].value!r}"
+            self.recorded_violations.append(Violation(LARGE_WORK_ENDS, text))
+
+    def _context(self, name: str) -> ClientContext:
+        hosts, world = (f"{name}~{number}" if number else name for number in count()), self.world
+        make_clerk = lambda: self._cluster.clerk(next(hosts))  # noqa: E731
+        return ClientContext(name, world.clock, world.random_for(name), make_clerk, CALL_TIMEOUT_SECONDS)
+
+
+@contextmanager
+def _taking_time(clock: VirtualClock, scale: int) -> Iterator[None]:
+    """Let counted work keep its host busy, and divide the ``SCALED_LIMITS`` by the scale."""
+
+    def do_step(work: Work[Any]) -> int:
+        amount = next(work)
+        clock.spend(amount)
+        return amount
+
+    with ExitStack() as stack:
+        stack.enter_context(patch.object(work_queue, "do_step", do_step))
+        for name, module in [*sys.modules.items()]:
+            if name.startswith(("twisted_kv.state_machine.", "twisted_kv.replica.")):
+                for limit in vars(module).keys() & SCALED_LIMITS:
+                    stack.enter_context(patch.object(module, limit, max(1, getattr(module, limit) // scale)))
+        yield
