@@ -16,10 +16,12 @@ from twisted_kv.access import broker
 from twisted_kv.access.broker import LOGIN_FAILED, REFUSALS_AT_ONCE, Authenticator, ConnectionPermissions
 from twisted_kv.access.login_throttle import LOGINS_AT_ONCE
 from twisted_kv.credentials import LOGIN, PROVE
-from twisted_kv.errors import NotAuthorized, Overloaded, Unavailable
+from twisted_kv.errors import BadRequest, NotAuthorized, Overloaded, Unavailable
+from twisted_kv.state_machine.commands import READS, Read
+from twisted_kv.state_machine.move_commands import DROPS, Drop
 from twisted_kv.state_machine.users import OutdatedUsers, User, Users
 from twisted_kv.transport import scram
-from twisted_kv.transport.protocol import ANSWERS, Busy
+from twisted_kv.transport.protocol import ANSWERS, RELAYS, Busy, Relay
 from twisted_kv.transport.rate_limit import TokenBuckets
 from twisted_kv.transport.scram import Challenge
 from twisted_kv.transport.tls import Identity
@@ -304,3 +306,61 @@ def test_beyond_its_rate_a_clerk_is_told_to_wait_and_a_server_is_not(server: Aut
 def test_requests_are_not_limited_by_default(server: AuthServer) -> None:
     bob = server.connect(Identity("prod", "client", "bob"))
     assert all(bob.handler("kv_read") is not None and bob.plain_function("get") is not None for _ in range(10_000))
+
+
+# ── requests that a member passes on ───────────────────────────────────────────────────────────────
+
+MEMBER = Identity("prod", "group", "100/2")
+READ = READS.encode(Read(("k",), "admin:impostor"))
+
+
+def pass_on(server: AuthServer, caller: ConnectionPermissions, verb: str, body: bytes) -> bytes:
+    """Return what the handler at the leader gets. The server plays the member and the leader."""
+    handlers: Any = server.authenticator.handlers
+    handlers.update(dict.fromkeys(("relay", "kv_read", "adm_cut", "shard_drop"), succeed))
+    request = RELAYS.encode(Relay(verb, body, 1.0, ("admin", "impostor")))
+    stamped: Any = caller.handler("relay")(request).result  # type: ignore[misc]
+    answer: Any = server.connect(MEMBER).handler("peer_relay")(stamped).result  # type: ignore[misc]
+    return bytes(answer)
+
+
+def test_a_passed_on_request_keeps_its_user(server: AuthServer) -> None:
+    bob = server.connect()
+    log_in(bob, "bob", SECRET)
+    assert READS.decode(pass_on(server, bob, "kv_read", READ)).caller == "user:bob"
+    host = server.connect(Identity("prod", "node", "host-7"))
+    assert pass_on(server, host, "kv_read", READ) == READ
+
+
+def test_a_passed_on_request_keeps_its_role(server: AuthServer, logged_lines: list[str]) -> None:
+    assert pass_on(server, server.connect(Identity("prod", "admin", "eve")), "adm_cut", b"cut") == b"cut"
+    assert "admin eve from 10.0.0.9 calls adm_cut" in logged_lines
+    bob = server.connect(Identity("prod", "client", "bob"))
+    for verb in ("adm_cut", "shard_drop"):
+        with pytest.raises(NotAuthorized, match="is not for user bob"):
+            pass_on(server, bob, verb, b"")
+    for verb in ("peer_rows", "relay", "peer_relay"):
+        with pytest.raises(BadRequest, match="cannot be passed on"):
+            pass_on(server, bob, verb, b"")
+
+
+def test_only_a_member_may_name_the_sender_of_a_request(server: AuthServer) -> None:
+    for identity in (Identity("prod", "admin", "eve"), Identity("prod", "group", "200/1")):
+        with pytest.raises(NotAuthorized, match="is not for"):
+            server.connect(identity).handler("peer_relay")
+
+
+def test_the_leader_checks_a_passed_on_request_without_closing_the_connection_of_the_member(server: AuthServer) -> None:
+    other = server.connect(Identity("prod", "group", "200/1"))
+    own, foreign = [DROPS.encode(Drop(0, 1, taker=taker)) for taker in (200, 300)]
+    assert pass_on(server, other, "shard_drop", own) == own
+    for _ in range(REFUSALS_AT_ONCE + 1):
+        with pytest.raises(NotAuthorized, match="claims to be group 300"):
+            pass_on(server, other, "shard_drop", foreign)
+    assert not server.aborted
+
+
+def test_a_passed_on_request_counts_for_the_limit_of_its_user_at_the_leader(server: AuthServer) -> None:
+    server.access._request_limits = TokenBuckets(server.clock, 1, 1)
+    bob = server.connect(Identity("prod", "client", "bob"))
+    assert isinstance(ANSWERS.decode(pass_on(server, bob, "kv_read", READ)), Busy)

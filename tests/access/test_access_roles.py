@@ -109,7 +109,7 @@ def test_which_role_may_call_what(role: CallerRole, name: str) -> None:
     """Clients cannot take part in consensus or migrations."""
     permissions = RecordedCalls().permissions(role, identity=Identity("l", "group", "2/1"))
     find = permissions.plain_function if name in PLAIN else permissions.handler
-    if name in EXPECTED[role].split():
+    if name in (*EXPECTED[role].split(), "find_leader", "relay"):
         assert find(name) is not None
     else:
         with pytest.raises(NotAuthorized, match="is not for"):

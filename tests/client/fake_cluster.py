@@ -17,7 +17,7 @@ from twisted.python.failure import Failure
 from twisted_kv.client.clerk import Clerk
 from twisted_kv.client.controller_clerk import ControllerClerk
 from twisted_kv.client.routing.cluster_vote import NO_CLUSTER
-from twisted_kv.constants import VALUE_BYTES_DEFAULT
+from twisted_kv.constants import UNKNOWN_NAME, VALUE_BYTES_DEFAULT
 from twisted_kv.interfaces import LostAnswer, NotSent
 from twisted_kv.simulation.checkers.independent_rules import execute
 from twisted_kv.state_machine.commands import (
@@ -48,6 +48,7 @@ from twisted_kv.transport.protocol import (
     CTL_CHANGE,
     CTL_ENROLL,
     CTL_QUERY,
+    FIND_LEADER,
     IAM,
     KV_CONTROLLERS,
     KV_OPEN,
@@ -331,6 +332,8 @@ class FakeNetwork:
     def call(self, endpoint: str, verb: str, body: bytes, timeout: float, *limit: float) -> Deferred[bytes]:
         if verb == CTL_QUERY and CONFIGURATION_QUERIES.decode(body).cluster == NO_CLUSTER:
             return self._vote(endpoint, body)
+        if verb == FIND_LEADER:  # as from servers of 0.2.0; tests/simulation/test_sim_broken_link has present ones
+            return fail(NotSent(f"{UNKNOWN_NAME} {verb}", is_connected=endpoint not in self.cut))
         self.calls.append((endpoint, verb))
         self.timeouts.append(timeout)
         clock, faults = self.cluster.clock, self.cluster.faults

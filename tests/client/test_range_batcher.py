@@ -25,7 +25,7 @@ class FakeLeader:
         self.asked: list[ReadRange] = []
         self.deadlines: list[float] = []
 
-    async def call(self, verb: str, body: bytes, deadline: float, is_write: bool) -> tuple[Any, bool]:
+    async def call(self, verb: str, body: bytes, deadline: float, is_write: bool, **_: float) -> tuple[Any, bool]:
         query = SCANS.decode(body)
         assert isinstance(query, ReadRange)
         self.asked.append(query)

@@ -26,7 +26,7 @@ class FakeLeader:
         self.asked: list[Any] = []
         self.deadlines: list[float] = []
 
-    async def call(self, verb: str, body: bytes, deadline: float, is_write: bool) -> tuple[Any, bool]:
+    async def call(self, verb: str, body: bytes, deadline: float, is_write: bool, **_: float) -> tuple[Any, bool]:
         query = SCANS.decode(body)
         self.asked.append(query)
         self.deadlines.append(deadline)

@@ -46,6 +46,8 @@ CLIENT_BODIES: dict[str, Any] = {
     protocol.CTL_QUERY: controller_commands.QueryConfiguration,
     protocol.CTL_CLAIM: controller_commands.Claim,
     protocol.WHO: protocol.Who,
+    protocol.FIND_LEADER: protocol.Who,
+    protocol.RELAY: protocol.Relay,
     protocol.WHO_WAITS: protocol.Waits,
     protocol.ADM_EVENTS: protocol.EventsRequest,
 }

@@ -86,6 +86,8 @@ def test_handlers_of_each_kind(tmp_path: Path) -> None:
         protocol.PEER_ROWS,
         protocol.ADM_MEMBERS,
         protocol.WHO,
+        protocol.FIND_LEADER,
+        protocol.RELAY,
     }
     controller = make_controller(settings("controller", tmp_path / "c"), Clock(), EmptyNetwork(), lambda failure: None)
     group = make_group_member(settings("group", tmp_path / "g"), Clock(), EmptyNetwork(), lambda failure: None)

@@ -2,29 +2,45 @@
 
 A connection can log in once. One with too many refused calls is closed. The first use of each administrators' call by a
 connection is logged.
+
+A request that a member passes on to its leader (replica/handlers/relay) is checked twice: the member authenticates the
+caller and adds its name, and the leader treats the request as a call of that caller.
 """
 
 from __future__ import annotations
 
 import os
 from collections.abc import Callable, Mapping
+from functools import partial
 from typing import Any, Final
 
+from msgspec.structs import replace
 from twisted.internet.defer import Deferred, succeed
 from twisted.logger import Logger
 
 from twisted_kv.access import refusals
 from twisted_kv.access.control import AccessControl, Login
 from twisted_kv.access.roles import SERVERS, CallerRole, RolePermissions, is_admin_call, role_of
+from twisted_kv.codec import Malformed
 from twisted_kv.consensus.types import NOBODY
 from twisted_kv.credentials import LOGIN, PROVE
-from twisted_kv.errors import KVError, NotAuthorized, Overloaded
+from twisted_kv.errors import BadRequest, KVError, NotAuthorized, Overloaded
 from twisted_kv.interfaces import Handler
 from twisted_kv.state_machine.commands import Refused
 from twisted_kv.state_machine.users import NAME_PATTERN, Users
 from twisted_kv.transport import scram
 from twisted_kv.transport.dispatcher import ClientConnection
-from twisted_kv.transport.protocol import ANSWERS, HOST_ENROLL, Busy, Rejected
+from twisted_kv.transport.protocol import (
+    ANSWERS,
+    HOST_ENROLL,
+    PEER_RELAY,
+    RELAY,
+    RELAYED_VERBS,
+    RELAYS,
+    Busy,
+    Rejected,
+    Relay,
+)
 from twisted_kv.transport.rate_limit import TokenBuckets, client_network
 from twisted_kv.transport.rate_limited_log import short_name
 from twisted_kv.transport.tls import Identity, binding_of
@@ -67,6 +83,24 @@ class Authenticator:
         """Return the calls that a client may make."""
         return RolePermissions(role, identity, name, self.handlers, self._plain_functions, self.access.users)
 
+    def execute_relayed(self, body: bytes) -> Deferred[bytes]:
+        """Handle PEER_RELAY. A refusal is not counted against the connection of the member, which would be closed."""
+        request = _decode_relay(body)
+        identity = Identity(self.own.label, *request.sender or ("", ""))
+        if (role := role_of(identity, self.own)) is None:
+            raise NotAuthorized("the request names no sender")
+        permissions = self.permissions_of(role, identity, identity.name)
+        if (handler := permissions.handler(request.verb)) is None:
+            raise BadRequest(f"this server does not execute {request.verb}")
+        return self.limit(permissions, handler)(request.body)
+
+    def limit(self, permissions: RolePermissions, handler: Handler) -> Handler:
+        """Count a request; return the handler, or one that answers Busy if the caller has made too many."""
+        # Servers are not limited: heartbeats are requests, too.
+        if permissions.caller is not None and (wait := self.access.retry_after(permissions.caller)):
+            return lambda body: succeed(ANSWERS.encode(Busy(NOBODY, wait, leads=True)))
+        return handler
+
 
 class ConnectionPermissions:
     """Permissions of one connection. Before it has logged in, it may do nothing else."""
@@ -100,13 +134,16 @@ class ConnectionPermissions:
             if name == HOST_ENROLL and name in self._authenticator.handlers:
                 return self._enroll
             raise self._not_authenticated(name)
-        handler = self._find_permitted(self._permissions, self._permissions.handler, name)
+        permissions = self._permissions
+        if name == PEER_RELAY:
+            self._find_permitted(permissions, permissions.check_role, name)
+            return self._authenticator.execute_relayed
+        handler = self._find_permitted(permissions, permissions.handler, name)
         if handler is None:
             return None
-        # Servers are not limited: heartbeats are requests, too.
-        if (caller := self._permissions.caller) is not None and (wait := self._access.retry_after(caller)):
-            return lambda body: succeed(ANSWERS.encode(Busy(NOBODY, wait, leads=True)))
-        return self._with_logged_refusals(handler)
+        if name == RELAY:
+            return self._authenticator.limit(permissions, partial(self._relay, permissions, handler))
+        return self._authenticator.limit(permissions, self._with_logged_refusals(handler))
 
     def plain_function(self, name: str) -> Callable[..., Any] | None:
         """Return the function of a plain name; None if it does not exist."""
@@ -120,6 +157,12 @@ class ConnectionPermissions:
         if plain is not None and self._permissions.caller is not None:
             self._access.admit(self._permissions.caller)
         return plain
+
+    def _relay(self, permissions: RolePermissions, relay: Handler, body: bytes) -> Deferred[bytes]:
+        """Handle RELAY: refuse and log the request inside like a direct one, and name its sender."""
+        request = _decode_relay(body)
+        self._find_permitted(permissions, permissions.handler, request.verb)
+        return relay(RELAYS.encode(replace(request, sender=permissions.sender)))
 
     def _accept_certificate(self) -> None:
         if (identity := self._access.identity_of(self._connection.transport)) is None:
@@ -241,3 +284,13 @@ class ConnectionPermissions:
             # Only this connection: others from the same address or by the same user are not closed.
             self._connection.cut("too many refused calls")
         return error
+
+
+def _decode_relay(body: bytes) -> Relay:
+    try:
+        request = RELAYS.decode(body)
+    except Malformed as error:
+        raise BadRequest(str(error)) from None
+    if request.verb not in RELAYED_VERBS:
+        raise BadRequest(f"{short_name(request.verb)} cannot be passed on")
+    return request

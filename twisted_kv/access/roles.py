@@ -65,6 +65,7 @@ ALLOWED_ROLES: Final[Mapping[str, frozenset[CallerRole]]] = {
     protocol.PEER_DIGESTS: _PEERS,
     protocol.PEER_VERDICT: _PEERS,
     protocol.PEER_INDEX: _PEERS,
+    protocol.PEER_RELAY: _PEERS,
     protocol.SHARD_PULL: _GROUPS,
     protocol.SHARD_DROP: _GROUPS,
     protocol.SHARD_LOCK: _GROUPS,
@@ -101,6 +102,9 @@ ALLOWED_ROLES: Final[Mapping[str, frozenset[CallerRole]]] = {
     protocol.ADM_MEMBERS: _CONFIGURATION_CLIENTS,
     protocol.WHO: SERVERS | _ADMINS,
     protocol.WHO_WAITS: _GROUPS,
+    protocol.FIND_LEADER: _ALL,
+    # The request inside is checked as if it had come alone (access/broker).
+    protocol.RELAY: _ALL,
     **{
         FORWARDED + verb: _PEERS
         for verb in (
@@ -183,6 +187,7 @@ class RolePermissions:
         role: of the client.
         title: role and name, for the log.
         caller: whose rights apply; None for a server.
+        sender: (kind, name) of the client, as in a certificate.
 
     Args:
         identity: from the certificate; None: the client has logged in.
@@ -206,6 +211,7 @@ class RolePermissions:
         self.title = f"{role.name.lower()} {name}"
         self.role = role
         self._identity = identity
+        self.sender = ("client" if identity is None else identity.kind, name)
         self.caller = caller_of(role, name)
         self._handlers = handlers
         self._plain_functions = plain_functions
@@ -221,7 +227,7 @@ class RolePermissions:
         handler = self._handlers.get(verb)
         if handler is None:
             return None
-        self._check_role(verb)
+        self.check_role(verb)
         if self.caller is not None:
             codec = _COMMANDS_WITH_CALLER.get(verb)
             return handler if codec is None else self._with_caller(handler, codec, self.caller)
@@ -238,7 +244,7 @@ class RolePermissions:
         """
         if name not in self._plain_functions(ANONYMOUS):
             return None
-        self._check_role(name)
+        self.check_role(name)
         # Only now: this makes a Clerk for the caller, which may replace that of another caller.
         return self._plain_functions(self.caller or ANONYMOUS).get(name)
 
@@ -257,7 +263,8 @@ class RolePermissions:
 
         return stamped
 
-    def _check_role(self, name: str) -> None:
+    def check_role(self, name: str) -> None:
+        """Raise NotAuthorized unless this client may call a verb or a plain name."""
         allowed = ALLOWED_ROLES.get(name, frozenset())
         if self.role in allowed:
             return

@@ -25,11 +25,14 @@ from twisted_kv.transport.protocol import (
     ANSWERS,
     CUT_REQUEST,
     PAUSE_REQUESTS,
+    RELAY,
+    RELAYS,
     Busy,
     Cut,
     CutRequest,
     NotLeading,
     PauseRequest,
+    Relay,
 )
 from twisted_kv.waiting import wait_for_all
 
@@ -46,6 +49,10 @@ ATTEMPTS_MIN: Final = 3
 
 class GroupUnreadable(Exception):
     """A group could not be read this time; the text says why."""
+
+
+class _Relaying(str):
+    """The endpoint of a member that is to pass the requests on to its leader (replica/handlers/relay)."""
 
 
 class GroupSnapshots:
@@ -104,6 +111,11 @@ class GroupSnapshots:
                     failures.append(str(failed))
             if old:
                 return _PausedGroup(member, number, old)
+            for endpoint in member.endpoints:
+                group = _PausedGroup(member, number, [_Relaying(endpoint)])
+                with suppress(_Interrupted):
+                    if await self._pause(group, ends=True) is not None:
+                        return group
             if self._clock.seconds() >= deadline:
                 self.failures[member] = ", ".join(failures)
                 return None
@@ -186,6 +198,8 @@ async def ask_server(network: INetwork, endpoint: str, verb: str, body: bytes, s
         GroupUnreadable: there is no answer of this kind.
         NotAuthorized: the caller is no administrator.
     """
+    if isinstance(endpoint, _Relaying):
+        endpoint, verb, body = str(endpoint), RELAY, RELAYS.encode(Relay(verb, body, seconds))
     try:
         answer = ANSWERS.decode(await network.call(endpoint, verb, body, seconds))
     except CallNotAuthorized as error:

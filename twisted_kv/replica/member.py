@@ -20,6 +20,7 @@ from twisted_kv.errors import BadRequest, StartRefused
 from twisted_kv.interfaces import Handler, IStateMachine
 from twisted_kv.replica.handlers.backup_handlers import BACKUP_SECONDS_MAX, BackupHandlers
 from twisted_kv.replica.handlers.long_poll import LongPolls
+from twisted_kv.replica.handlers.relay import RelayHandlers
 from twisted_kv.replica.log.loading import load_state
 from twisted_kv.replica.log.ready_loop import Replica
 from twisted_kv.replica.log.snapshots import Snapshots
@@ -113,6 +114,7 @@ class Member:
             PEER_ROWS: self._snapshots.handle_rows,
             WHO: self._identify,
             **self._requests.handlers,
+            **RelayHandlers(parts, self._answering).handlers,
             **(self._backups.handlers if parts.kind == "group" else {}),
             **make_handlers(self._answering, self.long_polls),
         }

@@ -47,6 +47,7 @@ PEER_ROWS = "peer_rows"  # RowsRequest → RowsAnswer
 PEER_DIGESTS = "peer_digests"  # DigestsRequest → Digests | Turned
 PEER_VERDICT = "peer_verdict"  # Verdict → Done | Turned
 PEER_INDEX = "peer_index"  # IndexRequest → Done(index) | Turned
+PEER_RELAY = "peer_relay"  # Relay with its sender → as for its verb; only with TLS
 SHARD_PULL = "shard_pull"  # PullRows → PullAnswer | Refused | Turned
 SHARD_DROP = "shard_drop"  # Drop → Done | Refused | Turned
 SHARD_LOCK = "shard_lock"  # CommitSteps → Outcomes | Turned
@@ -81,6 +82,16 @@ ADM_MEMBERS = "adm_members"  # ChangeMember → Done | Refused | Turned
 ADM_LOAD = "adm_load"  # CutRequest → GroupLoad | Turned
 WHO = "who"  # Who → Iam: the identity of a server, without a quorum
 WHO_WAITS = "who_waits"  # Waits, one way: a group that is in no configuration, to controllers
+FIND_LEADER = "find_leader"  # Who → ReachableLeader
+RELAY = "relay"  # Relay → as for its verb
+
+RELAYED_VERBS: Final = frozenset(
+    {SHARD_PULL, SHARD_DROP, SHARD_LOCK, SHARD_FINISH, SHARD_ASK}
+    | {KV_WRITE, KV_READ, KV_WAIT, KV_OPEN, KV_CLOSE, KV_SCAN, KV_WATCH, KV_CONTROLLERS}
+    | {CTL_ENROLL, CTL_CHANGE, CTL_QUERY, CTL_NEXT, CTL_CLAIM, CTL_END_EPOCH, CTL_USERS, CTL_AUDIT, HOST_REPORT}
+    | {ADM_PAUSE, ADM_HOSTS, ADM_CUT, ADM_ROWS, ADM_REVISIONS, ADM_DIGESTS, ADM_MEMBERS, ADM_LOAD}
+)
+"""The verbs that a member passes on to its leader."""
 
 HELD_SECONDS: Final[Mapping[str, float]] = {
     CTL_NEXT: CONFIGURATION_HELD_SECONDS,
@@ -177,6 +188,27 @@ class PresentControllers(msgspec.Struct, frozen=True, array_like=True, tag="pc")
 
     node: int
     endpoints: tuple[str, ...]
+
+
+class ReachableLeader(msgspec.Struct, frozen=True, array_like=True, tag="rl"):
+    """The leader that has just answered ``node``, or that node itself if it leads; 0: none."""
+
+    node: int
+    leader: int
+
+
+class Relay(msgspec.Struct, frozen=True, array_like=True):
+    """A request that a member is to pass on to its leader. The member answers NotLeading if it has not done so.
+
+    Attributes:
+        seconds: how long the caller waits for the answer.
+        sender: (kind, name) of the caller, as in a certificate. A member with TLS replaces it.
+    """
+
+    verb: str
+    body: bytes
+    seconds: float
+    sender: tuple[str, str] | None = None
 
 
 # ── between the members of a group ─────────────────────────────────────────────────────────────────
@@ -487,6 +519,7 @@ EVENTS: Codec[Events] = Codec(Events, 1 << 22)
 WHO_REQUEST: Codec[Who] = Codec(Who, 1 << 10)
 IAM: Codec[Iam] = Codec(Iam, 1 << 12)
 WAITS: Codec[Waits] = Codec(Waits, 1 << 10)
+RELAYS: Codec[Relay] = Codec(Relay, WIRE_BODY_BYTES_MAX)
 # One codec for the answers to all kv_*, ctl_*, adm_* and shard_* verbs; the tag tells them apart.
 Answer = (
     NotLeading
@@ -497,6 +530,7 @@ Answer = (
     | WrongServer
     | Outcomes
     | PresentControllers
+    | ReachableLeader
     | Configured
     | ConfigurationAnswer
     | Done

@@ -32,18 +32,22 @@ class FollowerPages:
         self._in_flight: dict[Deferred[bytes], None] = {}
         self._is_closed = False
 
-    async def read(self, leader: LeaderClient, query: ReadRange, until: float) -> RangePage | None:
+    async def read(
+        self, leader: LeaderClient, query: ReadRange, until: float, deadline: float = 0.0
+    ) -> RangePage | None:
         """Read a page from one of the servers other than the leader; None: the leader must be asked.
 
         Args:
             until: time at which the attempt ends.
+            deadline: a large page that is making progress may take until then.
         """
         endpoint = None if self._is_closed else self._choose(leader)
         if endpoint is None:
             return None
         body = SCANS.encode(msgspec.structs.replace(query, by_follower=True))
-        seconds = min(ANSWER_SECONDS, until - self._clock.seconds())
-        request = self._network.call(endpoint, KV_SCAN, body, max(0.0, seconds))
+        now = self._clock.seconds()
+        seconds = max(0.0, min(ANSWER_SECONDS, until - now))
+        request = self._network.call(endpoint, KV_SCAN, body, seconds, max(seconds, deadline - now))
         self._in_flight[request] = None
         pause = REFUSED_PAUSE_SECONDS
         try:

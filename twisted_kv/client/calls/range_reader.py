@@ -119,7 +119,7 @@ class RangeReader:
         if leader is None or others:
             return None
         try:
-            answer, _ = await leader.call(KV_SCAN, body, self._end_of_attempt(deadline), is_write=False)
+            answer = await _call(leader, KV_SCAN, body, self._end_of_attempt(deadline), deadline)
             answer = await self._after_locks(leader, query, answer, deadline)
         except KVError:  # if it is not temporary, the logged transaction fails in the same way
             return None
@@ -139,9 +139,9 @@ class RangeReader:
             share = min(request.keys_max, request.keys_max * len(asked) // len(wanted) + SPARE_KEYS)
             query = self._query(request, asked, share)
             if request.is_continued or request.length_max:
-                page = await self._read(leader, query, until)
+                page = await self._read(leader, query, until, deadline)
             else:
-                page = await self._batcher.read(leader, query, until)
+                page = await self._batcher.read(leader, query, until, deadline)
             page = await self._after_locks(leader, query, page, deadline)
             return None if page is None else (page, set(asked).difference(page.missing) if page.missing else asked)
 
@@ -154,7 +154,7 @@ class RangeReader:
         async def ask(leader: LeaderClient, asked: Sequence[int], until: float) -> Covered[int] | None:
             query, count = self._query(request, asked, request.keys_max, counted=True), 0
             while page := await self._after_locks(
-                leader, query, await self._batcher.read(leader, query, until), deadline
+                leader, query, await self._batcher.read(leader, query, until, deadline), deadline
             ):
                 until = self._end_of_attempt(deadline)
                 count += page.count
@@ -182,7 +182,7 @@ class RangeReader:
 
         async def ask(leader: LeaderClient, asked: Sequence[int], until: float) -> Covered[Usage] | None:
             query = ReadRange(tuple(asked), start, end, False, 0, 0, "usage", self._routes.caller, self._routes.cluster)
-            page = await self._after_locks(leader, query, await self._read(leader, query, until), deadline)
+            page = await self._after_locks(leader, query, await self._read(leader, query, until, deadline), deadline)
             if page is None or len(page.missing) == len(asked):
                 return None
             usage = msgspec.convert(page.values[0], Usage)
@@ -198,7 +198,7 @@ class RangeReader:
 
     async def _read_shard(self, shard: int, query: Scan | ReadSteps | ReadAt, kind: type[T], deadline: float) -> T:
         async def ask(leader: LeaderClient, asked: Sequence[int], until: float) -> Covered[T] | None:
-            answer, _ = await leader.call(KV_SCAN, SCANS.encode(query), until, is_write=False)
+            answer = await _call(leader, KV_SCAN, SCANS.encode(query), until, deadline)
             answer = await self._after_locks(leader, query, answer, deadline)
             if isinstance(answer, Refused):
                 if isinstance(query, ReadSteps):
@@ -221,7 +221,7 @@ class RangeReader:
             now = self._clock.seconds()
             held = HeldRequest("scan", SCANS.encode(query), (deadline - now) / 2, self._routes.caller)
             until = min(deadline, now + LOCK_HELD_SECONDS + ATTEMPT_SECONDS)
-            answer, _ = await leader.call(KV_WAIT, HELD_REQUESTS.encode(held), until, is_write=False)
+            answer = await _call(leader, KV_WAIT, HELD_REQUESTS.encode(held), until, deadline)
         if _is_locked(answer):
             raise Unavailable(KEY_LOCKED)
         return answer
@@ -242,10 +242,13 @@ class RangeReader:
             tuple(shards), start, end, request.reverse, keys_max, bytes_max, what, *names, length_max=request.length_max
         )
 
-    async def _read(self, leader: LeaderClient, query: ReadRange, until: float) -> RangePage | None:
-        if self._followers is not None and (page := await self._followers.read(leader, query, until)) is not None:
+    async def _read(self, leader: LeaderClient, query: ReadRange, until: float, deadline: float) -> RangePage | None:
+        if (
+            self._followers is not None
+            and (page := await self._followers.read(leader, query, until, deadline)) is not None
+        ):
             return page
-        answer, _ = await leader.call(KV_SCAN, SCANS.encode(query), until, is_write=False)
+        answer = await _call(leader, KV_SCAN, SCANS.encode(query), until, deadline)
         return answer if isinstance(answer, RangePage) else None
 
     def _end_of_attempt(self, deadline: float) -> float:
@@ -278,6 +281,12 @@ class RangeReader:
             await self._routes.find_again(missing, deadline)
             if cluster not in ("", self._routes.cluster):
                 raise Unavailable("another cluster has replaced this one")
+
+
+async def _call(leader: LeaderClient, verb: str, body: bytes, until: float, deadline: float) -> Any:
+    """Return the answer to a read. Attempts end at ``until``, the transfer of a large answer at ``deadline``."""
+    answer, _ = await leader.call(verb, body, until, is_write=False, overtime_seconds=max(0.0, deadline - until))
+    return answer
 
 
 def _is_locked(answer: object) -> bool:
@@ -313,6 +322,7 @@ class RangeRead(NamedTuple):
 
     query: ReadRange
     until: float
+    deadline: float
     page: Deferred[RangePage | None]
 
 
@@ -329,11 +339,14 @@ class RangeBatcher:
         self._timer: IDelayedCall | None = None
         self._is_closed = False
 
-    def read(self, leader: LeaderClient, query: ReadRange, until: float) -> Deferred[RangePage | None]:
+    def read(
+        self, leader: LeaderClient, query: ReadRange, until: float, deadline: float = 0.0
+    ) -> Deferred[RangePage | None]:
         """Read a page.
 
         Args:
             until: time at which the attempt ends.
+            deadline: a large page that is making progress may take until then.
 
         Fires with None if the group did not answer with a page; fails with a KVError.
         """
@@ -342,7 +355,7 @@ class RangeBatcher:
         if self._timer is None:
             self._timer = self._clock.callLater(0, self._flush)
         page: Deferred[RangePage | None] = Deferred()
-        self._queues.setdefault(leader, []).append(RangeRead(query, until, page))
+        self._queues.setdefault(leader, []).append(RangeRead(query, until, deadline, page))
         return page
 
     def close(self) -> None:
@@ -382,7 +395,8 @@ class RangeBatcher:
         """Send one request, and handle its answer."""
         answer: Any
         try:
-            answer, _ = await leader.call(KV_SCAN, SCANS.encode(_join(batch)), batch[0].until, is_write=False)
+            deadline = min([read.deadline for read in batch])
+            answer = await _call(leader, KV_SCAN, SCANS.encode(_join(batch)), batch[0].until, deadline)
         except Exception as error:
             if len(batch) > 1 and isinstance(error, KVError) and not isinstance(error, Unavailable):
                 # One of them may be the reason.
@@ -412,7 +426,7 @@ def _join(batch: Sequence[RangeRead]) -> ReadRange:
     if len(batch) == 1:
         return first
     others = []
-    for query, _, _ in batch[1:]:
+    for query, *_ in batch[1:]:
         shards = () if query.shards == first.shards else query.shards
         others.append(OtherRange(query.start, query.end, query.reverse, query.keys_max, query.what, shards))
     return msgspec.structs.replace(first, others=tuple(others))

@@ -48,7 +48,7 @@ class ControllersClient(LeaderClient):
         self._followed = self.endpoints
         self._given: Sequence[str] = endpoints if isinstance(endpoints, CurrentEndpoints) else ()
 
-    def attempt(self, verb: str, body: bytes, seconds_max: float) -> Deferred[Any]:
+    def attempt(self, verb: str, body: bytes, seconds_max: float, overtime_seconds: float = 0.0) -> Deferred[Any]:
         present = tuple(self._given)
         if present and present != self._followed:
             self._followed = present
@@ -57,7 +57,7 @@ class ControllersClient(LeaderClient):
                 self.replace_endpoints(present)
             else:
                 self.add_endpoints(present)
-        return super().attempt(verb, body, seconds_max)
+        return super().attempt(verb, body, seconds_max, overtime_seconds)
 
 
 class ControllerList:

@@ -5,13 +5,17 @@ proxies, hints contain node numbers, and the client learns from the answers whic
 follows a hint unless that server failed in this round, else tries the next endpoint. After a round without success it
 pauses.
 
+If a server names a leader that does not answer this client, the client searches for a member that reaches the leader
+(relay_search), and sends its requests through that member until the leader answers again. A *route* is the index of an
+endpoint, plus RELAYED if that server passes the requests on.
+
 Whether a failed request was executed follows from the last answer: certainly not after NotReached, perhaps after
 NoAnswer.
 """
 
 from __future__ import annotations
 
-from collections.abc import Callable, Coroutine, Sequence
+from collections.abc import Callable, Coroutine, Mapping, Sequence
 from typing import Any, Final
 
 from twisted.internet.defer import CancelledError, Deferred, DeferredList, ensureDeferred, succeed
@@ -29,6 +33,7 @@ from twisted_kv.client.routing.failed_attempts import (
     failure_text,
     outcome_unknown,
 )
+from twisted_kv.client.routing.relay_search import RelaySearch, is_silence
 from twisted_kv.codec import Malformed
 from twisted_kv.consensus.types import NOBODY
 from twisted_kv.constants import MIB, UNKNOWN_NAME
@@ -41,12 +46,16 @@ from twisted_kv.transport.protocol import (
     ANSWERS,
     HELD_SECONDS,
     IAM,
+    RELAY,
+    RELAYS,
     WHO,
     WHO_REQUEST,
     Busy,
     NotLeading,
     Outcomes,
+    ReachableLeader,
     Rejected,
+    Relay,
     Unsettled,
     Who,
     WrongCluster,
@@ -65,6 +74,7 @@ RETRY_DELAY_SECONDS_MAX: Final = 0.1
 """On average, clients notice a new leader after half of this."""
 BUSY_DOUBLINGS_MAX: Final = 2
 NO_INDEX: Final = -1
+RELAYED: Final = 1 << 16
 
 
 class LeaderClient:
@@ -104,7 +114,7 @@ class LeaderClient:
         self._network = network
         self._on_failed_round = on_failed_round
         self._current = int(random.random() * len(self._endpoints))
-        self._index_of_node: dict[int, int] = {}
+        self._node_at: dict[int, int] = {}
         self._tried: set[int] = set()
         self._unreachable: set[int] = set()
         self._asked_last: set[int] = set()
@@ -129,6 +139,7 @@ class LeaderClient:
         # Index → what the server is in place of one of the group.
         self._wrong_servers: dict[int, str] = {}
         self.leader_known = False
+        self._search = RelaySearch(clock, network, self._on_found)
 
     @property
     def idle(self) -> bool:
@@ -148,7 +159,12 @@ class LeaderClient:
     @property
     def server(self) -> str:
         """The endpoint of the server that gets the next request."""
-        return self._endpoints[self._current]
+        return self._endpoints[self._current % RELAYED]
+
+    @property
+    def unreached(self) -> tuple[str, ...]:
+        """While ``server`` passes the requests on: the endpoints that do not answer, among them the leader's."""
+        return tuple([self._endpoints[index] for index in sorted(self._search.silent) if self._current >= RELAYED])
 
     @property
     def foreign_cluster(self) -> str:
@@ -159,11 +175,14 @@ class LeaderClient:
         """Return the seconds to wait before the next attempt; 0 unless a round failed or a server was busy."""
         return max(0.0, self._retry_at - self._clock.seconds())
 
-    def attempt(self, verb: str, body: bytes, seconds_max: float) -> Deferred[Any]:
+    def attempt(self, verb: str, body: bytes, seconds_max: float, overtime_seconds: float = 0.0) -> Deferred[Any]:
         """Send a request once, to the server that probably leads.
 
         Fires with an answer of transport/protocol, NotReached or NoAnswer; fails only with CancelledError, if
         cancelled.
+
+        Args:
+            overtime_seconds: the transfer of a large request or answer may take so much longer while it makes progress.
         """
         if self._closed:
             return succeed(NotReached("this client is closed"))
@@ -174,11 +193,17 @@ class LeaderClient:
             seconds += UNREACHABLE_ATTEMPT_SECONDS
         else:
             # A retry before the answer can have arrived would slow down a slow server even more.
-            seconds += max(ATTEMPT_SECONDS, LATENCIES_PER_ATTEMPT * self.latency)
+            seconds += self._answer_seconds()
             seconds *= 2 ** min(self._timeouts.get(index, 0), TIMEOUT_DOUBLINGS_MAX)
             seconds += HELD_SECONDS.get(verb, 0.0) + self._extra_seconds
         timeout = max(0.0, min(seconds, seconds_max))
-        request: Deferred[Any] = self._network.call(self._endpoints[index], verb, body, timeout)
+        limit = max(0.0, seconds_max) + overtime_seconds
+        request: Deferred[Any]
+        if index < RELAYED:
+            request = self._network.call(self._endpoints[index], verb, body, timeout, limit)
+        else:
+            request = self._network.call(self.server, RELAY, RELAYS.encode(Relay(verb, body, timeout)), timeout, limit)
+            self._start_search()
         number = self._track(request)
         if verb in HELD_SECONDS:
             self._held[number] = index
@@ -186,16 +211,21 @@ class LeaderClient:
 
     def send(self, verb: str, body: bytes) -> None:
         """Send a message to the server that probably leads, without an answer. It may be lost."""
+        if self._current >= RELAYED:
+            verb, body = RELAY, RELAYS.encode(Relay(verb, body, ATTEMPT_SECONDS))
         if not self._closed:
-            self._network.send(self._endpoints[self._current], verb, body)
+            self._network.send(self.server, verb, body)
 
-    async def call(self, verb: str, body: bytes, deadline: float, is_write: bool) -> tuple[Any, bool]:
+    async def call(
+        self, verb: str, body: bytes, deadline: float, is_write: bool, overtime_seconds: float = 0.0
+    ) -> tuple[Any, bool]:
         """Send a request until a server has executed it.
 
         Args:
             deadline: in seconds of the clock.
             is_write: whether the request is a write, whose outcome can be unknown. Every retry has the same body, which
                 must contain the ids that prevent a second execution.
+            overtime_seconds: as for ``attempt``.
 
         Returns:
             the answer, and whether an earlier attempt may have been executed, too.
@@ -207,7 +237,7 @@ class LeaderClient:
         maybe_executed = False
         while True:
             seconds_left = deadline - self._clock.seconds()
-            answer = await self.attempt(verb, body, seconds_left)
+            answer = await self.attempt(verb, body, seconds_left, overtime_seconds)
             kind = type(answer)
             if kind is Rejected:
                 raise (
@@ -242,8 +272,12 @@ class LeaderClient:
     def close(self) -> None:
         """End every attempt with NoAnswer, and every sleep."""
         self._closed = True
+        self._search.cancel()
         for waiting in list(self._in_flight.values()):
             waiting.cancel()
+
+    def _answer_seconds(self) -> float:
+        return max(ATTEMPT_SECONDS, LATENCIES_PER_ATTEMPT * self.latency)
 
     def _track(self, waiting: Deferred[Any]) -> int:
         """Store a Deferred, so that ``close`` can cancel it; return the number by which the caller removes it."""
@@ -259,21 +293,28 @@ class LeaderClient:
     ) -> Any:
         del self._in_flight[number]
         is_outdated = self._held.pop(number, index) == NO_INDEX
-        answer: Any = NoAnswer("another server leads") if is_outdated else self._decode(result, index)
+        answer: Any = NoAnswer("another server leads") if is_outdated else self._decode(result, index % RELAYED)
         kind = type(answer)
         if kind is Failure:
             return answer
         # An attempt at an unreachable server is so short that its end says nothing about the time that answers take.
         was_short = index in self._unreachable
-        is_unreachable = kind is NotReached and not _is_slow_or_refusing(result)
+        is_unreachable = kind is NotReached and not _is_slow_or_refusing(result) and index < RELAYED
         if is_unreachable:
             self._unreachable.add(index)
         else:
             self._unreachable.discard(index)
-        node = getattr(answer, "node", None)
-        if node:
-            self._index_of_node[node] = index
+        if index < RELAYED:
+            node = getattr(answer, "node", None)
+            if node:
+                self._node_at[index] = node
+            if type(result) is bytes:
+                self._search.silent.discard(index)
+            elif is_silence(result) and not is_outdated:
+                self._search.silent.add(index)
         if kind is NotLeading or kind is Unsettled:
+            if self._may_be_silent(answer.leader):
+                self._start_search()
             self._try_next(index, answer.leader)
         elif kind is NoAnswer or kind is NotReached:
             is_timeout = not is_unreachable and self._clock.seconds() >= sent_at + 0.99 * timeout
@@ -294,6 +335,32 @@ class LeaderClient:
             if index == self._current or not self.leader_known:
                 self._set_leader(index)
         return answer
+
+    def _index_of(self, node: int, default: int) -> int:
+        return next((index for index, known in self._node_at.items() if known == node), default)
+
+    def _may_be_silent(self, node: int) -> bool:
+        """Return whether a node is behind a silent endpoint, or is unknown while there is one."""
+        silent, index = self._search.silent, self._index_of(node, NO_INDEX)
+        return node != NOBODY and (bool(silent) if index == NO_INDEX else index in silent)
+
+    def _start_search(self, is_urgent: bool = False) -> None:
+        if not self._closed:
+            self._search.start(self._endpoints, self._answer_seconds() + self._extra_seconds, is_urgent)
+
+    def _on_found(self, answers: Mapping[int, ReachableLeader]) -> None:
+        """Use a member that reaches a silent leader, or return to the direct route."""
+        for index, answer in answers.items():
+            self._node_at[index] = answer.node
+        relays = [index for index in sorted(answers) if self._may_be_silent(answers[index].leader)]
+        if self._current >= RELAYED:
+            present = answers.get(self._current - RELAYED)
+            if present is not None and present.leader != NOBODY and not self._may_be_silent(present.leader):
+                self._current = self._index_of(present.leader, self._current - RELAYED)
+                self._unreachable.discard(self._current)
+        elif relays and not self.leader_known:
+            self._current = RELAYED + relays[int(self._random.random() * len(relays))]
+            self._retry_at = 0.0
 
     def find_cluster(self) -> Deferred[str]:
         """Fire with the id of the cluster to which most of these controllers belong (client/routing/cluster_vote)."""
@@ -368,7 +435,8 @@ class LeaderClient:
     def replace_endpoints(self, endpoints: Sequence[str]) -> None:
         """Use other servers from now on."""
         self._endpoints, self._current, self.leader_known = tuple(endpoints), 0, False
-        self._tried, self._unreachable, self._index_of_node, self._foreign_clusters = set(), set(), {}, {}
+        self._tried, self._unreachable, self._node_at, self._foreign_clusters = set(), set(), {}, {}
+        self._search.cancel()
 
     def _set_leader(self, index: int) -> None:
         """This server is the leader: reset all counters of failures."""
@@ -415,20 +483,25 @@ class LeaderClient:
         if index != self._current:
             return
         self.leader_known = False
+        if index >= RELAYED:
+            self._start_search(is_urgent=True)
+            index -= RELAYED
+        awaited = self._search.awaited - {index}
         self._tried.add(index)
-        if len(self._tried) == len(self._endpoints):
+        if len(self._tried | awaited) == len(self._endpoints):
             self._tried = set()
             pause = min(RETRY_DELAY_SECONDS_MAX, RETRY_DELAY_SECONDS * 2 ** min(self._failed_rounds, 8))
             self._retry_at = self._clock.seconds() + pause * (0.5 + 0.5 * self._random.random())
             self._failed_rounds += 1
             self._on_failed_round()
-        hinted = self._index_of_node.get(leader, index)
-        if hinted != index and hinted not in self._tried:
+        hinted = self._index_of(leader, index)
+        skipped = self._tried | awaited
+        if hinted != index and hinted not in skipped:
             self._current = hinted
             return
         count = len(self._endpoints)
         others = sorted([(index + step) % count for step in range(1, count + 1)], key=self._asked_last.__contains__)
-        self._current = next(other for other in others if other not in self._tried)
+        self._current = next(other for other in others if other not in skipped)
         self._asked_last.discard(self._current)
 
 

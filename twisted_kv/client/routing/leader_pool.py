@@ -7,6 +7,7 @@ from __future__ import annotations
 
 from collections.abc import Callable, Sequence
 from functools import partial
+from math import inf
 from random import Random
 from typing import Any, Final
 
@@ -47,9 +48,15 @@ class LeaderPool:
     def __call__(self, endpoints: Sequence[str], verb: str, body: bytes, timeout: float) -> Deferred[Any]:
         """Send a request to the leader of these servers. Can be cancelled.
 
-        Fires with the answer, a value of transport/protocol; fails with a KVError.
+        Fires with the answer, a value of transport/protocol; fails with a KVError. A transfer that makes progress can
+        outlast the timeout.
         """
         return ensureDeferred(self._call(tuple(endpoints), verb, body, timeout))
+
+    def unreached(self, endpoints: Sequence[str]) -> tuple[str, ...]:
+        """Return the servers that do not answer, while another one of these passes the requests on to the leader."""
+        client = self._clients.get(tuple(endpoints))
+        return () if client is None else client.unreached
 
     async def _call(self, endpoints: tuple[str, ...], verb: str, body: bytes, timeout: float) -> Any:
         if not endpoints:
@@ -60,7 +67,9 @@ class LeaderPool:
             self._evict_idle()
         self._clients[endpoints] = client
         try:
-            answer, _ = await client.call(verb, body, self._clock.seconds() + timeout, is_write=False)
+            answer, _ = await client.call(
+                verb, body, self._clock.seconds() + timeout, is_write=False, overtime_seconds=inf
+            )
         except Unavailable:
             if client.foreign_cluster:
                 self._on_other_cluster(client.foreign_cluster)

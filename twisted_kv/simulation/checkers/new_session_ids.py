@@ -6,6 +6,8 @@ under it.
 
 from __future__ import annotations
 
+from math import inf
+
 from twisted.internet.defer import Deferred
 
 from twisted_kv.interfaces import INetwork
@@ -34,8 +36,8 @@ class SessionIdChecker:
         self.watch = network.watch
         self.close = network.close
 
-    def call(self, endpoint: str, verb: str, body: bytes, timeout: float) -> Deferred[bytes]:
-        result = self._network.call(endpoint, verb, body, timeout)
+    def call(self, endpoint: str, verb: str, body: bytes, timeout: float, seconds_max: float = inf) -> Deferred[bytes]:
+        result = self._network.call(endpoint, verb, body, timeout, seconds_max)
         if verb == KV_OPEN:
             opening = OPENS.decode(body)
             for shard in opening.shards:

@@ -1,0 +1,126 @@
+"""Passes a request on to the leader for a caller that cannot reach it (client/routing/relay_search).
+
+The leader gets the original request, so it is passed on once, and a repeated write is recognized by its session. If the
+caller was authenticated, the leader also gets its name, and checks its rights as for a direct call (access/broker).
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Mapping
+from typing import Any, Final
+
+from twisted.internet.defer import Deferred, ensureDeferred
+
+from twisted_kv.codec import Malformed
+from twisted_kv.consensus.types import NOBODY
+from twisted_kv.constants import MIB, WATCH_HELD_SECONDS, WIRE_BODY_BYTES_MAX
+from twisted_kv.interfaces import CallNotAuthorized, Handler, LostAnswer, NotSent
+from twisted_kv.replica.log.ready_loop import Replica
+from twisted_kv.replica.member_parts import MemberParts
+from twisted_kv.transport.protocol import (
+    ANSWERS,
+    FIND_LEADER,
+    IAM,
+    KV_WATCH,
+    PEER_RELAY,
+    RELAY,
+    RELAYED_VERBS,
+    RELAYS,
+    WHO,
+    WHO_REQUEST,
+    Busy,
+    NotLeading,
+    ReachableLeader,
+    Rejected,
+    Relay,
+    Unsettled,
+    Who,
+)
+
+CHECK_SECONDS: Final = 0.8
+CALL_SECONDS_MAX: Final = 2 * WATCH_HELD_SECONDS
+CALLS_MAX: Final = 2048
+BYTES_MAX: Final = WIRE_BODY_BYTES_MAX + 2 * MIB
+"""Both limits are below those of the connection to the leader, which also carries the messages of consensus."""
+WATCHES_MAX: Final = CALLS_MAX * 3 // 4
+BUSY_SECONDS: Final = 0.1
+
+
+class RelayHandlers:
+    """The handlers of one member for callers that cannot reach its leader.
+
+    Args:
+        replica: returns the running replica; None until it answers requests.
+    """
+
+    def __init__(self, parts: MemberParts, replica: Callable[[], Replica | None]) -> None:
+        self._parts = parts
+        self._replica = replica
+        self._calls = 0
+        self._bytes = 0
+
+    @property
+    def handlers(self) -> Mapping[str, Handler]:
+        """Verb → request handler."""
+        return {FIND_LEADER: self._find_leader, RELAY: lambda body: ensureDeferred(self._relay(body))}
+
+    def _find_leader(self, _: bytes) -> Deferred[bytes]:
+        def encode(leader: int) -> bytes:
+            return ANSWERS.encode(ReachableLeader(self._parts.node, leader))
+
+        return ensureDeferred(self._reachable_leader()).addCallback(encode)
+
+    async def _reachable_leader(self) -> int:
+        """Return the leader if it answers this member now. A follower goes on naming a dead one for some time."""
+        parts, replica = self._parts, self._replica()
+        leader = self._leader()
+        if replica is None or leader in (NOBODY, parts.node):
+            return leader
+        seconds = CHECK_SECONDS + parts.extra_seconds
+        try:
+            found = IAM.decode(await parts.network.call(parts.peers[leader], WHO, WHO_REQUEST.encode(Who()), seconds))
+        except (NotSent, LostAnswer, Malformed):
+            return NOBODY
+        return leader if found.identity == replica.members.identity else NOBODY
+
+    def _leader(self) -> int:
+        # While another epoch begins, the last leader may be a member no more.
+        replica = self._replica()
+        return replica.standing.leader if replica and replica.standing.leader in self._parts.peers else NOBODY
+
+    async def _relay(self, body: bytes) -> bytes:
+        """Return the answer of the leader, or a refusal that says whether the leader may have got the request."""
+        node, leader = self._parts.node, self._leader()
+        try:
+            request = RELAYS.decode(body)
+        except Malformed as error:
+            return ANSWERS.encode(Rejected(node, "BadRequest", str(error)))
+        refusal: Any
+        if request.verb not in RELAYED_VERBS or not request.seconds >= 0:
+            refusal = Rejected(node, "BadRequest", "this request cannot be passed on")
+        elif leader in (NOBODY, node):
+            refusal = NotLeading(node, leader)
+        elif self._calls >= (WATCHES_MAX if request.verb == KV_WATCH else CALLS_MAX) or (
+            self._bytes + len(body) > BYTES_MAX
+        ):
+            refusal = Busy(node, BUSY_SECONDS, leads=True)
+        else:
+            try:
+                return await self._call(self._parts.peers[leader], request, body)
+            except CallNotAuthorized as error:
+                refusal = Rejected(node, "NotAuthorized", str(error))
+            except NotSent:
+                refusal = NotLeading(node, self._leader())
+            except LostAnswer:
+                refusal = Unsettled(node, self._leader())
+        return ANSWERS.encode(refusal)
+
+    async def _call(self, endpoint: str, request: Relay, encoded: bytes) -> bytes:
+        verb, body = (request.verb, request.body) if request.sender is None else (PEER_RELAY, encoded)
+        self._calls += 1
+        self._bytes += len(encoded)
+        try:
+            return await self._parts.network.call(endpoint, verb, body, min(request.seconds, CALL_SECONDS_MAX))
+        finally:
+            self._calls -= 1
+            self._bytes -= len(encoded)
