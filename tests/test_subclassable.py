@@ -1,5 +1,7 @@
 """Classes that are compiled only sometimes can always be inherited from."""
 
+from handler_context import context_of
+
 from twisted_kv.replica.handlers.base import Handlers
 from twisted_kv.subclassable import mypyc_attr
 
@@ -8,7 +10,7 @@ def test_a_class_inherits_from_a_marked_one():
     class Own(Handlers):
         pass
 
-    assert isinstance(Own(1, lambda: None), Handlers)
+    assert isinstance(Own(context_of(lambda: None)), Handlers)
 
 
 def test_the_mark_changes_nothing():

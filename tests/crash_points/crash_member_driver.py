@@ -8,6 +8,7 @@ from __future__ import annotations
 
 from collections import defaultdict
 from collections.abc import Callable, Mapping, Sequence
+from functools import partial
 from random import Random
 from typing import Any, Final
 
@@ -23,10 +24,11 @@ from twisted_kv.consensus.raft.messages import (
     MESSAGES,
 )
 from twisted_kv.consensus.raft.node import RaftNode
+from twisted_kv.replica.handlers.base import HandlerContext
 from twisted_kv.replica.handlers.controller_handlers import ControllerHandlers
 from twisted_kv.replica.handlers.group_handlers import GroupHandlers
 from twisted_kv.replica.log.pending import LeadershipLost
-from twisted_kv.replica.member import Member
+from twisted_kv.replica.member import Member, Service
 from twisted_kv.replica.member_parts import MemberParts
 from twisted_kv.replica.tasks.reconciler import Tasks
 from twisted_kv.state_machine.commands import GROUP_COMMANDS
@@ -107,16 +109,18 @@ class MemberDriver:
                 machine=self.machine,
                 log_bytes_max=log_bytes_max,
             )
-            self.member = Member(parts, self._handlers(kind, peers), lambda replica: NoTasks(), self._failed)
+            self.member = Member(parts, partial(self._service, kind, peers), self._failed)
         except BaseException:
             directory.close()
             raise
         self.member.start().addErrback(self._failed)
 
-    def _handlers(self, kind: str, peers: Mapping[int, str]) -> Callable[[Any], Any]:
+    def _service(self, kind: str, peers: Mapping[int, str], context: HandlerContext) -> Service:
         if kind == "group":
-            return lambda replica, waits: GroupHandlers(1, GID, replica, self.machine, self.clock, {}).handlers
-        return lambda replica, waits: ControllerHandlers(1, replica, peers, EmptyNetwork(), waits, float).handlers
+            handlers = GroupHandlers(context, self.machine, {}).handlers
+        else:
+            handlers = ControllerHandlers(context, peers, EmptyNetwork(), float).handlers
+        return Service(handlers, lambda replica: NoTasks())
 
     def _failed(self, failure: Failure) -> None:
         self.failure = self.failure or failure

@@ -12,6 +12,7 @@ from random import Random
 from typing import Any
 
 from fake_access import fake_access
+from handler_context import context_of
 from msgspec.structs import replace
 from twisted.internet.address import IPv4Address
 from twisted.internet.defer import Deferred, fail, succeed
@@ -56,8 +57,9 @@ class OneGroup:
         self.applied = self.now = self.answered_bytes = 0
         self.machine = GroupMachine(1)
         self.polls = LongPolls(clock)
-        handlers = GroupHandlers(1, 1, lambda: self, self.machine, clock, {}).handlers  # type: ignore[arg-type]
-        self.watches = WatchHandlers(1, lambda: self, self.machine, clock, self.polls, None, history)  # type: ignore[arg-type]
+        context = context_of(lambda: self, gid=1, long_polls=self.polls, cluster=lambda: self.machine.cluster)
+        handlers = GroupHandlers(context, self.machine, {}).handlers
+        self.watches = WatchHandlers(context, self.machine, history)
         self.handlers = {**handlers, **self.watches.handlers}
         owner = ShardOwner(1, 1, 1)
         self.configuration = Configuration(

@@ -13,7 +13,7 @@ from twisted_kv.consensus.raft import messages as raft
 from twisted_kv.consensus.raft.node import RaftNode
 from twisted_kv.errors import StartRefused
 from twisted_kv.interfaces import NotSent
-from twisted_kv.replica.member import Member
+from twisted_kv.replica.member import Member, Service
 from twisted_kv.replica.member_parts import MemberParts
 from twisted_kv.replica.tasks.claim_check import ClaimCheck
 from twisted_kv.replica.tasks.reconciler import ClaimState, Tasks
@@ -171,7 +171,7 @@ class Group:
             return self.tasks[node]
 
         try:
-            member = Member(parts, lambda replica, waits: {}, make_tasks, self.failures.append)
+            member = Member(parts, lambda context: Service({}, make_tasks), self.failures.append)
         except StartRefused:
             parts.directory.close()
             raise

@@ -4,6 +4,7 @@ from functools import partial
 
 import msgspec
 from fake_parts import some_parts
+from handler_context import context_of
 from handler_fakes import WorksAtOnce
 from twisted.internet.defer import Deferred, fail, succeed
 from twisted.internet.task import Clock
@@ -11,7 +12,6 @@ from twisted.internet.task import Clock
 from twisted_kv.consensus.types import Role, SoftState
 from twisted_kv.replica.handlers.backup_pauses import BackupPauses
 from twisted_kv.replica.handlers.lock_ages import LockAges
-from twisted_kv.replica.handlers.long_poll import LongPolls
 from twisted_kv.replica.stats import Stats
 from twisted_kv.replica.tasks.group_tasks import GroupTasks
 from twisted_kv.replica.tasks.reconciler import Reconciler
@@ -108,7 +108,7 @@ class Env:
         self.counts = Stats()
         self.machine = FakeMachine(self)
         self.ages = LockAges(self.machine.spanning)
-        self.pauses = BackupPauses(1, 7, lambda: self.replica, self.machine, LongPolls(self.clock), self.ages, bool)
+        self.pauses = BackupPauses(context_of(lambda: self.replica, self.clock), self.machine, self.ages)
         self.use(FakeLeader())
 
     def use(self, replica):

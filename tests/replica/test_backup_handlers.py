@@ -7,6 +7,7 @@ from pathlib import Path
 from typing import Any
 
 import pytest
+from handler_context import context_of
 from replica_fakes import InlineDisk
 from row_helpers import write_rows
 from twisted.internet.defer import Deferred, ensureDeferred, succeed
@@ -72,7 +73,7 @@ def env(tmp_path: Path) -> Iterator[tuple[Group, BackupHandlers, Clock]]:
     group, clock = Group(directory), Clock()
     snapshots = Snapshots(7, directory.data, InlineDisk(), clock, BACKUP_SECONDS_MAX)
     replica: Any = group
-    handlers = BackupHandlers(2, 7, lambda: replica, lambda: replica, snapshots)
+    handlers = BackupHandlers(context_of(lambda: replica, node=2), lambda: replica, snapshots)
     yield group, handlers, clock
     handlers.stop()
     directory.close()
@@ -156,7 +157,7 @@ def test_invalid_requests_are_rejected(env: Any) -> None:
 
 
 def test_busy_until_the_group_has_formed() -> None:
-    handlers = BackupHandlers(2, 7, lambda: None, lambda: None, Snapshots(7, None, InlineDisk(), Clock()))  # type: ignore[arg-type]
+    handlers = BackupHandlers(context_of(lambda: None, node=2), lambda: None, Snapshots(7, None, InlineDisk(), Clock()))  # type: ignore[arg-type]
     assert isinstance(decoded(request_snapshot(handlers)), Busy)
 
 

@@ -8,6 +8,7 @@ from typing import Any
 
 import pytest
 from fake_parts import some_parts
+from handler_context import context_of
 from handler_fakes import WorksAtOnce
 from twisted.internet.defer import Deferred, fail
 from twisted.internet.task import Clock, deferLater
@@ -45,10 +46,17 @@ class FakeMember(WorksAtOnce):
         self.waits = LongPolls(group.clock)
         own = {"gid": GID, "node": node, "random": Random(node), "stats": self.counts}
         parts = some_parts(peers=group.peers, network=group, clock=group.clock, **own)
-        self.check = ConsistencyCheck(parts, self.machine, seconds, self.failed)
-        replica: Any = self
-        hash_handlers = HashHandlers(node, GID, lambda: replica, self.machine, group.clock, self.waits)
-        self.handlers = {**hash_handlers.handlers, **self.check.handlers(hash_handlers)}
+        context = context_of(
+            lambda: self,
+            node=node,
+            gid=GID,
+            long_polls=self.waits,
+            stats=self.counts,
+            cluster=lambda: self.machine.cluster,
+        )
+        hash_handlers = HashHandlers(context, self.machine)
+        self.check = ConsistencyCheck(context, parts, self.machine, hash_handlers, seconds, self.failed)
+        self.handlers = {**hash_handlers.handlers, **self.check.handlers}
 
     def status(self) -> Any:
         return self

@@ -2,6 +2,7 @@
 
 import msgspec
 import pytest
+from handler_context import context_of
 from handler_fakes import FakeReplica, decoded
 from twisted.internet.task import Clock
 
@@ -46,14 +47,19 @@ def replica():
 @pytest.fixture
 def controller(replica):
     return ControllerHandlers(
-        1, lambda: replica, {1: "e1", 2: "e2"}, replica, LongPolls(Clock()), lambda: 1000.5
+        context_of(lambda: replica, gid=0, cluster=str), {1: "e1", 2: "e2"}, replica, lambda: 1000.5
     ).handlers
 
 
 def test_requests_for_the_next_configuration_are_counted(replica):
     """Answered, rejected and abandoned ones."""
     counts, waits = Stats(), LongPolls(Clock())
-    handlers = ControllerHandlers(1, lambda: replica, {1: "e1", 2: "e2"}, replica, waits, float, counts).handlers
+    handlers = ControllerHandlers(
+        context_of(lambda: replica, gid=0, long_polls=waits, stats=counts, cluster=str),
+        {1: "e1", 2: "e2"},
+        replica,
+        float,
+    ).handlers
     replica.answer = replica.held = ConfigurationAnswer("C", Configuration(num=1), "")
     replica.standing = SoftState(Role.LEADER, 1, 1)
     handlers["ctl_next"](CONFIGURATION_QUERIES.encode(QueryConfiguration(1)))
@@ -115,7 +121,9 @@ class ConfigurationRequest:
         self.clock = Clock()
         self.replica = replica
         self.waits = LongPolls(self.clock)
-        handlers = ControllerHandlers(1, lambda: replica, {1: "e1", 2: "e2"}, replica, self.waits, float).handlers
+        handlers = ControllerHandlers(
+            context_of(lambda: replica, gid=0, long_polls=self.waits, cluster=str), {1: "e1", 2: "e2"}, replica, float
+        ).handlers
         replica.held = replica.answer = ConfigurationAnswer("C", Configuration(num=1), "")
         self.answered = handlers["ctl_next"](CONFIGURATION_QUERIES.encode(QueryConfiguration(num, 7, controllers=1)))
 
@@ -237,7 +245,9 @@ class AskingGroup:
 
     def __init__(self, replica):
         self.clock, self.replica = Clock(), replica
-        handlers = ControllerHandlers(1, lambda: replica, {1: "e1"}, replica, LongPolls(self.clock), float)
+        handlers = ControllerHandlers(
+            context_of(lambda: replica, gid=0, long_polls=LongPolls(self.clock), cluster=str), {1: "e1"}, replica, float
+        )
         self.handlers = handlers.handlers
         newest = Configuration(num=3, members=(GroupEntry(100, 1, ("tcp:a:1",)),))
         replica.held = replica.answer = ConfigurationAnswer("C", newest, "mine")

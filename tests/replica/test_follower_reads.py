@@ -1,6 +1,7 @@
 """A follower answers at an index that the leader has confirmed since the read arrived, or refers to the leader."""
 
 import pytest
+from handler_context import context_of
 from handler_fakes import FakeReplica
 from twisted.internet.defer import Deferred, ensureDeferred
 from twisted.internet.task import Clock
@@ -53,7 +54,7 @@ class Env:
     def __init__(self):
         self.clock, self.replica, self.answers = Clock(), Follower(), []
         peers = {1: "one", 2: "two"}
-        self.reads = FollowerReads(1, 7, lambda: self.replica, peers, self.replica, self.clock)
+        self.reads = FollowerReads(context_of(lambda: self.replica, self.clock), peers, self.replica)
 
     def read(self):
         ensureDeferred(self.reads.read("query")).addBoth(self.answers.append)

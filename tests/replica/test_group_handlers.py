@@ -3,6 +3,7 @@
 from typing import Any
 
 import pytest
+from handler_context import context_of
 from handler_fakes import WRITE, FakeReplica, Machine, decoded, put
 from twisted.internet.defer import Deferred
 from twisted.internet.task import Clock
@@ -58,7 +59,7 @@ def replica():
 
 @pytest.fixture
 def group(replica):
-    return GroupHandlers(1, 7, lambda: replica, Machine(), Clock(), {}).handlers
+    return GroupHandlers(context_of(lambda: replica), Machine(), {}).handlers
 
 
 def test_the_request_body_is_logged_unchanged(group, replica):
@@ -117,7 +118,7 @@ def test_without_a_configuration_no_write_is_too_large(replica):
         def wrong_group_outcomes(self, command):
             return tuple(WrongGroup(0, 0) for _ in command.operations)
 
-    handlers = GroupHandlers(1, 7, lambda: replica, New(), Clock(), {}).handlers
+    handlers = GroupHandlers(context_of(lambda: replica), New(), {}).handlers
     over_two_keys = TRANSACTIONS.encode(Transaction((), (Step("d", "a"), Step("d", "b"))))
     for operation in (put(value="v" * 101), Operation("t", "a", over_two_keys, 1, 1, 1)):
         answer = decoded(handlers["kv_write"](GROUP_COMMANDS.encode(Write((operation,)))))
@@ -180,7 +181,7 @@ def test_only_the_leader_answers_for_a_shard_that_is_not_frozen(group, replica):
 def test_a_large_shard_is_sorted_over_several_turns(replica):
     """The answer waits until it is sorted."""
     clock = Clock()
-    group = GroupHandlers(1, 7, lambda: replica, Machine(), clock, {}).handlers
+    group = GroupHandlers(context_of(lambda: replica, clock), Machine(), {}).handlers
     held = [PullAnswer("sorting"), PullAnswer("sorting"), PullAnswer("ahead")]
     replica.query = lambda query: held.pop(0)
     answers = []
@@ -192,7 +193,7 @@ def test_a_large_shard_is_sorted_over_several_turns(replica):
 
 def test_an_overloaded_leader_refuses_before_it_decodes_the_request(replica):
     """Refusals must be cheap, or throughput falls with the load."""
-    group = GroupHandlers(1, 7, lambda: replica, Machine(), Clock(), {}).handlers
+    group = GroupHandlers(context_of(lambda: replica), Machine(), {}).handlers
     replica.submit = replica.read = lambda _: Deferred()
     large = GROUP_COMMANDS.encode(Write((put(value="v" * 100),) * 1000))
     assert not group["kv_write"](large).called
@@ -201,7 +202,7 @@ def test_an_overloaded_leader_refuses_before_it_decodes_the_request(replica):
 
 
 def test_every_answer_frees_capacity(replica):
-    group = GroupHandlers(1, 7, lambda: replica, Machine(), Clock(), {}).handlers
+    group = GroupHandlers(context_of(lambda: replica), Machine(), {}).handlers
     large = GROUP_COMMANDS.encode(Write((put(value="v" * 100),) * 1000))
     for outcome in ((Done(),) * 1000, LeadershipLost(2)):
         replica.answer = outcome
@@ -213,7 +214,7 @@ def test_the_last_request_of_the_new_owner_is_recorded(replica):
     clock, asked_at = Clock(), {8: 0.0, 9: 0.0}
     clock.advance(5)
     replica.is_leader, replica.held = True, PullAnswer("ahead")
-    group = GroupHandlers(1, 7, lambda: replica, Machine(), clock, asked_at).handlers
+    group = GroupHandlers(context_of(lambda: replica, clock), Machine(), asked_at).handlers
     group["shard_pull"](PULL)
     group["shard_pull"](PULLS.encode(PullRows(3, 5, BEGINNING, 1000, False, taker=7)))
     assert asked_at == {8: 0.0, 9: 5.0}
@@ -224,14 +225,14 @@ def test_a_request_of_another_group_is_refused_and_not_recorded(replica):
     clock = Clock()
     clock.advance(5)
     replica.is_leader, replica.held = True, Refused("NotAuthorized", "not for group 9")
-    group = GroupHandlers(1, 7, lambda: replica, Machine(), clock, asked_at).handlers
+    group = GroupHandlers(context_of(lambda: replica, clock), Machine(), asked_at).handlers
     assert decoded(group["shard_pull"](PULL)) == replica.held
     assert (asked_at, replica.submitted) == ({9: 0.0}, [])
 
 
 def test_bytes_sent_to_other_groups_are_counted(replica):
     counts = Stats()
-    group = GroupHandlers(1, 7, lambda: replica, Machine(), Clock(), {}, counts).handlers
+    group = GroupHandlers(context_of(lambda: replica, stats=counts), Machine(), {}).handlers
     replica.is_leader, replica.held = True, PullAnswer("ahead")
     answer = group["shard_pull"](PULL)
     assert counts.shard_bytes_sent == len(answer.result)
@@ -278,7 +279,7 @@ def test_requests_for_another_cluster_are_refused(group, replica, verb, request_
 def test_exceptions_of_a_handler_are_counted(replica):
     """An alert is based on this count."""
     counts = Stats()
-    handlers = GroupHandlers(1, 7, lambda: replica, Machine(), Clock(), {}, counts).handlers
+    handlers = GroupHandlers(context_of(lambda: replica, stats=counts), Machine(), {}).handlers
     replica.error = ZeroDivisionError()
     with pytest.raises(ZeroDivisionError):
         handlers["kv_write"](WRITE)
@@ -309,7 +310,7 @@ def test_a_follower_answers_a_page_if_the_client_permits_it(by_follower, can_rea
 
     replica, machine = FakeReplica(), Machine()
     replica.is_leader, replica.error = False, NotLeader()
-    handlers = GroupHandlers(1, 7, lambda: replica, machine, Clock(), {}, follower_reads=Reads()).handlers
+    handlers = GroupHandlers(context_of(lambda: replica), machine, {}, follower_reads=Reads()).handlers
     query = ReadRange((1,), "", None, False, 10, 100, "keys", by_follower=by_follower)
     assert decoded(handlers[KV_SCAN](SCANS.encode(query))) == answer
 
@@ -321,5 +322,5 @@ def test_answers_say_that_servers_were_changed(replica):
         servers_num = 5
 
     replica.answer = (Done("v"),)
-    handlers = GroupHandlers(1, 7, lambda: replica, Changed(), Clock(), {}).handlers
+    handlers = GroupHandlers(context_of(lambda: replica), Changed(), {}).handlers
     assert decoded(handlers["kv_read"](ANY.encode(Read(("k",))))).servers_num == 5

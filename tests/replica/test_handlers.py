@@ -3,8 +3,8 @@
 import zlib
 
 import pytest
+from handler_context import context_of
 from handler_fakes import WRITE, FakeReplica, Machine, decoded, put
-from twisted.internet.task import Clock
 
 from twisted_kv.codec import FORMAT_VERSION, Codec
 from twisted_kv.consensus.types import NotLeader
@@ -12,7 +12,6 @@ from twisted_kv.constants import SHARDS_MAX
 from twisted_kv.errors import Overloaded
 from twisted_kv.replica.handlers.controller_handlers import ControllerHandlers
 from twisted_kv.replica.handlers.group_handlers import GroupHandlers
-from twisted_kv.replica.handlers.long_poll import LongPolls
 from twisted_kv.replica.log.pending import LeadershipLost, Overwritten, ReadAbandoned
 from twisted_kv.replica.stats import Stats
 from twisted_kv.state_machine.commands import (
@@ -43,13 +42,13 @@ def replica():
 
 @pytest.fixture
 def group(replica):
-    return GroupHandlers(1, 7, lambda: replica, Machine(), Clock(), {}).handlers
+    return GroupHandlers(context_of(lambda: replica), Machine(), {}).handlers
 
 
 @pytest.fixture
 def controller(replica):
     return ControllerHandlers(
-        1, lambda: replica, {1: "e1", 2: "e2"}, replica, LongPolls(Clock()), lambda: 1000.5
+        context_of(lambda: replica, gid=0, cluster=str), {1: "e1", 2: "e2"}, replica, lambda: 1000.5
     ).handlers
 
 
@@ -101,7 +100,7 @@ def test_failed_commands_are_answers(group, replica, failure, answer):
 
 
 def test_busy_until_the_group_has_formed():
-    handlers = GroupHandlers(1, 7, lambda: None, Machine(), Clock(), {}).handlers
+    handlers = GroupHandlers(context_of(lambda: None), Machine(), {}).handlers
     for verb, body in (("kv_write", WRITE), ("kv_read", READS.encode(Read(("k",))))):
         assert isinstance(decoded(handlers[verb](body)), Busy)
 
@@ -118,7 +117,7 @@ def test_answers_are_limited_to_the_size_of_a_message(group, replica):
 def test_answers_are_counted_by_verb_and_kind(replica):
     """Operations on keys of another group are counted as ``WrongGroup``."""
     counts = Stats()
-    group = GroupHandlers(1, 7, lambda: replica, Machine(), Clock(), {}, counts).handlers
+    group = GroupHandlers(context_of(lambda: replica, stats=counts), Machine(), {}).handlers
     replica.answer = (Done(),)
     group["kv_write"](WRITE)
     group["kv_write"](WRITE)
@@ -136,7 +135,7 @@ def test_answers_are_counted_by_verb_and_kind(replica):
 
 def test_failures_are_counted(replica):
     counts = Stats()
-    group = GroupHandlers(1, 7, lambda: replica, Machine(), Clock(), {}, counts).handlers
+    group = GroupHandlers(context_of(lambda: replica, stats=counts), Machine(), {}).handlers
     replica.answer = ZeroDivisionError()
     failures = []
     group["kv_write"](WRITE).addErrback(failures.append)

@@ -5,6 +5,7 @@ from __future__ import annotations
 from typing import Any
 
 import pytest
+from handler_context import context_of
 from handler_fakes import WorksAtOnce
 from replica_fakes import one_turn
 from twisted.internet.defer import Deferred
@@ -71,7 +72,7 @@ class Env:
         self.member: Any = Contents()
         self.clock = self.member.clock
         self.waits = LongPolls(self.clock)
-        self.handlers = HashHandlers(2, 7, lambda: self.member, self.member, self.clock, self.waits)
+        self.handlers = HashHandlers(context_of(lambda: self.member, node=2, long_polls=self.waits), self.member)
 
     def request(self, at: int = 0, gid: int = 7) -> Deferred[bytes]:
         return self.handlers.handlers[ADM_DIGESTS](DIGESTS_REQUEST.encode(DigestsRequest(gid, at)))

@@ -1,13 +1,13 @@
 """The histories of a member stay within their limit at every moment."""
 
 import pytest
+from handler_context import context_of
 from member_group import CONFIGURATION, GID
 from twisted.internet.task import Clock
 
 from twisted_kv.constants import KIB, MIB
 from twisted_kv.replica.handlers import history_limits
 from twisted_kv.replica.handlers.history_limits import CHECK_SECONDS, HistoryLimits, HistoryTrimmer
-from twisted_kv.replica.handlers.long_poll import LongPolls
 from twisted_kv.replica.handlers.watch_handlers import WatchHandlers
 from twisted_kv.state_machine.commands import GROUP_COMMANDS, Configure, KeepHistory, Open, Operation, Write
 from twisted_kv.state_machine.group.shard_group import GroupMachine
@@ -83,7 +83,7 @@ def test_a_single_shard_keeps_its_common_part_at_any_age():
 def test_a_server_limits_the_history_within_one_command():
     """Each small append records the whole value."""
     machine, clock = GroupMachine(GID), Clock()
-    WatchHandlers(1, lambda: None, machine, clock, LongPolls(clock), limits=HistoryLimits(10, LIMIT))
+    WatchHandlers(context_of(lambda: None, clock), machine, limits=HistoryLimits(10, LIMIT))
     appends = [Operation("a", "k", "v" * MIB if number == 1 else "v", 1, number, 1) for number in range(1, 40)]
     shards = (shard_of("k", 4),)
     commands = [

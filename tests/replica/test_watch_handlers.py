@@ -6,6 +6,7 @@ from collections.abc import Iterable
 from typing import Any
 
 import pytest
+from handler_context import context_of
 from handler_fakes import FakeReplica, decoded
 from twisted.internet.defer import CancelledError
 from twisted.internet.task import Clock
@@ -59,7 +60,12 @@ class Member:
         self.clock = Clock()
         self.long_polls = LongPolls(self.clock)
         self.stats = Stats()
-        handlers = WatchHandlers(1, lambda: self.replica, self.machine, self.clock, self.long_polls, self.stats)
+        handlers = WatchHandlers(
+            context_of(
+                lambda: self.replica, long_polls=self.long_polls, stats=self.stats, cluster=lambda: self.machine.cluster
+            ),
+            self.machine,
+        )
         self.watch = handlers.handlers[KV_WATCH]
 
     def ask(self, *positions: ShardPosition, cluster: str = "") -> Any:

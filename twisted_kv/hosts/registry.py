@@ -77,7 +77,7 @@ class HostRegistry(Handlers):
     def __init__(
         self, member: Member, machine: ControllerMachine, observer: ClusterObserver, wall: Callable[[], float]
     ) -> None:
-        super().__init__(member.parts.node, lambda: member.replica, member.stats, lambda: member.cluster)
+        super().__init__(member.context)
         self._member = member
         self._machine = machine
         self._observer = observer

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Callable, Sequence
 from dataclasses import replace
 from functools import partial
 
@@ -12,6 +12,7 @@ from twisted_kv.constants import SHARDS_DEFAULT, VALUE_BYTES_DEFAULT
 from twisted_kv.errors import StartRefused
 from twisted_kv.interfaces import Handler, LeaderCall
 from twisted_kv.replica.handlers.backup_pauses import BackupPauses
+from twisted_kv.replica.handlers.base import HandlerContext
 from twisted_kv.replica.handlers.controller_handlers import ControllerHandlers
 from twisted_kv.replica.handlers.follower_reads import FollowerReads
 from twisted_kv.replica.handlers.group_handlers import GroupHandlers
@@ -19,13 +20,11 @@ from twisted_kv.replica.handlers.hash_handlers import HashHandlers
 from twisted_kv.replica.handlers.history_limits import DEFAULT_LIMITS, HistoryLimits
 from twisted_kv.replica.handlers.load_handlers import LoadHandlers
 from twisted_kv.replica.handlers.lock_ages import LockAges
-from twisted_kv.replica.handlers.lock_queue import LockQueue
-from twisted_kv.replica.handlers.long_poll import LongPolls
 from twisted_kv.replica.handlers.transaction_handlers import TransactionHandlers
 from twisted_kv.replica.handlers.turns import Turns
 from twisted_kv.replica.handlers.watch_handlers import WatchHandlers
 from twisted_kv.replica.log.ready_loop import Replica
-from twisted_kv.replica.member import Member
+from twisted_kv.replica.member import Member, Service
 from twisted_kv.replica.member_parts import MemberParts
 from twisted_kv.replica.tasks.consistency_check import ConsistencyCheck
 from twisted_kv.replica.tasks.controller_tasks import ControllerTasks
@@ -51,16 +50,11 @@ def assemble_controller(
         StartRefused: the directory does not match the parts.
     """
 
-    def make_handlers(replica: Callable[[], Replica | None], long_polls: LongPolls) -> Mapping[str, Handler]:
-        return ControllerHandlers(
-            parts.node, replica, parts.peers, parts.network, long_polls, wall_clock, parts.stats, lambda: member.cluster
-        ).handlers
+    def make_service(context: HandlerContext) -> Service:
+        handlers = ControllerHandlers(context, parts.peers, parts.network, wall_clock).handlers
+        return Service(handlers, lambda replica: ControllerTasks(replica, parts.random, shards, value_bytes_max))
 
-    def make_tasks(replica: Replica) -> ControllerTasks:
-        return ControllerTasks(replica, parts.random, shards, value_bytes_max)
-
-    member: Member = Member(parts, make_handlers, make_tasks, failed)
-    return member
+    return Member(parts, make_service, failed)
 
 
 def assemble_group(
@@ -94,37 +88,32 @@ def assemble_group(
 
     call_controllers = make_leader_call(lambda: machine.cluster, on_other_cluster)
     parts = replace(parts, ask_controllers=partial(call_controllers, KnownControllers(machine, controllers)))
-    check = ConsistencyCheck(parts, machine, compare_seconds, lambda failure: member.on_failed(failure))
-    asked_at: dict[int, float] = {}
-    ages = LockAges(machine.spanning)
-    pauses: BackupPauses
-    transactions: TransactionHandlers
 
-    def is_leader() -> bool:
-        return member.replica is not None and member.replica.is_leader
-
-    def make_handlers(replica: Callable[[], Replica | None], long_polls: LongPolls) -> Mapping[str, Handler]:
-        nonlocal pauses, transactions
-        node, gid, clock, stats = parts.node, parts.gid, parts.clock, parts.stats
-        reads = FollowerReads(node, gid, replica, parts.peers, parts.network, clock, stats)
-        pauses = BackupPauses(node, gid, replica, machine, long_polls, ages, lambda: queue.is_locking(), stats)
-        queue: LockQueue = LockQueue(machine.spanning, ages, long_polls, is_leader, pauses.is_paused)
-        turns = Turns(queue, ages, long_polls, is_leader)
-        keys = GroupHandlers(
-            node, gid, replica, machine, clock, asked_at, stats, reads, turns, parts.memory.group_bytes
+    def make_service(context: HandlerContext) -> Service:
+        asked_at: dict[int, float] = {}
+        ages = LockAges(machine.spanning)
+        pauses = BackupPauses(context, machine, ages)
+        turns = Turns(pauses.queue, ages, context.long_polls, context.is_leader)
+        reads = FollowerReads(context, parts.peers, parts.network)
+        keys = GroupHandlers(context, machine, asked_at, reads, turns, parts.memory.group_bytes)
+        transactions = TransactionHandlers(context, machine, keys, pauses.queue, ages, turns)
+        hashes = HashHandlers(context, machine)
+        watches = WatchHandlers(context, machine, history_limits)
+        load = LoadHandlers(context, machine, parts.memory)
+        check = ConsistencyCheck(
+            context, parts, machine, hashes, compare_seconds, lambda failure: member.on_failed(failure)
         )
-        transactions = TransactionHandlers(node, replica, machine, keys, queue, ages, turns, long_polls, stats)
-        hashes = HashHandlers(node, gid, replica, machine, clock, long_polls, stats)
-        watches = WatchHandlers(node, replica, machine, clock, long_polls, stats, history_limits)
-        handlers = {**keys.handlers, **reads.handlers, **transactions.handlers, **watches.handlers}
-        load = LoadHandlers(node, gid, replica, machine, stats, parts.memory)
-        return {**handlers, **load.handlers, **pauses.handlers, **hashes.handlers, **check.handlers(hashes)}
+        handlers: dict[str, Handler] = {}
+        for each in (keys, reads, transactions, watches, load, pauses, hashes, check):
+            handlers |= each.handlers
 
-    def make_tasks(replica: Replica) -> GroupTasks:
-        ask = make_leader_call(extra_seconds=parts.extra_seconds)
-        tasks = GroupTasks(parts, replica, machine, ask, asked_at, check, stop, transactions.take_steps, pauses, ages)
-        member.long_polls.observe(tasks.coordinator.poke)
-        return tasks
+        def make_tasks(replica: Replica) -> GroupTasks:
+            ask, take_steps = make_leader_call(extra_seconds=parts.extra_seconds), transactions.take_steps
+            tasks = GroupTasks(parts, replica, machine, ask, asked_at, check, stop, take_steps, pauses, ages)
+            context.long_polls.observe(tasks.coordinator.poke)
+            return tasks
 
-    member: Member = Member(parts, make_handlers, make_tasks, failed)
+        return Service(handlers, make_tasks)
+
+    member: Member = Member(parts, make_service, failed)
     return member

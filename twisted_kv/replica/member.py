@@ -8,7 +8,7 @@ Core, state machine, disk, network and clock are passed in (``MemberParts``), so
 from __future__ import annotations
 
 from collections.abc import Callable, Mapping, Sequence
-from typing import Any, ClassVar, Protocol
+from typing import Any, ClassVar, NamedTuple, Protocol
 
 from twisted.internet.defer import Deferred, ensureDeferred, fail, succeed
 from twisted.logger import Logger
@@ -19,6 +19,7 @@ from twisted_kv.consensus.types import NodeID
 from twisted_kv.errors import BadRequest, StartRefused
 from twisted_kv.interfaces import Handler, IStateMachine
 from twisted_kv.replica.handlers.backup_handlers import BACKUP_SECONDS_MAX, BackupHandlers
+from twisted_kv.replica.handlers.base import HandlerContext
 from twisted_kv.replica.handlers.long_poll import LongPolls
 from twisted_kv.replica.handlers.relay import RelayHandlers
 from twisted_kv.replica.log.loading import load_state
@@ -61,17 +62,28 @@ class IPhase(Protocol):
         """End what this phase does in the background."""
 
 
+class Service(NamedTuple):
+    """The part of a member that differs between controllers and groups.
+
+    Attributes:
+        handlers: verb → request handler.
+        make_tasks: makes what executes background tasks, from the running replica.
+    """
+
+    handlers: Mapping[str, Handler]
+    make_tasks: Callable[[Replica], Tasks]
+
+
 class Member:
     """One replica, which is started once and stopped once.
 
     Args:
-        make_handlers: makes the request handlers of the state machine (replica/handlers/base), from a function that
-            returns the running replica and from the held requests.
-        make_tasks: makes what executes background tasks, from the running replica.
+        make_service: makes the part of the member that depends on its state machine.
         failed: called when the member has stopped after an error; the process should end.
 
     Attributes:
         handlers: verb → request handler. They may be called before ``start``; until the replica runs they answer Busy.
+        context: what these handlers share.
 
     Raises:
         StartRefused: the directory does not match the options.
@@ -80,14 +92,9 @@ class Member:
     log: ClassVar[Logger] = Logger()
 
     def __init__(
-        self,
-        parts: MemberParts,
-        make_handlers: Callable[[Callable[[], Replica | None], LongPolls], Mapping[str, Handler]],
-        make_tasks: Callable[[Replica], Tasks],
-        failed: Callable[[Failure], None],
+        self, parts: MemberParts, make_service: Callable[[HandlerContext], Service], failed: Callable[[Failure], None]
     ) -> None:
         self.parts = parts
-        self.make_tasks = make_tasks
         self.record = MemberRecord(parts)
         self.greetings = Greetings(parts, self.record)
         self.long_polls = LongPolls(parts.clock)
@@ -98,16 +105,16 @@ class Member:
         self._stopping: Deferred[None] | None = None
         data, disk, clock = parts.directory.data, parts.read_disk, parts.clock
         self._snapshots = Snapshots(parts.gid, data, disk, clock, identity=lambda: self.identity, term=self._term)
+        self.context = context = HandlerContext(
+            parts.node, parts.gid, self._answering, self.long_polls, parts.stats, lambda: self.cluster
+        )
         self._backups = BackupHandlers(
-            parts.node,
-            parts.gid,
-            self._answering,
+            context,
             lambda: None if self._running is None else self._running.checkpoints,
             Snapshots(parts.gid, data, disk, clock, BACKUP_SECONDS_MAX),
-            parts.stats,
-            lambda: self.cluster,
         )
-        self._requests = MemberRequests(parts, self.record, self.greetings, lambda: self.replica)
+        self._requests = MemberRequests(context, parts, self.record, self.greetings, lambda: self.replica)
+        service_handlers, self.make_tasks = make_service(context)
         self.handlers: Mapping[str, Handler] = {
             PEER_HELLO: self._greet,
             PEER_STEP: self._receive,
@@ -116,7 +123,7 @@ class Member:
             **self._requests.handlers,
             **RelayHandlers(parts, self._answering).handlers,
             **(self._backups.handlers if parts.kind == "group" else {}),
-            **make_handlers(self._answering, self.long_polls),
+            **service_handlers,
         }
 
     @property

@@ -14,13 +14,11 @@ from twisted.internet.defer import Deferred, ensureDeferred
 from twisted_kv.consensus.types import NotLeader
 from twisted_kv.errors import Overloaded, StartRefused
 from twisted_kv.interfaces import Handler, SaveRefused
-from twisted_kv.replica.handlers.base import NOT_READY_SECONDS, Handlers, unchanged
+from twisted_kv.replica.handlers.base import NOT_READY_SECONDS, AnswerFunction, HandlerContext, Handlers
 from twisted_kv.replica.log.checkpoints import Checkpoints
 from twisted_kv.replica.log.pending import ReadAbandoned
-from twisted_kv.replica.log.ready_loop import Replica
 from twisted_kv.replica.log.snapshots import Snapshots
-from twisted_kv.replica.stats import Stats
-from twisted_kv.state_machine.commands import GROUP_COMMANDS, Read
+from twisted_kv.state_machine.commands import Read
 from twisted_kv.state_machine.keys.key_table import KEY_SPACE
 from twisted_kv.state_machine.keys.records import value_in
 from twisted_kv.state_machine.revisions import RAISE_REVISIONS
@@ -50,36 +48,26 @@ class BackupHandlers(Handlers):
     """Request handlers for backups of one member of a group.
 
     Args:
-        replica, checkpoints: return None until the group has formed.
+        checkpoints: returns None until the group has formed.
         snapshots: not those for peers, so that a backup never closes a snapshot that a peer reads.
     """
 
     def __init__(
-        self,
-        node: int,
-        gid: int,
-        replica: Callable[[], Replica | None],
-        checkpoints: Callable[[], Checkpoints | None],
-        snapshots: Snapshots,
-        counts: Stats | None = None,
-        cluster: Callable[[], str] = str,
+        self, context: HandlerContext, checkpoints: Callable[[], Checkpoints | None], snapshots: Snapshots
     ) -> None:
-        super().__init__(node, replica, counts, cluster)
-        self._gid = gid
+        super().__init__(context)
         self._checkpoints = checkpoints
         self._snapshots = snapshots
 
     @property
     def handlers(self) -> Mapping[str, Handler]:
         """Verb → request handler."""
-        answering = {ADM_CUT: self.cut, ADM_ROWS: self.rows, ADM_REVISIONS: self.raise_revisions}
-        return {verb: self._handler(verb, answer) for verb, answer in answering.items()}
-
-    def cut(self, body: bytes) -> Deferred[Any]:
-        """Handle ADM_CUT: open a snapshot."""
-        request = CUT_REQUEST.decode(body)
-        wrong = self._wrong_server(self._gid, request.gid) or self._wrong_cluster(request.cluster)
-        return wrong or ensureDeferred(self._cut())
+        answers: dict[str, AnswerFunction] = {
+            ADM_CUT: self._checked(CUT_REQUEST, lambda _: ensureDeferred(self._cut())),
+            ADM_ROWS: self.rows,
+            ADM_REVISIONS: self._checked(RAISE_REVISIONS, self._submit_command),
+        }
+        return {verb: self._handler(verb, answering) for verb, answering in answers.items()}
 
     def rows(self, body: bytes) -> Deferred[Any]:
         """Handle ADM_ROWS: send rows of a snapshot."""
@@ -87,11 +75,6 @@ class BackupHandlers(Handlers):
         if not request.snapshot:
             return self._reject("a cut is asked for first")
         return ensureDeferred(self._rows(request))
-
-    def raise_revisions(self, body: bytes) -> Deferred[Any]:
-        """Handle ADM_REVISIONS."""
-        command = RAISE_REVISIONS.decode(body)
-        return self._wrong_cluster(command.cluster) or self._submit(GROUP_COMMANDS.encode(command), unchanged)
 
     def stop(self) -> None:
         """Close all snapshots."""
@@ -102,6 +85,7 @@ class BackupHandlers(Handlers):
         self._snapshots.close_all()
 
     async def _cut(self) -> Any:
+        """Handle ADM_CUT: open a snapshot."""
         replica, checkpoints = self._replica(), self._checkpoints()
         if replica is None or checkpoints is None:
             return Busy(self._node, NOT_READY_SECONDS)

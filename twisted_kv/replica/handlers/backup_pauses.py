@@ -7,20 +7,19 @@ its snapshots. A pause only makes it likely that they are equal, so it need not 
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterator, Mapping
+from collections.abc import Iterator, Mapping
 from contextlib import contextmanager
 from typing import Any, Final
 
 from twisted.internet.defer import Deferred, ensureDeferred
 
 from twisted_kv.interfaces import Handler
-from twisted_kv.replica.handlers.base import Handlers, IRequestReplica, unchanged
+from twisted_kv.replica.handlers.base import HandlerContext, Handlers, unchanged
 from twisted_kv.replica.handlers.lock_ages import LockAges
-from twisted_kv.replica.handlers.long_poll import LongPolls
-from twisted_kv.replica.stats import Stats
+from twisted_kv.replica.handlers.lock_queue import LockQueue
 from twisted_kv.state_machine.commands import Done, Read
 from twisted_kv.state_machine.group.shard_group import GroupMachine
-from twisted_kv.transport.protocol import ADM_PAUSE, PAUSE_REQUESTS
+from twisted_kv.transport.protocol import ADM_PAUSE, PAUSE_REQUESTS, PauseRequest
 
 PAUSE_SECONDS: Final = 10.0
 """A pause ends by itself after this time, in case its backup was killed."""
@@ -32,39 +31,27 @@ CHECK_SECONDS: Final = 0.1
 class BackupPauses(Handlers):
     """The pauses of one member of a group.
 
-    Args:
-        is_locking: returns whether a lock is on its way into the log.
+    Attributes:
+        queue: of the requests that wait for locks. It admits no lock during a pause.
     """
 
-    def __init__(
-        self,
-        node: int,
-        gid: int,
-        replica: Callable[[], IRequestReplica | None],
-        machine: GroupMachine,
-        long_polls: LongPolls,
-        ages: LockAges,
-        is_locking: Callable[[], bool],
-        counts: Stats | None = None,
-    ) -> None:
-        super().__init__(node, replica, counts, lambda: machine.cluster)
-        self._gid = gid
+    def __init__(self, context: HandlerContext, machine: GroupMachine, ages: LockAges) -> None:
+        super().__init__(context)
         self._machine = machine
-        self._long_polls = long_polls
         self._ages = ages
-        self._is_locking = is_locking
+        self.queue = LockQueue(machine.spanning, ages, context.long_polls, context.is_leader, self.is_paused)
         self._ends: dict[int, float] = {}
         self._copying = 0
 
     @property
     def handlers(self) -> Mapping[str, Handler]:
         """Verb → request handler."""
-        return {ADM_PAUSE: self._handler(ADM_PAUSE, self.pause)}
+        return {ADM_PAUSE: self._handler(ADM_PAUSE, self._checked(PAUSE_REQUESTS, self.pause))}
 
     def is_paused(self) -> bool:
         """Return whether no lock may be taken, and no shard be copied."""
         if self._ends:
-            now = self._long_polls.clock.seconds()
+            now = self._clock.seconds()
             self._ends = {number: end for number, end in self._ends.items() if now < end}
         return bool(self._ends)
 
@@ -79,20 +66,18 @@ class BackupPauses(Handlers):
             if self._ends:
                 self._long_polls.check()
 
-    def pause(self, body: bytes) -> Deferred[Any]:
-        """Handle ADM_PAUSE."""
-        request = PAUSE_REQUESTS.decode(body)
-        wrong = self._wrong_server(self._gid, request.gid) or self._wrong_cluster(request.cluster)
-        if not wrong and request.ends:
+    def pause(self, request: PauseRequest) -> Deferred[Any]:
+        """Handle ADM_PAUSE. A member that no longer leads ends its pause too."""
+        if request.ends:
             self._end(request.number)
-        if refused := wrong or self._refer_to_leader():
+        if refused := self._refer_to_leader():
             return refused
         return self._counts(self._term()) if request.ends else ensureDeferred(self._begin(request.number))
 
     async def _begin(self, number: int) -> Any:
         if self._ages.has_silent_home():  # that lock will stay, so a pause would only stop other transactions
             return Done(False)
-        term, self._ends[number] = self._term(), self._long_polls.clock.seconds() + PAUSE_SECONDS
+        term, self._ends[number] = self._term(), self._clock.seconds() + PAUSE_SECONDS
         # The log of a new leader can contain locks that it has not applied yet.
         confirmed = await self._read(Read(()), unchanged)
         if confirmed == ():
@@ -110,7 +95,7 @@ class BackupPauses(Handlers):
         self._long_polls.check()
 
     def _is_drained(self) -> bool:
-        return not self._is_locking() and not self._machine.spanning.has_locks
+        return not self.queue.is_locking() and not self._machine.spanning.has_locks
 
     def _counts(self, term: int) -> Deferred[Any]:
         """Answer with the counts. They are comparable only within a term: a follower can skip entries by a snapshot."""

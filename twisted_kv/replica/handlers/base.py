@@ -6,21 +6,23 @@ A request that cannot be executed gets an answer that says why (Rejected, NotLea
 from __future__ import annotations
 
 from collections.abc import Callable
+from dataclasses import dataclass
 from typing import Any, Final, Protocol
 
 from twisted.internet.defer import Deferred, succeed
 from twisted.python.failure import Failure
 
-from twisted_kv.codec import Malformed
+from twisted_kv.codec import Codec, Malformed
 from twisted_kv.consensus.types import CoreStatus, NotLeader, SoftState
 from twisted_kv.constants import OUTCOMES_CHARACTERS_MAX, VALUE_BYTES_CEILING, WIRE_BODY_BYTES_MAX
 from twisted_kv.entry import Entry
 from twisted_kv.errors import Overloaded
 from twisted_kv.interfaces import Handler
 from twisted_kv.replica.handlers.load_shedding import LoadLimiter
+from twisted_kv.replica.handlers.long_poll import LongPolls
 from twisted_kv.replica.log.pending import LeadershipLost, Overwritten, ReadAbandoned
 from twisted_kv.replica.stats import Stats
-from twisted_kv.state_machine.commands import Done, Outcome, WrongGroup
+from twisted_kv.state_machine.commands import GROUP_COMMANDS, Done, GroupCommand, Outcome, WrongGroup
 from twisted_kv.state_machine.configuration import is_other_cluster
 from twisted_kv.state_machine.members import Members
 from twisted_kv.state_machine.slices import Work
@@ -43,6 +45,8 @@ assert 4 * OUTCOMES_CHARACTERS_MAX <= VALUE_BYTES_CEILING < WIRE_BODY_BYTES_MAX
 
 AnswerFunction = Callable[[bytes], "Deferred[Any]"]
 """A handler that returns its answer as a value. It may raise Malformed, and nothing else."""
+RequestFunction = Callable[[Any], "Deferred[Any]"]
+"""The same for a decoded request."""
 
 
 class IRequestReplica(Protocol):
@@ -91,28 +95,59 @@ class IRequestReplica(Protocol):
     def between_jobs(self, amount: int = 0) -> Deferred[bool]: ...
 
 
-@mypyc_attr(allow_interpreted_subclasses=True)
-class Handlers:
-    """Request handlers of one replica.
+@dataclass(frozen=True)
+class HandlerContext:
+    """What all request handlers of one member share.
 
-    Args:
-        node: number of this replica, for answers.
-        replica: returns the running replica; None until the group has formed.
-        counts: receives the number of answers.
+    Attributes:
+        node, gid: the numbers of the member and of its group; the controllers have the gid 0.
+        replica: returns the running replica; None while the member may not answer.
+        long_polls: the held requests, which are checked after each change of state.
+        stats: receives the number of answers.
         cluster: returns the id of this server's cluster; "" if it does not know it yet.
     """
 
-    def __init__(
-        self,
-        node: int,
-        replica: Callable[[], IRequestReplica | None],
-        counts: Stats | None = None,
-        cluster: Callable[[], str] = str,
-    ) -> None:
-        self._node = node
-        self._replica = replica
-        self._cluster = cluster
-        self._stats = counts or Stats()
+    node: int
+    gid: int
+    replica: Callable[[], IRequestReplica | None]
+    long_polls: LongPolls
+    stats: Stats
+    cluster: Callable[[], str]
+
+    def is_leader(self) -> bool:
+        """Return whether the member answers as the leader."""
+        replica = self.replica()
+        return replica is not None and replica.is_leader
+
+
+@mypyc_attr(allow_interpreted_subclasses=True)
+class Handlers:
+    """Request handlers of one member."""
+
+    def __init__(self, context: HandlerContext) -> None:
+        self._node = context.node
+        self._gid = context.gid
+        self._replica = context.replica
+        self._is_leader: Callable[[], bool] = context.is_leader
+        self._long_polls = context.long_polls
+        self._clock = context.long_polls.clock
+        self._cluster = context.cluster
+        self._stats = context.stats
+
+    def _checked(self, codec: Codec[Any], answering: RequestFunction, needs_leader: bool = False) -> AnswerFunction:
+        """Return a function that decodes a request, and passes it on if it has come to the right server.
+
+        The request must name a cluster, and it may name a group. Work that pauses must check the leadership again.
+        """
+
+        def answer(body: bytes) -> Deferred[Any]:
+            request = codec.decode(body)
+            refusal = self._wrong_server(getattr(request, "gid", self._gid)) or self._wrong_cluster(request.cluster)
+            if refusal is None and needs_leader:
+                refusal = self._refer_to_leader()
+            return refusal or answering(request)
+
+        return answer
 
     def _handler(self, verb: str, answering: AnswerFunction, limiter: LoadLimiter | None = None) -> Handler:
         """Return a handler that encodes and counts the answers of another one.
@@ -162,9 +197,9 @@ class Handlers:
         own = asked and self._cluster()
         return self._answer(WrongCluster(self._node, own, asked)) if is_other_cluster(own, asked) else None
 
-    def _wrong_server(self, gid: int, asked: int) -> Deferred[Any] | None:
-        """Return the answer to a request for another group than this one, ``gid``; None if it is for this one."""
-        return None if asked == gid else self._answer(WrongServer(self._node, gid, asked))
+    def _wrong_server(self, asked: int) -> Deferred[Any] | None:
+        """Return the answer to a request for another group; None if it is for this one."""
+        return None if asked == self._gid else self._answer(WrongServer(self._node, self._gid, asked))
 
     def _submit(self, command: bytes, make_answer: Callable[[Any], Any]) -> Deferred[Any]:
         """Append a command to the log; ``make_answer`` makes the answer from the state machine's reply."""
@@ -176,6 +211,10 @@ class Handlers:
         except (NotLeader, Overloaded) as error:
             return self._answer(self._refusal(error, replica))
         return done.addCallbacks(make_answer, self._on_failed, errbackArgs=(replica,))
+
+    def _submit_command(self, command: GroupCommand) -> Deferred[Any]:
+        """Append a request to the log of a group, and answer with the reply of the state machine."""
+        return self._submit(GROUP_COMMANDS.encode(command), unchanged)
 
     def _read(self, query: Any, make_answer: Callable[[Any], Any]) -> Deferred[Any]:
         """Execute a linearizable read; ``make_answer`` makes the answer from the state machine's reply."""
@@ -221,10 +260,6 @@ class Handlers:
         if replica is None:
             return self._answer(Busy(self._node, NOT_READY_SECONDS))
         return None if replica.is_leader else self._answer(NotLeading(self._node, replica.standing.leader))
-
-    def _is_leader(self) -> bool:
-        replica = self._replica()
-        return replica is not None and replica.is_leader
 
     def _reject_level(self) -> Deferred[Any]:
         """Answer a request that needs a higher feature level."""

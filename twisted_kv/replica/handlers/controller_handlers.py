@@ -20,11 +20,15 @@ from twisted_kv.consensus.types import NOBODY
 from twisted_kv.constants import CONFIGURATION_HELD_SECONDS
 from twisted_kv.interfaces import Handler, INetwork, LostAnswer, NotSent
 from twisted_kv.placement.room import find_overflow
-from twisted_kv.replica.handlers.base import NOT_READY_SECONDS, Handlers, IRequestReplica, unchanged
+from twisted_kv.replica.handlers.base import (
+    NOT_READY_SECONDS,
+    HandlerContext,
+    Handlers,
+    IRequestReplica,
+    RequestFunction,
+    unchanged,
+)
 from twisted_kv.replica.handlers.group_reports import GroupReports
-from twisted_kv.replica.handlers.long_poll import LongPolls
-from twisted_kv.replica.log.ready_loop import Replica
-from twisted_kv.replica.stats import Stats
 from twisted_kv.state_machine.commands import Refused
 from twisted_kv.state_machine.configuration import Configuration, is_other_cluster
 from twisted_kv.state_machine.controller.config_changes import NOT_LOST_ADVICE, apply_change, lost_configurations_text
@@ -81,38 +85,23 @@ FORWARDED: Final = "peer_"
 """Prefix of verbs for forwarded requests, which are not forwarded again."""
 _LEVELS: Final[Mapping[type, int]] = {RecordRestore: RESTORES_LEVEL, Exchange: HOSTS_LEVEL}
 
-RequestFunction = Callable[[Any], "Deferred[Any]"]
-"""Decoded request → answer."""
-
 
 class ControllerHandlers(Handlers):
     """Request handlers of one controller.
 
     Args:
         peers: node → endpoint of every controller.
-        waits: holds requests for a future configuration.
         wall: returns the seconds since 1970, for the audit log.
-        saved_cluster: returns the id of the cluster while the log is not applied; "" if the directory has none.
     """
 
     def __init__(
-        self,
-        node: int,
-        replica: Callable[[], Replica | None],
-        peers: Mapping[int, str],
-        network: INetwork,
-        waits: LongPolls,
-        wall: Callable[[], float],
-        counts: Stats | None = None,
-        saved_cluster: Callable[[], str] = str,
+        self, context: HandlerContext, peers: Mapping[int, str], network: INetwork, wall: Callable[[], float]
     ) -> None:
-        super().__init__(node, replica, counts)
-        self._saved_cluster = saved_cluster
+        super().__init__(context)
         self._peers = peers
         self._network = network
-        self._long_polls = waits
         self._wall = wall
-        self._reports = GroupReports(waits.clock.seconds)
+        self._reports = GroupReports(self._clock.seconds)
 
     @property
     def handlers(self) -> Mapping[str, Handler]:
@@ -246,7 +235,7 @@ class ControllerHandlers(Handlers):
         except Malformed:
             return ask(body)
 
-        def come() -> bool:
+        def is_ready() -> bool:
             replica = self._replica()
             if replica is None or replica.standing.leader == NOBODY:
                 return True
@@ -256,7 +245,7 @@ class ControllerHandlers(Handlers):
             return is_newer or has_changed or newest.lacks_voters or is_other_cluster(newest.cluster, query.cluster)
 
         nobody = self._handler(CTL_NEXT, lambda _: self._answer(NotLeading(self._node, NOBODY)))
-        waited = self._long_polls.wait_until(come, CONFIGURATION_HELD_SECONDS)
+        waited = self._long_polls.wait_until(is_ready, CONFIGURATION_HELD_SECONDS)
         return waited.addCallback(lambda goes_on: ask(body) if goes_on else nobody(body))
 
     def _query_with_users(self, query: QueryConfiguration) -> Deferred[Any]:
@@ -285,4 +274,4 @@ class ControllerHandlers(Handlers):
     def _own_cluster(self) -> str:
         replica = self._replica()
         applied: str = "" if replica is None else replica.query(QueryConfiguration(0)).cluster
-        return applied or self._saved_cluster()
+        return applied or self._cluster()

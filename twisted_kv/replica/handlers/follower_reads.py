@@ -6,19 +6,17 @@ has applied the entries up to there. Its state then also shows which shards the 
 
 from __future__ import annotations
 
-from collections.abc import Callable, Mapping
+from collections.abc import Mapping
 from typing import Any, Final
 
 from twisted.internet.defer import Deferred, TimeoutError, ensureDeferred
-from twisted.internet.interfaces import IReactorTime
 
 from twisted_kv.codec import Malformed
 from twisted_kv.consensus.types import NodeID, NotLeader, Role
 from twisted_kv.errors import KVError
 from twisted_kv.interfaces import Handler, INetwork, LostAnswer, NotSent
-from twisted_kv.replica.handlers.base import Handlers, IRequestReplica
+from twisted_kv.replica.handlers.base import HandlerContext, Handlers
 from twisted_kv.replica.log.pending import ReadAbandoned
-from twisted_kv.replica.stats import Stats
 from twisted_kv.state_machine.commands import Done, Read
 from twisted_kv.transport.protocol import ANSWERS, INDEX_REQUESTS, PEER_INDEX, IndexRequest, NotLeading
 
@@ -35,21 +33,10 @@ class FollowerReads(Handlers):
         peers: node → endpoint of every member.
     """
 
-    def __init__(
-        self,
-        node: NodeID,
-        gid: int,
-        replica: Callable[[], IRequestReplica | None],
-        peers: Mapping[NodeID, str],
-        network: INetwork,
-        clock: IReactorTime,
-        counts: Stats | None = None,
-    ) -> None:
-        super().__init__(node, replica, counts)
-        self._gid = gid
+    def __init__(self, context: HandlerContext, peers: Mapping[NodeID, str], network: INetwork) -> None:
+        super().__init__(context)
         self._peers = peers
         self._network = network
-        self._clock = clock
         # Reads that wait until the present request to the leader has ended: its index may be too old for them.
         self._waiting: list[Deferred[int | None]] = []
         self._is_asking = False

@@ -13,14 +13,19 @@ from typing import Any, Final, Protocol
 
 import msgspec
 from twisted.internet.defer import Deferred, ensureDeferred
-from twisted.internet.interfaces import IReactorTime
 from twisted.internet.task import deferLater
 
 from twisted_kv.consensus.types import NotLeader
 from twisted_kv.constants import KIB, VALUE_BYTES_CEILING
 from twisted_kv.errors import Overloaded
 from twisted_kv.interfaces import Handler
-from twisted_kv.replica.handlers.base import NOT_READY_SECONDS, AnswerFunction, Handlers, IRequestReplica, unchanged
+from twisted_kv.replica.handlers.base import (
+    NOT_READY_SECONDS,
+    AnswerFunction,
+    HandlerContext,
+    Handlers,
+    unchanged,
+)
 from twisted_kv.replica.handlers.follower_reads import FollowerReads
 from twisted_kv.replica.handlers.load_shedding import LoadLimiter
 from twisted_kv.replica.handlers.lock_queue import QueuedCall
@@ -28,7 +33,6 @@ from twisted_kv.replica.handlers.older_groups import OlderGroups
 from twisted_kv.replica.handlers.turns import Turns
 from twisted_kv.replica.log.pending import LeadershipLost, Overwritten, ReadAbandoned
 from twisted_kv.replica.log.work_queue import in_turns
-from twisted_kv.replica.stats import Stats
 from twisted_kv.state_machine.commands import (
     CLOSE_SESSIONS,
     GROUP_COMMANDS,
@@ -37,6 +41,7 @@ from twisted_kv.state_machine.commands import (
     READS,
     SCANS,
     Done,
+    Open,
     Operation,
     Outcome,
     RangePage,
@@ -95,9 +100,6 @@ class IGroupMachine(Protocol):
     """The state machine of a group (state_machine/group/shard_group), as its request handlers use it."""
 
     @property
-    def cluster(self) -> str: ...
-
-    @property
     def configuration(self) -> Configuration: ...
 
     @property
@@ -122,7 +124,6 @@ class GroupHandlers(Handlers):
     """Request handlers of one member of a group.
 
     Args:
-        gid: of this group; requests for others are refused.
         asked_at: gid of a group that gets shards of this one → when it last asked for one.
             The background task of the hand-over adds and removes the keys.
         follower_reads: answers pages of scans while this member follows; None: only the leader does.
@@ -132,26 +133,20 @@ class GroupHandlers(Handlers):
 
     def __init__(
         self,
-        node: int,
-        gid: int,
-        replica: Callable[[], IRequestReplica | None],
+        context: HandlerContext,
         machine: IGroupMachine,
-        clock: IReactorTime,
         asked_at: dict[int, float],
-        counts: Stats | None = None,
         follower_reads: FollowerReads | None = None,
         turns: Turns | None = None,
         capacity: Callable[[], int] = int,
     ) -> None:
-        super().__init__(node, replica, counts, lambda: machine.cluster)
+        super().__init__(context)
         self._follower_reads = follower_reads
         self._turns = turns
         self._capacity = capacity
-        self._gid = gid
         self._machine = machine
-        self._clock = clock
         self._asked_at = asked_at
-        self._limiter = LoadLimiter(clock)
+        self._limiter = LoadLimiter(self._clock)
         self._older_groups = OlderGroups()
 
     @property
@@ -160,8 +155,8 @@ class GroupHandlers(Handlers):
         answers: dict[str, AnswerFunction] = {
             KV_WRITE: self.write,
             KV_READ: self.read,
-            KV_OPEN: self.open,
-            KV_CLOSE: self.close,
+            KV_OPEN: self._checked(OPENS, self.open),
+            KV_CLOSE: self._checked(CLOSE_SESSIONS, self._submit_command),
             KV_SCAN: self.scan,
             KV_CONTROLLERS: self.controllers,
             SHARD_PULL: self.pull,
@@ -288,25 +283,17 @@ class GroupHandlers(Handlers):
         outcomes = replica.read_at_once(query) if replica is not None and len(body) <= CHECKED_AT_ONCE_BYTES else None
         return self._read(query, self._outcomes) if outcomes is None else self._answer(self._outcomes(outcomes))
 
-    def open(self, body: bytes) -> Deferred[Any]:
+    def open(self, command: Open) -> Deferred[Any]:
         """Handle KV_OPEN."""
-        command = OPENS.decode(body)
-        if foreign := self._wrong_cluster(command.cluster):
-            return foreign
         if len(command.nonce) != 16:
             return self._reject("not a request for sessions")
-        return self._submit(body, self._opened)
+        return self._submit(GROUP_COMMANDS.encode(command), self._opened)
 
     def _group_facts(self) -> tuple[int, int]:
         return self._machine.servers_num, self._machine.level
 
     def _opened(self, outcomes: tuple[Outcome, ...]) -> Outcomes:
         return Outcomes(self._node, outcomes, OPENED_LEVEL)
-
-    def close(self, body: bytes) -> Deferred[Any]:
-        """Handle KV_CLOSE."""
-        command = CLOSE_SESSIONS.decode(body)
-        return self._wrong_cluster(command.cluster) or self._submit(body, unchanged)
 
     def scan(self, body: bytes) -> Deferred[Any]:
         """Handle KV_SCAN: keys and values in key order, a part at a time."""
@@ -370,7 +357,7 @@ class GroupHandlers(Handlers):
     def pull(self, body: bytes) -> Deferred[Any]:
         """Handle SHARD_PULL. A frozen shard never changes, so any replica may send it; one in use only the leader."""
         query = PULLS.decode(body)
-        wrong = self._wrong_server(self._gid, query.gid or self._gid) or self._wrong_cluster(query.cluster)
+        wrong = self._wrong_server(query.gid or self._gid) or self._wrong_cluster(query.cluster)
         if not wrong and RECEIVED_PULLS.decode(body).format < PULL_FORMAT:
             return self._reject(self._older_groups.report(query.taker))
         return wrong or ensureDeferred(self._pull(query))
@@ -409,7 +396,7 @@ class GroupHandlers(Handlers):
     def drop(self, body: bytes) -> Deferred[Any]:
         """Handle SHARD_DROP."""
         command = DROPS.decode(body)
-        wrong = self._wrong_server(self._gid, command.gid or self._gid) or self._wrong_cluster(command.cluster)
+        wrong = self._wrong_server(command.gid or self._gid) or self._wrong_cluster(command.cluster)
         return wrong or self._submit(body, unchanged)
 
 

@@ -6,17 +6,14 @@ blocked; until that is done the answer is "counting", and the request has to be 
 
 from __future__ import annotations
 
-from collections.abc import Callable, Mapping
+from collections.abc import Mapping
 from functools import partial
 from typing import Any, Final
 
 from twisted.internet.defer import Deferred, ensureDeferred
-from twisted.internet.interfaces import IReactorTime
 
 from twisted_kv.interfaces import Handler
-from twisted_kv.replica.handlers.base import NOT_READY_SECONDS, Handlers, IRequestReplica
-from twisted_kv.replica.handlers.long_poll import LongPolls
-from twisted_kv.replica.stats import Stats
+from twisted_kv.replica.handlers.base import NOT_READY_SECONDS, HandlerContext, Handlers, IRequestReplica
 from twisted_kv.state_machine.group.shard_group import GroupMachine
 from twisted_kv.state_machine.shards.content_hash import ContentHash
 from twisted_kv.state_machine.slices import SLICE_WORK
@@ -36,27 +33,11 @@ WAIT_SECONDS: Final = 1.0
 
 
 class HashHandlers(Handlers):
-    """Request handlers for hashes of one member of a group.
+    """Request handlers for hashes of one member of a group."""
 
-    Args:
-        waits: holds requests for an entry that is not applied yet.
-    """
-
-    def __init__(
-        self,
-        node: int,
-        gid: int,
-        replica: Callable[[], IRequestReplica | None],
-        machine: GroupMachine,
-        clock: IReactorTime,
-        waits: LongPolls,
-        counts: Stats | None = None,
-    ) -> None:
-        super().__init__(node, replica, counts, lambda: machine.cluster)
-        self._gid = gid
+    def __init__(self, context: HandlerContext, machine: GroupMachine) -> None:
+        super().__init__(context)
         self._machine = machine
-        self._clock = clock
-        self._long_polls = waits
 
     @property
     def handlers(self) -> Mapping[str, Handler]:

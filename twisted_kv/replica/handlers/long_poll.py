@@ -30,7 +30,7 @@ class LongPolls:
         return self._closed
 
     def wait_until(self, is_ready: Callable[[], bool], seconds: float) -> Deferred[bool]:
-        """Return a Deferred that fires when ``come()`` is true or the time is over; with False if the member stops."""
+        """Fire when ``is_ready()`` is true or the time is over; with False if the member stops."""
         if self._closed or is_ready() or len(self._held) >= HELD_MAX:
             return succeed(not self._closed)
         waiting: Deferred[bool] = Deferred(self._forget)
@@ -46,8 +46,8 @@ class LongPolls:
         """Check all conditions again, after a change of state."""
         for observer in self._observers:
             observer()
-        for waiting, (come, _) in list(self._held.items()):
-            if come():
+        for waiting, (is_ready, _) in list(self._held.items()):
+            if is_ready():
                 self._release(waiting)
 
     def close(self) -> None:

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Mapping, Sequence
 from functools import partial
 from typing import Any, Final
 
@@ -11,14 +11,12 @@ from twisted.internet.defer import Deferred, ensureDeferred, succeed
 
 from twisted_kv.constants import LOCK_HELD_SECONDS
 from twisted_kv.interfaces import Handler
-from twisted_kv.replica.handlers.base import AnswerFunction, Handlers, IRequestReplica
+from twisted_kv.replica.handlers.base import AnswerFunction, HandlerContext, Handlers
 from twisted_kv.replica.handlers.group_handlers import GroupHandlers, call_of_write
 from twisted_kv.replica.handlers.lock_ages import LockAges
 from twisted_kv.replica.handlers.lock_queue import LockQueue, QueuedCall
-from twisted_kv.replica.handlers.long_poll import LongPolls
 from twisted_kv.replica.handlers.turns import Turns
 from twisted_kv.replica.log.work_queue import in_turns
-from twisted_kv.replica.stats import Stats
 from twisted_kv.state_machine.commands import (
     GROUP_COMMANDS,
     LOCKED,
@@ -70,28 +68,27 @@ class TransactionHandlers(Handlers):
 
     def __init__(
         self,
-        node: int,
-        replica: Callable[[], IRequestReplica | None],
+        context: HandlerContext,
         machine: GroupMachine,
         keys: GroupHandlers,
         queue: LockQueue,
         ages: LockAges,
         turns: Turns,
-        long_polls: LongPolls,
-        counts: Stats | None = None,
     ) -> None:
-        super().__init__(node, replica, counts, lambda: machine.cluster)
+        super().__init__(context)
         self._machine = machine
         self._keys = keys
         self._queue = queue
         self._ages = ages
         self._turns = turns
-        self._long_polls = long_polls
 
     @property
     def handlers(self) -> Mapping[str, Handler]:
         """Verb → request handler."""
-        answers: dict[str, AnswerFunction] = {verb: partial(self._steps, kind) for kind, verb in STEP_VERBS.items()}
+        answers: dict[str, AnswerFunction] = {
+            verb: self._checked(COMMIT_STEPS, partial(self._steps, kind), needs_leader=True)
+            for kind, verb in STEP_VERBS.items()
+        }
         answers |= {KV_WAIT: self.wait}
         return {verb: self._handler(verb, answering) for verb, answering in answers.items()}
 
@@ -143,7 +140,7 @@ class TransactionHandlers(Handlers):
         if not request.seconds > 0 or not request.age >= 0:
             self._turns.end(request.number)
             return self._outcomes((Done(None),))
-        call = await in_turns(self._call_of_turn(request, caller), self._long_polls.clock)
+        call = await in_turns(self._call_of_turn(request, caller), self._clock)
         if call is None:
             return self._outcomes((Done(None),))
         outcome = await self._turns.take(request, call.access, call.shards, seconds, self._after_commands)
@@ -189,11 +186,9 @@ class TransactionHandlers(Handlers):
 
     # ── steps of two-phase commit ──────────────────────────────────────────────────────────────────
 
-    def _steps(self, kind: type, body: bytes) -> Deferred[Any]:
+    def _steps(self, kind: type, command: CommitSteps) -> Deferred[Any]:
         """Handle SHARD_LOCK, SHARD_FINISH or SHARD_ASK."""
-        command, configuration = COMMIT_STEPS.decode(body), self._machine.configuration
-        if refused := self._wrong_cluster(command.cluster) or self._refer_to_leader():
-            return refused
+        configuration = self._machine.configuration
         for step in command.steps:
             if type(step) is not kind:
                 return self._reject(f"the request can contain only {kind.__name__}")
@@ -210,9 +205,7 @@ class TransactionHandlers(Handlers):
         if self._machine.level < SPANNING_LEVEL:
             return self._reject_level()
         if type(steps[0]) is LockPart:
-            return ensureDeferred(in_turns(self._check_parts(steps), self._long_polls.clock)).addCallback(
-                self._lock, command
-            )
+            return ensureDeferred(in_turns(self._check_parts(steps), self._clock)).addCallback(self._lock, command)
         return self._submit(GROUP_COMMANDS.encode(command), self._outcomes)
 
     def _check_parts(self, steps: Sequence[LockPart]) -> Work[Refused | list[tuple[Transaction, QueuedCall]]]:

@@ -17,14 +17,11 @@ from twisted.python.failure import Failure
 
 from twisted_kv.constants import WATCH_HELD_SECONDS
 from twisted_kv.interfaces import Handler
-from twisted_kv.replica.handlers.base import Handlers, IRequestReplica, unchanged
+from twisted_kv.replica.handlers.base import HandlerContext, Handlers, unchanged
 from twisted_kv.replica.handlers.history_limits import DEFAULT_LIMITS, HistoryLimits, HistoryTrimmer
-from twisted_kv.replica.handlers.long_poll import LongPolls
 from twisted_kv.replica.log.pending import ReadAbandoned
-from twisted_kv.replica.stats import Stats
 from twisted_kv.state_machine.commands import (
     FROM_NOW_ON,
-    GROUP_COMMANDS,
     WATCHES,
     ChangesPage,
     Done,
@@ -40,46 +37,27 @@ from twisted_kv.transport.protocol import KV_WATCH, NotLeading
 
 
 class WatchHandlers(Handlers):
-    """Request handler for watches of one member of a group.
+    """Request handler for watches of one member of a group."""
 
-    Args:
-        long_polls: is checked after each change of state.
-    """
-
-    def __init__(
-        self,
-        node: int,
-        replica: Callable[[], IRequestReplica | None],
-        machine: GroupMachine,
-        clock: IReactorTime,
-        long_polls: LongPolls,
-        counts: Stats | None = None,
-        limits: HistoryLimits = DEFAULT_LIMITS,
-    ) -> None:
-        super().__init__(node, replica, counts, lambda: machine.cluster)
+    def __init__(self, context: HandlerContext, machine: GroupMachine, limits: HistoryLimits = DEFAULT_LIMITS) -> None:
+        super().__init__(context)
         self._machine = machine
-        self._stats = counts or Stats()
-        self._polls = WatchPolls(machine, clock, self._run_job, self._read_changes, self._stop_history)
-        self._trimmer = HistoryTrimmer(machine.shards_with_history, self._run_job, clock, limits)
+        self._polls = WatchPolls(machine, self._clock, self._run_job, self._read_changes, self._stop_history)
+        self._trimmer = HistoryTrimmer(machine.shards_with_history, self._run_job, self._clock, limits)
         machine.observe_histories(self._trimmer.on_growth)
-        self._long_polls = long_polls
-        long_polls.observe(self._on_change)
+        self._long_polls.observe(self._on_change)
 
     @property
     def handlers(self) -> Mapping[str, Handler]:
         """Verb → request handler."""
-        return {KV_WATCH: self._handler(KV_WATCH, self.watch)}
-
-    def watch(self, body: bytes) -> Deferred[Any]:
-        """Handle KV_WATCH."""
-        query = WATCHES.decode(body)
-        return self._wrong_cluster(query.cluster) or ensureDeferred(self._watch(query))
+        watch = self._checked(WATCHES, lambda query: ensureDeferred(self._watch(query)))
+        return {KV_WATCH: self._handler(KV_WATCH, watch)}
 
     async def _watch(self, query: ReadChanges) -> Any:
         shards = {position.shard for position in query.positions}
         starting = shards.intersection(self._machine.serving).difference(self._machine.shards_with_history())
         if starting:
-            started = await self._submit(GROUP_COMMANDS.encode(KeepHistory(tuple(sorted(starting)))), unchanged)
+            started = await self._submit_command(KeepHistory(tuple(sorted(starting))))
             if not isinstance(started, Done):
                 return started
         if any(position.revision == FROM_NOW_ON for position in query.positions):
@@ -104,7 +82,7 @@ class WatchHandlers(Handlers):
         return returning(None) if replica is None or not replica.is_leader else replica.query_in_slices(query)
 
     def _stop_history(self, shards: tuple[int, ...]) -> None:
-        self._submit(GROUP_COMMANDS.encode(KeepHistory(shards, is_kept=False)), unchanged)
+        self._submit_command(KeepHistory(shards, is_kept=False))
 
     def _on_change(self) -> None:
         if self._long_polls.is_closed:

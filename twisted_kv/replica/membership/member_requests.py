@@ -6,17 +6,18 @@ A change that would leave the group without a reachable majority is refused, wit
 from __future__ import annotations
 
 from collections.abc import Callable, Mapping
+from dataclasses import replace
 from typing import Any, Final
 
 import msgspec
-from twisted.internet.defer import Deferred, ensureDeferred
+from twisted.internet.defer import ensureDeferred
 from twisted.internet.task import deferLater
 
 from twisted_kv.codec import Malformed
 from twisted_kv.consensus.types import NOBODY, NodeID, TransferLeadership
 from twisted_kv.constants import ELECTION_TICKS, TICK_SECONDS
 from twisted_kv.interfaces import CallNotAuthorized, Handler, LostAnswer, NotSent
-from twisted_kv.replica.handlers.base import Handlers, unchanged
+from twisted_kv.replica.handlers.base import HandlerContext, Handlers, unchanged
 from twisted_kv.replica.log.ready_loop import Replica
 from twisted_kv.replica.member_parts import MemberParts
 from twisted_kv.replica.membership.greetings import CALL_SECONDS, Greetings, group_name
@@ -46,7 +47,7 @@ OUTDATED_ADDRESS: Final = (
 
 
 class MemberRequests(Handlers):
-    """The handler of ADM_MEMBERS.
+    """The handler of ADM_MEMBERS. It also answers while the group may not serve clients.
 
     Args:
         replica: returns the running replica; None until this directory is a member.
@@ -54,12 +55,13 @@ class MemberRequests(Handlers):
 
     def __init__(
         self,
+        context: HandlerContext,
         parts: MemberParts,
         record: MemberRecord,
         greetings: Greetings,
         replica: Callable[[], Replica | None],
     ) -> None:
-        super().__init__(parts.node, replica, parts.stats, lambda: record.cluster)
+        super().__init__(replace(context, replica=replica))
         self._parts = parts
         self._record = record
         self._greetings = greetings
@@ -68,7 +70,8 @@ class MemberRequests(Handlers):
     @property
     def handlers(self) -> Mapping[str, Handler]:
         """Verb → request handler."""
-        return {ADM_MEMBERS: self._handler(ADM_MEMBERS, self.change)}
+        change = self._checked(CHANGE_MEMBERS, lambda request: ensureDeferred(self._change(request)))
+        return {ADM_MEMBERS: self._handler(ADM_MEMBERS, change)}
 
     def learners(self) -> list[dict[str, Any]]:
         """Return the servers that are being added, and the spares, as plain values; [] if not leading."""
@@ -82,13 +85,8 @@ class MemberRequests(Handlers):
             for node, seen in found
         ]
 
-    def change(self, body: bytes) -> Deferred[Any]:
-        """Handle ADM_MEMBERS. A repeated request has no further effect."""
-        request = CHANGE_MEMBERS.decode(body)
-        wrong = self._wrong_server(self._parts.gid, request.gid) or self._wrong_cluster(request.cluster)
-        return wrong or ensureDeferred(self._change(request))
-
     async def _change(self, request: ChangeMember) -> Any:
+        """Handle ADM_MEMBERS. A repeated request has no further effect."""
         replica = self._running()
         if replica is None or not replica.is_leader:
             return NotLeading(self._node, NOBODY if replica is None else replica.standing.leader)

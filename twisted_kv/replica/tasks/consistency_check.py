@@ -22,7 +22,7 @@ from twisted_kv.consensus.quorum import is_quorum
 from twisted_kv.consensus.types import NodeID
 from twisted_kv.errors import StartRefused
 from twisted_kv.interfaces import Handler, LostAnswer, NotSent
-from twisted_kv.replica.handlers.base import Handlers
+from twisted_kv.replica.handlers.base import HandlerContext, Handlers
 from twisted_kv.replica.handlers.hash_handlers import HashHandlers
 from twisted_kv.replica.log.ready_loop import Replica
 from twisted_kv.replica.member_parts import MemberParts
@@ -134,23 +134,28 @@ class ConsistencyCheck(Handlers):
     """The part of one member in the comparisons.
 
     Args:
+        hashes: computes the hashes of this member.
         seconds: approximate time between two comparisons; NEVER: this member starts none, but answers those of others.
         failed: called with the reason if this member must stop.
     """
 
     def __init__(
-        self, parts: MemberParts, machine: GroupMachine, seconds: float, failed: Callable[[Failure], None]
+        self,
+        context: HandlerContext,
+        parts: MemberParts,
+        machine: GroupMachine,
+        hashes: HashHandlers,
+        seconds: float,
+        failed: Callable[[Failure], None],
     ) -> None:
-        super().__init__(parts.node, lambda: self._running_replica, parts.stats)
+        super().__init__(context)
         self._log_fields = parts.log_fields
-        self._gid = parts.gid
         self._peers = parts.peers
         self._machine = machine
         self._network = parts.network
-        self._clock = parts.clock
         self._random = parts.random
         self._seconds = seconds
-        self._hashes: HashHandlers | None = None
+        self._hashes = hashes
         self._running_replica: Replica | None = None
         self._voters: frozenset[NodeID] = frozenset()
         self._fail = failed
@@ -159,13 +164,9 @@ class ConsistencyCheck(Handlers):
         self._was_leader = False
         self._stopped = False
 
-    def handlers(self, digesting: HashHandlers) -> Mapping[str, Handler]:
-        """Return verb → request handler.
-
-        Args:
-            digesting: computes the hashes of this member.
-        """
-        self._hashes = digesting
+    @property
+    def handlers(self) -> Mapping[str, Handler]:
+        """Verb → request handler."""
         return {PEER_VERDICT: self._handler(PEER_VERDICT, self.verdict)}
 
     def start(self, replica: Replica, voters: frozenset[NodeID]) -> None:
@@ -289,7 +290,6 @@ class ConsistencyCheck(Handlers):
 
     async def _ask_all(self, at: int) -> dict[NodeID, Digests]:
         """Return node → hashes of every member that answers."""
-        assert self._hashes is not None
         body = DIGESTS_REQUEST.encode(DigestsRequest(self._gid, at, self._machine.cluster))
         peers = dict(self._peers)  # the members may change before all have answered
         asked = [
