@@ -3,13 +3,20 @@
 from __future__ import annotations
 
 import math
+from collections import deque
 from collections.abc import Mapping
+from typing import Final
 
-from twisted_kv.placement.balance import ShardLoad
+from twisted_kv.placement.balance import ShardLoad, find_imbalance
 from twisted_kv.placement.layout import KEY_BYTES
 from twisted_kv.placement.room import GroupRoom
 from twisted_kv.state_machine.configuration import Configuration
 from twisted_kv.transport.protocol import GroupLoad
+
+SMOOTHING_SHARE: Final = 1 / 8
+"""The rates of requests are averaged over this share of the time for which the load must be uneven."""
+LASTING_SHARE: Final = 3 / 4
+"""The lasting load of a shard is its lowest one during this share of that time. Before, the averages still rise."""
 
 
 def room_of(load: GroupLoad) -> GroupRoom:
@@ -51,3 +58,47 @@ class LoadMeter:
     def loads(self, shards: int) -> list[ShardLoad]:
         """Return the load of each of so many shards."""
         return [self._loads.get(shard, ShardLoad()) for shard in range(shards)]
+
+
+class LastingLoad:
+    """Finds the load that is worth an exchange of shards.
+
+    The load must have been uneven for the whole time under one configuration, so there is a pause after each exchange.
+    And a shard counts only with the load that it has kept, since a hot key may wander from shard to shard.
+    """
+
+    def __init__(self) -> None:
+        self._meter = LoadMeter()
+        # The number of the configuration under which the load is uneven, and since when; None: it is even.
+        self._uneven: int | None = None
+        self._uneven_since = 0.0
+        self._earlier: deque[tuple[float, list[ShardLoad]]] = deque()
+
+    def add(self, now: float, reports: Mapping[int, GroupLoad], owners: Configuration, seconds: float) -> None:
+        """Add the reports of the groups at one moment. ``seconds`` is the time for which a load must last."""
+        self._meter.add(now, reports, owners, seconds * SMOOTHING_SHARE)
+        loads = self._meter.loads(len(owners.shards))
+        # With all shards pinned, no exchange is searched for.
+        found = find_imbalance(owners.shards, loads, {*range(len(loads))})
+        uneven = None if found is None else owners.num
+        if uneven != self._uneven:
+            self._uneven, self._uneven_since = uneven, now
+        if not self._earlier or now - self._earlier[-1][0] >= seconds * SMOOTHING_SHARE:
+            self._earlier.append((now, loads))
+        while len(self._earlier) > 1 and now - self._earlier[1][0] >= seconds * LASTING_SHARE:
+            self._earlier.popleft()
+
+    def restart(self) -> None:
+        """Count the time from the next reports on."""
+        self._uneven = None
+
+    def loads(self, now: float, owners: Configuration, seconds: float) -> list[ShardLoad]:
+        """Return the lasting load of each shard; none unless the load has been uneven for ``seconds``."""
+        if self._uneven != owners.num or not 0 <= seconds <= now - self._uneven_since:
+            return []
+        present = self._meter.loads(len(owners.shards))
+        samples = zip(present, *[loads for _, loads in self._earlier], strict=True)
+        rates = [min([load.requests_per_second for load in of_shard]) for of_shard in samples]
+        # If most requests wander, what is left of them in the averages would look like an uneven load.
+        is_steady = 2 * sum(rates) >= sum([load.requests_per_second for load in present])
+        return [ShardLoad(load.size_bytes, rate * is_steady) for load, rate in zip(present, rates, strict=True)]

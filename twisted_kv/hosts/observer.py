@@ -14,10 +14,9 @@ from twisted.internet.defer import ensureDeferred
 from twisted.internet.interfaces import IReactorTime
 
 from twisted_kv.errors import KVError
-from twisted_kv.hosts.load_meter import LoadMeter, room_of
+from twisted_kv.hosts.load_meter import LastingLoad, room_of
 from twisted_kv.hosts.messages import SILENT_SECONDS, SupervisorReport
 from twisted_kv.interfaces import LeaderCall
-from twisted_kv.placement.balance import find_imbalance
 from twisted_kv.placement.layout import HostState, Layout, ObservedGroup
 from twisted_kv.placement.rules import is_majority_silent
 from twisted_kv.process_memory import FILLING_SHARE
@@ -41,8 +40,6 @@ from twisted_kv.waiting import gather
 ASK_SECONDS: Final = 1.5
 SERVER_SECONDS_MIN: Final = 60
 """A silent server on a host that answers is not replaced sooner: it may be starting on a busy machine."""
-SMOOTHING_SHARE: Final = 1 / 8
-"""The rates of requests are averaged over this share of the time for which the load must be uneven."""
 
 
 class ClusterObserver:
@@ -73,8 +70,7 @@ class ClusterObserver:
         self._counting_since = clock.seconds()
         self._groups: dict[int, ObservedGroup] = {}
         self._silent_since: dict[ServerID, float] = {}
-        self._meter = LoadMeter()
-        self._uneven_since = inf
+        self._load = LastingLoad()
 
     @property
     def cluster(self) -> str:
@@ -116,7 +112,7 @@ class ClusterObserver:
     def _count_anew(self) -> None:
         self._counting_since = self._clock.seconds()
         self._silent_since.clear()
-        self._uneven_since = inf
+        self._load.restart()
 
     def _is_overdue(self, silent_since: float, seconds_min: float = 0) -> bool:
         seconds = self._machine.hosts.header.settings.replace_seconds
@@ -153,7 +149,8 @@ class ClusterObserver:
         found = {gid: answer for gid, answer in zip(gids, answers, strict=True) if answer is not None}
         self._groups = {gid: state for gid, (state, _) in found.items()}
         self._count_silent_servers()
-        self._measure({gid: load for gid, (_, load) in found.items()})
+        loads, settings = {gid: load for gid, (_, load) in found.items()}, self._machine.hosts.header.settings
+        self._load.add(self._clock.seconds(), loads, self._machine.history[-1], settings.balance_seconds)
 
     async def _ask_group(self, gid: int, endpoints: Sequence[str]) -> tuple[ObservedGroup, GroupLoad] | None:
         cluster, claimed_by = self.cluster, self._machine.query(QueryConfiguration(-1, gid)).claimed_by
@@ -186,14 +183,6 @@ class ClusterObserver:
                     silent_since[server.id] = self._silent_since.get(server.id, now)
         self._silent_since = silent_since
 
-    def _measure(self, loads: Mapping[int, GroupLoad]) -> None:
-        now, newest = self._clock.seconds(), self._machine.history[-1]
-        self._meter.add(now, loads, newest, self._machine.hosts.header.settings.balance_seconds * SMOOTHING_SHARE)
-        # With all shards pinned, no exchange is searched for.
-        shards = len(newest.shards)
-        is_uneven = find_imbalance(newest.shards, self._meter.loads(shards), {*range(shards)}) is not None
-        self._uneven_since = min(self._uneven_since, now) if is_uneven else inf
-
     # ── for the rules ──────────────────────────────────────────────────────────────────────────────
 
     def layout(self) -> Layout:
@@ -204,7 +193,7 @@ class ClusterObserver:
         if is_majority_silent(hosts):
             # When a partition ends, the hosts return one after the other. The last ones must not count as lost.
             self._count_anew()
-        is_uneven = 0 <= header.settings.balance_seconds <= self._clock.seconds() - self._uneven_since
+        loads = self._load.loads(self._clock.seconds(), newest, header.settings.balance_seconds)
         is_filling = any(state.room.fill() >= FILLING_SHARE for state in self._groups.values())
         return Layout(
             header,
@@ -213,6 +202,6 @@ class ClusterObserver:
             newest,
             frozenset(machine.ever_joined),
             frozenset([id for id, since in self._silent_since.items() if self._is_overdue(since, SERVER_SECONDS_MIN)]),
-            self._meter.loads(len(newest.shards)) if is_uneven else (),
-            moved_shards(newest, machine.history) if is_uneven or is_filling else frozenset(),
+            loads,
+            moved_shards(newest, machine.history) if loads or is_filling else frozenset(),
         )
