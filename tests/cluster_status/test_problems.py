@@ -55,12 +55,13 @@ def test_every_problem_has_a_message() -> None:
         ],
         "spares": [
             {"group": 7, "node": 5, "answers": True, "behind": 3, "spare": True},
-            {"group": 7, "node": 6, "answers": True, "behind": 1001, "spare": True},
+            {"group": 7, "node": 6, "answers": True, "behind": 1001, "late": True, "spare": True},
         ],
         "alone": [7],
         "cut_off": [7],
         "certificates": {"tcp:d:1": "tcp:d:1: its certificate is not for this host"},
         "unreached": [{"group": 7, "node": 2}],
+        "lagging": [{"group": 7, "node": 3}],
         "survives": [{"group": 7, "now": 0, "with_spares": 1}],
         "survives_hosts": [{"group": 7, "now": 0, "with_spares": 0}],
         "hosts": [
@@ -100,6 +101,7 @@ def test_every_problem_has_a_message() -> None:
         "node 4 is being added to group 7: it copies the data",
         "node 5 is being added to the controllers: it does not answer",
         "node 6, a spare of group 7, is not ready: 1001 entries behind",
+        "node 3 of group 7 is catching up, and does not count as a copy until then",
         "WARNING: group 7 is degraded: until its second server votes again, new writes are on one disk only",
         "WARNING: the failure of host k alone would stop group 7: spread the voters and controllers over more hosts",
         "WARNING: group 7 reaches no controller, so it follows no changes and notices no older copies: see its "

@@ -86,3 +86,12 @@ def test_the_leader_that_a_spare_remembers_does_not_count() -> None:
 def test_a_spare_needs_an_address() -> None:
     report = status(2, {1: {"learners": [learner(3, "spare")]}, 2: {}}, voters=2, replicas=2)
     assert report.missing_addresses == {7: 3}
+
+
+def test_servers_that_catch_up_are_no_copies() -> None:
+    leader = {"commit": 12, "applied": 12, "lagging": [3], "learners": [learner(4, "spare", 2) | {"late": True}]}
+    assert lines(status(4, {1: leader, 2: {}, 3: {"commit": 10, "applied": 10}, 4: SPARE}, voters=3)) == [
+        "group 7: survives no further failure",
+        "node 4, a spare of group 7, is not ready: 2 entries behind",
+        "node 3 of group 7 is catching up, and does not count as a copy until then",
+    ]

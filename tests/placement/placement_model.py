@@ -34,6 +34,7 @@ class ModelCluster:
 
     Attributes:
         silent, lost: names of the hosts that do not answer, and of those that are replaced because of that.
+        late: names of the hosts whose followers and learners answer, but do not catch up.
         copies: the most voters that all groups have had, or the lowest number of replicas since then.
         sizes, room: gid → bytes, and name of a host → its free bytes.
         capacities, needs: gid → the data that its memory can hold, and shard → the size of its data.
@@ -45,6 +46,7 @@ class ModelCluster:
         self.members, self.leaders, self.applied = {}, {}, {}
         self.listening, self.caught_up = set(), set()
         self.silent, self.lost, self.failed = set(), set(), set()
+        self.late = set()
         self.sizes, self.room = {}, {}
         self.capacities, self.needs = {}, {}
         self.loads, self.pinned = (), frozenset()
@@ -132,8 +134,13 @@ class ModelCluster:
         if self.leaders.get(gid) not in voting:
             self.leaders[gid] = voting[0]
         progress = [
-            ServerProgress(node, node in up, 0 if node in up and (gid, node) in self.caught_up else None)
-            for node in members.endpoints
+            ServerProgress(
+                node,
+                node in up,
+                int(at.split(":")[1] in self.late) if node in up and (gid, node) in self.caught_up else None,
+                is_late=at.split(":")[1] in self.late,
+            )
+            for node, at in members.endpoints.items()
             if node != self.leaders[gid]
         ]
         report = report_of(members, self.leaders[gid], tuple(progress))
@@ -185,12 +192,14 @@ class ModelCluster:
             members = members.with_learner(GroupMember(step.node, "x", step.endpoints[0]))
         elif step.action is Action.PROMOTE:
             assert (step.gid, step.node) in self.caught_up, "a server votes before it has the data"
+            assert step.host not in self.late, "a server votes before it has caught up"
             listed = self.configuration.groups.get(step.gid, step.endpoints)
             assert step.endpoints[0] in listed, "clients could not find the new voter"
             members = members.with_voter(step.node)
         elif step.action is Action.REMOVE:
             members = members.without(step.node)
         elif step.action is Action.LEAD:
+            assert step.node in self.observe(step.gid).copies, "the new leader has not caught up"
             self.leaders[step.gid] = step.node
         else:
             members = members.with_replicas(replicas)
@@ -204,10 +213,12 @@ class ModelCluster:
         asked_for = min(len(active), replicas if step.gid else max(3, replicas | 1))
         # Only the administrator lowers it, by asking for fewer replicas or hosts.
         allowed = min(before.failures_survived, (asked_for - 1) // 2)
-        if step.action is not Action.SET_REPLICAS and (before.members.replicas != 2 or len(after.members.voters) == 2):
+        # A leader on a late host is a copy only as long as it leads.
+        is_comparable = step.action not in (Action.SET_REPLICAS, Action.LEAD)
+        if is_comparable and (before.members.replicas != 2 or len(after.members.voters) == 2):
             assert after.failures_survived >= allowed, f"{step.text}: the group survives fewer failures"
         if step.action is Action.REMOVE and step.node in before.answering & before.members.incarnations.keys():
-            copies = len(after.answering & after.members.incarnations.keys())
+            copies = len(before.copies - {step.node})
             least = max(asked_for, min(replicas, len(before.members.voters)))
             assert copies >= least, f"{step.text}: too few copies are left"
 

@@ -11,6 +11,7 @@ from hypothesis import strategies as st
 from msgspec.structs import replace
 from placement_model import ModelCluster
 
+from twisted_kv.hosts.overview import failures_survived
 from twisted_kv.placement import rules
 from twisted_kv.placement.balance import ShardLoad
 from twisted_kv.placement.layout import Action
@@ -328,10 +329,29 @@ def test_one_hot_shard_is_reported_and_not_chased():
     assert action == "note" and "most of them in shard 5" in text and not cluster.taken
 
 
+def test_a_voter_that_catches_up_is_no_copy():
+    cluster = cluster_of(3)
+    cluster.late.add("h0003")
+    assert failures_survived(cluster.layout()) == (0, None)
+    assert texts(cluster.settle())[-1] == ("wait", "group-1-3 on h0003 catches up")
+
+
+@pytest.mark.parametrize("late", ["h0003", "h0004"], ids=["another voter", "the successor"])
+def test_a_host_leaves_only_when_those_that_stay_have_caught_up(late):
+    cluster = cluster_of(3)
+    cluster.add_host()
+    cluster.late |= {late, "h0002"}
+    assert cluster.remove_host("h0002") == ""
+    assert all(f"on {late} catches up" in step.text for step in cluster.settle())
+    assert "h0002" in cluster.hosts_of(1) and cluster.rows["h0002"].state == "leaving"
+    cluster.late.remove(late)
+    assert cluster.settle() == [] and cluster.rows["h0002"].state == "removed"
+
+
 def disturb(cluster, random, zones, places):
     """Do one thing that operators and machines do, unless the cluster could not survive it."""
     names = [row.id for row in cluster.rows.values() if row.state == "active"]
-    kinds = ["add", "add", "remove", "lose", "silence", "return", "replicas", "places"]
+    kinds = ["add", "add", "remove", "lose", "silence", "return", "replicas", "places", "late"]
     name, kind = random.choice(names), random.choice(kinds)
     if kind == "add":
         cluster.add_host(random.choice(zones), places())
@@ -339,6 +359,8 @@ def disturb(cluster, random, zones, places):
         cluster.remove_host(*{name, *random.sample(names, random.randint(0, 1))})
     elif kind == "places":
         cluster.commit(replace(cluster.rows[name], places=random.choice([0, places()])))
+    elif kind == "late":
+        cluster.late ^= {name}
     elif kind == "return":
         cluster.bring_back(name)
     elif kind == "replicas":
@@ -369,6 +391,7 @@ def test_from_any_state_the_steps_end_with_all_rules_met(seed):
             cluster.advance(random.choice)
     for name in sorted(cluster.silent - cluster.lost):
         cluster.bring_back(name)
+    cluster.late.clear()
     replicas = cluster.machine.hosts.header.settings.replicas
     while sum(cluster.rows[name].places > 0 for name in cluster.counts()) < max(3, replicas | 1):
         cluster.add_host(random.choice(zones), usual)

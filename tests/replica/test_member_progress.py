@@ -4,17 +4,22 @@ import pytest
 
 from twisted_kv.consensus.types import CoreStatus, PeerStatus, Role
 from twisted_kv.replica.membership.member_progress import MemberProgress
+from twisted_kv.replica.recent_commits import RecentCommits
 from twisted_kv.state_machine.members import GroupMember, formed_members
 
 MEMBERS = formed_members({1: "a", 2: "b", 3: "c"}, {})
 
 
 def progress(members, start, matched):
-    """Return what leader 1 sees at commit index 5000; ``matched``: of the peers that answer."""
+    """Return what leader 1 sees at commit index 5000, lately 4000; ``matched``: of the peers that answer."""
     peers = tuple(
         [PeerStatus(node=node, voter=node > 0, matched=index, active=True) for node, index in matched.items()]
     )
-    return MemberProgress(1, CoreStatus(1, Role.LEADER, 1, 1, 5000, 5000, 1, 5000, True, peers), members, start)
+    commits = RecentCommits()
+    commits.add(0, 4000, 2)
+    return MemberProgress(
+        1, CoreStatus(1, Role.LEADER, 1, 1, 5000, 5000, 1, 5000, True, peers), members, start, commits
+    )
 
 
 @pytest.mark.parametrize(("last", "start"), [(10, 0), (4500, 4800)])
@@ -43,5 +48,5 @@ def test_no_server_votes_while_only_the_leader_has_the_last_epoch():
 def test_a_learner_in_place_of_a_lost_directory_is_a_copy():
     members = MEMBERS.with_new_directory(3, "new")
     seen = progress(members, 1, {2: 5000, -3: 10})
-    assert [seen.of(node).is_copy for node in (2, 3)] == [False, True] and not seen.is_near(3)
+    assert [seen.of(node).is_copy for node in (2, 3)] == [False, True] and not seen.of(3).has_caught_up
     assert not progress(members.with_voter(3), 1, {3: 5000}).of(3).is_copy

@@ -18,6 +18,8 @@ from twisted_kv.transport.protocol import (
     HELLO,
     IAM,
     PEER_HELLO,
+    PEER_STEP,
+    STEP,
     WHO,
     ChangeMember,
     Hello,
@@ -220,3 +222,47 @@ def test_a_server_that_copies_the_data_does_not_vote_yet(changing):
     answers = []
     leader.handlers[ADM_MEMBERS](CHANGE_MEMBERS.encode(ChangeMember(GID, "promote", 4))).addBoth(answers.append)
     assert ANSWERS.decode(answers[0]).text.startswith("node 4: has copied 2.0 of about 0.0 MB")
+
+
+def delay_entries(group, node):
+    """Let entries wait on their way to a member, while heartbeats arrive. Return the function that delivers them."""
+    handlers, codec, waiting = group.network.handlers[f"e{node}"], group.members[node].parts.codec, []
+
+    def receive(body):
+        is_heartbeat = all(type(each).__name__ == "Heartbeat" for each in codec.decode(STEP.decode(body).body))
+        return handlers[PEER_STEP](body) if is_heartbeat else waiting.append(body)
+
+    def deliver():
+        group.network.handlers[f"e{node}"] = handlers
+        for body in waiting:
+            handlers[PEER_STEP](body)
+        group.advance(1)
+
+    group.network.handlers[f"e{node}"] = {**handlers, PEER_STEP: receive}
+    return deliver
+
+
+def test_a_member_that_lacks_a_few_entries_for_seconds_is_no_copy(changing):
+    """The entries may be large, or its link slow."""
+    group = changing.group
+    leader = group.members[group.leader()]
+    slow, other = [node for node in group.members if node != group.leader()]
+    group.start(4, joins=True)
+
+    def request(action, node, endpoint=""):
+        body = CHANGE_MEMBERS.encode(ChangeMember(GID, action, node, endpoint))
+        return ANSWERS.decode(changing.change(leader.handlers[ADM_MEMBERS](body)))
+
+    request("add", 4, "e4")
+    group.advance(2)
+    delayed = [delay_entries(group, node) for node in (slow, 4)]
+    group.put(1)
+    assert "lagging" not in leader.status(), "a busy follower is always a little behind"
+    group.put(5)
+    assert leader.status()["lagging"] == [slow] and leader.status()["learners"][0]["late"]
+    assert group.members[slow].status()["late"] and "late" not in group.members[other].status()
+    assert "entries behind" in request("promote", 4).text
+    assert f"could not serve without node {other}" in request("remove", other).text
+    for deliver in delayed:
+        deliver()
+    assert "lagging" not in leader.status() and isinstance(request("promote", 4), Done)

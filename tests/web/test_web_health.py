@@ -33,6 +33,10 @@ def test_a_server_that_has_caught_up_is_ready_when_it_votes(tmp_path: Path) -> N
     assert wrong(group_view(tmp_path, Replica(), voter=False, spare=True)) == {}
 
 
+def test_a_server_that_has_lacked_entries_for_seconds_is_not_ready(tmp_path: Path) -> None:
+    assert wrong(group_view(tmp_path, Replica(), late=True)).keys() == {"applied"}
+
+
 def test_before_the_directories_are_open_nothing_is_ready() -> None:
     assert not all_passed(run_checks(None, None))
 

@@ -21,6 +21,7 @@ from twisted_kv.cluster_status.report import (
     Outage,
     group_title,
     knows_leader,
+    lag_of,
     leader_of,
     with_controllers,
 )
@@ -57,6 +58,17 @@ def find_unreached(groups: Mapping[GroupName, Members]) -> list[AffectedServer]:
         if (member.role == "candidate" or member.missing)
         and leader_of(members) is not NO_MEMBER
         and not member.memory_demanded
+    ]
+
+
+def find_lagging(groups: Mapping[GroupName, Members]) -> list[AffectedServer]:
+    """Return the voters that follow their leader, and have not caught up."""
+    leaders = {name: leader_of(members) for name, members in groups.items()}
+    return [
+        AffectedServer(name, member.node)
+        for name, members in groups.items()
+        for member in members
+        if member.node in leaders[name].lagging and member.leader == leaders[name].node and lag_of(member, members)
     ]
 
 

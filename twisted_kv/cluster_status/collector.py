@@ -11,6 +11,7 @@ from twisted.internet.task import deferLater
 from twisted_kv.cluster_status.availability import (
     find_full_disks,
     find_gone_shards,
+    find_lagging,
     find_missing_addresses,
     find_outages,
     find_unreached,
@@ -156,6 +157,7 @@ class StatusCollector:
             cut_off=[gid for gid in shown if is_confirmed and leader_of(shown[gid]).cut_off],
             certificates={at: text for at, text in errors.items() if at in unreachable and "certificate" in text},
             unreached=find_unreached({name: needed[name] for name in needed if name not in unserved}),
+            lagging=find_lagging(needed),
             survives=find_survived(needed, unserved),
             placement=leader_of(members).placement,
             unreachable=unreachable,

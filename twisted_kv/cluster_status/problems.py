@@ -72,6 +72,7 @@ class ProblemKind(Enum):
     OLD_LOCK = auto()  # a transaction over several groups keeps keys locked
     MEMORY = auto()  # a group or a member lacks memory, or soon will
     LEARNER = auto()
+    LAGGING = auto()
     ALONE = auto()
     CRITICAL_HOST = auto()  # a group that survives the failure of a server depends on one host
     CUT_OFF = auto()
@@ -190,6 +191,9 @@ def _of_redundancy(report: ClusterReport) -> Iterator[Problem]:
     for learner in (*report.joining, *(spare for spare in report.spares if not spare.is_ready_spare)):
         text = _learner_text(learner)
         yield Problem(ProblemKind.LEARNER, Severity.NOTICE, text, learner.group, learner.node, learner.endpoint)
+    for server in report.lagging:
+        text = f"{server_title(server)} is catching up, and does not count as a copy until then"
+        yield _of_server(ProblemKind.LAGGING, server, text)
     for group in report.alone:
         text = f"group {group} is degraded: until its second server votes again, new writes are on one disk only"
         yield Problem(ProblemKind.ALONE, Severity.DANGER, text, group)

@@ -42,11 +42,12 @@ def count_ready_spares(leader: MemberStatus) -> int:
 
 
 def working_voters(members: Members) -> set[int]:
-    """Return the numbers of the voters that follow the leader, or lead, and can store entries."""
+    """Return the numbers of the voters that follow the leader, or lead, have caught up, and can store entries."""
     leader = leader_of(members)
     following = [member for member in members if member.voter and member.leader == leader.node]
     # A server that has lost its vote may not know that yet.
-    return {member.node for member in following if not member.disk_full} - {each.node for each in leader.learners}
+    learners = {each.node for each in leader.learners}
+    return {member.node for member in following if not member.disk_full} - learners - {*leader.lagging}
 
 
 def find_survived(groups: Mapping[GroupName, Members], unserved: Container[GroupName]) -> list[Redundancy]:

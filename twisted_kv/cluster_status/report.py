@@ -13,8 +13,6 @@ from typing import Any, Final, Literal, Self, TypeVar
 import msgspec
 from msgspec import Struct
 
-from twisted_kv.constants import BEHIND_ENTRIES_MAX
-
 GroupName = int | Literal["controller"]
 """A gid, or "controller" for the group of the controllers."""
 
@@ -93,13 +91,14 @@ class LearnerStatus(ServerFields):
     endpoint: str = ""
     answers: bool = False
     behind: int | None = None  # entries; None while it copies the data or does not answer
+    late: bool = False  # it lacks entries that were committed some seconds ago
     spare: bool = False
     returns: bool = False  # it gets the vote without a command when it has caught up
 
     @property
     def is_ready_spare(self) -> bool:
         """Whether it is a spare that has caught up."""
-        return self.spare and self.behind is not None and self.behind <= BEHIND_ENTRIES_MAX
+        return self.spare and self.behind is not None and not self.late
 
 
 class PlacementProblem(Struct):
@@ -141,6 +140,8 @@ class MemberStatus(ServerFields):
     applied: int = 0
     commit: int | None = None
     behind: int | None = None
+    late: bool = False  # it lacks entries that were committed some seconds ago
+    lagging: list[int] = []  # only from a leader: the voters that do not answer it, or have not caught up
     last: int = 0  # the last index of its log; sent only without a leader
     missing: int = 0  # entries that the group has reported as committed, and its log lacks
     voter: bool = True
@@ -334,6 +335,7 @@ class ClusterReport(Struct, kw_only=True):
     cut_off: list[int] = []  # groups whose leaders reach no controller, although the controllers have a leader
     certificates: dict[str, str] = {}  # endpoint → reason, for servers with which TLS fails for a certificate
     unreached: list[AffectedServer] = []  # they hear nothing of the leader of their group
+    lagging: list[AffectedServer] = []  # voters that follow their leader, but could not acknowledge a new entry soon
     survives: list[Redundancy] = []
     survives_hosts: list[Redundancy] = []  # the same counted by host, if there are several hosts
     hosts: list[HostReport] = []

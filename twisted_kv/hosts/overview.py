@@ -51,7 +51,7 @@ def failures_survived(layout: Layout) -> tuple[int, bool | None]:
     for gid in (CONTROLLERS, *layout.configuration.groups):
         state = layout.groups.get(gid)
         spare = -1 if state is None else state.failures_survived
-        voters = state.answering & state.members.incarnations.keys() if state else set()
+        voters = state.copies if state else set()
         hosts = [placed.host for node, placed in occupancy.needed(gid).items() if node in voters]
         most_on_a_host = max(Counter(host.row.id for host in hosts).values(), default=1)
         hosts_survived = min(hosts_survived, spare // most_on_a_host)

@@ -70,11 +70,18 @@ class ObservedGroup(NamedTuple):
         return {self.members.leader, *[each.node for each in self.members.progress if each.answers]}
 
     @property
+    def copies(self) -> set[int]:
+        """The numbers of the voters that have caught up, and that of the leader."""
+        caught_up = {self.members.leader, *[each.node for each in self.members.progress if each.has_caught_up]}
+        return caught_up & self.members.incarnations.keys()
+
+    @property
     def failures_survived(self) -> int:
         """How many more voters may fail. A group of two also needs the controllers to continue."""
         voters = self.members.incarnations.keys()
         needed = 1 if self.members.replicas == PAIR == len(voters) else len(voters) // 2 + 1
-        return len(voters & self.answering) - needed
+        # A group whose majority answers can serve, if slowly, also while some of that majority catch up.
+        return max(len(self.copies) - needed, min(0, len(voters & self.answering) - needed))
 
 
 @dataclass(frozen=True)
@@ -87,7 +94,7 @@ class Layout:
         configuration: the newest one.
         ever_joined: the gids of all configurations so far.
         failed: the servers that have been silent for so long that they are replaced.
-        loads: of each shard, if the load has been uneven for long enough; otherwise empty.
+        loads: the lasting one of each shard, if the load has been uneven for long enough; otherwise empty.
         pinned: the shards that an administrator has placed.
     """
 

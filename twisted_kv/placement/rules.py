@@ -17,7 +17,6 @@ from typing import Final
 
 import msgspec
 
-from twisted_kv.constants import BEHIND_ENTRIES_MAX
 from twisted_kv.placement.balance import find_imbalance
 from twisted_kv.placement.layout import (
     IDLE_ACTIONS,
@@ -234,7 +233,7 @@ class _Repair:
         if self._gid == CONTROLLERS or (replicas == PAIR) == (state.members.replicas == PAIR):
             return None
         # Without that value, one of two voters is no majority.
-        if replicas != PAIR and not state.members.incarnations.keys() <= state.answering:
+        if replicas != PAIR and state.members.incarnations.keys() != state.copies:
             return None
         return self._step(Action.SET_REPLICAS, f"set the number of replicas of {self._name} to {replicas}")
 
@@ -246,8 +245,7 @@ class _Repair:
             if objection := occupancy.objection(placed):
                 return self._step(Action.REMOVE, f"remove {placed.text}, because {objection}", placed)
             progress = next(each for each in members.progress if each.node == learner.node)
-            is_near = progress.answers and progress.behind is not None and progress.behind <= BEHIND_ENTRIES_MAX
-            if learner.returns or not is_near:
+            if learner.returns or not progress.has_caught_up:
                 return self._step(Action.WAIT, f"{placed.text} catches up: {progress.text}", placed)
             # With a dead voter beside the new one, the majority would be larger, and every other voter needed.
             dead = [voter for voter in self._voters(state) if self._is_dead(state, voter)]
@@ -266,7 +264,7 @@ class _Repair:
         if len(voters) <= wanted:
             return None
         worst = self._occupancy.worst(voters)
-        if not self._is_dead(state, worst) and (waiting := self._wait_for_silent(state)):
+        if not self._is_dead(state, worst) and (waiting := self._wait_for_copies(state, worst)):
             return waiting
         return self._step(Action.REMOVE, f"remove {worst.text}, because the group has more than {wanted} voters", worst)
 
@@ -275,7 +273,7 @@ class _Repair:
         voters, wanted = self._voters(state), occupancy.voters_wanted(gid)
         staying = [voter for voter in voters if not occupancy.objection(voter)]
         if len(staying) >= wanted:
-            return self._wait_for_silent(state)
+            return self._wait_for_copies(state)
         reason = occupancy.objection(occupancy.worst(voters)) or f"the group has {len(voters)} of {wanted} voters"
         zones = Counter(zone_of(voter.host) for voter in staying)
         if target := min(occupancy.targets(gid), key=lambda host: zones[zone_of(host)], default=None):
@@ -302,9 +300,14 @@ class _Repair:
             return self._step(Action.BLOCKED, f"{need}; no other host that answers has a place for it: {advice}")
         return self._step(Action.BLOCKED, f"{need}; every other host that answers has one already: add a host")
 
-    def _wait_for_silent(self, state: ObservedGroup) -> PlacementStep | None:
-        silent = next((voter for voter in self._voters(state) if voter.server.node not in state.answering), None)
-        return silent and self._step(Action.WAIT, f"{silent.text} does not answer its leader", silent)
+    def _wait_for_copies(self, state: ObservedGroup, leaving: Placed | None = None) -> PlacementStep | None:
+        """Wait until all voters answer, and all that stay have caught up."""
+        for voter in self._voters(state):
+            if voter.server.node not in state.answering:
+                return self._step(Action.WAIT, f"{voter.text} does not answer its leader", voter)
+            if voter.server.node not in state.copies and voter != leaving:
+                return self._step(Action.WAIT, f"{voter.text} catches up", voter)
+        return None
 
     def _voters(self, state: ObservedGroup) -> list[Placed]:
         return [self._servers[voter.node] for voter in state.members.voters]

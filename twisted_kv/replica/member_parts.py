@@ -15,6 +15,7 @@ from twisted_kv.consensus.types import NodeID, Restored
 from twisted_kv.constants import ELECTION_TICKS, REPLACE_SECONDS_DEFAULT, TICK_SECONDS
 from twisted_kv.interfaces import IConsensus, IDataStore, IDisk, ILogStore, INetwork, IStateMachine
 from twisted_kv.replica.group_memory import GroupMemory
+from twisted_kv.replica.recent_commits import RecentCommits
 from twisted_kv.replica.stats import Stats
 from twisted_kv.state_machine.feature_level import FEATURE_LEVEL
 
@@ -67,6 +68,7 @@ class MemberParts:
         is_spare: whether a new directory is to be added as a spare.
         replace_seconds: as leader, it gives the place of a server that is silent for so long to a spare; -1: never.
         memory: the limit of a member of a group; by default it has none.
+        commits: by which it judges who has caught up. Filled by membership/member_changes.
     """
 
     kind: Kind
@@ -94,6 +96,7 @@ class MemberParts:
     is_spare: bool = False
     replace_seconds: float = REPLACE_SECONDS_DEFAULT
     memory: GroupMemory = field(default_factory=GroupMemory)
+    commits: RecentCommits = field(default_factory=RecentCommits)
 
     @property
     def extra_seconds(self) -> float:

@@ -157,7 +157,13 @@ class RunningMember:
             facts |= {"last": core.last, **({"missing": reported - core.last} if reported > core.last else {})}
         if self.replica.disk_full:
             facts["disk_full"] = True
+        if core.commit < self._parts.commits.needed(core.known_commit):
+            facts["late"] = True
         members = self._record.members
+        if self.replica.is_leader:
+            progress, others = self._changes.progress(), sorted(members.incarnations.keys() - {self._parts.node})
+            if lagging := [node for node in others if not progress.of(node).has_caught_up]:
+                facts["lagging"] = lagging
         if members.replicas:
             facts["replicas"] = members.replicas
         # A commit in this epoch is not enough: a Paxos server accepts entries before it has the earlier ones.

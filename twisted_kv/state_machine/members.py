@@ -403,6 +403,7 @@ class ServerProgress(msgspec.Struct, frozen=True):
         fetched_bytes: received so far of the data of another server, which it copies if the log is not enough.
         total_bytes: size of all keys and values; only beside ``fetched_bytes``.
         is_copy: whether it is a learner in place of a voter whose directory was lost.
+        is_late: whether it lacks entries that were committed some seconds ago (replica/recent_commits).
     """
 
     node: int
@@ -411,6 +412,12 @@ class ServerProgress(msgspec.Struct, frozen=True):
     fetched_bytes: int = 0
     total_bytes: int = 0
     is_copy: bool = False
+    is_late: bool = False
+
+    @property
+    def has_caught_up(self) -> bool:
+        """Whether it could acknowledge a new entry soon. Only then does it count as a copy of the data."""
+        return self.answers and self.behind is not None and not self.is_late
 
     @property
     def text(self) -> str:

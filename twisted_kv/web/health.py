@@ -8,6 +8,7 @@ if it reports to the controllers, and all its servers are ready.
 from __future__ import annotations
 
 from collections.abc import Callable, Iterator, Sequence
+from functools import partial
 from typing import Final, NamedTuple
 
 from twisted_kv.cluster_status.report import MemberStatus, from_plain
@@ -60,7 +61,8 @@ def _checks(view: MemberView, probes: Probes) -> Iterator[Check]:
     status = from_plain(MemberStatus, view.member.status())
     yield Check(of, "directory", "the replica has stopped" if status.role == "stopped" else None)
     yield Check(of, "formed", NOT_FORMED if replica is None else None)
-    checks: dict[str, Callable[[Replica], str | None]] = {"leader": _leader, "applied": _applied, "disk": _disk}
+    applied = partial(_applied, status.late)
+    checks: dict[str, Callable[[Replica], str | None]] = {"leader": _leader, "applied": applied, "disk": _disk}
     for name, check in checks.items():
         yield Check(of, name, NOT_FORMED if replica is None else check(replica))
     yield Check(of, "vote", None if status.voter or status.spare else "it does not vote yet")
@@ -74,11 +76,11 @@ def _leader(replica: Replica) -> str | None:
     return f"no leader is known in term {standing.term}" if standing.leader == NOBODY else None
 
 
-def _applied(replica: Replica) -> str | None:
+def _applied(is_late: bool, replica: Replica) -> str | None:
     lag = replica.status().behind
     if lag is None:
         return "it is fetching the data of another member"
-    return f"{lag} entries are committed and not applied" if lag > BEHIND_ENTRIES_MAX else None
+    return f"{lag} entries are committed and not applied" if is_late or lag > BEHIND_ENTRIES_MAX else None
 
 
 def _disk(replica: Replica) -> str | None:

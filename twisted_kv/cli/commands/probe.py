@@ -104,4 +104,5 @@ def _serving_problem(kind: str, member: Mapping[str, Any]) -> str:
         return f"its {kind} is fetching the data of another member"
     if not member.get("voter", True) and not member.get("spare"):
         return f"it does not vote in its {kind} yet"
-    return f"its {kind} is {behind} entries behind its leader" if behind > BEHIND_ENTRIES_MAX else ""
+    is_behind = member.get("late") or behind > BEHIND_ENTRIES_MAX
+    return f"its {kind} is {behind} entries behind its leader" if is_behind else ""

@@ -28,6 +28,7 @@ from twisted_kv.replica.membership.lost_servers import lost_endpoints
 from twisted_kv.replica.membership.member_progress import MemberProgress
 from twisted_kv.replica.membership.member_record import MemberRecord
 from twisted_kv.replica.membership.verdict import Moment, StopReason
+from twisted_kv.replica.recent_commits import CAUGHT_UP_SECONDS
 from twisted_kv.state_machine.commands import GROUP_COMMANDS, SetMembers
 from twisted_kv.state_machine.controller_commands import CONFIGURATION_QUERIES, ConfigurationAnswer, QueryConfiguration
 from twisted_kv.state_machine.members import Members, Relation
@@ -114,6 +115,8 @@ class MemberChanges:
         if self._lost and now >= self._tells_lost_at and self._may_act():
             self._tells_lost_at = now + LOST_SECONDS
             self._greetings.ask_all(each for each in self._lost if each not in self._parts.peers.values())
+        if replica.standing.leader != NOBODY:
+            self._parts.commits.add(now, replica.status().known_commit, CAUGHT_UP_SECONDS + self._parts.extra_seconds)
         if replica.is_leader:
             self._lead()
         elif replica.standing.leader != NOBODY:
@@ -160,7 +163,7 @@ class MemberChanges:
         return answer.claimed_by == self._record.members.identity if answer.claimed_by else has_left
 
     def _lead(self) -> None:
-        members, progress = self._record.members, self._progress()
+        members, progress = self._record.members, self.progress()
         silent = [node for node in members.endpoints if node != self._parts.node and not progress.of(node).answers]
         # A learner that greets counts as answering for a moment, also if it gets no entries.
         still = {node: since for node, since in self._silent_since.items() if progress.of(node).behind is None}
@@ -180,7 +183,7 @@ class MemberChanges:
                 self._replica.step(LearnerSeen(-node))
         elif hello.phase == "waiting":
             following = members.with_new_directory(node, hello.incarnation)
-            self._propose(None if self._progress().refuse_removal(node, following) else following)
+            self._propose(None if self.progress().refuse_removal(node, following) else following)
 
     def _propose(self, following: Members | None) -> None:
         if following is not None:
@@ -191,13 +194,13 @@ class MemberChanges:
         """Return the members after the next change that needs no command; None if there is none."""
         if (moved := members.moved_to(self._parts.peers)) is not members:
             return moved
-        progress = self._progress()
+        progress = self.progress()
         for learner in members.learners:
-            if learner.returns and progress.is_near(learner.node):
+            if learner.returns and progress.of(learner.node).has_caught_up:
                 following = members.with_voter(learner.node)
                 if progress.refuse_promotion(following) is None:
                     return following
-        spare = next((each.node for each in members.spares if progress.is_near(each.node)), None)
+        spare = next((each.node for each in members.spares if progress.of(each.node).has_caught_up), None)
         if spare is None:
             return None
         for member in members.places:
@@ -211,9 +214,10 @@ class MemberChanges:
         now = self._parts.clock.seconds()
         return 0 <= self._parts.replace_seconds <= now - self._silent_since.get(node, now)
 
-    def _progress(self) -> MemberProgress:
-        record = self._record
-        return MemberProgress(self._parts.node, self._replica.status(), record.members, record.start.index)
+    def progress(self) -> MemberProgress:
+        """Return how far the other members are, if this one leads."""
+        parts, record = self._parts, self._record
+        return MemberProgress(parts.node, self._replica.status(), record.members, record.start.index, parts.commits)
 
 
 _addresses_logger: Final = Logger("twisted_kv.replica.addresses.Addresses")

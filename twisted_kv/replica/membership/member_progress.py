@@ -2,15 +2,11 @@
 
 from __future__ import annotations
 
-from typing import Final
-
 from twisted_kv.consensus.quorum import is_quorum
 from twisted_kv.consensus.types import CoreStatus, NodeID
+from twisted_kv.replica.recent_commits import RecentCommits
 from twisted_kv.state_machine.commands import Refused
 from twisted_kv.state_machine.members import Members, ServerProgress
-
-ENTRIES_BEHIND_MAX: Final = 1000
-"""A learner that lacks more cannot become a voter yet."""
 
 
 class MemberProgress:
@@ -23,12 +19,15 @@ class MemberProgress:
             entries up to there that most of the present voters lack.
     """
 
-    def __init__(self, leader: NodeID, status: CoreStatus, members: Members, start: int) -> None:
+    def __init__(
+        self, leader: NodeID, status: CoreStatus, members: Members, start: int, commits: RecentCommits
+    ) -> None:
         self._leader = leader
         self._members = members
         self._commit = status.commit
         self._start = start
-        self._needed = max(1, start, status.commit - ENTRIES_BEHIND_MAX)
+        self._recent = commits.needed(status.commit)
+        self._needed = max(1, start, self._recent)
         self._matched = {abs(peer.node): peer.matched for peer in status.peers if peer.active}
 
     def of(self, node: NodeID) -> ServerProgress:
@@ -37,12 +36,8 @@ class MemberProgress:
         # Until its first answer it counts as active, but has no entry.
         behind = max(0, self._commit - matched) if matched else None
         is_copy = member is not None and member.returns and member in self._members.learners
-        return ServerProgress(node, matched is not None, behind, is_copy=is_copy)
-
-    def is_near(self, node: NodeID) -> bool:
-        """Return whether another member answers, and lacks only a few entries."""
-        behind = self.of(node).behind
-        return behind is not None and behind <= ENTRIES_BEHIND_MAX
+        is_late = 0 < (matched or 0) < self._recent
+        return ServerProgress(node, matched is not None, behind, is_copy=is_copy, is_late=is_late)
 
     @property
     def are_voters_known(self) -> bool:
@@ -54,7 +49,7 @@ class MemberProgress:
         return self._refuse(self._leader, following, self._start)
 
     def refuse_removal(self, node: NodeID, following: Members) -> Refused | None:
-        """Refuse a change after which fewer than a majority of the voters answer and have nearly all entries."""
+        """Refuse a change after which fewer than a majority of the voters answer and have caught up."""
         return None if following.epoch == self._members.epoch else self._refuse(node, following, self._needed)
 
     def _refuse(self, node: NodeID, following: Members, index: int) -> Refused | None:

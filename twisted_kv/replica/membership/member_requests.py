@@ -82,6 +82,7 @@ class MemberRequests(Handlers):
         return [
             {"node": node.node, "endpoint": node.endpoint, "answers": seen.answers, "behind": seen.behind}
             | ({"spare": True} if node.is_spare else {"returns": True} if node.returns else {})
+            | ({"late": True} if seen.is_late else {})
             for node, seen in found
         ]
 
@@ -136,7 +137,9 @@ class MemberRequests(Handlers):
     # ── progress ───────────────────────────────────────────────────────────────────────────────────
 
     def _seen(self, replica: Replica) -> MemberProgress:
-        return MemberProgress(self._node, replica.status(), replica.members, self._record.start.index)
+        return MemberProgress(
+            self._node, replica.status(), replica.members, self._record.start.index, self._parts.commits
+        )
 
     async def _report(self, replica: Replica, members: Members) -> Done:
         others = [node for node in members.endpoints if node != self._node]
@@ -144,10 +147,9 @@ class MemberRequests(Handlers):
         return Done(encode_report(report_of(members, self._node, tuple(await gather(found)))))
 
     async def _progress(self, replica: Replica, members: Members, node: NodeID) -> ServerProgress:
-        """Return how far another member is. A learner that lacks many entries says how much it has copied."""
-        seen = self._seen(replica)
-        progress = seen.of(node)
-        if not progress.answers or seen.is_near(node) or node in members.incarnations:
+        """Return how far another member is. A learner that has not caught up says how much it has copied."""
+        progress = self._seen(replica).of(node)
+        if not progress.answers or progress.has_caught_up or node in members.incarnations:
             return progress
         hello = await self._greetings.ask(members.endpoints[node])
         if hello is None:
@@ -223,7 +225,7 @@ class MemberRequests(Handlers):
         if node in members.incarnations:
             return members
         following = members.with_voter(node)
-        if not self._seen(replica).is_near(node):
+        if not self._seen(replica).of(node).has_caught_up:
             progress = await self._progress(replica, members, node)
             if progress.answers and (progress.behind is not None or progress.fetched_bytes):
                 return Refused("Unavailable", f"node {node}: {progress.text}")

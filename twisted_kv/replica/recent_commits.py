@@ -1,0 +1,35 @@
+"""What a group had committed a short while ago. A member that has these entries has caught up.
+
+The measure is time, since a number of entries says nothing about their size or about the speed of a link.
+"""
+
+from __future__ import annotations
+
+from collections import deque
+from typing import Final
+
+CAUGHT_UP_SECONDS: Final = 2.0
+
+
+class RecentCommits:
+    """The commit indexes that one member has known in the last seconds.
+
+    >>> commits = RecentCommits()
+    >>> for second, index in enumerate([10, 20, 30, 40]):
+    ...     commits.add(second, index, 2.0)
+    >>> commits.needed(45), RecentCommits().needed(45)
+    (20, 45)
+    """
+
+    def __init__(self) -> None:
+        self._samples: deque[tuple[float, int]] = deque()
+
+    def add(self, now: float, index: int, kept_seconds: float) -> None:
+        """Record the present commit index, and forget those that are older than ``kept_seconds``."""
+        self._samples.append((now, index))
+        while now - self._samples[0][0] > kept_seconds:
+            self._samples.popleft()
+
+    def needed(self, commit: int) -> int:
+        """Return the index that a member must have in order to count as caught up, given the present commit index."""
+        return min(commit, self._samples[0][1]) if self._samples else commit
