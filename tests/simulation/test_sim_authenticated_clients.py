@@ -16,7 +16,17 @@ from twisted_kv.simulation.workloads.users import CheckedClerk
 from twisted_kv.state_machine.commands import OPENS, READS, SCANS, WRITES, Open, Operation, Read, Scan, Write
 from twisted_kv.state_machine.controller_commands import ADMIN_COMMANDS, AdminCommand, RemoveUser, SetUser
 from twisted_kv.state_machine.users import PEPPER_BYTES, User
-from twisted_kv.transport.protocol import CTL_CHANGE, CTL_QUERY, KV_OPEN, KV_READ, KV_SCAN, KV_WRITE
+from twisted_kv.transport.protocol import (
+    CTL_CHANGE,
+    CTL_QUERY,
+    KV_OPEN,
+    KV_READ,
+    KV_SCAN,
+    KV_WRITE,
+    RELAY,
+    RELAYS,
+    Relay,
+)
 
 OPERATION = Operation("p", "a", "v", 7, 3, 1)
 REQUESTS = [
@@ -81,6 +91,13 @@ def test_a_server_may_name_the_caller(verb, codec, message):
     AuthenticatedNetwork(recorder, forwarded_user("bob"), recorder, 10).call("sim:1", verb, body, 1.0)
     assert recorder.bodies == [body]
     assert len(recorder.writes_of) + len(recorder.changes_of) == (verb in (KV_WRITE, CTL_CHANGE))
+
+
+@pytest.mark.parametrize(("verb", "codec", "message"), REQUESTS)
+def test_the_caller_is_also_replaced_in_a_request_that_is_passed_on(verb, codec, message):
+    recorder, body = Recorder(), RELAYS.encode(Relay(verb, codec.encode(message), 1.0))
+    AuthenticatedNetwork(recorder, authenticated_user("bob"), recorder, 10).call("sim:1", RELAY, body, 1.0)
+    assert codec.decode(RELAYS.decode(recorder.bodies[0]).body).caller == "user:bob"
 
 
 def test_a_server_adds_the_pepper_of_a_table_of_users():

@@ -21,13 +21,25 @@ from twisted_kv.state_machine.commands import CLOSE_SESSIONS, OPENS, READS, SCAN
 from twisted_kv.state_machine.commit_commands import HELD_REQUESTS
 from twisted_kv.state_machine.controller_commands import ADMIN_COMMANDS, SetUser
 from twisted_kv.state_machine.users import PEPPER_BYTES
-from twisted_kv.transport.protocol import CTL_CHANGE, KV_CLOSE, KV_OPEN, KV_READ, KV_SCAN, KV_WAIT, KV_WATCH, KV_WRITE
+from twisted_kv.transport.protocol import (
+    CTL_CHANGE,
+    KV_CLOSE,
+    KV_OPEN,
+    KV_READ,
+    KV_SCAN,
+    KV_WAIT,
+    KV_WATCH,
+    KV_WRITE,
+    RELAY,
+    RELAYS,
+)
 
 _CODECS: Final[Mapping[str, Codec[Any]]] = {
     KV_WRITE: WRITES,
     KV_READ: READS,
     KV_WAIT: HELD_REQUESTS,
     KV_OPEN: OPENS,
+    KV_CLOSE: CLOSE_SESSIONS,
     KV_SCAN: SCANS,
     KV_WATCH: WATCHES,
     CTL_CHANGE: ADMIN_COMMANDS,
@@ -86,24 +98,26 @@ class AuthenticatedNetwork:
         self.close = network.close
 
     def send(self, endpoint: str, verb: str, body: bytes) -> None:
-        if verb == KV_CLOSE and self._identity.claimed_caller != self._identity.caller:
-            body = CLOSE_SESSIONS.encode(
-                msgspec.structs.replace(CLOSE_SESSIONS.decode(body), caller=self._identity.caller)
-            )
-        self._network.send(endpoint, verb, body)
+        self._network.send(endpoint, verb, self._with_caller(verb, body))
 
     def call(self, endpoint: str, verb: str, body: bytes, timeout: float, seconds_max: float = inf) -> Deferred[bytes]:
+        return self._network.call(endpoint, verb, self._with_caller(verb, body), timeout, seconds_max)
+
+    def _with_caller(self, verb: str, body: bytes) -> bytes:
+        if verb == RELAY:
+            request = RELAYS.decode(body)
+            return RELAYS.encode(msgspec.structs.replace(request, body=self._with_caller(request.verb, request.body)))
         codec = _CODECS.get(verb)
-        if codec is not None:
-            command = codec.decode(body)
-            if verb == KV_WRITE:
-                self._permissions.on_write_sent(self._identity.caller, self._shards, command.operations)
-            elif verb == CTL_CHANGE:
-                self._permissions.on_change_sent(self._identity.caller, command.session, command.sequence)
-                if isinstance(command.change, SetUser):
-                    pepper = self._identity.caller.encode().ljust(PEPPER_BYTES)
-                    command = msgspec.structs.replace(command, pepper=pepper)
-            if self._identity.claimed_caller != self._identity.caller:
-                command = msgspec.structs.replace(command, caller=self._identity.caller)
-            body = codec.encode(command)
-        return self._network.call(endpoint, verb, body, timeout, seconds_max)
+        if codec is None:
+            return body
+        command = codec.decode(body)
+        if verb == KV_WRITE:
+            self._permissions.on_write_sent(self._identity.caller, self._shards, command.operations)
+        elif verb == CTL_CHANGE:
+            self._permissions.on_change_sent(self._identity.caller, command.session, command.sequence)
+            if isinstance(command.change, SetUser):
+                pepper = self._identity.caller.encode().ljust(PEPPER_BYTES)
+                command = msgspec.structs.replace(command, pepper=pepper)
+        if self._identity.claimed_caller != self._identity.caller:
+            command = msgspec.structs.replace(command, caller=self._identity.caller)
+        return codec.encode(command)

@@ -12,7 +12,7 @@ import shutil
 from collections.abc import Callable, Mapping, Sequence
 from functools import partial
 from random import Random
-from typing import Final, cast
+from typing import Final
 
 from twisted.internet.defer import ensureDeferred
 from twisted.python.failure import Failure
@@ -371,7 +371,7 @@ class Cluster(ReplaceableMembers):
         network = SessionIdChecker(
             self._network_of(host, identity), self.checker.add_violation, name, self._options.shards
         )
-        return Clerk(self.endpoints(CONTROLLERS), host.clock, random, cast(INetwork, network), identity.claimed_caller)
+        return Clerk(self.endpoints(CONTROLLERS), host.clock, random, network, identity.claimed_caller)
 
     def controller_clerk(self, name: str, identity: ClientIdentity = ANONYMOUS) -> ControllerClerk:
         """Return a ControllerClerk on a host of its own."""

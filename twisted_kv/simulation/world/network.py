@@ -18,6 +18,7 @@ from twisted.internet.defer import Deferred, maybeDeferred, succeed
 from twisted.internet.interfaces import IDelayedCall
 from twisted.python.failure import Failure
 
+from twisted_kv.constants import UNKNOWN_NAME
 from twisted_kv.interfaces import Handler, INetwork, LostAnswer, NotSent
 from twisted_kv.simulation.world.links import RELIABLE, Conditions, Links
 from twisted_kv.simulation.world.world import Host, World, between, chance
@@ -210,6 +211,10 @@ class Listener:
     def _serve(self, request: SimulatedRequest, hub: Hub) -> None:
         if not request.may_execute():
             del self.in_progress[request]
+            return
+        if request.verb not in self._handlers:
+            del self.in_progress[request]
+            request.fail(NotSent(f"{UNKNOWN_NAME} {request.verb}", is_connected=True))
             return
         hub.traffic.served[self._endpoint] += 1
         request.record("served")
