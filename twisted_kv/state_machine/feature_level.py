@@ -39,6 +39,8 @@ EDITS_LEVEL: Final = 2
 """An operation can carry only the difference between the old value and the new one."""
 DROPPED_HOSTS_LEVEL: Final = 2
 """The table of hosts remembers deleted rows, whose certificates stay revoked."""
+LEADERS_LEVEL: Final = 3
+"""The table of hosts stores where leaders should run, and the maintenance of a host."""
 
 LEVEL_SPACE: Final = "level"
 LEVEL_ROW: Final = "current"
