@@ -26,7 +26,7 @@ class FakeGroup:
         self.delay: Deferred[None] | None = None
         self.error: Exception | None = None
 
-    def next_deadline(self) -> int | None:
+    def next_clock_time(self) -> int | None:
         return min(self.deadlines, default=None)
 
     def submit(self, command: bytes) -> Deferred[Any]:

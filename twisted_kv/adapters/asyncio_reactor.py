@@ -13,7 +13,7 @@ import os
 import socket
 import sys
 import time
-from collections.abc import Callable
+from collections.abc import AsyncGenerator, Callable
 from contextlib import suppress
 from typing import Any, Final, Generic, Protocol, TypeVar
 from weakref import finalize
@@ -48,9 +48,10 @@ class LoopClient(Generic[C_co]):
     Args:
         loop: runs as long as the client is used.
         make: returns the client, given the reactor.
+        is_own_loop: whether the loop is that of the blocking clients, and not of the program.
     """
 
-    def __init__(self, loop: asyncio.AbstractEventLoop, make: Callable[[Any], C_co]) -> None:
+    def __init__(self, loop: asyncio.AbstractEventLoop, make: Callable[[Any], C_co], is_own_loop: bool = False) -> None:
         self.loop = loop
         client_log.add_loop(loop)
         self._reactor = LoopReactor(loop)
@@ -59,6 +60,8 @@ class LoopClient(Generic[C_co]):
         if client in clients_without_controllers:
             clients_without_controllers[client] = loop
         self._closing: Deferred[None] | None = None
+        if not is_own_loop and hasattr(client, "_close_idle_sessions"):
+            self._reactor.call_at_end(client._close_idle_sessions)
         self._when_dropped = finalize(self, _close_dropped, loop, self.wrapped, self._reactor, os.getpid())
         self._when_dropped.atexit = False
 
@@ -128,6 +131,7 @@ class LoopReactor(AsyncioSelectorReactor):
 
     def __init__(self, loop: asyncio.AbstractEventLoop) -> None:
         self._loop = loop
+        self._until_end: Any = None
         super().__init__(loop)
         self._resolver = Resolver(self)
         self.installNameResolver(self._resolver)
@@ -144,6 +148,26 @@ class LoopReactor(AsyncioSelectorReactor):
         self._loop.call_soon(call.run)
         return call
 
+    def call_at_end(self, function: Callable[[], Deferred[Any]]) -> None:
+        """Call a function when ``asyncio.run`` ends before this reactor is closed, and wait for its result.
+
+        A loop has no hook for its end, but it closes the asynchronous generators that were begun in it.
+        """
+
+        async def until_end() -> AsyncGenerator[None, None]:
+            try:
+                yield
+            except GeneratorExit:
+                await function().asFuture(self._loop)
+
+        self._until_end = until_end()
+        self._advance_generator()
+
+    def _advance_generator(self) -> None:
+        if self._until_end is not None and not self._until_end.ag_running:
+            with suppress(StopIteration, StopAsyncIteration):
+                self._until_end.asend(None).send(None)
+
     def installWaker(self) -> None:
         """Do nothing: threads wake the loop by ``call_soon_threadsafe``."""
 
@@ -159,6 +183,7 @@ class LoopReactor(AsyncioSelectorReactor):
 
     def close(self) -> None:
         """Remove everything of this reactor from the loop."""
+        self._advance_generator()
         self.fireSystemEvent("shutdown")
         self._resolver.close()
         timer: Any = getattr(self, "_timerHandle", None)  # private to Twisted; without it one harmless timer is left

@@ -12,11 +12,12 @@ from __future__ import annotations
 import asyncio
 import atexit
 import os
+import sys
 import threading
 from collections import deque
 from collections.abc import Callable
 from contextlib import suppress
-from functools import partial
+from functools import cache, partial
 from queue import SimpleQueue
 from typing import Final, Protocol
 from weakref import WeakSet
@@ -35,8 +36,8 @@ class LoopUser(Protocol):
     def _close_after_fork(self) -> None:
         """Close the connections in a forked child; they belong to the parent."""
 
-    def _finish_revocations(self) -> None:
-        """Wait until the keys of all ended leases are deleted, at the end of the process."""
+    def _before_exit(self) -> None:
+        """Wait until the keys of all ended leases are deleted, and the sessions closed. The client stays usable."""
 
 
 class _Wake:
@@ -194,6 +195,7 @@ def acquire(client: LoopUser) -> LoopThread:
         if started is not thread:  # a signal handler has started another one meanwhile
             started.stop()
         thread._users.add(client)
+        _watch_exit_of_worker(os.getpid())
         return thread
 
 
@@ -211,10 +213,25 @@ def release(client: LoopUser, thread: LoopThread) -> None:
 def _on_exit() -> None:
     """Finish the work of the daemon threads, which Python stops wherever they are."""
     # After Ctrl-C, others would wait for a lock or a job until its time to live is over.
-    for client in [] if _shared is None else [*_shared._users]:
-        client._finish_revocations()
+    if (thread := _shared) is not None:
+        for client in [*thread._users]:
+            client._before_exit()
+        # A client that was just dropped is closed by a function in the queue of the loop.
+        passed: SimpleQueue[None] = SimpleQueue()
+        if thread.run(partial(passed.put, None)):
+            passed.get()
     for worker in [*_log_workers]:
         worker.end(LOG_SECONDS_MAX)
+
+
+@cache
+def _watch_exit_of_worker(pid: int) -> None:
+    """Call ``_on_exit`` at the end of a process of ``multiprocessing``, which does not run the functions of atexit."""
+    if "multiprocessing" in sys.modules:
+        from multiprocessing import parent_process, util
+
+        if parent_process() is not None:
+            util.Finalize(None, _on_exit, exitpriority=0)
 
 
 def _on_fork() -> None:

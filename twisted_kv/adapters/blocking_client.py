@@ -117,8 +117,8 @@ class BlockingClient(ClientBase[C_co]):
         if self._client is not None:
             self._client.close_after_fork()
 
-    def _finish_revocations(self) -> None:
-        """Wait until the keys of all ended leases are deleted; only a Clerk has leases."""
+    def _before_exit(self) -> None:
+        """Only a Clerk has anything to do at the end of the process."""
 
     def _acquire_thread(self) -> background_loop.LoopThread:
         if self._thread is None or self._thread.belongs_to_parent:
@@ -132,7 +132,7 @@ class BlockingClient(ClientBase[C_co]):
         if self._closed:
             raise closed_error()
         if self._client is None or self._client.loop is not loop:
-            self._client = LoopClient(loop, self._make)
+            self._client = LoopClient(loop, self._make, is_own_loop=True)
         return self._client
 
     def _close_client(self, thread: background_loop.LoopThread, done: Callable[[None], object]) -> None:
@@ -381,10 +381,11 @@ class Clerk(BlockingClient[twisted_kv.Clerk]):
     scan = as_blocking(twisted_kv.Clerk.scan)
     configuration = as_blocking(twisted_kv.Clerk.configuration)
 
-    def _finish_revocations(self) -> None:
+    def _before_exit(self) -> None:
         if self._client is not None:
             with suppress(Closed):
                 self._call(twisted_kv.Clerk._finish_revocations)
+                self._call(twisted_kv.Clerk._close_idle_sessions)
 
     @copied_from(twisted_kv.Clerk.update)
     def update(self, key: str, function: Callable[[Any], Value | None], *, timeout: float | None = None) -> Any:

@@ -11,9 +11,9 @@ from asyncio import _get_running_loop
 from collections.abc import Sequence
 from random import Random
 from typing import Any, Final
-from weakref import ref
+from weakref import WeakKeyDictionary, WeakSet, ref
 
-from twisted.internet.defer import Deferred
+from twisted.internet.defer import Deferred, DeferredList
 from twisted.logger import LogEvent, formatEvent, globalLogBeginner, globalLogPublisher
 
 from twisted_kv.client import clerk, controller_clerk
@@ -70,6 +70,7 @@ class Clerk(clerk.Clerk):
         parts = _make_parts(controllers, reactor, credentials, timeout)
         super().__init__(*parts)
         self._own_network, self.timeout, self._follows_any_cluster = parts[-1], timeout, follow_any_cluster
+        _close_sessions_at_shutdown(parts[1], self)
         if controllers is None:
             clients_without_controllers[self] = None
 
@@ -140,6 +141,21 @@ def _make_parts(
     observer: Any = _show_unless_logged
     globalLogPublisher.addObserver(observer)  # adds it once
     return endpoints, reactor, Random(os.urandom(32)), network
+
+
+_clerks_of: Final[WeakKeyDictionary[Any, WeakSet[Clerk]]] = WeakKeyDictionary()
+
+
+def _close_sessions_at_shutdown(reactor: Any, client: Clerk) -> None:
+    """Have the sessions of a Clerk closed when its reactor stops, in case the program does not close it."""
+    if not hasattr(reactor, "addSystemEventTrigger"):
+        return
+    if reactor not in _clerks_of:
+        clerks = _clerks_of[reactor] = WeakSet()
+        reactor.addSystemEventTrigger(
+            "before", "shutdown", lambda: DeferredList([each._close_idle_sessions() for each in [*clerks]])
+        )
+    _clerks_of[reactor].add(client)
 
 
 def _installed_reactor() -> Any:

@@ -53,6 +53,9 @@ from twisted_kv.transport.protocol import Rejected
 
 RETRY_SECONDS: Final = 0.1
 REFRESH_SECONDS_MIN: Final = 1.0
+SESSION_IDLE_SECONDS: Final = 20 * 60.0
+"""A session is not used again after so long. The servers soon evict it, and a write in it whose answer is lost would
+have an unknown outcome."""
 _LIMIT_UNKNOWN: Final = f" in any cluster, and {VALUE_BYTES_DEFAULT} by default"
 
 
@@ -159,7 +162,8 @@ class Clerk(CoordinationCalls):
         return self._disconnected.wait() if self._is_connected else succeed(None)
 
     def _close_connections(self, _: Any) -> None:
-        self._close_sessions()
+        for group, sessions in self._by_group(self._sessions.values()).items():
+            group.close_sessions(sessions, self.caller, self.cluster)
         self._calls.close()
         self._followers.close()
         for group in [*self._groups.values(), *self._stopped_groups]:
@@ -168,15 +172,19 @@ class Clerk(CoordinationCalls):
         self._is_connected = False
         self._disconnected.happen()
 
-    def _close_sessions(self) -> None:
-        """Close the sessions, since a server stores only a limited number per shard."""
+    def _close_idle_sessions(self) -> Deferred[Any]:
+        """Close the sessions without calls, at the end of a program. The Clerk can still be used."""
+        by_group = self._by_group([] if self._closed else self._drop_idle_sessions(inf))
+        return DeferredList([group.end_sessions(some, self.caller, self.cluster) for group, some in by_group.items()])
+
+    def _by_group(self, sessions: Iterable[Session]) -> dict[GroupClient, list[Session]]:
+        """Return those of the sessions that are open, by their groups."""
         by_group: dict[GroupClient, list[Session]] = {}
-        for shard, session in self._sessions.items():
-            group = self._group_of_shard[shard] if shard < len(self._group_of_shard) else None
+        for session in sessions:
+            group = self._group_of_shard[session.shard] if session.shard < len(self._group_of_shard) else None
             if group is not None and session.number:
                 by_group.setdefault(group, []).append(session)
-        for group, sessions in by_group.items():
-            group.close_sessions(sessions, self.caller, self.cluster)
+        return by_group
 
     # ``Any`` stands for what the program gives: compiled code would raise a TypeError if it had another type.
     def _begin(self, verb: str, key: Any, value: Any, default: Any, timeout: Any) -> Deferred[Any]:
@@ -330,7 +338,10 @@ class Clerk(CoordinationCalls):
         self._pause_up_to(2 * RETRY_SECONDS).addCallback(lambda _: None if call.settled else self.route(call))
 
     def session_of(self, shard: int) -> Session:
-        session = self._sessions.get(shard)
+        session, now = self._sessions.get(shard), self._clock.seconds()
+        if session is not None and now - session.used_at > SESSION_IDLE_SECONDS and session.is_idle:
+            self._drop_idle_sessions(now - SESSION_IDLE_SECONDS / 2)
+            session = None
         if session is not None and session.is_held_up:
             # The calls in it keep it until they end. With the same nonce, the servers would return its number again.
             self._nonce = draw_nonce(self._random)
@@ -338,11 +349,19 @@ class Clerk(CoordinationCalls):
             session = None
         if session is None:
             session = self._sessions[shard] = Session(shard, self._nonce, self.route)
+        session.used_at = now
         return session
 
+    def _drop_idle_sessions(self, used_before: float) -> list[Session]:
+        """Forget and return sessions without calls. The next write to such a shard opens another one."""
+        idle = [session for session in self._sessions.values() if session.is_idle and session.used_at < used_before]
+        for session in idle:
+            del self._sessions[session.shard]
+        self._nonce = draw_nonce(self._random)
+        return idle
+
     def _close_retired(self, session: Session) -> None:
-        group = self._group_of_shard[session.shard] if session.shard < len(self._group_of_shard) else None
-        if group is not None:
+        for group in self._by_group([session]):
             group.close_sessions([session], self.caller, self.cluster)
 
     def unopened_sessions(self, gid: int, count: int) -> list[Session]:
@@ -352,7 +371,7 @@ class Clerk(CoordinationCalls):
             if len(unopened) >= count:
                 break
             if owner is not None and owner is group:
-                session = self.session_of(shard)
+                session = self._sessions.get(shard) or self.session_of(shard)
                 if not (session.number or session.opening):
                     unopened.append(session)
         return unopened

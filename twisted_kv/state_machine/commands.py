@@ -144,6 +144,12 @@ class CloseSessions(msgspec.Struct, frozen=True, array_like=True, tag="x"):
     cluster: str = ""
 
 
+class EvictSessions(msgspec.Struct, frozen=True, array_like=True, tag="es"):
+    """Delete sessions, given as (shard, number, last use), unless they were used again. Result: Done(how many)."""
+
+    sessions: tuple[tuple[int, int, int], ...]
+
+
 class AdvanceClock(msgspec.Struct, frozen=True, array_like=True, tag="k"):
     """Advance the clock of the group from ``since`` to ``now``, in ms, and delete the keys that are due.
 
@@ -210,6 +216,7 @@ GroupCommand = (
     | AdoptUsers
     | AdoptControllers
     | CloseSessions
+    | EvictSessions
     | AdvanceClock
     | KeepHistory
     | RaiseRevisions

@@ -41,6 +41,8 @@ DROPPED_HOSTS_LEVEL: Final = 2
 """The table of hosts remembers deleted rows, whose certificates stay revoked."""
 LEADERS_LEVEL: Final = 3
 """The table of hosts stores where leaders should run, and the maintenance of a host."""
+EVICTION_LEVEL: Final = 3
+"""The clock of a group ages its sessions, and the leader evicts them."""
 
 LEVEL_SPACE: Final = "level"
 LEVEL_ROW: Final = "current"

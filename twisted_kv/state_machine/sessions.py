@@ -80,6 +80,8 @@ class Sessions:
         self._result_bytes_max = result_bytes_max
         self._opened = 0
         self._uses = 0
+        # No session was last used before this. It only saves searches.
+        self._first_use = 0
         self._result_bytes = self.result_count = self.result_memory = 0
         self._sessions: dict[int, _Session] = {}
         self._numbers: dict[bytes, int] = {}
@@ -90,6 +92,24 @@ class Sessions:
 
     def __len__(self) -> int:
         return len(self._sessions)
+
+    @property
+    def uses(self) -> int:
+        """The number of uses so far, which is the time of the last one."""
+        return self._uses
+
+    def unused_since(self, uses: int) -> list[tuple[int, int, int]]:
+        """Return number, last use and count of results of each session whose last use is at most ``uses``."""
+        if uses < self._first_use:
+            return []
+        sessions = self._sessions
+        self._first_use = min([session.used for session in sessions.values()], default=self._uses + 1)
+        return [(number, each.used, len(each.results)) for number, each in sessions.items() if each.used <= uses]
+
+    def close_unused(self, number: int, used: int) -> bool:
+        """Delete a session if this is still its last use. Returns whether it was deleted."""
+        session = self._sessions.get(number)
+        return session is not None and session.used == used and self.close(number)
 
     def open(self, nonce: bytes, caller: str = "") -> int:
         """Return the number of the session with this nonce, which is opened if there is none.
@@ -255,7 +275,7 @@ class Sessions:
                 raise Malformed(f"a result of session {int(number)}, which does not exist")
             self._add_result(owner, int(sequence), RESULTS.decode(value))
             return
-        head = HEADS.decode(value)
+        head, self._first_use = HEADS.decode(value), 0
         session = self._sessions[int(number)] = _Session(head.nonce, head.floor, head.used)
         self._numbers[head.nonce] = int(number)
         for sequence_number, result in head.results:

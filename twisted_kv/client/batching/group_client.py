@@ -3,7 +3,9 @@
 from __future__ import annotations
 
 from collections.abc import Sequence
+from typing import Any, Final
 
+from twisted.internet.defer import Deferred, succeed
 from twisted.internet.interfaces import IReactorTime
 
 from twisted_kv.client.batching.batcher import Router
@@ -16,6 +18,9 @@ from twisted_kv.errors import Overloaded
 from twisted_kv.state_machine.commands import CLOSE_SESSIONS, CloseSessions
 from twisted_kv.state_machine.keys.leases import CHANGE_LEASE
 from twisted_kv.transport.protocol import KV_CLOSE
+
+END_SECONDS: Final = 0.5
+"""How long a group that does not answer delays the end of a program."""
 
 
 class GroupClient:
@@ -56,10 +61,20 @@ class GroupClient:
         """Tell the leader that these sessions are no longer needed. Does not wait for an answer."""
         # Older servers do not know the command and would stop at it in their logs.
         if sessions and self.writes.level >= 1:
-            numbers = tuple((session.shard, session.number) for session in sessions)
-            self.leader.send(KV_CLOSE, CLOSE_SESSIONS.encode(CloseSessions(numbers, caller, cluster)))
+            self.leader.send(KV_CLOSE, _encode_close(sessions, caller, cluster))
+
+    def end_sessions(self, sessions: Sequence[Session], caller: str, cluster: str) -> Deferred[Any]:
+        """As ``close_sessions``, but fires with the answer: a process that ends may not have sent its last message."""
+        if self.writes.level < 1:
+            return succeed(None)
+        return self.leader.attempt(KV_CLOSE, _encode_close(sessions, caller, cluster), END_SECONDS)
 
     def close(self) -> None:
         """Send nothing more and end all attempts."""
         self.stop()
         self.leader.close()
+
+
+def _encode_close(sessions: Sequence[Session], caller: str, cluster: str) -> bytes:
+    numbers = tuple([(session.shard, session.number) for session in sessions])
+    return CLOSE_SESSIONS.encode(CloseSessions(numbers, caller, cluster))

@@ -345,6 +345,7 @@ class Session:
         number: assigned by the servers; 0 until then.
         opening: whether a request to open is queued or in flight.
         waiting: calls without a sequence number.
+        used_at: when it was last chosen for a write.
     """
 
     __slots__ = (
@@ -357,6 +358,7 @@ class Session:
         "number",
         "opening",
         "shard",
+        "used_at",
         "waiting",
     )
 
@@ -365,6 +367,7 @@ class Session:
         self.nonce = nonce
         self.number = 0
         self.opening = False
+        self.used_at = 0.0
         self.waiting: deque[Call] = deque()
         self._send = send
         self._next_sequence = 1
@@ -378,6 +381,11 @@ class Session:
         while self._floor < self._next_sequence and self._floor not in self._in_flight:
             self._floor += 1
         return self._floor
+
+    @property
+    def is_idle(self) -> bool:
+        """Whether it is open, and has no calls."""
+        return self.number != 0 and not self._in_flight and not self.waiting
 
     @property
     def is_held_up(self) -> bool:

@@ -1,4 +1,4 @@
-"""Advances the clock of a group while it has keys that expire (state_machine/keys/expiry).
+"""Advances the clock of a group while it has sessions, or keys that expire (state_machine/keys/expiry).
 
 The leader logs how far the clock should be: its last time, and what has passed since that was logged, as far as this
 member knows. So a new leader counts the time before its election too, and between two entries the clock never advances
@@ -56,7 +56,7 @@ class ExpiryClock:
         if not self._replica.is_leader:
             self._interval = LOGGED_MS_MIN
             return
-        deadline = None if self._is_logging else self._machine.next_deadline()
+        deadline = None if self._is_logging else self._machine.next_clock_time()
         if deadline is None:
             return
         now = self._time + int(1000 * (self._clock.seconds() - self._reached))
@@ -78,7 +78,7 @@ class ExpiryClock:
         self._is_logging = False
         if self._machine.clock == now:
             self._time, self._reached = now, began
-            deadline = self._machine.next_deadline()
+            deadline = self._machine.next_clock_time()
             if deadline is not None and 0 < deadline <= now:
                 # Only some of the keys that are due were deleted.
                 self._log(now)

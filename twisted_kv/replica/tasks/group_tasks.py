@@ -28,6 +28,7 @@ from twisted_kv.replica.tasks.old_owners import ASK_SECONDS, OldOwners
 from twisted_kv.replica.tasks.reconciler import ClaimState, NotReady, Tasks, task_key
 from twisted_kv.replica.tasks.recovered_shards import NO_ROWS, RecoveredShards
 from twisted_kv.replica.tasks.reporter import Reporter
+from twisted_kv.replica.tasks.session_eviction import SessionEviction
 from twisted_kv.replica.tasks.step_sender import StepSender
 from twisted_kv.state_machine.commands import (
     GROUP_COMMANDS,
@@ -108,6 +109,7 @@ class GroupTasks(Tasks):
         self._asked_at = asked_at
         self._pauses = pauses
         self._memory_watch = MemoryWatch(parts, replica, machine)
+        self._session_eviction = SessionEviction(parts, replica, machine)
         self._has_limit = parts.memory.is_limited
         self._old_owners = OldOwners(ask, clock, self._configuration)
         self._recovered_shards = RecoveredShards(gid, replica, machine, ask, clock, self._configuration)
@@ -139,12 +141,14 @@ class GroupTasks(Tasks):
 
     def start(self) -> None:
         self._memory_watch.start()
+        self._session_eviction.start()
         self._reporter.start()
         self.coordinator.start()
         self._consistency_check.start(self._replica, frozenset(self._replica.members.incarnations))
 
     def stop(self) -> None:
         self._memory_watch.stop()
+        self._session_eviction.stop()
         self._reporter.stop()
         self.coordinator.stop()
         self._consistency_check.stop()

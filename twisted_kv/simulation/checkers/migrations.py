@@ -31,6 +31,7 @@ from twisted_kv.state_machine.commands import (
     CloseSessions,
     Configure,
     Done,
+    EvictSessions,
     KeepHistory,
     Open,
     Refused,
@@ -165,6 +166,8 @@ class MigrationChecker:
                 self.model.check_open(value, reply, machine, name)
             case CloseSessions():
                 self.model.check_close(value, reply, machine, name)
+            case EvictSessions():
+                self.model.check_eviction(value, reply, machine, name)
             case AdvanceClock() if reply == Done(True):
                 self.model.check_clock(value.now, machine, name)
             case KeepHistory():

@@ -29,6 +29,7 @@ from twisted_kv.state_machine.commands import (
     UNDECIDED,
     CloseSessions,
     Done,
+    EvictSessions,
     Expired,
     KeepHistory,
     Open,
@@ -229,6 +230,13 @@ class ReferenceModel:
         ]
         self._compare(outcome == Done(sum(removed)), closing, outcome, f"{sum(removed)} sessions closed", name)
 
+    def check_eviction(self, eviction: EvictSessions, outcome: Outcome, machine: Any, name: str) -> None:
+        """Check that only sessions without a later use are evicted, and not before feature level 3."""
+        served = [each for each in eviction.sessions if each[0] in machine.serving]
+        removed = sum([self._shard(shard).evict(number, used) for shard, number, used in served])
+        is_right = outcome == Done(removed) or any(shard in self._forgotten for shard, _, _ in served)
+        self._compare(is_right and machine.level >= 3, eviction, outcome, f"{removed} sessions evicted", name)
+
     def check_clock(self, now: int, machine: Any, name: str) -> None:
         """Check which keys and leases end when the clock of a group has advanced."""
         for shard in sorted(machine.serving - self._forgotten):
@@ -408,6 +416,11 @@ class _ShardModel:
             return False
         del self._sessions[number]
         return True
+
+    def evict(self, number: int, used: int) -> bool:
+        """Delete a session that was not used after ``used``. Returns whether there was one."""
+        session = self._sessions.get(number)
+        return session is not None and session.used <= used and self.close(number, session.caller)
 
     def _find_evicted(self) -> int:
         """Return the session to evict: the least recently used one of the callers that have the most sessions."""

@@ -18,6 +18,7 @@ from twisted_kv.state_machine.commands import (
     ChangesPage,
     CloseSessions,
     Done,
+    EvictSessions,
     Open,
     Operation,
     Outcome,
@@ -177,6 +178,14 @@ class ClientRequests:
             if copy is not None and copy.contents.sessions.belongs_to(number, command.caller):
                 closed += copy.contents.sessions.close(number)
         return Done(closed)
+
+    def evict(self, command: EvictSessions) -> Done:
+        """Delete the sessions that the leader has found unused."""
+        evicted = 0
+        for shard, number, used in command.sessions:
+            copy = self._shard_table.serving.get(shard)
+            evicted += copy is not None and copy.contents.sessions.close_unused(number, used)
+        return Done(evicted)
 
     def read(self, query: Read) -> Work[tuple[Outcome, ...]]:
         """Return the value of each key, or of the first ones if no answer can contain more."""

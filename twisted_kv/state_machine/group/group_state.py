@@ -28,6 +28,10 @@ _PENDING_DROPS_SPACE: Final = "owed"
 _USERS_SPACE: Final = "users"
 _CONTROLLERS_SPACE: Final = "controllers"
 _FULL_SPACE: Final = "full"
+_SESSION_AGES_SPACE: Final = "ages"
+
+SESSION_PERIOD_MS = 30 * 60 * 1000
+"""A session is old when it was not used during a whole such period."""
 
 
 class AppliedConfiguration(msgspec.Struct, frozen=True):
@@ -43,6 +47,25 @@ class Controllers(msgspec.Struct, frozen=True):
 
     num: int = 0
     endpoints: tuple[str, ...] = ()
+
+
+class SessionAges(msgspec.Struct, frozen=True):
+    """Shard → the uses of its sessions (state_machine/sessions) when the present and the previous period began.
+
+    It belongs to the group, since the clocks of groups differ. A shard that has arrived has its mark a period later.
+
+    Attributes:
+        began: the present period, by the clock of the group.
+    """
+
+    began: int = 0
+    recent: dict[int, int] = {}
+    old: dict[int, int] = {}
+
+    @property
+    def ends(self) -> int:
+        """The end of the present period."""
+        return self.began + SESSION_PERIOD_MS
 
 
 class PendingDrop(msgspec.Struct, frozen=True):
@@ -63,7 +86,7 @@ class GroupState:
         controllers: the controllers, as last changed.
         claimed_identity: that of the group when it had the claim of its gid, if it was recovered; else "".
         claimed_num: the configuration by which it then began to serve; 0: unknown.
-        clock: how long the group has had a leader and keys that expire, in ms (state_machine/keys/expiry).
+        clock: how long the group has had a leader, and sessions or keys that expire, in ms (state_machine/keys/expiry).
         full: None while the group has room in its memory.
     """
 
@@ -76,6 +99,7 @@ class GroupState:
     claimed_num: int
     clock: int
     full: FullGroup | None
+    session_ages: SessionAges
     _pending_drops: dict[tuple[int, int], PendingDrop]
     _changed: dict[tuple[str, str], str | None]
 
@@ -137,6 +161,11 @@ class GroupState:
         self.clock = now
         self._changed[_CLOCK_SPACE, "current"] = str(now)
 
+    def begin_session_period(self, uses: dict[int, int]) -> None:
+        """Begin the next period now, with these uses of the sessions of each shard."""
+        self.session_ages = SessionAges(self.clock, uses, self.session_ages.recent)
+        self._changed[_SESSION_AGES_SPACE, "current"] = _to_json(self.session_ages)
+
     def set_full(self, state: SetFull) -> None:
         """Store that the group is full, or has room again."""
         self.full = FullGroup(state) if state.limit_bytes else None
@@ -163,6 +192,7 @@ class GroupState:
         self.claimed_num = 0
         self.clock = 0
         self.full = None
+        self.session_ages = SessionAges()
         self._pending_drops = {}
         self._changed = {}
 
@@ -193,6 +223,8 @@ class GroupState:
             self.controllers = msgspec.json.decode(value, type=Controllers)
         elif row.space == _CLOCK_SPACE:
             self.clock = int(value)
+        elif row.space == _SESSION_AGES_SPACE:
+            self.session_ages = msgspec.json.decode(value, type=SessionAges)
         elif row.space == _FULL_SPACE:
             self.full = FullGroup(msgspec.json.decode(value, type=SetFull))
         else:
@@ -214,6 +246,8 @@ class GroupState:
             total = zlib.crc32(str(self.clock).encode(), total)
         if self.full is not None:
             total = zlib.crc32(_to_json(self.full.state).encode(), total)
+        if self.session_ages.began:
+            total = zlib.crc32(_to_json(self.session_ages).encode(), total)
         if self.users.version:
             total = zlib.crc32(_to_json(self.users).encode(), total)
         for name, drop in sorted(self._pending_drops.items()):

@@ -18,6 +18,7 @@ from twisted_kv.state_machine.commands import (
     CloseSessions,
     Configure,
     Done,
+    EvictSessions,
     KeepHistory,
     Open,
     Outcome,
@@ -39,8 +40,9 @@ from twisted_kv.state_machine.commands import (
 )
 from twisted_kv.state_machine.commit_commands import CommitSteps
 from twisted_kv.state_machine.configuration import Configuration, GroupEntry, ShardOwner
+from twisted_kv.state_machine.feature_level import EVICTION_LEVEL
 from twisted_kv.state_machine.group.client_requests import ClientRequests
-from twisted_kv.state_machine.group.group_state import AppliedConfiguration, Controllers, GroupState
+from twisted_kv.state_machine.group.group_state import AppliedConfiguration, Controllers, GroupState, SessionAges
 from twisted_kv.state_machine.group.older_commands import OLD_MARK, OldGroupCommands
 from twisted_kv.state_machine.group.range_preparation import NeededRange
 from twisted_kv.state_machine.group.shard_moves import APPLIED, IGNORED, ShardMoves, refuse_cluster
@@ -117,6 +119,7 @@ class GroupMachine:
             AdoptUsers: self._adopt_users,
             AdoptControllers: self._adopt_controllers,
             CloseSessions: self._client_requests.close,
+            EvictSessions: self._client_requests.evict,
             RaiseRevisions: self._raise_revisions,
             SetMembers: self._set_members,
             RaiseLevel: self._raise_level,
@@ -323,6 +326,21 @@ class GroupMachine:
         return list(self._shard_table)
 
     @property
+    def served_copies(self) -> Iterable[HeldShard]:
+        """The copies of the shards that the group serves."""
+        return self._shard_table.serving.values()
+
+    @property
+    def session_ages(self) -> SessionAges:
+        """Which sessions are old."""
+        return self._group_state.session_ages
+
+    def session_uses(self) -> dict[int, int]:
+        """Return shard → the uses of its sessions so far, for the served shards that have any, in ascending order."""
+        tables = [(shard, copy.contents.sessions) for shard, copy in sorted(self._shard_table.serving.items())]
+        return {shard: sessions.uses for shard, sessions in tables if len(sessions)}
+
+    @property
     def serving(self) -> frozenset[int]:
         """The shards that the group serves, as of the last applied command."""
         return frozenset(self._shard_table.serving)
@@ -341,8 +359,15 @@ class GroupMachine:
         """The clock of the group, in ms (state_machine/keys/expiry)."""
         return self._group_state.clock
 
+    def next_clock_time(self) -> int | None:
+        """Return the time to which the clock should advance next, for keys or for sessions; None: it may stand."""
+        deadline, ends = self.next_deadline(), self.session_ages.ends
+        if self.level < EVICTION_LEVEL or not any(len(copy.contents.sessions) for copy in self.served_copies):
+            return deadline
+        return ends if deadline is None else min(deadline, ends)
+
     def next_deadline(self) -> int | None:
-        """Return the time at which the clock should advance next; None: no key expires. 0: at once."""
+        """Return the time at which the next key expires; None: none does. 0: the clock should advance at once."""
         tables = [copy.contents.keys for copy in self._shard_table.serving.values()]
         deadlines = [keys.expiries.next_deadline() for keys in tables] + [
             keys.leases.next_deadline() for keys in tables
@@ -411,6 +436,8 @@ class GroupMachine:
         if command.since != self._group_state.clock:
             return IGNORED
         self._group_state.advance_clock(command.now)
+        if self.level >= EVICTION_LEVEL and command.now >= self.session_ages.ends:
+            self._group_state.begin_session_period(self.session_uses())
         for _, copy in sorted(self._shard_table.serving.items()):
             yield from copy.contents.advance_clock(command.now)
         return APPLIED

@@ -31,15 +31,22 @@ def memory_need(contents: Shard) -> int:
     The history is left out, because it has a limit of its own. So is what the next checkpoint frees, which
     ``--log-bytes-max`` limits.
     """
-    keys, sessions = contents.keys, contents.sessions
+    keys = contents.keys
     return (
         (keys.bytes + keys.bytes // HEAP_LOSS_DIVISOR + keys.wide_bytes + KEY_OVERHEAD_BYTES * len(keys))
         + (keys.expiries.name_bytes + EXPIRY_OVERHEAD_BYTES * len(keys.expiries))
         + (keys.leases.name_bytes + LEASE_OVERHEAD_BYTES * len(keys.leases))
-        + (SESSION_OVERHEAD_BYTES * len(sessions))
-        + (sessions.result_memory + RESULT_OVERHEAD_BYTES * sessions.result_count)
+        + sessions_need(contents)
         + (CHANGED_ROW_BYTES * contents.changed_rows)
         + index_need(contents)
+    )
+
+
+def sessions_need(contents: Shard) -> int:
+    """Return the part of the estimate for the sessions and their stored results."""
+    sessions = contents.sessions
+    return (
+        SESSION_OVERHEAD_BYTES * len(sessions) + sessions.result_memory + RESULT_OVERHEAD_BYTES * sessions.result_count
     )
 
 

@@ -1,0 +1,68 @@
+"""A program that ends normally without ``close`` leaves no sessions in the store."""
+
+from __future__ import annotations
+
+import json
+import subprocess
+import sys
+import time
+from typing import Any
+
+import pytest
+
+PROGRAMS = {
+    "blocking": """
+from twisted_kv.blocking import Clerk
+clerk = Clerk(NODE)
+clerk.put_many(VALUES)
+""",
+    "dropped": """
+from twisted_kv.blocking import Clerk
+Clerk(NODE).put_many(VALUES)
+""",
+    "pool": """
+import multiprocessing
+from twisted_kv.blocking import Clerk
+def work(_):
+    clerk.put_many(VALUES)
+with Clerk(NODE) as clerk:
+    pool = multiprocessing.get_context("fork").Pool(2)
+    pool.map(work, range(4))
+    pool.close()
+    pool.join()
+""",
+    "asyncio": """
+import asyncio
+from twisted_kv.asyncio import Clerk
+warnings.simplefilter("ignore", ResourceWarning)
+clerk = Clerk(NODE)
+asyncio.run(clerk.put_many(VALUES))
+""",
+    "twisted": """
+from twisted.internet.task import react
+from twisted_kv import Clerk
+clerks = []
+react(lambda reactor: clerks.append(Clerk(NODE)) or clerks[0].put_many(VALUES))
+""",
+}
+BEGINNING = "import sys, warnings\nNODE, VALUES = sys.argv[1], dict.fromkeys(map(str, range(100)), 'v')\n"
+
+
+def member_status(node: str) -> Any:
+    command = [sys.executable, "-m", "twisted_kv.cli", "-c", node, "--json", "status"]
+    printed = subprocess.run(command, capture_output=True, text=True, timeout=120, check=False).stdout
+    return json.loads(printed.splitlines()[0])["groups"]["1"][0]
+
+
+@pytest.mark.parametrize("name", PROGRAMS)
+def test_a_program_closes_its_sessions_at_its_end(own_node: str, run: Any, name: str) -> None:
+    run(BEGINNING + PROGRAMS[name], own_node)
+    deadline = time.monotonic() + 30
+    while (status := member_status(own_node))["sessions"] and time.monotonic() < deadline:
+        pass
+    assert (status["keys"], status["sessions"]) == (100, 0)
+
+
+def test_a_function_of_atexit_can_still_write(own_node: str, run: Any) -> None:
+    late = "import atexit\natexit.register(lambda: print(clerk.append('0', 'w'), clerk.get('0')))\n"
+    assert run(BEGINNING + late + PROGRAMS["blocking"], own_node).split()[-1] == "vw"

@@ -1,0 +1,121 @@
+"""The sessions of clients that have ended are evicted, with whole clusters in virtual time."""
+
+from __future__ import annotations
+
+from itertools import islice
+from math import inf
+
+import pytest
+from limited_cluster import CAPACITY, limited_cluster
+
+from twisted_kv import OutcomeUnknown
+from twisted_kv.client import clerk as clerk_module
+from twisted_kv.replica.tasks import session_eviction
+from twisted_kv.state_machine.commands import GROUP_COMMANDS, Done, EvictSessions
+from twisted_kv.state_machine.group import group_state
+
+PERIOD = 10
+
+
+@pytest.fixture
+def short_period(monkeypatch):
+    monkeypatch.setattr(group_state, "SESSION_PERIOD_MS", 1000 * PERIOD)
+    # As a Clerk of 0.2.0, which uses its sessions for ever.
+    monkeypatch.setattr(clerk_module, "SESSION_IDLE_SECONDS", inf)
+
+
+def sessions(cluster, gid=100):
+    return max([cluster.status(name)["sessions"] for name in cluster.groups[gid]])
+
+
+def test_old_sessions_are_evicted_and_their_clients_go_on(short_period, consensus):
+    with limited_cluster(members=3, groups=1, consensus=consensus) as cluster:
+        idle, busy = cluster.clerk(), cluster.clerk()
+        cluster.run(idle.append("k", "a"))
+        for second in range(2 * PERIOD + 3):
+            cluster.run(busy.increment("k{k}"))
+            assert sessions(cluster) == 2 or second >= PERIOD
+            cluster.pass_time(1)
+        assert sessions(cluster) == 1
+        cluster.run(idle.append("k", "b"))
+        assert cluster.run(idle.get("k")) == "ab"
+
+
+def test_the_age_of_a_session_outlasts_restarts(short_period):
+    with limited_cluster(groups=1) as cluster:
+        cluster.run(cluster.clerk().put("k", "v"))
+        for _ in range(8):
+            cluster.pass_time(PERIOD / 2)
+            cluster.kill(*cluster.groups[100])
+            cluster.restart(*cluster.groups[100])
+        cluster.settle()
+        assert sessions(cluster) == 0
+        applied = cluster.status("g100-1")["applied"]
+        cluster.pass_time(3 * PERIOD)
+        assert cluster.status("g100-1")["applied"] == applied, "a group without sessions logs nothing"
+
+
+def test_a_session_that_was_used_after_the_leader_chose_it_stays():
+    with limited_cluster(groups=1) as cluster:
+        clerk = cluster.clerk()
+        cluster.run(clerk.put("k", "v"))
+        machine, replica = cluster._open_cluster.machine("g100-1"), cluster._open_cluster.replica("g100-1")
+        (copy,) = [copy for copy in machine.served_copies if len(copy.contents.sessions)]
+        ((number, used, _),) = copy.contents.sessions.unused_since(1 << 62)
+        cluster.run(clerk.put("k", "w"))
+        cluster.pass_time(5)  # the group reaches its feature level
+        for last_use, count in ((used, 0), (used + 1, 1)):
+            command = GROUP_COMMANDS.encode(EvictSessions(((copy.shard, number, last_use),)))
+            assert cluster.run(replica.submit(command)) == Done(count)
+
+
+@pytest.mark.parametrize("knows_the_age", [True, False])
+def test_a_lost_answer_after_a_long_pause(short_period, monkeypatch, knows_the_age):
+    """In an evicted session its outcome would be unknown, so the Clerk opens a new one first."""
+    if knows_the_age:
+        monkeypatch.setattr(clerk_module, "SESSION_IDLE_SECONDS", PERIOD / 2)
+    with limited_cluster(groups=1) as cluster:
+        clerk = cluster.clerk("idle")
+        cluster.run(clerk.append("k", "a"))
+        cluster.pass_time(2 * PERIOD + 3)
+        cluster._open_cluster.hub.cut("g100-1", "idle")
+        cluster.sleep(0.5).addCallback(lambda _: cluster._open_cluster.hub.heal())
+        if knows_the_age:
+            cluster.run(clerk.append("k", "b"))
+        else:
+            with pytest.raises(OutcomeUnknown):
+                cluster.run(clerk.append("k", "b"))
+        assert cluster.run(clerk.get("k")) == ("ab" if knows_the_age else "a")
+
+
+def test_killed_programs_do_not_fill_a_group(monkeypatch):
+    monkeypatch.setattr(session_eviction, "COMMAND_OBJECTS_MAX", 20)
+    with limited_cluster(groups=1) as cluster:
+        cluster.limit()
+        values, busy = dict.fromkeys(islice(cluster.keys_in(100), 100), "v"), cluster.clerk()
+        cluster.run(busy.put("k", "v"))
+        first = dict(busy._sessions)
+        for _ in range(3 * CAPACITY // (280 * len(values))):
+            cluster.run(cluster.clerk().put_many(values))
+            cluster.run(busy.put("k", "v"))
+            cluster.pass_time(0.5)
+            assert "full" not in cluster.status("g100-1")
+        assert busy._sessions == first
+        assert sessions(cluster) > 16, "while there is room, sessions stay"
+
+
+def test_the_session_of_an_open_transaction_is_not_evicted(monkeypatch):
+    monkeypatch.setattr(session_eviction.SessionEviction, "_is_memory_short", lambda self: True)
+    with limited_cluster() as cluster:
+        clerk, values = cluster.clerk(), {next(cluster.keys_in(gid)): "v" for gid in (100, 101)}
+        machine = cluster._open_cluster.machine("g100-1")
+        monkeypatch.setattr(session_eviction, "CHECK_SECONDS", 0.05)
+        cluster.pass_time(2)
+        cluster.pause("g101-1")
+        writing = cluster.start(clerk.put_many(values, atomic=True))
+        cluster.pass_time(0.7)
+        assert machine.spanning.begun and sessions(cluster) == 1
+        cluster.resume("g101-1")
+        cluster.run(writing)
+        cluster.pass_time(2)
+        assert sessions(cluster) == 0

@@ -1,0 +1,113 @@
+"""Evicts the sessions of clients that have ended without closing them.
+
+The leader evicts a session that is old by the clock of the group (state_machine/group/group_state). If the sessions
+take much of the free memory, it also evicts those that were not used for the longest time. A client that still runs
+opens a new session. Only a write whose answer it has not received by then ends with OutcomeUnknown.
+"""
+
+from __future__ import annotations
+
+from collections import deque
+from collections.abc import Mapping
+from typing import Final
+
+from twisted.internet.interfaces import IDelayedCall
+from twisted.python.failure import Failure
+
+from twisted_kv.consensus.types import NotLeader
+from twisted_kv.errors import Overloaded
+from twisted_kv.replica.log.pending import LeadershipLost, Overwritten
+from twisted_kv.replica.log.ready_loop import Replica
+from twisted_kv.replica.member_parts import MemberParts
+from twisted_kv.state_machine.commands import GROUP_COMMANDS, EvictSessions
+from twisted_kv.state_machine.feature_level import EVICTION_LEVEL
+from twisted_kv.state_machine.group.shard_group import GroupMachine
+from twisted_kv.state_machine.shards.memory_need import sessions_need
+
+CHECK_SECONDS: Final = 1.0
+IDLE_CHECKS_MIN: Final = 2
+"""A session that was used since so many checks of this leader is never evicted: its client may be repeating a write."""
+MARKS_MAX: Final = 60
+CAPACITY_DIVISOR: Final = 32
+"""Sessions may need half of the memory that the other data leave free, and in any case the capacity divided by this."""
+COMMAND_OBJECTS_MAX: Final = 2000
+"""About so many sessions and stored results are deleted by one command."""
+
+
+class SessionEviction:
+    """The task of one member."""
+
+    def __init__(self, parts: MemberParts, replica: Replica, machine: GroupMachine) -> None:
+        self._clock = parts.clock
+        self._memory = parts.memory
+        self._replica = replica
+        self._machine = machine
+        # Shard → uses of its sessions, at each of the last checks.
+        self._marks: deque[dict[int, int]] = deque(maxlen=MARKS_MAX)
+        self._next: IDelayedCall | None = None
+        self._is_logging = False
+
+    def start(self) -> None:
+        """Check regularly."""
+        self._next = self._clock.callLater(CHECK_SECONDS, self._check)
+
+    def stop(self) -> None:
+        """Stop checking."""
+        if self._next is not None and self._next.active():
+            self._next.cancel()
+
+    def _check(self) -> None:
+        self.start()
+        if self._replica.is_leader and self._machine.level >= EVICTION_LEVEL:
+            self._marks.append(self._machine.session_uses())
+            self._evict()
+        else:
+            self._marks.clear()
+
+    def _evict(self) -> None:
+        if self._is_logging:
+            return
+        marks = [self._machine.session_ages.old]
+        if self._is_memory_short():
+            marks += [*self._marks][:-IDLE_CHECKS_MIN]
+        sessions = next(filter(None, map(self._unused_since, marks)), None)
+        if sessions is None:
+            return
+        try:
+            logged = self._replica.submit(GROUP_COMMANDS.encode(EvictSessions(sessions)))
+        except (NotLeader, Overloaded):
+            return
+        self._is_logging = True
+        logged.addCallbacks(self._on_logged, self._on_failed)
+
+    def _is_memory_short(self) -> bool:
+        capacity = self._memory.group_bytes()
+        if not capacity:
+            return False
+        need = sum([sessions_need(copy.contents) for copy in self._machine.served_copies])
+        return need > max(capacity // CAPACITY_DIVISOR, capacity - self._machine.memory_need())
+
+    def _unused_since(self, mark: Mapping[int, int]) -> tuple[tuple[int, int, int], ...]:
+        """Return the sessions for one command. The client of an open transaction waits without using its session."""
+        found: list[tuple[int, int, int]] = []
+        objects = 0
+        for copy in self._machine.served_copies:
+            unused = copy.contents.sessions.unused_since(mark.get(copy.shard, 0))
+            if not unused:
+                continue
+            waiting = {number for _, number, _ in copy.contents.keys.homed.rows}
+            for number, used, results in unused:
+                if number not in waiting:
+                    found.append((copy.shard, number, used))
+                    objects += 1 + results
+                    if objects >= COMMAND_OBJECTS_MAX:
+                        return tuple(found)
+        return tuple(found)
+
+    def _on_logged(self, _: object) -> None:
+        self._is_logging = False
+        self._evict()
+
+    def _on_failed(self, failure: Failure) -> None:
+        self._is_logging = False
+        failure.trap(LeadershipLost, Overwritten)
