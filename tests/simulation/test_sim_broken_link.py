@@ -109,9 +109,11 @@ def test_a_watch_goes_on_through_a_follower(setup: Setup) -> None:
 
 def test_transactions_and_moves_go_on_between_leaders_that_cannot_reach_each_other(setup: Setup) -> None:
     other = setup.cluster.wait_for_leader(101)
-    setup.hub.partition([setup.leader], [other])
     values = {setup.key: "a", setup.key_of(101): "b"}
-    for seconds in (10, 10, 0.2, 0.2, 0.2):
+    setup.result(setup.clerk.put_many(values, atomic=True))
+    setup.world.run_for(1)
+    setup.hub.partition([setup.leader], [other])
+    for seconds in (2, 2, 0.2, 0.2, 0.2):
         setup.result(setup.clerk.put_many(values, atomic=True), seconds)
     setup.result(setup.cluster.controller_clerk("admin").move(shard_of(setup.key, 10), 101))
     assert setup.cluster.settle(20)

@@ -5,7 +5,7 @@ proxies, hints contain node numbers, and the client learns from the answers whic
 follows a hint unless that server failed in this round, else tries the next endpoint. After a round without success it
 pauses.
 
-If a server names a leader that does not answer this client, the client searches for a member that reaches the leader
+If a server does not answer, and may be the leader, the client searches for a member that reaches the leader
 (relay_search), and sends its requests through that member until the leader answers again. A *route* is the index of an
 endpoint, plus RELAYED if that server passes the requests on.
 
@@ -19,7 +19,7 @@ from collections.abc import Callable, Coroutine, Mapping, Sequence
 from typing import Any, Final
 
 from twisted.internet.defer import CancelledError, Deferred, DeferredList, ensureDeferred, succeed
-from twisted.internet.interfaces import IReactorTime
+from twisted.internet.interfaces import IDelayedCall, IReactorTime
 from twisted.python.failure import Failure
 
 from twisted_kv.client.routing.cluster_vote import find_cluster
@@ -46,8 +46,10 @@ from twisted_kv.transport.protocol import (
     ANSWERS,
     HELD_SECONDS,
     IAM,
+    KV_WAIT,
     RELAY,
     RELAYS,
+    SHARD_LOCK,
     WHO,
     WHO_REQUEST,
     Busy,
@@ -72,6 +74,8 @@ BYTES_PER_SECOND_MIN: Final = 1 * MIB
 RETRY_DELAY_SECONDS: Final = 0.02
 RETRY_DELAY_SECONDS_MAX: Final = 0.1
 """On average, clients notice a new leader after half of this."""
+LOCK_SEARCH_SECONDS: Final = 0.5
+"""A request that may wait for a lock would notice a broken link only after its transaction is aborted."""
 BUSY_DOUBLINGS_MAX: Final = 2
 NO_INDEX: Final = -1
 RELAYED: Final = 1 << 16
@@ -207,6 +211,8 @@ class LeaderClient:
         number = self._track(request)
         if verb in HELD_SECONDS:
             self._held[number] = index
+            if verb in (SHARD_LOCK, KV_WAIT):
+                request.addBoth(_cancel_timer, self._clock.callLater(LOCK_SEARCH_SECONDS, self._start_search))
         return request.addBoth(self._on_answer, number, verb, index, self._clock.seconds(), timeout)
 
     def send(self, verb: str, body: bytes) -> None:
@@ -310,8 +316,9 @@ class LeaderClient:
                 self._node_at[index] = node
             if type(result) is bytes:
                 self._search.silent.discard(index)
-            elif is_silence(result) and not is_outdated:
+            elif is_silence(result):
                 self._search.silent.add(index)
+                self._start_search()
         if kind is NotLeading or kind is Unsettled:
             if self._may_be_silent(answer.leader):
                 self._start_search()
@@ -345,7 +352,7 @@ class LeaderClient:
         return node != NOBODY and (bool(silent) if index == NO_INDEX else index in silent)
 
     def _start_search(self, is_urgent: bool = False) -> None:
-        if not self._closed:
+        if not self._closed and len(self._endpoints) > 1:
             self._search.start(self._endpoints, self._answer_seconds() + self._extra_seconds, is_urgent)
 
     def _on_found(self, answers: Mapping[int, ReachableLeader]) -> None:
@@ -358,9 +365,10 @@ class LeaderClient:
             if present is not None and present.leader != NOBODY and not self._may_be_silent(present.leader):
                 self._current = self._index_of(present.leader, self._current - RELAYED)
                 self._unreachable.discard(self._current)
-        elif relays and not self.leader_known:
+        elif relays and (not self.leader_known or self._current in self._search.silent):
             self._current = RELAYED + relays[int(self._random.random() * len(relays))]
             self._retry_at = 0.0
+            self._end_held(self._current)
 
     def find_cluster(self) -> Deferred[str]:
         """Fire with the id of the cluster to which most of these controllers belong (client/routing/cluster_vote)."""
@@ -450,8 +458,11 @@ class LeaderClient:
             self._end_held(index)
 
     def _end_held(self, leader: int) -> None:
-        """End the requests that other servers hold: a former leader that hangs would never answer them."""
-        outdated = [number for number, index in self._held.items() if index != leader]
+        """End the requests that other servers hold: a former leader that hangs would never answer them.
+
+        Relayed ones go on. Otherwise a large request could be sent by two slow routes in turn, and never arrive.
+        """
+        outdated = [number for number, index in self._held.items() if index != leader and index < RELAYED]
         for number in outdated:
             if number in self._held:
                 self._held[number] = NO_INDEX
@@ -503,6 +514,12 @@ class LeaderClient:
         others = sorted([(index + step) % count for step in range(1, count + 1)], key=self._asked_last.__contains__)
         self._current = next(other for other in others if other not in skipped)
         self._asked_last.discard(self._current)
+
+
+def _cancel_timer(result: Any, timer: IDelayedCall) -> Any:
+    if timer.active():
+        timer.cancel()
+    return result
 
 
 def _is_slow_or_refusing(result: bytes | Failure) -> bool:

@@ -10,12 +10,12 @@ from collections.abc import Callable, Mapping, Sequence
 from math import inf
 from typing import Any, Final
 
-from twisted.internet.defer import Deferred
+from twisted.internet.defer import CancelledError, Deferred
 from twisted.internet.interfaces import IReactorTime
 from twisted.python.failure import Failure
 
 from twisted_kv.codec import Malformed
-from twisted_kv.interfaces import INetwork, NotSent
+from twisted_kv.interfaces import CallNotAuthorized, INetwork, NotSent
 from twisted_kv.transport.protocol import ANSWERS, FIND_LEADER, WHO_REQUEST, ReachableLeader, Who
 
 INTERVAL_SECONDS: Final = 1.0
@@ -82,4 +82,6 @@ class RelaySearch:
 
 def is_silence(result: bytes | Failure) -> bool:
     """Return whether a call has ended without a sign of the server. A refusal, as by an older server, is one."""
-    return isinstance(result, Failure) and not (isinstance(result.value, NotSent) and result.value.is_connected)
+    if not isinstance(result, Failure) or result.check(CallNotAuthorized, CancelledError):
+        return False
+    return not (isinstance(result.value, NotSent) and result.value.is_connected)
