@@ -237,17 +237,24 @@ def fail_logins(server: AuthServer, name: str, times: int) -> None:
             log_in(server.connect(), name, "a guess")
 
 
-def test_simultaneous_logins_count_when_they_begin(server: AuthServer) -> None:
-    """The token is taken at the first step, not at the proof."""
-    clients = [server.connect() for _ in range(LOGINS_AT_ONCE)]
-    for client in clients:
-        client.plain_function(LOGIN)("bob", b"n")  # type: ignore[misc]
-    with pytest.raises(Overloaded):
-        server.connect().plain_function(LOGIN)("bob", b"n")  # type: ignore[misc]
-    for client in clients:
+def test_logins_that_begin_together_allow_no_further_guesses(server: AuthServer) -> None:
+    clients = [server.connect() for _ in range(LOGINS_AT_ONCE + 1)]
+    challenges = [Challenge(*client.plain_function(LOGIN)("bob", b"n")) for client in clients]  # type: ignore[misc]
+    for client in clients[:-1]:
         with pytest.raises(NotAuthorized):
             client.plain_function(PROVE)(b"p" * 32)  # type: ignore[misc]
-    assert server.guard.refused == {("stranger", "login"): LOGINS_AT_ONCE, ("stranger", "logins"): 1}
+    right = scram.client_proof(scram.hash_secret(SECRET, SALT, COST), scram.proof_data("bob", b"n", challenges[-1]))
+    with pytest.raises(Overloaded):
+        clients[-1].plain_function(PROVE)(right)  # type: ignore[misc]
+    with pytest.raises(Overloaded):
+        server.connect().plain_function(LOGIN)("bob", b"n")  # type: ignore[misc]
+    assert server.guard.refused == {("stranger", "login"): LOGINS_AT_ONCE, ("stranger", "logins"): 2}
+
+
+def test_slow_and_abandoned_logins_lock_nobody_out(server: AuthServer) -> None:
+    for _ in range(10 * LOGINS_AT_ONCE):
+        server.connect().plain_function(LOGIN)("bob", b"n")  # type: ignore[misc]
+    log_in(server.connect(), "bob", SECRET)
 
 
 def test_a_client_with_too_many_refusals_is_disconnected(server: AuthServer) -> None:

@@ -14,9 +14,11 @@ from twisted_kv.access.login_throttle import (
     PER_ADDRESS_MAX,
     PER_NAME_MAX,
     REFUSED_SECONDS,
+    WAITING_MAX,
     LoginThrottle,
 )
 from twisted_kv.errors import NotAuthorized, Overloaded, Unavailable
+from twisted_kv.transport.rate_limit import HashedKeys
 
 FLOOD, HOME = "10.0.0.66", "10.0.0.1"
 
@@ -72,14 +74,22 @@ def test_few_logins_are_checked_at_once_in_their_order(env: Env) -> None:
 
 def test_a_flood_of_one_address_delays_others_by_few_checks(env: Env) -> None:
     refused = [env.begin(FLOOD, f"name{count}") for count in range(500)]
-    assert refused[:PER_ADDRESS_MAX] == [None] * PER_ADDRESS_MAX
-    assert {type(each) for each in refused[PER_ADDRESS_MAX:]} == {Overloaded}
+    assert refused.count(None) == PER_ADDRESS_MAX + WAITING_MAX
+    assert {type(each) for each in refused if each is not None} == {Overloaded}
     assert env.begin(HOME, "root") is None
     before = 0
     while env.finish(before >= PER_ADDRESS_MAX)[0] != HOME:
         before += 1
     assert before == PER_ADDRESS_MAX
     assert env.results[-1] == (HOME, "root", "in"), "failed logins do not delay those of others"
+
+
+def test_many_users_of_one_address_wait_for_their_turn(env: Env) -> None:
+    env.attempts._slots = HashedKeys(bytes(16))  # no three of these names share a key
+    names = [f"user{count}" for count in range(PER_ADDRESS_MAX + WAITING_MAX)]
+    assert {env.begin(HOME, name) for name in names} == {None}
+    assert [env.finish(True)[1] for _ in names] == names
+    assert [value for _, _, value in env.results] == ["in"] * len(names) and not env.attempts._address_slots
 
 
 def test_a_flood_by_one_name_does_not_stop_another_one(env: Env) -> None:

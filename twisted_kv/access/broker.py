@@ -179,11 +179,9 @@ class ConnectionPermissions:
             text = "a connection can log in only once, and the login needs a nonce"
             raise self._refuse(NotAuthorized(text), refusals.LOGIN)
         binding = self._channel_binding(flag)
-        try:
-            # Before the proof: otherwise a client could begin many logins at once, and guess in all of them.
-            self._access.throttle.begin(self._place, user)
-        except Overloaded as error:
-            raise self._refuse(error, refusals.LOGINS) from None
+        # Only a proof is a guess, so a slow or abandoned login does not count. This spares a client its hash.
+        self._count_login(user)
+        self._access.throttle.forgive(self._place, user)
         verifier = self._access.verifier_for(user)
         challenge = scram.Challenge(os.urandom(scram.NONCE_BYTES), verifier.salt, verifier.cost)
         self._started_login = user, scram.proof_data(user, nonce, challenge, flag, binding), self._access.users()
@@ -193,6 +191,7 @@ class ConnectionPermissions:
         if self._started_login is None or not isinstance(proof, bytes) or self._refusal:
             raise self._refuse(NotAuthorized(self._refusal or "a proof must follow a login"), refusals.LOGIN)
         user, seen, users = self._started_login
+        self._count_login(user)
         login, refusal = self._access.check_proof(user, seen, proof), users.refusal(LOGIN_FAILED)
         if login is not None or not isinstance(refusal, NotAuthorized):
             self._access.throttle.forgive(self._place, user)
@@ -203,6 +202,12 @@ class ConnectionPermissions:
         self._permissions = self._authenticator.permissions_of(CallerRole.USER, None, user)
         self._connection.on_authenticated()
         return scram.server_proof(login.verifier, seen)
+
+    def _count_login(self, user: str) -> None:
+        try:
+            self._access.throttle.begin(self._place, user)
+        except Overloaded as error:
+            raise self._refuse(error, refusals.LOGINS) from None
 
     def _enroll(self, body: bytes) -> Deferred[bytes]:
         """Pass on the request of a host. Refused ones are limited like failed logins."""

@@ -168,7 +168,7 @@ class AccessControl:
         """
         digest = hmac.digest(self._pepper, ascii((name, secret)).encode(), "sha256")
         place, done = client_network(peer), Deferred[Login]()
-        key = listener, place, digest
+        key = admins_only, place, digest
 
         async def check() -> Login:
             users, login = self.users(), await self._find_login(name, secret, digest)

@@ -3,6 +3,7 @@
 Failed logins use up a token bucket of their name and address. A client of Perspective Broker computes the hash of its
 secret itself. For the others that takes time and memory in a thread, so few are checked at once, in order of arrival.
 Their number in progress is limited per address, and per name and address; a failed one counts for REFUSED_SECONDS more.
+Further logins from an address wait, since many users of one machine may start together.
 """
 
 from __future__ import annotations
@@ -29,6 +30,8 @@ PER_NAME_MAX: Final = 2
 PER_ADDRESS_MAX: Final = 4
 IN_PROGRESS_MAX: Final = 256
 """For all addresses together; the last of them waits for about 5 s."""
+WAITING_MAX: Final = 64
+"""For one address. Those of all addresses together are limited by IN_PROGRESS_MAX, apart from the other logins."""
 REFUSED_SECONDS: Final = 1.0
 
 
@@ -41,6 +44,7 @@ class LoginThrottle:
         self._slots = HashedKeys(os.urandom(SLOTS_KEY_BYTES))
         self._hash_slots = DeferredSemaphore(HASHED_AT_ONCE)
         self._in_progress: Counter[Hashable] = Counter()
+        self._address_slots: dict[str, DeferredSemaphore] = {}
 
     def begin(self, place: str, name: str) -> None:
         """Count a login as failed until it is forgiven. Raises Overloaded if too many have failed."""
@@ -60,12 +64,23 @@ class LoginThrottle:
             Unavailable: this server could not check it; also raised after a delay.
             Overloaded: too many logins; nothing was checked.
         """
-        keys: tuple[Hashable, ...] = (None, place, self._slots.of(place, name))
-        limits = (IN_PROGRESS_MAX, PER_ADDRESS_MAX, PER_NAME_MAX)
+        pool = ("waiting" if self._in_progress[place] >= PER_ADDRESS_MAX else "admitted",)
+        keys: tuple[Hashable, ...] = (pool, place, self._slots.of(place, name))
+        limits = (IN_PROGRESS_MAX, PER_ADDRESS_MAX + WAITING_MAX, PER_NAME_MAX)
         if any(self._in_progress[key] >= limit for key, limit in zip(keys, limits, strict=True)):
             raise Overloaded("too many logins in progress from this address; try again soon", REFUSED_SECONDS)
         self.begin(place, name)
         self._in_progress.update(keys)
+        slots = self._address_slots.setdefault(place, DeferredSemaphore(PER_ADDRESS_MAX))
+        try:
+            return await slots.run(lambda: Deferred.fromCoroutine(self._check(place, name, check)))
+        finally:
+            self._in_progress.subtract(keys)
+            self._in_progress = +self._in_progress
+            if not self._in_progress[place]:
+                del self._address_slots[place]
+
+    async def _check(self, place: str, name: str, check: Callable[[], Coroutine[Deferred[Any], Any, T]]) -> T:
         try:
             found = await self._hash_slots.run(lambda: Deferred.fromCoroutine(check()))
             self.forgive(place, name)
@@ -75,6 +90,3 @@ class LoginThrottle:
             if isinstance(error, Unavailable):
                 self.forgive(place, name)
             raise
-        finally:
-            self._in_progress.subtract(keys)
-            self._in_progress = +self._in_progress
